@@ -142,7 +142,7 @@ impl Symptom {
             Self::Transactions => {
                 [consumers::transactions(facts), consumers::sagas(facts), open_transactions::faults(facts)].concat()
             }
-            Self::Bottleneck => nodes::bottleneck(facts),
+            Self::Bottleneck => [refusals::reached_shares(facts), nodes::bottleneck(facts)].concat(),
             Self::Hardware => [replicas::differences(facts), tier::damaged(facts), hardware::faults(facts)].concat(),
             Self::Backup => [backups::faults(facts), backups::push_secrets(facts)].concat(),
         }

@@ -134,6 +134,10 @@ pub const REWRITE_KINDS_LEVEL: u32 = 5;
 /// From this feature level on, a store is listed in the order of its index, and a watch names its log.
 pub const STORE_TOKENS_LEVEL: u32 = 5;
 
+/// From this feature level on, callers have shares of the metadata's limits, and the revocation of a grant also ends
+/// what snapshots and schema bindings got by it.
+pub const SHARES_LEVEL: u32 = 5;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {

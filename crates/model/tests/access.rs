@@ -16,6 +16,7 @@ mod certificates;
 mod formats;
 mod owners;
 mod passwords;
+mod shares;
 
 struct Cluster(Machine);
 

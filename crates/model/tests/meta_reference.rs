@@ -191,11 +191,14 @@ fn the_largest_cluster_state_fits_the_encoding_size_limits() {
     for n in 0..100 {
         created(&mut machine, &create(&format!("topic-{n}"), "", 1_000, Some(9)));
     }
+    for n in 0..34 {
+        created(&mut machine, &create(&format!("more-{n}"), "", if n == 0 { 334 } else { 1_000 }, Some(9)));
+    }
     let one_more = machine.apply(0, &create("one-more", "", 1, Some(1)).encode());
     let Reply::Meta(Err(rejected)) = one_more.reply else {
         panic!("{:?}", one_more.reply);
     };
-    assert_eq!(rejected.to_string(), "partitions is 1; the cluster has 100000, the limit is 100000 in all");
+    assert_eq!(rejected.to_string(), "partitions is 1; the cluster has 133334, the limit is 133334 in all");
     assert_eq!(Machine::restore(MachineKind::Meta, &machine.checkpoint()).as_ref(), Ok(&machine));
     let map = machine.as_meta().unwrap().cluster_map();
     assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));
@@ -221,9 +224,9 @@ fn subscribed(machine: &mut Machine, new: NewSubscription) -> Result<Subscriptio
 
 #[test]
 fn subscriptions_are_limited_per_topic_and_per_cluster() {
-    let mut machine = machine_with_topics(11, 1);
-    for topic in 1..=10 {
-        for n in 0..1_000 {
+    let mut machine = machine_with_topics(15, 1);
+    for topic in 1..=14 {
+        for n in 0..if topic == 14 { 334 } else { 1_000 } {
             let name = format!("subscription-{topic}-{n}");
             subscribed(&mut machine, subscribe(&name, TopicId::new(topic), vec![])).unwrap();
         }
@@ -232,8 +235,8 @@ fn subscriptions_are_limited_per_topic_and_per_cluster() {
             assert_eq!(refused, "TOO_MANY_SUBSCRIPTIONS: the topic has 1000 subscriptions, which is the limit");
         }
     }
-    let refused = subscribed(&mut machine, subscribe("one-more", TopicId::new(11), vec![])).unwrap_err();
-    assert_eq!(refused, "TOO_MANY_SUBSCRIPTIONS: the cluster has 10000 subscriptions, which is the limit");
+    let refused = subscribed(&mut machine, subscribe("one-more", TopicId::new(15), vec![])).unwrap_err();
+    assert_eq!(refused, "TOO_MANY_SUBSCRIPTIONS: the cluster has 13334 subscriptions, which is the limit");
     assert_eq!(Machine::restore(MachineKind::Meta, &machine.checkpoint()).as_ref(), Ok(&machine));
     let map = machine.as_meta().unwrap().cluster_map();
     assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));
@@ -241,7 +244,7 @@ fn subscriptions_are_limited_per_topic_and_per_cluster() {
 
 #[test]
 fn large_subscriptions_are_limited_by_their_total_size_in_bytes() {
-    let mut machine = machine_with_topics(2, 1_000);
+    let mut machine = machine_with_topics(3, 1_000);
     let far = vec![Offset::new(u64::MAX); 1_000];
     let mut made = 0;
     let refused = loop {
@@ -252,10 +255,10 @@ fn large_subscriptions_are_limited_by_their_total_size_in_bytes() {
         }
     };
     assert!(refused.starts_with("TOO_MANY_SUBSCRIPTIONS: the subscription takes up"), "{refused}");
-    assert!((1_500..2_000).contains(&made), "{made}");
+    assert!((2_000..2_667).contains(&made), "{made}");
     // The size that counts against the limit is at least the stored size.
     let checkpoint = machine.checkpoint();
-    assert!(checkpoint.len() < 17 << 20, "{}", checkpoint.len());
+    assert!(checkpoint.len() < 23 << 20, "{}", checkpoint.len());
     assert_eq!(Machine::restore(MachineKind::Meta, &checkpoint).as_ref(), Ok(&machine));
     // Deleting a subscription frees capacity for another.
     let name = SubscriptionName::parse("subscription-0").unwrap();

@@ -1,6 +1,6 @@
 //! [`Facts`]: what the rules know about a cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::forecast::{Accuracy, BacklogForecast, Forecast};
@@ -69,6 +69,8 @@ pub struct Facts {
     pub push_secret_exporters: Vec<String>,
     /// The callers that a closed cluster keeps refusing.
     pub refused_callers: Vec<super::RefusalFacts>,
+    /// The callers that have lately reached their share of a limit, each with that limit.
+    pub reached_shares: BTreeSet<(String, String)>,
     /// The age from which a waiting message or transaction counts as stuck.
     pub stuck_after: Duration,
 }

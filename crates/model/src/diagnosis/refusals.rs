@@ -1,4 +1,5 @@
-//! Callers that a closed cluster keeps refusing. Their clients may show only closed connections.
+//! Callers that a closed cluster keeps refusing, for a permission or at their share.
+//! Their clients may show only closed connections.
 
 use super::{Facts, Finding, Rule, Subject};
 
@@ -19,6 +20,16 @@ pub struct RefusalFacts {
 
 pub(super) fn repeated(facts: &Facts) -> Vec<Finding> {
     facts.refused_callers.iter().map(finding).collect()
+}
+
+pub(super) fn reached_shares(facts: &Facts) -> Vec<Finding> {
+    let finding = |(caller, limit): &(String, String)| {
+        let cause = format!("{} has reached its share of {limit}; the rest is kept for others", caller.escape_debug());
+        let remedy =
+            "have that caller release what it doesn't need; if the limit is a setting, raising it raises the share";
+        Subject::Cluster.found(Rule::ShareReached, cause, remedy)
+    };
+    facts.reached_shares.iter().map(finding).collect()
 }
 
 fn finding(RefusalFacts { caller, address, permission, name, count }: &RefusalFacts) -> Finding {

@@ -73,6 +73,8 @@ rules! {
     OneReplica = "one_replica", Notice, None;
     /// A closed cluster has refused a caller at least 10 times, the last time within 5 minutes.
     CallerRefused = "caller_refused", Notice, None;
+    /// A caller has reached its share of a limit within the last 5 minutes.
+    ShareReached = "share_reached", Notice, None;
     /// A group would lose its majority with one zone.
     ZoneMajority = "zone_majority", Warning, None;
     /// A node has replicas that are behind.

@@ -4,12 +4,12 @@
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{CatalogCommand, Kind};
+use super::shares::SharedLimit;
 use super::subscriptions::owners::TopicUse;
 use super::{MetaMachine, MetaRejected, SubscriptionRejected};
 use crate::access::Caller;
 use crate::command::MetaCommand;
 use crate::ids::TopicId;
-use crate::limits::OWNERS_BYTES_MAX;
 use crate::machine::{Applied, Effect};
 use crate::reply::Reply;
 
@@ -72,7 +72,7 @@ impl MetaMachine {
                 Some(std::mem::take(detail)).filter(|it| !it.is_empty()).into_iter().chain(topics).chain(adopted);
             *detail = parts.collect::<Vec<_>>().join("; ");
         }
-        if let Err(rejected) = self.check_growth(&before, name) {
+        if let Err(rejected) = self.check_growth(&before, name, attribution) {
             *self = before;
             return Applied { reply: Reply::Meta(Err(rejected)), changes: Vec::new(), effects: Vec::new() };
         }
@@ -89,14 +89,15 @@ impl MetaMachine {
         Applied { reply: Reply::Meta(Ok(reply)), changes: Vec::new(), effects: vec![Effect::MapChanged] }
     }
 
-    fn check_growth(&self, before: &MetaMachine, name: &str) -> Result<(), MetaRejected> {
+    fn check_growth(&self, before: &MetaMachine, name: &str, attribution: &Attribution) -> Result<(), MetaRejected> {
         self.check_quotas(before, name)?;
-        let bytes = self.owners_bytes();
-        if bytes <= OWNERS_BYTES_MAX {
+        self.check_shares(before, &attribution.identities)?;
+        let (bytes, limit) = (self.owners_bytes(), self.total(SharedLimit::OwnerBytes));
+        if bytes <= limit {
             return Ok(());
         }
         let earlier = before.owners_bytes();
-        let (bytes, room) = (bytes.saturating_sub(earlier), OWNERS_BYTES_MAX.saturating_sub(earlier));
+        let (bytes, room) = (bytes.saturating_sub(earlier), limit.saturating_sub(earlier));
         Err(SubscriptionRejected::NoRoom { bytes, room }.into())
     }
 

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::shares::SharedLimit;
 use super::{
     MetaMachine, MetaRejected, MetaReply, NewSubscription, NewTopic, SubscriptionChange, TopicChange, TopicState,
 };
 use crate::ids::{SubscriptionId, TopicId};
-use crate::limits::{CATALOG_BYTES_MAX, NAME_BYTES_MAX};
+use crate::limits::NAME_BYTES_MAX;
 use crate::names::{SubscriptionName, TopicName};
 
 /// Maximum encoded size of a document, excluding its name and content.
@@ -112,23 +113,35 @@ impl Catalog {
         self.documents.is_empty() && self.retired.is_empty()
     }
 
-    fn check(&self, CatalogCommand { kind, name, expected, bytes, .. }: &CatalogCommand) -> Result<(), MetaRejected> {
+    /// The size of all documents, as the limits count it.
+    pub fn bytes(&self) -> u64 {
+        self.documents.keys().map(|kind| self.bytes_of(*kind, |_| true)).sum()
+    }
+
+    /// The size of the documents of a kind whose names are accepted.
+    pub(super) fn bytes_of(&self, kind: Kind, is_counted: impl Fn(&str) -> bool) -> u64 {
+        self.all(kind).filter(|(name, _)| is_counted(name)).map(|(name, document)| size(name, &document.bytes)).sum()
+    }
+
+    fn check(&self, command: &CatalogCommand, level: u32) -> Result<(), MetaRejected> {
+        let CatalogCommand { kind, name, expected, bytes, .. } = command;
         let present = self.get(*kind, name);
         if present.map(|document| document.version) != *expected {
             return Err(MetaRejected::DocumentChanged { name: name.clone() });
         }
-        let size = |name: &str, bytes: &[u8]| (name.len() + bytes.len() + DOCUMENT_OVERHEAD_BYTES) as u64;
-        let all: u64 = self.documents.values().flatten().map(|(name, document)| size(name, &document.bytes)).sum();
+        let all = self.bytes();
         let others = all - present.map_or(0, |document| size(name, &document.bytes));
         let bytes = others + bytes.as_ref().map_or(0, |bytes| size(name, bytes));
-        // The last quarter of the catalog is reserved for topics and subscriptions.
-        let limit = if matches!(kind, Kind::Topic | Kind::Subscription) {
-            CATALOG_BYTES_MAX
-        } else {
-            CATALOG_BYTES_MAX / 4 * 3
+        let limit = match kind {
+            Kind::Topic | Kind::Subscription => SharedLimit::CatalogBytes.total(level),
+            Kind::Schema | Kind::Snapshot => SharedLimit::SchemaBytes.total(level),
         };
         if bytes > limit.max(all) { Err(MetaRejected::CatalogFull { bytes, limit }) } else { Ok(()) }
     }
+}
+
+fn size(name: &str, bytes: &[u8]) -> u64 {
+    (name.len() + bytes.len() + DOCUMENT_OVERHEAD_BYTES) as u64
 }
 
 impl CatalogCommand {
@@ -153,7 +166,7 @@ impl CatalogCommand {
 
 impl MetaMachine {
     pub(super) fn change_catalog(&mut self, command: CatalogCommand) -> Result<MetaReply, MetaRejected> {
-        self.catalog.check(&command)?;
+        self.catalog.check(&command, self.nodes.level)?;
         let CatalogCommand { kind, name, bytes, owner, change, .. } = command;
         let owner = match change.map(|change| self.change_resource(change)).transpose()? {
             Some(MetaReply::TopicCreated { topic, .. } | MetaReply::TopicUpdated { topic }) => {

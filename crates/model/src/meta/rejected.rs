@@ -5,9 +5,10 @@ use serde::{Deserialize, Serialize};
 use super::{AccessRejected, ClusterRejected, SubscriptionRejected};
 use crate::ids::{NodeId, TopicId};
 use crate::limits::{
-    ADDRESS_BYTES_MAX, CLUSTER_PARTITIONS_MAX, DEDUPLICATION_MS_MAX, DEDUPLICATION_MS_MIN, LABEL_BYTES_MAX, LABELS_MAX,
-    MESSAGE_BYTES_CAP, PARTITIONS_MAX, REPLICATION_FACTOR_MAX, REQUEST_ID_BYTES_MAX,
+    ADDRESS_BYTES_MAX, DEDUPLICATION_MS_MAX, DEDUPLICATION_MS_MIN, LABEL_BYTES_MAX, LABELS_MAX, MESSAGE_BYTES_CAP,
+    PARTITIONS_MAX, REPLICATION_FACTOR_MAX, REQUEST_ID_BYTES_MAX,
 };
+use crate::meta::shares::SharedLimit;
 use crate::names::{SubscriptionName, TopicName};
 use crate::period::Period;
 use crate::reason::Reason;
@@ -47,7 +48,7 @@ pub enum MetaRejected {
         asked: u32,
     },
     /// Too many partitions for the cluster.
-    #[error("partitions is {asked}; the cluster has {existing}, the limit is {CLUSTER_PARTITIONS_MAX} in all")]
+    #[error("partitions is {asked}; the cluster has {existing}, the limit is {} in all", partitions_limit(*.existing, *.asked))]
     ClusterPartitionsFull {
         /// The current number of partitions in the cluster.
         existing: u64,
@@ -224,6 +225,24 @@ pub enum MetaRejected {
         /// The human-readable cause.
         why: String,
     },
+    /// The caller would have more than its share of a limit.
+    #[error(
+        "{caller} would have {wanted} of {limit}, and leave {free} free; a caller's share is three times what stays free"
+    )]
+    ShareExceeded {
+        /// The caller.
+        caller: String,
+        /// The limit.
+        limit: SharedLimit,
+        /// The caller's use after the change.
+        wanted: u64,
+        /// What would stay free.
+        free: u64,
+    },
+}
+
+fn partitions_limit(existing: u64, asked: u32) -> u64 {
+    SharedLimit::Partitions.total_below(existing.saturating_add(asked.into()))
 }
 
 impl MetaRejected {
@@ -233,6 +252,7 @@ impl MetaRejected {
             MetaRejected::TopicExists { .. } => Reason::TopicExists,
             MetaRejected::TopicNotFound { .. } | MetaRejected::TopicGone { .. } => Reason::TopicNotFound,
             MetaRejected::CatalogFull { .. } => Reason::CatalogFull,
+            MetaRejected::ShareExceeded { limit, .. } => limit.reason(),
             MetaRejected::ImportRefused { .. } => Reason::ImportRefused,
             MetaRejected::DocumentChanged { .. } | MetaRejected::EtagMismatch { .. } => Reason::EtagMismatch,
             MetaRejected::TooManyPartitions { .. } | MetaRejected::ClusterPartitionsFull { .. } => {
@@ -280,10 +300,16 @@ impl MetaRejected {
             MetaRejected::ImportRefused { .. } => Vec::new(),
             MetaRejected::Setting { field, .. } => vec![("field", field.clone())],
             MetaRejected::CatalogFull { bytes, limit } => bounded("catalog", *bytes, *limit),
+            MetaRejected::ShareExceeded { caller, limit, wanted, free } => vec![
+                ("caller", caller.clone()),
+                ("share_of", limit.to_string()),
+                ("value", wanted.to_string()),
+                ("limit", free.saturating_mul(super::shares::USED_PER_FREE).to_string()),
+            ],
             MetaRejected::NoPartitions => bounded("partitions", 0, PARTITIONS_MAX.into()),
             MetaRejected::TooManyPartitions { asked } => bounded("partitions", (*asked).into(), PARTITIONS_MAX.into()),
             MetaRejected::ClusterPartitionsFull { existing, asked } => {
-                bounded("partitions", u64::from(*asked), (CLUSTER_PARTITIONS_MAX as u64).saturating_sub(*existing))
+                bounded("partitions", u64::from(*asked), partitions_limit(*existing, *asked).saturating_sub(*existing))
             }
             MetaRejected::TooManyTopics { limit } => bounded("topics", *limit, *limit),
             MetaRejected::ReplicationFactorZero => bounded("replication_factor", 0, REPLICATION_FACTOR_MAX.into()),

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::requests::{Request, RequestKind, Requests};
 use crate::ids::{SubscriptionId, TopicId};
-use crate::limits::{SUBSCRIPTIONS_BYTES_MAX, SUBSCRIPTIONS_MAX, SUBSCRIPTIONS_PER_TOPIC_MAX};
+use crate::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
+use crate::meta::shares::SharedLimit;
 use crate::meta::{
     MetaMachine, MetaRejected, MetaReply, NewSubscription, SubscriptionChange, SubscriptionInfo, SubscriptionRejected,
 };
@@ -53,9 +54,9 @@ impl Subscriptions {
     }
 
     /// Checks that the cluster and the topic may have one more subscription.
-    fn check_count(&self, topic: TopicId) -> Result<(), SubscriptionRejected> {
-        if self.by_name.len() >= SUBSCRIPTIONS_MAX {
-            return Err(SubscriptionRejected::TooMany { limit: SUBSCRIPTIONS_MAX as u64 });
+    fn check_count(&self, topic: TopicId, limit: u64) -> Result<(), SubscriptionRejected> {
+        if self.by_name.len() as u64 >= limit {
+            return Err(SubscriptionRejected::TooMany { limit });
         }
         if self.by_name.values().filter(|it| it.topic == topic).count() >= SUBSCRIPTIONS_PER_TOPIC_MAX {
             return Err(SubscriptionRejected::TooManyOfTopic { limit: SUBSCRIPTIONS_PER_TOPIC_MAX as u64 });
@@ -64,11 +65,11 @@ impl Subscriptions {
     }
 
     /// Checks the total size limit, with `changed` replacing the subscription of the same name.
-    fn check_bytes(&self, changed: &SubscriptionInfo) -> Result<(), SubscriptionRejected> {
+    fn check_bytes(&self, changed: &SubscriptionInfo, limit: u64) -> Result<(), SubscriptionRejected> {
         let others: u64 = self.by_name.values().filter(|it| it.name != changed.name).map(|it| it.bytes()).sum();
         let bytes = changed.bytes();
-        if others + bytes > SUBSCRIPTIONS_BYTES_MAX {
-            return Err(SubscriptionRejected::NoRoom { bytes, room: SUBSCRIPTIONS_BYTES_MAX.saturating_sub(others) });
+        if others + bytes > limit {
+            return Err(SubscriptionRejected::NoRoom { bytes, room: limit.saturating_sub(others) });
         }
         Ok(())
     }
@@ -102,10 +103,10 @@ impl MetaMachine {
             return Err(SubscriptionRejected::TooManyStarts { starts, partitions }.into());
         }
         self.check_dead_letter_topic(new.topic, new.dead_letter.as_ref().map(|policy| policy.topic))?;
-        self.subscriptions.check_count(new.topic)?;
+        self.subscriptions.check_count(new.topic, self.total(SharedLimit::Subscriptions))?;
         let id = self.subscriptions.next;
         let created = Arc::new(new.into_info(id, self.version + 1));
-        self.subscriptions.check_bytes(&created)?;
+        self.subscriptions.check_bytes(&created, self.total(SharedLimit::SubscriptionBytes))?;
 
         self.version += 1;
         self.subscriptions.next = SubscriptionId::new(id.get() + 1);
@@ -129,7 +130,7 @@ impl MetaMachine {
         }
         let mut changed = change.applied_to(&present)?;
         self.check_dead_letter_topic(present.topic, changed.dead_letter.as_ref().map(|policy| policy.topic))?;
-        self.subscriptions.check_bytes(&changed)?;
+        self.subscriptions.check_bytes(&changed, self.total(SharedLimit::SubscriptionBytes))?;
         self.subscriptions.requests.remember(request, present.id);
         // An update that changes nothing leaves the etag alone, so that repeating one is harmless.
         if changed == *present {

@@ -17,10 +17,8 @@ use super::requests::{Request, RequestKind};
 use super::topic_options::TopicOptions;
 use super::{MetaMachine, MetaRejected, MetaReply, NewTopic, Retention, TopicChange, TopicState, labels};
 use crate::ids::TopicId;
-use crate::limits::{
-    CLUSTER_PARTITIONS_MAX, MESSAGE_BYTES_CAP, PARTITIONS_MAX, REPLICATION_FACTOR_DEFAULT, REPLICATION_FACTOR_MAX,
-    TOPICS_MAX,
-};
+use crate::limits::{MESSAGE_BYTES_CAP, PARTITIONS_MAX, REPLICATION_FACTOR_DEFAULT, REPLICATION_FACTOR_MAX};
+use crate::meta::shares::SharedLimit;
 use crate::names::TopicName;
 
 /// Number of low bits of a topic id that are taken from the cluster id.
@@ -247,11 +245,12 @@ impl MetaMachine {
 
     pub(super) fn check_capacity(&self, partitions: u32) -> Result<(), MetaRejected> {
         let counted = || self.topics.values().filter(|topic| topic.name.counts_against_limits());
-        if counted().count() >= TOPICS_MAX {
-            return Err(MetaRejected::TooManyTopics { limit: TOPICS_MAX as u64 });
+        let limit = self.total(SharedLimit::Topics);
+        if counted().count() as u64 >= limit {
+            return Err(MetaRejected::TooManyTopics { limit });
         }
         let existing: usize = counted().map(|t| t.partitions.len()).sum();
-        if existing + partitions as usize > CLUSTER_PARTITIONS_MAX {
+        if existing as u64 + u64::from(partitions) > self.total(SharedLimit::Partitions) {
             return Err(MetaRejected::ClusterPartitionsFull { existing: existing as u64, asked: partitions });
         }
         Ok(())

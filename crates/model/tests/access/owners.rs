@@ -11,12 +11,12 @@ use quorate_model::{
 
 use super::*;
 
-fn attributed(by: &str, adopts: bool, command: &MetaCommand) -> MetaCommand {
+pub(super) fn attributed(by: &str, adopts: bool, command: &MetaCommand) -> MetaCommand {
     let audited = AuditedCommand::new(String::new(), String::new(), 0, command);
     MetaCommand::Attributed(audited, Attribution { identities: by.split_whitespace().map(caller).collect(), adopts })
 }
 
-fn topic(name: &str, partitions: u32) -> MetaCommand {
+pub(super) fn topic(name: &str, partitions: u32) -> MetaCommand {
     MetaCommand::CreateTopic(NewTopic {
         time_ms: 0,
         request_id: String::new(),

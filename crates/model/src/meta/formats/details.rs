@@ -11,10 +11,11 @@ use crate::codec::{self, CodecError};
 use crate::command::MetaCommand;
 use crate::controls::{ControlsChange, DeliveryControls};
 use crate::ids::{NodeId, SubscriptionId, TopicId};
-use crate::limits::{CHECKPOINT_BYTES_MAX, PUSH_BYTES_MAX};
+use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::meta::catalog::{CatalogCommand, ResourceChange};
 use crate::meta::formats::parts::Parts;
 use crate::meta::kafka_settings::SettingsByTopic;
+use crate::meta::shares::SharedLimit;
 use crate::meta::{
     ClusterMap, MetaMachine, MetaRejected, MetaReply, NewSubscription, RouteCommand, SubscriptionChange,
     SubscriptionInfo, SubscriptionRejected, TopicState,
@@ -235,7 +236,7 @@ impl MetaMachine {
         controls.check(is_route || present.is_some_and(|id| self.routes.contains_key(&id)))?;
         let others = self.details.controls.iter().filter(|(id, _)| Some(**id) != present);
         let (others, bytes) = (others.map(|(_, it)| it.push_bytes()).sum::<u64>(), controls.push_bytes());
-        if others + bytes > PUSH_BYTES_MAX {
+        if others + bytes > self.total(SharedLimit::PushBytes) {
             return Err(SubscriptionRejected::PushFull { bytes: others + bytes });
         }
         Ok(controls)

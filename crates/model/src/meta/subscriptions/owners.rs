@@ -231,11 +231,15 @@ impl MetaMachine {
 
     /// Upper estimate of the owners' size in a checkpoint.
     pub(in crate::meta) fn owners_bytes(&self) -> u64 {
+        self.owners.keys().map(|id| self.owners_bytes_of(*id)).sum()
+    }
+
+    /// The part of [`MetaMachine::owners_bytes`] that one subscription takes.
+    pub(in crate::meta) fn owners_bytes_of(&self, subscription: SubscriptionId) -> u64 {
         const OVERHEAD_BYTES: usize = 24;
         let names = |owner: &Owner| std::iter::once(&owner.caller).chain(&owner.group).map(Caller::name_bytes).sum();
-        let bytes =
-            self.owners.values().flat_map(BTreeMap::values).map(names).map(|names: usize| names + OVERHEAD_BYTES);
-        bytes.sum::<usize>() as u64
+        let owners = self.owners.get(&subscription).into_iter().flat_map(BTreeMap::values);
+        owners.map(names).map(|names: usize| names + OVERHEAD_BYTES).sum::<usize>() as u64
     }
 
     /// Drops the owners for topics that their subscription no longer accesses.

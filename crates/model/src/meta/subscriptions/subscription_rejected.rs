@@ -4,9 +4,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{SubscriptionId, TopicId};
 use crate::limits::{
-    ACK_DEADLINE_MS_MAX, ACK_DEADLINE_MS_MIN, DELIVERY_ATTEMPTS_MAX, FILTER_BYTES_MAX, PUSH_BYTES_MAX, ROUTE_BYTES_MAX,
-    ROUTE_DESTINATIONS_MAX, ROUTE_WEIGHT_MAX, SUBSCRIPTIONS_BYTES_MAX,
+    ACK_DEADLINE_MS_MAX, ACK_DEADLINE_MS_MIN, DELIVERY_ATTEMPTS_MAX, FILTER_BYTES_MAX, ROUTE_BYTES_MAX,
+    ROUTE_DESTINATIONS_MAX, ROUTE_WEIGHT_MAX,
 };
+use crate::meta::shares::SharedLimit;
 use crate::names::{SubscriptionName, TopicName};
 use crate::period::Period;
 use crate::policy::PolicyError;
@@ -101,10 +102,7 @@ pub enum SubscriptionRejected {
         limit: u64,
     },
     /// All subscriptions together would exceed their size limit.
-    #[error(
-        "the subscription takes up {bytes} bytes, and there is room for {room}: \
-         all subscriptions together may take up {SUBSCRIPTIONS_BYTES_MAX}"
-    )]
+    #[error("the subscription takes up {bytes} bytes, and the limit of all subscriptions leaves room for {room}")]
     NoRoom {
         /// The size of this subscription.
         bytes: u64,
@@ -178,7 +176,7 @@ pub enum SubscriptionRejected {
         field: String,
     },
     /// All push destinations together would exceed their size limit.
-    #[error("the URLs and secrets of all push subscriptions would have {bytes} bytes, the limit is {PUSH_BYTES_MAX}")]
+    #[error("the URLs and secrets of all push subscriptions would have {bytes} bytes, the limit is {}", SharedLimit::PushBytes.total_below(*.bytes))]
     PushFull {
         /// Their size with this one.
         bytes: u64,
@@ -271,7 +269,9 @@ impl SubscriptionRejected {
             SubscriptionRejected::NoRoute { name } => vec![("subscription", name.to_string())],
             SubscriptionRejected::Control { field, value, limit, .. } => bounded(field, *value, *limit),
             SubscriptionRejected::NotForRoutes { field: name } => vec![field(name)],
-            SubscriptionRejected::PushFull { bytes } => bounded("push", *bytes, PUSH_BYTES_MAX),
+            SubscriptionRejected::PushFull { bytes } => {
+                bounded("push", *bytes, SharedLimit::PushBytes.total_below(*bytes))
+            }
         }
     }
 }

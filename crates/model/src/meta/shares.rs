@@ -1,0 +1,169 @@
+//! Keeps one caller of a closed cluster from filling the metadata (ADR 0094).
+//!
+//! A caller's use is that of the names under which it may create resources. From [`SHARES_LEVEL`] on, each limit is a
+//! third higher, so that a caller who is alone still gets what it got before.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::catalog::Kind;
+use super::{MetaMachine, MetaRejected};
+use crate::access::{AccessMode, Caller, Permission};
+use crate::level::SHARES_LEVEL;
+use crate::limits::{
+    CATALOG_BYTES_MAX, CLUSTER_PARTITIONS_MAX, OWNERS_BYTES_MAX, PUSH_BYTES_MAX, SUBSCRIPTIONS_BYTES_MAX,
+    SUBSCRIPTIONS_MAX, TOPICS_MAX,
+};
+use crate::reason::Reason;
+
+/// A caller may use this multiple of what is still free.
+pub const USED_PER_FREE: u64 = 3;
+
+/// Whether a caller that uses `own` has more than its share of a limit, of which all callers together use `all`.
+pub fn exceeds_share(own: u64, all: u64, limit: u64) -> bool {
+    own > limit.saturating_sub(all).saturating_mul(USED_PER_FREE)
+}
+
+/// A limit of the metadata that callers share. Replies contain it, so a new variant goes at the end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SharedLimit {
+    /// The number of topics.
+    Topics,
+    /// The number of partitions.
+    Partitions,
+    /// The number of subscriptions.
+    Subscriptions,
+    /// The size of the subscriptions' definitions.
+    SubscriptionBytes,
+    /// The size of the names of the subscriptions' owners.
+    OwnerBytes,
+    /// The size of the URLs and secrets of push subscriptions.
+    PushBytes,
+    /// The part of the catalog that schemas and snapshots may fill. The rest is reserved for topics and subscriptions.
+    SchemaBytes,
+    /// The size of the catalog.
+    CatalogBytes,
+}
+
+impl SharedLimit {
+    /// All limits.
+    pub const ALL: [Self; 8] = [
+        Self::Topics,
+        Self::Partitions,
+        Self::Subscriptions,
+        Self::SubscriptionBytes,
+        Self::OwnerBytes,
+        Self::PushBytes,
+        Self::SchemaBytes,
+        Self::CatalogBytes,
+    ];
+
+    /// The limit for all callers together, in a cluster of this feature level.
+    pub fn total(self, level: u32) -> u64 {
+        let alone = match self {
+            Self::Topics => TOPICS_MAX as u64,
+            Self::Partitions => CLUSTER_PARTITIONS_MAX as u64,
+            Self::Subscriptions => SUBSCRIPTIONS_MAX as u64,
+            Self::SubscriptionBytes => SUBSCRIPTIONS_BYTES_MAX,
+            Self::OwnerBytes => OWNERS_BYTES_MAX,
+            Self::PushBytes => PUSH_BYTES_MAX,
+            Self::SchemaBytes => CATALOG_BYTES_MAX / 4 * 3,
+            Self::CatalogBytes => CATALOG_BYTES_MAX,
+        };
+        if level >= SHARES_LEVEL { alone + alone.div_ceil(USED_PER_FREE) } else { alone }
+    }
+
+    /// The total that has refused `wanted`, for the replies that don't carry it.
+    pub(super) fn total_below(self, wanted: u64) -> u64 {
+        self.total(if wanted > self.total(SHARES_LEVEL) { SHARES_LEVEL } else { SHARES_LEVEL - 1 })
+    }
+
+    pub(super) fn reason(self) -> Reason {
+        match self {
+            Self::Topics => Reason::TooManyTopics,
+            Self::Partitions => Reason::TooManyPartitions,
+            Self::Subscriptions | Self::SubscriptionBytes | Self::OwnerBytes | Self::PushBytes => {
+                Reason::TooManySubscriptions
+            }
+            Self::SchemaBytes | Self::CatalogBytes => Reason::CatalogFull,
+        }
+    }
+}
+
+impl fmt::Display for SharedLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Topics => "the cluster's topics",
+            Self::Partitions => "the cluster's partitions",
+            Self::Subscriptions => "the cluster's subscriptions",
+            Self::SubscriptionBytes => "the bytes of subscription definitions",
+            Self::OwnerBytes => "the bytes of owners' names",
+            Self::PushBytes => "the bytes of push URLs and secrets",
+            Self::SchemaBytes => "the bytes of schemas and snapshots",
+            Self::CatalogBytes => "the bytes of the catalog",
+        })
+    }
+}
+
+impl MetaMachine {
+    /// The limit for all callers together.
+    pub(super) fn total(&self, limit: SharedLimit) -> u64 {
+        limit.total(self.nodes.level)
+    }
+
+    /// Checks a caller's shares after its change. A use that is already beyond its share may stay, but not grow.
+    pub(super) fn check_shares(&self, before: &MetaMachine, identities: &[Caller]) -> Result<(), MetaRejected> {
+        let Some(caller) = identities.first() else { return Ok(()) };
+        let is_own =
+            |permission, name: &str| identities.iter().any(|it| self.access.allows(it, permission, name).is_some());
+        // Only a grant for all names matches the empty one. Such a caller has no others.
+        if self.nodes.level < SHARES_LEVEL
+            || self.access.mode != AccessMode::Closed
+            || is_own(Permission::TopicsCreate, "")
+        {
+            return Ok(());
+        }
+        for limit in SharedLimit::ALL {
+            let counted = if limit == SharedLimit::SchemaBytes { SharedLimit::CatalogBytes } else { limit };
+            let (all, total) = (self.used(counted, &|_, _| true), self.total(limit));
+            if !exceeds_share(all, all, total) {
+                continue;
+            }
+            let wanted = self.used(limit, &is_own);
+            if exceeds_share(wanted, all, total) && wanted > before.used(limit, &is_own) {
+                let free = total.saturating_sub(all);
+                return Err(MetaRejected::ShareExceeded { caller: caller.to_string(), limit, wanted, free });
+            }
+        }
+        Ok(())
+    }
+
+    /// What the resources with the accepted names use of a limit. `is_own` gets the permission to create each.
+    fn used(&self, limit: SharedLimit, is_own: &dyn Fn(Permission, &str) -> bool) -> u64 {
+        let topics = self.topics.values().filter(|it| it.name.counts_against_limits());
+        let topics = topics.filter(|it| is_own(Permission::TopicsCreate, it.name.as_str()));
+        let subscriptions = self.subscriptions.by_name.values();
+        let subscriptions = subscriptions.filter(|it| is_own(Permission::SubscriptionsCreate, it.name.as_str()));
+        let documents = |kind: Kind, permission| self.catalog.bytes_of(kind, |name| is_own(permission, name));
+        let schemas = || {
+            documents(Kind::Schema, Permission::TopicsCreate)
+                + documents(Kind::Snapshot, Permission::SubscriptionsCreate)
+        };
+        match limit {
+            SharedLimit::Topics => topics.count() as u64,
+            SharedLimit::Partitions => topics.map(|it| it.partitions.len() as u64).sum(),
+            SharedLimit::Subscriptions => subscriptions.count() as u64,
+            SharedLimit::SubscriptionBytes => subscriptions.map(|it| it.bytes()).sum(),
+            SharedLimit::OwnerBytes => subscriptions.map(|it| self.owners_bytes_of(it.id)).sum(),
+            SharedLimit::PushBytes => {
+                subscriptions.filter_map(|it| self.details.controls.get(&it.id)).map(|it| it.push_bytes()).sum()
+            }
+            SharedLimit::SchemaBytes => schemas(),
+            SharedLimit::CatalogBytes => {
+                let settings = documents(Kind::Subscription, Permission::SubscriptionsCreate);
+                schemas() + settings + documents(Kind::Topic, Permission::TopicsCreate)
+            }
+        }
+    }
+}

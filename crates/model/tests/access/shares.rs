@@ -1,0 +1,77 @@
+//! The callers' shares of the metadata's limits.
+
+use quorate_model::Reason;
+use quorate_model::meta::catalog::{CatalogCommand, Kind};
+use quorate_model::meta::shares::SharedLimit;
+
+use super::owners::{attributed, topic};
+use super::*;
+
+/// A closed cluster of this feature level, in which `key:a` and `key:b` own their prefixes.
+fn teams(level: u32) -> Cluster {
+    let mut cluster = Cluster::new();
+    let (client_address, peer_address, zone) = ("a:1".to_owned(), "a:2".to_owned(), String::new());
+    let info = NodeInfo { client_address, peer_address, store_id: 1, zone, level };
+    cluster.apply(&MetaCommand::Node(NodeCommand::Register { node: NodeId::new(1), info })).unwrap();
+    cluster.key("", "admin", 1).unwrap();
+    for (caller, role, names) in
+        [("key:admin", Role::Admin, "*"), ("key:a", Role::Owner, "a.*"), ("key:b", Role::Owner, "b.*")]
+    {
+        cluster.grant("", caller, role, names).unwrap();
+    }
+    cluster.change("key:admin", AccessChange::SetMode(AccessMode::Closed)).unwrap();
+    cluster
+}
+
+/// Creates resources until the team is refused. Returns their number, and the refusal.
+fn fill(cluster: &mut Cluster, team: &str, command: impl Fn(&str) -> MetaCommand) -> (usize, MetaRejected) {
+    let create = |number| attributed(&format!("key:{team}"), false, &command(&format!("{team}.n{number}")));
+    (0..).find_map(|number| Some((number, cluster.apply(&create(number)).err()?))).unwrap()
+}
+
+fn schema(name: &str, expected: Option<u64>, bytes: Option<usize>) -> MetaCommand {
+    let (name, bytes) = (name.to_owned(), bytes.map(|bytes| vec![0; bytes]));
+    MetaCommand::Catalog(Box::new(CatalogCommand {
+        kind: Kind::Schema,
+        name,
+        expected,
+        bytes,
+        owner: None,
+        change: None,
+    }))
+}
+
+#[test]
+fn a_team_gets_as_many_schemas_as_before_and_leaves_room_for_another_from_level_5_on() {
+    let filled = |level| {
+        let mut cluster = teams(level);
+        let [a, b] = ["a", "b"].map(|team| fill(&mut cluster, team, |name| schema(name, None, Some(250_000))));
+        (cluster, a, b.0)
+    };
+    let ((_, alone, none), (mut cluster, shared, some)) = (filled(4), filled(5));
+    assert_eq!((alone.0, none, shared.0, some), (25, 0, 25, 6));
+    assert!(matches!(alone.1, MetaRejected::CatalogFull { .. }));
+    assert_eq!(shared.1.reason(), Reason::CatalogFull);
+    assert!(shared.1.to_string().starts_with("key:a would have 6501"), "{}", shared.1);
+
+    let version = cluster.0.as_meta().unwrap().cluster_map().catalog.get(Kind::Schema, "a.n0").unwrap().version;
+    let by_a = |bytes| attributed("key:a", false, &schema("a.n0", Some(version), bytes));
+    assert!(cluster.apply(&by_a(Some(250_001))).is_err(), "a team beyond its share gets no more");
+    cluster.apply(&by_a(Some(200_000))).expect("but it can free some");
+    cluster.apply(&attributed("key:admin", false, &schema("shared", None, Some(400_000)))).unwrap();
+}
+
+#[test]
+fn a_team_gets_as_many_partitions_as_before_and_leaves_room_for_another() {
+    let mut cluster = teams(5);
+    let [a, b] = ["a", "b"].map(|team| fill(&mut cluster, team, |name| topic(name, 1_000)));
+    assert_eq!((a.0, a.1.reason(), b.0), (100, Reason::TooManyPartitions, 25));
+}
+
+#[test]
+fn a_caller_that_is_alone_gets_what_each_limit_was_at_level_4() {
+    for limit in SharedLimit::ALL {
+        let is_over = |own| quorate_model::meta::shares::exceeds_share(own, own, limit.total(5));
+        assert!(!is_over(limit.total(4)) && is_over(limit.total(4) + 1), "{limit}");
+    }
+}
