@@ -59,6 +59,7 @@ impl Broker {
         client_runtime: tokio::runtime::Handle,
     ) -> Self {
         let dispatch = Arc::new(Dispatch::new(Arc::clone(cluster), client_runtime));
+        cluster.router.groups().set_before_transfer(Arc::<Dispatch>::downgrade(&dispatch));
         Self {
             cluster: Arc::clone(cluster),
             access: Arc::new(AccessControl::new(Arc::clone(cluster), &settings.limits)),

@@ -25,6 +25,17 @@ use crate::session::{self, Session};
 
 pub use self::cluster_id::SameCluster;
 pub use self::service::Responses;
+pub use crate::access::shares::{Claim, Share};
+
+/// The share of a request's caller in the node's limits. Call it after the request's token is verified.
+pub fn share_of<B>(broker: &Broker, request: &http::Request<B>) -> Share {
+    let map = broker.cluster.map.current();
+    if map.access.mode == AccessMode::Closed {
+        Caller::of_parts(request.headers(), request.extensions()).share(&map, &broker.cluster.shares)
+    } else {
+        Share::default()
+    }
+}
 
 /// The caller of a request whom this node doesn't know, in a closed cluster.
 #[derive(Clone)]

@@ -13,6 +13,7 @@ use quorate_model::{AUDIT_TOPIC, ClusterMap, SubscriptionInfo, TopicState};
 use tonic::Request;
 
 use super::quotas::Throttle;
+use super::shares::{Share, Shares};
 use super::tokens::{Token, TokenError, VerifiedToken};
 use crate::error::ApiError;
 use crate::net::connections::Connection;
@@ -151,6 +152,12 @@ impl Caller {
     /// The key that this caller's load is attributed to.
     pub(crate) fn fairness_key(&self, map: &ClusterMap) -> FairnessKey {
         self.identity(map).map_or(FairnessKey::Address(self.address), FairnessKey::Named)
+    }
+
+    /// The caller's share of a node's limits. Only a closed cluster tells callers apart.
+    pub(crate) fn share(&self, map: &ClusterMap, shares: &Shares) -> Share {
+        let identity = (map.access.mode == AccessMode::Closed).then(|| self.identity(map)).flatten();
+        identity.map(|identity| shares.of(&identity.to_string())).unwrap_or_default()
     }
 
     /// The caller's identity; `None` if it is unauthenticated.

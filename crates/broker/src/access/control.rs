@@ -13,6 +13,7 @@ use super::activity::ActivityLog;
 use super::caller::FairnessKey;
 use super::fairness::{Fairness, InFlight};
 use super::needs::{Needs, Refusal, judge};
+use super::pacing::Pacing;
 use super::quotas::{Charges, Quotas};
 use super::refusals::Refusals;
 use crate::access::caller::Caller;
@@ -32,6 +33,7 @@ pub(crate) struct AccessControl {
     pub(crate) activity: ActivityLog,
     pub(crate) quotas: Quotas,
     fairness: Arc<Fairness>,
+    pub(crate) pacing: Pacing,
     refreshes: Mutex<Refreshes>,
     /// Whether this node has refreshed its keys and grants since it started.
     is_up_to_date: AtomicBool,
@@ -54,6 +56,7 @@ impl AccessControl {
             activity: ActivityLog::default(),
             quotas: Quotas::default(),
             fairness: Fairness::new(limits.in_flight_bytes, limits.in_flight_requests),
+            pacing: Pacing::default(),
             refreshes: Mutex::default(),
             is_up_to_date: AtomicBool::default(),
         }
@@ -89,7 +92,12 @@ impl AccessControl {
 
     /// Counts a request against a caller's share of what the node may have in flight.
     pub(crate) fn fair_share(&self, fairness_key: &FairnessKey, bytes: usize) -> Result<InFlight, ApiError> {
-        self.fairness.admit(fairness_key, bytes).map_err(ApiError::over_fair_share)
+        self.fairness.admit(fairness_key, bytes).map_err(|overload| {
+            if let FairnessKey::Named(caller) = fairness_key {
+                self.cluster.shares.note_reached(&caller.to_string(), &overload.setting);
+            }
+            ApiError::over_fair_share(overload)
+        })
     }
 
     /// Checks the quotas for messages to several topics, each given with its size.

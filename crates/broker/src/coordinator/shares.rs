@@ -19,8 +19,6 @@ use tracing::warn;
 use super::Led;
 use crate::access::caller::{Caller, FairnessKey};
 
-const USED_PER_FREE: usize = 3;
-
 /// For how long a caller's size is remembered. Measuring it visits all groups.
 const MEASURED_FOR: Duration = Duration::from_secs(1);
 
@@ -38,7 +36,7 @@ struct Measured {
 }
 
 fn exceeds_share(own: usize, all: usize, limit: usize) -> bool {
-    own > USED_PER_FREE * limit.saturating_sub(all)
+    quorate_model::meta::shares::exceeds_share(own as u64, all as u64, limit as u64)
 }
 
 impl Led {
@@ -99,6 +97,9 @@ impl Led {
     }
 
     fn log_refusal(&self, caller: &Caller, of: &str, wanted: usize) {
+        if let Some(caller) = caller.identity(&self.cluster.map.current()) {
+            self.cluster.shares.note_reached(&caller.to_string(), &format!("a coordinator's {of}"));
+        }
         if let Some(times) = self.shares.refusals.note(0, of) {
             let caller = caller.identity(&self.cluster.map.current()).map(|it| it.to_string());
             let partition = self.partition.label();

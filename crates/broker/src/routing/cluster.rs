@@ -51,6 +51,7 @@ pub(crate) struct Cluster {
     pub(crate) cleanup: crate::status::cleanup::CleanupStatus,
     pub(crate) admission: Admission,
     pub(crate) reads: Reads,
+    pub(crate) shares: crate::access::shares::Shares,
     pub(crate) blobs: crate::blobs::Blobs,
     /// `None`: the node has no `tier.store`.
     pub(crate) tier: Option<Arc<crate::tier::TierStore>>,
@@ -341,7 +342,7 @@ impl Cluster {
             match leader {
                 Leader::Local(group) => fetch::local(group, partition.label(), options.clone()).await,
                 Leader::Remote(leader, _) => {
-                    let client = self.peers.client(leader.node, Traffic::Records);
+                    let client = self.peers.client(leader.node, options.reads.traffic());
                     let client = client.ok_or_else(|| ApiError::no_leader(&partition.label()))?;
                     fetch::remote(leader.node, client, fetch_request(partition, options), &options.reads).await
                 }
@@ -373,7 +374,7 @@ impl Cluster {
         });
         let mut last = ApiError::no_leader(&partition.label());
         for node in nodes.into_iter().filter(|node| *node != self.node) {
-            let Some(client) = self.peers.client(node, Traffic::Records) else { continue };
+            let Some(client) = self.peers.client(node, options.reads.traffic()) else { continue };
             match fetch::remote(node, client, fetch_request(partition, options), &options.reads).await {
                 Err(error) if error.is_about_replicas() => last = error,
                 other => return other,
@@ -407,6 +408,9 @@ fn fetch_request(partition: &Partition, options: &FetchOptions) -> quorate_proto
         uncommitted: options.uncommitted,
         seen_compacted_offset: options.seen_compacted.map(quorate_model::Offset::get),
         local: options.consistency == Consistency::Local,
+        caller: options.reads.caller().to_owned(),
+        is_stream: options.reads.is_stream(),
+        part_bytes: options.reads.forwarded_part_bytes(),
     }
 }
 

@@ -41,7 +41,11 @@ impl Session {
             let identities = self.caller.identities(&self.cluster.map.current()).into_owned();
             MetaCommand::Attributed(audited, Attribution { identities, adopts })
         };
-        self.cluster.change(&command, deadline).await
+        self.cluster.change(&command, deadline).await.inspect_err(|error| {
+            if let Some((caller, limit)) = error.fact("caller").zip(error.fact("share_of")) {
+                self.cluster.shares.note_reached(caller, limit);
+            }
+        })
     }
 
     /// Refreshes the map if the caller's key is unknown. An open cluster doesn't check keys, so this node may not have

@@ -188,8 +188,9 @@ impl Session {
         });
         let asked = usize::try_from(u64::from(partitions) * u64::from(factor)).unwrap_or(usize::MAX);
         let limit = self.broker.partitions_per_node;
-        if held.saturating_add(asked) <= limit.saturating_mul(nodes) {
-            return Ok(());
+        let (all, total) = (held.saturating_add(asked), limit.saturating_mul(nodes));
+        if all <= total {
+            return self.check_replica_share(&map, asked, (all, total));
         }
         let text = format!(
             "partitions: {partitions} with {factor} replicas each; the {nodes} nodes hold {held} replicas, and \
@@ -353,7 +354,7 @@ impl Session {
             unavailable: offsets.is_err(),
             deleted_messages: known.deleted,
             removed_before_offset: known.removed_before_offset,
-            cleanup: known.cleanup.map(|status| self.visible_cleanup(status)),
+            cleanup: known.cleanup.map(|status| self.visible_cleanup(partition.topic.as_str(), status)),
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use quorate_broker::grpc::{Claim, Share};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::frames::FRAME_BYTES_MAX;
@@ -27,6 +28,7 @@ pub(super) struct Reservation<'a> {
     used: &'a AtomicUsize,
     bytes: usize,
     _share: Option<SemaphorePermit<'a>>,
+    _claim: Claim,
 }
 
 impl Budget {
@@ -35,15 +37,19 @@ impl Budget {
         Self { share: Semaphore::new((limit - limit / 4).max(FRAME_BYTES_MAX)), limit, used }
     }
 
-    /// Waits until a frame of at most [`FRAME_BYTES_MAX`] fits.
-    pub(super) async fn reserve(&self, bytes: usize) -> Reservation<'_> {
+    /// Waits until a frame of at most [`FRAME_BYTES_MAX`] fits. A caller that has its share waits outside the queue.
+    pub(super) async fn reserve(&self, bytes: usize, caller: &Share) -> Reservation<'_> {
+        let mut claim = caller.claim("the Kafka requests of limits.receive_bytes");
+        while !claim.resize(bytes, self.share.available_permits()) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
         // The semaphore is never closed.
         let share = self.share.acquire_many(u32::try_from(bytes).unwrap_or(u32::MAX)).await.ok();
         let add = |used: usize| Some(used + bytes).filter(|total| *total <= self.limit);
         while self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Reservation { used: &self.used, bytes, _share: share }
+        Reservation { used: &self.used, bytes, _share: share, _claim: claim }
     }
 }
 
@@ -64,9 +70,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_waits_for_its_share_and_for_the_memory_of_other_protocols() {
         let used = Arc::new(AtomicUsize::new(0));
+        let anybody = Share::default();
         let budget = Budget::new(40 * MIB, Arc::clone(&used));
-        let fits = async |bytes| timeout(Duration::from_secs(60), budget.reserve(bytes)).await.is_ok();
-        let first = budget.reserve(20 * MIB).await;
+        let fits = async |bytes| timeout(Duration::from_secs(60), budget.reserve(bytes, &anybody)).await.is_ok();
+        let first = budget.reserve(20 * MIB, &anybody).await;
         assert!(fits(10 * MIB).await && !fits(10 * MIB + 1).await, "three quarters");
 
         used.fetch_add(15 * MIB, Ordering::Relaxed);

@@ -168,8 +168,11 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         let length = self.frames.length(if is_unknown { UNKNOWN_FRAME_BYTES_MAX } else { FRAME_BYTES_MAX }).await?;
         // Heartbeats must not wait behind large requests, and unknown callers must not take the memory of known ones.
         let shared = self.shared;
-        let reservation =
-            if is_unknown || length <= BUFFER_BYTES { None } else { Some(shared.budget.reserve(length).await) };
+        let share = (!is_unknown && length > BUFFER_BYTES).then(|| self.principal.session(false).share());
+        let reservation = match share {
+            Some(share) => Some(shared.budget.reserve(length, &share).await),
+            None => None,
+        };
         Ok((permit, self.frames.content(length).await?, reservation))
     }
 
@@ -182,6 +185,7 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         record: Record,
     ) -> Result<(), Closing> {
         let call = self.call(Api::Produce, header).await?;
+        call.session.await_turn().await;
         let request: ProduceRequest = decode_request(call.version, body)?;
         let (version, is_answered) = (call.version, request.acks != 0);
         let submitted: BoxFuture<'_, _> = Box::pin(handlers::produce(&call, &mut self.producing, request));

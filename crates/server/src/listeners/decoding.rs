@@ -23,6 +23,7 @@ use http_body::Frame;
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use quorate_broker::ApiError;
+use quorate_broker::grpc::{Claim, Share};
 use quorate_broker::limits::{DECODED_REQUEST_BYTES_MAX, SMALL_REQUEST_BYTES};
 use quorate_broker::memory::{MemoryPool, Reservation};
 use quorate_broker::metrics::Metrics;
@@ -38,6 +39,9 @@ use crate::config::LimitsConfig;
 
 /// The setting that refusals name.
 const SETTING: &str = "limits.receive_bytes";
+
+/// The limit that a caller has a share of.
+const SHARE: &str = "the decoded requests of limits.receive_bytes";
 
 /// Whether the gRPC method with this path has one request and one response, and is thus no stream.
 pub(super) fn is_call(path: &str) -> bool {
@@ -62,15 +66,18 @@ impl DecodingLimits {
 /// The memory of one request. Clones share it, and the last one releases it.
 #[derive(Clone)]
 struct Charge {
-    reservation: Arc<Mutex<Reservation>>,
+    /// The bytes in the node's total, and in the caller's share.
+    counted: Arc<Mutex<(Reservation, Claim)>>,
+    pool: MemoryPool,
     refused: IntCounter,
     is_pubsub: bool,
 }
 
 impl Charge {
-    fn new(limits: &DecodingLimits, path: &str) -> Self {
-        let reservation = Arc::new(Mutex::new(limits.pool.reserve()));
-        Self { reservation, refused: limits.refused.clone(), is_pubsub: path.starts_with("/google.") }
+    fn new(limits: &DecodingLimits, path: &str, share: &Share) -> Self {
+        let counted = Arc::new(Mutex::new((limits.pool.reserve(), share.claim(SHARE))));
+        let (pool, refused) = (limits.pool.clone(), limits.refused.clone());
+        Self { counted, pool, refused, is_pubsub: path.starts_with("/google.") }
     }
 
     /// Sets the size. Small requests aren't counted: `limits.requests` limits their number.
@@ -78,14 +85,19 @@ impl Charge {
         if bytes > DECODED_REQUEST_BYTES_MAX {
             return Err(too_large("decoded", DECODED_REQUEST_BYTES_MAX));
         }
-        let mut reservation = self.reservation.lock();
+        let (reservation, claim) = &mut *self.counted.lock();
         let bytes = if bytes <= SMALL_REQUEST_BYTES { 0 } else { bytes };
-        if bytes == reservation.bytes() || reservation.resize(bytes) {
+        let error = if !claim.resize(bytes, self.pool.free()) {
+            claim.refusal(reservation.limit()).with("limit_name", &SETTING)
+        } else if bytes == reservation.bytes() || reservation.resize(bytes) {
             return Ok(());
-        }
+        } else {
+            ApiError::from(Overload::new(SETTING, reservation.limit()))
+        };
         reservation.resize(0);
+        claim.resize(0, 0);
         self.refused.inc();
-        let status = ApiError::from(Overload::new(SETTING, reservation.limit())).into_status();
+        let status = error.into_status();
         Err(if self.is_pubsub { quorate_pubsub::retryable(status) } else { status })
     }
 }
@@ -119,12 +131,12 @@ impl<S: Service<Request<Body>, Future: Send + 'static>> Service<Request<Body>> f
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (mut parts, mut body) = request.into_parts();
-        let path = parts.uri.path();
+        let (path, share) = (parts.uri.path(), parts.extensions.get::<Share>().cloned().unwrap_or_default());
         if parts.headers.get("grpc-encoding").is_some_and(|encoding| encoding == "gzip") {
-            body = gzip::decompressed(body, Charge::new(&self.limits, path), parts.extensions.get().cloned());
+            body = gzip::decompressed(body, Charge::new(&self.limits, path, &share), parts.extensions.get().cloned());
             parts.headers.remove("grpc-encoding");
         }
-        let (method, charge) = (SHAPES.method(path), Charge::new(&self.limits, path));
+        let (method, charge) = (SHAPES.method(path), Charge::new(&self.limits, path, &share));
         let body = Scanned { body, scanner: Scanner::new(method), is_stream: method.is_stream, charge: charge.clone() };
         let responding = self.inner.call(Request::from_parts(parts, Body::new(body)));
         async move {

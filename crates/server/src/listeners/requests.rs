@@ -1,40 +1,42 @@
 //! Limits the requests of clients to any service: how many are open on the node and on a connection, how much memory
 //! partially received messages take, and how long a message may take to arrive.
 
+mod answer;
 mod arriving;
 mod rest;
 
 use std::convert::Infallible;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::header::AUTHORIZATION;
 use http::{HeaderValue, Method, Request, Response, Version};
-use http_body::{Frame, SizeHint};
-use quorate_broker::ApiError;
 use quorate_broker::connections::{Connection, OpenRequest, RequestKind};
+use quorate_broker::grpc::{Claim, Share, share_of};
 use quorate_broker::limits::REQUEST_TIME_MAX;
 use quorate_broker::metrics::Metrics;
 use quorate_broker::metrics::calls::{RequestLine, log_access};
 use quorate_broker::tokens::{self, Tokens, VerifiedToken};
+use quorate_broker::{ApiError, Broker};
 use quorate_consensus::Overload;
 use quorate_model::Reason;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
+use tonic::Code;
 use tonic::body::Body;
-use tonic::{Code, Status};
 use tower::{Layer, Service};
 
+use self::answer::Answer;
 use self::arriving::{Arriving, LastArrival, RECEIVE_BYTES, Receiving};
 use self::rest::Received;
 use super::decoding;
 use crate::config::LimitsConfig;
+
+const REQUESTS: &str = "limits.requests";
 
 /// A node's limits on requests. Clones share the counts.
 #[derive(Clone)]
@@ -48,6 +50,8 @@ pub(crate) struct RequestBounds {
     /// `None`: no tokens of an identity provider are accepted.
     tokens: Option<Arc<Tokens>>,
     draining: CancellationToken,
+    /// `None` in a gateway process, which doesn't know the callers.
+    broker: Option<Arc<Broker>>,
 }
 
 impl RequestBounds {
@@ -61,7 +65,32 @@ impl RequestBounds {
         let receiving = Receiving { bytes: Arc::default(), limit: limits.receive_bytes, refused };
         let open = Arc::new(Semaphore::new(limits.requests));
         let streams = Arc::new(Semaphore::new(limits.requests - limits.requests / 4));
-        Self { open, streams, receiving: Arc::new(receiving), limits, metrics, tokens, draining }
+        Self { open, streams, receiving: Arc::new(receiving), limits, metrics, tokens, draining, broker: None }
+    }
+
+    /// Limits each caller of a closed cluster to its share.
+    pub(crate) fn with_shares(self, broker: &Arc<Broker>) -> Self {
+        Self { broker: Some(Arc::clone(broker)), ..self }
+    }
+
+    /// Identifies the caller of an admitted request, and counts the request towards its share.
+    fn claim(&self, request: &mut Request<Body>, mut held: Held) -> Result<(Held, Share), ApiError> {
+        self.identify(request);
+        let share = self.broker.as_ref().map(|broker| share_of(broker, request)).unwrap_or_default();
+        let mut claim = |name, permit: &Option<OwnedSemaphorePermit>| match permit {
+            Some(permit) => {
+                let mut claim = share.claim(name);
+                let fits = claim.resize(1, permit.semaphore().available_permits() + 1);
+                held.claims.push(claim);
+                fits
+            }
+            None => true,
+        };
+        if claim(REQUESTS, &held.permits[0]) && claim("the streams of limits.requests", &held.permits[1]) {
+            request.extensions_mut().insert(share.clone());
+            return Ok((held, share));
+        }
+        Err(share.claim(REQUESTS).refusal(self.limits.requests))
     }
 
     /// The bytes that count against `limits.receive_bytes`.
@@ -82,7 +111,7 @@ impl RequestBounds {
         let acquire = |permits: &Arc<Semaphore>| match Arc::clone(permits).try_acquire_owned() {
             Ok(permit) => Ok(Some(permit)),
             Err(_) if is_probe => Ok(None),
-            Err(_) => Err(Overload::new("limits.requests", self.limits.requests)),
+            Err(_) => Err(Overload::new(REQUESTS, self.limits.requests)),
         };
         let stream = if kind == RequestKind::Call { None } else { acquire(&self.streams)? };
         // A health watch beyond the limit of streams must not take the permit of a call.
@@ -93,7 +122,7 @@ impl RequestBounds {
                 || Overload::new("limits.streams_per_connection", usize::try_from(most).unwrap_or(usize::MAX));
             connection.begin(most, kind).ok_or_else(overload)
         });
-        Ok(Held { request: request.transpose()?, _permits: [open, stream] })
+        Ok(Held { request: request.transpose()?, permits: [open, stream], claims: Vec::new() })
     }
 }
 
@@ -121,7 +150,9 @@ fn bearer_token(authorization: &HeaderValue) -> Option<&str> {
 /// Counts a request as open until the last byte of its response.
 struct Held {
     request: Option<OpenRequest>,
-    _permits: [Option<OwnedSemaphorePermit>; 2],
+    /// For the request, and for its stream.
+    permits: [Option<OwnedSemaphorePermit>; 2],
+    claims: Vec<Claim>,
 }
 
 impl<S> Layer<S> for RequestBounds {
@@ -162,10 +193,9 @@ where
             let status = if is_pubsub { quorate_pubsub::retryable(error.into_status()) } else { error.into_status() };
             if is_grpc { status.into_http() } else { quorate_gateway::refusal(&status, is_pubsub, is_head) }
         };
-        let admitted = self.bounds.admit(&request, kind_of(&request, is_grpc));
-        if admitted.is_ok() {
-            self.bounds.identify(&mut request);
-        }
+        let kind = kind_of(&request, is_grpc);
+        let admitted = self.bounds.admit(&request, kind).map_err(ApiError::from);
+        let admitted = admitted.and_then(|held| self.bounds.claim(&mut request, held));
         if !is_grpc {
             let line = RequestLine { method: request.method().clone(), uri: request.uri().clone() };
             request.extensions_mut().insert(Arc::new(line));
@@ -176,10 +206,10 @@ where
             .filter(|_| request.version() < Version::HTTP_2)
             .map(Connection::begin_body);
         let request = request.map(|body| Received::new(body, self.bounds.draining.clone()).holding(open));
-        let held = match admitted {
-            Ok(held) => held,
+        let (held, share) = match admitted {
+            Ok(admitted) => admitted,
             Err(overload) => {
-                self.bounds.metrics.refused(&overload.setting);
+                self.bounds.metrics.refused(overload.fact("limit_name").unwrap_or(REQUESTS));
                 self.bounds.metrics.call_refused(request.uri().path(), Code::ResourceExhausted);
                 let ip = request.extensions().get::<Connection>().and_then(Connection::from);
                 log_access(
@@ -189,7 +219,7 @@ where
                     ip,
                     "",
                 );
-                return std::future::ready(Ok(refuse(overload.into()))).boxed();
+                return std::future::ready(Ok(refuse(overload))).boxed();
             }
         };
         let receiving = Arc::clone(&self.bounds.receiving);
@@ -197,7 +227,7 @@ where
         let request = if !is_grpc && request.method() == Method::PUT && quorate_gateway::is_blob(request.uri().path()) {
             request.map(|body| arrived.follow(body))
         } else {
-            request.map(|body| Body::new(Arriving::new(body, receiving, is_grpc, arrived.clone())))
+            request.map(|body| Body::new(Arriving::new(body, receiving, &share, is_grpc, arrived.clone())))
         };
         let answering = self.inner.call(request);
         async move {
@@ -206,7 +236,10 @@ where
                 // A complete request is answered before its own deadline, which is no later than this.
                 let answer_by = arrived.get() + REQUEST_TIME_MAX;
                 match tokio::time::timeout_at(answer_by, &mut answering).await {
-                    Ok(answer) => return answer.map(|response| response.map(|body| Body::new(Answer { body, held }))),
+                    Ok(answer) => {
+                        let counted = |body| Body::new(Answer::new(body, held, kind == RequestKind::Stream));
+                        return answer.map(|response| response.map(counted));
+                    }
                     // A large request over a slow link is still arriving; `Arriving` ends one that is too slow.
                     Err(_) if arrived.get() + REQUEST_TIME_MAX > answer_by => {}
                     Err(_) => break,
@@ -217,35 +250,5 @@ where
             Ok(refuse(ApiError::new(Reason::DeadlineExceeded, text)))
         }
         .boxed()
-    }
-}
-
-/// A response body that tells its connection whether the client still reads.
-struct Answer {
-    body: Body,
-    held: Held,
-}
-
-impl http_body::Body for Answer {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if let Some(request) = &self.held.request {
-            request.asked();
-        }
-        let polled = Pin::new(&mut self.body).poll_frame(cx);
-        if let (Poll::Ready(Some(Ok(_))), Some(request)) = (&polled, &self.held.request) {
-            request.response_queued();
-        }
-        polled
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
     }
 }

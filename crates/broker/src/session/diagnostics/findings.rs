@@ -96,6 +96,9 @@ impl Session {
             facts.one_replica = with_replicas(1);
         }
         facts.refused_callers = refused_callers;
+        let (shares, own) = (reports.answers.by_node.values().flat_map(|it| &it.reached_shares), self.share());
+        let shares = shares.filter(|it| with_metrics || it.caller == own.caller());
+        facts.reached_shares = shares.map(|it| (it.caller.clone(), it.limit.clone())).collect();
         facts.subscriptions = subscriptions.iter().map(|it| subscription_facts(&map, it, &reports)).collect();
         facts.groups = self.group_facts(&reports);
         if is_whole && self.may(Permission::AccessGet, "") {
@@ -131,7 +134,7 @@ impl Session {
 
     fn cleanup_facts(&self, topic: &TopicState, reports: &Reports) -> Vec<diagnosis::CleanupFacts> {
         let facts = reports.partitions_of(topic.id).filter_map(|partition| {
-            let it = self.visible_cleanup(partition.cleanup.clone()?);
+            let it = self.visible_cleanup(topic.name.as_str(), partition.cleanup.clone()?);
             let at = it.settled_offset.map(|offset| format!(" at offset {offset}")).unwrap_or_default();
             let until = |time: prost_types::Timestamp| {
                 let time_ms = u64::try_from(time.seconds).unwrap_or(0).saturating_mul(1_000);

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use futures::stream::{self, StreamExt};
 use quorate_consensus::RaftGroup;
 use quorate_model::{ClusterMap, PartitionId, SubscriptionId, SubscriptionInfo, TopicId};
-use quorate_proto::internal::{FetchSummariesRequest, FetchSummariesResponse, LedPartition, LedSubscription};
+use quorate_proto::internal::{
+    FetchSummariesRequest, FetchSummariesResponse, LedPartition, LedSubscription, ReachedShare,
+};
 use quorate_proto::v1;
 use tokio::time::Instant;
 
@@ -52,6 +54,8 @@ pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> 
     if request.with_groups {
         let (groups, omitted) = Box::pin(consumer_groups::behind(&broker.cluster, broker.coordinators.led())).await;
         report.groups = groups;
+        let reached = broker.cluster.shares.reached().into_iter();
+        report.reached_shares = reached.map(|(caller, limit)| ReachedShare { caller, limit }).collect();
         report.omitted_series = (omitted + crate::dispatch::metrics::omitted(&broker.cluster)) as u64;
     }
     if request.with_metrics {

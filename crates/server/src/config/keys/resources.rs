@@ -102,9 +102,9 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "limits.requests",
         kind: Kind::Integer { min: 1, max: 10_000_000 },
-        default: Some("16384"),
+        default: Some("22000"),
         about: "Maximum number of open requests and streams of all clients together. Streams may take three \
-                quarters of it. Beyond it, clients get OVERLOADED.",
+                quarters of it. Beyond it, or beyond their caller's share, clients get OVERLOADED.",
     },
     Key {
         name: "limits.receive_bytes",
@@ -116,24 +116,25 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "limits.readers",
         kind: Kind::Integer { min: 1, max: 1_000_000 },
-        default: Some("4096"),
+        default: Some("5500"),
         about: "Maximum number of partitions that clients and other nodes read from this node at the same time; a \
-                stream counts once for each partition that it reads. Beyond it, readers get OVERLOADED. A Kafka fetch \
-                counts once while it waits; beyond the limit, it pauses for 100 ms instead.",
+                stream counts once for each partition that it reads. Beyond it, or beyond their caller's share, \
+                readers get OVERLOADED. A Kafka fetch counts once while it waits; beyond the limit, it pauses for \
+                100 ms instead.",
     },
     Key {
         name: "limits.read_ahead_bytes",
         kind: Kind::Share { ninths: 1, min: 0, max: 65_536 * MIB },
         default: Some(AUTO),
         about: "Memory for messages that were read from disk and not sent to their readers yet. When it is used up, \
-                readers get fewer messages at a time.",
+                readers wait, and get fewer messages at a time.",
     },
     Key {
         name: "limits.partitions_per_node",
         kind: Kind::Integer { min: 1, max: 1_000_000 },
-        default: Some("10000"),
-        about: "Maximum number of replicas per node, on average over the cluster. A topic that would exceed it is \
-                refused with TOO_MANY_PARTITIONS.",
+        default: Some("13400"),
+        about: "Maximum number of replicas per node, on average over the cluster. A topic that would exceed it, or its \
+                caller's share, is refused with TOO_MANY_PARTITIONS.",
     },
     Key {
         name: "limits.catch_up_bytes_per_second",

@@ -12,6 +12,7 @@ use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use quorate_broker::ApiError;
+use quorate_broker::grpc::{Claim, Share};
 use quorate_broker::limits::{REQUEST_RATE_MIN, REQUEST_STALL, REQUEST_TIME_MAX};
 use quorate_consensus::Overload;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -64,6 +65,8 @@ pub(super) struct Arriving {
     message: MessageCut,
     /// The bytes that this body has added to `receiving`.
     counted: usize,
+    /// Their part of the caller's share.
+    claim: Claim,
     /// When the incomplete message began to arrive.
     begun: Option<Instant>,
     /// The deadline for the next part of the incomplete message.
@@ -74,12 +77,19 @@ pub(super) struct Arriving {
 }
 
 impl Arriving {
-    pub(super) fn new(body: Received, receiving: Arc<Receiving>, is_grpc: bool, last: LastArrival) -> Self {
+    pub(super) fn new(
+        body: Received,
+        receiving: Arc<Receiving>,
+        share: &Share,
+        is_grpc: bool,
+        last: LastArrival,
+    ) -> Self {
         let message = if is_grpc { MessageCut::default() } else { MessageCut::whole_body() };
-        Self { body, receiving, message, counted: 0, begun: None, stalls: None, last, has_first: false }
+        let claim = share.claim(RECEIVE_BYTES);
+        Self { body, receiving, message, counted: 0, claim, begun: None, stalls: None, last, has_first: false }
     }
 
-    fn arrived(&mut self, data: &[u8]) -> Result<(), Overload> {
+    fn arrived(&mut self, data: &[u8]) -> Result<(), ApiError> {
         let completes = self.message.advance(data);
         if completes {
             self.begun = None;
@@ -96,6 +106,7 @@ impl Arriving {
         } else {
             self.receiving.bytes.fetch_sub(before - now, Ordering::Relaxed) - (before - now)
         };
+        let is_in_share = self.claim.resize(now, self.receiving.limit.saturating_sub(total));
         if now == 0 {
             (self.begun, self.stalls) = (None, None);
             return Ok(());
@@ -110,7 +121,11 @@ impl Arriving {
         }
         if now > before && total > self.receiving.limit {
             self.receiving.refused.inc();
-            return Err(Overload::new(RECEIVE_BYTES, self.receiving.limit));
+            return Err(Overload::new(RECEIVE_BYTES, self.receiving.limit).into());
+        }
+        if !is_in_share {
+            self.receiving.refused.inc();
+            return Err(self.claim.refusal(self.receiving.limit));
         }
         Ok(())
     }
@@ -132,7 +147,7 @@ impl http_body::Body for Arriving {
                 if let Some(data) = frame.data_ref()
                     && let Err(overload) = self.arrived(data)
                 {
-                    return Poll::Ready(Some(Err(ApiError::from(overload).into_status())));
+                    return Poll::Ready(Some(Err(overload.into_status())));
                 }
                 Poll::Ready(Some(Ok(frame)))
             }
@@ -240,7 +255,13 @@ mod tests {
     fn arriving(pieces: Vec<Vec<u8>>, receiving: &Arc<Receiving>) -> Arriving {
         let frames = stream::iter(pieces).map(|piece| Ok::<_, Status>(Frame::data(Bytes::from(piece))));
         let body = Body::new(StreamBody::new(frames.chain(stream::pending())));
-        Arriving::new(Received::new(body, CancellationToken::new()), Arc::clone(receiving), true, LastArrival::now())
+        Arriving::new(
+            Received::new(body, CancellationToken::new()),
+            Arc::clone(receiving),
+            &Share::default(),
+            true,
+            LastArrival::now(),
+        )
     }
 
     #[tokio::test]
@@ -275,7 +296,7 @@ mod tests {
         });
         let head = stream::iter([Ok(Frame::data(Bytes::from(message(1_000, 3))))]);
         let trickle = Received::new(Body::new(StreamBody::new(head.chain(trickle))), CancellationToken::new());
-        let mut slow = Arriving::new(trickle, Arc::clone(&receiving), true, LastArrival::now());
+        let mut slow = Arriving::new(trickle, Arc::clone(&receiving), &Share::default(), true, LastArrival::now());
         let begun = Instant::now();
         let ended = loop {
             if let Err(ended) = slow.frame().await.expect("it ends") {
@@ -291,7 +312,7 @@ mod tests {
         });
         let head = stream::iter([Ok(Frame::data(Bytes::from(message(8_000_000, 0))))]);
         let pieces = Received::new(Body::new(StreamBody::new(head.chain(pieces))), CancellationToken::new());
-        let whole = Arriving::new(pieces, receiving_within(usize::MAX), true, LastArrival::now())
+        let whole = Arriving::new(pieces, receiving_within(usize::MAX), &Share::default(), true, LastArrival::now())
             .collect()
             .await
             .expect("it arrives");
