@@ -63,8 +63,9 @@ pub(crate) const READ_QUORUM_AGE_MAX: Duration = Duration::from_secs(3);
 /// Minimum bytes fetched from the log at a time, however many partitions are read.
 pub(crate) const READ_BYTES_MIN: u64 = 64 << 10;
 
-/// Encoded bytes of messages in one read response, unless a single message is larger.
-pub(crate) const READ_RESPONSE_BYTES: usize = 1 << 20;
+/// Encoded bytes of messages in one read response, unless a single message is larger. A slow reader holds several
+/// copies of its last response.
+pub(crate) const READ_RESPONSE_BYTES: usize = 64 << 10;
 
 /// How often a filtered read reports its position. A reader that reconnects rescans everything since the last report.
 pub(crate) const READ_PROGRESS_PAUSE: Duration = Duration::from_secs(1);
@@ -201,7 +202,7 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 pub(crate) const PEER_CONNECTIONS: usize = 8 * quorate_model::limits::NODES_MAX;
 
 /// Open streams per peer node, for forwarded reads and Raft.
-pub(crate) const PEER_STREAMS: u32 = 4_096;
+pub(crate) const PEER_STREAMS: u32 = 6_144;
 
 /// Interval of HTTP/2 pings to other nodes: a cut link must be noticed on both sides.
 pub(crate) const PEER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -466,3 +467,19 @@ pub(crate) const PUSH_REQUESTS_MAX: usize = 1_536;
 pub(crate) const LATENCY_SUBSCRIPTIONS_MAX: usize = 1_000;
 /// Concurrent `Diagnose` calls for the whole cluster, of callers without `cluster.get`. Each asks all nodes.
 pub(crate) const DIAGNOSES_MAX: usize = 2;
+
+/// How long a transfer of leadership waits for the pending acks to commit, and again for its successor to get the
+/// leases.
+pub(crate) const LEASE_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// How often a reader that waits for memory tries again.
+pub(crate) const READ_MEMORY_POLL: Duration = Duration::from_millis(20);
+
+/// How long a reader waits for the memory of a whole batch, before it reads a part.
+pub(crate) const READ_MEMORY_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The time without a release of such memory after which readers no longer wait for it.
+pub(crate) const READ_MEMORY_STALLED_AFTER: Duration = Duration::from_millis(200);
+
+/// HTTP/2 window of a client's stream that is read from another node.
+pub(crate) const FORWARDED_STREAM_WINDOW_BYTES: u32 = 128 << 10;

@@ -2,6 +2,7 @@
 
 mod consumer_groups;
 mod dispatch;
+mod fetch;
 mod joining;
 mod members;
 mod redrive;

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 pub use self::bound::violation;
 pub(crate) use self::documents::{DOCUMENT_BYTES_MAX, enforced_binding, topic_schema, with_deleted_schema};
-pub use self::documents::{REVISIONS_MAX, Stored, add_revision, check_unenforced, is_enforced, not_found};
+pub use self::documents::{REVISIONS_MAX, Stored, add_revision, not_found};
 use crate::error::ApiError;
 
 /// The memory of all checks that run at once, and the least and the most that one of them counts for.
@@ -27,9 +27,6 @@ const CHECK_BYTES_MAX: u32 = WORK_BYTES / 2;
 /// The most bytes of batches that are decoded for a check.
 const DECODED_BYTES: u32 = 64 << 20;
 
-/// Beyond this size of compiled schemas, those that were used least recently are dropped.
-const CACHE_BYTES: usize = 64 << 20;
-
 /// A node's validators.
 pub struct Validators {
     /// For publishers.
@@ -39,10 +36,11 @@ pub struct Validators {
     decoded: Semaphore,
 }
 
-impl Default for Validators {
-    fn default() -> Self {
+impl Validators {
+    /// The compiled schemas may take `cache_bytes` together, of which publishers get three quarters.
+    pub(crate) fn new(cache_bytes: usize) -> Self {
         let decoded = Semaphore::new(DECODED_BYTES as usize);
-        Self { publishing: Validation::default(), trials: Validation::default(), decoded }
+        Self { publishing: Validation::new(cache_bytes / 4 * 3), trials: Validation::new(cache_bytes / 4), decoded }
     }
 }
 
@@ -50,6 +48,8 @@ impl Default for Validators {
 pub struct Validation {
     /// By the version of the document, which is unique across documents.
     cache: Mutex<BTreeMap<u64, Cached>>,
+    /// Beyond this size of compiled schemas, those that were used least recently are dropped.
+    cache_bytes: usize,
     memory: Arc<Semaphore>,
 }
 
@@ -70,13 +70,11 @@ pub struct Compiled {
     bytes: usize,
 }
 
-impl Default for Validation {
-    fn default() -> Self {
-        Self { cache: Mutex::default(), memory: Arc::new(Semaphore::new(WORK_BYTES as usize)) }
-    }
-}
-
 impl Validation {
+    fn new(cache_bytes: usize) -> Self {
+        Self { cache: Mutex::default(), cache_bytes, memory: Arc::new(Semaphore::new(WORK_BYTES as usize)) }
+    }
+
     /// Runs costly work off the async runtime.
     ///
     /// # Errors
@@ -121,7 +119,7 @@ impl Validation {
         Ok(Some(Arc::clone(compiling.await?)))
     }
 
-    /// Drops the schemas that were changed or deleted, and those beyond [`CACHE_BYTES`].
+    /// Drops the schemas that were changed or deleted, and those beyond `cache_bytes`.
     fn evict(&self, map: &ClusterMap) {
         let mut cache = self.cache.lock();
         cache.retain(|version, it| {
@@ -131,7 +129,7 @@ impl Validation {
         let (mut sizes, mut total) = (Vec::from_iter(sizes), 0);
         sizes.sort_unstable();
         for (_, version, bytes) in sizes.into_iter().rev() {
-            if total + bytes > CACHE_BYTES {
+            if total + bytes > self.cache_bytes {
                 cache.remove(&version);
             } else {
                 total += bytes;

@@ -9,7 +9,6 @@ use quorate_consensus::env::CertifiedNode;
 use quorate_model::partition::commit;
 use quorate_model::{GroupId, Offset, PartitionId, ReplicaId, SubscriptionId, TopicId};
 use quorate_proto::internal as wire;
-use quorate_proto::internal::fetch_response::Content;
 use quorate_proto::internal::node_service_server::NodeService;
 use quorate_proto::v1::{ExportPartitionResponse, GetMetricsResponse, ReadStreamResponse, TraceMessageResponse};
 use tokio_stream::wrappers::WatchStream;
@@ -21,10 +20,9 @@ use crate::coordinator::consumer_groups::logs::led_ranges;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::grpc::Responses;
-use crate::limits::{PEER_CALL_TIMEOUT, READ_BYTES_MIN, WATCH_PAUSE};
+use crate::limits::{PEER_CALL_TIMEOUT, WATCH_PAUSE};
 use crate::metrics::calls::{Call, CallKind, CallOrigin};
 use crate::routing::cluster::{Cluster, METADATA_GROUP};
-use crate::routing::fetch::{self, Consistency, FetchOptions, Fetched, Start};
 use crate::routing::leaders::known;
 use crate::routing::led_groups::LedGroups;
 use crate::routing::map::{closed, own_maps};
@@ -88,41 +86,6 @@ impl PeerService {
         })
     }
 
-    /// This node's replica of the group, whether it leads or not.
-    fn held(&self, group: u64, what: &str) -> Result<RaftGroup, ApiError> {
-        self.cluster.accepting()?;
-        let held = self.cluster.router.groups().get(GroupId::new(group));
-        held.ok_or_else(|| ApiError::no_replica(what, self.cluster.node, &[]))
-    }
-
-    async fn open_fetch(
-        &self,
-        request: wire::FetchRequest,
-    ) -> Result<BoxStream<'static, Result<wire::FetchResponse, ApiError>>, ApiError> {
-        let what = format!("topic {} partition {}", request.topic_id, request.partition);
-        let (group, consistency) = if request.local {
-            (self.held(request.group_id, &what)?, Consistency::Local)
-        } else {
-            (self.led(request.group_id)?, Consistency::Leader)
-        };
-        let options = FetchOptions {
-            start: Start::from_wire(request.start),
-            consistency,
-            reads: self.cluster.reads.clone(),
-            stop_at_end: request.stop_at_end,
-            uncommitted: request.uncommitted,
-            seen_compacted: request.seen_compacted_offset.map(Offset::new),
-            bytes_max: READ_BYTES_MIN,
-            map: self.cluster.map.watch(),
-            draining: self.cluster.draining.clone(),
-        };
-        let fetch = fetch::local(group, what, options).await?;
-        let (start, compacted_offset) = (Content::StartOffset(fetch.start.get()), fetch.compacted.get());
-        let first = stream::iter([Ok(wire::FetchResponse { content: Some(start), compacted_offset })]);
-        let response = |fetched| wire::FetchResponse { content: Some(content(fetched)), compacted_offset: 0 };
-        Ok(first.chain(fetch.content.map(move |fetched| fetched.map(response))).boxed())
-    }
-
     async fn subscription_status(
         &self,
         request: wire::GetSubscriptionStatusRequest,
@@ -172,6 +135,14 @@ service!(
         ) -> Result<Response<wire::SettleResponse>, Status> {
             let settling = self.settle_here(request.into_inner());
             self.unary("Settle", settling).await
+        }
+
+        async fn transfer_leases(
+            &self,
+            request: Request<wire::TransferLeasesRequest>,
+        ) -> Result<Response<wire::TransferLeasesResponse>, Status> {
+            let received = self.broker.dispatch.receive_leases(request.get_ref());
+            self.unary("TransferLeases", async { received.map(|()| wire::TransferLeasesResponse {}) }).await
         }
 
         async fn redrive(
@@ -472,16 +443,3 @@ service!(
         }
     }
 );
-
-fn content(fetched: Fetched) -> Content {
-    match fetched {
-        Fetched::End(end) => Content::EndOffset(end.get()),
-        Fetched::Deleted(range, compacted, aborted) => {
-            let (base_offset, end_offset) = (range.start.get(), range.end.get());
-            Content::Deleted(wire::FetchDeleted { base_offset, end_offset, compacted_offset: compacted.get(), aborted })
-        }
-        Fetched::Batch(stored) => {
-            Content::Batch(wire::FetchBatch { base_offset: stored.base_offset.get(), batch: stored.batch })
-        }
-    }
-}

@@ -2,6 +2,8 @@
 //!
 //! The log ends at its stable offset here, and the records of aborted Kafka transactions count as deleted.
 
+mod read_ahead;
+
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::leaders::known;
 use super::peers::PeerClient;
-use super::read_budget::{Ahead, Reads};
+use super::read_budget::{Ahead, ReaderSlot, Reads};
 use crate::error::ApiError;
 use crate::limits::READ_QUORUM_AGE_MAX;
 
@@ -129,6 +131,8 @@ pub(crate) async fn local(group: RaftGroup, what: String, options: FetchOptions)
         ready: VecDeque::new(),
         left: VecDeque::new(),
         ahead: None,
+        needed_bytes: 0,
+        message_bytes: None,
         options,
         ended: false,
         _permit: permit,
@@ -213,11 +217,15 @@ struct LogTail {
     ready: VecDeque<StoredBatch>,
     /// Undelivered parts of a batch that was split around deleted messages.
     left: VecDeque<Fetched>,
-    /// The read-ahead reservation for `ready`.
-    ahead: Option<Ahead>,
+    /// The read-ahead reservation for `ready`, and the stream's permit to hold one.
+    ahead: Option<(Ahead, Option<OwnedSemaphorePermit>)>,
+    /// The memory that a stream's last read has needed.
+    needed_bytes: usize,
+    /// The memory of the next message, while it doesn't fit.
+    message_bytes: Option<usize>,
     options: FetchOptions,
     ended: bool,
-    _permit: OwnedSemaphorePermit,
+    _permit: ReaderSlot,
 }
 
 impl LogTail {
@@ -288,25 +296,7 @@ impl LogTail {
             if self.next > next {
                 return Ok(gap(next..self.next));
             }
-            let mut ahead = self.options.reads.ahead(self.options.bytes_max);
-            let read = if self.options.uncommitted {
-                self.group.read_uncommitted(self.next, ahead.bytes).await
-            } else {
-                self.group.read(self.next, ahead.bytes).await
-            };
-            match read {
-                Ok(read) => {
-                    ahead.keep(read.iter().map(|batch| batch.batch.len() as u64).sum());
-                    self.ready = read.into();
-                    self.ahead = Some(ahead);
-                }
-                Err(error) => {
-                    // Check for a deleted topic first: its rows are missing without any corruption.
-                    self.check_not_deleted()?;
-                    self.check_retained()?;
-                    return Err(ApiError::from_read(error, &self.what));
-                }
-            }
+            self.read_ahead().await?;
         }
     }
 

@@ -17,7 +17,7 @@ use tonic::transport::channel::ResponseFuture;
 use tower::Service;
 
 use super::map::MapView;
-use crate::limits::{PEER_MESSAGE_BYTES, SENT_MESSAGE_BYTES};
+use crate::limits::{FORWARDED_STREAM_WINDOW_BYTES, PEER_MESSAGE_BYTES, PEER_STREAMS, SENT_MESSAGE_BYTES};
 use crate::settings::Voter;
 
 /// The header with the caller's cluster id, in decimal. Older nodes neither send nor check it.
@@ -59,9 +59,25 @@ impl Service<Request<Body>> for PeerChannel {
 pub(crate) enum Traffic {
     Control,
     Records,
+    /// The reads of clients' streams. Each has a small window, and the connection's never fills.
+    Streams,
 }
 
-/// Lazily connecting channels, two per node.
+impl Traffic {
+    fn settings(self) -> ChannelSettings {
+        let default = ChannelSettings::default();
+        match self {
+            Self::Control | Self::Records => default,
+            Self::Streams => ChannelSettings {
+                stream_window_bytes: FORWARDED_STREAM_WINDOW_BYTES,
+                connection_window_bytes: FORWARDED_STREAM_WINDOW_BYTES * (PEER_STREAMS + 1),
+                ..default
+            },
+        }
+    }
+}
+
+/// Lazily connecting channels, one for each node and class.
 #[derive(Clone)]
 pub(crate) struct Peers {
     env: Arc<dyn Env>,
@@ -127,7 +143,7 @@ impl Peers {
         let channel = match peer.channels.entry(traffic) {
             Entry::Occupied(there) => there.get().clone(),
             Entry::Vacant(empty) => {
-                empty.insert(channel(&self.env, &peer.address, Some(node), ChannelSettings::default()).ok()?).clone()
+                empty.insert(channel(&self.env, &peer.address, Some(node), traffic.settings()).ok()?).clone()
             }
         };
         Some(

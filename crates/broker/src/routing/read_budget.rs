@@ -1,24 +1,42 @@
 //! Limits concurrent readers, and the bytes that are buffered for readers slower than the disk.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::Poll;
 
+use parking_lot::Mutex;
 use quorate_consensus::Overload;
 use quorate_model::{Offset, PartitionId, Record, RecordBatch};
 use quorate_storage::StoredBatch;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 use super::fetch::records;
+use super::peers::Traffic;
+use crate::access::shares::{Claim, Share};
 use crate::error::ApiError;
-use crate::limits::{DECODED_BYTES_FREE, ORDINARY_BATCH_BYTES, READ_BYTES_MIN};
-use crate::memory::MemoryPool;
+use crate::limits::{DECODED_BYTES_FREE, ORDINARY_BATCH_BYTES, READ_BYTES_MIN, READ_MEMORY_STALLED_AFTER};
+use crate::memory::{MemoryPool, Reservation};
 use crate::pacing::pace_decompression;
 
-/// The node's read limits, shared by all clones.
+const READERS_SETTING: &str = "limits.readers";
+
+/// The least and the most that a reader may hold without a reservation.
+const UNRESERVED_BYTES: Range<usize> = (16 << 10)..(256 << 10);
+
+/// The partitions of one stream that hold a reservation at a time, so that a paused reader of many leaves memory.
+const LARGE_READS_PER_STREAM: usize = 4;
+
+/// With this many readers at a node, further streams get the batches of other nodes in parts.
+const WHOLE_BATCH_READERS: usize = 32;
+
+/// The node's read limits, shared by all clones, and one reader's part in them.
 #[derive(Clone)]
 pub(crate) struct Reads {
     reader_slots: Arc<Semaphore>,
-    ahead: Arc<Semaphore>,
+    ahead: MemoryPool,
+    /// When a reader has last reserved or released a large part of `ahead`.
+    changed_at: Arc<Mutex<Instant>>,
     limit: usize,
     /// The value of `limits.read_ahead_bytes`. The decoded batches of readers, those of subscriptions, the queued
     /// deliveries, and `retained` may each take as much again.
@@ -26,6 +44,10 @@ pub(crate) struct Reads {
     decoded: Arc<Semaphore>,
     /// The tracking of prefetched deliveries.
     pub(crate) retained: MemoryPool,
+    share: Share,
+    /// Only for a stream: a permit for each of its partitions that holds a reservation.
+    turns: Option<Arc<Semaphore>>,
+    part_bytes: Option<usize>,
 }
 
 /// Decodes the batches of one request. They may be thousands of times as large as they are stored.
@@ -91,19 +113,85 @@ impl Decoder {
 /// How many bytes one read may return, and their reservation in the read-ahead budget until they are delivered.
 pub(crate) struct Ahead {
     pub(crate) bytes: u64,
-    permit: Option<OwnedSemaphorePermit>,
+    reads: Reads,
+    reserved: Reservation,
+    claim: Claim,
+}
+
+/// A slot of `limits.readers`, released on drop.
+pub(crate) struct ReaderSlot {
+    _permit: OwnedSemaphorePermit,
+    _claim: Claim,
 }
 
 impl Reads {
     pub(crate) fn new(readers: usize, read_ahead_bytes: usize) -> Self {
         Self {
             reader_slots: Arc::new(Semaphore::new(readers)),
-            ahead: Arc::new(Semaphore::new(read_ahead_bytes)),
+            ahead: MemoryPool::new(read_ahead_bytes),
+            changed_at: Arc::new(Mutex::new(Instant::now())),
             limit: readers,
             bytes_limit: read_ahead_bytes,
             decoded: Arc::new(Semaphore::new(read_ahead_bytes)),
             retained: MemoryPool::new(read_ahead_bytes),
+            share: Share::default(),
+            turns: None,
+            part_bytes: None,
         }
+    }
+
+    /// The same limits, for a caller with this share.
+    pub(crate) fn of(&self, share: Share) -> Self {
+        Self { share, ..self.clone() }
+    }
+
+    /// The same limits, for a client's stream. Its reader may be slow, so its batches wait for memory. Those that are
+    /// larger than `part_bytes` are always split.
+    pub(crate) fn for_stream(self, part_bytes: Option<usize>) -> Self {
+        let turns = Some(Arc::new(Semaphore::new(LARGE_READS_PER_STREAM)));
+        Self { turns, part_bytes: part_bytes.map(|bytes| bytes.max(UNRESERVED_BYTES.start)), ..self }
+    }
+
+    pub(crate) fn is_stream(&self) -> bool {
+        self.turns.is_some()
+    }
+
+    /// Waits until one more partition of this stream may hold a reservation.
+    pub(crate) async fn turn(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(self.turns.as_ref()?).acquire_owned().await.ok()
+    }
+
+    pub(crate) fn try_turn(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(self.turns.as_ref()?).try_acquire_owned().ok()
+    }
+
+    pub(crate) fn part_bytes(&self) -> Option<usize> {
+        self.part_bytes
+    }
+
+    /// The name of the caller whose share this is; empty if there is none.
+    pub(crate) fn caller(&self) -> &str {
+        self.share.caller()
+    }
+
+    /// The connection over which another node is read.
+    pub(crate) fn traffic(&self) -> Traffic {
+        if self.is_stream() { Traffic::Streams } else { Traffic::Records }
+    }
+
+    /// The size of the parts in which another node should send large batches; 0: whole. This node can't release a
+    /// batch that it has received, so only a few readers get whole ones.
+    pub(crate) fn forwarded_part_bytes(&self) -> u64 {
+        if self.is_stream() && self.readers() >= WHOLE_BATCH_READERS { self.unreserved_bytes() as u64 } else { 0 }
+    }
+
+    fn readers(&self) -> usize {
+        self.limit - self.reader_slots.available_permits()
+    }
+
+    /// The memory that a reader may hold without a reservation: an even part of a quarter of the budget.
+    pub(crate) fn unreserved_bytes(&self) -> usize {
+        (self.bytes_limit / 4 / self.readers().max(1)).clamp(UNRESERVED_BYTES.start, UNRESERVED_BYTES.end)
     }
 
     /// A decoder for one request.
@@ -117,29 +205,75 @@ impl Reads {
         Arc::clone(&self.decoded).acquire_many_owned(permits).await.ok()
     }
 
-    /// Takes a slot for one partition reader, released on drop.
-    pub(crate) fn enter(&self) -> Result<OwnedSemaphorePermit, Overload> {
-        let full = |_| Overload::new("limits.readers", self.limit);
-        Arc::clone(&self.reader_slots).try_acquire_owned().map_err(full)
+    /// Takes a slot for one partition reader.
+    pub(crate) fn enter(&self) -> Result<ReaderSlot, ApiError> {
+        let free = self.reader_slots.available_permits();
+        let permit = Arc::clone(&self.reader_slots).try_acquire_owned();
+        let _permit = permit.map_err(|_| Overload::new(READERS_SETTING, self.limit))?;
+        Ok(ReaderSlot { _permit, _claim: self.share.claim_slot(READERS_SETTING, self.limit, free)? })
     }
 
-    /// Reserves `wanted` bytes. If the budget is exhausted, allows a small read anyway, so slow readers can't block
-    /// others.
+    /// Reserves `wanted` bytes. If the budget or the caller's share is exhausted, allows a small read anyway, so slow
+    /// readers can't block others.
     pub(crate) fn ahead(&self, wanted: u64) -> Ahead {
-        let asked = u32::try_from(wanted).unwrap_or(u32::MAX);
-        match Arc::clone(&self.ahead).try_acquire_many_owned(asked) {
-            Ok(permit) => Ahead { bytes: wanted, permit: Some(permit) },
-            Err(_) => Ahead { bytes: READ_BYTES_MIN.min(wanted), permit: None },
+        let (reserved, claim) = (self.ahead.reserve(), self.share.claim("limits.read_ahead_bytes"));
+        let mut ahead = Ahead { bytes: wanted, reads: self.clone(), reserved, claim };
+        let asked = usize::try_from(wanted).unwrap_or(usize::MAX);
+        if asked > self.ahead.free() || !ahead.reserve(asked) {
+            ahead.bytes = READ_BYTES_MIN.min(wanted);
         }
+        ahead
+    }
+
+    /// Whether the readers that have reserved memory seem to have stopped, so that waiting for them is useless.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.changed_at.lock().elapsed() >= READ_MEMORY_STALLED_AFTER
     }
 }
 
 impl Ahead {
-    /// Shrinks the reservation to `bytes`.
-    pub(crate) fn keep(&mut self, bytes: u64) {
-        let Some(permit) = &mut self.permit else { return };
-        let spare = permit.num_permits().saturating_sub(usize::try_from(bytes).unwrap_or(usize::MAX));
-        drop(permit.split(spare));
+    /// Sets the reservation to `bytes`. Returns false, and changes nothing, if that is more and the budget or the
+    /// caller's share is exhausted. The last reservation may exceed both, so that a large batch gets its turn.
+    pub(crate) fn reserve(&mut self, bytes: usize) -> bool {
+        self.reserve_within(bytes, self.reads.bytes_limit)
+    }
+
+    /// Like [`Ahead::covers`], for a message or a Kafka batch, which can't be split. Those may take as much again as
+    /// the budget, so that slow readers of ordinary batches don't stop them.
+    pub(crate) fn covers_whole(&mut self, bytes: usize) -> bool {
+        self.reserve_within(bytes, self.reads.bytes_limit.saturating_mul(2)) || bytes <= self.reads.unreserved_bytes()
+    }
+
+    fn reserve_within(&mut self, bytes: usize, limit: usize) -> bool {
+        let (held, used) = (self.reserved.bytes(), self.reads.ahead.used());
+        let fits = bytes <= held || used < limit || used == held;
+        let is_reserved = fits && self.claim.resize(bytes, limit.saturating_sub(used - held));
+        if is_reserved {
+            self.reserved.resize(bytes);
+            self.note_change(held.abs_diff(bytes));
+        }
+        is_reserved
+    }
+
+    fn note_change(&self, bytes: usize) {
+        if bytes > UNRESERVED_BYTES.end {
+            *self.reads.changed_at.lock() = Instant::now();
+        }
+    }
+
+    pub(crate) fn reserved_bytes(&self) -> usize {
+        self.reserved.bytes()
+    }
+
+    /// Whether a reader may keep `bytes` in memory: they are reserved now, or need no reservation.
+    pub(crate) fn covers(&mut self, bytes: usize) -> bool {
+        self.reserve(bytes) || bytes <= self.reads.unreserved_bytes()
+    }
+}
+
+impl Drop for Ahead {
+    fn drop(&mut self) {
+        self.note_change(self.reserved.bytes());
     }
 }
 
@@ -152,7 +286,7 @@ mod tests {
         let reads = Reads::new(2, 1_000_000);
         let inside = [(); 2].map(|()| reads.enter());
         assert!(inside.iter().all(Result::is_ok), "at the bound");
-        assert_eq!(reads.enter().err(), Some(Overload::new("limits.readers", 2)), "one past it");
+        assert_eq!(reads.enter().err().as_ref().and_then(|it| it.fact("limit")), Some("2"), "one past it");
         drop(inside);
         assert!(reads.enter().is_ok());
     }
@@ -164,9 +298,21 @@ mod tests {
         assert_eq!(large.bytes, 1_000_000);
         assert_eq!(reads.ahead(500_000).bytes, READ_BYTES_MIN);
         // Less was found than was asked for.
-        large.keep(400_000);
+        assert!(large.reserve(400_000));
         assert_eq!(reads.ahead(600_000).bytes, 600_000);
         drop(large);
         assert_eq!(reads.ahead(1_000_000).bytes, 1_000_000);
+    }
+
+    #[test]
+    fn slow_readers_of_one_caller_leave_memory_for_another() {
+        let (reads, shares) = (Reads::new(100, 64 << 20), crate::access::shares::Shares::default());
+        let fill = |caller| {
+            let held = std::iter::repeat_with(|| reads.of(shares.of(caller)).ahead(0));
+            Vec::from_iter(held.take(100).map_while(|mut it| it.covers(1 << 20).then_some(it)))
+        };
+        let (first, second, system) = (fill("key:a"), fill("key:b"), fill(""));
+        assert_eq!([first.len(), second.len(), system.len()], [48, 12, 4]);
+        assert!(reads.ahead(0).covers(UNRESERVED_BYTES.start), "a small read needs no reservation");
     }
 }

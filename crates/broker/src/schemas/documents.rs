@@ -84,26 +84,6 @@ pub(crate) fn with_deleted_schema<'a>(map: &ClusterMap, topics: impl Iterator<It
     deleted.map(|(topic, _)| topic.to_owned()).collect()
 }
 
-/// Whether any topic enforces a schema.
-#[must_use]
-pub fn is_enforced(map: &ClusterMap, schema: &Schema) -> bool {
-    let mut bindings = map.catalog.all(Kind::Topic).filter_map(|(topic, _)| enforced_binding(map, topic).ok()?);
-    bindings.any(|binding| binding.id == schema.id)
-}
-
-/// Checks that a schema may be deleted.
-///
-/// # Errors
-/// If a topic enforces it. The caller may not see that topic, so it isn't named.
-pub fn check_unenforced(map: &ClusterMap, name: &str, schema: &Schema) -> Result<(), ApiError> {
-    if is_enforced(map, schema) {
-        let text =
-            format!("a topic enforces schema {name}, and would refuse all messages; `quorate schema detach` ends that");
-        return Err(ApiError::new(Reason::ResourceUnusable, text).with("name", &name));
-    }
-    Ok(())
-}
-
 /// Adds a revision, and returns its id.
 ///
 /// # Errors

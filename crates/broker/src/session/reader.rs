@@ -73,7 +73,7 @@ impl Session {
         let options = FetchOptions {
             start: default_start,
             consistency,
-            reads: self.cluster.reads.clone(),
+            reads: self.reads().for_stream(None),
             stop_at_end: request.stop_at_end,
             uncommitted: false,
             seen_compacted: None,

@@ -80,7 +80,7 @@ pub(crate) async fn read(
     let ask = |leader| async {
         match leader {
             Leader::Local(group) => {
-                let _place = session.cluster.reads.enter()?;
+                let _place = session.reads().enter()?;
                 let page = stream.page(session, &group, after, request.last).await?;
                 session.cluster.metrics.topic_out(&request.topic, &page.events);
                 Ok(page)

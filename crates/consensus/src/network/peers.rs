@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
+
+use crate::BeforeTransfer;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -49,6 +51,7 @@ struct Shared {
     /// Rate limit for logging refused connections, both incoming and outgoing.
     refusals: Repeats,
     state: Mutex<State>,
+    before_transfer: OnceLock<Weak<dyn BeforeTransfer>>,
 }
 
 #[derive(Default)]
@@ -81,9 +84,29 @@ impl Peers {
         history: StoreHistory,
     ) -> Self {
         let (level, refusals) = (AtomicU32::new(FIRST_LEVEL), Repeats::default());
-        let (cluster_id, state) = (AtomicU64::default(), Mutex::default());
-        let shared = Shared { me, env, runtime, detector, throttle, history, level, cluster_id, refusals, state };
+        let (cluster_id, state, before_transfer) = Default::default();
+        let shared = Shared {
+            me,
+            env,
+            runtime,
+            detector,
+            throttle,
+            history,
+            level,
+            cluster_id,
+            refusals,
+            state,
+            before_transfer,
+        };
         Self { shared: Arc::new(shared) }
+    }
+
+    pub(crate) fn set_before_transfer(&self, before: Weak<dyn BeforeTransfer>) {
+        self.shared.before_transfer.get_or_init(|| before);
+    }
+
+    pub(crate) fn before_transfer(&self) -> Option<Arc<dyn BeforeTransfer>> {
+        self.shared.before_transfer.get()?.upgrade()
     }
 
     /// The cluster's feature level, as far as this node knows.

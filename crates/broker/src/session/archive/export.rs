@@ -139,7 +139,7 @@ impl Exporter {
         mut request: ExportPartitionRequest,
         deadline: Deadline,
     ) -> Result<ExportPartitionResponse, ApiError> {
-        let _place = session.cluster.reads.enter()?;
+        let _place = session.reads().enter()?;
         if request.from_offset.is_none_or(|from| from > self.group.progress().borrow().stable.get()) {
             self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &self.label))?;
         }

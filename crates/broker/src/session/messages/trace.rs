@@ -91,8 +91,7 @@ type State = (&'static str, String);
 
 impl Tracer<'_> {
     async fn run(self, search: Duration) -> Result<v1::TraceMessageResponse, ApiError> {
-        let (_place, label, until) =
-            (self.session.cluster.reads.enter()?, self.partition.label(), Deadline::after(search));
+        let (_place, label, until) = (self.session.reads().enter()?, self.partition.label(), Deadline::after(search));
         let unreadable = |error: ReadError| ApiError::from_read(error, &label);
         self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &label))?;
         let (start, open) = self.log();

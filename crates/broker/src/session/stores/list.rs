@@ -134,7 +134,7 @@ async fn page(
     from: Token,
     request: &v1::ListValuesRequest,
 ) -> Result<v1::ListValuesResponse, ApiError> {
-    let _place = session.cluster.reads.enter()?;
+    let _place = session.reads().enter()?;
     group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &partition.label()))?;
     let offset = match from {
         Token::ByOffset(id) => id.offset,

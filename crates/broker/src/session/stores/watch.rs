@@ -18,7 +18,7 @@ use crate::limits::{PEER_CALLS_AT_ONCE, READ_RESPONSE_BYTES, REQUEST_TIME_MAX};
 use crate::partition::Partition;
 use crate::routing::cluster::Cluster;
 use crate::routing::fetch::{Fetch, FetchOptions, Fetched, Start};
-use crate::routing::read_budget::Decoder;
+use crate::routing::read_budget::{Decoder, Reads};
 use crate::routing::router::Routing;
 use crate::session::Session;
 
@@ -32,6 +32,7 @@ struct Watch {
     cluster: Arc<Cluster>,
     partition: Partition,
     prefix: Arc<str>,
+    reads: Reads,
     decoder: Decoder,
     position: WatchPosition,
     reported: Instant,
@@ -47,19 +48,22 @@ impl Session {
         let topic = self.store(&request.store).await?;
         let positions = checked(request.positions, &topic)?;
         let (prefix, decoder) = (Arc::<str>::from(request.prefix), self.cluster.reads.decoder());
+        let reads = self.reads().for_stream(None);
         let start = if request.only_new { Start::Latest } else { Start::Earliest };
         let open = |(partition, position): (Partition, Option<WatchPosition>)| {
             let (cluster, prefix, decoder) = (Arc::clone(&self.cluster), Arc::clone(&prefix), decoder.clone());
+            let reads = reads.clone();
             async move {
                 let position = match position {
                     Some(position) => resumed(&cluster, &partition, position)?,
                     None => first_position(&cluster, &partition, start, deadline).await?,
                 };
-                let fetch = open(&cluster, &partition, position, true, deadline).await?;
+                let fetch = open(&cluster, &reads, &partition, position, true, deadline).await?;
                 Ok::<_, ApiError>(Watch {
                     cluster,
                     partition,
                     prefix,
+                    reads,
                     decoder,
                     position,
                     reported: Instant::now(),
@@ -129,6 +133,7 @@ fn resumed(cluster: &Cluster, partition: &Partition, position: WatchPosition) ->
 
 async fn open(
     cluster: &Cluster,
+    reads: &Reads,
     partition: &Partition,
     position: WatchPosition,
     stop_at_end: bool,
@@ -136,7 +141,7 @@ async fn open(
 ) -> Result<Fetch, ApiError> {
     let (start, seen_compacted) =
         (Start::Offset(Offset::new(position.next_offset)), Some(Offset::new(position.compacted_offset)));
-    let options = FetchOptions { stop_at_end, seen_compacted, ..cluster.fetch_to_end(start) };
+    let options = FetchOptions { stop_at_end, seen_compacted, reads: reads.clone(), ..cluster.fetch_to_end(start) };
     cluster.fetch(partition, Routing::Forward, deadline, &options).await
 }
 
@@ -163,7 +168,7 @@ impl Watch {
             Fetched::Deleted(range, ..) => range.end,
             Fetched::End(_) => {
                 let deadline = Deadline::after(REQUEST_TIME_MAX);
-                self.fetch = open(&self.cluster, &self.partition, self.position, false, deadline).await?;
+                self.fetch = open(&self.cluster, &self.reads, &self.partition, self.position, false, deadline).await?;
                 caught_up = true;
                 from
             }

@@ -20,7 +20,7 @@ use super::zones::{self, ConsumerZone};
 use super::{Isolation, LogAdmission, LogRange, NamedLog};
 use crate::access::quotas::Meters;
 use crate::error::ApiError;
-use crate::limits::{DECODED_BYTES_FREE, PEER_CALLS_AT_ONCE};
+use crate::limits::{DECODED_BYTES_FREE, PEER_CALLS_AT_ONCE, READ_MEMORY_POLL};
 use crate::pacing::pace_decompression;
 use crate::routing::read_budget::Ahead;
 use crate::session::Session;
@@ -101,6 +101,8 @@ struct Response {
     /// Whether a partition has records that didn't fit. Waiting would not enlarge its part.
     has_more: bool,
     memory: FetchMemory,
+    /// Whether slow readers hold so much that its first batch must not wait for this one.
+    lacks_memory: bool,
 }
 
 impl Cursor {
@@ -150,6 +152,15 @@ impl Session {
         let response = loop {
             self.check_ranges(&mut cursors).await;
             let response = self.fill(&mut cursors, limits).await;
+            if response.lacks_memory {
+                let bytes = response.bytes;
+                drop(response);
+                cursors.iter_mut().flatten().for_each(|cursor| cursor.taken = Taken::default());
+                if self.await_memory(bytes, until).await {
+                    continue;
+                }
+                break Response::default();
+            }
             let missing = limits.bytes_min.min(response.bytes_max).saturating_sub(response.bytes);
             if !may_wait || missing == 0 || response.has_more || cursors.iter().any(Result::is_err) {
                 break response;
@@ -163,6 +174,18 @@ impl Session {
         };
         let is_empty = response.bytes == 0;
         (cursors.into_iter().map(|cursor| self.finish(cursor?, is_empty)).collect(), response.memory)
+    }
+
+    /// Waits until a response of this size would get its memory. False: it wouldn't by `until`.
+    async fn await_memory(&self, bytes: usize, until: Instant) -> bool {
+        let reads = self.reads();
+        loop {
+            tokio::time::sleep(READ_MEMORY_POLL).await;
+            let fits = reads.ahead(0).covers_whole(bytes);
+            if fits || Instant::now() >= until {
+                return fits;
+            }
+        }
     }
 
     /// Fails the partitions whose leader has changed, or which the caller may no longer read.
@@ -234,7 +257,7 @@ impl Session {
         let limit_of = |slot: &Result<Cursor, ApiError>| slot.as_ref().map_or(0, |cursor| cursor.bytes_max.max(1));
         let asked = unread.iter().map(|at| limit_of(&cursors[*at])).fold(0, usize::saturating_add);
         let wanted = asked.max(DECODED_BYTES_FREE).min(response.bytes_max);
-        let mut ahead = self.cluster.reads.ahead(wanted as u64);
+        let mut ahead = self.reads().ahead(wanted as u64);
         response.bytes_max = usize::try_from(ahead.bytes).unwrap_or(wanted);
         let mut unread = unread.into_iter().peekable();
         while unread.peek().is_some() && !response.is_full && response.bytes < response.bytes_max {
@@ -259,7 +282,7 @@ impl Session {
             }
         }
         response.has_more |= unread.peek().is_some();
-        ahead.keep(response.bytes as u64);
+        response.lacks_memory = !ahead.covers_whole(response.bytes);
         response.memory.ahead = Some(ahead);
         response
     }

@@ -51,7 +51,7 @@ impl Session {
         until: Instant,
         interrupted: Pin<&mut impl Future<Output = ()>>,
     ) -> Wake {
-        let place = self.cluster.reads.enter().inspect_err(|full| self.cluster.metrics.refused(&full.setting));
+        let place = self.reads().enter().inspect_err(|_| self.cluster.metrics.refused("limits.readers"));
         let until = if place.is_ok() { until } else { until.min(Instant::now() + UNWATCHED_WAIT_MAX) };
         tokio::select! {
             biased;
