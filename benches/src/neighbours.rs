@@ -53,7 +53,8 @@ impl Neighbours {
                 ["--key-file", &key(caller), "bench", "pub", "--topic", caller, "--duration", &duration, "-o", "json"];
             Ok::<Value, Failure>(cluster.quorate(&[&bench, load].concat())?.pop().unwrap_or_default())
         };
-        let mut rows = Vec::new();
+        let alone = publish("greedy", &["--publishers", "4", "--in-flight", "4096"])?;
+        let mut rows = vec![row("4 × 4,096 in flight, without the small caller", &Value::Null, &alone)];
         for (case, in_flight, quota) in CASES {
             if let Some(quota) = quota {
                 cluster.quorate(&["access", "quota", "set", "key:greedy", "--in", quota])?;

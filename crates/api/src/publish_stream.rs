@@ -7,7 +7,9 @@
 //! ```
 
 use std::collections::VecDeque;
+use std::pin::pin;
 
+use futures::future::{Fuse, FusedFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use quorate_broker::limits::{STREAM_RESPONSES, STREAM_STALL, STREAM_WINDOW};
@@ -42,8 +44,11 @@ async fn run(
     let mut stalls_at = Instant::now() + STREAM_STALL;
     // The final status, set when reading stops. The stream ends with it after all responses are sent.
     let mut ending: Option<Result<(), ApiError>> = None;
+    // The request that waits for its publisher's turn.
+    let mut waiting = pin!(Fuse::terminated());
     loop {
-        let reading = ending.is_none() && in_flight.len() + unread.len() < STREAM_WINDOW;
+        let is_waiting = !waiting.is_terminated();
+        let reading = ending.is_none() && !is_waiting && in_flight.len() + unread.len() < STREAM_WINDOW;
         // Responses come first, because they free the window.
         tokio::select! {
             biased;
@@ -62,11 +67,12 @@ async fn run(
                 _ => return,
             },
             () = session.draining(), if ending.is_none() => ending = Some(Err(ApiError::draining())),
+            v1::PublishStreamRequest { sequence, topic_id, partition, batch } = &mut waiting, if is_waiting => {
+                let appended = appender.append(PartitionId::new(TopicId::new(topic_id), partition), batch).await;
+                in_flight.push(appended.map(move |result| response(sequence, result)));
+            }
             request = async { appender.ready().await; requests.next().await }, if reading => match request {
-                Some(Ok(v1::PublishStreamRequest { sequence, topic_id, partition, batch })) => {
-                    let appended = appender.append(PartitionId::new(TopicId::new(topic_id), partition), batch).await;
-                    in_flight.push(appended.map(move |result| response(sequence, result)));
-                }
+                Some(Ok(request)) => waiting.set(session.await_turn().map(|()| request).fuse()),
                 Some(Err(error)) => ending = Some(Err(error)),
                 None => ending = Some(Ok(())),
             },

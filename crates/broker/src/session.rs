@@ -21,6 +21,8 @@
 //! |---|---|
 //! | `principal` | holds the caller of a connection that authenticates once |
 //! | `guard`, `allowance` | rechecks the permissions of open streams, and applies quotas to their credit |
+//! | `shares` | applies the caller's share of the node's limits |
+//! | `grants` | ends what snapshots and schema bindings got by a grant that is revoked |
 //! | `changes` | commits changes of the metadata, and writes the audit log |
 //! | `provenance` | records who published a message |
 
@@ -36,6 +38,7 @@ mod consumer;
 mod consumer_groups;
 mod consuming;
 pub(crate) mod diagnostics;
+pub(crate) mod grants;
 mod guard;
 pub(crate) mod kafka;
 pub(crate) mod messages;
@@ -49,6 +52,7 @@ mod reader;
 pub(crate) mod requests;
 pub(crate) mod sagas;
 mod schemas;
+mod shares;
 pub(crate) mod stores;
 pub(crate) mod streams;
 mod subscriptions;
@@ -76,6 +80,7 @@ use crate::access::caller::{Caller, FairnessKey};
 use crate::access::control::Ask;
 use crate::access::fairness::InFlight;
 use crate::access::needs::{Need, Needs, judge_auditor};
+use crate::access::pacing::{PacedBatch, Publisher};
 use crate::access::quotas::Meters;
 use crate::broker::Broker;
 use crate::deadline::Deadline;
@@ -126,6 +131,8 @@ pub trait Governed: Message + Sync {
     const LASTS: bool = false;
     /// Whether it contains messages to store.
     const PUBLISHES: bool = false;
+    /// Whether those messages only free storage, so that a storage quota doesn't refuse them.
+    const FREES: bool = false;
     /// Whether its response contains messages.
     const READS: bool = false;
     /// Whether it contains a message that isn't stored.
@@ -213,7 +220,9 @@ impl Session {
         let spends = if Q::PUBLISHES { Some(Resource::In) } else { Q::READS.then_some(Resource::Out) };
         let admission = Admission { while_draining: Q::WHILE_DRAINING, lasts: Q::LASTS, exempt: Q::EXEMPT, spends };
         let meters = self.enter(admission, &|needs| request.ask(needs)).await?;
-        if Q::PUBLISHES {
+        if Q::FREES {
+            meters.charge(Resource::In, request.encoded_len());
+        } else if Q::PUBLISHES {
             meters.charge_message(request)?;
         }
         if Q::SENDS {
@@ -290,7 +299,21 @@ impl Session {
 
     /// Reserves memory for bytes in flight, within the caller's fair share.
     fn reserve(&self, bytes: usize) -> Result<(InFlight, Permit), ApiError> {
-        self.broker.access.admit(&self.fairness_key(), bytes)
+        self.reserve_as(&self.fairness_key(), bytes)
+    }
+
+    /// Like [`Session::reserve`], for a caller that is already identified.
+    fn reserve_as(&self, key: &FairnessKey, bytes: usize) -> Result<(InFlight, Permit), ApiError> {
+        let (in_flight, permit) = self.broker.access.admit(key, bytes)?;
+        Ok((in_flight.paced(self.paced_batch(key, bytes)), permit))
+    }
+
+    fn paced_batch(&self, key: &FairnessKey, bytes: usize) -> Option<PacedBatch> {
+        let publisher = match key {
+            FairnessKey::Named(identity) => Publisher::Caller(identity.clone()),
+            FairnessKey::Address(_) => Publisher::Connection(self.connection.as_ref()?.number()),
+        };
+        Some(self.broker.access.pacing.begin(publisher, bytes))
     }
 
     /// Refuses callers who may not read the audit log, in every mode.
@@ -307,7 +330,9 @@ impl Session {
         routing: Routing,
         deadline: Deadline,
     ) -> Result<CommitResponse, ApiError> {
-        let _share = self.broker.access.fair_share(&self.fairness_key(), request.bytes())?;
+        let key = self.fairness_key();
+        let _share =
+            self.broker.access.fair_share(&key, request.bytes())?.paced(self.paced_batch(&key, request.bytes()));
         self.broker.transactions.commit(primary, request, routing, deadline).await
     }
 }

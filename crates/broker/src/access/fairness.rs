@@ -12,6 +12,7 @@ use quorate_consensus::Overload;
 use tokio::time::Instant;
 
 use super::caller::FairnessKey;
+use super::pacing::PacedBatch;
 
 /// How long a caller with nothing in flight still counts as active.
 const REMEMBERED_FOR: Duration = Duration::from_secs(1);
@@ -41,6 +42,15 @@ pub(crate) struct InFlight {
     fairness: Arc<Fairness>,
     fairness_key: FairnessKey,
     bytes: usize,
+    paced: Option<PacedBatch>,
+}
+
+impl InFlight {
+    /// Counts the batch towards its publisher's window too.
+    pub(crate) fn paced(mut self, batch: Option<PacedBatch>) -> Self {
+        self.paced = batch;
+        self
+    }
 }
 
 impl Fairness {
@@ -71,7 +81,7 @@ impl Fairness {
         }
         (part.bytes, part.batches) = (part.bytes + bytes, part.batches + 1);
         (*all_bytes, *all_batches) = (*all_bytes + bytes, *all_batches + 1);
-        Ok(InFlight { fairness: Arc::clone(self), fairness_key: fairness_key.clone(), bytes })
+        Ok(InFlight { fairness: Arc::clone(self), fairness_key: fairness_key.clone(), bytes, paced: None })
     }
 
     fn lock(&self) -> MutexGuard<'_, Held> {

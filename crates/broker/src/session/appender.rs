@@ -112,18 +112,18 @@ impl Appender {
 
     async fn prepare(&mut self, to: PartitionId, batch: Bytes) -> Result<(Submission, (InFlight, Permit)), ApiError> {
         self.authorize(to.topic, batch.len()).await?;
-        let Session { broker, cluster, .. } = &self.session;
+        let cluster = &self.session.cluster;
         cluster.accepting()?;
         let arrived = Instant::now();
         let received = batch.len();
-        let mut permit = broker.access.admit(&self.fairness_key, received)?;
+        let mut permit = self.session.reserve_as(&self.fairness_key, received)?;
         let partition = cluster.partition(to.topic, to.index).await?;
         cluster.check_open(to.topic).await?;
         let batch = self.check_batch(batch, &partition).await?;
         if batch.len_bytes() > received {
             // It was rebuilt without compression.
             drop(permit);
-            permit = broker.access.admit(&self.fairness_key, batch.len_bytes())?;
+            permit = self.session.reserve_as(&self.fairness_key, batch.len_bytes())?;
             self.meters.charge(Resource::In, batch.len_bytes() - received);
         }
         let scope = (cluster.map.current().writable_level() >= OWNERS_LEVEL).then_some(self.producer_scope);

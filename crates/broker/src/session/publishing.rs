@@ -100,6 +100,7 @@ impl Session {
         let Publish { topic, partition: named, messages, is_atomic } = publish;
         let meters = self.publish_meters(&topic).await?;
         check_count(messages.len())?;
+        self.await_turn().await;
         let mut messages: Vec<Result<NewMessage, ApiError>> = messages.collect();
         let sizes = messages.iter().flatten().map(|message| QUOTA_OVERHEAD_BYTES + content_bytes(&message.record));
         meters.charge(Resource::In, sizes.sum());

@@ -75,7 +75,7 @@ impl Session {
         self.cluster.check_open(topic.id).await?;
         let (partition, map) = (Partition::of(topic, log.index)?, self.cluster.map.current());
         let fairness_key = self.caller.fairness_key(&map);
-        let admitted = self.broker.access.admit(&fairness_key, records.len());
+        let admitted = self.reserve_as(&fairness_key, records.len());
         let permit = admitted.inspect_err(|error| self.count_limit(error))?;
         meters.charge(Resource::In, records.len());
         let settings = map.kafka_settings(topic.id);

@@ -1,0 +1,337 @@
+//! Keeps the queues before the disk and the peers short while a light publisher shares the node with a heavy one
+//! (ADR 0109).
+//!
+//! A heavy publisher then gets a window: a little more than the bytes in flight that its best rate needs at its best
+//! latency. More would only wait in those queues, in front of the light publisher's batches.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_model::access::Caller as Identity;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+/// The smallest window. A publisher that has never more in flight is light.
+const WINDOW_BYTES_MIN: usize = 64 << 10;
+
+/// The window, in percent of the best rate times the best latency.
+const WINDOW_PERCENT: u128 = 150;
+
+/// The shortest time over which a rate and a mean latency are measured.
+const SAMPLE_TIME: Duration = Duration::from_millis(50);
+
+/// How long a publisher counts as active after its last batch, and as heavy after it has filled the smallest window.
+const REMEMBERED_FOR: Duration = Duration::from_secs(1);
+
+/// How long the best rate and latency are kept. Then the window starts again at its minimum.
+const MEASURED_FOR: Duration = Duration::from_secs(10);
+
+/// A light publisher is delayed if a batch takes this many times as long as its fastest one, and [`DELAY_MIN`] longer.
+const DELAY_FACTOR: u32 = 4;
+const DELAY_MIN: Duration = Duration::from_millis(5);
+
+/// How long the windows stay at their minimum after such a batch, unless a faster one follows.
+const DELAYED_FOR: Duration = Duration::from_millis(100);
+
+/// How long a turn keeps the next waiter back if no batch follows it.
+const TURN_TIME: Duration = Duration::from_millis(10);
+
+/// After this time without an answer, a publisher isn't paced until its batches in flight have ended: a stalled
+/// partition must not stop the others.
+const STALLED_AFTER: Duration = Duration::from_millis(250);
+
+/// The longest wait of one batch.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// The unit of fairness: an identified caller, or else a connection.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Publisher {
+    Caller(Identity),
+    Connection(u64),
+}
+
+/// The publishers of this node.
+#[derive(Default)]
+pub(crate) struct Pacing {
+    /// Whether both a light and a heavy publisher are active.
+    is_active: AtomicBool,
+    state: Mutex<State>,
+    delayed_at: DelayedAt,
+}
+
+/// When the last answer to a light publisher came, if it was delayed.
+type DelayedAt = Arc<Mutex<Option<Instant>>>;
+
+#[derive(Default)]
+struct State {
+    flows: BTreeMap<Publisher, Arc<Flow>>,
+    reviewed_at: Option<Instant>,
+}
+
+/// One publisher's batches in flight.
+struct Flow {
+    load: Mutex<Load>,
+    /// Lets the waiters ask for room in their order.
+    queue: tokio::sync::Mutex<()>,
+    changed: Notify,
+    delayed_at: DelayedAt,
+}
+
+struct Load {
+    bytes: usize,
+    /// The batches of earlier generations have stalled. They are in `stalled_bytes` instead of `bytes`.
+    generation: u64,
+    stalled_bytes: usize,
+    /// The last end of a batch, or the begin of the only one.
+    active_at: Instant,
+    /// When a waiter got its turn, until its batch begins.
+    turn_at: Option<Instant>,
+    fastest: Duration,
+    /// The last time at which the publisher filled the smallest window.
+    heavy_at: Option<Instant>,
+    estimate: Estimate,
+}
+
+/// Estimates the window that a publisher needs.
+struct Estimate {
+    since: Instant,
+    sample_since: Instant,
+    sample_bytes: u128,
+    /// The sum of each answered batch's latency in microseconds times its size.
+    sample_latency: u128,
+    best_bytes_per_second: u128,
+    best_latency_us: Option<u128>,
+}
+
+/// A batch that counts towards its publisher's window until it is dropped.
+pub(crate) struct PacedBatch {
+    flow: Arc<Flow>,
+    bytes: usize,
+    generation: u64,
+    begun: Instant,
+}
+
+impl Estimate {
+    fn new(now: Instant) -> Self {
+        let (sample_bytes, sample_latency, best_bytes_per_second, best_latency_us) = Default::default();
+        Self { since: now, sample_since: now, sample_bytes, sample_latency, best_bytes_per_second, best_latency_us }
+    }
+
+    fn window(&self) -> usize {
+        let needed = self.best_bytes_per_second * self.best_latency_us.unwrap_or(0) / 1_000_000;
+        usize::try_from(needed * WINDOW_PERCENT / 100).unwrap_or(usize::MAX).max(WINDOW_BYTES_MIN)
+    }
+
+    fn note_answer(&mut self, bytes: usize, begun: Instant, now: Instant) {
+        if now >= self.since + MEASURED_FOR {
+            *self = Self::new(now);
+        }
+        // An earlier batch has waited behind a larger window.
+        if begun < self.since {
+            self.sample_since = now;
+            return;
+        }
+        self.sample_bytes += bytes as u128;
+        self.sample_latency += bytes as u128 * (now - begun).as_micros();
+        let elapsed = now - self.sample_since;
+        if elapsed >= SAMPLE_TIME && self.sample_bytes > 0 {
+            let latency_us = self.sample_latency / self.sample_bytes;
+            let rate = self.sample_bytes * 1_000_000 / elapsed.as_micros().max(latency_us);
+            self.best_bytes_per_second = self.best_bytes_per_second.max(rate);
+            self.best_latency_us = Some(self.best_latency_us.map_or(latency_us, |best| best.min(latency_us)));
+            (self.sample_since, self.sample_bytes, self.sample_latency) = (now, 0, 0);
+        }
+    }
+}
+
+impl Load {
+    fn is_heavy(&self, now: Instant) -> bool {
+        self.heavy_at.is_some_and(|at| now < at + REMEMBERED_FOR)
+    }
+}
+
+impl Flow {
+    fn new(now: Instant, delayed_at: DelayedAt) -> Self {
+        let (bytes, generation, stalled_bytes, turn_at, heavy_at) = Default::default();
+        let (fastest, estimate) = (Duration::MAX, Estimate::new(now));
+        let load = Load { bytes, generation, stalled_bytes, active_at: now, turn_at, fastest, heavy_at, estimate };
+        Self { load: Mutex::new(load), queue: tokio::sync::Mutex::new(()), changed: Notify::new(), delayed_at }
+    }
+
+    fn take_turn(&self) -> bool {
+        let is_delaying = self.delayed_at.lock().is_some_and(|at| at.elapsed() < DELAYED_FOR);
+        let mut load = self.load.lock();
+        if load.active_at.elapsed() >= STALLED_AFTER {
+            load.stalled_bytes += std::mem::take(&mut load.bytes);
+            load.generation += 1;
+        }
+        let window = if is_delaying { WINDOW_BYTES_MIN } else { load.estimate.window() };
+        let has_room = load.bytes < window && load.turn_at.is_none_or(|at| at.elapsed() >= TURN_TIME);
+        if has_room {
+            load.turn_at = Some(Instant::now());
+        }
+        has_room || load.stalled_bytes > 0
+    }
+}
+
+impl Pacing {
+    /// Whether publishers may have to wait for their turn.
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::Relaxed)
+    }
+
+    /// Counts a batch that begins now.
+    pub(crate) fn begin(&self, publisher: Publisher, bytes: usize) -> PacedBatch {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        let new = || Arc::new(Flow::new(now, Arc::clone(&self.delayed_at)));
+        let flow = Arc::clone(state.flows.entry(publisher).or_insert_with(new));
+        let mut load = flow.load.lock();
+        if load.bytes == 0 {
+            load.active_at = now;
+        }
+        load.bytes += bytes;
+        if load.turn_at.take().is_some() {
+            flow.changed.notify_one();
+        }
+        if load.bytes >= WINDOW_BYTES_MIN {
+            load.heavy_at = Some(now);
+        }
+        let generation = load.generation;
+        drop(load);
+        if state.reviewed_at.is_none_or(|at| now >= at + SAMPLE_TIME) {
+            self.review(&mut state, now);
+        }
+        PacedBatch { flow, bytes, generation, begun: now }
+    }
+
+    /// Forgets the publishers that have left, and decides whether the others are paced.
+    fn review(&self, state: &mut State, now: Instant) {
+        state.reviewed_at = Some(now);
+        state.flows.retain(|_, flow| Arc::strong_count(flow) > 1 || now < flow.load.lock().active_at + REMEMBERED_FOR);
+        let heavy = state.flows.values().filter(|flow| flow.load.lock().is_heavy(now)).count();
+        let is_active = (1..state.flows.len()).contains(&heavy);
+        if !self.is_active.swap(is_active, Ordering::Relaxed) && is_active {
+            // Without a window, the latencies included the publishers' own queues.
+            state.flows.values().for_each(|flow| flow.load.lock().estimate = Estimate::new(now));
+        }
+    }
+
+    /// Waits until a publisher's window has room. Its batch should then begin at once.
+    pub(crate) async fn turn(&self, publisher: &Publisher) {
+        let flow = self.state.lock().flows.get(publisher).cloned();
+        let Some(flow) = flow.filter(|flow| flow.load.lock().is_heavy(Instant::now())) else { return };
+        let waiting = async {
+            let _first = flow.queue.lock().await;
+            while self.is_active() && !flow.take_turn() {
+                let _ = timeout(TURN_TIME, flow.changed.notified()).await;
+            }
+        };
+        let _ = timeout(WAIT_MAX, waiting).await;
+    }
+}
+
+impl Drop for PacedBatch {
+    fn drop(&mut self) {
+        let (mut load, now) = (self.flow.load.lock(), Instant::now());
+        if load.generation == self.generation {
+            (load.bytes, load.active_at) = (load.bytes - self.bytes, now);
+            load.estimate.note_answer(self.bytes, self.begun, now);
+        } else {
+            load.stalled_bytes -= self.bytes;
+        }
+        let (latency, is_light) = (now - self.begun, !load.is_heavy(self.begun));
+        load.fastest = load.fastest.min(latency);
+        let is_delayed = latency > (load.fastest * DELAY_FACTOR).max(load.fastest + DELAY_MIN);
+        drop(load);
+        if is_light {
+            *self.flow.delayed_at.lock() = is_delayed.then_some(now);
+        }
+        self.flow.changed.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{sleep, sleep_until};
+
+    use super::*;
+
+    const BATCH_BYTES: usize = 16 << 10;
+    const GREEDY: Publisher = Publisher::Connection(1);
+    const LIGHT: Publisher = Publisher::Connection(2);
+
+    /// A queue that serves a batch per millisecond, and answers after a round trip.
+    struct Link {
+        pacing: Pacing,
+        free_at: Mutex<Instant>,
+        round_trip: Duration,
+    }
+
+    impl Link {
+        fn send(&self, publisher: Publisher, bytes: usize) -> impl Future<Output = ()> + use<> {
+            let (batch, mut free_at) = (self.pacing.begin(publisher, bytes), self.free_at.lock());
+            *free_at = Instant::now().max(*free_at) + Duration::from_millis(u64::from(bytes == BATCH_BYTES));
+            let answered_at = *free_at + self.round_trip;
+            async move {
+                sleep_until(answered_at).await;
+                drop(batch);
+            }
+        }
+    }
+
+    /// The greedy publisher's batches in 8 s, with up to 200 in flight, and the light one's median latency.
+    async fn run(round_trip: Duration, with_light: bool) -> (usize, Duration) {
+        let link = Link { pacing: Pacing::default(), free_at: Mutex::new(Instant::now()), round_trip };
+        let (end, mut batches, mut latencies) = (Instant::now() + Duration::from_secs(8), 0, vec![Duration::ZERO]);
+        let greedy = async {
+            let mut in_flight = tokio::task::JoinSet::new();
+            while Instant::now() < end {
+                link.pacing.turn(&GREEDY).await;
+                in_flight.spawn(link.send(GREEDY, BATCH_BYTES));
+                while in_flight.len() >= 200 {
+                    batches += usize::from(in_flight.join_next().await.is_some());
+                }
+            }
+        };
+        let light = async {
+            while with_light && Instant::now() < end {
+                let begun = Instant::now();
+                link.send(LIGHT, 100).await;
+                latencies.push(begun.elapsed());
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::join!(greedy, light);
+        latencies.sort_unstable();
+        (batches, latencies[latencies.len() / 2])
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_light_publisher_passes_a_greedy_one_which_keeps_its_rate_on_short_and_long_links() {
+        for round_trip in [2, 30].map(Duration::from_millis) {
+            let ((alone, _), (beside, latency)) = (run(round_trip, false).await, run(round_trip, true).await);
+            assert!(beside * 100 >= alone * 85, "{beside} of {alone} batches with {round_trip:?}");
+            assert!(latency <= 5 * round_trip, "{latency:?} with {round_trip:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn batches_for_a_stalled_partition_delay_their_publisher_only_once() {
+        let pacing = Pacing::default();
+        let mut stalled = vec![pacing.begin(GREEDY, 100 * WINDOW_BYTES_MIN)];
+        sleep(SAMPLE_TIME).await;
+        drop(pacing.begin(LIGHT, 1));
+        for waits in [true, false, false] {
+            let begun = Instant::now();
+            pacing.turn(&GREEDY).await;
+            assert!(begun.elapsed() <= STALLED_AFTER && begun.elapsed().is_zero() != waits);
+            stalled.push(pacing.begin(GREEDY, 100 * WINDOW_BYTES_MIN));
+        }
+        sleep(2 * REMEMBERED_FOR).await;
+        drop(pacing.begin(GREEDY, 1));
+        assert!(!pacing.is_active() && pacing.state.lock().flows.len() == 1, "the light publisher has left");
+    }
+}
