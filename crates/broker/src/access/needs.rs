@@ -1,6 +1,7 @@
 //! The permissions that a request needs, and the reasons for refusing it.
 
 use quorate_model::access::{Caller as Identity, Pattern, Permission, Role, subject};
+use quorate_model::meta::catalog::{Kind, Owner};
 use quorate_model::{AUDIT_TOPIC, ClusterMap, MessageId, Reason, TopicId};
 
 use super::caller::{Caller, Credential, hide_keys};
@@ -25,8 +26,8 @@ enum On {
     Topic { id: TopicId, name: String },
     /// The topic of a subscription that doesn't exist.
     Missing { subscription: String },
-    /// A subscription, or else any of the topics that it uses: a caller who may delete one of them may also see and
-    /// delete the subscription.
+    /// A subscription or a snapshot, or else any of the topics that it uses: a caller who may delete one of them may
+    /// also see and delete it.
     Attached { name: String, topics: Vec<String> },
 }
 
@@ -86,6 +87,16 @@ impl<'a> Needs<'a> {
     pub(crate) fn on_attached(&mut self, permission: Permission, subscription: &str) {
         let topics = self.uses(subscription).into_iter().map(|(_, topic)| topic).collect();
         self.all.push(Need { permission, on: On::Attached { name: subject(subscription).to_owned(), topics } });
+    }
+
+    /// A permission on a snapshot that the owners of its topic also have.
+    pub fn on_snapshot(&mut self, permission: Permission, snapshot: &str) {
+        let topic = match self.map.catalog.get(Kind::Snapshot, snapshot).and_then(|it| it.owner) {
+            Some(Owner::Topic(topic)) => self.map.topic_by_id(topic).map(|it| it.name.to_string()),
+            _ => None,
+        };
+        let on = On::Attached { name: subject(snapshot).to_owned(), topics: Vec::from_iter(topic) };
+        self.all.push(Need { permission, on });
     }
 
     /// The permissions with which a subscription reads and publishes.

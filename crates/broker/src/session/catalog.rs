@@ -110,7 +110,7 @@ impl Session {
     /// Like [`Session::change_catalog`]. `detail` describes a change without `controls` in the audit log.
     pub(super) fn change_catalog_with_detail(
         &self,
-        command: CatalogCommand,
+        mut command: CatalogCommand,
         controls: Option<ControlsChange>,
         detail: Option<String>,
         deadline: Deadline,
@@ -139,6 +139,7 @@ impl Session {
                 Some(ResourceChange::CreateTopic(topic)) => created = Some(topic.name.clone()),
                 _ => {}
             }
+            Box::pin(self.apply_grants(&mut command, deadline)).await?;
             let subscription = command.name.clone();
             let settings = topic.map(|topic| self.default_start(topic)).unwrap_or_default();
             let command = match detail.filter(|_| map.writable_level() >= AUDIT_DETAIL_LEVEL) {
@@ -256,6 +257,9 @@ fn catalog_needs(needs: &mut Needs<'_>, map: &ClusterMap, command: &CatalogComma
                 (Some(_), None) => create,
                 (Some(_), Some(_)) => update,
             };
+            if command.kind == Kind::Snapshot && command.bytes.is_none() {
+                return needs.on_snapshot(permission, &command.name);
+            }
             needs.on(permission, &command.name);
         }
     }

@@ -75,9 +75,10 @@ impl Session {
         })
     }
 
-    /// A partition's status without the name of a subscription that the caller may not see.
-    pub(super) fn visible_cleanup(&self, mut status: v1::CleanupStatus) -> v1::CleanupStatus {
-        if !self.may(Permission::SubscriptionsGet, &status.blocker) {
+    /// A partition's status without the name of a subscription or snapshot that the caller may not see. The owner of
+    /// the topic sees all.
+    pub(super) fn visible_cleanup(&self, topic: &str, mut status: v1::CleanupStatus) -> v1::CleanupStatus {
+        if !self.may(Permission::SubscriptionsGet, &status.blocker) && !self.may(Permission::TopicsDelete, topic) {
             status.blocker.clear();
         }
         status

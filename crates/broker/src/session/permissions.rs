@@ -60,7 +60,7 @@ governed! {
     };
     GetValueRequest (READS) |it, needs| needs.on(P::TopicsRead, &it.store);
     PutValueRequest (PUBLISHES) |it, needs| needs.on(P::TopicsPublish, &it.store);
-    DeleteValueRequest (PUBLISHES) |it, needs| needs.on(P::TopicsPublish, &it.store);
+    DeleteValueRequest (PUBLISHES) (FREES) |it, needs| needs.on(P::TopicsPublish, &it.store);
     ListValuesRequest (READS) |it, needs| needs.on(P::TopicsRead, &it.store);
     WatchValuesRequest (READS) (LASTS) |it, needs| needs.on(P::TopicsRead, &it.store);
     DeleteTopicRequest |it, needs| needs.on(P::TopicsDelete, &it.name);

@@ -14,7 +14,7 @@ use crate::convert::paging::Paging;
 use crate::convert::timestamp;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
-use crate::schemas::{Encoding, SchemaType, Stored, Validators, add_revision, check_unenforced, not_found};
+use crate::schemas::{Encoding, SchemaType, Stored, Validators, add_revision, not_found};
 
 impl Session {
     /// This node's compiled schemas.
@@ -93,7 +93,7 @@ impl Session {
             let mut schema = existing(&map, &name)?;
             let command = if revision_id.is_empty() {
                 if !force {
-                    check_unenforced(&map, &name, &schema)?;
+                    self.check_schema_unenforced(&name, &schema)?;
                 }
                 Schema::delete(&map, &name, None)
             } else {
@@ -132,6 +132,9 @@ impl Session {
             let present =
                 TopicSettings::load(&map, topic)?.unwrap_or(TopicSettings { retention_ms: u64::MAX, schema: None });
             let schema = request.schema.as_ref().map(|it| bind(&map, it, present.schema.as_ref())).transpose()?;
+            // Attaching a schema again replaces a revoked grant by the caller's.
+            let is_revoked = present.schema.as_ref().is_some_and(|it| self.is_binding_revoked(topic, it));
+            let schema = schema.map(|it| if is_revoked { SchemaBinding { granted_in: 0, ..it } } else { it });
             let is_unchanged = schema == present.schema;
             let attached = schema.as_ref().map(|it| format!("attaches schema {}", it.name));
             let detached = present.schema.as_ref().filter(|old| schema.as_ref().is_none_or(|new| new.id != old.id));

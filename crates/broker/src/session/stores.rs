@@ -5,6 +5,7 @@ mod watch;
 
 use std::sync::Arc;
 
+use quorate_model::access::Permission;
 use quorate_model::batch::kafka::{TOMBSTONE_ATTRIBUTE, is_tombstone};
 use quorate_model::limits::ORDERING_KEY_BYTES_MAX;
 use quorate_model::partition::streams::{ANY_VERSION, NO_VERSION};
@@ -12,7 +13,7 @@ use quorate_model::{MessageId, Offset, PartitionId, Reason, Record, TopicName, T
 use quorate_proto::v1;
 
 pub(crate) use self::list::list_in_partition;
-use super::{Session, streams};
+use super::{Admission, Session, streams};
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
@@ -57,10 +58,23 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::DeleteValueResponse, ApiError> {
         let v1::DeleteValueRequest { store, key, expected_revision, request_id } = request;
+        // At a storage quota, a tombstone must free a value.
+        if ["", ANY_VERSION, NO_VERSION].contains(&expected_revision.as_str()) && self.is_storage_full(&store).await? {
+            let get = v1::GetValueRequest { store: store.clone(), key: key.clone() };
+            match self.handle_get_value(get, deadline).await {
+                Err(error) if error.reason() == Reason::ValueNotFound => return Ok(v1::DeleteValueResponse {}),
+                found => _ = found?,
+            }
+        }
         let attributes = [TOMBSTONE_ATTRIBUTE].into_iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
         let change = v1::Message { attributes: attributes.collect(), ..v1::Message::default() };
         self.change_value((store, key), change, expected_revision, request_id, deadline).await?;
         Ok(v1::DeleteValueResponse {})
+    }
+
+    async fn is_storage_full(&self, store: &str) -> Result<bool, ApiError> {
+        let meters = self.enter(Admission::default(), &|needs| needs.on(Permission::TopicsPublish, store)).await?;
+        Ok(meters.check_storage().is_err())
     }
 
     /// Appends a value or a tombstone, and returns its message id.

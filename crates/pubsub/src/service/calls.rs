@@ -107,11 +107,11 @@ calls! {
         on(needs, P::SubscriptionsGet, Subscription, &it.subscription);
     };
     "GetSnapshot" get_snapshot(g::GetSnapshotRequest) -> g::Snapshot,
-        |it, needs| on(needs, P::SubscriptionsGet, Snapshot, &it.snapshot);
+        |it, needs| snapshot(needs, P::SubscriptionsGet, &it.snapshot);
     "UpdateSnapshot" update_snapshot(g::UpdateSnapshotRequest) -> g::Snapshot,
         |it, needs| it.snapshot.iter().for_each(|it| on(needs, P::SubscriptionsUpdate, Snapshot, &it.name));
     "DeleteSnapshot" delete_snapshot(g::DeleteSnapshotRequest) -> (),
-        |it, needs| on(needs, P::SubscriptionsDelete, Snapshot, &it.snapshot);
+        |it, needs| snapshot(needs, P::SubscriptionsDelete, &it.snapshot);
     "ListSnapshots" list_snapshots(g::ListSnapshotsRequest) -> g::ListSnapshotsResponse, |_it, _needs| ();
     "Seek" seek(g::SeekRequest) -> g::SeekResponse, |it, needs| {
         on(needs, P::SubscriptionsSeek, Subscription, &it.subscription);
@@ -178,6 +178,13 @@ fn named<T: Any>(mut given: T) -> T {
 fn on(needs: &mut Needs<'_>, permission: P, kind: Kind, name: &str) {
     if let Ok(name) = Name::parse(kind, name) {
         needs.on(permission, &name.local);
+    }
+}
+
+/// A permission on a snapshot that the owners of its topic also have.
+fn snapshot(needs: &mut Needs<'_>, permission: P, name: &str) {
+    if let Ok(name) = Name::parse(Snapshot, name) {
+        needs.on_snapshot(permission, &name.local);
     }
 }
 

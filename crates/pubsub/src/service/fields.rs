@@ -75,11 +75,19 @@ pub(super) fn page<'a>(
     session: &Session,
     permission: Permission,
     names: impl Iterator<Item = &'a str>,
+    asked: (i32, &str),
+) -> Result<(Vec<&'a str>, String)> {
+    page_of(names.filter(|name| session.may(permission, name)), asked)
+}
+
+/// Returns a page of names that are all shown, and the next token.
+pub(super) fn page_of<'a>(
+    names: impl Iterator<Item = &'a str>,
     (size, token): (i32, &str),
 ) -> Result<(Vec<&'a str>, String)> {
     let size = number("page_size", size, 0..=u32::MAX)?.min(u32::try_from(PAGE_SIZE_MAX).unwrap_or(u32::MAX));
     let paging = Paging::<String>::of(size, token)?;
     let rest = (paging.from().map(String::as_str), Unbounded);
-    let is_shown = |name: &&str| RangeBounds::<str>::contains(&rest, *name) && session.may(permission, name);
+    let is_shown = |name: &&str| RangeBounds::<str>::contains(&rest, *name);
     Ok(paging.cut(names.filter(is_shown), str::to_owned))
 }

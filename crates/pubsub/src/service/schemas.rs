@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use quorate_broker::convert::paging::invalid_token;
-use quorate_broker::schemas::{
-    Encoding, REVISIONS_MAX, SchemaType, add_revision, check_unenforced, compile, compile_new, is_enforced, violation,
-};
+use quorate_broker::schemas::{Encoding, REVISIONS_MAX, SchemaType, add_revision, compile, compile_new, violation};
 use quorate_broker::{ApiError, Deadline, convert};
 use quorate_model::ClusterMap;
 use quorate_model::access::Permission;
@@ -122,7 +120,7 @@ impl PubSub {
 
     pub(super) async fn delete_schema(&self, request: g::DeleteSchemaRequest, deadline: Deadline) -> Result<()> {
         let Loaded { map, name, schema } = self.load_schema(&request.name, deadline).await?;
-        check_unenforced(&map, &name.local, &schema)?;
+        self.session.check_schema_unenforced(&name.local, &schema)?;
         commit(&self.session, Schema::delete(&map, &name.local, None), deadline).await.map(drop)
     }
 
@@ -178,7 +176,7 @@ impl PubSub {
         definition: String,
         deadline: Deadline,
     ) -> Result<g::Schema> {
-        if is_enforced(&map, &schema) {
+        if self.session.is_schema_enforced(&schema) {
             let trials = &self.session.validators().trials;
             trials.check_revision(schema.r#type(), definition.clone(), schema.revisions.clone()).await?;
         }

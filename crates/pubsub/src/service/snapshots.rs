@@ -47,7 +47,8 @@ impl PubSub {
             return Err(ApiError::new(Reason::ResourceUnusable, text));
         }
         let position = self.position(&subscription.local).await?;
-        let snapshot = Snapshot { expires_ms: self.session.now_ms() + life_ms, labels: request.labels, position };
+        let snapshot =
+            Snapshot { expires_ms: self.session.now_ms() + life_ms, labels: request.labels, position, granted_in: 0 };
         let command =
             CatalogCommand { owner: Some(Owner::Topic(info.topic)), ..snapshot.write(&map, &name.local, None) };
         shown(&*commit(&self.session, command, deadline).await?, &name.project, &name.local)
@@ -108,8 +109,9 @@ impl PubSub {
             (fields::name(Kind::Topic, "topic", &request.topic)?, self.session.newest_metadata(deadline).await?);
         let owner = Some(Owner::Topic(topics::find(&map, &topic.local)?.id));
         let names = map.catalog.all(Kind::Snapshot).filter(|(_, it)| it.owner == owner).map(|(name, _)| name);
-        let (names, next_page_token) =
-            fields::page(&self.session, Permission::SubscriptionsGet, names, (request.page_size, &request.page_token))?;
+        let is_owner = self.session.may(Permission::TopicsDelete, &topic.local);
+        let names = names.filter(|name| is_owner || self.session.may(Permission::SubscriptionsGet, name));
+        let (names, next_page_token) = fields::page_of(names, (request.page_size, &request.page_token))?;
         let snapshots = names.into_iter().map(|name| topic.project.full(Kind::Snapshot, name)).collect();
         Ok(g::ListTopicSnapshotsResponse { snapshots, next_page_token })
     }

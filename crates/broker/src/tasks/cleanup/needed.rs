@@ -12,24 +12,19 @@ use quorate_model::partition::subscription::{
 };
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{Offset, PartitionMachine, SubscriptionId};
+use quorate_proto::catalog::Snapshot as StoredSnapshot;
 use tokio::time::Instant;
 
 use super::{CleanupState, LedPartition};
 use crate::error::ApiError;
 use crate::limits::DEPTH_ROWS_AT_ONCE;
+use crate::session::grants::is_snapshot_revoked;
 use crate::status::cleanup::Blocker;
 
 /// The pause after a search of delayed lanes, as a multiple of the time that it took.
 const PAUSE_FACTOR: u32 = 20;
 /// The most rows that one call reads. The next call continues.
 const ROWS_AT_ONCE: usize = 100_000;
-
-/// The fields of `quorate.catalog.v1.Snapshot` that matter here.
-#[derive(Message)]
-struct StoredSnapshot {
-    #[prost(bytes = "bytes", tag = "3")]
-    position: bytes::Bytes,
-}
 
 /// The fields of `quorate.catalog.v1.SubscriptionSettings` that matter here.
 #[derive(Message)]
@@ -128,8 +123,12 @@ impl LedPartition<'_> {
         });
         let snapshots =
             self.map.catalog.all(Kind::Snapshot).filter(|(_, it)| it.owner == Some(Owner::Topic(self.id.topic)));
-        let snapshots = snapshots.map(|(name, document)| {
-            let stored = StoredSnapshot::decode(&document.bytes[..]).ok();
+        let snapshots = snapshots.map(|(name, document)| (name, StoredSnapshot::decode(&document.bytes[..]).ok()));
+        let topic = self.map.topic_by_id(self.id.topic);
+        let snapshots = snapshots.filter(|(name, stored)| {
+            !stored.as_ref().zip(topic).is_some_and(|(it, topic)| is_snapshot_revoked(&self.map, name, it, topic))
+        });
+        let snapshots = snapshots.map(|(name, stored)| {
             let all = stored.and_then(|it| SubscriptionSnapshot::decode(&it.position).ok());
             // A partition that the snapshot doesn't know is needed from its start.
             let settled = all.and_then(|mut all| all.partitions.remove(&self.id.index)).unwrap_or_default();

@@ -1,0 +1,169 @@
+//! Ends what a snapshot or a schema binding got by a grant, once that grant is revoked (ADR 0111).
+//!
+//! Both join two names: a snapshot reads a topic, and a topic reads a schema. The link lasts while some caller who
+//! manages the first name may still read the second. So replacing a team's key ends nothing.
+
+use prost::Message;
+use quorate_model::access::{AccessMode, Grant, Permission as P};
+use quorate_model::level::SHARES_LEVEL;
+use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner};
+use quorate_model::meta::shares::SharedLimit;
+use quorate_model::{ClusterMap, MetaCommand, Reason, TopicState};
+use quorate_proto::catalog::{Schema, SchemaBinding, Snapshot, TopicSettings};
+
+use super::Session;
+use crate::deadline::Deadline;
+use crate::error::ApiError;
+use crate::schemas::{SchemaType, Stored};
+
+/// A permission on a name.
+type Right<'a> = (P, &'a str);
+
+/// Whether a grant gives a right. An administrator's grant for all names doesn't count.
+fn gives(grant: &Grant, (permission, name): Right<'_>) -> bool {
+    grant.role.permits(permission) && grant.pattern.matches(name) && !grant.pattern.matches("")
+}
+
+/// Whether some caller manages the first name, and may read the second.
+fn is_granted(map: &ClusterMap, managed: Right<'_>, (permission, name): Right<'_>) -> bool {
+    let mut managers = map.access.grants.iter().filter(|(_, grants)| grants.iter().any(|it| gives(it, managed)));
+    managers.any(|(caller, _)| map.access.allows(caller, permission, name).is_some())
+}
+
+/// Whether one grant gives both rights, so that both names belong to one team.
+fn is_one_team(map: &ClusterMap, managed: Right<'_>, read: Right<'_>) -> bool {
+    map.access.grants.values().flatten().any(|it| gives(it, managed) && gives(it, read))
+}
+
+/// Whether a link that a grant allowed in the cluster `granted_in` has lost it. A copy in another cluster has other
+/// keys, and depends on none.
+fn is_revoked(map: &ClusterMap, granted_in: u64, managed: Right<'_>, read: Right<'_>) -> bool {
+    let is_from_here = map.id.is_some_and(|id| id.get() == granted_in);
+    is_from_here && map.access.mode == AccessMode::Closed && !is_granted(map, managed, read)
+}
+
+/// Whether the owners of a snapshot may no longer read its topic. `map` must have its grants.
+pub(crate) fn is_snapshot_revoked(map: &ClusterMap, name: &str, snapshot: &Snapshot, topic: &TopicState) -> bool {
+    // Grants don't name a deleted topic that is kept for its subscriptions.
+    let (managed, read) = ((P::SubscriptionsCreate, name), (P::TopicsRead, topic.name.as_str()));
+    !map.catalog.is_retired(topic.id) && is_revoked(map, snapshot.granted_in, managed, read)
+}
+
+fn is_binding_revoked(map: &ClusterMap, topic: &str, binding: &SchemaBinding) -> bool {
+    is_revoked(map, binding.granted_in, (P::TopicsUpdate, topic), (P::TopicsGet, &binding.name))
+}
+
+/// The topics that are bound to a schema, each with its settings and its binding.
+fn bound_to<'a>(map: &'a ClusterMap, schema: &Schema) -> impl Iterator<Item = (&'a str, TopicSettings, SchemaBinding)> {
+    map.catalog.all(Kind::Topic).filter_map(|(topic, _)| {
+        let settings = TopicSettings::load(map, topic).ok()??;
+        let binding = settings.schema.clone().filter(|binding| binding.id == schema.id)?;
+        Some((topic, settings, binding))
+    })
+}
+
+impl Session {
+    /// Whether a topic enforces a schema, and its owners may still read that.
+    #[must_use]
+    pub fn is_schema_enforced(&self, schema: &Schema) -> bool {
+        let map = self.cluster.map.current();
+        bound_to(&map, schema).any(|(topic, _, binding)| binding.enforced && !is_binding_revoked(&map, topic, &binding))
+    }
+
+    /// Checks that a schema may be deleted.
+    ///
+    /// # Errors
+    /// If a topic enforces it. The caller may not see that topic, so it isn't named.
+    pub fn check_schema_unenforced(&self, name: &str, schema: &Schema) -> Result<(), ApiError> {
+        if !self.is_schema_enforced(schema) {
+            return Ok(());
+        }
+        let text =
+            format!("a topic enforces schema {name}, and would refuse all messages; `quorate schema detach` ends that");
+        Err(ApiError::new(Reason::ResourceUnusable, text).with("name", &name))
+    }
+
+    /// Whether a topic's owners may no longer read the schema that it is bound to.
+    pub(super) fn is_binding_revoked(&self, topic: &str, binding: &SchemaBinding) -> bool {
+        is_binding_revoked(&self.cluster.map.current(), topic, binding)
+    }
+
+    /// Prepares a change of the catalog: records the grant that a new link depends on, or keeps a schema's change from
+    /// the topics that may no longer see it.
+    pub(super) async fn apply_grants(&self, command: &mut CatalogCommand, deadline: Deadline) -> Result<(), ApiError> {
+        let (map, name) = (self.cluster.map.current(), command.name.as_str());
+        let granted_in = |managed: Right<'_>, read| {
+            let depends = !self.may(managed.0, "") && is_granted(&map, managed, read);
+            let depends = depends && !is_one_team(&map, managed, read);
+            map.id.filter(|_| depends && map.writable_level() >= SHARES_LEVEL).map_or(0, |id| id.get())
+        };
+        match (command.kind, &mut command.bytes, command.owner) {
+            (Kind::Schema, ..) => self.separate_revoked_topics(&map, name, deadline).await?,
+            (Kind::Snapshot, Some(bytes), Some(Owner::Topic(topic))) if command.expected.is_none() => {
+                let (Ok(snapshot), Some(topic)) = (Snapshot::decode(&bytes[..]), map.topic_by_id(topic)) else {
+                    return Ok(());
+                };
+                let granted_in = granted_in((P::SubscriptionsCreate, name), (P::TopicsRead, topic.name.as_str()));
+                *bytes = Snapshot { granted_in, ..snapshot }.encode_to_vec();
+            }
+            (Kind::Topic, Some(bytes), _) => {
+                let present = TopicSettings::load(&map, name)?.and_then(|settings| settings.schema);
+                let Ok(mut settings) = TopicSettings::decode(&bytes[..]) else { return Ok(()) };
+                if let Some(binding) = settings.schema.as_mut().filter(|binding| present.as_ref() != Some(binding)) {
+                    let schema = binding.name.clone();
+                    // A change of the encoding names no schema, and would otherwise renew a revoked binding.
+                    if present.is_some_and(|it| it.granted_in != 0) {
+                        self.require(&|needs| needs.on(P::TopicsGet, &schema)).await?;
+                    }
+                    binding.granted_in = granted_in((P::TopicsUpdate, name), (P::TopicsGet, &schema));
+                    *bytes = settings.encode_to_vec();
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Before a schema changes, binds each topic whose owners may no longer read it to a copy under the topic's name.
+    async fn separate_revoked_topics(&self, map: &ClusterMap, name: &str, deadline: Deadline) -> Result<(), ApiError> {
+        let Some(schema) = Schema::load(map, name)? else { return Ok(()) };
+        let revoked =
+            Vec::from_iter(bound_to(map, &schema).filter(|(topic, _, it)| is_binding_revoked(map, topic, it)));
+        // The copies are nobody's request, so they must leave room for those of others.
+        let limit = SharedLimit::SchemaBytes.total(map.writable_level()) / 4 * 3;
+        let mut room = limit.saturating_sub(map.catalog.bytes());
+        for (topic, settings, binding) in revoked {
+            let (copy_name, copy) = copy_for(topic, &schema, &binding);
+            let binding = if let Some(rest) = room.checked_sub(copy.encoded_len() as u64) {
+                room = rest;
+                self.change_as_broker(copy.write(map, &copy_name, None), deadline).await?;
+                SchemaBinding { name: copy_name, id: copy.id, granted_in: 0, ..binding }
+            } else {
+                let newest_ms = schema.revisions.last().map_or(0, |it| it.created_ms);
+                SchemaBinding { last_ms: binding.last_ms.min(newest_ms), ..binding }
+            };
+            if settings.schema.as_ref() != Some(&binding) {
+                let settings = TopicSettings { schema: Some(binding), ..settings };
+                self.change_as_broker(settings.write(map, topic, None), deadline).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn change_as_broker(&self, command: CatalogCommand, deadline: Deadline) -> Result<(), ApiError> {
+        self.cluster.change(&MetaCommand::Catalog(Box::new(command)), deadline).await.map(drop)
+    }
+}
+
+/// The name and the content of a topic's own copy of a schema: the revisions that it accepts.
+fn copy_for(topic: &str, schema: &Schema, binding: &SchemaBinding) -> (String, Schema) {
+    const STEM_BYTES_MAX: usize = 220;
+    let id = xxhash_rust::xxh3::xxh3_64_with_seed(topic.as_bytes(), schema.id);
+    let is_accepted = |created_ms| (binding.first_ms..=binding.last_ms).contains(&created_ms);
+    let mut revisions = Vec::from_iter(schema.revisions.iter().filter(|it| is_accepted(it.created_ms)).cloned());
+    if schema.r#type() == SchemaType::JsonSchema {
+        revisions.drain(..revisions.len().saturating_sub(1));
+    }
+    let stem = String::from_iter(topic.chars().take(STEM_BYTES_MAX));
+    (format!("{stem}-schema-{id:016x}"), Schema { id, r#type: schema.r#type, revisions })
+}
