@@ -61,7 +61,10 @@ const WITH_CURL: &[&str] = &[
     "hostile::",
     "http::",
     "kafka_records::",
+    "leases::pulled",
     "manual::",
+    "neighbours::a_careless",
+    "neighbours::recovery::",
     "open_files::",
     "publisher_id::",
     "references::",
@@ -193,7 +196,9 @@ pub(crate) const EXTENDED: &[Suite] = &[
         name: "slow",
         about: "memory, scale, disasters, and the SDK's examples and packages",
         parts: &[
-            some(CLI, &["memory::", "scale::", "delivery::"]).needs(&[CURL]).shares(Sharing::HeavyLoad),
+            some(CLI, &["memory::", "scale::", "delivery::", "neighbours::slow_readers"])
+                .needs(&[CURL])
+                .shares(Sharing::HeavyLoad),
             some(CLI, &["lost_majority::", "blobs::transfers_continue", "continued::", "disasters::"]).needs(&[CURL]),
             some(CLI, &["readme::the_rust_examples_compile"]).shares(Sharing::Background),
             Part { programs: &["--package=quorate-client"], ..some(CLI, &["examples::"]) },
