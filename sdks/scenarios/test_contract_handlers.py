@@ -1,27 +1,32 @@
 """The worker contract: handlers that outlast their leases."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from case import Case
-from case_group import CaseGroup
+from case_group import CaseGroup, Steps
 from programs import TIMEOUT
-from quorate import QuorateError, v1
-
-steady, replicated = CaseGroup(), CaseGroup(nodes=3)
+from quorate.testing import DevCluster
 
 
-@replicated.case
-def test_a_message_never_runs_twice_at_once(case: Case) -> None:
-    def move_leader() -> bool:
-        try:
-            case.client.call(v1.TransferLeaderRequest(topic=case.name), v1.TransferLeaderResponse)
-        except QuorateError:
-            return False
-        return True
+@contextmanager
+def crash(cluster: DevCluster) -> Iterator[None]:
+    """Ends all leases, which a planned change of leader doesn't."""
+    cluster.cli("dev", "kill", "all")
+    cluster.cli("dev", "restart", "all")
+    yield
 
+
+steady, crashing = CaseGroup(), CaseGroup(fault=crash)
+
+
+@crashing.case
+def test_a_message_never_runs_twice_at_once(case: Case) -> Steps:
     case.create_queue()
     case.publish([case.gated], key="ann")
     worker = case.work(8)
     worker.wait_for_lines(1)
-    worker.until(move_leader)
+    yield
     worker.until(lambda: case.count("in_flight_messages") == 1)
     # This message arrives after the redelivery.
     case.publish(["later"])

@@ -352,6 +352,14 @@ async def read(call: Any) -> Any:
     return response
 
 
+async def read_buffered(call: Any) -> Any:
+    """Like `read`, but also returns the responses that were unread when a write failed. `call.read` drops those."""
+    response = await anext(aiter(call), None)
+    if response is None:
+        raise error_for("DRAINING", "the node ended the stream")
+    return response
+
+
 async def write(call: Any, request: Message) -> None:
     """Writes to a stream. A failure is ignored, because the next read reports why the stream ended."""
     try:

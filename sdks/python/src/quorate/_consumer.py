@@ -1,4 +1,4 @@
-"""A subscriber's side of the protocol: one `Subscribe` call per leader, the prefetch, acks, and lease extension."""
+"""A subscriber's side of the protocol: one `Subscribe` call per leader, the prefetch, and lease extension."""
 
 import asyncio
 import math
@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING
 
 from . import v1
 from ._cluster import Cluster
-from ._connections import read
+from ._connections import read_buffered
 from ._consumer_name import consumer_name_or_default
 from ._crash_guard import CrashGuard
 from ._credentials import log
-from ._errors import QuorateError, check_range, error_for, from_result
+from ._errors import QuorateError, check_range, from_result
 from ._message import duration
-from ._subscribe_stream import ACK_IDS_MAX, LEASE_TICK_SECONDS, OUTCOMES, Lease, Settled, SubscribeStream
+from ._settler import Settler
+from ._subscribe_stream import LEASE_TICK_SECONDS, Lease, SubscribeStream
 from ._waiting import Backoff, Tasks, is_cancelling
 
 if TYPE_CHECKING:
@@ -25,9 +26,6 @@ if TYPE_CHECKING:
 # How long each step of closing waits, once the handlers have had their time.
 END_SECONDS = 5
 _SETTINGS_INTERVAL_SECONDS = 30
-# Looking up a value of an enum is too slow to do for each message.
-_ACK, _NACK = v1.Action.ACTION_ACK, v1.Action.ACTION_NACK
-_LOST = (Settled.LEASE_LOST, Settled.SEEKED)
 
 
 class Consumer:
@@ -56,10 +54,9 @@ class Consumer:
         self.error: Exception | None = None
         self.topic = v1.TopicPlacement()
         self._partitions = 0
-        self._streams: set[SubscribeStream] = set()
+        self._settler = Settler(self)
+        self._streams, self.settle = self._settler.streams, self._settler.settle
         self._prefetched: deque[Lease] = deque()
-        self._unconfirmed = 0
-        self._rerouted: list[Lease] = []
         self._starting = asyncio.Lock()
         self._lookup: asyncio.Task[None] | None = None
         self._calls, self._background = Tasks(), Tasks()
@@ -115,15 +112,15 @@ class Consumer:
         await asyncio.gather(*(worker.close(timeout) for worker in self.workers))
         with suppress(TimeoutError):
             async with asyncio.timeout(max(deadline - time.monotonic(), END_SECONDS)):
-                while self._unconfirmed:
+                while self._settler.unconfirmed:
                     await self.await_change()
-        for stream in self._streams:
-            stream.end()
+        self._settler.end_streams()
         with suppress(TimeoutError):
             async with asyncio.timeout(END_SECONDS):
                 while self._streams:
                     await self.await_change()
         await self._calls.cancel()
+        await self._settler.cancel()
         await self._background.cancel()
 
     async def await_change(self) -> None:
@@ -167,72 +164,6 @@ class Consumer:
     def release(self, lease: Lease) -> None:
         self.settle(lease, v1.Nack(untouched=True))
 
-    def settle(self, lease: Lease, nack: v1.Nack | None) -> asyncio.Future[Settled]:
-        """Sends a nack, or an ack for `None`, unless the delivery has one already."""
-        if lease.outcome is not None:
-            return lease.outcome
-        lease.outcome = lease.stream.loop.create_future()
-        lease.action = _ACK if nack is None else _NACK
-        self._unconfirmed += 1
-        if nack is not None:
-            lease.revoke()
-        if not lease.stream.is_open or lease.is_returned:
-            self._settle_without_stream(lease)
-        elif nack is None:
-            lease.stream.ack(lease.wire.ack_id)
-        elif nack.untouched:
-            lease.stream.release(lease.wire.ack_id)
-        else:
-            if not nack.error:
-                self.guard.note_silent_nack(lease)
-            nack.ack_ids.append(lease.wire.ack_id)
-            lease.stream.send(v1.SubscribeRequest(nack=nack))
-        return lease.outcome
-
-    def _resolve(self, lease: Lease, outcome: Settled | QuorateError) -> None:
-        assert lease.outcome is not None
-        if isinstance(outcome, Settled):
-            lease.outcome.set_result(outcome)
-        else:
-            lease.outcome.set_exception(outcome)
-            # `run` doesn't await outcomes, and `_acknowledge` logs the failure once for all its deliveries.
-            lease.outcome.exception()
-        self._unconfirmed -= 1
-        if self.is_stopping:
-            self.changed.set()
-
-    def _settle_without_stream(self, lease: Lease) -> None:
-        """Sends an ack through any node. A nack is needless: the message is redelivered anyway."""
-        if lease.action == _NACK:
-            self._resolve(lease, Settled.LEASE_LOST)
-            return
-        self._rerouted.append(lease)
-        if len(self._rerouted) == 1:
-            self._background.spawn(self._acknowledge())
-
-    async def _acknowledge(self) -> None:
-        def check(response: v1.AcknowledgeResponse) -> None:
-            if any(it.outcome == v1.Outcome.OUTCOME_UNKNOWN for it in response.settlements):
-                raise error_for("COMMIT_UNKNOWN", "the leader changed before the ack was confirmed")
-
-        leases, self._rerouted = self._rerouted, []
-        failure = QuorateError("CLIENT_CLOSED", "the subscriber was closed", maybe_executed=True)
-        try:
-            while leases:
-                ack_ids = [lease.wire.ack_id for lease in leases[:ACK_IDS_MAX]]
-                request = v1.AcknowledgeRequest(subscription=self.name, ack_ids=ack_ids)
-                response = await self.cluster.call(request, v1.AcknowledgeResponse, check=check)
-                for lease, settlement in zip(leases, response.settlements, strict=False):
-                    self._resolve(lease, OUTCOMES.get(settlement.outcome, Settled.LEASE_LOST))
-                del leases[:ACK_IDS_MAX]
-        except QuorateError as error:
-            failure = error
-        finally:
-            if leases:
-                log.warning("%d acks of %s are unconfirmed: %s", len(leases), self.name, failure)
-            for lease in leases:
-                self._resolve(lease, failure)
-
     def _assign_new_partitions(self) -> None:
         with suppress(QuorateError):  # The streams report a deleted topic.
             count = len(self.cluster.current(self.topic).partitions)
@@ -271,7 +202,12 @@ class Consumer:
             bytes=max(self._outstanding_bytes * len(partitions) // self._partitions, 1),
         )
         opening = v1.SubscribeRequest.Open(
-            subscription=self.name, partitions=partitions, credit=credit, has_store=True, partition_errors=True
+            subscription=self.name,
+            partitions=partitions,
+            credit=credit,
+            has_store=True,
+            partition_errors=True,
+            keeps_leases=True,
         )
         # The process may have been forked since the client was made.
         opening.consumer_name = consumer_name_or_default(self._consumer_name)
@@ -284,36 +220,36 @@ class Consumer:
             writer = self._background.spawn(stream.write_to(call, self._is_busy))
             try:
                 while True:
-                    response: v1.SubscribeResponse = await read(call)
+                    response: v1.SubscribeResponse = await read_buffered(call)
                     if response.HasField("ended"):
-                        self._split_off(stream, partitions, response.ended)
+                        self._end_partition(stream, partitions, response.ended)
                     else:
                         self._dispatch(stream, response)
                         backoff.reset()
             finally:
                 writer.cancel()
-                stream.is_open = False
-                self._streams.remove(stream)
                 self._prefetched = deque(lease for lease in self._prefetched if lease.stream is not stream)
-                for lease in stream.leases.values():
-                    if lease.answered:
-                        lease.answered.set()
-                    if lease.action is not None:
-                        self._settle_without_stream(lease)
-                self.changed.set()
+                self._settler.remove(stream)
 
     def _is_busy(self) -> bool:
         """Returns true if writes may be delayed: more acks follow soon, and no handler waits for a write."""
         return bool(self._prefetched) and not self.guard.announcements
 
-    def _split_off(self, stream: SubscribeStream, partitions: list[int], ended: v1.PartitionEnded) -> None:
+    def _end_partition(self, stream: SubscribeStream, partitions: list[int], ended: v1.PartitionEnded) -> None:
         """Gives a partition without a leader its own stream, which fails after the reconnect timeout."""
+        leases = [lease for lease in stream.leases.values() if lease.wire.message.partition == ended.partition]
+        if ended.leases_kept:
+            stream.kept_partitions.add(ended.partition)
+            self._settler.return_kept(leases)
+            if ended.error.reason == "DRAINING":
+                # The node ends all partitions and then the stream, so they move to the next stream together.
+                return
         if partitions == [ended.partition]:
             raise from_result(ended.error)
         if ended.partition in partitions:
             partitions.remove(ended.partition)
-            for lease in stream.leases.values():
-                if lease.wire.message.partition == ended.partition:
+            if not ended.leases_kept:
+                for lease in leases:
                     lease.revoke()
             self._assign([ended.partition])
 
@@ -332,21 +268,7 @@ class Consumer:
                 else:
                     self._prefetched.append(delivered)
                     self.changed.set()
-        for settlement in response.settlements.settlements:
-            lease = stream.leases.get(settlement.ack_id)
-            if lease is None:
-                continue
-            outcome = OUTCOMES.get(settlement.outcome)
-            if outcome in _LOST:
-                lease.revoke()
-            if lease.answered:
-                lease.answered.set()
-            if settlement.action == lease.action:
-                stream.forget(lease)
-                if outcome is None:
-                    self._settle_without_stream(lease)
-                else:
-                    self._resolve(lease, outcome)
+        self._settler.apply(stream, response.settlements.settlements)
 
     async def _look_up(self) -> None:
         backoff = Backoff(math.inf if self._reconnect_timeout == math.inf else 0, f"subscriber of {self.name}")

@@ -68,6 +68,9 @@ class Lease:
     key: tuple[int, str] | None = None
     batch: KeyBatch | None = None
     action: int | None = None
+    # The nack without its ack id, and the place of the ack or nack among those of the subscriber.
+    nack: v1.Nack | None = None
+    turn: int = 0
     outcome: "asyncio.Future[Settled] | None" = None
     lost: bool = False
     # Its stream has settled it, but its handler still runs. The broker accepts an ack until it redelivers the message.
@@ -83,6 +86,10 @@ class Lease:
         revoked = self.batch is not None and self.number >= self.batch.revoked_from
         return self.stream.is_open and not self.lost and not revoked
 
+    def is_kept(self) -> bool:
+        """Returns true if the node has said that the lease outlasts the stream."""
+        return self.wire.message.partition in self.stream.kept_partitions
+
     def revoke(self) -> None:
         """Marks this delivery, and the later ones of its key, as not to be handled."""
         self.lost = True
@@ -97,6 +104,7 @@ class SubscribeStream:
         self.loop = asyncio.get_running_loop()
         self._is_granting = True
         self.leases: dict[str, Lease] = {}
+        self.kept_partitions: set[int] = set()
         self._batches: dict[tuple[int, str], KeyBatch] = {}
         self._delivered = 0
         self._requests: list[v1.SubscribeRequest] = []
@@ -149,14 +157,25 @@ class SubscribeStream:
         oldest = time.monotonic() - _ARRIVAL_SECONDS
         self._batches = {key: it for key, it in self._batches.items() if it.unsettled or it.since > oldest}
 
-    def ack(self, ack_id: str) -> None:
+    def settle(self, lease: Lease) -> None:
+        """Sends a delivery's ack or nack."""
+        if lease.nack is None:
+            self._ack(lease.wire.ack_id)
+        elif lease.nack.untouched:
+            self._release(lease.wire.ack_id)
+        else:
+            request = v1.SubscribeRequest(nack=lease.nack)
+            request.nack.ack_ids.append(lease.wire.ack_id)
+            self.send(request)
+
+    def _ack(self, ack_id: str) -> None:
         # Only the last request may take it: a nack revokes later messages of its key, so the order matters.
         if self._requests and 0 < len(self._requests[-1].ack.ack_ids) < ACK_IDS_MAX:
             self._requests[-1].ack.ack_ids.append(ack_id)
         else:
             self.send(v1.SubscribeRequest(ack=v1.Ack(ack_ids=[ack_id])))
 
-    def release(self, ack_id: str) -> None:
+    def _release(self, ack_id: str) -> None:
         last = self._requests[-1].nack if self._requests else v1.Nack()
         if last.untouched and len(last.ack_ids) < ACK_IDS_MAX:
             last.ack_ids.append(ack_id)

@@ -100,11 +100,13 @@ class SubscribeRequest(google.protobuf.message.Message):
         RANGES_FIELD_NUMBER: builtins.int
         PARTITION_ERRORS_FIELD_NUMBER: builtins.int
         CONSUMER_NAME_FIELD_NUMBER: builtins.int
+        KEEPS_LEASES_FIELD_NUMBER: builtins.int
         subscription: builtins.str
         has_store: builtins.bool
         ranges: builtins.bool
         partition_errors: builtins.bool
         consumer_name: builtins.str
+        keeps_leases: builtins.bool
         @property
         def partitions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
         @property
@@ -119,9 +121,10 @@ class SubscribeRequest(google.protobuf.message.Message):
             ranges: builtins.bool = ...,
             partition_errors: builtins.bool = ...,
             consumer_name: builtins.str = ...,
+            keeps_leases: builtins.bool = ...,
         ) -> None: ...
         def HasField(self, field_name: typing.Literal["credit", b"credit"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["consumer_name", b"consumer_name", "credit", b"credit", "has_store", b"has_store", "partition_errors", b"partition_errors", "partitions", b"partitions", "ranges", b"ranges", "subscription", b"subscription"]) -> None: ...
+        def ClearField(self, field_name: typing.Literal["consumer_name", b"consumer_name", "credit", b"credit", "has_store", b"has_store", "keeps_leases", b"keeps_leases", "partition_errors", b"partition_errors", "partitions", b"partitions", "ranges", b"ranges", "subscription", b"subscription"]) -> None: ...
 
     OPEN_FIELD_NUMBER: builtins.int
     CREDIT_FIELD_NUMBER: builtins.int
@@ -319,7 +322,9 @@ class PartitionEnded(google.protobuf.message.Message):
 
     PARTITION_FIELD_NUMBER: builtins.int
     ERROR_FIELD_NUMBER: builtins.int
+    LEASES_KEPT_FIELD_NUMBER: builtins.int
     partition: builtins.int
+    leases_kept: builtins.bool
     @property
     def error(self) -> quorate.v1.publisher_pb2.PublishError: ...
     def __init__(
@@ -327,9 +332,10 @@ class PartitionEnded(google.protobuf.message.Message):
         *,
         partition: builtins.int = ...,
         error: quorate.v1.publisher_pb2.PublishError | None = ...,
+        leases_kept: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["error", b"error"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "partition", b"partition"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["error", b"error", "leases_kept", b"leases_kept", "partition", b"partition"]) -> None: ...
 
 global___PartitionEnded = PartitionEnded
 
