@@ -69,7 +69,7 @@ func (d *deadLetter) Unwrap() error { return d.error }
 // Consume calls the handler for each message of a subscription, concurrently, until ctx ends. It extends the leases of
 // its messages, and follows failovers. A message is handled at least once. In an ordered subscription, it handles one
 // message of a key at a time, and the next only after the previous one succeeded. A message that is redelivered
-// while its handler runs, as after a change of leader, gets that handler's result instead of a second call.
+// while its handler runs, as after a leader's crash, gets that handler's result instead of a second call.
 //
 // When ctx ends, prefetched messages go to other consumers without counting as an attempt. Running handlers keep their
 // contexts until the shutdown timeout. Consume returns nil once they have finished and their acks are confirmed.
@@ -93,8 +93,11 @@ func (c *Client) Consume(ctx context.Context, subscription string, handler Handl
 
 	lifetime, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
+	keptCtx, cancelKept := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancelKept()
 	k := &consumer{
 		handlerSettings: settings,
+		keptLeases:      keptLeases{keptCtx: keptCtx, kept: map[uint32]*subscribeStream{}},
 		client:          c,
 		ctx:             lifetime,
 		values:          context.WithoutCancel(ctx),
@@ -122,6 +125,7 @@ func (c *Client) Consume(ctx context.Context, subscription string, handler Handl
 	unfinished := k.shutDown()
 	cancel()
 	<-ended
+	k.returnKept()
 	close(k.jobs) // No handler starts after shutDown.
 	if err := cmp.Or(failure, unfinished); err != nil {
 		return err
@@ -151,6 +155,7 @@ type consumer struct {
 
 	mu sync.Mutex // Also guards the streams and leases.
 	crashGuard
+	keptLeases
 	ackDeadline time.Duration
 	attemptsMax int // 0 without a dead-letter policy.
 	isStopping  bool
@@ -183,6 +188,7 @@ type lease struct {
 	extendAt  time.Time
 	attempt   int
 	sent      pb.Action  // The ack or nack that was sent, if any.
+	nack      *pb.Nack   // The nack that was sent, without its ack id.
 	run       handlerRun // Used if this delivery starts a handler. It saves an allocation.
 
 	extensionsSent, extensionsAnswered uint32
@@ -193,7 +199,8 @@ type lease struct {
 // isValid reports whether the delivery is still worth handling. Otherwise the broker will deliver it again.
 func (l *lease) isValid() bool {
 	s := l.stream
-	return !l.isLost && s.isOpen && !s.endedPartitions[l.key.partition] && (l.chain == nil || l.number < l.chain.end)
+	isLeased := s.isOpen && !s.endedPartitions[l.key.partition] || l.isKept()
+	return !l.isLost && isLeased && (l.chain == nil || l.number < l.chain.end)
 }
 
 // dispatch starts handlers for prefetched deliveries. The caller holds mu, as for all methods below but shutDown.
@@ -257,17 +264,21 @@ func (k *consumer) freeKey(r *handlerRun) {
 // release returns a delivery that no handler has seen. This counts as no attempt.
 func (k *consumer) release(l *lease) { k.settle(l, &pb.Nack{Untouched: true}) }
 
-// settle sends a nack, or an ack if nack is nil.
+// settle sends a nack, or an ack if nack is nil, unless the delivery has one already.
 func (k *consumer) settle(l *lease, nack *pb.Nack) {
 	switch {
+	case l.sent != pb.Action_ACTION_UNSPECIFIED:
 	case nack != nil:
 		l.revokeChain()
-		if l.stream.isOpen { // Otherwise the lease has ended with the stream.
-			l.stream.nack(l, nack)
+		l.sent, l.nack = pb.Action_ACTION_NACK, nack
+		if l.stream.isOpen { // Otherwise the lease ends with the stream, or the stream's end sends the nack.
+			l.stream.nack(l)
 		}
 	case l.stream.isOpen:
 		l.stream.ack(l)
 	default:
+		l.sent = pb.Action_ACTION_ACK
+		delete(l.stream.leases, l.ackID)
 		k.ackElsewhere(l.ackID)
 	}
 }
@@ -302,35 +313,6 @@ func (k *consumer) ackElsewhere(ackID batch.AckID) {
 	}()
 }
 
-// acknowledge repeats acks until their outcomes are known, and counts those that were refused.
-func (c *Client) acknowledge(ctx context.Context, subscription string, ackIDs []string) (lost int, _ *Error) {
-	ctx, cancel := withTimeout(ctx, c.requestTimeout)
-	defer cancel()
-	service := pb.NewSubscriberServiceClient(retryingConn{client: c, isIdempotent: true})
-	for pauses := (backoff{}); ; {
-		response, err := service.Acknowledge(ctx, &pb.AcknowledgeRequest{Subscription: subscription, AckIds: ackIDs})
-		if err != nil {
-			return lost, fromRPC(err)
-		}
-		ackIDs = nil
-		for _, settlement := range response.Settlements {
-			switch settlement.Outcome {
-			case pb.Outcome_OUTCOME_LEASE_LOST, pb.Outcome_OUTCOME_SEEKED, pb.Outcome_OUTCOME_INVALID:
-				lost++
-			case pb.Outcome_OUTCOME_UNKNOWN:
-				ackIDs = append(ackIDs, settlement.AckId)
-			}
-		}
-		if ackIDs == nil {
-			return lost, nil
-		}
-		unknown := newError(ErrCommitUnknown, "the leader changed before acks were confirmed").withExecuted(true)
-		if !sleep(ctx, pauses.after(unknown)) {
-			return lost, unknown
-		}
-	}
-}
-
 // shutDown releases the deliveries that no handler has, and waits for the others to be settled.
 func (k *consumer) shutDown() *Error {
 	timeout := time.After(k.shutdownTimeout)
@@ -345,18 +327,26 @@ func (k *consumer) shutDown() *Error {
 	}
 	k.waiting = 0
 	k.dispatch()
-	for k.hasWork() {
+	if !k.await(func() bool { return !k.hasWork() }, timeout) {
+		k.cancelHandlers()
+		return shutdownTimedOut(k.shutdownTimeout)
+	}
+	return k.unconfirmed
+}
+
+// await unlocks mu until the condition holds. It returns false after the timeout.
+func (k *consumer) await(condition func() bool, timeout <-chan time.Time) bool {
+	for !condition() {
 		k.mu.Unlock()
 		select {
 		case <-k.progress:
 			k.mu.Lock()
 		case <-timeout:
 			k.mu.Lock()
-			k.cancelHandlers()
-			return shutdownTimedOut(k.shutdownTimeout)
+			return false
 		}
 	}
-	return k.unconfirmed
+	return true
 }
 
 func (k *consumer) hasWork() bool {
@@ -365,5 +355,5 @@ func (k *consumer) hasWork() bool {
 			return true
 		}
 	}
-	return len(k.running) > 0 || k.isAcking
+	return len(k.running) > 0 || len(k.kept) > 0 || k.isAcking
 }

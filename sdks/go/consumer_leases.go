@@ -50,6 +50,9 @@ func (k *consumer) keepLeases() {
 		for _, s := range k.streams {
 			k.extend(s, now)
 		}
+		for _, s := range k.kept {
+			k.extend(s, now)
+		}
 		k.dispatch() // An isolation may have timed out.
 		k.mu.Unlock()
 	}

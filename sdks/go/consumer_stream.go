@@ -4,9 +4,12 @@ import (
 	"cmp"
 	"context"
 	"io"
+	"maps"
 	"math"
 	"slices"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"example.com/quorate/sdks/go/internal/batch"
 	pb "example.com/quorate/sdks/go/quoratev1"
@@ -16,16 +19,19 @@ const (
 	// closeTimeout limits the wait for a node to end a stream that the client has closed. If the call were cut off
 	// instead, the node would assume a crash, and count a delivery in transit as an attempt.
 	closeTimeout = 2 * time.Second
+	// moveGrace is the part of closeTimeout in which a former leader can still report that it has kept the leases.
+	moveGrace = time.Second
 	// chainMemory is how long a revoked chain is remembered, because more of its deliveries may be in transit.
 	chainMemory = time.Minute
 	// busyWritePause separates the writes of a consumer with prefetched messages. Larger acks cost the broker less.
 	busyWritePause = time.Millisecond
 )
 
-// subscribeStream is one Subscribe call. The consumer's mutex guards its fields.
+// subscribeStream is one Subscribe call, or takes its place for [keptLeases]. The consumer's mutex guards its fields.
 type subscribeStream struct {
 	isOpen          bool
 	endedPartitions map[uint32]bool
+	keptPartitions  map[uint32]bool
 	leases          map[batch.AckID]*lease
 	chains          map[keyRef]*keyChain
 	arrived         uint64
@@ -55,16 +61,21 @@ func (l *lease) revokeChain() {
 	}
 }
 
-// serve runs one Subscribe call.
-func (k *consumer) serve(ctx context.Context, assigned *assignedStream) *Error {
-	s := &subscribeStream{
+func newSubscribeStream() *subscribeStream {
+	return &subscribeStream{
 		isOpen:          true,
 		endedPartitions: map[uint32]bool{},
+		keptPartitions:  map[uint32]bool{},
 		leases:          map[batch.AckID]*lease{},
 		chains:          map[keyRef]*keyChain{},
 		wake:            newSignal(),
 		credit:          &pb.Credit{},
 	}
+}
+
+// serve runs one Subscribe call.
+func (k *consumer) serve(ctx context.Context, assigned *assignedStream) *Error {
+	s := newSubscribeStream()
 	s.send(&pb.SubscribeRequest{Request: &pb.SubscribeRequest_Open_{Open: &pb.SubscribeRequest_Open{
 		Subscription:    k.subscription,
 		Partitions:      assigned.partitions,
@@ -72,6 +83,7 @@ func (k *consumer) serve(ctx context.Context, assigned *assignedStream) *Error {
 		HasStore:        true,
 		Ranges:          true,
 		PartitionErrors: true,
+		KeepsLeases:     true,
 		Credit: &pb.Credit{
 			Messages: uint32(max(k.prefetchMessages/assigned.siblings, 1)),
 			Bytes:    uint64(max(k.prefetchBytes/int64(assigned.siblings), 1)),
@@ -100,7 +112,15 @@ func (k *consumer) serve(ctx context.Context, assigned *assignedStream) *Error {
 	if err != nil {
 		return call.failed(err)
 	}
-	go k.write(ctx, s, stream)
+	writing, stopWriting := context.WithCancel(k.ctx)
+	defer stopWriting()
+	defer context.AfterFunc(ctx, func() {
+		if assigned.route.direct { // The cluster map may show the next leader before the stream does.
+			sleep(writing, moveGrace)
+		}
+		stopWriting()
+	})()
+	go k.write(writing, s, stream)
 	for {
 		response, err := stream.Recv()
 		if err == io.EOF && ctx.Err() != nil {
@@ -162,26 +182,31 @@ func (k *consumer) receive(s *subscribeStream, response *pb.SubscribeResponse) *
 	s.hasRanges = s.hasRanges || response.GetDeliveryRanges() != nil
 	if ended := response.GetEnded(); ended != nil {
 		s.endedPartitions[ended.Partition] = true
+		if ended.LeasesKept {
+			k.keepPartition(s, ended.Partition)
+		}
 	}
-	if s.isOpen { // Otherwise the node takes the deliveries back, because they aren't reported as taken.
-		for _, wire := range deliveries {
-			if err := k.prefetch(s, wire); err != nil {
-				return err
-			}
+	for _, wire := range deliveries {
+		if err := k.prefetch(s, wire); err != nil {
+			return err
 		}
 	}
 	for _, wire := range settlements {
-		id, _ := batch.ParseAckID(wire.GetFirst().GetAckId())
-		for range min(wire.Following, prefetchMessagesMax) + 1 {
-			if l := s.leases[id]; l != nil {
-				k.settled(l, wire.First)
-			}
-			id = id.Next()
-		}
-		k.progress.raise()
+		k.settledRange(s, wire.GetFirst(), wire.Following)
 	}
 	k.dispatch()
 	return nil
+}
+
+func (k *consumer) settledRange(s *subscribeStream, first *pb.Settlement, following uint32) {
+	id, _ := batch.ParseAckID(first.GetAckId())
+	for range min(following, prefetchMessagesMax) + 1 {
+		if l := s.leases[id]; l != nil {
+			k.settled(l, first)
+		}
+		id = id.Next()
+	}
+	k.progress.raise()
 }
 
 func (k *consumer) settled(l *lease, settlement *pb.Settlement) {
@@ -196,11 +221,18 @@ func (k *consumer) settled(l *lease, settlement *pb.Settlement) {
 		l.isLost = l.isLost || settlement.Outcome != pb.Outcome_OUTCOME_DONE
 		k.announced(l)
 	}
-	if settlement.Action == l.sent {
-		if l.sent == pb.Action_ACTION_ACK && settlement.Outcome == pb.Outcome_OUTCOME_UNKNOWN {
-			k.ackElsewhere(l.ackID)
-		}
+	isAnswer := settlement.Action == l.sent
+	if isAnswer {
 		l.stream.forget(l)
+	}
+	switch {
+	case settlement.Outcome != pb.Outcome_OUTCOME_UNKNOWN:
+	case isAnswer && (l.sent == pb.Action_ACTION_NACK || l.isKept()):
+		k.moveToUnaryCalls(l) // A stream with forwarding doesn't say whether the next leader has the lease.
+	case isAnswer:
+		k.ackElsewhere(l.ackID)
+	case l.isKept():
+		l.extendAt = time.Time{}
 	}
 }
 
@@ -227,6 +259,9 @@ func (k *consumer) prefetch(s *subscribeStream, wire *pb.DeliveryRange) *Error {
 // enqueue queues a delivery, unless a running handler adopts it. One that follows another of its key is never adopted:
 // the earlier message runs again, so this one must run again after it.
 func (k *consumer) enqueue(l *lease, followsItsKey bool) {
+	if !l.stream.isOpen {
+		return // The node takes it back, because it isn't reported as taken. If its lease is kept, it is released.
+	}
 	if r := k.running[l.message()]; r != nil && r.canceledAt.IsZero() && !followsItsKey {
 		k.adopt(r, l)
 		return
@@ -256,27 +291,28 @@ func (k *consumer) admit(s *subscribeStream, d *Delivery, order pb.KeyOrder, now
 	return l
 }
 
-// streamEnded sends the stream's unconfirmed acks through another node. Its other deliveries are redelivered.
 func (k *consumer) streamEnded(assigned *assignedStream, s *subscribeStream) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	s.isOpen = false
 	delete(k.streams, assigned)
-	var unconfirmed []*lease
-	for _, l := range s.leases {
+	k.abandon(s)
+}
+
+// abandon sends a stream's unconfirmed acks through another node. Its other deliveries are redelivered, unless their
+// leases are kept.
+func (k *consumer) abandon(s *subscribeStream) {
+	s.isOpen = false
+	k.prefetched = slices.DeleteFunc(k.prefetched, func(l *lease) bool { return l.stream == s })
+	for _, l := range s.leasesInOrder() { // A key's acks must arrive in order.
 		if l.announcement > 0 {
 			k.announced(l)
 		}
-		if l.sent == pb.Action_ACTION_ACK {
-			unconfirmed = append(unconfirmed, l)
+		if l.isKept() {
+			k.moveToUnaryCalls(l)
+		} else if l.sent == pb.Action_ACTION_ACK {
+			k.ackElsewhere(l.ackID)
 		}
 	}
-	// A key's acks must arrive in order.
-	slices.SortFunc(unconfirmed, func(a, b *lease) int { return cmp.Compare(a.number, b.number) })
-	for _, l := range unconfirmed {
-		k.ackElsewhere(l.ackID)
-	}
-	k.prefetched = slices.DeleteFunc(k.prefetched, func(l *lease) bool { return l.stream == s })
 	k.dispatch()
 	k.progress.raise()
 }
@@ -291,6 +327,10 @@ func (k *consumer) closeIfIdle(assigned *assignedStream) bool {
 	}
 	s.isOpen = false
 	return true
+}
+
+func (s *subscribeStream) leasesInOrder() []*lease {
+	return slices.SortedFunc(maps.Values(s.leases), func(a, b *lease) int { return cmp.Compare(a.number, b.number) })
 }
 
 func (s *subscribeStream) send(request *pb.SubscribeRequest) {
@@ -339,12 +379,12 @@ func (s *subscribeStream) ackByID(id string) {
 	s.send(&pb.SubscribeRequest{Request: &pb.SubscribeRequest_Ack{Ack: &pb.Ack{AckIds: []string{id}}}})
 }
 
-func (s *subscribeStream) nack(l *lease, nack *pb.Nack) {
-	l.sent = pb.Action_ACTION_NACK
-	if last := s.lastRequest().GetNack(); last.GetUntouched() && nack.Untouched && len(last.AckIds) < ackIDsMax {
+func (s *subscribeStream) nack(l *lease) {
+	if last := s.lastRequest().GetNack(); last.GetUntouched() && l.nack.Untouched && len(last.AckIds) < ackIDsMax {
 		last.AckIds = append(last.AckIds, l.ackID.String())
 		return
 	}
+	nack := proto.Clone(l.nack).(*pb.Nack)
 	nack.AckIds = []string{l.ackID.String()}
 	s.send(&pb.SubscribeRequest{Request: &pb.SubscribeRequest_Nack{Nack: nack}})
 }

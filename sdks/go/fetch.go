@@ -107,7 +107,7 @@ func (b *Batch) AckRest(ctx context.Context) error {
 }
 
 // Ack acknowledges deliveries, and waits for the confirmation. [ErrDeliveryLost] means that some had lost their leases,
-// as after a change of leader, and are delivered again. The others are acknowledged.
+// as after a leader's crash, and are delivered again. The others are acknowledged.
 func (b *Batch) Ack(ctx context.Context, deliveries ...*Delivery) error {
 	return b.ack(ctx, ackIDsOf(deliveries))
 }
@@ -143,8 +143,11 @@ func (b *Batch) Nack(ctx context.Context, cause error, deliveries ...*Delivery) 
 		nack = nackFor(cause)
 	}
 	nack.AckIds = b.remove(ackIDsOf(deliveries))
-	_, err := b.service().Nack(ctx, &pb.NackRequest{Subscription: b.subscription, Nack: nack})
-	return err
+	request := &pb.SubscribeRequest{Request: &pb.SubscribeRequest_Nack{Nack: nack}}
+	if _, err := b.client.settle(ctx, b.subscription, request, b.client.requestTimeout); err != nil {
+		return err
+	}
+	return nil
 }
 
 func ackIDsOf(deliveries []*Delivery) (ids []batch.AckID) {

@@ -14,7 +14,6 @@ import (
 	"time"
 
 	quorate "example.com/quorate/sdks/go"
-	pb "example.com/quorate/sdks/go/quoratev1"
 )
 
 // crashingWorker is a child process that job 20 kills. Its arguments are a subscription and a concurrency.
@@ -87,10 +86,10 @@ func TestALoweredAckDeadlineCostsNoAttempt(t *testing.T) {
 	f.equal(f.status().RedeliveredTotal, uint64(0))
 }
 
-func TestAHandlerKeepsItsMessageThroughAChangeOfLeader(t *testing.T) {
+func TestAHandlerKeepsItsMessageThroughALeadersCrash(t *testing.T) {
 	f := setUp(t)
 	f.topic(quorate.WithReplicas(3))
-	f.ok(f.client.EnsureTopic(f.ctx, f.name+"out", quorate.WithReplicas(1)))
+	f.ok(f.client.EnsureTopic(f.ctx, f.name+"out", quorate.WithReplicas(3)))
 	f.subscribe()
 	f.publish(text("plain"), text("early"), text("late"))
 	wait, open := f.gate()
@@ -117,10 +116,7 @@ func TestAHandlerKeepsItsMessageThroughAChangeOfLeader(t *testing.T) {
 	for range 3 {
 		next(f, started)
 	}
-	service := pb.NewClusterServiceClient(f.client.Conn())
-	f.eventually("the leader has moved", func() bool {
-		return errorOf(service.TransferLeader(f.ctx, &pb.TransferLeaderRequest{Topic: f.name})) == nil
-	})
+	f.disrupt(f.leader(), "kill", "restart")
 	f.awaitInFlight(3)
 	f.publish(text("behind the redeliveries"))
 	f.equal(next(f, started), "behind the redeliveries")

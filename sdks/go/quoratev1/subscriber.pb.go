@@ -834,7 +834,11 @@ type PartitionEnded struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	// Why the partition ended. NOT_LEADER names the leader.
-	Error         *PublishError `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
+	Error *PublishError `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
+	// Only with `Open.keeps_leases`: the partition's deliveries are still in flight, and the end of this stream doesn't
+	// redeliver them. The client acks, nacks and extends them on this stream while it lasts, and then with the unary
+	// calls at any node. Those answer LEASE_LOST if the leases couldn't be passed to the next leader.
+	LeasesKept    bool `protobuf:"varint,3,opt,name=leases_kept,json=leasesKept,proto3" json:"leases_kept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -881,6 +885,13 @@ func (x *PartitionEnded) GetError() *PublishError {
 		return x.Error
 	}
 	return nil
+}
+
+func (x *PartitionEnded) GetLeasesKept() bool {
+	if x != nil {
+		return x.LeasesKept
+	}
+	return false
 }
 
 type Deliveries struct {
@@ -1814,7 +1825,10 @@ type SubscribeRequest_Open struct {
 	PartitionErrors bool `protobuf:"varint,55,opt,name=partition_errors,json=partitionErrors,proto3" json:"partition_errors,omitempty"`
 	// Names the consumer in the subscription's status, such as `worker-3:4711`. At most 128 bytes, without control
 	// characters. It needn't be unique.
-	ConsumerName  string `protobuf:"bytes,6,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
+	ConsumerName string `protobuf:"bytes,6,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
+	// The deliveries stay in flight when leadership is transferred, or this node shuts down. See
+	// `PartitionEnded.leases_kept`. If false, they are redelivered at once. Ignored by older nodes.
+	KeepsLeases   bool `protobuf:"varint,7,opt,name=keeps_leases,json=keepsLeases,proto3" json:"keeps_leases,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1898,12 +1912,19 @@ func (x *SubscribeRequest_Open) GetConsumerName() string {
 	return ""
 }
 
+func (x *SubscribeRequest_Open) GetKeepsLeases() bool {
+	if x != nil {
+		return x.KeepsLeases
+	}
+	return false
+}
+
 var File_quorate_v1_subscriber_proto protoreflect.FileDescriptor
 
 const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"\n" +
 	"\x1bquorate/v1/subscriber.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\"\xb5\x04\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\"\xd8\x04\n" +
 	"\x10SubscribeRequest\x127\n" +
 	"\x04open\x18\x01 \x01(\v2!.quorate.v1.SubscribeRequest.OpenH\x00R\x04open\x12,\n" +
 	"\x06credit\x18\x02 \x01(\v2\x12.quorate.v1.CreditH\x00R\x06credit\x12#\n" +
@@ -1911,7 +1932,7 @@ const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"\x04nack\x18\x04 \x01(\v2\x10.quorate.v1.NackH\x00R\x04nack\x12,\n" +
 	"\x06extend\x18\x05 \x01(\v2\x12.quorate.v1.ExtendH\x00R\x06extend\x126\n" +
 	"\n" +
-	"ack_ranges\x18\x06 \x01(\v2\x15.quorate.v1.AckRangesH\x00R\tackRanges\x1a\xfb\x01\n" +
+	"ack_ranges\x18\x06 \x01(\v2\x15.quorate.v1.AckRangesH\x00R\tackRanges\x1a\x9e\x02\n" +
 	"\x04Open\x12\"\n" +
 	"\fsubscription\x18\x01 \x01(\tR\fsubscription\x12\x1e\n" +
 	"\n" +
@@ -1921,7 +1942,8 @@ const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"\thas_store\x18\x04 \x01(\bR\bhasStore\x12\x16\n" +
 	"\x06ranges\x18\x05 \x01(\bR\x06ranges\x12)\n" +
 	"\x10partition_errors\x187 \x01(\bR\x0fpartitionErrors\x12#\n" +
-	"\rconsumer_name\x18\x06 \x01(\tR\fconsumerNameB\t\n" +
+	"\rconsumer_name\x18\x06 \x01(\tR\fconsumerName\x12!\n" +
+	"\fkeeps_leases\x18\a \x01(\bR\vkeepsLeasesB\t\n" +
 	"\arequest\"P\n" +
 	"\x06Credit\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\rR\bmessages\x12\x14\n" +
@@ -1953,10 +1975,12 @@ const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"\x0fdelivery_ranges\x18\x04 \x01(\v2\x1a.quorate.v1.DeliveryRangesH\x00R\x0edeliveryRanges\x12K\n" +
 	"\x11settlement_ranges\x18\x05 \x01(\v2\x1c.quorate.v1.SettlementRangesH\x00R\x10settlementRangesB\n" +
 	"\n" +
-	"\bresponse\"^\n" +
+	"\bresponse\"\x7f\n" +
 	"\x0ePartitionEnded\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12.\n" +
-	"\x05error\x18\x02 \x01(\v2\x18.quorate.v1.PublishErrorR\x05error\"B\n" +
+	"\x05error\x18\x02 \x01(\v2\x18.quorate.v1.PublishErrorR\x05error\x12\x1f\n" +
+	"\vleases_kept\x18\x03 \x01(\bR\n" +
+	"leasesKept\"B\n" +
 	"\n" +
 	"Deliveries\x124\n" +
 	"\n" +
