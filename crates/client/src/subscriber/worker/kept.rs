@@ -31,6 +31,17 @@ impl Worker {
         if let Some(stream) = self.assignment.stream(stream) {
             return stream.send(request);
         }
+        self.call_for(stream, request);
+    }
+
+    /// Repeats a nack whose outcome is unknown. Its leader may have shut down, and left the lease to the next one.
+    pub(super) fn repeat_nack(&mut self, number: DeliveryNumber) {
+        let Some(entry) = self.in_flight.get(&number) else { return };
+        let nack = pb::Nack { ack_ids: vec![entry.ack_id.to_string()], ..entry.sent_nack() };
+        self.call_for(entry.stream, Request::Nack(nack));
+    }
+
+    fn call_for(&mut self, stream: StreamId, request: Request) {
         let requests = self.kept_requests.get_or_insert_with(|| {
             let (requests, queue) = mpsc::unbounded_channel();
             let (router, subscription) = (Arc::clone(&self.router), self.settings.subscription.clone());

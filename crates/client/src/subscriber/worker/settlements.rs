@@ -50,6 +50,7 @@ impl Worker {
         }
         match outcome {
             pb::Outcome::Unknown if asked == Some(pb::Action::Ack) => self.acknowledge_elsewhere(number),
+            pb::Outcome::Unknown if asked == Some(pb::Action::Nack) => self.repeat_nack(number),
             outcome => self.settle(number, settled_from_wire(outcome)),
         }
     }
