@@ -170,7 +170,8 @@ pub(crate) async fn remote(
             _ => Err(ApiError::internal(format!("node {node} sent a response out of turn"))),
         }
     });
-    Ok(Fetch { start: Offset::new(start), compacted: Offset::new(first.compacted_offset), content: content.boxed() })
+    let content = if reads.is_stream() { read_ahead::counted(content.boxed(), reads.clone()) } else { content.boxed() };
+    Ok(Fetch { start: Offset::new(start), compacted: Offset::new(first.compacted_offset), content })
 }
 
 /// Resolves the requested start to an offset, and checks it against the log's range.

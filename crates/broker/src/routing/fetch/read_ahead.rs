@@ -5,15 +5,16 @@
 
 use std::ops::Range;
 
+use futures::stream::{self, BoxStream, StreamExt};
 use quorate_model::{Offset, PartitionMachine, RecordBatch};
 use quorate_storage::StoredBatch;
 use tokio::time::{Instant, sleep};
 
-use super::{LogTail, records};
+use super::{Fetched, LogTail, records};
 use crate::error::ApiError;
 use crate::limits::{READ_MEMORY_POLL, READ_MEMORY_WAIT_MAX};
 use crate::routing::batch_parts::slices;
-use crate::routing::read_budget::Ahead;
+use crate::routing::read_budget::{Ahead, Reads};
 
 /// The memory of a decoded message besides its content.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
@@ -26,6 +27,33 @@ fn decoded_bytes(stored: &StoredBatch) -> usize {
 /// The memory that a stream needs for batches. It decodes one of them at a time.
 fn memory_of(batches: &[StoredBatch]) -> usize {
     batches.iter().map(|it| it.batch.len()).sum::<usize>() + batches.iter().map(decoded_bytes).max().unwrap_or(0)
+}
+
+type Content = BoxStream<'static, Result<Fetched, ApiError>>;
+
+/// Counts the large messages that another node sends, until their reader asks for the next item. The size of that item
+/// is unknown, so it is received once another such message would fit.
+pub(super) fn counted(content: Content, reads: Reads) -> Content {
+    let next = async |(mut content, reads, held): (Content, Reads, Option<(Ahead, usize)>)| {
+        if let Some((ahead, bytes)) = held {
+            drop(ahead);
+            while !reads.ahead(0).covers_whole(bytes) {
+                sleep(READ_MEMORY_POLL).await;
+            }
+        }
+        let item = content.next().await?;
+        let bytes = match &item {
+            Ok(Fetched::Batch(batch)) if batch.count == 1 => memory_of(std::slice::from_ref(batch)),
+            _ => 0,
+        };
+        let held = (bytes > reads.unreserved_bytes()).then(|| {
+            let mut ahead = reads.ahead(0);
+            ahead.covers_whole(bytes);
+            (ahead, bytes)
+        });
+        Some((item, (content, reads, held)))
+    };
+    stream::unfold((content, reads, None), next).boxed()
 }
 
 impl LogTail {
