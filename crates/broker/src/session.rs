@@ -232,6 +232,15 @@ impl Session {
         Ok(meters)
     }
 
+    /// Fails if the cluster has closed, or the caller's key was revoked, since its admission. A list has then left out
+    /// everything that it may not see.
+    async fn confirm_caller(&self) -> Result<(), ApiError> {
+        if self.cluster.map.current().access.mode != AccessMode::Closed {
+            return Ok(());
+        }
+        self.broker.access.check(&self.caller, &|_| {}, false).await
+    }
+
     /// Admits the opening of a client's stream, for any authenticated caller.
     pub(crate) async fn open_stream(&self) -> Result<(), ApiError> {
         self.require(&|_| {}).await

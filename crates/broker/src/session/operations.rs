@@ -19,6 +19,9 @@ macro_rules! unary_operations {
                 Box::pin(async move {
                     let meters = self.admit_metered(&request).await?;
                     let response = self.$handler(request, self.deadline).await?;
+                    if stringify!($name).starts_with("list_") {
+                        self.confirm_caller().await?;
+                    }
                     if v1::$request::READS && !meters.is_empty() {
                         meters.charge(Resource::Out, response.encoded_len());
                     }
