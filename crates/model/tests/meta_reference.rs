@@ -263,5 +263,5 @@ fn large_subscriptions_are_limited_by_their_total_size_in_bytes() {
     // Deleting a subscription frees capacity for another.
     let name = SubscriptionName::parse("subscription-0").unwrap();
     machine.apply(0, &MetaCommand::DeleteSubscription { request_id: String::new(), name }.encode());
-    assert!(subscribed(&mut machine, subscribe("the-next", TopicId::new(2), far)).is_ok());
+    assert!(subscribed(&mut machine, subscribe("the-next", TopicId::new(3), far)).is_ok());
 }

@@ -56,6 +56,8 @@ async fn story(client: Client, shop: Arc<Shop>) {
     for topic in ["orders", "dead"] {
         client.topics().create(TopicSpec::named(topic)).await.unwrap();
     }
+    // The balancer's first change of leader would reset the breaker.
+    sleep(Duration::from_secs(15)).await;
     // The hardest policy: without a breaker, a message is a dead letter within milliseconds.
     let spec = SubscriptionSpec {
         retry_policy: Some(RetryPolicy::Immediate),

@@ -314,7 +314,8 @@ mod tests {
         for round_trip in [2, 30].map(Duration::from_millis) {
             let ((alone, _), (beside, latency)) = (run(round_trip, false).await, run(round_trip, true).await);
             assert!(beside * 100 >= alone * 85, "{beside} of {alone} batches with {round_trip:?}");
-            assert!(latency <= 5 * round_trip, "{latency:?} with {round_trip:?}");
+            // Without a window, it would wait for nearly 200 batches.
+            assert!(latency <= 2 * round_trip + Duration::from_millis(10), "{latency:?} with {round_trip:?}");
         }
     }
 
