@@ -43,7 +43,9 @@ impl Waiting {
         let (nodes, now) = (usable_nodes(map, absent), Instant::now());
         // A node that was added, drained or lost is balanced at once.
         let has_other_nodes = self.balanced_nodes.as_ref() != Some(&nodes);
-        let all = plan(if has_other_nodes { Movable::AnyWithoutSlack } else { Movable::Any });
+        // A new leader doesn't know whether the nodes have changed. It doesn't wait, but leaves the slack.
+        let is_exact = has_other_nodes && self.balanced_nodes.is_some();
+        let all = plan(if is_exact { Movable::AnyWithoutSlack } else { Movable::Any });
         if all.is_empty() {
             // The plan leaves out the groups that are moving, and waits for nodes that are down.
             if absent.down.is_disjoint(&nodes) && map.groups().all(|group| group.moving.is_none()) {
@@ -96,10 +98,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idle_partitions_move_after_seconds_and_others_only_after_minutes_without_them() {
         let (mut waiting, both) = (Waiting::default(), [Movable::Idle, Movable::Any]);
-        let now = [Movable::AnyWithoutSlack];
+        let now = [Movable::Any];
         assert_eq!(due(&mut waiting, &now), Some(now.into()), "a new leader continues its predecessor's work");
-        assert_eq!(due(&mut waiting, &[]), None);
-        assert_eq!(due(&mut waiting, &now), None, "an imbalance within the slack");
+        assert_eq!(due(&mut waiting, &[Movable::AnyWithoutSlack]), None, "an imbalance within the slack");
         assert_eq!(due(&mut waiting, &both), Some(vec![]));
         sleep(OTHERS_MOVE_AFTER).await;
         assert_eq!(due(&mut waiting, &both), Some(vec![Movable::Idle]));
