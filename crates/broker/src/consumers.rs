@@ -3,3 +3,4 @@
 pub(crate) mod attach;
 mod remote_leader;
 pub(crate) mod settle;
+mod transfer;

@@ -25,7 +25,7 @@ use crate::session::{self, Session};
 
 pub use self::cluster_id::SameCluster;
 pub use self::service::Responses;
-pub use crate::access::shares::{Claim, Share};
+pub use crate::routing::shares::{Claim, Share};
 
 /// The share of a request's caller in the node's limits. Call it after the request's token is verified.
 pub fn share_of<B>(broker: &Broker, request: &http::Request<B>) -> Share {

@@ -17,6 +17,7 @@ pub(crate) mod permits;
 pub(crate) mod quorum;
 pub(crate) mod read_budget;
 pub(crate) mod router;
+pub(crate) mod shares;
 pub(crate) mod status;
 mod system_topics;
 pub(crate) mod topology;

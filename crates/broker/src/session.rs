@@ -38,7 +38,7 @@ mod consumer;
 mod consumer_groups;
 mod consuming;
 pub(crate) mod diagnostics;
-pub(crate) mod grants;
+mod grants;
 mod guard;
 pub(crate) mod kafka;
 pub(crate) mod messages;

@@ -13,10 +13,10 @@ use quorate_model::{AUDIT_TOPIC, ClusterMap, SubscriptionInfo, TopicState};
 use tonic::Request;
 
 use super::quotas::Throttle;
-use super::shares::{Share, Shares};
 use super::tokens::{Token, TokenError, VerifiedToken};
 use crate::error::ApiError;
 use crate::net::connections::Connection;
+use crate::routing::shares::{Share, Shares};
 
 /// Marks a secret as an API key, for people and for secret scanners.
 pub(crate) const KEY_PREFIX: &str = "qk_";

@@ -9,27 +9,34 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
-use quorate_consensus::{BeforeTransfer, Leadership, RaftGroup};
+use quorate_consensus::{Leadership, RaftGroup};
 use quorate_model::partition::subscription::deliver::TransferredLeases;
-use quorate_model::{GroupId, NodeId, SubscriptionId};
-use quorate_proto::internal::TransferLeasesRequest;
+use quorate_model::{AckId, GroupId, SubscriptionId, SubscriptionInfo};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::{AckAction, Dispatch, DispatchCommand, Handle, PendingAck};
+use super::{AckAction, AckResult, Dispatch, DispatchCommand, Handle, PendingAck};
 use crate::background::spawn_scoped_on;
-use crate::consumers::settle::settle_at_leaders;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::{ACK_IDS_MAX, LEASE_TRANSFER_TIMEOUT, SETTLEMENT_TIMEOUT};
-use crate::routing::peers::Traffic;
 
 /// The command queue of an actor that has ended, or wasn't started, because of a transfer.
 pub(super) type Queue = mpsc::Receiver<DispatchCommand>;
+
+/// Sends an action to the leaders of its deliveries.
+pub(crate) type SettleAtLeaders = for<'a> fn(
+    &'a Dispatch,
+    &'a SubscriptionInfo,
+    &'a AckAction,
+    Vec<AckId>,
+    Deadline,
+) -> BoxFuture<'a, Vec<AckResult>>;
 
 /// Leases that no actor has: those of ended actors, and those that the previous leader has sent. Clones share them.
 #[derive(Clone, Default)]
@@ -39,13 +46,14 @@ pub(super) struct StoredLeases(Arc<Mutex<BTreeMap<(GroupId, u64), BySubscription
 type BySubscription = BTreeMap<SubscriptionId, (TransferredLeases, Instant)>;
 
 /// A transfer in progress. The partition delivers nothing until the last reference is dropped.
-pub(super) struct Transfer {
+pub(crate) struct Transfer {
     dispatch: Arc<Dispatch>,
     group: GroupId,
-    term: u64,
+    pub(crate) term: u64,
+    settle: SettleAtLeaders,
     queues: Mutex<Vec<(SubscriptionId, Queue)>>,
     /// Cancelled once the leases are sent.
-    prepared: CancellationToken,
+    pub(crate) prepared: CancellationToken,
 }
 
 /// The transfers in progress.
@@ -70,31 +78,20 @@ fn aged((leases, since): (TransferredLeases, Instant)) -> TransferredLeases {
     leases.after(u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX))
 }
 
-impl BeforeTransfer for Dispatch {
-    fn prepare(self: Arc<Self>, group: RaftGroup, successor: NodeId) -> BoxFuture<'static, Box<dyn Send>> {
-        Box::pin(async move {
-            let (transfer, is_new) = self.begin_transfer(&group);
-            if is_new {
-                let _prepared = transfer.prepared.clone().drop_guard();
-                transfer.end_actors().await;
-                transfer.send_leases(successor).await;
-            }
-            transfer.prepared.cancelled().await;
-            Box::new(transfer) as Box<dyn Send>
-        })
-    }
-}
-
 impl Dispatch {
     /// Returns the group's transfer, and whether this call has begun it.
-    fn begin_transfer(self: &Arc<Self>, group: &RaftGroup) -> (Arc<Transfer>, bool) {
+    pub(crate) fn begin_transfer(
+        self: &Arc<Self>,
+        group: &RaftGroup,
+        settle: SettleAtLeaders,
+    ) -> (Arc<Transfer>, bool) {
         let mut transfers = self.transfers.lock();
         if let Some(transfer) = transfers.get(&group.id()).and_then(Weak::upgrade) {
             return (transfer, false);
         }
         transfers.retain(|_, transfer| transfer.strong_count() > 0);
         let (dispatch, term, (queues, prepared)) = (Arc::clone(self), group.leadership().term, Default::default());
-        let transfer = Arc::new(Transfer { dispatch, group: group.id(), term, queues, prepared });
+        let transfer = Arc::new(Transfer { dispatch, group: group.id(), term, settle, queues, prepared });
         transfers.insert(group.id(), Arc::downgrade(&transfer));
         (transfer, true)
     }
@@ -105,16 +102,21 @@ impl Dispatch {
 
     /// Stores the leases that a group's leader has sent. They are dropped when the transfer has failed, when this node
     /// no longer leads, or when the last of them has expired.
-    pub(crate) fn receive_leases(&self, request: &TransferLeasesRequest) -> Result<(), ApiError> {
-        let (id, term) = (GroupId::new(request.group_id), request.term.saturating_add(1));
+    pub(crate) fn receive_leases(
+        &self,
+        id: GroupId,
+        leaders_term: u64,
+        leases: impl IntoIterator<Item = (u64, Bytes)>,
+    ) -> Result<(), ApiError> {
+        let term = leaders_term.saturating_add(1);
         // In a later term, a dispatcher may already have delivered the messages again.
         let group = self.cluster.router.groups().get(id).filter(|group| group.leadership().term < term);
         let group = group.ok_or_else(|| ApiError::no_leader(&format!("group {id}")))?;
-        let decode = |(subscription, bytes): (&u64, &bytes::Bytes)| {
-            let leases = TransferredLeases::decode(bytes).map_err(|error| ApiError::internal(error.to_string()))?;
-            Ok((SubscriptionId::new(*subscription), leases))
+        let decode = |(subscription, bytes): (u64, Bytes)| {
+            let leases = TransferredLeases::decode(&bytes).map_err(|error| ApiError::internal(error.to_string()))?;
+            Ok((SubscriptionId::new(subscription), leases))
         };
-        let all = request.leases.iter().map(decode).collect::<Result<Vec<_>, ApiError>>()?;
+        let all = leases.into_iter().map(decode).collect::<Result<Vec<_>, ApiError>>()?;
         let longest = Duration::from_millis(all.iter().map(|(_, leases)| leases.longest_ms()).max().unwrap_or(0));
         all.into_iter().for_each(|(subscription, leases)| self.leases.put(id, term, subscription, leases));
         let (stored, mut leadership) = (self.leases.clone(), group.watch_leadership());
@@ -130,7 +132,7 @@ impl Dispatch {
     }
 
     /// Sends the acks, nacks and extensions that have waited in a queue to the new leader, in their order.
-    async fn forward(&self, subscription: SubscriptionId, mut queue: Queue) {
+    async fn forward(&self, subscription: SubscriptionId, mut queue: Queue, settle: SettleAtLeaders) {
         queue.close();
         let Some(subscription) = self.cluster.map.current().subscription_by_id(subscription).cloned() else { return };
         let mut actions: Vec<(AckAction, Vec<PendingAck>)> = Vec::new();
@@ -146,7 +148,7 @@ impl Dispatch {
         let deadline = Deadline::after(SETTLEMENT_TIMEOUT);
         for (action, pending) in actions {
             let deliveries = pending.iter().map(|it| it.delivery).collect();
-            let results = settle_at_leaders(self, &subscription, &action, deliveries, deadline).await;
+            let results = settle(self, &subscription, &action, deliveries, deadline).await;
             // Of two acks of one delivery, one gets its outcome. The other is reported as unknown, and repeated.
             let mut outcomes = HashMap::<_, _>::from_iter(results.iter().rev().map(|it| (it.delivery, it.outcome)));
             for pending in pending {
@@ -165,7 +167,7 @@ impl Transfer {
     }
 
     /// Has the partition's actors commit what is pending, store their leases, and end.
-    async fn end_actors(&self) {
+    pub(crate) async fn end_actors(&self) {
         let all = (self.group, SubscriptionId::new(0))..=(self.group, SubscriptionId::new(u64::MAX));
         let actors = Vec::from_iter(self.dispatch.actors.lock().range(all).map(|(key, it)| (key.1, it.clone())));
         let end = async |(subscription, handle): (SubscriptionId, Handle)| {
@@ -185,16 +187,10 @@ impl Transfer {
         }
     }
 
-    async fn send_leases(&self, successor: NodeId) {
-        let stored = self.dispatch.leases.take_all(self.group, self.term);
-        let client = self.dispatch.cluster.peers.client(successor, Traffic::Control);
-        let Some(mut client) = client.filter(|_| !stored.is_empty()) else { return };
-        let leases = stored.into_iter().map(|(subscription, it)| (subscription.get(), aged(it).encode())).collect();
-        let request = TransferLeasesRequest { group_id: self.group.get(), term: self.term, leases };
-        let sent = timeout(LEASE_TRANSFER_TIMEOUT, client.transfer_leases(request)).await;
-        if !matches!(sent, Ok(Ok(_))) {
-            debug!(group = %self.group, %successor, ?sent, "the leases weren't transferred, so they end");
-        }
+    /// The encoded leases of the ended actors, by subscription id.
+    pub(crate) fn take_leases(&self) -> impl Iterator<Item = (u64, Bytes)> {
+        let stored = self.dispatch.leases.take_all(self.group, self.term).into_iter();
+        stored.map(|(subscription, it)| (subscription.get(), aged(it).encode()))
     }
 }
 
@@ -203,8 +199,8 @@ impl Drop for Transfer {
         // An actor that has ended too late has stored leases that nobody takes.
         self.dispatch.leases.take_all(self.group, self.term);
         for (subscription, queue) in std::mem::take(self.queues.get_mut()) {
-            let dispatch = Arc::clone(&self.dispatch);
-            spawn_scoped_on(&self.dispatch.runtime, async move { dispatch.forward(subscription, queue).await });
+            let (dispatch, settle) = (Arc::clone(&self.dispatch), self.settle);
+            spawn_scoped_on(&self.dispatch.runtime, async move { dispatch.forward(subscription, queue, settle).await });
         }
     }
 }

@@ -141,7 +141,9 @@ service!(
             &self,
             request: Request<wire::TransferLeasesRequest>,
         ) -> Result<Response<wire::TransferLeasesResponse>, Status> {
-            let received = self.broker.dispatch.receive_leases(request.get_ref());
+            let request = request.into_inner();
+            let group = GroupId::new(request.group_id);
+            let received = self.broker.dispatch.receive_leases(group, request.term, request.leases);
             self.unary("TransferLeases", async { received.map(|()| wire::TransferLeasesResponse {}) }).await
         }
 

@@ -51,7 +51,7 @@ pub(crate) struct Cluster {
     pub(crate) cleanup: crate::status::cleanup::CleanupStatus,
     pub(crate) admission: Admission,
     pub(crate) reads: Reads,
-    pub(crate) shares: crate::access::shares::Shares,
+    pub(crate) shares: crate::routing::shares::Shares,
     pub(crate) blobs: crate::blobs::Blobs,
     /// `None`: the node has no `tier.store`.
     pub(crate) tier: Option<Arc<crate::tier::TierStore>>,

@@ -13,11 +13,11 @@ use tokio::time::Instant;
 
 use super::fetch::records;
 use super::peers::Traffic;
-use crate::access::shares::{Claim, Share};
 use crate::error::ApiError;
 use crate::limits::{DECODED_BYTES_FREE, ORDINARY_BATCH_BYTES, READ_BYTES_MIN, READ_MEMORY_STALLED_AFTER};
 use crate::memory::{MemoryPool, Reservation};
 use crate::pacing::pace_decompression;
+use crate::routing::shares::{Claim, Share};
 
 const READERS_SETTING: &str = "limits.readers";
 
@@ -306,7 +306,7 @@ mod tests {
 
     #[test]
     fn slow_readers_of_one_caller_leave_memory_for_another() {
-        let (reads, shares) = (Reads::new(100, 64 << 20), crate::access::shares::Shares::default());
+        let (reads, shares) = (Reads::new(100, 64 << 20), crate::routing::shares::Shares::default());
         let fill = |caller| {
             let held = std::iter::repeat_with(|| reads.of(shares.of(caller)).ahead(0));
             Vec::from_iter(held.take(100).map_while(|mut it| it.covers(1 << 20).then_some(it)))

@@ -6,9 +6,9 @@ use quorate_model::{ClusterMap, Reason};
 
 use super::Session;
 use crate::access::pacing::Publisher;
-use crate::access::shares::Share;
 use crate::error::ApiError;
 use crate::routing::read_budget::Reads;
+use crate::routing::shares::Share;
 
 const REPLICAS_SETTING: &str = "limits.partitions_per_node";
 

@@ -16,9 +16,9 @@ use quorate_proto::catalog::Snapshot as StoredSnapshot;
 use tokio::time::Instant;
 
 use super::{CleanupState, LedPartition};
+use crate::access::links::is_snapshot_revoked;
 use crate::error::ApiError;
 use crate::limits::DEPTH_ROWS_AT_ONCE;
-use crate::session::grants::is_snapshot_revoked;
 use crate::status::cleanup::Blocker;
 
 /// The pause after a search of delayed lanes, as a multiple of the time that it took.
