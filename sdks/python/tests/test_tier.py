@@ -62,7 +62,7 @@ def test_readers_and_subscribers_outlast_an_outage(client: Client, jobs: None, m
     for number in range(3):
         client.publish("jobs", number)
     monkeypatch.setattr("quorate._reader.read", read_or_fail)
-    monkeypatch.setattr("quorate._consumer.read_buffered", read_or_fail)
+    monkeypatch.setattr("quorate._consumer.read", read_or_fail)
     failures = iter([False, True, True])
     assert (texts(client, "jobs"), list(failures)) == (["0", "1", "2"], [])
     failures = iter([True, True])

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from . import v1
 from ._cluster import Cluster
-from ._connections import read_buffered
+from ._connections import read_buffered as read
 from ._consumer_name import consumer_name_or_default
 from ._crash_guard import CrashGuard
 from ._credentials import log
@@ -220,7 +220,7 @@ class Consumer:
             writer = self._background.spawn(stream.write_to(call, self._is_busy))
             try:
                 while True:
-                    response: v1.SubscribeResponse = await read_buffered(call)
+                    response: v1.SubscribeResponse = await read(call)
                     if response.HasField("ended"):
                         self._end_partition(stream, partitions, response.ended)
                     else:
