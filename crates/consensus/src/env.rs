@@ -136,7 +136,7 @@ pub struct ChannelSettings {
     pub keepalive_timeout: Duration,
     /// Bytes of one response that may arrive before they are read.
     pub stream_window_bytes: u32,
-    /// The same for all responses together. When it is used up, they all wait.
+    /// Unread bytes of all responses on the connection. At this limit, they all wait.
     pub connection_window_bytes: u32,
 }
 

@@ -140,13 +140,13 @@ impl Reads {
         }
     }
 
-    /// The same limits, for a caller with this share.
+    /// Returns these read limits with a caller's share.
     pub(crate) fn of(&self, share: Share) -> Self {
         Self { share, ..self.clone() }
     }
 
-    /// The same limits, for a client's stream. Its reader may be slow, so its batches wait for memory. Those that are
-    /// larger than `part_bytes` are always split.
+    /// Returns these read limits for a client's stream. Its reader may be slow, so its batches wait for memory.
+    /// Batches larger than `part_bytes` are always split.
     pub(crate) fn for_stream(self, part_bytes: Option<usize>) -> Self {
         let turns = Some(Arc::new(Semaphore::new(LARGE_READS_PER_STREAM)));
         Self { turns, part_bytes: part_bytes.map(|bytes| bytes.max(UNRESERVED_BYTES.start)), ..self }

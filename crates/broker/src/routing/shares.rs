@@ -21,7 +21,7 @@ const REPORTED_FOR: Duration = Duration::from_secs(300);
 /// The most pairs of caller and limit that are remembered for it.
 const REPORTED_MAX: usize = 1_000;
 
-/// What the callers of this node use, and who has reached a share. Clones share it.
+/// Each caller's use of this node's limits, and the callers that have reached a share. Clones share it.
 #[derive(Clone, Default)]
 pub(crate) struct Shares(Arc<Mutex<State>>);
 

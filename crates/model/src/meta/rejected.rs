@@ -236,7 +236,7 @@ pub enum MetaRejected {
         limit: SharedLimit,
         /// The caller's use after the change.
         wanted: u64,
-        /// What would stay free.
+        /// The part of the limit that would stay free.
         free: u64,
     },
 }

@@ -139,7 +139,7 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// What the resources with the accepted names use of a limit. `is_own` gets the permission to create each.
+    /// Sums a limit's use over the resources that `is_own` accepts, by their create permission and name.
     fn used(&self, limit: SharedLimit, is_own: &dyn Fn(Permission, &str) -> bool) -> u64 {
         let topics = self.topics.values().filter(|it| it.name.counts_against_limits());
         let topics = topics.filter(|it| is_own(Permission::TopicsCreate, it.name.as_str()));

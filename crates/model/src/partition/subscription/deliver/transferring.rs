@@ -65,7 +65,7 @@ impl TransferredLeases {
         self.leases.iter().map(|lease| lease.remaining_ms).max().unwrap_or(0)
     }
 
-    /// The same leases after some time has passed.
+    /// Shortens each lease by the time that has passed.
     #[must_use]
     pub fn after(mut self, elapsed_ms: u64) -> Self {
         self.leases.iter_mut().for_each(|lease| lease.remaining_ms = lease.remaining_ms.saturating_sub(elapsed_ms));
