@@ -31,7 +31,7 @@ fn flip(cluster: &Cluster, node: u64, numbers: &[usize]) {
     let find = |number: &usize| {
         let text = format!("message-{number}-");
         journal_files(cluster, node).into_iter().find_map(|file| {
-            let at = fs::read(&file).ok()?.windows(text.len()).position(|bytes| bytes == text.as_bytes())?;
+            let at = memchr::memmem::find(&fs::read(&file).ok()?, text.as_bytes())?;
             Some((file, at + 100))
         })
     };
@@ -71,7 +71,7 @@ fn a_node_that_has_lost_its_sealed_journal_files_fetches_their_messages_and_keep
     fill(&cluster);
     let published = messages(&cluster, "ledger");
     flip(&cluster, 2, &[]);
-    let has_message = |file: &PathBuf| fs::read(file).unwrap().windows(8).any(|bytes| bytes == b"message-");
+    let has_message = |file: &PathBuf| memchr::memmem::find(&fs::read(file).unwrap(), b"message-").is_some();
     journal_files(&cluster, 2).into_iter().filter(has_message).for_each(|file| fs::remove_file(file).unwrap());
     let _node = cluster.start_server(2, &[]);
     cluster.wait_healthy();

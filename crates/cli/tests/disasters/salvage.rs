@@ -95,7 +95,7 @@ fn salvage_takes_each_entry_from_any_good_copy_and_keeps_the_offsets_of_groups()
         let flipped = fs::read_dir(data.join("journal")).unwrap().filter_map(|file| {
             let path = file.unwrap().path();
             let mut bytes = fs::read(&path).unwrap();
-            let at = bytes.windows(wanted.len()).position(|it| it == wanted)?;
+            let at = memchr::memmem::find(&bytes, wanted)?;
             bytes[at] ^= 1;
             fs::write(path, bytes).ok()
         });
@@ -127,7 +127,7 @@ quorate schema attach order orders; quorate group seek billing --topic orders --
     let flipped = fs::read_dir(data.join("journal")).unwrap().filter_map(|file| {
         let path = file.unwrap().path();
         let mut bytes = fs::read(&path).unwrap();
-        let at = bytes.windows(later_group.len()).position(|it| it == later_group.as_bytes())?;
+        let at = memchr::memmem::find(&bytes, later_group.as_bytes())?;
         bytes[at] ^= 1;
         fs::write(path, bytes).ok()
     });
