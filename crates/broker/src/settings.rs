@@ -209,6 +209,8 @@ pub struct LimitsConfig {
     pub read_ahead_bytes: usize,
     /// Replicas per node, on average over the cluster.
     pub partitions_per_node: usize,
+    /// The limits of which callers have no shares.
+    pub unshared: UnsharedLimits,
     /// Rate at which partitions led here are copied to new replicas, all copies together.
     pub catch_up_bytes_per_second: u64,
     /// Rate at which this node copies records for compaction and erasure; 0 pauses.
@@ -217,6 +219,29 @@ pub struct LimitsConfig {
     pub drain_ms: u64,
     /// Worker threads for clients, and as many for consensus; 0: by the number of processors.
     pub threads: usize,
+}
+
+/// The limits that one caller of a closed cluster may use up, because they are configured (ADR 0094).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UnsharedLimits {
+    /// `limits.requests`.
+    pub requests: bool,
+    /// `limits.readers`.
+    pub readers: bool,
+    /// `limits.receive_bytes`.
+    pub receive_bytes: bool,
+    /// `limits.partitions_per_node`.
+    pub partitions_per_node: bool,
+}
+
+impl UnsharedLimits {
+    /// Whether these include a limit. The name of a setting's part ends with that of the setting.
+    pub(crate) fn contains(self, limit: &str) -> bool {
+        (self.requests && limit.ends_with("limits.requests"))
+            || (self.readers && limit.ends_with("limits.readers"))
+            || (self.receive_bytes && limit.ends_with("limits.receive_bytes"))
+            || (self.partitions_per_node && limit.ends_with("limits.partitions_per_node"))
+    }
 }
 
 impl JwtKeys {

@@ -78,6 +78,7 @@ fn a_careless_team_reaches_its_shares_and_a_quiet_one_sees_no_error() {
             ("limits", "readers", Some("60")),
             ("limits", "requests", Some("160")),
             ("limits", "partitions_per_node", Some("60")),
+            ("limits", "share_configured", Some("true")),
             // On a busy machine, an election would end the quiet team's lease.
             ("detection", "suspect_after_ms", Some("5s")),
         ];
@@ -119,6 +120,18 @@ fn a_careless_team_reaches_its_shares_and_a_quiet_one_sees_no_error() {
         assert!(found.contains(&format!("key:a.lead has reached its share of {limit}")), "{limit}: {found}");
     }
     assert!(!diagnosis("b.lead").contains("key:a.lead"));
+}
+
+#[test]
+fn a_team_gets_all_of_a_configured_limit_unless_shares_are_asked_for() {
+    let cluster = Cluster::start(1);
+    cluster.reconfigure(1, &[("limits", "readers", Some("40")), ("limits", "partitions_per_node", Some("40"))]);
+    cluster.wait_healthy();
+    let teams = Teams::close(cluster);
+    teams.by("a.lead", "kv create a.store --partitions 1").ok();
+    teams.by("a.lead", "topic create a.large --partitions 36").ok();
+    let watch = || teams.open_stream(1, "stores/a.store/values:watch", r#""caught_up":true"#);
+    assert_eq!(Vec::from_iter(std::iter::from_fn(watch).take(50)).len(), 40);
 }
 
 #[test]

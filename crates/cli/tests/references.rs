@@ -76,8 +76,8 @@ fn the_configuration_reference_has_every_key() {
             Kind::Text => "text".to_owned(),
             Kind::Address => "`host:port`".to_owned(),
             Kind::Integer { min, max } => format!("{min} to {max}"),
-            Kind::Share { ninths, min, max } => {
-                format!("`auto` ({ninths}/9 of `limits.memory_bytes`), or {min} to {max} on top of that budget")
+            Kind::Share { fraction: (parts, of), min, max } => {
+                format!("`auto` ({parts}/{of} of `limits.memory_bytes`), or {min} to {max} on top of that budget")
             }
             Kind::Choice(words) => format!("`{}`", words.join("`, `")),
             Kind::Voters => "a list of `NODE_ID=host:port`".to_owned(),

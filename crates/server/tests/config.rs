@@ -50,12 +50,25 @@ fn the_memory_budget_is_divided_among_components() {
     let LimitsConfig { in_flight_bytes, queued_bytes, receive_bytes, read_ahead_bytes, tail_cache_bytes, .. } =
         config.limits;
     assert_eq!((config.storage.memory_bytes, in_flight_bytes, queued_bytes), (512 * mib, 128 * mib, 128 << 20));
-    assert_eq!((receive_bytes, read_ahead_bytes, tail_cache_bytes), (128 * mib, 128 * mib, 0));
+    assert_eq!((receive_bytes, read_ahead_bytes, tail_cache_bytes), (216 * mib, 128 * mib, 0));
     assert!(config.report().contains("storage.memory_bytes = \"512MiB\""), "{}", config.report());
 
     let text = refused(LEAST, &[], &["limits.memory_bytes=1000", "limits.queued_bytes=much"]);
     assert!(text.contains("limits.memory_bytes") && text.contains("1000"), "{text}");
     assert!(text.contains("auto (1/9 of limits.memory_bytes), or a size from 18MiB to 16GiB"), "{text}");
+}
+
+#[test]
+fn callers_have_shares_of_a_configured_limit_only_on_request() {
+    let unshared = |flags: &[&str]| load(LEAST, &[], flags).unwrap().limits.unshared;
+    assert_eq!(unshared(&["limits.memory_bytes=1GiB", "limits.receive_bytes=auto"]), Default::default());
+    let configured = unshared(&["limits.readers=9", "limits.in_flight_bytes=1GiB"]);
+    assert!(configured.readers && configured.receive_bytes && !configured.requests, "{configured:?}");
+    assert_eq!(unshared(&["limits.readers=9", "limits.share_configured=true"]), Default::default());
+
+    // Three quarters of each total are at least the ninths that one caller has got before there were shares.
+    let LimitsConfig { receive_bytes, in_flight_bytes: ninth, .. } = load(LEAST, &[], &[]).unwrap().limits;
+    assert!(receive_bytes / 4 * 3 >= ninth && (receive_bytes + ninth) / 4 * 3 >= 2 * ninth);
 }
 
 #[test]

@@ -132,7 +132,7 @@ pub(super) async fn start(
         info,
         may_hold_upgrade: config.cluster.hold_upgrade,
         reads: Reads::new(config.limits.readers, config.limits.read_ahead_bytes),
-        shares: Default::default(),
+        shares: crate::routing::shares::Shares::new(config.limits.unshared),
         metrics,
         background,
         schemas: crate::schemas::Validators::new(config.limits.in_flight_bytes),

@@ -14,6 +14,7 @@ use quorate_model::meta::shares::USED_PER_FREE;
 use tokio::time::Instant;
 
 use crate::error::ApiError;
+use crate::settings::UnsharedLimits;
 
 /// How long `diagnose` reports a caller that has reached its share.
 const REPORTED_FOR: Duration = Duration::from_secs(300);
@@ -23,7 +24,10 @@ const REPORTED_MAX: usize = 1_000;
 
 /// Each caller's use of this node's limits, and the callers that have reached a share. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct Shares(Arc<Mutex<State>>);
+pub(crate) struct Shares {
+    state: Arc<Mutex<State>>,
+    pub(crate) unshared: UnsharedLimits,
+}
 
 #[derive(Default)]
 struct State {
@@ -46,6 +50,10 @@ pub struct Claim {
 }
 
 impl Shares {
+    pub(crate) fn new(unshared: UnsharedLimits) -> Self {
+        Self { state: Arc::default(), unshared }
+    }
+
     /// The share of the caller with this name; an empty name has none.
     pub(crate) fn of(&self, caller: &str) -> Share {
         Share((!caller.is_empty()).then(|| (self.clone(), caller.into())))
@@ -53,12 +61,12 @@ impl Shares {
 
     /// Records that a caller has reached its share of a limit.
     pub(crate) fn note_reached(&self, caller: &str, limit: &str) {
-        self.0.lock().note_reached(caller, limit);
+        self.state.lock().note_reached(caller, limit);
     }
 
     /// The callers that have lately reached their share, each with the limit.
     pub(crate) fn reached(&self) -> Vec<(String, String)> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.reached.retain(|_, at| at.elapsed() < REPORTED_FOR);
         state.reached.keys().cloned().collect()
     }
@@ -84,7 +92,8 @@ impl Share {
     /// A claim of nothing on the limit with this name.
     #[must_use]
     pub fn claim(&self, setting: &'static str) -> Claim {
-        Claim { share: self.clone(), setting, amount: 0 }
+        let share = self.0.as_ref().filter(|(shares, _)| !shares.unshared.contains(setting));
+        Claim { share: Self(share.cloned()), setting, amount: 0 }
     }
 
     /// Claims one of a limit's slots, of which `free` were free before.
@@ -102,7 +111,7 @@ impl Claim {
     /// the limit. So the last claim may exceed the share, and a caller's only one always fits.
     pub fn resize(&mut self, amount: usize, free: usize) -> bool {
         let Some((shares, caller)) = self.share.0.as_ref().filter(|_| amount != self.amount) else { return true };
-        let (mut state, key) = (shares.0.lock(), (self.setting, Arc::clone(caller)));
+        let (mut state, key) = (shares.state.lock(), (self.setting, Arc::clone(caller)));
         let others = state.used.get(&key).map_or(0, |used| used - self.amount);
         if amount > self.amount && others > 0 && others as u64 >= (free as u64).saturating_mul(USED_PER_FREE) {
             state.note_reached(caller, self.setting);
@@ -149,7 +158,7 @@ mod tests {
         assert_eq!(shares.reached(), ["key:a", "key:b"].map(|it| (it.to_owned(), "limits.readers".to_owned())));
         drop((first, second));
         tokio::time::sleep(REPORTED_FOR).await;
-        assert!(shares.reached().is_empty() && shares.0.lock().used.is_empty());
+        assert!(shares.reached().is_empty() && shares.state.lock().used.is_empty());
     }
 
     #[test]

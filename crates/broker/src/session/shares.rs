@@ -51,6 +51,9 @@ impl Session {
         (all, total): (usize, usize),
     ) -> Result<(), ApiError> {
         let is_over = |own: usize| exceeds_share(own as u64, all as u64, total as u64);
+        if self.cluster.shares.unshared.contains(REPLICAS_SETTING) {
+            return Ok(());
+        }
         // Only a grant for all names matches the empty one. Such a caller has no others.
         if !is_over(all) || self.may(Permission::TopicsCreate, "") {
             return Ok(());

@@ -34,6 +34,11 @@ impl Layers {
         self.values.get(name)
     }
 
+    /// Whether the user has given the key a value other than `auto`.
+    pub(crate) fn is_configured(&self, name: &str) -> bool {
+        self.get(name).is_some_and(|written| !matches!(written.origin, Origin::Default) && written.text != AUTO)
+    }
+
     /// Replaces `auto` with the computed value.
     pub(crate) fn resolve(&mut self, name: &str, value: String) {
         if let Some(written) = self.values.get_mut(name) {
@@ -131,8 +136,8 @@ pub(crate) fn expected(key: &Key) -> String {
         Kind::Text => "text".to_owned(),
         Kind::Address => "host:port, such as 127.0.0.1:50051".to_owned(),
         Kind::Integer { min, max } => Unit::of(key.name).range(*min, *max),
-        Kind::Share { ninths, min, max } => {
-            format!("{AUTO} ({ninths}/9 of limits.memory_bytes), or {}", Unit::of(key.name).range(*min, *max))
+        Kind::Share { fraction: (parts, of), min, max } => {
+            format!("{AUTO} ({parts}/{of} of limits.memory_bytes), or {}", Unit::of(key.name).range(*min, *max))
         }
         Kind::Choice(words) => format!("one of {}", words.join(", ")),
         Kind::Voters => VOTERS_EXPECTED.to_owned(),

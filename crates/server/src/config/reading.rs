@@ -6,6 +6,7 @@ mod stores;
 
 use std::path::PathBuf;
 
+use quorate_broker::settings::UnsharedLimits;
 use quorate_consensus::DetectionSettings;
 use quorate_model::NodeId;
 use quorate_model::limits::ZONE_BYTES_MAX;
@@ -90,6 +91,7 @@ impl Reading {
         let kafka = self.kafka(&node, &listen);
         let (push, retention) = (self.push().into(), self.retention());
         let (blobs, tier) = (self.blobs(), self.tier());
+        let unshared = self.unshared_limits();
         self.share_memory();
         let storage = StorageConfig {
             key_file: self.text("storage.key_file").filter(|text| !text.is_empty()).map(PathBuf::from),
@@ -113,6 +115,7 @@ impl Reading {
             readers: self.size("limits.readers"),
             read_ahead_bytes: self.size("limits.read_ahead_bytes"),
             partitions_per_node: self.size("limits.partitions_per_node"),
+            unshared,
             streams_per_connection: u32::try_from(self.integer("limits.streams_per_connection")).unwrap_or(u32::MAX),
             catch_up_bytes_per_second: self.integer("limits.catch_up_bytes_per_second"),
             rewrite_bytes_per_second: self.integer("limits.rewrite_bytes_per_second"),
@@ -288,11 +291,26 @@ impl Reading {
     fn share_memory(&mut self) {
         let memory = self.integer("limits.memory_bytes");
         for key in KEYS {
-            if let Kind::Share { ninths, min, max } = key.kind
+            if let Kind::Share { fraction: (parts, of), min, max } = key.kind
                 && self.layers.get(key.name).is_some_and(|written| written.text == AUTO)
             {
-                self.layers.resolve(key.name, Unit::Bytes.format((memory / 9 * ninths).clamp(min, max)));
+                self.layers.resolve(key.name, Unit::Bytes.format((memory / of * parts).clamp(min, max)));
             }
+        }
+    }
+
+    /// The limits that the user has sized for one caller. Call it before `auto` is replaced.
+    fn unshared_limits(&mut self) -> UnsharedLimits {
+        if self.choice("limits.share_configured") == "true" {
+            return UnsharedLimits::default();
+        }
+        let is_set = |name| self.layers.is_configured(name);
+        UnsharedLimits {
+            requests: is_set("limits.requests"),
+            readers: is_set("limits.readers"),
+            // The limit on decoded requests is the sum of both.
+            receive_bytes: is_set("limits.receive_bytes") || is_set("limits.in_flight_bytes"),
+            partitions_per_node: is_set("limits.partitions_per_node"),
         }
     }
 

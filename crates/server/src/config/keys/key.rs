@@ -33,8 +33,8 @@ pub enum Kind {
     /// A memory size. `auto` takes a share of `limits.memory_bytes`. An explicit size within `min..=max` is in
     /// addition to that budget.
     Share {
-        /// The share of `limits.memory_bytes` that `auto` takes, in ninths.
-        ninths: u64,
+        /// The share of `limits.memory_bytes` that `auto` takes, as numerator and denominator.
+        fraction: (u64, u64),
         /// Smallest accepted value.
         min: u64,
         /// Largest accepted value.

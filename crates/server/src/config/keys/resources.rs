@@ -7,7 +7,7 @@ const MIB: u64 = 1 << 20;
 pub(super) const KEYS: &[Key] = &[
     Key {
         name: "storage.memory_bytes",
-        kind: Kind::Share { ninths: 4, min: 32 * MIB, max: 65_536 * MIB },
+        kind: Kind::Share { fraction: (4, 9), min: 32 * MIB, max: 65_536 * MIB },
         default: Some(AUTO),
         about: "Memory for the database: write buffers and block cache together.",
     },
@@ -53,7 +53,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: "limits.in_flight_bytes",
-        kind: Kind::Share { ninths: 1, min: 18 * MIB, max: 4_096 * MIB },
+        kind: Kind::Share { fraction: (1, 9), min: 18 * MIB, max: 4_096 * MIB },
         default: Some(AUTO),
         about: "Maximum total size of batches in flight on this node: published, but not yet replicated to a majority. \
                 Beyond it, publishers get OVERLOADED.",
@@ -67,14 +67,14 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: "limits.queued_bytes",
-        kind: Kind::Share { ninths: 1, min: 18 * MIB, max: 16_384 * MIB },
+        kind: Kind::Share { fraction: (1, 9), min: 18 * MIB, max: 16_384 * MIB },
         default: Some(AUTO),
         about: "Maximum total size of writes that wait for this node's disk. Beyond it, publishers to partitions that \
                 this node leads get OVERLOADED.",
     },
     Key {
         name: "limits.tail_cache_bytes",
-        kind: Kind::Share { ninths: 1, min: 0, max: 65_536 * MIB },
+        kind: Kind::Share { fraction: (1, 9), min: 0, max: 65_536 * MIB },
         default: Some(AUTO),
         about: "Memory for the newest messages of all partitions, from which followers and consumers are served \
                 without reading the disk. Messages that aren't on disk yet are kept in any case.",
@@ -108,7 +108,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: "limits.receive_bytes",
-        kind: Kind::Share { ninths: 1, min: 21 * MIB, max: 16_384 * MIB },
+        kind: Kind::Share { fraction: (3, 16), min: 21 * MIB, max: 16_384 * MIB },
         default: Some(AUTO),
         about: "Memory for partially received requests of all clients. Beyond it, clients get OVERLOADED, and the \
                 requests of Kafka clients wait.",
@@ -124,7 +124,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: "limits.read_ahead_bytes",
-        kind: Kind::Share { ninths: 1, min: 0, max: 65_536 * MIB },
+        kind: Kind::Share { fraction: (1, 9), min: 0, max: 65_536 * MIB },
         default: Some(AUTO),
         about: "Memory for messages that were read from disk and not sent to their readers yet. When it is used up, \
                 readers wait, and get fewer messages at a time.",
@@ -135,6 +135,14 @@ pub(super) const KEYS: &[Key] = &[
         default: Some("13400"),
         about: "Maximum number of replicas per node, on average over the cluster. A topic that would exceed it, or its \
                 caller's share, is refused with TOO_MANY_PARTITIONS.",
+    },
+    Key {
+        name: "limits.share_configured",
+        kind: Kind::Choice(&["false", "true"]),
+        default: Some("false"),
+        about: "Limit each caller of a closed cluster to its share of limits.requests, limits.readers, \
+                limits.receive_bytes and limits.partitions_per_node also if you have set them. false: callers have \
+                shares only of those that have their default, and one caller may use all of the others.",
     },
     Key {
         name: "limits.catch_up_bytes_per_second",
