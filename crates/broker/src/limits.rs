@@ -176,6 +176,9 @@ pub const CONNECTION_GRACE: Duration = Duration::from_secs(300);
 /// How long a client connection may be without any request.
 pub const CONNECTION_IDLE: Duration = Duration::from_secs(300);
 
+/// How long a closed HTTP/2 connection waits for the other side to close it too.
+pub(crate) const LINGER_TIME: Duration = Duration::from_secs(1);
+
 /// How long a new connection has to send the HTTP/2 preface.
 pub(crate) const PREFACE_TIME: Duration = Duration::from_secs(5);
 

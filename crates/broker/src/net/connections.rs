@@ -32,7 +32,7 @@ use self::address_list::AddressLists;
 use self::http1::HeadLimit;
 use self::slots::Place;
 use super::tls::clients::CertificateHolder;
-use crate::limits::{PREFACE_TIME, STREAM_STALL};
+use crate::limits::{LINGER_TIME, PREFACE_TIME, STREAM_STALL};
 
 pub use self::protocol::{Acceptor, Unguarded};
 
@@ -314,6 +314,8 @@ pub struct Guarded {
     head: HeadLimit,
     address_lists: AddressLists,
     next_check: Pin<Box<Sleep>>,
+    /// Whether this side is closed. `next_check` then is the end of the wait for the other side.
+    is_lingering: bool,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
     _ended: DropGuard,
     place: Place,
@@ -340,6 +342,7 @@ impl Guarded {
             head: HeadLimit::default(),
             address_lists: AddressLists::new(),
             next_check: Box::pin(sleep_until(opened_at + PREFACE_TIME)),
+            is_lingering: false,
             _ended: cut.clone().drop_guard(),
             cut: Box::pin(cut.cancelled_owned()),
             place,
@@ -464,8 +467,25 @@ impl AsyncWrite for Guarded {
         Pin::new(&mut self.io).poll_flush(cx)
     }
 
+    /// Closes this side, and discards what an HTTP/2 client still sends. The kernel would answer that with a reset, and
+    /// the client would lose the last responses.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(cx)
+        if !self.is_lingering {
+            ready!(Pin::new(&mut self.io).poll_shutdown(cx))?;
+            self.is_lingering = true;
+            self.next_check.as_mut().reset(Instant::now() + LINGER_TIME);
+        }
+        let mut discarded = [0; 4 << 10];
+        while self.head.is_http2()
+            && self.cut.as_mut().poll(cx).is_pending()
+            && self.next_check.as_mut().poll(cx).is_pending()
+        {
+            let mut buffer = ReadBuf::new(&mut discarded);
+            if ready!(Pin::new(&mut self.io).poll_read(cx, &mut buffer)).is_err() || buffer.filled().is_empty() {
+                break;
+            }
+        }
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -53,6 +53,26 @@ async fn excess_connections_are_refused_until_a_slot_is_freed() {
     assert!(far[4].write(b"open").await.is_ok());
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_closed_http2_connection_takes_data_until_the_client_closes_it_or_the_time_is_over() {
+    for client_closes in [true, false] {
+        let (mut connection, mut client) = one(LIMITS).await;
+        client.write_all(http1::PREFACE).await.unwrap();
+        connection.read_exact(&mut [0; PREFACE_BYTES]).await.unwrap();
+        let begun = Instant::now();
+        let closing = async move { connection.shutdown().await.unwrap() };
+        let sending = async {
+            assert_eq!(client.read(&mut [0; 8]).await.unwrap(), 0);
+            client.write_all(&[0; 1_000]).await.expect("no reset");
+            if client_closes {
+                client.shutdown().await.unwrap();
+            }
+        };
+        tokio::join!(closing, sending);
+        assert_eq!(begun.elapsed(), if client_closes { Duration::ZERO } else { LINGER_TIME });
+    }
+}
+
 #[tokio::test]
 async fn cancellation_aborts_a_pending_read() {
     let (near, _far) = duplex(8);
