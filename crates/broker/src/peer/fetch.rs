@@ -45,8 +45,14 @@ impl PeerService {
         let fetch = fetch::local(group, what, options).await?;
         let (start, compacted_offset) = (Content::StartOffset(fetch.start.get()), fetch.compacted.get());
         let first = stream::iter([Ok(wire::FetchResponse { content: Some(start), compacted_offset })]);
-        let response = |fetched| wire::FetchResponse { content: Some(content(fetched)), compacted_offset: 0 };
-        Ok(first.chain(fetch.content.map(move |fetched| fetched.map(response))).boxed())
+        let is_stream = request.is_stream;
+        let responses = fetch.content.flat_map(move |fetched| {
+            let announced = fetched.as_ref().ok().filter(|_| is_stream).and_then(fetch::bytes_to_announce);
+            let announcement = announced.map(|bytes| Ok(Content::AnnouncedBytes(bytes as u64)));
+            stream::iter(announcement.into_iter().chain([fetched.map(content)]))
+        });
+        let response = |content| wire::FetchResponse { content: Some(content), compacted_offset: 0 };
+        Ok(first.chain(responses.map(move |content| content.map(response))).boxed())
     }
 }
 

@@ -21,6 +21,8 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use self::read_ahead::Received;
+pub(crate) use self::read_ahead::bytes_to_announce;
 use super::leaders::known;
 use super::peers::PeerClient;
 use super::read_budget::{Ahead, ReaderSlot, Reads};
@@ -160,17 +162,21 @@ pub(crate) async fn remote(
     };
     let content = responses.map(move |response| {
         let _held = &permit;
-        match response.map_err(broken)?.content {
-            Some(fetch_response::Content::Batch(received)) => stored(received).map(Fetched::Batch),
+        let item = match response.map_err(broken)?.content {
+            Some(fetch_response::Content::Batch(received)) => Fetched::Batch(stored(received)?),
             Some(fetch_response::Content::Deleted(deleted)) => {
                 let range = Offset::new(deleted.base_offset)..Offset::new(deleted.end_offset);
-                Ok(Fetched::Deleted(range, Offset::new(deleted.compacted_offset), deleted.aborted))
+                Fetched::Deleted(range, Offset::new(deleted.compacted_offset), deleted.aborted)
             }
-            Some(fetch_response::Content::EndOffset(end)) => Ok(Fetched::End(Offset::new(end))),
-            _ => Err(ApiError::internal(format!("node {node} sent a response out of turn"))),
-        }
+            Some(fetch_response::Content::EndOffset(end)) => Fetched::End(Offset::new(end)),
+            Some(fetch_response::Content::AnnouncedBytes(bytes)) => {
+                return Ok(Received::Announcement(usize::try_from(bytes).unwrap_or(usize::MAX)));
+            }
+            _ => return Err(ApiError::internal(format!("node {node} sent a response out of turn"))),
+        };
+        Ok(Received::Item(item))
     });
-    let content = if reads.is_stream() { read_ahead::counted(content.boxed(), reads.clone()) } else { content.boxed() };
+    let content = read_ahead::counted(content.boxed(), reads.clone());
     Ok(Fetch { start: Offset::new(start), compacted: Offset::new(first.compacted_offset), content })
 }
 

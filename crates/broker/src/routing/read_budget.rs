@@ -22,7 +22,7 @@ use crate::routing::shares::{Claim, Share};
 const READERS_SETTING: &str = "limits.readers";
 
 /// The least and the most that a reader may hold without a reservation.
-const UNRESERVED_BYTES: Range<usize> = (16 << 10)..(256 << 10);
+pub(super) const UNRESERVED_BYTES: Range<usize> = (16 << 10)..(256 << 10);
 
 /// The partitions of one stream that hold a reservation at a time, so that a paused reader of many leaves memory.
 const LARGE_READS_PER_STREAM: usize = 4;
@@ -242,6 +242,12 @@ impl Ahead {
     /// the budget, so that slow readers of ordinary batches don't stop them.
     pub(crate) fn covers_whole(&mut self, bytes: usize) -> bool {
         self.reserve_within(bytes, self.reads.bytes_limit.saturating_mul(2)) || bytes <= self.reads.unreserved_bytes()
+    }
+
+    /// Like [`Ahead::covers_whole`], for a message from another node. Those may take as much again: each of two nodes
+    /// could otherwise hold all its memory for the other's readers, which wait for memory to receive it.
+    pub(crate) fn covers_received(&mut self, bytes: usize) -> bool {
+        self.reserve_within(bytes, self.reads.bytes_limit.saturating_mul(3)) || bytes <= self.reads.unreserved_bytes()
     }
 
     fn reserve_within(&mut self, bytes: usize, limit: usize) -> bool {

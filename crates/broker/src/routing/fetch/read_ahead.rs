@@ -14,7 +14,7 @@ use super::{Fetched, LogTail, records};
 use crate::error::ApiError;
 use crate::limits::{READ_MEMORY_POLL, READ_MEMORY_WAIT_MAX};
 use crate::routing::batch_parts::slices;
-use crate::routing::read_budget::{Ahead, Reads};
+use crate::routing::read_budget::{Ahead, Reads, UNRESERVED_BYTES};
 
 /// The memory of a decoded message besides its content.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
@@ -29,31 +29,40 @@ fn memory_of(batches: &[StoredBatch]) -> usize {
     batches.iter().map(|it| it.batch.len()).sum::<usize>() + batches.iter().map(decoded_bytes).max().unwrap_or(0)
 }
 
-type Content = BoxStream<'static, Result<Fetched, ApiError>>;
+/// The memory of an item that another node must announce to a stream: a message that may need a reservation.
+pub(crate) fn bytes_to_announce(item: &Fetched) -> Option<usize> {
+    let Fetched::Batch(batch) = item else { return None };
+    (batch.count == 1).then(|| memory_of(std::slice::from_ref(batch))).filter(|bytes| *bytes > UNRESERVED_BYTES.start)
+}
 
-/// Counts the large messages that another node sends, until their reader asks for the next item. The size of that item
-/// is unknown, so it is received once another such message would fit.
-pub(super) fn counted(content: Content, reads: Reads) -> Content {
-    let next = async |(mut content, reads, held): (Content, Reads, Option<(Ahead, usize)>)| {
-        if let Some((ahead, bytes)) = held {
-            drop(ahead);
-            while !reads.ahead(0).covers_whole(bytes) {
-                sleep(READ_MEMORY_POLL).await;
+/// A response of the node that leads.
+pub(super) enum Received {
+    Item(Fetched),
+    /// The memory that the next item needs.
+    Announcement(usize),
+}
+
+type Responses = BoxStream<'static, Result<Received, ApiError>>;
+
+/// Receives an announced message only once its memory is reserved, and counts it until the reader asks for more.
+pub(super) fn counted(responses: Responses, reads: Reads) -> BoxStream<'static, Result<Fetched, ApiError>> {
+    let next = async |(mut responses, reads, mut held): (Responses, Reads, Option<Ahead>)| {
+        drop(held.take());
+        let item = loop {
+            match responses.next().await? {
+                Ok(Received::Announcement(bytes)) => {
+                    let ahead = held.insert(reads.ahead(0));
+                    while !ahead.covers_received(bytes) {
+                        sleep(READ_MEMORY_POLL).await;
+                    }
+                }
+                Ok(Received::Item(item)) => break Ok(item),
+                Err(error) => break Err(error),
             }
-        }
-        let item = content.next().await?;
-        let bytes = match &item {
-            Ok(Fetched::Batch(batch)) if batch.count == 1 => memory_of(std::slice::from_ref(batch)),
-            _ => 0,
         };
-        let held = (bytes > reads.unreserved_bytes()).then(|| {
-            let mut ahead = reads.ahead(0);
-            ahead.covers_whole(bytes);
-            (ahead, bytes)
-        });
-        Some((item, (content, reads, held)))
+        Some((item, (responses, reads, held)))
     };
-    stream::unfold((content, reads, None), next).boxed()
+    stream::unfold((responses, reads, None), next).boxed()
 }
 
 impl LogTail {
@@ -168,5 +177,32 @@ impl LogTail {
             parts.extend(slices(&stored, partition, &ranges)?);
         }
         Ok(parts)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn paused_readers_of_another_node_hold_no_more_large_messages_than_fit() {
+        let reads = Reads::new(100, 2 << 20);
+        let mut sending = reads.ahead(0);
+        assert!(sending.covers_whole(4 << 20) && !reads.ahead(0).covers_whole(1 << 20), "all that senders may take");
+        let reader = || {
+            let responses = [Received::Announcement(1 << 20), Received::Item(Fetched::End(Offset::ZERO))];
+            counted(stream::iter(responses).map(Ok).boxed(), reads.clone())
+        };
+        let (mut readers, mut received) = ([(); 4].map(|()| reader()), Vec::new());
+        for reader in &mut readers {
+            received.push(timeout(Duration::from_secs(60), reader.next()).await.is_ok());
+        }
+        assert_eq!(received, [true, true, false, false]);
+        assert!(readers[0].next().await.is_none());
+        assert!(readers[2].next().await.is_some_and(|item| item.is_ok()));
     }
 }
