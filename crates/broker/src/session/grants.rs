@@ -9,7 +9,7 @@ use quorate_model::{ClusterMap, MetaCommand, Reason};
 use quorate_proto::catalog::{Schema, SchemaBinding, Snapshot, TopicSettings};
 
 use super::Session;
-use crate::access::links::{Right, is_binding_revoked, is_granted, is_one_team};
+use crate::access::links::{Right, dependency, is_binding_revoked};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::schemas::{SchemaType, Stored};
@@ -53,10 +53,10 @@ impl Session {
     /// the topics that may no longer see it.
     pub(super) async fn apply_grants(&self, command: &mut CatalogCommand, deadline: Deadline) -> Result<(), ApiError> {
         let (map, name) = (self.cluster.map.current(), command.name.as_str());
-        let granted_in = |managed: Right<'_>, read| {
-            let depends = !self.may(managed.0, "") && is_granted(&map, managed, read);
-            let depends = depends && !is_one_team(&map, managed, read);
-            map.id.filter(|_| depends && map.writable_level() >= SHARES_LEVEL).map_or(0, |id| id.get())
+        let depends_on = |managed: Right<'_>, read: Right<'_>| {
+            let id = map.id.filter(|_| map.writable_level() >= SHARES_LEVEL && !self.may(managed.0, ""));
+            let readers = dependency(&map, &self.caller.identities(&map), managed, read);
+            id.map(|id| id.get()).zip(readers).unwrap_or_default()
         };
         match (command.kind, &mut command.bytes, command.owner) {
             (Kind::Schema, ..) => self.separate_revoked_topics(&map, name, deadline).await?,
@@ -64,8 +64,9 @@ impl Session {
                 let (Ok(snapshot), Some(topic)) = (Snapshot::decode(&bytes[..]), map.topic_by_id(topic)) else {
                     return Ok(());
                 };
-                let granted_in = granted_in((P::SubscriptionsCreate, name), (P::TopicsRead, topic.name.as_str()));
-                *bytes = Snapshot { granted_in, ..snapshot }.encode_to_vec();
+                let (granted_in, readers) =
+                    depends_on((P::SubscriptionsCreate, name), (P::TopicsRead, topic.name.as_str()));
+                *bytes = Snapshot { granted_in, readers, ..snapshot }.encode_to_vec();
             }
             (Kind::Topic, Some(bytes), _) => {
                 let present = TopicSettings::load(&map, name)?.and_then(|settings| settings.schema);
@@ -76,7 +77,8 @@ impl Session {
                     if present.is_some_and(|it| it.granted_in != 0) {
                         self.require(&|needs| needs.on(P::TopicsGet, &schema)).await?;
                     }
-                    binding.granted_in = granted_in((P::TopicsUpdate, name), (P::TopicsGet, &schema));
+                    (binding.granted_in, binding.readers) =
+                        depends_on((P::TopicsUpdate, name), (P::TopicsGet, &schema));
                     *bytes = settings.encode_to_vec();
                 }
             }
@@ -98,7 +100,7 @@ impl Session {
             let binding = if let Some(rest) = room.checked_sub(copy.encoded_len() as u64) {
                 room = rest;
                 self.change_as_broker(copy.write(map, &copy_name, None), deadline).await?;
-                SchemaBinding { name: copy_name, id: copy.id, granted_in: 0, ..binding }
+                SchemaBinding { name: copy_name, id: copy.id, granted_in: 0, readers: Vec::new(), ..binding }
             } else {
                 let newest_ms = schema.revisions.last().map_or(0, |it| it.created_ms);
                 SchemaBinding { last_ms: binding.last_ms.min(newest_ms), ..binding }

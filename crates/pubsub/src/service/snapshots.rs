@@ -47,8 +47,12 @@ impl PubSub {
             return Err(ApiError::new(Reason::ResourceUnusable, text));
         }
         let position = self.position(&subscription.local).await?;
-        let snapshot =
-            Snapshot { expires_ms: self.session.now_ms() + life_ms, labels: request.labels, position, granted_in: 0 };
+        let snapshot = Snapshot {
+            expires_ms: self.session.now_ms() + life_ms,
+            labels: request.labels,
+            position,
+            ..Default::default()
+        };
         let command =
             CatalogCommand { owner: Some(Owner::Topic(info.topic)), ..snapshot.write(&map, &name.local, None) };
         shown(&*commit(&self.session, command, deadline).await?, &name.project, &name.local)
