@@ -36,6 +36,7 @@ pub struct Broker {
     /// Limits the concurrent `Diagnose` calls of callers without `cluster.get`.
     pub(crate) diagnoses: tokio::sync::Semaphore,
     pub(crate) push_policy: Arc<crate::push_policy::PushPolicy>,
+    pub(crate) push_shutdown: crate::push::Shutdown,
     /// The retention of a new topic that sets none.
     pub(crate) default_retention: quorate_model::Retention,
     /// A cluster map, and its copy for front ends.
@@ -68,6 +69,7 @@ impl Broker {
             coordinators: Arc::new(Coordinators::new(Arc::clone(cluster))),
             repliers: Arc::default(),
             push_policy: Arc::clone(&settings.push),
+            push_shutdown: Default::default(),
             default_retention: settings.retention,
             map_without_secrets: Default::default(),
             topologies: Topologies::new(Arc::clone(cluster)),

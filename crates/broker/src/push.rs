@@ -17,8 +17,9 @@ use quorate_consensus::Repeats;
 use quorate_model::controls::Push;
 use quorate_model::{ClusterMap, SubscriptionId, SubscriptionInfo};
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::TaskTracker;
 use tracing::warn;
 use url::Url;
 
@@ -30,6 +31,32 @@ use crate::partition::Partition;
 
 /// How often a node checks which partitions it leads, while there are push subscriptions.
 const EVERY: Duration = Duration::from_millis(250);
+
+/// How long a shutdown waits until the messages of abandoned requests are returned.
+const RETURN_TIME: Duration = Duration::from_secs(2);
+
+/// Ends a node's push workers. It must precede the rest of a shutdown: their messages outlast the node's leaderships,
+/// and would wait for their deadlines.
+#[derive(Default)]
+pub(crate) struct Shutdown {
+    workers: TaskTracker,
+    /// Cancelled when no further request may start.
+    finishing: CancellationToken,
+    /// Cancelled when the requests in flight must be given up.
+    abandoning: CancellationToken,
+}
+
+impl Shutdown {
+    /// Gives the requests in flight `time` to finish, and returns the messages of the others.
+    pub(crate) async fn finish(&self, time: Duration) {
+        self.finishing.cancel();
+        self.workers.close();
+        if timeout(time, self.workers.wait()).await.is_err() {
+            self.abandoning.cancel();
+            let _ = timeout(RETURN_TIME, self.workers.wait()).await;
+        }
+    }
+}
 
 /// A POST request.
 #[derive(Debug)]
@@ -75,6 +102,9 @@ pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
         let map = Arc::clone(&maps.borrow_and_update());
         let mut wanted = pushing(&map);
         let is_idle = wanted.is_empty();
+        if broker.push_shutdown.finishing.is_cancelled() {
+            return;
+        }
         wanted.retain(|_, (subscription, _)| !led_partitions(&broker, subscription).is_empty());
         workers.retain(|id, running| {
             // A replacement starts only after the old worker has ended, which keeps the limit on requests.
@@ -88,8 +118,8 @@ pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
                 Ok(url) => {
                     let share = requests.share(Holder::of(&map, subscription));
                     let worker = Worker::new(&broker, &transport, share, subscription, (url, push.clone()));
-                    let stopping = CancellationToken::new();
-                    let running = Box::pin(worker.run(stopping.clone()));
+                    let stopping = broker.push_shutdown.finishing.child_token();
+                    let running = Box::pin(broker.push_shutdown.workers.track_future(worker.run(stopping.clone())));
                     let task = broker.cluster.until_draining().spawn_worker("push", running);
                     let _stop_on_drop = stopping.clone().drop_guard();
                     workers.insert(id, RunningWorker { push: push.clone(), stopping, _stop_on_drop, task });

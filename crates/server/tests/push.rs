@@ -79,6 +79,18 @@ fn pushing(push: v1::PushConfig) -> v1::Subscription {
     v1::Subscription { push: Some(push), ..Default::default() }
 }
 
+async fn three_nodes() -> (Endpoint, Cluster) {
+    let (endpoint, mut cluster) = (Endpoint::start().await, Cluster::prepare(3));
+    for id in 1..=3 {
+        let node = cluster.try_start(id, &[&endpoint.setting()]).await.unwrap();
+        cluster.nodes.insert(id, node);
+    }
+    for id in 1..=3 {
+        nodes::ready(&cluster.place(id).client).await;
+    }
+    (endpoint, cluster)
+}
+
 async fn with_topics(cluster: &Cluster, partitions: u32) -> String {
     let address = cluster.place(1).client;
     create(&address, "orders", partitions).await;
@@ -169,14 +181,7 @@ async fn each_format_is_posted_and_signed_and_attributes_cannot_set_reserved_hea
 
 #[tokio::test(flavor = "multi_thread")]
 async fn push_keeps_key_order_and_its_limit_and_survives_an_outage_and_a_stopped_leader() {
-    let (mut endpoint, mut cluster) = (Endpoint::start().await, Cluster::prepare(3));
-    for id in 1..=3 {
-        let node = cluster.try_start(id, &[&endpoint.setting()]).await.unwrap();
-        cluster.nodes.insert(id, node);
-    }
-    for id in 1..=3 {
-        nodes::ready(&cluster.place(id).client).await;
-    }
+    let (mut endpoint, mut cluster) = three_nodes().await;
     let address = with_topics(&cluster, 1).await;
     let push = v1::PushConfig { max_concurrency: Some(2), ..endpoint.push("/hooks/", v1::PushFormat::Raw) };
     let probe_interval = Duration::from_millis(300).try_into().ok();
@@ -207,12 +212,42 @@ async fn push_keeps_key_order_and_its_limit_and_survives_an_outage_and_a_stopped
         let post = endpoint.next().await;
         received.push(post.body.clone());
         post.respond(200);
-        // The sort is stable, so it keeps the order within each key. The new leader may transfer the partition to
-        // the next preferred replica, which repeats the requests in flight: the latest of their keys.
+        // The sort is stable, so it keeps the order within each key. An election would repeat the requests in
+        // flight: the latest of their keys.
         received.sort_by_key(|data| data[0]);
         received.dedup();
     }
     assert_eq!(received, ["a1", "a2", "b1", "b2", "c1"]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_repeats_no_request_in_flight_and_a_shutdown_returns_the_unanswered_one() {
+    let (mut endpoint, mut cluster) = three_nodes().await;
+    let address = with_topics(&cluster, 1).await;
+    let (push, ack_deadline) = (endpoint.push("/hooks/", v1::PushFormat::Raw), Duration::from_secs(600));
+    let subscription = v1::Subscription { ack_deadline: ack_deadline.try_into().ok(), ..pushing(push) };
+    subscribe(&address, "billing", subscription).await.unwrap();
+    publish(&address, "orders", None, &["first", "second"]).await;
+    let [answered, unanswered] = [endpoint.next().await, endpoint.next().await];
+    let status = async || get(&address, "billing").await.partition_status.remove(0);
+    let pusher = status().await.consumers[0].node_id;
+    let request =
+        v1::TransferLeaderRequest { topic: "orders".to_owned(), partition: 0, target_node_id: pusher % 3 + 1 };
+    let transfer = async || nodes::clusters(&address).await.transfer_leader(request.clone()).await.ok();
+    eventually("the leadership is transferred", transfer).await;
+
+    nodes::publish_with_retries(&address, "orders", 0, "third").await;
+    let next = endpoint.next().await;
+    assert_eq!(next.body, "third", "a repeated request would come first");
+    [answered, next].into_iter().for_each(|post| post.respond(200));
+    eventually("both responses count", async || (status().await.backlog_messages == 1).then_some(())).await;
+
+    cluster.stop_node(pusher).await;
+    let repeated = endpoint.next().await;
+    assert_eq!(repeated.body, unanswered.body);
+    assert_eq!(repeated.headers["quorate-delivery-attempt"], "1");
+    repeated.respond(200);
     cluster.stop().await;
 }
 

@@ -84,7 +84,7 @@ impl Worker {
         let window = CreditWindow::new(Credit { messages: self.push.max_concurrency.into(), bytes: CREDIT_BYTES_MAX });
         // The worker never reports prefetch progress, so only its nacks count as attempts.
         let (mut session, mut events) = dispatch.session(window.clone(), Some(PrefetchProgress::default()));
-        session.one_per_key = true;
+        (session.one_per_key, session.keeps_leases) = (true, true);
         session.identity = ConsumerIdentity::of_broker(ConsumerKind::Push, self.broker.cluster.node);
         let mut attached = Attachments::of(dispatch, &self.subscription, Vec::new(), &session, Routing::Direct);
         let (mut posts, mut checks) = (JoinSet::new(), interval(EVERY));
@@ -107,8 +107,12 @@ impl Worker {
                 },
             }
         }
-        // Detaching now would redeliver the messages that are being posted. Later deliveries are returned unposted.
         window.empty();
+        drop(session);
+        // The leases may have moved to another leader, so only a nack returns these messages.
+        for unposted in attached.detach(events).await {
+            posts.spawn(Arc::clone(&self).deliver(unposted, stopping.clone()));
+        }
         while posts.join_next().await.is_some() {}
     }
 
@@ -120,7 +124,7 @@ impl Worker {
         let Some(topic) = map.topic_by_id(subscription.topic).map(|topic| topic.name.clone()) else { return };
         // The subscription may have been paused or changed during the wait for the permit.
         let controls = map.controls(subscription.id);
-        let is_wanted = !controls.paused && controls.push.as_ref() == Some(&self.push);
+        let is_wanted = !controls.paused && controls.push.as_ref() == Some(&self.push) && !stopping.is_cancelled();
         drop(map);
         let resume_at = *self.resume_at.borrow();
         if !is_wanted || resume_at > Instant::now() {
@@ -134,13 +138,21 @@ impl Worker {
         // The lease may have ended during the wait for the permit.
         let for_ms = (timeout_ms + LEASE_MARGIN_MS).min(ACK_DEADLINE_MS_MAX);
         if !self.settle(&AckAction::Extend { for_ms }, delivery.ack_id).await {
+            // Without an answer, the lease may still exist.
+            drop(permit);
+            self.settle(&AckAction::Nack(Return::Untouched), delivery.ack_id).await;
             return;
         }
         let now_ms = self.broker.cluster.env.wall_clock_ms();
         let outgoing = Outgoing { subscription: &subscription, topic: topic.as_str(), delivery: &delivery, now_ms };
         let posting = self.transport.post(outgoing.request(self.url.clone(), &self.push));
         let limit = Duration::from_millis(timeout_ms);
-        let response = timeout(limit, posting).await;
+        let abandoning = &self.broker.push_shutdown.abandoning;
+        let Some(response) = abandoning.run_until_cancelled(timeout(limit, posting)).await else {
+            drop(permit);
+            self.settle(&AckAction::Nack(Return::Untouched), delivery.ack_id).await;
+            return;
+        };
         let mut is_throttled = false;
         if let Ok(Ok(response)) = &response
             && let Some(pause) = retry_after(response, self.broker.cluster.env.wall_clock_ms())
