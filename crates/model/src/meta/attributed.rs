@@ -92,6 +92,7 @@ impl MetaMachine {
     fn check_growth(&self, before: &MetaMachine, name: &str, attribution: &Attribution) -> Result<(), MetaRejected> {
         self.check_quotas(before, name)?;
         self.check_shares(before, &attribution.identities)?;
+        self.check_size(before, &attribution.identities)?;
         let (bytes, limit) = (self.owners_bytes(), self.total(SharedLimit::OwnerBytes));
         if bytes <= limit {
             return Ok(());

@@ -239,6 +239,14 @@ pub enum MetaRejected {
         /// The part of the limit that would stay free.
         free: u64,
     },
+    /// The metadata would come close to the size of a checkpoint.
+    #[error("the metadata would have {bytes} bytes, the limit is {limit}; remove labels, or delete unused resources")]
+    MetadataFull {
+        /// The estimated size after the change.
+        bytes: u64,
+        /// The limit for this caller.
+        limit: u64,
+    },
 }
 
 fn partitions_limit(existing: u64, asked: u32) -> u64 {
@@ -251,7 +259,7 @@ impl MetaRejected {
         match self {
             MetaRejected::TopicExists { .. } => Reason::TopicExists,
             MetaRejected::TopicNotFound { .. } | MetaRejected::TopicGone { .. } => Reason::TopicNotFound,
-            MetaRejected::CatalogFull { .. } => Reason::CatalogFull,
+            MetaRejected::CatalogFull { .. } | MetaRejected::MetadataFull { .. } => Reason::CatalogFull,
             MetaRejected::ShareExceeded { limit, .. } => limit.reason(),
             MetaRejected::ImportRefused { .. } => Reason::ImportRefused,
             MetaRejected::DocumentChanged { .. } | MetaRejected::EtagMismatch { .. } => Reason::EtagMismatch,
@@ -300,6 +308,7 @@ impl MetaRejected {
             MetaRejected::ImportRefused { .. } => Vec::new(),
             MetaRejected::Setting { field, .. } => vec![("field", field.clone())],
             MetaRejected::CatalogFull { bytes, limit } => bounded("catalog", *bytes, *limit),
+            MetaRejected::MetadataFull { bytes, limit } => bounded("metadata", *bytes, *limit),
             MetaRejected::ShareExceeded { caller, limit, wanted, free } => vec![
                 ("caller", caller.clone()),
                 ("share_of", limit.to_string()),

@@ -8,7 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::Kind;
-use super::{MetaMachine, MetaRejected};
+use super::{MetaMachine, MetaRejected, TopicState};
 use crate::access::{AccessMode, Caller, Permission};
 use crate::level::SHARES_LEVEL;
 use crate::limits::{
@@ -19,6 +19,12 @@ use crate::reason::Reason;
 
 /// A caller may use this multiple of what is still free.
 pub const USED_PER_FREE: u64 = 3;
+
+/// The most that topics, subscriptions and the catalog may take of a checkpoint. The rest is for nodes and access.
+const METADATA_BYTES_MAX: u64 = 86 << 20;
+
+/// The last part of that. Only a caller that uses less than a quarter of it gets any.
+const METADATA_BYTES_RESERVED: u64 = 2 << 20;
 
 /// Whether a caller that uses `own` has more than its share of a limit, of which all callers together use `all`.
 pub fn exceeds_share(own: u64, all: u64, limit: u64) -> bool {
@@ -139,6 +145,27 @@ impl MetaMachine {
         Ok(())
     }
 
+    /// Keeps the metadata within a checkpoint. The other limits don't: the labels of topics have no total.
+    pub(super) fn check_size(&self, before: &MetaMachine, identities: &[Caller]) -> Result<(), MetaRejected> {
+        let (bytes, unreserved) = (self.estimated_bytes(&|_, _| true), METADATA_BYTES_MAX - METADATA_BYTES_RESERVED);
+        if self.nodes.level < SHARES_LEVEL || bytes <= unreserved || bytes <= before.estimated_bytes(&|_, _| true) {
+            return Ok(());
+        }
+        let is_own =
+            |permission, name: &str| identities.iter().any(|it| self.access.allows(it, permission, name).is_some());
+        let is_small = self.estimated_bytes(&is_own) < METADATA_BYTES_RESERVED / 4;
+        let limit = if is_small { METADATA_BYTES_MAX } else { unreserved };
+        if bytes <= limit { Ok(()) } else { Err(MetaRejected::MetadataFull { bytes, limit }) }
+    }
+
+    /// The encoded size of the resources that `is_own` accepts.
+    fn estimated_bytes(&self, is_own: &dyn Fn(Permission, &str) -> bool) -> u64 {
+        use SharedLimit::{CatalogBytes, OwnerBytes, PushBytes, SubscriptionBytes};
+        let topics = self.topics.values().filter(|it| is_own(Permission::TopicsCreate, it.name.as_str()));
+        let others = [SubscriptionBytes, OwnerBytes, PushBytes, CatalogBytes].map(|limit| self.used(limit, is_own));
+        topics.map(|topic| estimated_topic_bytes(topic)).chain(others).sum()
+    }
+
     /// Sums a limit's use over the resources that `is_own` accepts, by their create permission and name.
     fn used(&self, limit: SharedLimit, is_own: &dyn Fn(Permission, &str) -> bool) -> u64 {
         let topics = self.topics.values().filter(|it| it.name.counts_against_limits());
@@ -166,4 +193,14 @@ impl MetaMachine {
             }
         }
     }
+}
+
+/// The encoded size of a topic: its texts with their lengths, and allowances for its numbers.
+fn estimated_topic_bytes(topic: &TopicState) -> u64 {
+    const TOPIC_BYTES: usize = 64;
+    const PARTITION_BYTES: usize = 12;
+    const REPLICA_BYTES: usize = 4;
+    let labels: usize = topic.labels.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
+    let partitions = topic.partitions.len() * (PARTITION_BYTES + REPLICA_BYTES * topic.replication_factor as usize);
+    (TOPIC_BYTES + topic.name.as_str().len() + labels + partitions) as u64
 }

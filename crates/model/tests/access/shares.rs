@@ -75,3 +75,20 @@ fn a_caller_that_is_alone_gets_what_each_limit_was_at_level_4() {
         assert!(!is_over(limit.total(4)) && is_over(limit.total(4) + 1), "{limit}");
     }
 }
+
+#[test]
+fn labels_cannot_make_the_metadata_larger_than_a_checkpoint_and_leave_room_for_a_small_team() {
+    let labelled = |name: &str| {
+        let MetaCommand::CreateTopic(new) = topic(name, 1) else { unreachable!() };
+        let labels = (0..64).map(|number| (format!("{number:063}"), "x".repeat(63))).collect();
+        MetaCommand::CreateTopic(NewTopic { labels, ..new })
+    };
+    let mut cluster = teams(5);
+    cluster.change("key:admin", AccessChange::SetMode(AccessMode::Open)).unwrap();
+    (0..10_600).for_each(|number| _ = cluster.apply(&labelled(&format!("a.old{number}"))).unwrap());
+    let (_, refused) = fill(&mut cluster, "a", labelled);
+    assert!(matches!(refused, MetaRejected::MetadataFull { .. }), "{refused}");
+    cluster.apply(&attributed("key:b", false, &labelled("b.orders"))).unwrap();
+    let encoded = cluster.0.as_meta().unwrap().cluster_map().encode();
+    assert!(ClusterMap::decode(&encoded).is_ok());
+}
