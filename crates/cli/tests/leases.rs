@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -132,4 +133,38 @@ fn busy_workers_get_each_message_once_while_leadership_moves() {
         }
     });
     drop(results);
+}
+
+#[test]
+fn a_leader_that_stops_while_acks_are_in_flight_passes_on_the_other_leases() {
+    let cluster = with_subscription("--ack-deadline 10m");
+    for _ in 0..3 {
+        let lines = "held\n".repeat(200);
+        cluster.user().run_with_input(&["pub", "jobs"], lines.as_bytes()).ok();
+        let leader = cluster.leader("jobs", 0);
+        let other = &cluster.node(leader % 3 + 1).client;
+        let mut held = Vec::new();
+        while held.len() < 200 {
+            let pulled = post(other, "subscriptions/workers:pull", &json!({"max_messages": 200, "wait": "20s"}));
+            held.extend(pulled["deliveries"].as_array().into_iter().flatten().map(|it| it["ack_id"].clone()));
+        }
+        let (is_stopped, (began, has_begun)) = (AtomicBool::new(false), std::sync::mpsc::channel());
+        std::thread::scope(|scope| {
+            for ack_ids in held[1..].chunks(50) {
+                let (began, is_stopped) = (began.clone(), &is_stopped);
+                scope.spawn(move || {
+                    for ack_id in ack_ids.iter().take_while(|_| !is_stopped.load(Ordering::Relaxed)) {
+                        post(other, "subscriptions/workers:acknowledge", &json!({"ack_ids": [ack_id]}));
+                        began.send(()).unwrap();
+                    }
+                });
+            }
+            has_begun.recv_timeout(TIMEOUT).unwrap();
+            restart(&cluster, leader);
+            is_stopped.store(true, Ordering::Relaxed);
+        });
+        cluster.line("pub jobs new").ok();
+        let next = pull(&cluster, "20s");
+        assert_eq!(next.len(), 1, "a redelivery would come before the new message: {next:?}");
+    }
 }
