@@ -35,7 +35,7 @@ pub(crate) fn measure() -> Result<(), Failure> {
     instrument(&mut workspace, &directory).map_err(|error| unwritable(&directory, &error))?;
     // The simulation is much slower with counters, and the examples in doc comments get none. The releases' tests
     // repeat those of the SDKs.
-    let left_out = ["simulation", "seeds", "docs", "released"];
+    let left_out = ["simulation", "simulated", "seeds", "docs", "released"];
     let suites = table::suites().filter(|suite| !left_out.contains(&suite.name)).collect();
     let selection = Selection { suites, filter: String::new() };
     let tests = selection.prepare(&workspace, &mut steps)?;

@@ -77,6 +77,22 @@ const WITH_CURL: &[&str] = &[
     "transactions::",
 ];
 
+/// The simulation's tests that run several seeds with random faults, apart from those of the suite `simulation`.
+const SEEDS: &[&str] = &[
+    "regression_seeds",
+    "thirty_mixed_seeds",
+    "simulations_with_",
+    "all_messages_are_settled",
+    "a_machine_that_lost_its_disk",
+    "a_misbehaving_client",
+    "clusters_",
+    "disks_are_lost",
+    "entries_that_are_damaged",
+    "replicas_move",
+    "rewrites_change_no_result",
+    "routes_forward",
+];
+
 /// These suites need only the tools of the build, and curl.
 pub(crate) const BASIC: &[Suite] = &[
     Suite {
@@ -188,9 +204,14 @@ pub(crate) const EXTENDED: &[Suite] = &[
         ],
     },
     Suite {
+        name: "simulated",
+        about: "fixed scenarios in the simulation: queues, compaction, the tier, zones and more",
+        parts: &[all(SIMULATION).shares(Sharing::Background)],
+    },
+    Suite {
         name: "seeds",
         about: "the simulation's other seeds",
-        parts: &[all(SIMULATION).shares(Sharing::Background)],
+        parts: &[some(SIMULATION, SEEDS).shares(Sharing::Background)],
     },
     Suite {
         name: "slow",
