@@ -98,7 +98,8 @@ fn possible_move(cluster: &Cluster) -> String {
 #[test]
 fn inline_commands_of_the_operating_pages_exist() {
     let user = support::User::new();
-    let operations = pages(&PAGES) + &pages(&["alerts", "sizing", "troubleshooting"]);
+    let rules = ["nodes", "storage", "monitoring"].map(|name| page(&format!("docs/reference/operations/{name}.md")));
+    let operations = pages(&PAGES) + &pages(&["alerts", "sizing", "troubleshooting"]) + &rules.concat();
     let code = operations.split('`').skip(1).step_by(2).filter(|code| !code.contains('\n'));
     let mut count = 0;
     for command in code.filter_map(|code| code.strip_prefix("quorate ")) {
