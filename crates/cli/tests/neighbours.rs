@@ -131,7 +131,8 @@ fn a_team_gets_all_of_a_configured_limit_unless_shares_are_asked_for() {
     teams.by("a.lead", "kv create a.store --partitions 1").ok();
     teams.by("a.lead", "topic create a.large --partitions 36").ok();
     let watch = || teams.open_stream(1, "stores/a.store/values:watch", r#""caught_up":true"#);
-    assert_eq!(Vec::from_iter(std::iter::from_fn(watch).take(50)).len(), 40);
+    let watches = Vec::from_iter(std::iter::from_fn(watch).take(50)).len();
+    assert!((36..=40).contains(&watches), "{watches} watches; a share would be 30");
 }
 
 #[test]

@@ -44,6 +44,7 @@ pub(super) enum Target {
 }
 
 const CLI: Target = Test("quorate-cli", "cli");
+const MODEL: Target = Test("quorate-model", "model");
 const SIMULATION: Target = Test("quorate-jepsen", "simulation");
 const STORAGE: Target = Test("quorate-storage", "storage");
 const QUORATE: &[&str] = &["--bin=quorate"];
@@ -133,7 +134,7 @@ pub(crate) const BASIC: &[Suite] = &[
     Suite {
         name: "model",
         about: "state machines, formats and shared types",
-        parts: &[all(Test("quorate-model", "model")), all(Lib("quorate-model")), all(Lib("quorate-types"))],
+        parts: &[all(MODEL), all(Lib("quorate-model")), all(Lib("quorate-types"))],
     },
     Suite { name: "broker", about: "the broker's unit tests", parts: &[all(Lib("quorate-broker"))] },
     Suite {
@@ -221,6 +222,7 @@ pub(crate) const EXTENDED: &[Suite] = &[
                 .needs(&[CURL])
                 .shares(Sharing::HeavyLoad),
             some(CLI, &["lost_majority::", "blobs::transfers_continue", "continued::", "disasters::"]).needs(&[CURL]),
+            some(MODEL, &["access::shares::labels_cannot"]).shares(Sharing::Background),
             some(CLI, &["readme::the_rust_examples_compile"]).shares(Sharing::Background),
             Part { programs: &["--package=quorate-client"], ..some(CLI, &["examples::"]) },
         ],
