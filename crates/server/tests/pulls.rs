@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use quorate_model::GroupId;
 use quorate_proto::v1;
 use quorate_proto::v1::retry_policy::{Backoff, Immediate};
 use tonic::Request;
@@ -88,4 +89,35 @@ async fn a_waiting_pull_is_sent_elsewhere_when_its_node_stops() {
     .await;
     cluster.stop_node(1).await;
     assert_eq!(refusal(&waiting.await.unwrap().unwrap_err()).1, "DRAINING");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pulled_message_stays_in_flight_through_two_simultaneous_transfers() {
+    let cluster = Cluster::start(3).await;
+    let address = cluster.place(1).client;
+    create(&address, "jobs", 1).await;
+    let (name, topic, ack_deadline) =
+        ("workers".to_owned(), "jobs".to_owned(), Duration::from_secs(600).try_into().ok());
+    let subscription = Some(v1::Subscription { name, topic, ack_deadline, ..Default::default() });
+    let created = v1::CreateSubscriptionRequest { subscription, ..Default::default() };
+    nodes::subscriptions(&address).await.create_subscription(created).await.unwrap();
+    let only_new_arrives = async |address: &str, data| {
+        nodes::publish_with_retries(address, "jobs", 0, data).await;
+        assert_eq!(Vec::from_iter(texts(&pull(address, "workers", nodes::TEST_TIMEOUT).await)), [data]);
+    };
+    only_new_arrives(&address, "held").await;
+
+    for data in ["a", "b", "c"] {
+        let led = async || {
+            let map = cluster.nodes[&1].groups().get(GroupId::METADATA)?.cluster_map()?.borrow().clone();
+            let partition = map.topic("jobs")?.partitions[0].clone();
+            let mut groups = cluster.nodes.values().filter_map(|node| node.groups().get(partition.group));
+            Some((groups.find(|group| group.leadership().is_self)?, partition.replicas))
+        };
+        let (group, replicas) = nodes::eventually("the partition has a leader", led).await;
+        let others = Vec::from_iter(replicas.into_iter().filter(|it| it.id != group.replica()));
+        let _ = tokio::join!(group.transfer_leader(Some(others[0].id)), group.transfer_leader(Some(others[1].id)));
+        only_new_arrives(&cluster.place(others[1].node.get()).client, data).await;
+    }
+    cluster.stop().await;
 }

@@ -17,7 +17,6 @@ use quorate_model::partition::subscription::deliver::TransferredLeases;
 use quorate_model::{AckId, GroupId, SubscriptionId, SubscriptionInfo};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::{AckAction, AckResult, Dispatch, DispatchCommand, Handle, PendingAck};
@@ -52,8 +51,6 @@ pub(crate) struct Transfer {
     pub(crate) term: u64,
     settle: SettleAtLeaders,
     queues: Mutex<Vec<(SubscriptionId, Queue)>>,
-    /// Cancelled once the leases are sent.
-    pub(crate) prepared: CancellationToken,
 }
 
 /// The transfers in progress.
@@ -90,8 +87,8 @@ impl Dispatch {
             return (transfer, false);
         }
         transfers.retain(|_, transfer| transfer.strong_count() > 0);
-        let (dispatch, term, (queues, prepared)) = (Arc::clone(self), group.leadership().term, Default::default());
-        let transfer = Arc::new(Transfer { dispatch, group: group.id(), term, settle, queues, prepared });
+        let (dispatch, term, queues) = (Arc::clone(self), group.leadership().term, Default::default());
+        let transfer = Arc::new(Transfer { dispatch, group: group.id(), term, settle, queues });
         transfers.insert(group.id(), Arc::downgrade(&transfer));
         (transfer, true)
     }
