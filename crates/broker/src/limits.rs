@@ -179,6 +179,9 @@ pub const CONNECTION_IDLE: Duration = Duration::from_secs(300);
 /// How long a closed HTTP/2 connection waits for the other side to close it too.
 pub(crate) const LINGER_TIME: Duration = Duration::from_secs(1);
 
+/// The time without data after which that wait ends. A stopping node transfers no leadership during the wait.
+pub(crate) const LINGER_SILENCE: Duration = Duration::from_millis(100);
+
 /// How long a new connection has to send the HTTP/2 preface.
 pub(crate) const PREFACE_TIME: Duration = Duration::from_secs(5);
 

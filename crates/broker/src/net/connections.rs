@@ -32,7 +32,7 @@ use self::address_list::AddressLists;
 use self::http1::HeadLimit;
 use self::slots::Place;
 use super::tls::clients::CertificateHolder;
-use crate::limits::{LINGER_TIME, PREFACE_TIME, STREAM_STALL};
+use crate::limits::{LINGER_SILENCE, LINGER_TIME, PREFACE_TIME, STREAM_STALL};
 
 pub use self::protocol::{Acceptor, Unguarded};
 
@@ -314,8 +314,8 @@ pub struct Guarded {
     head: HeadLimit,
     address_lists: AddressLists,
     next_check: Pin<Box<Sleep>>,
-    /// Whether this side is closed. `next_check` then is the end of the wait for the other side.
-    is_lingering: bool,
+    /// When this side was closed. `next_check` then is the end of the wait for the other side.
+    closed_at: Option<Instant>,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
     _ended: DropGuard,
     place: Place,
@@ -342,7 +342,7 @@ impl Guarded {
             head: HeadLimit::default(),
             address_lists: AddressLists::new(),
             next_check: Box::pin(sleep_until(opened_at + PREFACE_TIME)),
-            is_lingering: false,
+            closed_at: None,
             _ended: cut.clone().drop_guard(),
             cut: Box::pin(cut.cancelled_owned()),
             place,
@@ -470,11 +470,11 @@ impl AsyncWrite for Guarded {
     /// Closes this side, and discards what an HTTP/2 client still sends. The kernel would answer that with a reset, and
     /// the client would lose the last responses.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.is_lingering {
+        if self.closed_at.is_none() {
             ready!(Pin::new(&mut self.io).poll_shutdown(cx))?;
-            self.is_lingering = true;
-            self.next_check.as_mut().reset(Instant::now() + LINGER_TIME);
+            self.next_check.as_mut().reset(Instant::now() + LINGER_SILENCE);
         }
+        let latest = *self.closed_at.get_or_insert_with(Instant::now) + LINGER_TIME;
         let mut discarded = [0; 4 << 10];
         while self.head.is_http2()
             && self.cut.as_mut().poll(cx).is_pending()
@@ -484,6 +484,7 @@ impl AsyncWrite for Guarded {
             if ready!(Pin::new(&mut self.io).poll_read(cx, &mut buffer)).is_err() || buffer.filled().is_empty() {
                 break;
             }
+            self.next_check.as_mut().reset(latest.min(Instant::now() + LINGER_SILENCE));
         }
         Poll::Ready(Ok(()))
     }

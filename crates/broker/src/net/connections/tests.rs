@@ -54,22 +54,26 @@ async fn excess_connections_are_refused_until_a_slot_is_freed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_http2_connection_takes_data_until_the_client_closes_it_or_the_time_is_over() {
-    for client_closes in [true, false] {
+async fn a_closed_http2_connection_takes_data_until_the_client_closes_it_is_silent_or_takes_too_long() {
+    let pause = LINGER_SILENCE * 3 / 4;
+    for (writes, client_closes, expected) in
+        [(2, true, 2 * pause), (2, false, 2 * pause + LINGER_SILENCE), (99, true, LINGER_TIME)]
+    {
         let (mut connection, mut client) = one(LIMITS).await;
         client.write_all(http1::PREFACE).await.unwrap();
         connection.read_exact(&mut [0; PREFACE_BYTES]).await.unwrap();
         let begun = Instant::now();
-        let closing = async move { connection.shutdown().await.unwrap() };
+        let closing = async move { connection.shutdown().await.map(|()| begun.elapsed()) };
         let sending = async {
             assert_eq!(client.read(&mut [0; 8]).await.unwrap(), 0);
-            client.write_all(&[0; 1_000]).await.expect("no reset");
-            if client_closes {
-                client.shutdown().await.unwrap();
+            for _ in 0..writes {
+                tokio::time::sleep(pause).await;
+                client.write_all(&[0; 1_000]).await?;
             }
+            if client_closes { client.shutdown().await } else { Ok(()) }
         };
-        tokio::join!(closing, sending);
-        assert_eq!(begun.elapsed(), if client_closes { Duration::ZERO } else { LINGER_TIME });
+        let (closed_after, sent) = tokio::join!(closing, sending);
+        assert_eq!((closed_after.unwrap(), sent.is_ok()), (expected, expected < LINGER_TIME));
     }
 }
 
