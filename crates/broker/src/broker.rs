@@ -36,7 +36,7 @@ pub struct Broker {
     /// Limits the concurrent `Diagnose` calls of callers without `cluster.get`.
     pub(crate) diagnoses: tokio::sync::Semaphore,
     pub(crate) push_policy: Arc<crate::push_policy::PushPolicy>,
-    pub(crate) push_shutdown: crate::push::Shutdown,
+    pub(crate) push_shutdown: crate::push_shutdown::PushShutdown,
     /// The retention of a new topic that sets none.
     pub(crate) default_retention: quorate_model::Retention,
     /// A cluster map, and its copy for front ends.

@@ -41,7 +41,7 @@
 //! | `partition`, `last_backup` | parts of the cluster map: one partition, and the record of the last backup |
 //! | `error`, `failure` | errors for callers, and faults that stop the node |
 //! | `deadline`, `settings` | the time that a request has, and configured limits |
-//! | `push_policy` | the URLs and addresses to which a node may post |
+//! | `push_policy`, `push_shutdown` | the URLs and addresses to which a node may post; the end of its posts |
 //! | `limits`, `memory`, `pacing` | fixed limits, pools of memory, and yielding after costly work |
 //! | `mutation` | generates input for the property tests of parsers |
 
@@ -80,6 +80,7 @@ mod partition;
 mod peer;
 pub mod push;
 pub mod push_policy;
+mod push_shutdown;
 mod repliers;
 mod routes;
 mod routing;

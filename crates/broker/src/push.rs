@@ -17,9 +17,8 @@ use quorate_consensus::Repeats;
 use quorate_model::controls::Push;
 use quorate_model::{ClusterMap, SubscriptionId, SubscriptionInfo};
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::TaskTracker;
 use tracing::warn;
 use url::Url;
 
@@ -31,32 +30,6 @@ use crate::partition::Partition;
 
 /// How often a node checks which partitions it leads, while there are push subscriptions.
 const EVERY: Duration = Duration::from_millis(250);
-
-/// How long a shutdown waits until the messages of abandoned requests are returned.
-const RETURN_TIME: Duration = Duration::from_secs(2);
-
-/// Ends a node's push workers. It must precede the rest of a shutdown: their messages outlast the node's leaderships,
-/// and would wait for their deadlines.
-#[derive(Default)]
-pub(crate) struct Shutdown {
-    workers: TaskTracker,
-    /// Cancelled when no further request may start.
-    finishing: CancellationToken,
-    /// Cancelled when the requests in flight must be given up.
-    abandoning: CancellationToken,
-}
-
-impl Shutdown {
-    /// Gives the requests in flight `time` to finish, and returns the messages of the others.
-    pub(crate) async fn finish(&self, time: Duration) {
-        self.finishing.cancel();
-        self.workers.close();
-        if timeout(time, self.workers.wait()).await.is_err() {
-            self.abandoning.cancel();
-            let _ = timeout(RETURN_TIME, self.workers.wait()).await;
-        }
-    }
-}
 
 /// A POST request.
 #[derive(Debug)]
