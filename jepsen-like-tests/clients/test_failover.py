@@ -40,8 +40,10 @@ class Worker:
             threading.Thread(target=work, daemon=True).start()
 
     def feed(self):
+        """Pauses while the subscriber is far behind. On a busy machine, it would never reach the new messages."""
         while not self.stopping.wait(0.04):
-            print("job", file=self.process.stdin, flush=True)
+            if len(self.published) - len(self.received) < 100:
+                print("job", file=self.process.stdin, flush=True)
 
     def listen(self):
         for event, message in map(str.split, self.process.stdout):
