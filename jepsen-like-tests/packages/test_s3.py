@@ -1,6 +1,5 @@
 """The chart's backup and restore jobs against MinIO, as plain processes on loopback."""
 
-import itertools
 import os
 import re
 import shlex
@@ -13,8 +12,6 @@ from containers import ROOT, eventually, require, run
 from test_chart import render
 
 USER, PASSWORD = "quorate", "not-a-secret"
-# The SDKs' tests may run at the same time, and would take the default ports of a node that is restarting.
-FIRST_PORTS = itertools.count(7_000, 100)
 
 
 class Minio:
@@ -51,7 +48,7 @@ class Cluster:
         self.env = {"PATH": f"{programs}:{os.environ['PATH']}", "HOME": str(home), "TMPDIR": str(home), "AWS_REGION": "us-east-1"}
         self.env |= {"AWS_ACCESS_KEY_ID": USER, "AWS_SECRET_ACCESS_KEY": PASSWORD}
         self.env |= {"AWS_ENDPOINT_URL": f"http://{minio.address}", "AWS_ALLOW_HTTP": "true"}
-        self.run(f"quorate dev --ephemeral --detach --nodes {nodes} --first-port {next(FIRST_PORTS)}")
+        self.run(f"quorate dev --ephemeral --detach --nodes {nodes}")
 
     def run(self, commands):
         return subprocess.run(["sh", "-ec", commands], env=self.env, stdout=subprocess.PIPE, text=True, check=True).stdout
