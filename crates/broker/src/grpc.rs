@@ -104,21 +104,30 @@ pub async fn unary_with<Q, A, W: Future<Output = Result<A, ApiError>>>(
     call.finish(result.map_err(|error| cap.explain(error)), code).map(Response::new)
 }
 
-/// Serves a call that returns a stream.
+/// Serves a call that returns a stream. The stream travels in an extension of the response: see [`crate::framing`].
 ///
 /// # Errors
 /// The status for the error of `open`.
-pub async fn streaming<Q, A: Send + 'static, W: Future<Output = Result<session::Responses<A>, ApiError>>>(
+pub async fn streaming<Q, A: Message + 'static, W: Future<Output = Result<session::Responses<A>, ApiError>>>(
     broker: &Arc<Broker>,
     rpc: &'static str,
     request: Request<Q>,
     open: impl FnOnce(Session, Q) -> W,
 ) -> Result<Response<Responses<A>>, Status> {
+    open_stream(broker, rpc, request, open).await.map(crate::framing::to_client)
+}
+
+async fn open_stream<Q, A: Send + 'static, W: Future<Output = Result<session::Responses<A>, ApiError>>>(
+    broker: &Arc<Broker>,
+    rpc: &'static str,
+    request: Request<Q>,
+    open: impl FnOnce(Session, Q) -> W,
+) -> Result<Responses<A>, Status> {
     let session = session_of(broker, &request);
     let cap = TimeoutCap::of(request.metadata());
     let opened = session.deadline().answer(open(session.clone(), request.into_inner())).await;
     let opened = opened.map_err(|error| cap.explain(error));
-    session.call(rpc, CallKind::Stream).stream(opened).map(Response::new)
+    session.call(rpc, CallKind::Stream).stream(opened)
 }
 
 /// Serves a client's stream with a stream, which ends when the caller loses a permission that the session has used.
@@ -131,10 +140,29 @@ pub async fn duplex<Q: 'static, A: Message + 'static, W: Future<Output = Result<
     request: Request<Streaming<Q>>,
     open: impl FnOnce(Session, session::Responses<Q>) -> W,
 ) -> Result<Response<Responses<A>>, Status> {
+    duplex_with(broker, rpc, request, open, std::convert::identity).await
+}
+
+/// Like [`duplex`]. `ended` changes the status with which the stream fails after it was opened.
+///
+/// # Errors
+/// As [`duplex`].
+pub async fn duplex_with<
+    Q: 'static,
+    A: Message + 'static,
+    W: Future<Output = Result<session::Responses<A>, ApiError>>,
+>(
+    broker: &Arc<Broker>,
+    rpc: &'static str,
+    request: Request<Streaming<Q>>,
+    open: impl FnOnce(Session, session::Responses<Q>) -> W,
+    ended: fn(Status) -> Status,
+) -> Result<Response<Responses<A>>, Status> {
     let open = |session: Session, requests: Streaming<Q>| async move {
         session.open_stream().await?;
         let requests = requests.map(|request| request.map_err(|status| ApiError::unreadable(&status))).boxed();
         Ok(session.guard(false, open(session.clone(), requests).await?))
     };
-    streaming(broker, rpc, request, open).await
+    let responses = open_stream(broker, rpc, request, open).await?;
+    Ok(crate::framing::to_client(responses.map(move |response| response.map_err(ended)).boxed()))
 }

@@ -34,7 +34,7 @@
 //! | `blobs` | keeps large payloads in a shared store |
 //! | `tier` | writes and reads the objects with older messages |
 //! | `objects` | calls an object store, and encrypts its objects |
-//! | `net` | connections and TLS |
+//! | `net`, `framing` | connections and TLS; the bodies of streams |
 //! | `background` | runs background tasks, and records their failures |
 //! | `metrics` | metrics, spans and the access log |
 //! | `filter` | compiles and evaluates the expressions of filters and routes |
@@ -63,6 +63,7 @@ pub mod error;
 mod failure;
 mod filter;
 mod forecasts;
+pub mod framing;
 pub mod grpc;
 mod last_backup;
 pub mod limits;

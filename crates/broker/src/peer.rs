@@ -40,6 +40,7 @@ pub(crate) async fn serve(
         ConnectionLimits { total: PEER_CONNECTIONS, per_address: PEER_CONNECTIONS, idle: None, age: None };
     Server::builder()
         .layer(members)
+        .layer(tower::util::MapResponseLayer::new(crate::framing::attach_body))
         .max_concurrent_streams(PEER_STREAMS)
         // After a brief stall, a node finds many requests that their callers have already cancelled.
         .http2_max_pending_accept_reset_streams(Some(PEER_STREAMS as usize))

@@ -166,7 +166,7 @@ impl Replies {
 
     async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
         loop {
-            if let Some(message) = self.frames.next() {
+            if let Some(message) = self.frames.next_message() {
                 return Ok(Some(message));
             }
             let frame = self.body.frame().await.transpose().map_err(|status| Failure::from(&status))?;

@@ -1,11 +1,12 @@
 //! Converts a gRPC response to an HTTP response.
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Response};
 use http_body_util::{BodyExt, Full};
 use prost_reflect::{DynamicMessage, MessageDescriptor, Value};
 use quorate_model::Reason;
+pub(crate) use quorate_proto::frames::{Frames, HEADER_BYTES as FRAME_HEADER_BYTES};
 use serde_json::Value as Json;
 use tonic::Status;
 use tonic::body::Body;
@@ -14,9 +15,6 @@ use crate::error::Failure;
 use crate::route::{Form, Route};
 use crate::stream::{self, Format};
 use crate::{json, pubsub};
-
-/// Size of a gRPC frame's header: a compression flag and the message length.
-pub(crate) const FRAME_HEADER_BYTES: usize = 5;
 
 /// A response whose body is the given JSON text.
 pub(crate) fn document(text: String) -> Response<Body> {
@@ -43,7 +41,7 @@ pub(crate) async fn transcode(
     }
     let mut frames = Frames::default();
     frames.extend(&collected.to_bytes());
-    let message = decode(&route.rpc.output(), frames.next().ok_or_else(|| unreadable("it has no message"))?)?;
+    let message = decode(&route.rpc.output(), frames.next_message().ok_or_else(|| unreadable("it has no message"))?)?;
     let object = if route.form == Form::Send {
         published(&message)?
     } else if pubsub::is_google(&route.rpc.input()) {
@@ -93,24 +91,4 @@ fn published(response: &DynamicMessage) -> Result<Json, Failure> {
         metadata.collect(),
         error["retry_after_ms"].as_u64(),
     ))
-}
-
-/// Splits a gRPC body into its messages.
-#[derive(Default)]
-pub(crate) struct Frames(BytesMut);
-
-impl Frames {
-    pub(crate) fn extend(&mut self, data: &[u8]) {
-        self.0.extend_from_slice(data);
-    }
-
-    pub(crate) fn next(&mut self) -> Option<Bytes> {
-        let length = u32::from_be_bytes(self.0.get(1..FRAME_HEADER_BYTES)?.try_into().ok()?);
-        let length = usize::try_from(length).unwrap_or(usize::MAX);
-        if self.0.len() - FRAME_HEADER_BYTES < length {
-            return None;
-        }
-        self.0.advance(FRAME_HEADER_BYTES);
-        Some(self.0.split_to(length).freeze())
-    }
 }

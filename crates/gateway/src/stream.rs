@@ -132,7 +132,7 @@ impl Objects {
             if self.unsent.len() > 0 {
                 return Some(self.messages());
             }
-            if let Some(frame) = self.frames.next() {
+            if let Some(frame) = self.frames.next_message() {
                 match decode(&self.output, frame).and_then(|response| self.receive(&response)) {
                     Ok(text) if text.is_empty() => continue,
                     Ok(text) => return Some(text),

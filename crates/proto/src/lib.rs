@@ -6,6 +6,8 @@
 #![allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all)]
 
 mod codec;
+#[doc(hidden)]
+pub mod frames;
 mod watch;
 
 // Modules are nested like the Protobuf packages, because generated code uses relative paths.

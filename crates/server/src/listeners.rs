@@ -97,6 +97,7 @@ pub(crate) async fn serve_clients(
         .layer(Gateway::new(guard, quorate_pubsub::FILE_DESCRIPTOR_SET))
         .layer(layer_fn(move |inner| SameCluster::new(inner, &for_cluster)))
         .layer(layer_fn(move |inner| Decoding::new(inner, &decoding)))
+        .layer(tower::util::MapResponseLayer::new(quorate_broker::framing::attach_body))
         .add_routes(routes.routes())
         .serve_with_incoming_shutdown(incoming, draining.cancelled_owned());
     let serving = futures::future::try_join(serving, accepting.map(Ok));

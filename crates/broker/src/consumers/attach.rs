@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures::StreamExt;
 use quorate_model::{AckId, PartitionId, SubscriptionInfo};
 use quorate_proto::internal::dispatch_request::Request;
 use quorate_proto::internal::dispatch_response::Response;
@@ -12,7 +13,6 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::Streaming;
 
 use crate::convert;
 use crate::deadline::Deadline;
@@ -20,6 +20,7 @@ use crate::dispatch::{
     ConsumerSession, Credit, Delivery, Dispatch, DispatchCommand, Event, Handle, LeaveMode, PrefetchProgress,
 };
 use crate::error::ApiError;
+use crate::framing::{Decoded, for_decoding};
 use crate::limits::{CREDIT_LENT, DETACH_TIMEOUT};
 use crate::partition::Partition;
 use crate::routing::leaders::KnownLeader;
@@ -272,9 +273,9 @@ impl Attachment {
         self.reset();
         let broken = move |status: tonic::Status| ApiError::from_peer(leader.node, &status);
         let _ = requests.send(request(Request::Open(open))).await;
-        let opening = client.dispatch(ReceiverStream::new(receiver));
+        let opening = client.dispatch(for_decoding(ReceiverStream::new(receiver)));
         let responses = tokio::select! {
-            responses = opening => responses.map_err(broken)?.into_inner(),
+            responses = opening => Decoded::new(responses.map_err(broken)?),
             () = self.leaving.cancelled() => return Ok(()),
         };
         let mut remote_stream = RemoteStream {
@@ -306,7 +307,7 @@ struct RemoteStream<'a> {
 impl RemoteStream<'_> {
     async fn run(
         &mut self,
-        mut responses: Streaming<wire::DispatchResponse>,
+        mut responses: Decoded<wire::DispatchResponse>,
         leaving: &CancellationToken,
         keeping: &CancellationToken,
     ) -> Result<(), tonic::Status> {
@@ -315,7 +316,7 @@ impl RemoteStream<'_> {
         let mut detached = false;
         loop {
             tokio::select! {
-                response = responses.message() => match response? {
+                response = responses.next() => match response.transpose()? {
                     Some(response) => self.handle_response(response)?,
                     None => return Ok(()),
                 },

@@ -57,12 +57,12 @@ impl PeerService {
     }
 
     /// Serves a call with a stream, and counts it.
-    fn streaming<A: Send + 'static>(
+    fn streaming<A: prost::Message + 'static>(
         &self,
         rpc: &'static str,
         opened: Result<BoxStream<'static, Result<A, ApiError>>, ApiError>,
     ) -> Result<Response<Responses<A>>, Status> {
-        Call::new(&self.cluster.metrics, CallOrigin::default(), rpc, CallKind::Stream).stream(opened).map(Response::new)
+        Call::new(&self.cluster.metrics, CallOrigin::default(), rpc, CallKind::Stream).stream(opened).map(crate::framing::to_peer)
     }
 
     /// A system session, for a request that the forwarding node has already authorised.

@@ -27,6 +27,7 @@ use super::leaders::known;
 use super::peers::PeerClient;
 use super::read_budget::{Ahead, ReaderSlot, Reads};
 use crate::error::ApiError;
+use crate::framing::{Decoded, for_decoding};
 use crate::limits::READ_QUORUM_AGE_MAX;
 
 /// Where in a partition to begin.
@@ -155,8 +156,8 @@ pub(crate) async fn remote(
 ) -> Result<Fetch, ApiError> {
     let permit = reads.enter()?;
     let broken = move |status: tonic::Status| ApiError::from_peer(node, &status);
-    let mut responses = client.fetch(request).await.map_err(broken)?.into_inner();
-    let first = responses.message().await.map_err(broken)?.unwrap_or_default();
+    let mut responses = Decoded::new(client.fetch(for_decoding(request)).await.map_err(broken)?);
+    let first = responses.next().await.transpose().map_err(broken)?.unwrap_or_default();
     let Some(fetch_response::Content::StartOffset(start)) = first.content else {
         return Err(ApiError::internal(format!("node {node} didn't say where its fetch starts")));
     };

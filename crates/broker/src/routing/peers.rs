@@ -5,6 +5,8 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use futures::TryFutureExt;
+use futures::future::MapOk;
 use http::{HeaderName, HeaderValue, Request, Response};
 use parking_lot::Mutex;
 use quorate_consensus::Env;
@@ -17,6 +19,7 @@ use tonic::transport::channel::ResponseFuture;
 use tower::Service;
 
 use super::map::MapView;
+use crate::framing::{DetachBody, detach_body};
 use crate::limits::{FORWARDED_STREAM_WINDOW_BYTES, PEER_MESSAGE_BYTES, PEER_STREAMS, SENT_MESSAGE_BYTES};
 use crate::settings::Voter;
 
@@ -37,7 +40,7 @@ pub(crate) struct PeerChannel {
 impl Service<Request<Body>> for PeerChannel {
     type Response = Response<Body>;
     type Error = tonic::transport::Error;
-    type Future = ResponseFuture;
+    type Future = MapOk<ResponseFuture, fn(Response<Body>) -> Response<Body>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         Service::poll_ready(&mut self.channel, cx)
@@ -49,7 +52,9 @@ impl Service<Request<Body>> for PeerChannel {
                 .headers_mut()
                 .insert(HeaderName::from_static(CLUSTER_ID_HEADER), HeaderValue::from(self.cluster_id));
         }
-        Service::call(&mut self.channel, request)
+        let is_detached = request.extensions().get::<DetachBody>().is_some();
+        let finish: fn(Response<Body>) -> Response<Body> = if is_detached { detach_body } else { std::convert::identity };
+        Service::call(&mut self.channel, request).map_ok(finish)
     }
 }
 

@@ -3,7 +3,6 @@
 
 use std::any::Any;
 
-use futures::stream::{StreamExt, TryStreamExt};
 use quorate_broker::grpc::{self, Responses};
 use quorate_broker::{Governed, Needs, Session, service};
 use quorate_model::access::Permission as P;
@@ -79,8 +78,8 @@ calls! {
             request: Request<Streaming<g::StreamingPullRequest>>,
         ) -> Result<Response<Responses<g::StreamingPullResponse>>, Status> {
             let open = |session, requests| async { Ok(streaming::serve(session, requests)) };
-            let opened = grpc::duplex(&self.broker, "google.StreamingPull", request, open).await.map_err(retryable)?;
-            Ok(opened.map(|responses| responses.map_err(of_open_stream).boxed()))
+            let opening = grpc::duplex_with(&self.broker, "google.StreamingPull", request, open, of_open_stream);
+            opening.await.map_err(retryable)
         }
     }
     "CreateSubscription" create_subscription(g::Subscription) -> g::Subscription, |it, needs| {

@@ -237,7 +237,7 @@ where
                 let answer_by = arrived.get() + REQUEST_TIME_MAX;
                 match tokio::time::timeout_at(answer_by, &mut answering).await {
                     Ok(answer) => {
-                        let counted = |body| Body::new(Answer::new(body, held, kind == RequestKind::Stream));
+                        let counted = |body| Body::new(Answer::new(body, held, kind));
                         return answer.map(|response| response.map(counted));
                     }
                     // A large request over a slow link is still arriving; `Arriving` ends one that is too slow.
