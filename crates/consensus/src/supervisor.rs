@@ -105,7 +105,11 @@ async fn rebuild(
 ) -> Result<(), OpenGroupError> {
     // The old instance's remaining tasks must end before the new one reads the disk.
     let _ = group.raft().shutdown().await;
-    if !machine_is_gone(group).await {
+    let is_gone = tokio::select! {
+        is_gone = machine_is_gone_despite_disk(groups, group) => is_gone,
+        _ = closing.changed() => return Ok(()),
+    };
+    if !is_gone {
         let reason = "the state machine of the dead incarnation does not stop".to_owned();
         return Err(OpenGroupError::State { group: spec.group, reason });
     }
@@ -151,6 +155,21 @@ async fn begin_diverged_copy(
     running.log.forget_entries();
     let now_ms = groups.peers().env().wall_clock_ms();
     groups.storage().begin_diverged_copy((group.id(), group.replica()), now_ms, successor).await
+}
+
+/// Like [`machine_is_gone`], but the timeout counts only while the disk works: the last apply may wait for it.
+async fn machine_is_gone_despite_disk(groups: &RaftGroups, group: &RaftGroup) -> bool {
+    let mut disk_has_worked = false;
+    while !machine_is_gone(group).await {
+        let began = Instant::now();
+        let is_synced = groups.storage().commit(Vec::new()).await.is_ok();
+        let disk_works = began.elapsed() < GONE_TIMEOUT / 10;
+        if !is_synced || (disk_works && disk_has_worked) {
+            return false;
+        }
+        disk_has_worked = disk_works;
+    }
+    true
 }
 
 /// Waits until the state machine of a stopped group has been dropped: openraft doesn't join its worker, which

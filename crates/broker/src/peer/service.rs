@@ -62,7 +62,9 @@ impl PeerService {
         rpc: &'static str,
         opened: Result<BoxStream<'static, Result<A, ApiError>>, ApiError>,
     ) -> Result<Response<Responses<A>>, Status> {
-        Call::new(&self.cluster.metrics, CallOrigin::default(), rpc, CallKind::Stream).stream(opened).map(crate::framing::to_peer)
+        Call::new(&self.cluster.metrics, CallOrigin::default(), rpc, CallKind::Stream)
+            .stream(opened)
+            .map(crate::framing::to_peer)
     }
 
     /// A system session, for a request that the forwarding node has already authorised.

@@ -53,7 +53,8 @@ impl Service<Request<Body>> for PeerChannel {
                 .insert(HeaderName::from_static(CLUSTER_ID_HEADER), HeaderValue::from(self.cluster_id));
         }
         let is_detached = request.extensions().get::<DetachBody>().is_some();
-        let finish: fn(Response<Body>) -> Response<Body> = if is_detached { detach_body } else { std::convert::identity };
+        let finish: fn(Response<Body>) -> Response<Body> =
+            if is_detached { detach_body } else { std::convert::identity };
         Service::call(&mut self.channel, request).map_ok(finish)
     }
 }

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, OnceLock, Weak};
-
-use crate::BeforeTransfer;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -21,6 +19,7 @@ use super::link::Link;
 use super::repeats::Repeats;
 use super::throttle::Throttle;
 use super::{Class, Identity};
+use crate::BeforeTransfer;
 use crate::codec;
 use crate::detection::detector::FailureDetector;
 use crate::env::{ChannelSettings, Env, channel};
