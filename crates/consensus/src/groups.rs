@@ -426,7 +426,8 @@ impl RaftGroups {
         for lock in &self.inner.locks {
             drop(lock.lock().await);
         }
-        // Two rounds, because a transfer to this node may complete during the first.
+        futures::future::join_all(self.list().iter().map(RaftGroup::finish_taking_over)).await;
+        // Two rounds, because an election may end during the first.
         for _ in 0..2 {
             let led: Vec<RaftGroup> = self.list().into_iter().filter(|group| group.leadership().is_self).collect();
             stream::iter(led)

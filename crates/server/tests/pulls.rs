@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use quorate_model::GroupId;
+use quorate_consensus::RaftGroup;
+use quorate_model::{GroupId, Replica};
 use quorate_proto::v1;
 use quorate_proto::v1::retry_policy::{Backoff, Immediate};
 use tonic::Request;
@@ -91,8 +92,8 @@ async fn a_waiting_pull_is_sent_elsewhere_when_its_node_stops() {
     assert_eq!(refusal(&waiting.await.unwrap().unwrap_err()).1, "DRAINING");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_pulled_message_stays_in_flight_through_two_simultaneous_transfers() {
+/// Starts three nodes with the subscription `workers` of `jobs`, one of whose messages is in flight.
+async fn with_held_message() -> Cluster {
     let cluster = Cluster::start(3).await;
     let address = cluster.place(1).client;
     create(&address, "jobs", 1).await;
@@ -101,23 +102,53 @@ async fn a_pulled_message_stays_in_flight_through_two_simultaneous_transfers() {
     let subscription = Some(v1::Subscription { name, topic, ack_deadline, ..Default::default() });
     let created = v1::CreateSubscriptionRequest { subscription, ..Default::default() };
     nodes::subscriptions(&address).await.create_subscription(created).await.unwrap();
-    let only_new_arrives = async |address: &str, data| {
-        nodes::publish_with_retries(address, "jobs", 0, data).await;
-        assert_eq!(Vec::from_iter(texts(&pull(address, "workers", nodes::TEST_TIMEOUT).await)), [data]);
-    };
     only_new_arrives(&address, "held").await;
+    cluster
+}
 
+async fn only_new_arrives(address: &str, data: &str) {
+    nodes::publish_with_retries(address, "jobs", 0, data).await;
+    assert_eq!(Vec::from_iter(texts(&pull(address, "workers", nodes::TEST_TIMEOUT).await)), [data]);
+}
+
+/// The leading replica of `jobs`, and the others.
+async fn leader_and_others(cluster: &Cluster) -> (RaftGroup, Vec<Replica>) {
+    let led = async || {
+        let map = cluster.nodes[&1].groups().get(GroupId::METADATA)?.cluster_map()?.borrow().clone();
+        let partition = map.topic("jobs")?.partitions[0].clone();
+        let mut groups = cluster.nodes.values().filter_map(|node| node.groups().get(partition.group));
+        let group = groups.find(|group| group.leadership().is_self)?;
+        let others = Vec::from_iter(partition.replicas.into_iter().filter(|it| it.id != group.replica()));
+        others
+            .iter()
+            .all(|it| cluster.nodes.values().all(|node| node.groups().reachable(it.node)))
+            .then_some((group, others))
+    };
+    nodes::eventually("the partition has a leader", led).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pulled_message_stays_in_flight_through_two_simultaneous_transfers() {
+    let cluster = with_held_message().await;
     for data in ["a", "b", "c"] {
-        let led = async || {
-            let map = cluster.nodes[&1].groups().get(GroupId::METADATA)?.cluster_map()?.borrow().clone();
-            let partition = map.topic("jobs")?.partitions[0].clone();
-            let mut groups = cluster.nodes.values().filter_map(|node| node.groups().get(partition.group));
-            Some((groups.find(|group| group.leadership().is_self)?, partition.replicas))
-        };
-        let (group, replicas) = nodes::eventually("the partition has a leader", led).await;
-        let others = Vec::from_iter(replicas.into_iter().filter(|it| it.id != group.replica()));
+        let (group, others) = leader_and_others(&cluster).await;
         let _ = tokio::join!(group.transfer_leader(Some(others[0].id)), group.transfer_leader(Some(others[1].id)));
         only_new_arrives(&cluster.place(others[1].node.get()).client, data).await;
+    }
+    cluster.stop().await;
+}
+
+/// The target either refuses, so that the third replica takes over, or wins its election and transfers again.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pulled_message_stays_in_flight_if_the_target_of_a_transfer_stops() {
+    let mut cluster = with_held_message().await;
+    for data in ["a", "b", "c"] {
+        let (group, others) = leader_and_others(&cluster).await;
+        let target = others[0].node.get();
+        let _ = tokio::join!(group.transfer_leader(Some(others[0].id)), cluster.stop_node(target));
+        only_new_arrives(&cluster.place(others[1].node.get()).client, data).await;
+        cluster.start_node(target).await;
+        nodes::ready(&cluster.place(target).client).await;
     }
     cluster.stop().await;
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::raft::VoteRequest;
+use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use parking_lot::{Mutex, MutexGuard};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{GroupId, NodeId, Replica, ReplicaId};
@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 use super::RaftGroup;
 use crate::network::link::LinkError;
 use crate::network::{Class, OTHER_REPLICA};
-use crate::types::{NO_REPLICA, Vote};
+use crate::types::{LogId, NO_REPLICA, Vote};
 use crate::{Repeats, codec};
 
 /// The time that a candidate has to take office after it got a vote. It must first store that it has won.
@@ -57,12 +57,14 @@ pub(super) struct Voting {
     pub(super) has_seen_commit: AtomicBool,
     /// The candidate that is about to lead, its term, and until when no other is supported.
     awaited: Mutex<Option<(ReplicaId, u64, Instant)>>,
+    /// Held while a leader's request to take over is handled.
+    taking_over: tokio::sync::Mutex<()>,
 }
 
 impl Voting {
     pub(super) fn new(restore: Option<Arc<Restore>>) -> Self {
-        let (restored_term, has_seen_commit, awaited) = Default::default();
-        Self { restore, restored_term, has_seen_commit, awaited }
+        let (restored_term, has_seen_commit, awaited, taking_over) = Default::default();
+        Self { restore, restored_term, has_seen_commit, awaited, taking_over }
     }
 
     fn awaited(&self) -> MutexGuard<'_, Option<(ReplicaId, u64, Instant)>> {
@@ -111,6 +113,39 @@ impl RaftGroup {
         if is_open && !is_planted(Bug::LeadersFlap) {
             *awaited = Some((candidate, term, until));
         }
+    }
+
+    /// Handles the request of the leader `from` that `target` take over. Returns why it is refused; empty if it isn't.
+    pub(crate) async fn on_transfer(
+        &self,
+        from: Vote,
+        target: ReplicaId,
+        last: Option<LogId>,
+    ) -> Result<String, String> {
+        let _taking_over = self.inner.voting.taking_over.lock().await;
+        if target == self.replica() && self.inner.peers.detector().has_announced_leaving() {
+            return Ok("the node is shutting down".to_owned());
+        }
+        let request = TransferLeaderRequest::new(from, target.get(), last);
+        let handled = self.raft().handle_transfer_leader(request).await.map_err(|error| error.to_string())?;
+        if handled.is_ok() {
+            self.await_candidate(target, from.leader_id.term + 1);
+        }
+        Ok(handled.err().map(|error| error.to_string()).unwrap_or_default())
+    }
+
+    /// At a shutdown: waits for the end of an election that a transfer to this replica has begun. If the replica stopped
+    /// meanwhile, the term would have no leader, and what [`BeforeTransfer`](crate::BeforeTransfer) has sent would be lost.
+    pub(crate) async fn finish_taking_over(&self) {
+        let finishing = async {
+            drop(self.inner.voting.taking_over.lock().await);
+            let awaited = self.inner.voting.awaited().filter(|(candidate, ..)| *candidate == self.replica());
+            if let Some((_, term, _)) = awaited.filter(|(.., until)| Instant::now() < *until) {
+                let mut leadership = self.watch_leadership();
+                let _ = leadership.wait_for(|now| now.term >= term && now.leader.is_some()).await.map(drop);
+            }
+        };
+        let _ = timeout(ELECTION_TIME, finishing).await;
     }
 
     /// The candidate that is about to lead, unless its time is over or its node is down.

@@ -3,9 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use futures::stream::{self, BoxStream, StreamExt as _};
-use openraft::raft::{
-    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest, VoteResponse};
 use openraft_rt::MpscReceiver as _;
 use quorate_model::ReplicaId;
 use quorate_model::sabotage::{Bug, is_planted};
@@ -91,14 +89,7 @@ async fn try_answer(group: &RaftGroup, request: Body) -> Result<Body, String> {
         Body::TransferLeader(transfer) => {
             let from = codec::wire_to_vote(transfer.from_leader.ok_or("transfer without a vote")?);
             let last = transfer.last_log_id.map(codec::wire_to_log_id);
-            let request = TransferLeaderRequest::new(from, transfer.to, last);
-            let refusal = match raft.handle_transfer_leader(request).await.map_err(text)? {
-                Ok(()) => {
-                    group.await_candidate(ReplicaId::new(transfer.to), from.leader_id.term + 1);
-                    String::new()
-                }
-                Err(error) => error.to_string(),
-            };
+            let refusal = group.on_transfer(from, ReplicaId::new(transfer.to), last).await?;
             Ok(Body::TransferLeaderReply(wire::TransferLeaderReply { refusal }))
         }
         Body::Snapshot(snapshot) => {
