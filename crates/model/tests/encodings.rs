@@ -395,6 +395,7 @@ fn reply_encodings_are_stable() {
         Reply::Released(700),
         Reply::Deleted(Ok(3)),
         Reply::Deleted(Err(DeletionRejected::TooScattered)),
+        Reply::Meta(Err(MetaRejected::MetadataFull { bytes: 9, limit: 8 })),
     ];
     let encoded = replies.map(|reply| {
         let bytes = reply.encode();
@@ -412,6 +413,7 @@ fn reply_encodings_are_stable() {
         0206fbbc02
         02070003
         02070100
+        020101200908
         ");
 }
 

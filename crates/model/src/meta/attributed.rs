@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{CatalogCommand, Kind};
+use super::import::ImportCommand;
 use super::shares::SharedLimit;
 use super::subscriptions::owners::TopicUse;
 use super::{MetaMachine, MetaRejected, SubscriptionRejected};
@@ -50,6 +51,14 @@ impl MetaMachine {
             | MetaCommand::Cleanup(_)
             | MetaCommand::Window(_) => false,
             // Imports are exempt from quotas, and their subscriptions must not depend on the key that restored them.
+            MetaCommand::Import(ref import)
+                if matches!(**import, ImportCommand::Begin { .. } | ImportCommand::Change(..)) =>
+            {
+                let (before, applied) = (self.clone(), self.apply(command));
+                return self
+                    .check_size(&before, &attribution.identities)
+                    .map_or_else(|it| self.undo(before, it), |()| applied);
+            }
             _ => return self.apply(command),
         };
         let before = self.clone();
@@ -73,10 +82,14 @@ impl MetaMachine {
             *detail = parts.collect::<Vec<_>>().join("; ");
         }
         if let Err(rejected) = self.check_growth(&before, name, attribution) {
-            *self = before;
-            return Applied { reply: Reply::Meta(Err(rejected)), changes: Vec::new(), effects: Vec::new() };
+            return self.undo(before, rejected);
         }
         applied
+    }
+
+    fn undo(&mut self, before: MetaMachine, rejected: MetaRejected) -> Applied {
+        *self = before;
+        Applied { reply: Reply::Meta(Err(rejected)), changes: Vec::new(), effects: Vec::new() }
     }
 
     /// Gives a subscription a new etag after an update that changed only its owner.

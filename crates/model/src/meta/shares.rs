@@ -118,11 +118,15 @@ impl MetaMachine {
         limit.total(self.nodes.level)
     }
 
+    /// Returns a test of whether a caller has a permission for a name.
+    fn is_own(&self, identities: &[Caller]) -> impl Fn(Permission, &str) -> bool {
+        move |permission, name| identities.iter().any(|it| self.access.allows(it, permission, name).is_some())
+    }
+
     /// Checks a caller's shares after its change. A use that is already beyond its share may stay, but not grow.
     pub(super) fn check_shares(&self, before: &MetaMachine, identities: &[Caller]) -> Result<(), MetaRejected> {
         let Some(caller) = identities.first() else { return Ok(()) };
-        let is_own =
-            |permission, name: &str| identities.iter().any(|it| self.access.allows(it, permission, name).is_some());
+        let is_own = self.is_own(identities);
         // Only a grant for all names matches the empty one. Such a caller has no others.
         if self.nodes.level < SHARES_LEVEL
             || self.access.mode != AccessMode::Closed
@@ -151,9 +155,7 @@ impl MetaMachine {
         if self.nodes.level < SHARES_LEVEL || bytes <= unreserved || bytes <= before.estimated_bytes(&|_, _| true) {
             return Ok(());
         }
-        let is_own =
-            |permission, name: &str| identities.iter().any(|it| self.access.allows(it, permission, name).is_some());
-        let is_small = self.estimated_bytes(&is_own) < METADATA_BYTES_RESERVED / 4;
+        let is_small = self.estimated_bytes(&self.is_own(identities)) < METADATA_BYTES_RESERVED / 4;
         let limit = if is_small { METADATA_BYTES_MAX } else { unreserved };
         if bytes <= limit { Ok(()) } else { Err(MetaRejected::MetadataFull { bytes, limit }) }
     }

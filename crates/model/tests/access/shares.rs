@@ -1,8 +1,9 @@
 //! The callers' shares of the metadata's limits.
 
-use quorate_model::Reason;
 use quorate_model::meta::catalog::{CatalogCommand, Kind};
+use quorate_model::meta::import::{ImportCommand, Origin};
 use quorate_model::meta::shares::SharedLimit;
+use quorate_model::{ClusterId, GroupId, Reason, TopicId};
 
 use super::owners::{attributed, topic};
 use super::*;
@@ -88,6 +89,11 @@ fn labels_cannot_make_the_metadata_larger_than_a_checkpoint_and_leave_room_for_a
     (0..10_600).for_each(|number| _ = cluster.apply(&labelled(&format!("a.old{number}"))).unwrap());
     let (_, refused) = fill(&mut cluster, "a", labelled);
     assert!(matches!(refused, MetaRejected::MetadataFull { .. }), "{refused}");
+    let MetaCommand::CreateTopic(topic) = labelled("a.restored") else { unreachable!() };
+    let origin = Origin { cluster: ClusterId::new(9), group: GroupId::new(9), until_ms: None };
+    let import = ImportCommand::Begin { topic, id: TopicId::new(9), keeps_id: false, origin };
+    let refused = cluster.apply(&attributed("key:a", false, &MetaCommand::Import(Box::new(import))));
+    assert!(matches!(refused, Err(MetaRejected::MetadataFull { .. })), "{refused:?}");
     cluster.apply(&attributed("key:b", false, &labelled("b.orders"))).unwrap();
     let encoded = cluster.0.as_meta().unwrap().cluster_map().encode();
     assert!(ClusterMap::decode(&encoded).is_ok());
