@@ -138,6 +138,10 @@ pub const STORE_TOKENS_LEVEL: u32 = 5;
 /// what snapshots and schema bindings got by it.
 pub const SHARES_LEVEL: u32 = 5;
 
+/// The feature level of Protobuf files with several messages, options or imports, of lookaround in JSON Schema, and of
+/// a schema's choice of compatibility.
+pub const SCHEMA_FILES_LEVEL: u32 = 5;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
