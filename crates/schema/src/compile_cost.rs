@@ -28,6 +28,8 @@ pub(super) struct CompileCost {
     /// The highest cost of checking one number against the ranges of a message.
     ranges: usize,
     enum_values: usize,
+    /// The extensions and default values of all files so far.
+    looked_up: usize,
 }
 
 /// Progress through a statement such as `extensions 1, 5 to 9 [options];`, whose options are copied for each range.
@@ -74,13 +76,32 @@ impl CompileCost {
     }
 
     /// Checks the parsed definition before its names are resolved.
-    pub(super) fn check_file(mut self, file: &FileDescriptorProto) -> Result<(), String> {
+    pub(super) fn add_file(&mut self, file: &FileDescriptorProto) -> Result<(), String> {
         self.add_scope(file.package(), &file.message_type, &file.enum_type, &file.extension)?;
         // A name is looked up in each enclosing scope, an extension's number in the ranges of the extended message, and
         // a default value among the values of its enum.
         let (components, bytes) = self.scope;
-        self.total += self.names * (components + 2) * (16 + bytes / 8);
-        self.total += self.extensions * self.ranges + self.defaults * self.enum_values;
+        self.total += std::mem::take(&mut self.names) * (components + 2) * (16 + bytes / 8);
+        self.total += std::mem::take(&mut self.extensions) * self.ranges;
+        self.total += std::mem::take(&mut self.defaults) * self.enum_values;
+        self.check()
+    }
+
+    /// Like [`CompileCost::add_file`], for a file whose text wasn't seen. An imported file may be added after its user,
+    /// whose extensions and defaults then count for its ranges and enums too.
+    pub(super) fn add_descriptor(&mut self, file: &FileDescriptorProto) -> Result<(), String> {
+        if file.package().len() > NAME_BYTES_MAX {
+            return Err(format!("a package has {} bytes, the limit is {NAME_BYTES_MAX}", file.package().len()));
+        }
+        let (names, looked_up) = count_names(&file.message_type, &file.enum_type, &file.extension)?;
+        self.names = self.names.max(names);
+        // Each declaration may be an error.
+        self.total += names * ALLOCATION_COST / 2;
+        self.looked_up += looked_up;
+        self.scope = (self.scope.0.max(file.package().split('.').count()), self.scope.1.max(file.package().len()));
+        let before = self.ranges + self.enum_values;
+        self.add_file(file)?;
+        self.total += self.looked_up * (self.ranges + self.enum_values - before);
         self.check()
     }
 
@@ -128,6 +149,30 @@ impl CompileCost {
             self.total
         ))
     }
+}
+
+/// Counts the names that a scope declares or uses, and its extensions and default values.
+fn count_names(
+    messages: &[DescriptorProto],
+    enums: &[EnumDescriptorProto],
+    extensions: &[FieldDescriptorProto],
+) -> Result<(usize, usize), String> {
+    let fields = || messages.iter().flat_map(|message| &message.field).chain(extensions);
+    let of_fields = fields().flat_map(|it| [it.name(), it.json_name(), it.type_name(), it.extendee()]);
+    let of_enums = enums.iter().flat_map(|kind| kind.value.iter().map(|it| it.name()).chain([kind.name()]));
+    let of_oneofs = messages.iter().flat_map(|message| &message.oneof_decl).map(|it| it.name());
+    let longest = of_fields.chain(of_enums).chain(of_oneofs).map(str::len).max().unwrap_or(0);
+    if longest > NAME_BYTES_MAX {
+        return Err(format!("a name has {longest} bytes, the limit is {NAME_BYTES_MAX}"));
+    }
+    let mut names = 2 * fields().count() + enums.iter().map(|kind| 1 + kind.value.len()).sum::<usize>();
+    let mut looked_up = extensions.len();
+    for message in messages {
+        let inner = count_names(&message.nested_type, &message.enum_type, &message.extension)?;
+        names += 1 + message.oneof_decl.len() + inner.0;
+        looked_up += count_defaults(&message.field) + inner.1;
+    }
+    Ok((names, looked_up))
 }
 
 fn count_defaults(fields: &[FieldDescriptorProto]) -> usize {

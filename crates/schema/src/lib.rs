@@ -12,6 +12,8 @@ mod avro;
 #[cfg(test)]
 mod compatibility_tests;
 mod compile_cost;
+#[cfg(test)]
+mod corpus_tests;
 mod decode;
 mod json;
 #[cfg(test)]
@@ -24,9 +26,7 @@ mod registry;
 mod specification_tests;
 mod wire;
 
-pub use quorate_proto::v1::{SchemaEncoding as Encoding, SchemaType};
-
-pub use self::registry::without_registry_header;
+pub use quorate_proto::v1::{SchemaCompatibility as Compatibility, SchemaEncoding as Encoding, SchemaType};
 
 /// Google's limit for a definition.
 const DEFINITION_BYTES_MAX: usize = 300_000;
@@ -53,6 +53,24 @@ const COMPARISONS_MAX: usize = 1_000_000;
 
 const PARSER_PANICKED: &str = "it can't be parsed";
 
+/// What a schema is compiled from.
+#[derive(Clone, Copy, Default)]
+pub struct Source<'a> {
+    /// The text of the definition.
+    pub definition: &'a str,
+    /// Only for Protocol Buffers: an encoded `FileDescriptorSet` with the imported files. Without a `definition`, its
+    /// last file takes that place.
+    pub descriptor_set: &'a [u8],
+    /// Only for Protocol Buffers: the message that is checked. Empty: the first.
+    pub message_name: &'a str,
+}
+
+impl Source<'_> {
+    fn bytes(&self) -> usize {
+        self.definition.len() + self.descriptor_set.len()
+    }
+}
+
 /// A compiled schema.
 pub struct Validator(Compiled);
 
@@ -65,8 +83,17 @@ enum Compiled {
 impl Validator {
     /// Compiles a definition. Blocks the calling thread. Rejects a definition that is too costly to compile.
     pub fn compile(kind: SchemaType, definition: &str) -> Result<Self, String> {
-        if definition.len() > DEFINITION_BYTES_MAX {
-            return Err(format!("it has {} bytes, the limit is {DEFINITION_BYTES_MAX}", definition.len()));
+        Self::compile_source(kind, Source { definition, ..Source::default() })
+    }
+
+    /// Like [`Validator::compile`], for a definition with imports.
+    pub fn compile_source(kind: SchemaType, source: Source<'_>) -> Result<Self, String> {
+        let Source { definition, descriptor_set, message_name } = source;
+        if source.bytes() > DEFINITION_BYTES_MAX {
+            return Err(format!("it has {} bytes, the limit is {DEFINITION_BYTES_MAX}", source.bytes()));
+        }
+        if kind != SchemaType::ProtocolBuffer && !(descriptor_set.is_empty() && message_name.is_empty()) {
+            return Err("only Protocol Buffers have a descriptor set or a message name; leave them out".to_owned());
         }
         let brackets = definition.matches(['{', '[', '<']).count();
         if brackets > BRACKETS_MAX {
@@ -75,7 +102,9 @@ impl Validator {
         let definition = definition.trim_start_matches('\u{feff}');
         let compile = || match kind {
             SchemaType::Avro => avro::Types::compile(definition).map(Compiled::Avro),
-            SchemaType::ProtocolBuffer => protobuf::Types::compile(definition).map(Compiled::Protobuf),
+            SchemaType::ProtocolBuffer => {
+                protobuf::Types::compile(Source { definition, ..source }).map(Compiled::Protobuf)
+            }
             SchemaType::JsonSchema => json::Schema::compile(definition).map(Box::new).map(Compiled::Json),
             SchemaType::Unspecified => Err("its type must be AVRO or PROTOCOL_BUFFER".to_owned()),
         };
@@ -93,6 +122,15 @@ impl Validator {
             Compiled::Avro(types) => types.violation.as_deref().map(shortened),
             Compiled::Json(schema) => schema.violation().as_deref().map(shortened),
             Compiled::Protobuf(_) => None,
+        }
+    }
+
+    /// Why Google's Pub/Sub and nodes below feature level 5 refuse this definition, if they do.
+    pub fn beyond_basic_rules(&self) -> Option<String> {
+        match &self.0 {
+            Compiled::Protobuf(types) => types.beyond_basic_rules.as_deref().map(shortened),
+            Compiled::Json(schema) => schema.has_lookaround().then(|| "a pattern has lookaround".to_owned()),
+            Compiled::Avro(_) => None,
         }
     }
 
@@ -115,26 +153,26 @@ impl Validator {
         result.map_err(|error| shortened(&error))
     }
 
-    /// Checks that the readers of each revision can read the messages of the other. The error names the field.
-    pub fn check_compatible(&self, old: &Self) -> Result<(), String> {
+    /// Checks that this revision fits an earlier one, in the directions of `mode`. The error names the field.
+    pub fn check_compatible(&self, old: &Self, mode: Compatibility) -> Result<(), String> {
         let result = match (&self.0, &old.0) {
-            (Compiled::Avro(new), Compiled::Avro(old)) => {
-                new.check_reads(old).map_err(|why| format!("new readers can't read old messages: {why}")).and_then(
-                    |()| old.check_reads(new).map_err(|why| format!("old readers can't read new messages: {why}")),
-                )
-            }
-            (Compiled::Protobuf(new), Compiled::Protobuf(old)) => protobuf::compare(&old.top, &new.top),
-            (Compiled::Json(new), Compiled::Json(old)) => json::compare(old, new),
+            (Compiled::Avro(new), Compiled::Avro(old)) => avro::compare(old, new, mode),
+            (Compiled::Protobuf(new), Compiled::Protobuf(old)) => protobuf::compare(&old.top, &new.top, mode),
+            (Compiled::Json(new), Compiled::Json(old)) => json::compare(old, new, mode),
             _ => Err("the revisions have different types".to_owned()),
         };
         result.map_err(|error| shortened(&error))
     }
 
-    /// An estimate of the memory of this validator, which was compiled from `definition`.
-    pub fn compiled_bytes(&self, definition: &str) -> usize {
+    /// An estimate of the memory of this validator, which was compiled from `source`.
+    pub fn compiled_bytes(&self, source: Source<'_>) -> usize {
         const BYTES_PER_BYTE: usize = 32;
-        let patterns = if let Compiled::Json(schema) = &self.0 { schema.pattern_bytes() } else { 0 };
-        definition.len() * BYTES_PER_BYTE + patterns
+        let others = match &self.0 {
+            Compiled::Json(schema) => schema.pattern_bytes(),
+            Compiled::Protobuf(types) => types.imported_bytes() * BYTES_PER_BYTE,
+            Compiled::Avro(_) => 0,
+        };
+        source.bytes() * BYTES_PER_BYTE + others
     }
 
     /// An estimate of the most memory that [`check`](Self::check) takes for this data, for a caller's memory budget.
@@ -208,6 +246,15 @@ impl Steps {
     }
 }
 
+/// Orders two revisions as the one that writes and the one that reads. `None` if each must read the other.
+fn writer_and_reader<T>(mode: Compatibility, old: T, new: T) -> Option<(T, T)> {
+    match mode {
+        Compatibility::Backward => Some((old, new)),
+        Compatibility::Forward => Some((new, old)),
+        Compatibility::Full | Compatibility::Unspecified => None,
+    }
+}
+
 /// Prefixes an error with the field that it occurred in.
 fn in_field(field: &str, error: &str) -> String {
     shortened(&format!("{field}: {error}"))
@@ -266,7 +313,7 @@ mod tests {
         assert!(nulls.check(Encoding::Json, &b"[],".repeat(300_000)).is_err_and(|why| why.contains("brackets")));
         assert!(Validator::compile(SchemaType::Avro, &LIST.replace("shop", &"x".repeat(NAME_BYTES_MAX))).is_err());
         let deep = "message A{".repeat(BRACKETS_MAX);
-        for text in [deep.as_str(), "import \"other.proto\"; message A {}", ""] {
+        for text in [deep.as_str(), "import \"other.proto\"; message A { B b = 1; }", ""] {
             assert!(Validator::compile(SchemaType::ProtocolBuffer, text).is_err());
         }
     }

@@ -118,7 +118,7 @@ fn avro_validation_limits_zero_length_items_and_error_length() {
 
 #[test]
 fn binary_validation_agrees_with_decoding_the_message() {
-    let types = protobuf::Types::compile(PROTO).unwrap();
+    let types = protobuf::Types::compile(Source { definition: PROTO, ..Source::default() }).unwrap();
     let valid: [&[u8]; 5] = [
         b"\x0a\x02\xc3\xa9\x10\x03\x12\x02\x01\x02\x1a\x04\x1a\x02\x50\x01\x22\x04\x08\x01\x12\x00",
         b"\x2a\x09\x0a\x01k\x12\x04\x08\x01\x12\x00\x43\x09\0\0\0\0\0\0\0\0\x44",

@@ -1,15 +1,15 @@
-//! Protocol Buffers schemas. A definition has one top-level message, and imports only the well-known types.
+//! Protocol Buffers schemas. One message of a definition is checked.
 
+mod built_in;
 mod comparison;
+mod files;
 
 use std::collections::BTreeMap;
 
-use prost_reflect::{
-    Cardinality, DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage, Value,
-};
+use prost_reflect::{Cardinality, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage, Value};
 
 pub(super) use self::comparison::compare;
-use super::compile_cost::CompileCost;
+use super::Source;
 use super::wire::Layout;
 
 /// The file name of a definition, which appears in errors.
@@ -18,7 +18,7 @@ const FILE_NAME: &str = "schema.proto";
 /// Highest product of a JSON message's values and [`Types::json_value_cost`].
 const JSON_COST_MAX: usize = 50_000_000;
 
-/// The files in `google/protobuf/` that a definition may import.
+/// The files in `google/protobuf/` that any definition may import.
 const WELL_KNOWN: [&str; 10] =
     ["any", "api", "duration", "empty", "field_mask", "source_context", "struct", "timestamp", "type", "wrappers"];
 
@@ -31,6 +31,8 @@ const COSTLY_VALUES_MAX: usize = 100_000;
 
 pub(super) struct Types {
     pub(super) top: MessageDescriptor,
+    /// Why the rule of Google's Pub/Sub refuses the definition.
+    pub(super) beyond_basic_rules: Option<String>,
     layout: Layout,
     /// The required fields of proto2 by message. The JSON decoder doesn't check them.
     required: BTreeMap<String, Vec<FieldDescriptor>>,
@@ -39,19 +41,16 @@ pub(super) struct Types {
 }
 
 impl Types {
-    pub(super) fn compile(definition: &str) -> Result<Self, String> {
-        let cost = CompileCost::of_text(definition)?;
-        let file = protox::file::File::from_source(FILE_NAME, definition).map_err(|error| format!("{error:?}"))?;
-        let mut file = prost_types::FileDescriptorProto::from(file);
-        // The pool scans all source locations for each error and each option, which takes quadratic time.
-        file.source_code_info = None;
-        if file.message_type.len() != 1 {
-            return Err(format!("it has {} top-level messages instead of one", file.message_type.len()));
-        }
-        cost.check_file(&file)?;
-        let mut pool = DescriptorPool::new();
-        file.dependency.iter().try_for_each(|name| import(&mut pool, name))?;
-        pool.add_file_descriptor_proto(file).map_err(|error| error.to_string())?;
+    pub(super) fn compile(source: Source<'_>) -> Result<Self, String> {
+        let basic = match source {
+            Source { descriptor_set: [], message_name: "", definition } => files::link_basic(definition),
+            _ => Err("it has a descriptor set or names its message".to_owned()),
+        };
+        let (top, beyond_basic_rules) = match basic {
+            Ok(top) => (top, None),
+            Err(why) => (files::link(source)?, Some(why)),
+        };
+        let pool = top.parent_pool().clone();
         if let Some(entry) = pool.all_messages().find(|it| it.is_map_entry() && !is_valid_map_entry(it)) {
             return Err(format!("{} has the option map_entry, but no valid key and value", entry.full_name()));
         }
@@ -63,14 +62,19 @@ impl Types {
         let scanned = |message: MessageDescriptor| {
             message.oneofs().map(|oneof| oneof.fields().len()).fold(message.extensions().len(), usize::max)
         };
-        let top =
-            pool.get_file_by_name(FILE_NAME).and_then(|file| file.messages().next()).ok_or("it has no message")?;
         Ok(Self {
             layout: Layout::new(&pool, &top),
             top,
+            beyond_basic_rules,
             required: pool.all_messages().filter_map(required).collect(),
             json_value_cost: pool.all_messages().map(scanned).max().unwrap_or(0),
         })
+    }
+
+    /// The encoded size of the files that the definition imports.
+    pub(super) fn imported_bytes(&self) -> usize {
+        let imported = self.top.parent_pool().file_descriptor_protos().filter(|file| file.name() != FILE_NAME);
+        imported.map(prost::Message::encoded_len).sum()
     }
 
     pub(super) fn check_binary(&self, data: &[u8]) -> Result<(), String> {
@@ -128,21 +132,6 @@ impl Types {
             _ => Ok(()),
         }
     }
-}
-
-/// Adds a file of well-known types to the pool, after the files that it imports itself.
-fn import(pool: &mut DescriptorPool, name: &str) -> Result<(), String> {
-    if pool.get_file_by_name(name).is_some() {
-        return Ok(());
-    }
-    let stem = name.strip_prefix("google/protobuf/").and_then(|name| name.strip_suffix(".proto"));
-    let file =
-        stem.filter(|stem| WELL_KNOWN.contains(stem)).and_then(|_| DescriptorPool::global().get_file_by_name(name));
-    let file = file.ok_or_else(|| {
-        format!("it imports {name}, but only google/protobuf/NAME.proto is allowed, with a NAME of {WELL_KNOWN:?}")
-    })?;
-    file.dependencies().try_for_each(|dependency| import(pool, dependency.name()))?;
-    pool.add_file_descriptor_proto(file.file_descriptor_proto().clone()).map_err(|error| error.to_string())
 }
 
 /// Whether a message has the form that the decoders assume of a map entry. A definition can set the option by hand.

@@ -1,19 +1,36 @@
 //! The header that the serializers of Kafka's schema registries put before a value.
 
-use crate::SchemaType;
+use prost::encoding::decode_varint;
+use prost_reflect::MessageDescriptor;
 
-/// Skips a zero byte and a schema id of four bytes, and for Protocol Buffers the index of the message. The id belongs
-/// to the registry, and isn't checked.
-pub fn without_registry_header(kind: SchemaType, data: &[u8]) -> Result<&[u8], String> {
-    let [0, _, _, _, _, rest @ ..] = data else {
-        return Err("it lacks the header of a schema registry: a zero byte and a schema id".to_owned());
-    };
-    match (kind, rest) {
-        // The path of the first message, in its short form or as a list of one index.
-        (SchemaType::ProtocolBuffer, [0, rest @ ..] | [2, 0, rest @ ..]) => Ok(rest),
-        (SchemaType::ProtocolBuffer, _) => {
-            Err("its registry header doesn't name the schema's first message".to_owned())
-        }
-        _ => Ok(rest),
+use crate::{Compiled, Validator};
+
+impl Validator {
+    /// Skips a zero byte and a schema id of four bytes, and for Protocol Buffers the index of the message. The id
+    /// belongs to the registry, and isn't checked.
+    pub fn without_registry_header<'a>(&self, data: &'a [u8]) -> Result<&'a [u8], String> {
+        let [0, _, _, _, _, rest @ ..] = data else {
+            return Err("it lacks the header of a schema registry: a zero byte and a schema id".to_owned());
+        };
+        let Compiled::Protobuf(types) = &self.0 else { return Ok(rest) };
+        let indexes = indexes(&types.top);
+        after_indexes(rest, &indexes).ok_or_else(|| match indexes[..] {
+            [0] => "its registry header doesn't name the schema's first message".to_owned(),
+            _ => format!("its registry header doesn't name the message {}", types.top.full_name()),
+        })
     }
+}
+
+/// The position of a message in its file, and in each message around it.
+fn indexes(message: &MessageDescriptor) -> Vec<u64> {
+    message.path().iter().skip(1).step_by(2).map(|index| index.unsigned_abs().into()).collect()
+}
+
+/// The header has the number of indexes and each index, as zigzag varints. The first message has the short form 0.
+fn after_indexes<'a>(mut data: &'a [u8], indexes: &[u64]) -> Option<&'a [u8]> {
+    if let ([0], [0, rest @ ..]) = (indexes, data) {
+        return Some(rest);
+    }
+    let mut expected = [indexes.len() as u64].into_iter().chain(indexes.iter().copied());
+    expected.all(|number| decode_varint(&mut data).is_ok_and(|read| read == number * 2)).then_some(data)
 }

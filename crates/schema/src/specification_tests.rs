@@ -99,7 +99,7 @@ fn protobuf_schemas_may_import_the_well_known_types() {
     assert_eq!(order.check(Encoding::Binary, b"\x0a\x02\x08\x01"), Ok(()));
     assert!(order.check(Encoding::Binary, b"\x0a\x02\x0a\x00").unwrap_err().starts_with("at: seconds: "));
     assert!(importing(&["duration"], "$Timestamp at = 1;").is_err());
-    assert!(importing(&["descriptor"], "").err().unwrap().contains("with a NAME of"));
+    assert!(importing(&["descriptor"], "").unwrap().beyond_basic_rules().unwrap().contains("with a NAME of"));
     assert!(!importing(&[], "").unwrap().has_imports());
 }
 
