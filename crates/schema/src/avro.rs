@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
+pub(super) use self::resolution::compare;
 use super::{NAME_BYTES_MAX, in_field};
 
 /// Deepest nesting of binary data. The JSON parser has the same limit.

@@ -8,9 +8,9 @@ fn check(kind: SchemaType, base: &str, cases: &[(&str, &str, &str)]) {
     for (from, to, expected) in cases {
         assert!(base.contains(from), "{from}");
         let new = Validator::compile(kind, &base.replacen(from, to, 1)).expect(to);
-        let error = new.check_compatible(&old).err().unwrap_or_default();
+        let error = new.check_compatible(&old, Compatibility::Full).err().unwrap_or_default();
         assert!(error.contains(expected) && error.is_empty() == expected.is_empty(), "{to}: {error}");
-        assert_eq!(old.check_compatible(&new).is_ok(), expected.is_empty(), "{to}");
+        assert_eq!(old.check_compatible(&new, Compatibility::Full).is_ok(), expected.is_empty(), "{to}");
     }
 }
 
@@ -88,4 +88,79 @@ fn a_json_property_is_not_new_if_another_schema_of_its_object_has_it() {
         ("{", r#"{"$schema":"http://json-schema.org/draft-07/schema#","#, "$schema changes"),
     ];
     check(SchemaType::JsonSchema, base, &cases);
+}
+
+/// The error of replacing a part of `base`; empty if there is none.
+fn error_of(kind: SchemaType, mode: Compatibility, base: &str, from: &str, to: &str) -> String {
+    assert!(base.contains(from), "{from}");
+    let [old, new] = [base, &base.replacen(from, to, 1)].map(|text| Validator::compile(kind, text).expect(text));
+    new.check_compatible(&old, mode).err().unwrap_or_default()
+}
+
+/// Each change is backward compatible only, and undoing it is forward compatible only.
+fn check_looser(kind: SchemaType, base: &str, cases: &[(&str, &str)]) {
+    use Compatibility::{Backward, Forward, Full};
+    for (from, to) in cases {
+        assert!(base.contains(from), "{from}");
+        let [old, new] = [base, &base.replacen(from, to, 1)].map(|text| Validator::compile(kind, text).expect(text));
+        assert_eq!(new.check_compatible(&old, Backward), Ok(()), "{to}");
+        assert_eq!(old.check_compatible(&new, Forward), Ok(()), "{to}");
+        assert!([Forward, Full].iter().all(|mode| new.check_compatible(&old, *mode).is_err()), "{to}");
+        assert!(old.check_compatible(&new, Backward).is_err(), "{to}");
+    }
+}
+
+#[test]
+fn protobuf_revisions_keep_the_meaning_of_stored_messages() {
+    let base = "syntax = 'proto2'; message Order { reserved 5 to 7; optional int32 count = 1 [default = 1];
+        enum Size { S = 1; M = 2; reserved 9; } optional Size size = 2; optional bool paid = 3; }";
+    let cases = [
+        ("reserved 5 to 7;", "optional bool gift = 7;", "Order.gift: its number 7 is reserved"),
+        ("reserved 9;", "L = 9;", "the number 9 of L is reserved"),
+        ("default = 1", "default = 100", "Order.count: its default changes from 1 to 100"),
+        ("S = 1; M = 2;", "M = 2; S = 1;", "Order.size: its default changes from 1 to 2"),
+        ("paid = 3", "paid = 3 [default = false]", ""),
+        ("optional bool paid = 3;", "reserved 3;", ""),
+    ];
+    for (from, to, expected) in cases {
+        for mode in [Compatibility::Full, Compatibility::Backward, Compatibility::Forward] {
+            let error = error_of(SchemaType::ProtocolBuffer, mode, base, from, to);
+            assert!(error.contains(expected) && error.is_empty() == expected.is_empty(), "{to}: {error}");
+        }
+    }
+}
+
+#[test]
+fn a_revision_that_only_reads_may_accept_more() {
+    let avro = r#"{"type":"record","name":"Order","fields":[{"name":"id","type":"int"},
+        {"name":"size","type":{"type":"enum","name":"Size","symbols":["S"]}}]}"#;
+    let cases = [(r#""int""#, r#""long""#), (r#""int""#, r#"["null","int"]"#), (r#"["S"]"#, r#"["S","M"]"#)];
+    check_looser(SchemaType::Avro, avro, &cases);
+
+    let protobuf = "syntax = 'proto2'; message Order { required string id = 1; optional int32 count = 2; }";
+    let cases = [("int32", "int64"), ("required", "optional"), ("required string id = 1;", "")];
+    check_looser(SchemaType::ProtocolBuffer, protobuf, &cases);
+
+    let json = r#"{"additionalProperties":false,"required":["id","size"],"properties":{"id":{"type":"integer"},
+        "size":{"enum":["S"]},"kind":{"const":1},"note":{"type":"string","maxLength":9}}}"#;
+    let cases = [
+        (r#"["S"]"#, r#"["S","M"]"#),
+        (r#""const":1"#, r#""enum":[1,2]"#),
+        ("integer", "number"),
+        (":9", ":10"),
+        (r#","maxLength":9"#, ""),
+        (r#""id","size""#, r#""id""#),
+        (r#""note""#, r#""gift":{"type":"boolean"},"note""#),
+        (r#"{"type":"integer"}"#, r#"{"anyOf":[{"type":"integer"},{"type":"null"}]}"#),
+        ("false", "true"),
+    ];
+    check_looser(SchemaType::JsonSchema, json, &cases);
+}
+
+#[test]
+fn a_looser_json_schema_is_refused_where_it_would_refuse_more() {
+    let base = r#"{"not":{"enum":[1]},"oneOf":[{"maximum":5},{"minimum":10}],"if":{"maximum":0},"then":false}"#;
+    for (from, to) in [("[1]", "[1,2]"), (":5", ":20"), (":10}", ":10},{}"), (":0", ":3")] {
+        assert_ne!(error_of(SchemaType::JsonSchema, Compatibility::Backward, base, from, to), "", "{to}");
+    }
 }

@@ -2,6 +2,8 @@
 
 mod comparison;
 mod cost;
+mod looser;
+mod patterns;
 #[cfg(test)]
 mod tests;
 
@@ -12,6 +14,7 @@ use jsonschema::{PatternOptions, ValidationError};
 use serde_json::Value;
 
 pub(super) use self::comparison::compare;
+use self::patterns::{BACKTRACKS_MAX, Pattern};
 use crate::in_field;
 
 /// The most memory of one compiled pattern, and of all patterns of a definition.
@@ -26,8 +29,9 @@ pub(super) struct Schema {
 /// A definition whose references all point into itself.
 struct Document {
     root: Value,
-    /// The size of each regular expression's automaton.
-    patterns: BTreeMap<String, usize>,
+    patterns: BTreeMap<String, Pattern>,
+    /// Whether any pattern has lookaround, so that all are compiled by an engine that can backtrack.
+    has_lookaround: bool,
 }
 
 /// The values to which the schemas under a keyword apply.
@@ -71,10 +75,18 @@ fn subschemas(value: &Value, by_name: bool) -> impl Iterator<Item = &Value> {
 impl Schema {
     pub(super) fn compile(definition: &str) -> Result<Self, String> {
         let document = Document::new(serde_json::from_str(definition).map_err(|error| error.to_string())?)?;
-        let bytes = PATTERN_BYTES_MAX.min(ALL_PATTERNS_BYTES_MAX / document.patterns.len().max(1));
-        let options = jsonschema::options()
+        // A pattern with lookaround is compiled in parts, each of which gets the limit.
+        let parts = document.patterns.iter().map(|(text, it)| 1 + usize::from(it.has_lookaround) * text.len() / 16);
+        let bytes = PATTERN_BYTES_MAX.min(ALL_PATTERNS_BYTES_MAX / parts.sum::<usize>().max(1));
+        let options = if document.has_lookaround {
+            document.patterns.keys().try_for_each(|text| patterns::check_for_backtracking(text))?;
+            let engine = PatternOptions::fancy_regex().backtrack_limit(BACKTRACKS_MAX);
+            jsonschema::options().with_pattern_options(engine.size_limit(bytes).dfa_size_limit(bytes))
+        } else {
+            jsonschema::options().with_pattern_options(PatternOptions::regex().size_limit(bytes).dfa_size_limit(bytes))
+        };
+        let options = options
             .offline()
-            .with_pattern_options(PatternOptions::regex().size_limit(bytes).dfa_size_limit(bytes))
             // These would compile or parse a string of each message.
             .with_format("regex", |_| true)
             .without_content_media_type_support("application/json");
@@ -82,7 +94,7 @@ impl Schema {
             let why = located(error.instance_path().as_str(), &error.to_string());
             if why.contains("regex") {
                 return format!(
-                    "{why}; a pattern has no lookaround or backreference, escapes a literal `-` in a class, and \
+                    "{why}; a pattern has no backreference, escapes a literal `-` in a class, and \
                      compiles to {bytes} bytes at most"
                 );
             }
@@ -91,9 +103,14 @@ impl Schema {
         Ok(Self { document, validator })
     }
 
+    pub(super) fn has_lookaround(&self) -> bool {
+        self.document.has_lookaround
+    }
+
     pub(super) fn pattern_bytes(&self) -> usize {
         const BYTES_PER_STATE: usize = 1 << 10;
-        let bytes = self.document.patterns.values().map(|it| it.saturating_mul(BYTES_PER_STATE).min(PATTERN_BYTES_MAX));
+        let bytes =
+            self.document.patterns.values().map(|it| it.states.saturating_mul(BYTES_PER_STATE).min(PATTERN_BYTES_MAX));
         bytes.sum::<usize>().min(ALL_PATTERNS_BYTES_MAX)
     }
 
@@ -170,7 +187,7 @@ fn located(pointer: &str, why: &str) -> String {
 impl Document {
     /// Visits each schema of a definition. Refuses references whose target `cost` couldn't know.
     fn new(root: Value) -> Result<Self, String> {
-        let document = Self { root, patterns: BTreeMap::new() };
+        let document = Self { root, patterns: BTreeMap::new(), has_lookaround: false };
         let (mut pending, mut seen, mut all) = (vec![&document.root], BTreeSet::new(), Vec::new());
         let mut patterns = BTreeSet::new();
         while let Some(schema) = pending.pop() {
@@ -199,8 +216,8 @@ impl Document {
             ));
         }
         cost::check_definition(&document, &all)?;
-        let patterns = patterns.into_iter().map(|it| (it.clone(), cost::pattern_states(it))).collect();
-        Ok(Self { patterns, root: document.root })
+        let patterns = BTreeMap::from_iter(patterns.into_iter().map(|it| (it.clone(), Pattern::of(it))));
+        Ok(Self { has_lookaround: patterns.values().any(|it| it.has_lookaround), patterns, root: document.root })
     }
 
     fn resolve(&self, reference: &Value) -> Result<&Value, String> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::{Type, Types};
-use crate::{COMPARISONS_MAX, Steps, in_field};
+use crate::{COMPARISONS_MAX, Compatibility, Steps, in_field};
 
 /// The attributes of a type or a field that only resolution needs.
 pub(super) struct Attributes {
@@ -43,8 +43,18 @@ struct Resolution<'a> {
     steps: Steps,
 }
 
+pub(crate) fn compare(old: &Types, new: &Types, mode: Compatibility) -> Result<(), String> {
+    if mode != Compatibility::Forward {
+        new.check_reads(old).map_err(|why| format!("new readers can't read old messages: {why}"))?;
+    }
+    if mode != Compatibility::Backward {
+        old.check_reads(new).map_err(|why| format!("old readers can't read new messages: {why}"))?;
+    }
+    Ok(())
+}
+
 impl Types {
-    pub(crate) fn check_reads(&self, writer: &Self) -> Result<(), String> {
+    fn check_reads(&self, writer: &Self) -> Result<(), String> {
         let pending = vec![(0, 0, self.all[0].0.as_str())];
         let mut resolution = Resolution { reader: self, writer, pending, steps: Steps::up_to(COMPARISONS_MAX) };
         let mut seen = BTreeSet::new();
@@ -67,6 +77,7 @@ impl<'a> Resolution<'a> {
             (_, Type::Union(branches, _)) => {
                 self.steps.take(branches.len())?;
                 self.pending.extend(branches.iter().map(|branch| (read, *branch, field)));
+                return Ok(());
             }
             (Type::Union(branches, _), _) => {
                 self.steps.take(branches.len())?;
@@ -74,6 +85,7 @@ impl<'a> Resolution<'a> {
                 let branch = exact.or_else(|| branches.iter().find(|branch| self.matches(**branch, written)));
                 let branch = branch.ok_or_else(|| format!("the union has no branch for {written_name}"))?;
                 self.pending.push((*branch, written, field));
+                return Ok(());
             }
             _ if !self.matches(read, written) => return Err(format!("{written_name} can't be read as {read_name}")),
             (Type::Array(read), Type::Array(written)) | (Type::Map(read), Type::Map(written)) => {

@@ -1,14 +1,16 @@
 //! Compares two revisions of a JSON Schema. A looser constraint fails old readers, and a tighter one old messages. So
 //! only annotations may change, and optional properties may come and go where the other revision allows unknown ones.
+//! If only one revision must read the other, it may also be [looser](super::looser).
 //! Publishers are taken to send only the properties that their revision declares.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 
 use super::cost::size;
-use super::{Document, Schema, Target, applicator, subschemas};
-use crate::{COMPARISONS_MAX, Steps, in_field};
+use super::{Document, Schema, Target, applicator, looser, subschemas};
+use crate::{COMPARISONS_MAX, Compatibility, Steps, in_field, writer_and_reader};
 
 /// The keywords that constrain a value and hold no schema.
 const ASSERTIONS: &str = "type enum const multipleOf maximum exclusiveMaximum minimum exclusiveMinimum \
@@ -32,21 +34,25 @@ struct Pair<'a> {
     outermost: [&'a Value; 2],
     /// Whether the properties must stay the same, because another schema of the value depends on them.
     is_closed: bool,
+    /// Full where a looser schema can make the whole refuse more, as under `not`.
+    mode: Compatibility,
 }
 
-pub(crate) fn compare(old: &Schema, new: &Schema) -> Result<(), String> {
+pub(crate) fn compare(old: &Schema, new: &Schema, mode: Compatibility) -> Result<(), String> {
     let (old, new, mut seen) = (&old.document, &new.document, BTreeSet::new());
     let outermost = [&old.root, &new.root];
     let [old_draft, new_draft] = outermost.map(|root| jsonschema::Draft::default().detect(root));
     if old_draft != new_draft {
         return Err(format!("$schema changes from {old_draft:?} to {new_draft:?}"));
     }
-    let pending = vec![Pair { outermost, old: &old.root, new: &new.root, field: "the message", is_closed: false }];
+    let pending =
+        vec![Pair { outermost, old: &old.root, new: &new.root, field: "the message", is_closed: false, mode }];
     let mut comparison = Comparison { old, new, pending, steps: Steps::up_to(COMPARISONS_MAX) };
     while let Some(pair) = comparison.pending.pop() {
         if seen.insert((
             [pair.old, pair.new, pair.outermost[0], pair.outermost[1]].map(std::ptr::from_ref),
             pair.is_closed,
+            pair.mode,
         )) {
             comparison.schemas(pair).map_err(|why| in_field(pair.field, &why))?;
         }
@@ -58,7 +64,7 @@ fn names(value: &Value) -> impl Iterator<Item = &str> {
     value.as_object().into_iter().flatten().map(|(name, _)| name.as_str())
 }
 
-fn constraints(schema: &Value) -> impl Iterator<Item = &str> {
+pub(super) fn constraints(schema: &Value) -> impl Iterator<Item = &str> {
     names(schema).filter(|keyword| match applicator(keyword) {
         Some((target, _)) => target != Target::Nothing,
         None => *keyword == "$ref" || ASSERTIONS.split(' ').any(|it| it == *keyword),
@@ -70,12 +76,19 @@ pub(super) fn allows_everything(schema: &Value) -> bool {
 }
 
 /// The items of a list whose order doesn't matter. A single value is a list of one.
-fn items(value: &Value) -> BTreeSet<String> {
+pub(super) fn items(value: &Value) -> BTreeSet<String> {
     match value {
         Value::Null => BTreeSet::new(),
         Value::Array(all) => all.iter().map(Value::to_string).collect(),
         one => [one.to_string()].into(),
     }
+}
+
+/// The pair without the null that only the reader allows, as in `anyOf: [schema, {type: null}]`.
+fn without_added_null(pair: Pair<'_>) -> Option<Pair<'_>> {
+    let (writer, reader) = writer_and_reader(pair.mode, pair.old, pair.new)?;
+    let inner = looser::besides_null(reader).filter(|_| writer.get("anyOf").is_none())?;
+    Some(if pair.mode == Compatibility::Backward { Pair { new: inner, ..pair } } else { Pair { old: inner, ..pair } })
 }
 
 impl<'a> Comparison<'a> {
@@ -86,6 +99,12 @@ impl<'a> Comparison<'a> {
             self.pending.push(Pair { old: self.old.resolve(&old["$ref"])?, ..pair });
         } else if constraints(new).eq(["$ref"]) {
             self.pending.push(Pair { new: self.new.resolve(&new["$ref"])?, ..pair });
+        } else if writer_and_reader(pair.mode, old, new)
+            .is_some_and(|(writer, reader)| looser::is_trivial(writer, reader))
+        {
+            return Ok(());
+        } else if let Some(inner) = without_added_null(pair) {
+            self.pending.push(inner);
         } else if (*old == false) != (*new == false) {
             return Err("only one revision forbids it".to_owned());
         } else if old.is_array() || new.is_array() {
@@ -93,6 +112,9 @@ impl<'a> Comparison<'a> {
             return self.assertion("dependencies", Some(old), Some(new));
         } else {
             pair.is_closed |= !allows_everything(&old["unevaluatedProperties"]);
+            if [old, new].iter().any(|it| names(it).any(|keyword| keyword.starts_with("unevaluated"))) {
+                pair.mode = Compatibility::Full;
+            }
             let keywords = BTreeSet::from_iter(constraints(old).chain(constraints(new)));
             keywords.into_iter().try_for_each(|keyword| self.keyword(keyword, pair))?;
         }
@@ -106,15 +128,27 @@ impl<'a> Comparison<'a> {
                 self.pending.push(Pair { old: self.old.resolve(old)?, new: self.new.resolve(new)?, ..parent });
                 return Ok(());
             }
+            self.steps.take(size(old) + size(new))?;
+            let ordered = writer_and_reader(parent.mode, parent.old, parent.new);
+            if ordered.is_some_and(|(writer, reader)| looser::allows(keyword, writer, reader)) {
+                return Ok(());
+            }
             return self.assertion(keyword, parent.old.get(keyword), parent.new.get(keyword));
         };
+        let mode = if self.may_be_looser(keyword, parent)? { parent.mode } else { Compatibility::Full };
         let is_closed = target == Target::Itself && (parent.is_closed || keyword == "if" || keyword == "not");
         let pair = |old, new| {
             let outermost = if target == Target::Itself { parent.outermost } else { [old, new] };
-            Pair { old, new, is_closed, outermost, ..parent }
+            Pair { old, new, is_closed, outermost, mode, ..parent }
         };
         let changed = || Err(format!("{keyword} changes"));
+        let adds_branches = |old: &[Value], new: &[Value]| {
+            let has_more =
+                writer_and_reader(mode, old, new).is_some_and(|(writer, reader)| reader.len() > writer.len());
+            has_more && matches!(keyword, "anyOf" | "oneOf")
+        };
         match (old, new) {
+            _ if writer_and_reader(mode, old, new).is_some_and(|(writer, _)| *writer == false) && !by_name => {}
             _ if by_name => {
                 for field in BTreeSet::from_iter(names(old).chain(names(new))) {
                     self.steps.take(1)?;
@@ -125,15 +159,15 @@ impl<'a> Comparison<'a> {
                     }
                 }
             }
-            (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
-                self.steps.take(old.len())?;
+            (Value::Array(old), Value::Array(new)) if old.len() == new.len() || adds_branches(old, new) => {
+                self.steps.take(old.len() + new.len())?;
                 let (mut old, mut new) = (Vec::from_iter(old), Vec::from_iter(new));
                 if target == Target::Itself {
                     self.steps.take(old.iter().chain(&new).map(|it| size(it)).sum())?;
                     // The order of branches doesn't matter, so those with equal text are paired first.
                     let equal = &items(&parent.old[keyword]) & &items(&parent.new[keyword]);
                     for branches in [&mut old, &mut new] {
-                        branches.sort_by_cached_key(|it| equal.get(&it.to_string()));
+                        branches.sort_by_cached_key(|it| Reverse(equal.get(&it.to_string())));
                     }
                 }
                 self.pending.extend(old.into_iter().zip(new).map(|(old, new)| pair(old, new)));
@@ -143,6 +177,14 @@ impl<'a> Comparison<'a> {
             _ => self.pending.push(pair(old, new)),
         }
         Ok(())
+    }
+
+    /// Whether the reader accepts more if the schemas under `keyword` do.
+    fn may_be_looser(&mut self, keyword: &str, pair: Pair<'a>) -> Result<bool, String> {
+        match (keyword, writer_and_reader(pair.mode, (self.old, pair.old), (self.new, pair.new))) {
+            ("oneOf", Some((_, (document, reader)))) => looser::has_tag(document, &reader[keyword], &mut self.steps),
+            _ => Ok(!matches!(keyword, "not" | "if" | "contains")),
+        }
     }
 
     /// Checks that a schema allows a property that it doesn't declare.
@@ -158,7 +200,10 @@ impl<'a> Comparison<'a> {
         if (Search { document, schema, field, is_tag }).within(outermost, &mut self.steps)?.uses_field {
             return Err(format!("the {revision} revision has other constraints on the property {field}"));
         }
-        if pair.is_closed || !allows_everything(others) {
+        // A writer that forbids unknown properties never sends one that only the reader declares.
+        let is_writer =
+            writer_and_reader(pair.mode, is_added, !is_added).is_some_and(|(writer_lacks_it, _)| writer_lacks_it);
+        if pair.is_closed || !(allows_everything(others) || (is_writer && *others == false)) {
             return Err(format!("the {revision} revision lacks the property {field}, and restricts unknown ones"));
         }
         Ok(())

@@ -1,8 +1,8 @@
 //! Counts an upper limit of the validator's work: every schema that may apply to a value is taken to apply.
 
-use regex_syntax::ast::{self, Ast, RepetitionKind, RepetitionRange};
 use serde_json::Value;
 
+use super::patterns::BACKTRACKS_MAX;
 use super::{Document, Target, applicator, subschemas};
 use crate::Steps;
 
@@ -20,8 +20,8 @@ const DEPTH_MAX: usize = 200;
 const STEP_BYTES: usize = 16;
 /// Comparisons of numbers or short strings that count as one step.
 const STEP_COMPARISONS: usize = 4;
-/// The size assumed of a pattern in a syntax that only the validator translates.
-const UNKNOWN_PATTERN_STATES: usize = 1_000;
+/// The number of backtracks that cost as much as one search of an automaton.
+const BACKTRACKS_PER_SEARCH: usize = 4;
 
 struct Count<'a> {
     document: &'a Document,
@@ -139,8 +139,11 @@ impl Count<'_> {
     }
 
     fn search_steps(&self, pattern: &str, text_bytes: usize) -> usize {
-        let states = self.document.patterns.get(pattern).copied().unwrap_or(0);
-        (states.saturating_mul(text_bytes) / STEP_BYTES).min(STEPS_MAX) + pattern.len() / STEP_BYTES
+        let known = self.document.patterns.get(pattern).copied().unwrap_or_default();
+        let backtracks = known.may_backtrack && self.document.has_lookaround;
+        let searches = if backtracks { (BACKTRACKS_MAX + text_bytes) / BACKTRACKS_PER_SEARCH } else { 1 };
+        (known.states.saturating_mul(text_bytes).saturating_mul(searches) / STEP_BYTES).min(STEPS_MAX)
+            + pattern.len() / STEP_BYTES
     }
 }
 
@@ -165,28 +168,5 @@ fn large_integers(value: &Value) -> usize {
             .or(value.as_u64())
             .is_some_and(|it| it >> f64::MANTISSA_DIGITS > 0)
             .into(),
-    }
-}
-
-/// About the number of states in a pattern's automaton. A search may visit each for every byte.
-pub(super) fn pattern_states(pattern: &str) -> usize {
-    ast::parse::Parser::new().parse(pattern).map_or(UNKNOWN_PATTERN_STATES.max(pattern.len()), |ast| states(&ast))
-}
-
-fn states(ast: &Ast) -> usize {
-    let sum = |all: &[Ast]| all.iter().map(states).fold(0, usize::saturating_add);
-    match ast {
-        Ast::Group(group) => states(&group.ast),
-        Ast::Alternation(all) => sum(&all.asts),
-        Ast::Concat(all) => sum(&all.asts),
-        Ast::Repetition(repetition) => {
-            use RepetitionRange::{AtLeast, Bounded, Exactly};
-            let times = match repetition.op.kind {
-                RepetitionKind::Range(Exactly(times) | AtLeast(times) | Bounded(_, times)) => times.max(1),
-                _ => 1,
-            };
-            states(&repetition.ast).saturating_mul(times as usize)
-        }
-        _ => 1,
     }
 }

@@ -42,7 +42,7 @@ fn a_definition_that_would_fetch_or_run_for_ever_is_refused() {
         (json!({"$ref": "#"}), "leads to itself"),
         (json!({"$defs": doubling}), "steps"),
         (json!({"items": {"$id": "urn:a", "items": {"$ref": "#"}}}), "inner schema"),
-        (json!({"pattern": "(?=a)b"}), "lookaround"),
+        (json!({"pattern": r"(a)\1"}), "backreference"),
         (json!({"pattern": "((a{999}){999}){999}"}), "at most"),
         (json!({"type": "text"}), "/type"),
     ] {
@@ -76,7 +76,7 @@ fn mutated_definitions_and_messages_never_panic() {
         match Validator::compile(SchemaType::JsonSchema, &text) {
             Ok(schema) => {
                 let _ = schema.check(Encoding::Json, &data);
-                prop_assert_eq!(schema.check_compatible(&schema), Ok(()));
+                prop_assert_eq!(schema.check_compatible(&schema, crate::Compatibility::Full), Ok(()));
             }
             Err(error) => prop_assert_ne!(error, crate::PARSER_PANICKED),
         }
