@@ -330,6 +330,17 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoraterewritefailed{{ end }}
 
+      - alert: QuorateSchemaDeleted
+        expr: max(quorate_topics_with_deleted_schema{job="quorate"}) > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: A topic refuses all messages, because its schema was deleted
+          action: Run `quorate diagnose backlog`, which names the topic.
+          runbook: docs/operating/alerts.md#quorateschemadeleted
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quorateschemadeleted{{ end }}
+
       - alert: QuorateTaskFailing
         expr: max by (instance, task) (quorate_task_failing_seconds{job="quorate"}) > 300
         labels: { severity: ticket }

@@ -1191,6 +1191,32 @@ tests:
       - alertname: QuorateRewriteFailed
         eval_time: 65m
 
+  - name: QuorateSchemaDeleted fires
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - series: 'quorate_topics_with_deleted_schema{job="quorate", instance="b1"}'
+        values: '1x30'
+    alert_rule_test:
+      - alertname: QuorateSchemaDeleted
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: A topic refuses all messages, because its schema was deleted
+              action: Run `quorate diagnose backlog`, which names the topic.
+              runbook: docs/operating/alerts.md#quorateschemadeleted
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quorateschemadeleted
+
+  - name: QuorateSchemaDeleted is silent if another schema is attached soon
+    interval: 15s
+    input_series:
+      - series: 'quorate_topics_with_deleted_schema{job="quorate", instance="b1"}'
+        values: '1x10 0x20'
+    alert_rule_test:
+      - alertname: QuorateSchemaDeleted
+        eval_time: 6m
+
   - name: QuorateTaskFailing fires
     external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
     interval: 15s

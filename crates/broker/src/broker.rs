@@ -94,6 +94,7 @@ impl Broker {
     pub(crate) fn render_node_metrics(&self) -> String {
         let Cluster { metrics, router, map, env, data_dir, .. } = &*self.cluster;
         metrics.observe_process();
+        metrics.deleted_schemas.set(self.cluster.schemas.topics_with_deleted_schema(&map.current()));
         self.cluster.background.failures().observe();
         let (groups, map) = (router.groups(), map.current());
         metrics.render(&NodeState {

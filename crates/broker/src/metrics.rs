@@ -46,6 +46,7 @@ pub struct Metrics {
     pub kafka: kafka::KafkaMetrics,
     /// Client connections that are open now.
     pub open_connections: IntGauge,
+    pub(crate) deleted_schemas: IntGauge,
     published: IntCounterVec,
     pub(crate) delays_beyond_retention: IntCounter,
     topics: Topics,
@@ -141,6 +142,10 @@ impl Metrics {
             blobs: blobs::BlobMetrics::new(&make)?,
             tasks: tasks::TaskMetrics::new(&make)?,
             open_connections: make.gauge("open_connections", "Connections of clients that are open now.")?,
+            deleted_schemas: make.gauge(
+                "topics_with_deleted_schema",
+                "Topics that refuse all messages, because their schema was deleted.",
+            )?,
             published: publishing::outcomes(&make)?,
             delays_beyond_retention: make.counter(
                 "delays_beyond_retention_total",

@@ -134,7 +134,7 @@ rules! {
     /// A topic has Kafka settings that don't have Kafka's meaning.
     SettingIneffective = "setting_ineffective", Notice, None;
     /// A topic refuses all messages, because its schema was deleted.
-    SchemaDeleted = "schema_deleted", Warning, None;
+    SchemaDeleted = "schema_deleted", Warning, Some("QuorateSchemaDeleted");
     /// A partition of a queue refuses publishers.
     QueueFull = "queue_full", Critical, Some("QuorateQueueFull");
     /// A queue has jobs that no subscription takes, or a dead-letter topic has letters that retention soon removes.
