@@ -12,7 +12,7 @@ use quorate_model::{
     ClusterMap, NewSubscription, NewTopic, Partitioner, RouteCommand, SubscriptionChange, SubscriptionInfo, TopicId,
     TopicName, TopicSettingsChange, TopicState,
 };
-use quorate_proto::catalog::{SchemaBinding, TopicSettings};
+use quorate_proto::catalog::{self, SchemaBinding, TopicSettings};
 
 use crate::cluster::Cluster;
 use crate::original::Original;
@@ -265,10 +265,25 @@ pub(crate) fn binding(map: &ClusterMap, topic: &str) -> Option<SchemaBinding> {
     TopicSettings::decode(&*map.catalog.get(Kind::Topic, topic)?.bytes).ok()?.schema
 }
 
-/// Whether importing a schema would remove revisions from a topic that takes publishes. Revisions are encoded last.
+fn decode_schema(bytes: &[u8]) -> catalog::Schema {
+    catalog::Schema::decode(bytes).unwrap_or_default()
+}
+
+/// Whether a target's nodes can't use a schema, because of their feature level.
+pub(crate) fn is_too_new(target: &ClusterMap, schema: &[u8]) -> bool {
+    let schema = decode_schema(schema);
+    let own = if schema.compatibility == 0 { 0 } else { quorate_model::level::SCHEMA_FILES_LEVEL };
+    schema.revisions.iter().map(|it| it.level).fold(own, u32::max) > target.writable_level()
+}
+
+/// Whether importing a schema would remove revisions from a topic that takes publishes.
 pub(crate) fn removes_used_revisions(target: &ClusterMap, name: &str, wanted: &[u8]) -> bool {
     let mut open = target.topics.values().filter(|topic| !target.is_importing(topic.id));
-    target.catalog.get(Kind::Schema, name).is_some_and(|present| !wanted.starts_with(&present.bytes))
+    let Some(present) = target.catalog.get(Kind::Schema, name) else { return false };
+    let (present, wanted) = (decode_schema(&present.bytes).revisions, decode_schema(wanted).revisions);
+    // A revision that was made the newest again keeps its id, and gets a later time.
+    let is_kept = |old: &catalog::Revision| wanted.iter().any(|it| it.id == old.id && it.created_ms >= old.created_ms);
+    !present.iter().all(is_kept)
         && open.any(|topic| binding(target, topic.name.as_str()).is_some_and(|it| it.name == name))
 }
 
@@ -286,6 +301,12 @@ fn documents(original: &Original, target: &ClusterMap) -> Result<Vec<CatalogComm
     let schema = binding(&original.map, name);
     if schema.as_ref().is_some_and(|it| it.enforced) && target.writable_level() < quorate_model::level::SCHEMAS_LEVEL {
         return Err(Error::Refused(format!("topic {name} enforces a schema; upgrade all nodes of the target")));
+    }
+    if schema.as_ref().and_then(|it| source.get(Kind::Schema, &it.name)).is_some_and(|it| is_too_new(target, &it.bytes))
+    {
+        return Err(Error::Refused(format!(
+            "the schema of topic {name} needs a newer version; upgrade all nodes of the target"
+        )));
     }
     owners.extend(
         schema

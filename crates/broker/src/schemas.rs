@@ -2,6 +2,7 @@
 
 mod bound;
 mod documents;
+mod revisions;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,13 +11,16 @@ use parking_lot::Mutex;
 use quorate_model::meta::catalog::Kind;
 use quorate_model::{ClusterMap, Reason};
 use quorate_proto::catalog::{Revision, Schema};
-pub use quorate_schema::{Encoding, SchemaType, Validator, without_registry_header};
+use quorate_schema::Source;
+pub use quorate_schema::{Compatibility, Encoding, SchemaType, Validator};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::Instant;
 
 pub use self::bound::violation;
 pub(crate) use self::documents::{DOCUMENT_BYTES_MAX, enforced_binding, topic_schema, with_deleted_schema};
-pub use self::documents::{REVISIONS_MAX, Stored, add_revision, not_found};
+pub use self::documents::{Stored, not_found};
+pub use self::revisions::{REVISIONS_MAX, add_revision};
+pub(crate) use self::revisions::{is_same, make_newest};
 use crate::error::ApiError;
 
 /// The memory of all checks that run at once, and the least and the most that one of them counts for.
@@ -34,13 +38,30 @@ pub struct Validators {
     /// For new definitions and for decoding, which must not delay publishers.
     pub trials: Validation,
     decoded: Semaphore,
+    /// A version of the cluster map, and its number of topics whose schema was deleted.
+    deleted: Mutex<(u64, usize)>,
 }
 
 impl Validators {
     /// The compiled schemas may take `cache_bytes` together, of which publishers get three quarters.
     pub(crate) fn new(cache_bytes: usize) -> Self {
         let decoded = Semaphore::new(DECODED_BYTES as usize);
-        Self { publishing: Validation::new(cache_bytes / 4 * 3), trials: Validation::new(cache_bytes / 4), decoded }
+        Self {
+            publishing: Validation::new(cache_bytes / 4 * 3),
+            trials: Validation::new(cache_bytes / 4),
+            decoded,
+            deleted: Mutex::default(),
+        }
+    }
+
+    /// The number of topics that enforce a deleted schema. It is counted once for each version of the map.
+    pub(crate) fn topics_with_deleted_schema(&self, map: &ClusterMap) -> i64 {
+        let mut deleted = self.deleted.lock();
+        if deleted.0 != map.version {
+            *deleted =
+                (map.version, with_deleted_schema(map, map.catalog.all(Kind::Topic).map(|(name, _)| name)).len());
+        }
+        i64::try_from(deleted.1).unwrap_or(i64::MAX)
     }
 }
 
@@ -65,6 +86,7 @@ pub struct Compiled {
     pub id: u64,
     /// Its language.
     pub kind: SchemaType,
+    compatibility: Compatibility,
     /// The newest first.
     pub revisions: Vec<(Revision, Validator)>,
     bytes: usize,
@@ -136,57 +158,51 @@ impl Validation {
             }
         }
     }
-
-    /// Checks a definition that is about to be stored, and compares it with each of the `earlier` revisions.
-    ///
-    /// # Errors
-    /// `INVALID_ARGUMENT` or `SCHEMA_INCOMPATIBLE`.
-    pub async fn check_revision(
-        &self,
-        kind: SchemaType,
-        definition: String,
-        earlier: Vec<Revision>,
-    ) -> Result<(), ApiError> {
-        self.run(move || {
-            let new = compile_new(kind, &definition)?;
-            earlier.iter().rev().try_for_each(|Revision { id, definition, .. }| {
-                new.check_compatible(&compile(kind, definition)?).map_err(|why| {
-                    let text = format!("the definition doesn't fit revision {id}: {why}");
-                    ApiError::new(Reason::SchemaIncompatible, text).with("revision_id", id)
-                })
-            })
-        })
-        .await
-    }
 }
 
 impl Compiled {
     fn of(schema: Schema) -> Result<Self, ApiError> {
-        let kind = schema.r#type();
+        let (kind, compatibility) = (schema.r#type(), schema.compatibility());
         // An older JSON Schema would accept anything in the properties that it doesn't declare.
         let used = if kind == SchemaType::JsonSchema { 1 } else { usize::MAX };
-        let with_validator = |it: Revision| compile(kind, &it.definition).map(|validator| (it, validator));
+        let with_validator = |it: Revision| compile(kind, &it).map(|validator| (it, validator));
         let revisions: Vec<_> =
             schema.revisions.into_iter().rev().take(used).map(with_validator).collect::<Result<_, _>>()?;
-        let bytes = revisions.iter().map(|(it, validator)| validator.compiled_bytes(&it.definition)).sum();
-        Ok(Self { id: schema.id, kind, revisions, bytes })
+        let bytes = revisions.iter().map(|(it, validator)| validator.compiled_bytes(source(it))).sum();
+        Ok(Self { id: schema.id, kind, compatibility, revisions, bytes })
     }
 }
 
-/// Compiles a definition. Blocks the calling thread.
-///
-/// # Errors
-/// If it is invalid.
-pub fn compile(kind: SchemaType, definition: &str) -> Result<Validator, ApiError> {
-    Validator::compile(kind, definition).map_err(|why| invalid_definition(&why))
+fn source(revision: &Revision) -> Source<'_> {
+    let Revision { definition, descriptor_set, message_name, .. } = revision;
+    Source { definition, descriptor_set, message_name }
 }
 
-/// Like [`compile`], with the stricter rules for a definition that is about to be stored.
+/// Compiles a revision. Blocks the calling thread.
 ///
 /// # Errors
 /// If it is invalid.
-pub fn compile_new(kind: SchemaType, definition: &str) -> Result<Validator, ApiError> {
-    let validator = compile(kind, definition)?;
+pub fn compile(kind: SchemaType, revision: &Revision) -> Result<Validator, ApiError> {
+    Validator::compile_source(kind, source(revision)).map_err(|why| invalid_definition(&why))
+}
+
+/// Like [`compile`], for a definition that Google's API was given.
+///
+/// # Errors
+/// If it is invalid by Google's rules.
+pub fn compile_for_google(kind: SchemaType, definition: &str) -> Result<Validator, ApiError> {
+    let validator = Validator::compile(kind, definition).map_err(|why| invalid_definition(&why))?;
+    let refusal = |why| {
+        invalid_definition(&format!("{why}; that is the rule of Google's API, and `quorate schema put` takes the file"))
+    };
+    validator.beyond_basic_rules().map_or(Ok(validator), |why| Err(refusal(why)))
+}
+
+/// Applies the stricter rules for a definition that is about to be stored.
+///
+/// # Errors
+/// If it breaks one.
+pub fn check_new(validator: Validator) -> Result<Validator, ApiError> {
     validator.violation().map_or(Ok(validator), |why| Err(invalid_definition(&why)))
 }
 

@@ -4,6 +4,7 @@
 
 use quorate_model::FEATURE_LEVEL;
 use quorate_proto::v1;
+use quorate_proto::v1::schema_service_client::SchemaServiceClient;
 
 use crate::access::access;
 use crate::nodes::{self, Cluster, clusters, refusal};
@@ -91,5 +92,39 @@ async fn a_node_that_joined_holds_an_upgrade_alone() {
     restart(&mut cluster, 2, FEATURE_LEVEL).await;
     let is_held = async || (level(&address).await == (OLDER, true)).then_some(());
     nodes::eventually("the upgrade is held", is_held).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schema_that_an_older_node_cannot_compile_waits_for_the_upgrade() {
+    let mut cluster = Cluster::prepare(3);
+    for id in 1..=3 {
+        cluster.start_node_of_level(id, OLDER).await;
+    }
+    let address = cluster.place(1).client;
+    nodes::watch_until(&address, |map| map.nodes.len() == 3 && !map.cluster_id.is_empty()).await;
+    restart(&mut cluster, 1, FEATURE_LEVEL).await;
+    let put = async |definition: &str, compatibility: v1::SchemaCompatibility| {
+        let (name, definition, compatibility) = ("order".to_owned(), definition.to_owned(), compatibility.into());
+        let r#type = v1::SchemaType::ProtocolBuffer.into();
+        let request = v1::PutSchemaRequest { name, r#type, definition, compatibility, ..Default::default() };
+        nodes::eventually("the metadata has a leader", async || {
+            match SchemaServiceClient::new(nodes::channel(&address).await).put_schema(request.clone()).await {
+                Ok(_) => Some(true),
+                Err(status) => (refusal(&status).1 == "NOT_YET_SUPPORTED").then_some(false),
+            }
+        })
+        .await
+    };
+    let (basic, with_two) = ("message Order {}", "message Order {} message Item {}");
+    assert!(put(basic, v1::SchemaCompatibility::Full).await);
+    assert!(!put(basic, v1::SchemaCompatibility::Backward).await);
+    assert!(!put(with_two, v1::SchemaCompatibility::Full).await);
+
+    for id in 2..=3 {
+        restart(&mut cluster, id, FEATURE_LEVEL).await;
+    }
+    nodes::eventually("all nodes answer", async || finish(&address).await.ok()).await;
+    assert!(put(with_two, v1::SchemaCompatibility::Backward).await);
     cluster.stop().await;
 }

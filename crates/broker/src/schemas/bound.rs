@@ -10,7 +10,7 @@ use quorate_model::blob::ID_ATTRIBUTE;
 use quorate_model::{ClusterMap, Reason, Record, RecordBatch};
 use quorate_proto::catalog::SchemaBinding;
 
-use super::{Compiled, Validation, Validators, enforced_binding, without_registry_header};
+use super::{Compatibility, Compiled, Encoding, SchemaType, Validation, Validator, Validators, enforced_binding};
 use crate::error::ApiError;
 
 /// After this time, the rest of a batch waits behind the checks of other publishers.
@@ -33,11 +33,17 @@ type Verdict = Result<String, String>;
 
 impl Compiled {
     fn verdict(&self, binding: &SchemaBinding, data: &[u8]) -> Verdict {
-        let data = if binding.registry_header { without_registry_header(self.kind, data)? } else { data };
+        let check = |validator: &Validator| {
+            let data = if binding.registry_header { validator.without_registry_header(data)? } else { data };
+            validator.check(binding.encoding(), data)
+        };
+        // The newest revision reads all old messages, and an older one would take any bytes in a field that it lacks.
+        let is_newest_enough = (self.kind, self.compatibility, binding.encoding())
+            == (SchemaType::ProtocolBuffer, Compatibility::Backward, Encoding::Binary);
         let accepted =
             self.revisions.iter().filter(|(it, _)| (binding.first_ms..=binding.last_ms).contains(&it.created_ms));
-        let mut checks =
-            accepted.map(|(it, validator)| validator.check(binding.encoding(), data).map(|()| it.id.clone()));
+        let accepted = accepted.take(if is_newest_enough { 1 } else { usize::MAX });
+        let mut checks = accepted.map(|(it, validator)| check(validator).map(|()| it.id.clone()));
         let newest = checks.next().unwrap_or_else(|| Err("all accepted revisions were deleted".to_owned()));
         newest.or_else(|why| checks.flatten().next().ok_or(why))
     }

@@ -3,16 +3,13 @@
 use prost::Message;
 use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};
 use quorate_model::{ClusterMap, Reason};
-use quorate_proto::catalog::{Revision, Schema, SchemaBinding, Snapshot, SubscriptionSettings, TopicSettings};
+use quorate_proto::catalog::{Schema, SchemaBinding, Snapshot, SubscriptionSettings, TopicSettings};
 use quorate_proto::v1;
 
 use crate::error::ApiError;
 
 /// Maximum size of a document, which must fit in one metadata command.
 pub(crate) const DOCUMENT_BYTES_MAX: usize = 1_000_000;
-
-/// The most revisions of a schema, as in Google's Pub/Sub.
-pub const REVISIONS_MAX: usize = 20;
 
 /// The content of a document.
 pub trait Stored: Message + Default {
@@ -82,19 +79,4 @@ pub(crate) fn with_deleted_schema<'a>(map: &ClusterMap, topics: impl Iterator<It
     let bound = topics.filter_map(|topic| Some((topic, enforced_binding(map, topic).ok()??)));
     let deleted = bound.filter(|(_, it)| *ids.entry(it.name.clone()).or_insert_with_key(id_of) != Some(it.id));
     deleted.map(|(topic, _)| topic.to_owned()).collect()
-}
-
-/// Adds a revision, and returns its id.
-///
-/// # Errors
-/// At [`REVISIONS_MAX`].
-pub fn add_revision(schema: &mut Schema, definition: String, now_ms: u64) -> Result<String, ApiError> {
-    if schema.revisions.len() >= REVISIONS_MAX {
-        let expected = format!("at most {REVISIONS_MAX}: delete one");
-        return Err(ApiError::invalid(Reason::InvalidArgument, "revisions", &(REVISIONS_MAX + 1), &expected));
-    }
-    let created_ms = now_ms.max(schema.revisions.last().map_or(0, |last| last.created_ms + 1));
-    let id = format!("{:08x}", fastrand::u32(..));
-    schema.revisions.push(Revision { id: id.clone(), created_ms, definition });
-    Ok(id)
 }

@@ -15,7 +15,10 @@ use crate::error::ApiError;
 use crate::schemas::{SchemaType, Stored};
 
 /// The topics that are bound to a schema, each with its settings and its binding.
-fn bound_to<'a>(map: &'a ClusterMap, schema: &Schema) -> impl Iterator<Item = (&'a str, TopicSettings, SchemaBinding)> {
+pub(super) fn bound_to<'a>(
+    map: &'a ClusterMap,
+    schema: &Schema,
+) -> impl Iterator<Item = (&'a str, TopicSettings, SchemaBinding)> {
     map.catalog.all(Kind::Topic).filter_map(|(topic, _)| {
         let settings = TopicSettings::load(map, topic).ok()??;
         let binding = settings.schema.clone().filter(|binding| binding.id == schema.id)?;
@@ -128,5 +131,5 @@ fn copy_for(topic: &str, schema: &Schema, binding: &SchemaBinding) -> (String, S
         revisions.drain(..revisions.len().saturating_sub(1));
     }
     let stem = String::from_iter(topic.chars().take(STEM_BYTES_MAX));
-    (format!("{stem}-schema-{id:016x}"), Schema { id, r#type: schema.r#type, revisions })
+    (format!("{stem}-schema-{id:016x}"), Schema { id, revisions, ..*schema })
 }

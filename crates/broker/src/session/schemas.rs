@@ -3,18 +3,21 @@
 use std::ops::{Bound, RangeBounds};
 
 use quorate_model::access::Permission;
-use quorate_model::level::SCHEMAS_LEVEL;
+use quorate_model::level::{SCHEMA_FILES_LEVEL, SCHEMAS_LEVEL};
 use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};
 use quorate_model::{ClusterMap, Reason, TopicChange, TopicName};
 use quorate_proto::catalog::{Revision, Schema, SchemaBinding, TopicSettings};
 use quorate_proto::v1;
 
 use super::Session;
+use super::grants::bound_to;
 use crate::convert::paging::Paging;
 use crate::convert::timestamp;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
-use crate::schemas::{Encoding, SchemaType, Stored, Validators, add_revision, not_found};
+use crate::schemas::{
+    Compatibility, Encoding, SchemaType, Stored, Validators, add_revision, is_same, make_newest, not_found,
+};
 
 impl Session {
     /// This node's compiled schemas.
@@ -28,28 +31,72 @@ impl Session {
         request: v1::PutSchemaRequest,
         deadline: Deadline,
     ) -> Result<v1::PutSchemaResponse, ApiError> {
-        let v1::PutSchemaRequest { name, r#type, definition, force, validate_only } = request;
+        let compatibility = Compatibility::try_from(request.compatibility).map_err(|_| {
+            ApiError::invalid(
+                Reason::InvalidArgument,
+                "compatibility",
+                &request.compatibility,
+                "full, backward or forward",
+            )
+        })?;
+        let v1::PutSchemaRequest {
+            name, r#type, definition, force, validate_only, descriptor_set, message_name, ..
+        } = request;
         TopicName::parse(&name).map_err(|error| ApiError::from(error).with_note("a schema is named like a topic"))?;
+        let given = Revision { definition, descriptor_set, message_name, ..Revision::default() };
         loop {
             let map = self.map_with_schemas(deadline).await?;
-            let new = || Schema { id: fastrand::u64(..), r#type, revisions: Vec::new() };
+            let new = || Schema { id: fastrand::u64(..), r#type, ..Schema::default() };
             let mut schema = Schema::load(&map, &name)?.unwrap_or_else(new);
-            let kind = checked_type(&schema, r#type)?;
-            if let Some(newest) = schema.revisions.last().filter(|it| it.definition == definition) {
-                return Ok(v1::PutSchemaResponse { revision_id: newest.id.clone(), changed: false });
+            check_type(&schema, r#type)?;
+            let count = schema.revisions.len();
+            let mut changes = Vec::from_iter(set_compatibility(&mut schema, compatibility));
+            let newest = schema.revisions.last().filter(|it| is_same(it, &given)).map(|it| it.id.clone());
+            let revision_id = match newest {
+                Some(revision_id) if changes.is_empty() => {
+                    return Ok(v1::PutSchemaResponse { revision_id, changed: false });
+                }
+                Some(id) => id,
+                None => {
+                    let (id, change) = self.revise(&map, &mut schema, given.clone(), force, deadline).await?;
+                    changes.insert(0, change);
+                    id
+                }
+            };
+            let needed = schema.revisions.last().map_or(0, |it| it.level);
+            let needed = if schema.compatibility() == Compatibility::Unspecified { needed } else { SCHEMA_FILES_LEVEL };
+            if map.writable_level() < needed {
+                return Err(ApiError::not_yet_supported(needed, &map));
             }
-            let earlier = if force { Vec::new() } else { schema.revisions.clone() };
-            let checking = self.validators().trials.check_revision(kind, definition.clone(), earlier);
-            deadline.limit(checking).await.map_err(|_| ApiError::expired())??;
-            let revision_id = add_revision(&mut schema, definition.clone(), self.now_ms())?;
             if validate_only {
-                return Ok(v1::PutSchemaResponse { revision_id: String::new(), changed: true });
+                let revision_id = if schema.revisions.len() > count { String::new() } else { revision_id };
+                return Ok(v1::PutSchemaResponse { revision_id, changed: true });
             }
-            let detail = format!("adds revision {revision_id}{}", if force { "; forced" } else { "" });
-            if self.commit_document(schema.write(&map, &name, None), detail, deadline).await? {
+            if self.commit_document(schema.write(&map, &name, None), changes.join("; "), deadline).await? {
                 return Ok(v1::PutSchemaResponse { revision_id, changed: true });
             }
         }
+    }
+
+    /// Makes `given` the newest revision. Returns its id, and the change for the audit log.
+    async fn revise(
+        &self,
+        map: &ClusterMap,
+        schema: &mut Schema,
+        given: Revision,
+        force: bool,
+        deadline: Deadline,
+    ) -> Result<(String, String), ApiError> {
+        let compared = Schema { revisions: if force { Vec::new() } else { schema.revisions.clone() }, ..*schema };
+        let checking = self.validators().trials.check_revision(compared, given);
+        let new = deadline.limit(checking).await.map_err(|_| ApiError::expired())??;
+        let stored = schema.revisions.iter().rposition(|it| is_same(it, &new) && !is_pinned(map, schema, it));
+        let (id, verb) = match stored {
+            Some(position) => (make_newest(schema, position, self.now_ms()), "returns to"),
+            None => (add_revision(schema, new, self.now_ms())?, "adds"),
+        };
+        let change = format!("{verb} revision {id}{}", if force { "; forced" } else { "" });
+        Ok((id, change))
     }
 
     pub(super) async fn handle_get_schema(
@@ -75,7 +122,10 @@ impl Session {
         let (names, next_page_token) = asked.cut(names, str::to_owned);
         let summary = |name: &str| {
             let mut schema = existing(&map, name)?;
-            schema.revisions.iter_mut().for_each(|it| it.definition = String::new());
+            for revision in &mut schema.revisions {
+                revision.definition.clear();
+                revision.descriptor_set.clear();
+            }
             Ok(to_wire(name.to_owned(), schema))
         };
         let schemas = names.into_iter().map(summary).collect::<Result<_, ApiError>>()?;
@@ -178,10 +228,31 @@ fn existing(map: &ClusterMap, name: &str) -> Result<Schema, ApiError> {
     Schema::load(map, name)?.ok_or_else(|| not_found(&format!("schema {name:?}")))
 }
 
-fn checked_type(schema: &Schema, asked: i32) -> Result<SchemaType, ApiError> {
+/// Sets a schema's compatibility, unless that is unspecified. Returns the change for the audit log, if there is one.
+fn set_compatibility(schema: &mut Schema, asked: Compatibility) -> Option<String> {
+    let (stored, name) = match asked {
+        Compatibility::Unspecified => return None,
+        // Any level can store that.
+        Compatibility::Full => (Compatibility::Unspecified, "full"),
+        Compatibility::Backward => (asked, "backward"),
+        Compatibility::Forward => (asked, "forward"),
+    };
+    let before = std::mem::replace(&mut schema.compatibility, stored.into());
+    (before != schema.compatibility).then(|| format!("sets {name} compatibility"))
+}
+
+/// Whether a topic's range of revisions depends on the position of this one.
+fn is_pinned(map: &ClusterMap, schema: &Schema, revision: &Revision) -> bool {
+    bound_to(map, schema).any(|(_, _, it)| {
+        it.first_revision_id == revision.id
+            || (it.last_ms < u64::MAX && (it.first_ms..=it.last_ms).contains(&revision.created_ms))
+    })
+}
+
+fn check_type(schema: &Schema, asked: i32) -> Result<(), ApiError> {
     let expected = match schema.r#type() {
         SchemaType::Unspecified => "Avro, Protocol Buffers or JSON Schema for a new schema".to_owned(),
-        kind if asked == 0 || asked == schema.r#type => return Ok(kind),
+        _ if asked == 0 || asked == schema.r#type => return Ok(()),
         kind => format!("{}: a schema's type can't change", kind.as_str_name()),
     };
     let asked = SchemaType::try_from(asked).map_or_else(|_| asked.to_string(), |it| it.as_str_name().to_owned());
@@ -211,10 +282,18 @@ fn bind(map: &ClusterMap, asked: &v1::TopicSchema, present: Option<&SchemaBindin
 }
 
 fn to_wire(name: String, schema: Schema) -> v1::Schema {
-    let revision = |Revision { id, created_ms, definition }| v1::SchemaRevision {
+    let revision = |Revision { id, created_ms, definition, descriptor_set, message_name, .. }| v1::SchemaRevision {
         id,
         create_time: Some(timestamp(created_ms)),
         definition,
+        descriptor_set,
+        message_name,
     };
-    v1::Schema { name, r#type: schema.r#type, revisions: schema.revisions.into_iter().map(revision).collect() }
+    let compatibility = schema.compatibility().max(Compatibility::Full).into();
+    v1::Schema {
+        name,
+        compatibility,
+        r#type: schema.r#type,
+        revisions: schema.revisions.into_iter().map(revision).collect(),
+    }
 }

@@ -1,7 +1,7 @@
 //! `quorate.v1.DecoderService`: shows a topic's binary messages as JSON.
 
 use quorate_broker::limits::ADMIN_MESSAGE_BYTES;
-use quorate_broker::schemas::{Compiled, Encoding, without_registry_header};
+use quorate_broker::schemas::{Compiled, Encoding};
 use quorate_broker::{ApiError, Session, grpc, service};
 use quorate_model::{Reason, TopicName};
 use quorate_proto::v1;
@@ -52,7 +52,8 @@ async fn decode(session: Session, request: v1::DecodeMessagesRequest) -> Result<
         return Ok(v1::DecodeMessagesResponse::default());
     };
     for message in messages.iter_mut().filter(|_| binding.registry_header) {
-        if let Ok(value) = without_registry_header(schema.kind, &message.data) {
+        let mut values = schema.revisions.iter().flat_map(|(_, it)| it.without_registry_header(&message.data));
+        if let Some(value) = values.next() {
             message.data = message.data.slice_ref(value);
         }
     }

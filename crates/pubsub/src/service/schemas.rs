@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use quorate_broker::convert::paging::invalid_token;
-use quorate_broker::schemas::{Encoding, REVISIONS_MAX, SchemaType, add_revision, compile, compile_new, violation};
+use quorate_broker::schemas::{
+    Encoding, REVISIONS_MAX, SchemaType, add_revision, check_new, compile, compile_for_google, violation,
+};
 use quorate_broker::{ApiError, Deadline, convert};
 use quorate_model::ClusterMap;
 use quorate_model::access::Permission;
@@ -34,8 +36,8 @@ impl PubSub {
         let given = self.valid(request.schema).await?;
         let map = self.session.newest_metadata(deadline).await?;
         Schema::check_absent(&map, &name)?;
-        let schema = Schema { id: fastrand::u64(..), r#type: given.r#type, revisions: Vec::new() };
-        self.revise(Loaded { map, name, schema }, given.definition, deadline).await
+        let schema = Schema { id: fastrand::u64(..), r#type: given.r#type, ..Schema::default() };
+        self.revise(Loaded { map, name, schema }, content(given), deadline).await
     }
 
     pub(super) async fn get_schema(&self, request: g::GetSchemaRequest, deadline: Deadline) -> Result<g::Schema> {
@@ -90,7 +92,7 @@ impl PubSub {
                 type_name(loaded.schema.r#type()),
             ));
         }
-        self.revise(loaded, given.definition, deadline).await
+        self.revise(loaded, content(given), deadline).await
     }
 
     pub(super) async fn rollback_schema(
@@ -99,8 +101,8 @@ impl PubSub {
         deadline: Deadline,
     ) -> Result<g::Schema> {
         let loaded = self.load_schema(&request.name, deadline).await?;
-        let definition = revision(&loaded.schema, Some(&request.revision_id))?.definition.clone();
-        self.revise(loaded, definition, deadline).await
+        let earlier = revision(&loaded.schema, Some(&request.revision_id))?.clone();
+        self.revise(loaded, earlier, deadline).await
     }
 
     pub(super) async fn delete_schema_revision(
@@ -138,14 +140,22 @@ impl PubSub {
         deadline: Deadline,
     ) -> Result<g::ValidateMessageResponse> {
         let encoding = Encoding::try_from(request.encoding).unwrap_or_default();
-        let schema = match request.schema_spec.ok_or_else(|| ApiError::missing("name or schema"))? {
-            SchemaSpec::Schema(schema) => schema,
+        let (kind, is_stored, content) = match request.schema_spec.ok_or_else(|| ApiError::missing("name or schema"))? {
+            SchemaSpec::Schema(schema) => (schema.r#type, false, content(schema)),
             SchemaSpec::Name(name) => {
-                self.get_schema(g::GetSchemaRequest { name, view: SchemaView::Full.into() }, deadline).await?
+                let (name, id) = split_revision(&name);
+                let schema = self.load_schema(name, deadline).await?.schema;
+                (schema.r#type, true, revision(&schema, id)?.clone())
             }
         };
         let check = move || {
-            let validator = compile(SchemaType::try_from(schema.r#type).unwrap_or_default(), &schema.definition)?;
+            let kind = SchemaType::try_from(kind).unwrap_or_default();
+            let is_given_protobuf = !is_stored && kind == SchemaType::ProtocolBuffer;
+            let validator = if is_given_protobuf {
+                compile_for_google(kind, &content.definition)
+            } else {
+                compile(kind, &content)
+            }?;
             validator.check(encoding, &request.message).map_err(|why| violation("message", &why))
         };
         self.session.validators().trials.run(check).await.map(|()| g::ValidateMessageResponse {})
@@ -155,7 +165,9 @@ impl PubSub {
         let schema = schema.ok_or_else(|| ApiError::missing("schema"))?;
         // Google's API stores only its own types.
         let kind = SchemaType::try_from(i32::from(schema.r#type())).unwrap_or_default();
-        let check = move || compile_new(kind, &schema.definition).map(|it| (it.has_imports(), schema));
+        let check = move || {
+            compile_for_google(kind, &schema.definition).and_then(check_new).map(|it| (it.has_imports(), schema))
+        };
         let ((has_imports, schema), map) =
             (self.session.validators().trials.run(check).await?, self.session.metadata());
         if has_imports && map.writable_level() < SCHEMA_IMPORTS_LEVEL {
@@ -173,17 +185,21 @@ impl PubSub {
     async fn revise(
         &self,
         Loaded { map, name, mut schema }: Loaded,
-        definition: String,
+        new: Revision,
         deadline: Deadline,
     ) -> Result<g::Schema> {
         if self.session.is_schema_enforced(&schema) {
             let trials = &self.session.validators().trials;
-            trials.check_revision(schema.r#type(), definition.clone(), schema.revisions.clone()).await?;
+            trials.check_revision(schema.clone(), new.clone()).await?;
         }
-        add_revision(&mut schema, definition, self.session.now_ms())?;
+        add_revision(&mut schema, new, self.session.now_ms())?;
         commit(&self.session, schema.write(&map, &name.local, None), deadline).await?;
         Ok(shown(name.full(Kind::Schema), &schema, revision(&schema, None)?, true))
     }
+}
+
+fn content(schema: g::Schema) -> Revision {
+    Revision { definition: schema.definition, ..Revision::default() }
 }
 
 pub(super) fn new_name(request: &g::CreateSchemaRequest) -> String {
