@@ -32,10 +32,12 @@ fn an_idle_replica_takes_less_than_70_kib() {
 fn paused_readers_of_large_messages_stay_near_the_budget() {
     const READERS: usize = 150;
     const GROWTH_MIB_MAX: u64 = 110;
-    let cluster = Cluster::start_with(1, &["--set", "limits.read_ahead_bytes=8MiB"]);
+    let cluster = Cluster::start(1);
+    cluster.reconfigure(1, &[("limits", "read_ahead_bytes", Some("8MiB"))]);
+    cluster.wait_healthy();
     cluster.line("topic create large").ok();
     let line = String::from_iter(std::iter::repeat_with(fastrand::alphanumeric).take(675_000)) + "\n";
-    cluster.user().run_with_input(&["pub", "large", "--lines"], line.repeat(12).as_bytes()).ok();
+    cluster.user().run_with_input(&["pub", "large"], line.repeat(12).as_bytes()).ok();
     let before = resident_kib(&cluster);
     let paused = [(); READERS].map(|()| {
         let mut socket = TcpStream::connect(&cluster.node(1).client).unwrap();

@@ -130,6 +130,7 @@ fn an_applied_schema_is_enforced_after_a_restore_and_its_deletion_is_diagnosed()
     other.line("schema delete order --force").ok();
     other.run(&["pub", "orders", GOOD]).fails(1, &["schema order was deleted"]);
     assert!(other.line("diagnose -o json").text().contains("schema_deleted"));
+    assert_eq!(other.metric("quorate_topics_with_deleted_schema"), 1);
 }
 
 #[test]
@@ -158,4 +159,64 @@ fn restoring_a_topic_keeps_the_newer_revisions_of_a_schema_that_another_topic_en
     for topic in ["orders", "old"] {
         cluster.run(&["pub", topic, r#"{"total":1,"note":2}"#]).fails(1, &["/note"]);
     }
+}
+
+#[test]
+fn a_protobuf_file_gets_its_imports_from_the_directories_around_it_or_from_a_descriptor_set() {
+    let cluster = Cluster::start(1);
+    let home = cluster.user().home();
+    fs::create_dir_all(home.join("proto/shop")).unwrap();
+    save(
+        &cluster,
+        "proto/shop/item.proto",
+        "\u{feff}syntax = 'proto3';\r\npackage shop; message Item { int32 count = 1; }",
+    );
+    let order = "syntax = 'proto3'; package shop;\timport 'shop/item.proto'; import 'buf/validate/validate.proto';\n\
+                 message Cart {} message Order { Item item = 1 [(buf.validate.field).required = true]; } // 订单";
+    save(&cluster, "proto/shop/order.proto", order);
+    save(&cluster, "alone.proto", order);
+    let item = protox::file::File::from_source("item.proto", "message Item {}").unwrap();
+    let set = prost_types::FileDescriptorSet { file: vec![item.into()] };
+    fs::write(home.join("item.binpb"), prost::Message::encode_to_vec(&set)).unwrap();
+
+    run(&cluster, "quorate schema put order alone.proto").fails(1, &["shop/item.proto", "--import-dir"]);
+    run(&cluster, "quorate schema put order alone.proto -I nowhere").fails(1, &["nowhere doesn't exist"]);
+    run(&cluster, "quorate schema put order proto/shop/order.proto --message Order").ok();
+    let again = run(&cluster, "quorate schema put order alone.proto -I proto --message Order -o json").ok();
+    assert_eq!(again.object()["changed"], false);
+    assert_eq!(run(&cluster, "quorate schema get order").ok().text(), order);
+    run(&cluster, "quorate schema put item item.binpb; quorate schema get item > got.binpb").ok();
+    assert_eq!(run(&cluster, "quorate schema put item got.binpb -o json").ok().object()["changed"], false);
+
+    run(&cluster, "quorate topic create orders; quorate schema attach order orders --encoding json").ok();
+    run(&cluster, r#"quorate pub orders '{"item": {"count": 2}}'"#).ok();
+    run(&cluster, r#"quorate pub orders '{"item": {"count": "two"}}'"#).fails(1, &["item.count"]);
+}
+
+#[test]
+fn a_backward_compatible_schema_grows_and_a_stored_definition_uses_no_revision() {
+    let cluster = with_orders(1);
+    let put = |text: &str, flags| {
+        cluster.line(&format!("schema put order {} -o json{flags}", save(&cluster, "a.json", text)))
+    };
+    let revisions = || {
+        Vec::from_iter(cluster.line("schema ls order -o json").ok().objects().iter().map(|it| it["revision"].clone()))
+    };
+    let noted = ORDER.replace(r#""total":{"#, r#""note":{},"total":{"#);
+    put(&noted, "").ok();
+    let before = revisions();
+    assert_eq!(put(ORDER, "").ok().object(), json!({"name": "order", "revision": before[0], "changed": true}));
+    assert_eq!(revisions(), [before[1].clone(), before[0].clone()]);
+
+    let wider = ORDER.replace(r#""integer""#, r#"["integer","string"]"#);
+    put(&wider, "").fails(1, &["SCHEMA_INCOMPATIBLE"]);
+    put(&wider, " --compatibility backward").ok();
+    cluster.run(&["pub", "orders", BAD]).ok();
+    put(&wider.replace(r#""string""#, r#""string","null""#), "").ok();
+    put(ORDER, "").fails(1, &["SCHEMA_INCOMPATIBLE"]);
+    assert_eq!(cluster.line("schema get order -o json").ok().object()["compatibility"], "backward");
+
+    let flag = ORDER.replace("integer", "boolean");
+    put(&flag, " --force --compatibility full").ok();
+    put(&flag.replace(r#""total":{"#, r#""note":{},"total":{"#), "").ok();
 }

@@ -145,7 +145,9 @@ pub use requests::{Gathered, Replier, Reply, Request, RequestBuilder};
 pub use retry::RetrySettings;
 pub use routes::{Route, RouteDetails, RouteStrategy, RouteTested, Routes, SkipUnhealthy};
 pub use routing::{ClusterView, Leadership, NodeView, PartitionView, TopicView};
-pub use schemas::{PutSchema, Schema, SchemaEncoding, SchemaRevision, SchemaType, Schemas, TopicSchema};
+pub use schemas::{
+    PutSchema, Schema, SchemaCompatibility, SchemaEncoding, SchemaRevision, SchemaType, Schemas, TopicSchema,
+};
 pub use store::{Change, Entry, Store, Watch};
 #[cfg(feature = "json")]
 pub use streams::Aggregate;

@@ -2,11 +2,13 @@
 
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::schema_service_client::SchemaServiceClient;
-pub use quorate_proto::v1::{SchemaEncoding, SchemaType};
+pub use quorate_proto::v1::{SchemaCompatibility, SchemaEncoding, SchemaType};
 
 use crate::call::call;
+use crate::known_fields::call_with_settings;
 use crate::{Client, ClientError};
 
 /// The schemas of a cluster; from [`Client::schemas`].
@@ -14,6 +16,9 @@ use crate::{Client, ClientError};
 pub struct Schemas {
     client: Client,
     force: bool,
+    descriptor_set: Bytes,
+    message_name: String,
+    compatibility: SchemaCompatibility,
 }
 
 /// A schema with its revisions.
@@ -26,6 +31,8 @@ pub struct Schema {
     pub kind: SchemaType,
     /// The oldest first.
     pub revisions: Vec<SchemaRevision>,
+    /// The directions in which a new revision must fit the earlier ones.
+    pub compatibility: SchemaCompatibility,
 }
 
 /// One revision of a schema.
@@ -38,6 +45,10 @@ pub struct SchemaRevision {
     pub create_time: Option<SystemTime>,
     /// Empty in a list.
     pub definition: String,
+    /// See [`Schemas::with_descriptor_set`]. Empty in a list.
+    pub descriptor_set: Bytes,
+    /// See [`Schemas::with_message_name`].
+    pub message_name: String,
 }
 
 /// The result of [`Schemas::put`].
@@ -76,7 +87,8 @@ impl Client {
     /// Schemas, and the topics that enforce them.
     #[must_use]
     pub fn schemas(&self) -> Schemas {
-        Schemas { client: self.clone(), force: false }
+        let (descriptor_set, message_name, compatibility) = Default::default();
+        Schemas { client: self.clone(), force: false, descriptor_set, message_name, compatibility }
     }
 }
 
@@ -99,7 +111,26 @@ impl Schemas {
         Self { force, ..self }
     }
 
-    /// Creates a schema, or adds a revision unless the newest has this definition.
+    /// Gives a Protobuf definition its imports, as an encoded `FileDescriptorSet`. With an empty definition, the set's
+    /// last file takes its place.
+    #[must_use]
+    pub fn with_descriptor_set(self, descriptor_set: impl Into<Bytes>) -> Self {
+        Self { descriptor_set: descriptor_set.into(), ..self }
+    }
+
+    /// Names the message of a Protobuf definition that is checked, instead of the first.
+    #[must_use]
+    pub fn with_message_name(self, name: impl Into<String>) -> Self {
+        Self { message_name: name.into(), ..self }
+    }
+
+    /// Makes a put set the schema's compatibility, for its revision and for later ones.
+    #[must_use]
+    pub fn with_compatibility(self, compatibility: SchemaCompatibility) -> Self {
+        Self { compatibility, ..self }
+    }
+
+    /// Creates a schema, or adds a revision. A revision that has this definition already becomes the newest instead.
     ///
     /// # Errors
     /// `INVALID_ARGUMENT`, `SCHEMA_INCOMPATIBLE`.
@@ -107,12 +138,20 @@ impl Schemas {
         self.send(name, kind, definition, false).await
     }
 
-    /// Makes the checks of [`Schemas::put`], and returns whether that would add a revision.
+    /// Makes the checks of [`Schemas::put`], and returns whether that would change the schema.
     ///
     /// # Errors
     /// As [`Schemas::put`].
     pub async fn check(&self, name: &str, kind: SchemaType, definition: &str) -> Result<bool, ClientError> {
         Ok(self.send(name, kind, definition, true).await?.changed)
+    }
+
+    /// Like [`Schemas::check`], with the result of the put. Its `revision_id` is empty if it would add a revision.
+    ///
+    /// # Errors
+    /// As [`Schemas::put`].
+    pub async fn preview(&self, name: &str, kind: SchemaType, definition: &str) -> Result<PutSchema, ClientError> {
+        self.send(name, kind, definition, true).await
     }
 
     async fn send(
@@ -123,8 +162,22 @@ impl Schemas {
         validate_only: bool,
     ) -> Result<PutSchema, ClientError> {
         let (name, definition, force) = (name.to_owned(), definition.to_owned(), self.force);
-        let request = pb::PutSchemaRequest { name, r#type: kind.into(), definition, force, validate_only };
-        let pb::PutSchemaResponse { revision_id, changed } = ask!(self, put_schema, "PutSchema", request)?;
+        let is_full = self.compatibility == SchemaCompatibility::Full;
+        let required = pb::PutSchemaRequest {
+            descriptor_set: self.descriptor_set.clone(),
+            message_name: self.message_name.clone(),
+            compatibility: if is_full { 0 } else { self.compatibility.into() },
+            ..pb::PutSchemaRequest::default()
+        };
+        let (r#type, compatibility) = (kind.into(), self.compatibility.into());
+        let request =
+            pb::PutSchemaRequest { name, r#type, definition, force, validate_only, compatibility, ..required.clone() };
+        let answered = call_with_settings(self.client.router(), "PutSchema", &required, |channel| {
+            let request = request.clone();
+            Box::pin(async move { SchemaServiceClient::new(channel).put_schema(request).await })
+        });
+        let answered = answered.await.into_result().map_err(ClientError::unknown_rpc_as_unsupported);
+        let pb::PutSchemaResponse { revision_id, changed } = answered?;
         Ok(PutSchema { revision_id, changed })
     }
 
@@ -188,13 +241,18 @@ impl Schemas {
 
 impl From<pb::Schema> for Schema {
     fn from(schema: pb::Schema) -> Self {
-        let revision = |pb::SchemaRevision { id, create_time, definition }| SchemaRevision {
-            id,
-            create_time: create_time.and_then(|it| it.try_into().ok()),
-            definition,
-        };
+        let revision =
+            |pb::SchemaRevision { id, create_time, definition, descriptor_set, message_name }| SchemaRevision {
+                id,
+                create_time: create_time.and_then(|it| it.try_into().ok()),
+                definition,
+                descriptor_set,
+                message_name,
+            };
         Self {
             kind: schema.r#type(),
+            // An older node names none.
+            compatibility: schema.compatibility().max(SchemaCompatibility::Full),
             name: schema.name,
             revisions: schema.revisions.into_iter().map(revision).collect(),
         }

@@ -1,27 +1,31 @@
 //! `quorate schema`: schemas, and the topics that enforce them.
 
-use std::path::{Path, PathBuf};
+mod definition;
 
+use std::io::{self, IsTerminal as _, Write as _};
+use std::path::PathBuf;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::{Args, Subcommand, ValueEnum};
-use quorate_client::{Client, Schema, SchemaEncoding, SchemaType, TopicSchema};
+use quorate_client::{
+    Client, Schema, SchemaCompatibility, SchemaEncoding, SchemaRevision, SchemaType, Schemas, TopicSchema,
+};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
+pub(crate) use self::definition::Definition;
 use super::subscription::details::time_text;
 use crate::connect::Connect;
 use crate::failure::Failure;
-use crate::output::{Output, split_lines};
-use crate::terminal::notice;
-
-/// The cluster refuses smaller definitions too, and names its limit.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+use crate::output::Output;
+use crate::terminal::{notice, write_raw};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SchemaCommand {
-    /// Create a schema, or add a revision. It must fit the readers and messages of all earlier revisions
+    /// Create a schema, or add a revision. It must fit the readers and messages of the earlier revisions
     #[command(visible_aliases = ["create", "update"])]
     Put(Put),
-    /// Print a schema's definition
+    /// Print a schema's definition, byte for byte into a file or pipe
     Get {
         /// Name of the schema
         name: String,
@@ -70,11 +74,21 @@ pub(crate) enum SchemaCommand {
 pub(crate) struct Put {
     /// Name of the schema
     name: String,
-    /// File with the definition; `-` is standard input
+    /// File with the definition, or a Protobuf descriptor set (.binpb, .desc, .pb or .protoset); `-` is standard input
     file: PathBuf,
     /// Language of the definition [default: by the file's ending: .avsc, .proto or .json]
     #[arg(long = "type", value_name = "TYPE")]
     language: Option<Language>,
+    /// Directory with the files that a Protobuf definition imports; repeatable [default: the file's directory, and
+    /// those above it]
+    #[arg(short = 'I', long = "import-dir", value_name = "DIR")]
+    import_dirs: Vec<PathBuf>,
+    /// The Protobuf message that is checked [default: the first]
+    #[arg(long, value_name = "NAME")]
+    message: Option<String>,
+    /// Directions in which this and later revisions must fit the earlier ones [default: unchanged; at first full]
+    #[arg(long, value_name = "MODE")]
+    compatibility: Option<Compatibility>,
     /// Add the revision although it doesn't fit an earlier one
     #[arg(long)]
     force: bool,
@@ -98,6 +112,17 @@ pub(crate) enum Encoding {
     Json,
 }
 
+#[derive(Clone, Copy, Debug, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Compatibility {
+    /// Both of the following
+    Full,
+    /// New readers can read old messages
+    Backward,
+    /// Old readers can read new messages
+    Forward,
+}
+
 #[derive(Serialize)]
 pub(crate) struct TopicSchemaRow {
     name: String,
@@ -112,6 +137,7 @@ struct SchemaRow<'a> {
     r#type: &'static str,
     revisions: usize,
     topics: Vec<&'a str>,
+    compatibility: &'static str,
 }
 
 #[derive(Serialize)]
@@ -132,9 +158,7 @@ impl SchemaCommand {
                 let missing =
                     Failure::new(format!("schema {name} has no revision {}", revision.as_deref().unwrap_or("")));
                 let found = found.ok_or_else(|| missing.advise(format!("`quorate schema ls {name}` lists them")))?;
-                let (kind, definition) = (type_text(&schema), &found.definition);
-                let row = json!({"name": name, "type": kind, "revision": found.id, "definition": definition});
-                output.lines(&row, || split_lines(definition))
+                print_revision(&schema, found, output)
             }
             Self::Ls { name: None } => list(&client, output).await,
             Self::Ls { name: Some(name) } => {
@@ -171,8 +195,10 @@ impl SchemaCommand {
 
 impl Put {
     async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
-        let (language, definition) = read_definition(&self.file, self.language).map_err(Failure::new)?;
-        let (schemas, name) = (client.schemas().with_force(self.force), &self.name);
+        let read = Definition::read(&self.file, self.language, &self.import_dirs).map_err(Failure::new)?;
+        let schemas = with_options(client, &read.descriptor_set, self.message.as_deref(), self.compatibility)
+            .with_force(self.force);
+        let (name, Definition { language, text: definition, .. }) = (&self.name, read);
         if self.dry_run {
             let changed = schemas.check(name, language.into(), &definition).await?;
             let text = if changed { "would get a new revision" } else { "is unchanged" };
@@ -180,11 +206,53 @@ impl Put {
         }
         let put = schemas.put(name, language.into(), &definition).await?;
         if self.force && put.changed {
-            notice!("note: earlier revisions count until `quorate schema delete {name} --revision ID` removes them");
+            notice!("note: earlier revisions stay until `quorate schema delete {name} --revision ID` removes them");
         }
         let text = if put.changed { "has the new revision" } else { "is unchanged at revision" };
         let row = json!({"name": name, "revision": put.revision_id, "changed": put.changed});
         output.result(&row, || format!("schema {name} {text} {}", put.revision_id))
+    }
+}
+
+/// The schemas of a client, with the options of a put.
+pub(crate) fn with_options(
+    client: &Client,
+    descriptor_set: &[u8],
+    message: Option<&str>,
+    compatibility: Option<Compatibility>,
+) -> Schemas {
+    let schemas = client.schemas().with_descriptor_set(descriptor_set.to_vec());
+    schemas
+        .with_message_name(message.unwrap_or_default())
+        .with_compatibility(compatibility.map(Into::into).unwrap_or_default())
+}
+
+fn print_revision(schema: &Schema, revision: &SchemaRevision, output: Output) -> Result<(), Failure> {
+    let SchemaRevision { id, definition, descriptor_set, message_name, .. } = revision;
+    if output.is_json() {
+        return output.object(&json!({
+            "name": schema.name,
+            "type": type_text(schema),
+            "revision": id,
+            "definition": definition,
+            "descriptor_set": BASE64_STANDARD.encode(descriptor_set),
+            "message": message_name,
+            "compatibility": compatibility_text(schema.compatibility),
+        }));
+    }
+    let mut out = io::stdout().lock();
+    write_raw(&mut out, if definition.is_empty() { descriptor_set } else { definition.as_bytes() })?;
+    if out.is_terminal() && !definition.ends_with('\n') {
+        writeln!(out)?;
+    }
+    Ok(out.flush()?)
+}
+
+pub(crate) fn compatibility_text(compatibility: SchemaCompatibility) -> &'static str {
+    match compatibility {
+        SchemaCompatibility::Backward => "backward",
+        SchemaCompatibility::Forward => "forward",
+        SchemaCompatibility::Full | SchemaCompatibility::Unspecified => "full",
     }
 }
 
@@ -199,30 +267,11 @@ async fn list(client: &Client, output: Output) -> Result<(), Failure> {
         r#type: type_text(it),
         revisions: it.revisions.len(),
         topics: users.remove(&it.name).unwrap_or_default(),
+        compatibility: compatibility_text(it.compatibility),
     });
     output.list(&["name", "type", "revisions", "topics"], &Vec::from_iter(rows), |it| {
         vec![it.name.to_owned(), it.r#type.to_owned(), it.revisions.to_string(), it.topics.join(" ")]
     })
-}
-
-/// Reads a definition. Without a `language`, the file's ending decides.
-pub(crate) fn read_definition(file: &Path, language: Option<Language>) -> Result<(Language, String), String> {
-    let definition =
-        crate::text_file::read(file, FILE_BYTES_MAX).map_err(|why| format!("{}: {why}", file.display()))?;
-    let is_record = || serde_json::from_str::<Value>(&definition).is_ok_and(|it| it["type"] == "record");
-    let language = match (language, file.extension().unwrap_or_default().to_ascii_lowercase().to_str()) {
-        (Some(language), _) => language,
-        (None, Some("proto")) => Language::Protobuf,
-        (None, Some("json")) if !is_record() => Language::Json,
-        (None, Some("avsc" | "json")) => Language::Avro,
-        _ => {
-            return Err(format!(
-                "{} doesn't end in .avsc, .proto or .json; give its type: avro, protobuf or json",
-                file.display()
-            ));
-        }
-    };
-    Ok((language, definition))
 }
 
 fn type_text(schema: &Schema) -> &'static str {
@@ -253,6 +302,16 @@ impl From<Language> for SchemaType {
             Language::Avro => Self::Avro,
             Language::Protobuf => Self::ProtocolBuffer,
             Language::Json => Self::JsonSchema,
+        }
+    }
+}
+
+impl From<Compatibility> for SchemaCompatibility {
+    fn from(compatibility: Compatibility) -> Self {
+        match compatibility {
+            Compatibility::Full => Self::Full,
+            Compatibility::Backward => Self::Backward,
+            Compatibility::Forward => Self::Forward,
         }
     }
 }

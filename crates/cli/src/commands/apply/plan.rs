@@ -30,8 +30,8 @@ pub(super) struct Existing {
     routes: BTreeMap<String, RouteDetails>,
     /// Empty unless the file uses schemas, which older nodes lack.
     schemas: BTreeMap<String, Schema>,
-    /// For each declared schema: whether its definition is new, or why it is refused.
-    definitions: Vec<Result<bool, String>>,
+    /// For each declared schema: what putting it would do, or why it is refused.
+    definitions: Vec<Result<quorate_client::PutSchema, String>>,
 }
 
 /// One change to one resource.
@@ -120,7 +120,7 @@ pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pat
     };
     let mut schemas = BTreeMap::from_iter(existing.schemas.iter().map(|(name, it)| (name, it.kind)));
     for (schema, checked) in declared.schemas.iter().zip(&existing.definitions) {
-        let step = |is_new| schema.step(existing.schemas.get(&schema.name)).filter(|_| is_new);
+        let step = |preview| schema.step(existing.schemas.get(&schema.name), &preview);
         add("schema", &schema.name, checked.clone().map(step));
         schemas.insert(&schema.name, schema.kind());
     }

@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use quorate_client::{Client, ClientError, Reason, Schema, SchemaType};
+use quorate_client::{Client, ClientError, PutSchema, Reason, Schema, SchemaType, Schemas};
 use serde::Deserialize;
 
 use super::plan::{Operation, Step};
-use crate::commands::schema::{Language, read_definition};
+use crate::commands::schema::{Compatibility, Definition, Language, compatibility_text, with_options};
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -18,33 +18,42 @@ pub(super) struct DeclaredSchema {
     #[serde(default)]
     definition: String,
     #[serde(default)]
+    import_dirs: Vec<PathBuf>,
+    message: Option<String>,
+    compatibility: Option<Compatibility>,
+    #[serde(default)]
     force: bool,
+    /// Set by [`DeclaredSchema::read`].
+    #[serde(skip)]
+    descriptor_set: Vec<u8>,
 }
 
 impl DeclaredSchema {
     /// Reads the definition. A relative path begins at the `directory` of the resources' file.
     pub(super) fn read(&mut self, directory: &Path) -> Result<(), String> {
-        let (name, has_definition) = (&self.name, !self.definition.is_empty());
-        match &self.file {
-            Some(file) if !has_definition => {
-                let (language, definition) = read_definition(&directory.join(file), self.language)?;
-                (self.language, self.definition) = (Some(language), definition);
+        let import_dirs = Vec::from_iter(self.import_dirs.iter().map(|it| directory.join(it)));
+        let read = match (&self.file, self.language, self.definition.as_str()) {
+            (Some(file), language, "") => Definition::read(&directory.join(file), language, &import_dirs)?,
+            (None, Some(language), text) if !text.is_empty() => {
+                Definition::of_text(language, text.replace("\r\n", "\n"), &import_dirs)?
             }
-            None if has_definition && self.language.is_some() => {
-                self.definition = self.definition.replace("\r\n", "\n")
-            }
-            _ => return Err(format!("schema {name} needs either `file`, or `type` and `definition`")),
-        }
+            _ => return Err(format!("schema {} needs either `file`, or `type` and `definition`", self.name)),
+        };
+        (self.language, self.definition, self.descriptor_set) = (Some(read.language), read.text, read.descriptor_set);
         Ok(())
+    }
+
+    fn schemas(&self, client: &Client) -> Schemas {
+        with_options(client, &self.descriptor_set, self.message.as_deref(), self.compatibility).with_force(self.force)
     }
 
     pub(super) fn kind(&self) -> SchemaType {
         self.language.map(Into::into).unwrap_or_default()
     }
 
-    /// Asks the cluster whether the definition is new. The inner error says why it would be refused.
-    pub(super) async fn check(&self, client: &Client) -> Result<Result<bool, String>, ClientError> {
-        match client.schemas().with_force(self.force).check(&self.name, self.kind(), &self.definition).await {
+    /// Asks the cluster what a put would do. The inner error says why it would be refused.
+    pub(super) async fn check(&self, client: &Client) -> Result<Result<PutSchema, String>, ClientError> {
+        match self.schemas(client).preview(&self.name, self.kind(), &self.definition).await {
             Err(error) if error.is(Reason::SchemaIncompatible) => {
                 Ok(Err(format!("{}; `force = true` allows it", error.message())))
             }
@@ -54,15 +63,23 @@ impl DeclaredSchema {
     }
 
     /// The step that stores a new definition.
-    pub(super) fn step(&self, old: Option<&Schema>) -> Option<Step> {
-        let (put, count) = (Operation::PutSchema(self.clone()), |count: usize| vec![("revisions", count.to_string())]);
-        match old.map(|old| old.revisions.len()) {
-            None => Some(Step::create("schema", &self.name, put)),
-            Some(revisions) => Step::update("schema", &self.name, count(revisions), count(revisions + 1), put),
-        }
+    pub(super) fn step(&self, old: Option<&Schema>, preview: &PutSchema) -> Option<Step> {
+        let put = preview.changed.then(|| Operation::PutSchema(self.clone()))?;
+        let Some(old) = old else { return Some(Step::create("schema", &self.name, put)) };
+        let settings = |revisions: usize, newest: &str, compatibility| {
+            let compatibility = compatibility_text(compatibility).to_owned();
+            vec![("revisions", revisions.to_string()), ("newest", newest.to_owned()), ("compatibility", compatibility)]
+        };
+        let (count, newest) = (old.revisions.len(), old.revisions.last().map_or("", |it| &it.id));
+        let compatibility = self.compatibility.map_or(old.compatibility, Into::into);
+        let after = match preview.revision_id.as_str() {
+            "" => settings(count + 1, newest, compatibility),
+            stored => settings(count, stored, compatibility),
+        };
+        Step::update("schema", &self.name, settings(count, newest, old.compatibility), after, put)
     }
 
     pub(super) async fn put(&self, client: &Client) -> Result<(), ClientError> {
-        client.schemas().with_force(self.force).put(&self.name, self.kind(), &self.definition).await.map(drop)
+        self.schemas(client).put(&self.name, self.kind(), &self.definition).await.map(drop)
     }
 }

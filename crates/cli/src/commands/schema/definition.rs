@@ -1,0 +1,135 @@
+//! Reads a definition from a file, with the Protobuf files that it imports.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Component, Path, PathBuf};
+
+use prost::Message as _;
+use prost_types::{FileDescriptorProto, FileDescriptorSet};
+use serde_json::Value;
+
+use super::Language;
+
+/// The cluster refuses smaller definitions too, and names its limit.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The largest descriptor set. Most of it may be comments, which aren't sent.
+const SET_BYTES_MAX: u64 = 16 << 20;
+
+const SET_ENDINGS: [&str; 4] = ["binpb", "desc", "pb", "protoset"];
+
+/// The parser is recursive. A file with this many opening brackets, all nested, fits [`PARSER_STACK_BYTES`].
+const BRACKETS_MAX: usize = 5_000;
+const PARSER_STACK_BYTES: usize = 256 << 20;
+
+/// What a file gives a schema.
+#[derive(Clone, Debug)]
+pub(crate) struct Definition {
+    pub(crate) language: Language,
+    /// Empty for a descriptor set.
+    pub(crate) text: String,
+    pub(crate) descriptor_set: Vec<u8>,
+}
+
+impl Definition {
+    /// Reads a definition. Without a `language`, the file's ending decides. Without `import_dirs`, imports are looked
+    /// for in the file's directory and in those above it.
+    pub(crate) fn read(file: &Path, language: Option<Language>, import_dirs: &[PathBuf]) -> Result<Self, String> {
+        let ending = file.extension().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+        let in_file = |why: String| format!("{}: {why}", file.display());
+        // Earlier versions took any file with `--type` for text.
+        if SET_ENDINGS.contains(&ending.as_str()) {
+            match read_set(file) {
+                Ok(descriptor_set) => {
+                    return Ok(Self { language: Language::Protobuf, text: String::new(), descriptor_set });
+                }
+                Err(why) if language.is_none() => return Err(in_file(why)),
+                Err(_) => {}
+            }
+        }
+        let text = crate::text_file::read(file, FILE_BYTES_MAX).map_err(in_file)?;
+        let is_record = || serde_json::from_str::<Value>(&text).is_ok_and(|it| it["type"] == "record");
+        let language = match (language, ending.as_str()) {
+            (Some(language), _) => language,
+            (None, "proto") => Language::Protobuf,
+            (None, "json") if !is_record() => Language::Json,
+            (None, "avsc" | "json") => Language::Avro,
+            _ => {
+                return Err(format!(
+                    "{} doesn't end in .avsc, .proto or .json; give its type: avro, protobuf or json",
+                    file.display()
+                ));
+            }
+        };
+        let around = std::path::absolute(file).ok().filter(|_| import_dirs.is_empty() && file != Path::new("-"));
+        let around = Vec::from_iter(around.iter().flat_map(|file| file.ancestors().skip(1)).map(Path::to_owned));
+        Self::of_text(language, text, &[import_dirs, &around].concat())
+    }
+
+    /// A definition whose imports are looked for in `import_dirs`. Those that are in none are left to the cluster.
+    pub(crate) fn of_text(language: Language, text: String, import_dirs: &[PathBuf]) -> Result<Self, String> {
+        if let Some(missing) = import_dirs.iter().find(|directory| !directory.is_dir()) {
+            return Err(format!("the import directory {} doesn't exist", missing.display()));
+        }
+        let descriptor_set = match language {
+            Language::Protobuf => std::thread::scope(|scope| {
+                let thread = std::thread::Builder::new().stack_size(PARSER_STACK_BYTES);
+                let parsing =
+                    thread.spawn_scoped(scope, || imports(&text, import_dirs)).map_err(|it| it.to_string())?;
+                parsing.join().unwrap_or_else(|_| Err("its imports can't be parsed".to_owned()))
+            })?,
+            Language::Avro | Language::Json => Vec::new(),
+        };
+        Ok(Self { language, text, descriptor_set })
+    }
+}
+
+fn read_set(file: &Path) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    File::open(file).and_then(|it| it.take(SET_BYTES_MAX + 1).read_to_end(&mut bytes)).map_err(|it| it.to_string())?;
+    if bytes.len() as u64 > SET_BYTES_MAX {
+        return Err(format!("the file is larger than the limit of {SET_BYTES_MAX} bytes"));
+    }
+    let set = FileDescriptorSet::decode(&bytes[..]).ok().filter(|set| !set.file.is_empty());
+    let set = set.ok_or("it isn't a descriptor set; write one with `protoc --include_imports -o FILE`")?;
+    Ok(encode(set.file))
+}
+
+/// Encodes files without their comments, and without those that every node has.
+fn encode(files: Vec<FileDescriptorProto>) -> Vec<u8> {
+    let own = files.into_iter().filter(|file| !is_well_known(file.name()));
+    let file = own.map(|file| FileDescriptorProto { source_code_info: None, ..file }).collect();
+    FileDescriptorSet { file }.encode_to_vec()
+}
+
+fn is_well_known(name: &str) -> bool {
+    name.starts_with("google/protobuf/")
+}
+
+/// The descriptor set of what a definition imports, directly or through other files.
+fn imports(definition: &str, directories: &[PathBuf]) -> Result<Vec<u8>, String> {
+    // The cluster explains a definition that can't be parsed.
+    let mut pending = parse("", definition).map(|file| file.dependency).unwrap_or_default();
+    let (mut seen, mut files) = (BTreeSet::new(), Vec::new());
+    while let Some(name) = pending.pop() {
+        let is_inside = Path::new(&name).components().all(|part| matches!(part, Component::Normal(_)));
+        if !is_inside || is_well_known(&name) || !seen.insert(name.clone()) {
+            continue;
+        }
+        let Some(path) = directories.iter().map(|it| it.join(&name)).find(|path| path.is_file()) else { continue };
+        let file = crate::text_file::read(&path, FILE_BYTES_MAX).and_then(|text| parse(&name, &text));
+        let file = file.map_err(|why| format!("{}: {why}", path.display()))?;
+        pending.extend(file.dependency.iter().cloned());
+        files.push(file);
+    }
+    Ok(encode(files))
+}
+
+fn parse(name: &str, text: &str) -> Result<FileDescriptorProto, String> {
+    let brackets = text.matches(['{', '[', '<']).count();
+    if brackets > BRACKETS_MAX {
+        return Err(format!("it has {brackets} opening brackets, the limit is {BRACKETS_MAX}"));
+    }
+    protox::file::File::from_source(name, text).map(Into::into).map_err(|error| format!("{error:?}"))
+}
