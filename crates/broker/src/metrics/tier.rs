@@ -8,6 +8,7 @@ use super::{MetricFactory, gauge_value};
 pub(crate) struct TierMetrics {
     pub(crate) uploaded_bytes: IntCounter,
     pub(crate) downloaded_bytes: IntCounter,
+    pub(crate) checked_bytes: IntCounter,
     pub(crate) store_errors: IntCounter,
     pub(crate) cache_bytes: IntGauge,
 }
@@ -20,6 +21,11 @@ impl TierMetrics {
             downloaded_bytes: make.counter(
                 "tier_downloaded_bytes_total",
                 "Bytes that this node has read from tier.store, including its checks.",
+            )?,
+            checked_bytes: make.counter(
+                "tier_checked_bytes_total",
+                "Bytes that this node has read from tier.store to check objects chosen at random. \
+                 tier.check_bytes_per_day limits them.",
             )?,
             store_errors: make.counter("tier_store_errors_total", "Calls of tier.store that have failed.")?,
             cache_bytes: make.gauge("tier_cache_bytes", "The used part of tier.cache_bytes.")?,

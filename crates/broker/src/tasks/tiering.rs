@@ -2,6 +2,7 @@
 //!
 //! Each led partition with a tier has one worker per term, which takes its steps one after another.
 
+mod check_budget;
 mod checking;
 pub(super) mod deleted;
 mod moving;
@@ -10,6 +11,7 @@ mod unused;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -22,6 +24,7 @@ use quorate_model::{ClusterId, Offset, PartitionCommand, Reason};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::MissedTickBehavior;
 
+use self::check_budget::CheckBudget;
 use self::checking::Checks;
 use super::led_partition::LedPartition;
 use super::throttle::Throttle;
@@ -41,6 +44,9 @@ struct Tiering {
     /// An upload or a check holds a whole object in memory.
     objects_in_memory: Semaphore,
     throttle: Mutex<Throttle>,
+    /// The number of workers, which share the budget for checks.
+    workers: AtomicUsize,
+    check_budget: parking_lot::Mutex<CheckBudget>,
 }
 
 /// One pass of a partition's worker.
@@ -88,10 +94,13 @@ impl From<ApiError> for Unfinished {
 pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
     let (uploads, rate) =
         cluster.tier.as_ref().map_or((1, 0), |it| (it.limits.uploads, it.limits.upload_bytes_per_second));
+    let check_bytes_per_day = cluster.tier.as_ref().map_or(0, |it| it.limits.check_bytes_per_day);
     let node = Tiering {
         cluster: Arc::clone(cluster),
         objects_in_memory: Semaphore::new(uploads),
         throttle: Mutex::new(Throttle::new(rate)),
+        workers: AtomicUsize::new(0),
+        check_budget: parking_lot::Mutex::new(CheckBudget::new(check_bytes_per_day, tokio::time::Instant::now())),
     };
     tasks.spawn("tiering", Arc::new(node), async |node| node.run_workers().await);
     tasks.spawn("tier_cleanup", Arc::clone(cluster), async |cluster| deleted::run(&cluster).await);
@@ -121,6 +130,7 @@ impl Tiering {
                     });
                 }
             }
+            self.workers.store(running.len(), Ordering::Relaxed);
             self.cluster.tier.iter().for_each(|tier| tier.suspects().retain(|group, _| running.contains(group)));
         }
     }

@@ -24,7 +24,7 @@ impl Unit {
     pub(super) fn of(name: &str) -> Self {
         if name.ends_with("_bytes_per_second") {
             Self::BytesPerSecond
-        } else if name.ends_with("_bytes") {
+        } else if name.ends_with("_bytes") || name.ends_with("_bytes_per_day") {
             Self::Bytes
         } else if name.ends_with("_ms") {
             Self::Milliseconds

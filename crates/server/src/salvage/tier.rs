@@ -35,7 +35,13 @@ impl SurvivingTier {
     /// # Errors
     /// If the location or the key file can't be used.
     pub fn open(store: &str, key_file: Option<&Path>) -> Result<Self, String> {
-        let limits = TierLimits { grace: Duration::MAX, cache_bytes: 64 << 20, uploads: 0, upload_bytes_per_second: 0 };
+        let limits = TierLimits {
+            grace: Duration::MAX,
+            cache_bytes: 64 << 20,
+            uploads: 0,
+            upload_bytes_per_second: 0,
+            check_bytes_per_day: 0,
+        };
         let config = TierConfig {
             store: Location::parse(store),
             opened: None,

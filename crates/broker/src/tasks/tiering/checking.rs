@@ -1,6 +1,7 @@
 //! Compares a partition's directory with its manifest: reports missing and changed objects, and mends some.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_model::partition::tier::manifest::{Manifest, Object, ObjectName};
@@ -96,7 +97,7 @@ impl TierPass<'_> {
         Ok(listed.into_iter().map(|object| (object.name.clone(), object)).collect())
     }
 
-    /// Compares the sizes of all objects. Reads those that are suspect or were modified, and one at random.
+    /// Compares the sizes of all objects. Reads those that are suspect or were modified, and maybe one at random.
     async fn damaged_objects(
         &self,
         manifest: &Manifest,
@@ -106,7 +107,7 @@ impl TierPass<'_> {
     ) -> Result<BTreeMap<ObjectName, String>, Unfinished> {
         let (objects, suspect) =
             (manifest.objects_from(self.log_start()), self.tier.suspects().get(&self.led.group.id()).copied());
-        let sample = fastrand::choice(objects).filter(|_| checks.last.is_some() && !is_urgent).map(|it| it.name);
+        let sample = checks.last.filter(|_| !is_urgent).and_then(|last| self.sample(objects, last.elapsed()));
         let modified_ms = |name: ObjectName| listing.get(&name.to_string()).map_or(0, |it| it.modified_ms);
         // Objects are older than their manifest.
         let of_manifest = || (u64::MAX, self.state().manifest.map_or(0, |it| modified_ms(it.name)));
@@ -131,6 +132,17 @@ impl TierPass<'_> {
         }
         self.tier.suspects().retain(|_, name| Some(*name) != suspect);
         Ok(damaged)
+    }
+
+    /// Chooses an object at random, if the node's budget allows reading it. `pause` has passed since the last check.
+    fn sample(&self, objects: &[Object], pause: Duration) -> Option<ObjectName> {
+        let (object, mut budget) = (fastrand::choice(objects)?, self.node.check_budget.lock());
+        let chance = budget.chance(object.index.end, self.node.workers.load(Ordering::Relaxed), pause);
+        let is_read = fastrand::f64() < chance && budget.spend(object.index.end, Instant::now());
+        if is_read {
+            self.led.cluster.metrics.tier.checked_bytes.inc_by(object.index.end);
+        }
+        is_read.then_some(object.name)
     }
 
     /// Mends what the local log, the leader's memory or a user's deletion of the messages allows.

@@ -136,6 +136,13 @@ pub(super) const KEYS: &[Key] = &[
         about: "Rate at which this node moves messages to the tier. 0 pauses that.",
     },
     Key {
+        name: "tier.check_bytes_per_day",
+        kind: Kind::Integer { min: 0, max: 1 << 50 },
+        default: Some("1GiB"),
+        about: "How much this node may download from the tier per day to check objects that are chosen at random. 0 \
+                turns those checks off. Objects that seem changed are read regardless.",
+    },
+    Key {
         name: "http.origins",
         kind: Kind::Text,
         default: Some(""),

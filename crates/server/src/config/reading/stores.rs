@@ -27,6 +27,7 @@ impl Reading {
             cache_bytes: self.integer("tier.cache_bytes"),
             uploads: self.size("tier.uploads"),
             upload_bytes_per_second: self.integer("tier.upload_bytes_per_second"),
+            check_bytes_per_day: self.integer("tier.check_bytes_per_day"),
         };
         TierConfig { store, opened: None, requires_key: of_disk.is_some(), key_file, limits }
     }
