@@ -224,8 +224,11 @@ where
         };
         let receiving = Arc::clone(&self.bounds.receiving);
         let arrived = LastArrival::now();
-        let request = if !is_grpc && request.method() == Method::PUT && quorate_gateway::is_blob(request.uri().path()) {
-            request.map(|body| arrived.follow(body))
+        // The upload of a blob waits for its store, which may be slow. The node ends it if either side is silent.
+        let is_upload = !is_grpc && request.method() == Method::PUT && quorate_gateway::is_blob(request.uri().path());
+        let request = if is_upload {
+            // An upload is passed on as it arrives, and takes no memory here.
+            request.map(Body::new)
         } else {
             request.map(|body| Body::new(Arriving::new(body, receiving, &share, is_grpc, arrived.clone())))
         };
@@ -242,6 +245,7 @@ where
                     }
                     // A large request over a slow link is still arriving; `Arriving` ends one that is too slow.
                     Err(_) if arrived.get() + REQUEST_TIME_MAX > answer_by => {}
+                    Err(_) if is_upload => arrived.set(tokio::time::Instant::now()),
                     Err(_) => break,
                 }
             }

@@ -23,6 +23,9 @@ use crate::session::consuming::check_not_stopped;
 use crate::session::messages::{message_id, trace};
 use crate::session::{Responses, Session};
 
+/// After this time the first response is sent without a chunk: a part may take a slow link longer than a request has.
+const FIRST_CHUNK_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// A download, with one part in memory.
 struct Download {
     cluster: Arc<Cluster>,
@@ -60,17 +63,27 @@ impl Session {
         });
         let parts = parts.collect::<Vec<_>>().into_iter();
         let (cluster, buffer) = (Arc::clone(&self.cluster), Bytes::new());
-        let mut download = Download { cluster, blob, file, parts, buffer, range, _transfer: transfer };
-        let (blob, end) = (Some(to_wire(&download.blob)), download.range.end);
-        let first = v1::ReadBlobResponse { blob, end, ..download.next().await? };
-        let rest = stream::try_unfold(download, |mut download| async move {
+        let header = v1::ReadBlobResponse {
+            blob: Some(to_wire(&blob)),
+            offset: range.start,
+            end: range.end,
+            ..Default::default()
+        };
+        let download = Download { cluster, blob, file, parts, buffer, range, _transfer: transfer };
+        let chunks = stream::try_unfold(download, |mut download| async move {
             if download.range.is_empty() {
                 return Ok(None);
             }
             download.cluster.accepting()?;
             Ok(Some((download.next().await?, download)))
         });
-        Ok(stream::iter([Ok(first)]).chain(rest).boxed())
+        let mut chunks = chunks.boxed();
+        let first = match tokio::time::timeout(FIRST_CHUNK_WAIT, chunks.next()).await {
+            Ok(Some(first)) => v1::ReadBlobResponse { chunk: first?.chunk, ..header },
+            Ok(None) => return Ok(stream::iter([Ok(header)]).boxed()),
+            Err(_) => header,
+        };
+        Ok(stream::iter([Ok(first)]).chain(chunks).boxed())
     }
 
     /// Finds a message if the subscription delivers it. All other messages get the same error.

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
-use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use quorate_broker::ApiError;
@@ -17,7 +16,6 @@ use quorate_broker::limits::{REQUEST_RATE_MIN, REQUEST_STALL, REQUEST_TIME_MAX};
 use quorate_consensus::Overload;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::Status;
-use tonic::body::Body;
 
 use super::rest::Received;
 
@@ -34,16 +32,7 @@ impl LastArrival {
         *self.0.lock()
     }
 
-    /// Only records the arrivals of a body. For an upload, which is passed on as it arrives and takes no memory here.
-    pub(super) fn follow(&self, body: Received) -> Body {
-        let last = self.clone();
-        Body::new(body.map_frame(move |frame| {
-            last.set(Instant::now());
-            frame
-        }))
-    }
-
-    fn set(&self, at: Instant) {
+    pub(super) fn set(&self, at: Instant) {
         *self.0.lock() = at;
     }
 }
@@ -217,10 +206,11 @@ impl MessageCut {
 #[cfg(test)]
 mod tests {
     use futures::{StreamExt, stream};
-    use http_body_util::StreamBody;
+    use http_body_util::{BodyExt, StreamBody};
     use quorate_model::Reason;
     use tokio_util::sync::CancellationToken;
     use tonic::Code;
+    use tonic::body::Body;
 
     use super::*;
 
