@@ -38,6 +38,7 @@ use quorate_model::{CodecError, TopicName};
 pub use blobs::MissingBlob;
 pub use original::Selection;
 pub use placeholders::SKIP_OFFSETS_MAX;
+pub use quorate_objects::notify_with;
 pub use store::Store;
 
 /// Partitions that are copied at the same time. Each holds one file in memory.

@@ -96,6 +96,10 @@ fn run(arguments: &Arguments) -> Result<(), Failure> {
         )
         .advise("choose -o text or -o json"));
     }
+    // A node writes such notices to its log.
+    if !matches!(arguments.command, Command::Server(_)) {
+        quorate_archive::notify_with(|text| terminal::notice!("note: {text}"));
+    }
     match &arguments.command {
         // A node creates its own runtimes.
         Command::Server(server) => server.run(),

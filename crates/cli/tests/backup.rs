@@ -5,6 +5,7 @@
 mod age;
 mod authority;
 mod blobs;
+mod by_host_name;
 mod exact;
 mod gaps;
 mod ids;

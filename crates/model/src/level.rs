@@ -142,6 +142,9 @@ pub const SHARES_LEVEL: u32 = 5;
 /// a schema's choice of compatibility.
 pub const SCHEMA_FILES_LEVEL: u32 = 5;
 
+/// From this feature level on, an empty store for blobs or the tier gets the place that other tools give its location.
+pub const LOCATIONS_LEVEL: u32 = 5;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {

@@ -8,23 +8,36 @@ use std::time::Duration;
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, ObjectStore, RetryConfig};
+use url::{Host, Url};
 
+use crate::silence::SilenceLimit;
 use crate::{Caller, Provider};
 
 /// The longest pause between two attempts.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// The longest time for a request that makes progress.
+const REQUEST_TIMEOUT: &str = "4h";
+
+/// The settings that name an endpoint. The first that is set counts.
+const ENDPOINTS: [&str; 5] = ["endpoint_url_s3", "endpoint_url", "storage_endpoint", "endpoint", "base_url"];
+
+const BY_HOST_NAME: &str = "virtual_hosted_style_request";
 
 /// The settings of one client.
 #[derive(Clone)]
 pub(crate) struct Bucket<'a> {
     provider: Provider,
     name: &'a str,
-    prefix: &'a str,
+    prefix: Path,
     /// The provider's variables, with their names in lower case.
     variables: BTreeMap<String, String>,
     retry: RetryConfig,
+    /// `None` if a variable sets the wait for an answer.
+    silence: Option<SilenceLimit>,
 }
 
 impl Provider {
@@ -38,22 +51,77 @@ impl Provider {
 }
 
 impl<'a> Bucket<'a> {
-    pub(crate) fn from_env(provider: Provider, name: &'a str, prefix: &'a str, caller: Caller) -> Result<Self, String> {
+    pub(crate) fn from_env(provider: Provider, name: &'a str, prefix: &str, caller: Caller) -> Result<Self, String> {
         let all = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         let own = all.filter(|(name, _)| name.starts_with(&provider.variable("").to_ascii_uppercase()));
         let variables = own.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
         // The library counts the time for retries from the start of the first attempt.
-        let (timeout, retry_seconds, max_retries) = match caller {
-            // Eight files of 16 MiB take 15 minutes at 1.2 Mbit/s. A signature must stay valid during all retries.
-            Caller::Command => ("15m", 180, usize::MAX),
-            Caller::Node => ("30s", 45, 5),
+        let (silence_seconds, retry_seconds, max_retries) = match caller {
+            // A signature must stay valid during all retries.
+            Caller::Command => (900, 180, usize::MAX),
+            Caller::Node => (30, 45, 5),
         };
         let backoff = BackoffConfig { max_backoff: RETRY_PAUSE_MAX, ..BackoffConfig::default() };
         let retry = RetryConfig { retry_timeout: Duration::from_secs(retry_seconds), max_retries, backoff };
-        let bucket = Self { provider, name, prefix, variables, retry };
+        let mut bucket = Self { provider, name, prefix: Path::from(prefix), variables, retry, silence: None };
+        // A command's timeout also says how long it waits for a slow answer.
+        let timeout = bucket.setting("timeout").filter(|_| caller == Caller::Command);
+        if timeout.or(bucket.setting("read_timeout")).is_none() {
+            bucket.silence = Some(SilenceLimit(Duration::from_secs(silence_seconds)));
+        }
         bucket.check_tls()?;
         // Objects are deleted one per request anyway, and several stores lack `DeleteObjects`.
-        Ok(bucket.with_default("timeout", timeout).with_default("disable_bulk_delete", "true"))
+        Ok(bucket.with_default("timeout", REQUEST_TIMEOUT).with_default("disable_bulk_delete", "true"))
+    }
+
+    /// The settings under which other tools find the same objects: the prefix isn't percent-encoded, and a store that
+    /// is addressed by host name gets the bucket in front of its endpoint. `None` if that changes nothing.
+    pub(crate) fn corrected(&self, prefix: &str) -> Option<Self> {
+        let segments = Vec::from_iter(prefix.split('/').filter(|segment| !segment.is_empty()));
+        let prefix = Path::parse(segments.join("/")).unwrap_or_else(|_| self.prefix.clone());
+        let mut corrected = Self { prefix, ..self.clone() };
+        corrected
+            .variables
+            .extend(self.bucket_in_endpoint().map(|(setting, value)| (self.provider.variable(setting), value)));
+        (corrected.prefix != self.prefix || corrected.variables != self.variables).then_some(corrected)
+    }
+
+    /// The setting that makes requests name the bucket. The library takes such an endpoint for the bucket's own.
+    fn bucket_in_endpoint(&self) -> Option<(&'static str, String)> {
+        let is_true = |value: &str| ["1", "true", "on", "yes", "y"].contains(&value.to_ascii_lowercase().as_str());
+        let (setting, endpoint) = self.endpoint().filter(|_| self.provider == Provider::S3)?;
+        let mut url = Url::parse(endpoint).ok().filter(|_| self.setting(BY_HOST_NAME).is_some_and(is_true))?;
+        let own = format!("{}.", self.name.to_ascii_lowercase());
+        match url.host()? {
+            _ if url.path_segments()?.rfind(|it| !it.is_empty()) == Some(self.name) => None,
+            Host::Domain(host) if host.starts_with(&own) => None,
+            Host::Domain(host) => {
+                url.set_host(Some(&format!("{own}{host}"))).ok()?;
+                Some((setting, url.as_str().trim_end_matches('/').to_owned()))
+            }
+            Host::Ipv4(_) | Host::Ipv6(_) => Some((BY_HOST_NAME, "false".to_owned())),
+        }
+    }
+
+    fn endpoint(&self) -> Option<(&'static str, &str)> {
+        ENDPOINTS.into_iter().find_map(|setting| Some((setting, self.setting(setting)?)))
+    }
+
+    /// Describes how these settings differ from the [corrected](Self::corrected) ones.
+    pub(crate) fn difference(&self, corrected: &Self) -> String {
+        let prefix = (self.prefix != corrected.prefix).then(|| format!("under the encoded prefix {}", self.prefix));
+        let bucket = self.endpoint().filter(|_| !self.has_same_bucket(corrected)).map(|(setting, _)| {
+            format!("in the bucket that {} itself leads to", self.provider.variable(setting).to_ascii_uppercase())
+        });
+        Vec::from_iter(prefix.into_iter().chain(bucket)).join(", ")
+    }
+
+    pub(crate) fn has_same_bucket(&self, other: &Self) -> bool {
+        self.variables == other.variables
+    }
+
+    pub(crate) fn provider(&self) -> Provider {
+        self.provider
     }
 
     pub(crate) fn setting(&self, setting: &str) -> Option<&str> {
@@ -77,15 +145,18 @@ impl<'a> Bucket<'a> {
         match self.provider {
             Provider::S3 => {
                 let builder = self.configure(AmazonS3Builder::new(), AmazonS3Builder::with_config);
+                let builder = self.silence.into_iter().fold(builder, AmazonS3Builder::with_http_connector);
                 self.within_prefix(builder.with_bucket_name(name).with_retry(retry).build())
             }
             Provider::Google => {
                 let builder = self.configure(GoogleCloudStorageBuilder::new(), GoogleCloudStorageBuilder::with_config);
+                let builder = self.silence.into_iter().fold(builder, GoogleCloudStorageBuilder::with_http_connector);
                 self.within_prefix(builder.with_bucket_name(name).with_retry(retry).build())
             }
             Provider::Azure => {
                 // The endpoint of a managed identity is in a variable without the prefix.
                 let builder = self.configure(MicrosoftAzureBuilder::from_env(), MicrosoftAzureBuilder::with_config);
+                let builder = self.silence.into_iter().fold(builder, MicrosoftAzureBuilder::with_http_connector);
                 self.within_prefix(builder.with_container_name(name).with_retry(retry).build())
             }
         }
@@ -98,14 +169,12 @@ impl<'a> Bucket<'a> {
     }
 
     fn within_prefix(&self, built: object_store::Result<impl ObjectStore>) -> Result<Arc<dyn ObjectStore>, String> {
-        Ok(Arc::new(PrefixStore::new(built.map_err(|error| error.to_string())?, self.prefix)))
+        Ok(Arc::new(PrefixStore::new(built.map_err(|error| error.to_string())?, self.prefix.clone())))
     }
 
     /// The library's own error for this names no cause.
     fn check_tls(&self) -> Result<(), String> {
-        let is_plain = |setting: &&str| self.setting(setting).is_some_and(|url| url.starts_with("http:"));
-        let mut endpoints = ["endpoint_url_s3", "endpoint_url", "storage_endpoint", "endpoint", "base_url"].into_iter();
-        let plain = endpoints.find(|it| self.setting(it).is_some()).filter(is_plain);
+        let plain = self.endpoint().filter(|(_, url)| url.starts_with("http:")).map(|(setting, _)| setting);
         let Some(setting) = plain.filter(|_| self.setting("allow_http").is_none_or(|it| it == "false")) else {
             return Ok(());
         };

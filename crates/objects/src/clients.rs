@@ -4,37 +4,61 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use object_store::client::{HttpError, HttpErrorKind};
-use object_store::{Error, ObjectStore, Result};
+use object_store::path::Path;
+use object_store::{Error, ObjectStore, ObjectStoreExt, Result};
 
-use crate::Caller;
 use crate::bucket::Bucket;
+use crate::{Caller, Provider};
 
 type Client = Arc<dyn ObjectStore>;
 
 #[derive(Debug)]
 pub(crate) struct Clients {
-    /// Has only the timeout of the whole request.
+    /// Waits long for an answer.
     pub(crate) plain: Client,
     pub(crate) without_retries: Client,
-    /// Repeats a request when the store is silent. A node's plain timeout is short enough for that.
+    /// Repeats a request when the store is silent. A node's plain client does that soon enough.
     short_timeout: Option<Client>,
     /// The store has missed the short timeout in all attempts of a request, and then answered.
     is_slow: AtomicBool,
+    /// For a node whose store refuses checksums, and whether it has.
+    pub(crate) without_checksum: Option<(Client, AtomicBool)>,
 }
 
 impl Clients {
     pub(crate) fn of_directory(plain: Client) -> Self {
-        Self { without_retries: Arc::clone(&plain), plain, short_timeout: None, is_slow: false.into() }
+        Self {
+            without_retries: Arc::clone(&plain),
+            plain,
+            short_timeout: None,
+            is_slow: false.into(),
+            without_checksum: None,
+        }
     }
 
-    pub(crate) fn of_bucket(bucket: &Bucket<'_>, caller: Caller) -> Result<Self, String> {
+    pub(crate) fn of_bucket(given: &Bucket<'_>, caller: Caller) -> Result<Self, String> {
+        // A bucket with Object Lock refuses uploads without a checksum.
+        let bucket = given.with_default("checksum_algorithm", "sha256");
+        let may_omit =
+            (caller, given.provider(), given.setting("checksum_algorithm")) == (Caller::Node, Provider::S3, None);
         let short = bucket.with_default("read_timeout", "20s");
         Ok(Self {
             plain: bucket.build()?,
             short_timeout: (caller == Caller::Command).then(|| short.build()).transpose()?,
             without_retries: short.without_retries().build()?,
             is_slow: false.into(),
+            without_checksum: may_omit.then(|| given.build()).transpose()?.map(|it| (it, false.into())),
         })
+    }
+
+    /// Writes an empty object, also to a store that refuses checksums.
+    pub(crate) async fn put_marker(&self, name: &Path) -> Result<()> {
+        match (self.plain.put(name, "".into()).await, &self.without_checksum) {
+            (Err(error), Some((client, _))) if transport_failure(&error).is_none() => {
+                client.put(name, "".into()).await.map(drop)
+            }
+            (stored, _) => stored.map(drop),
+        }
     }
 
     /// Sends a small request: with the short timeout, and with the plain one if that is never enough.
@@ -51,7 +75,12 @@ impl Clients {
     }
 }
 
-pub(crate) fn is_timeout(error: &Error) -> bool {
+/// The kind of a failure that has brought no answer from the store.
+fn transport_failure(error: &Error) -> Option<HttpErrorKind> {
     let mut causes = std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source());
-    causes.any(|it| it.downcast_ref::<HttpError>().is_some_and(|it| it.kind() == HttpErrorKind::Timeout))
+    causes.find_map(|it| it.downcast_ref::<HttpError>()).map(HttpError::kind)
+}
+
+pub(crate) fn is_timeout(error: &Error) -> bool {
+    transport_failure(error) == Some(HttpErrorKind::Timeout)
 }

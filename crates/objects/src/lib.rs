@@ -3,12 +3,14 @@
 mod bucket;
 mod clients;
 mod location;
+mod place;
+mod silence;
 
 use std::fs::{File, TryLockError};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +24,8 @@ use object_store::{ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
 use self::bucket::Bucket;
 use self::clients::{Clients, is_timeout};
 pub use self::location::{Location, Provider};
+use self::place::Place;
+pub use self::place::notify_with;
 
 /// An upload beyond this size may rightly get no answer for a long time.
 const SMALL_BYTES: usize = 64 << 10;
@@ -48,9 +52,8 @@ pub enum Caller {
 /// The objects of a [`Location`]. A write is atomic, and durable when it returns.
 #[derive(Debug)]
 pub struct Objects {
-    clients: Arc<Clients>,
-    /// For a node whose store refuses checksums, and whether it has.
-    without_checksum: Option<(Arc<dyn ObjectStore>, AtomicBool)>,
+    place: Arc<Place>,
+    caller: Caller,
     /// `None` for a bucket.
     directory: Option<PathBuf>,
 }
@@ -66,23 +69,13 @@ impl Objects {
                 let files = LocalFileSystem::new_with_prefix(root).map_err(|error| error.to_string())?;
                 // Commands create private directories, which must keep their mode.
                 let files = Arc::new(files.with_fsync(true).with_automatic_cleanup(caller == Caller::Node));
-                Ok(Self {
-                    clients: Arc::new(Clients::of_directory(files)),
-                    without_checksum: None,
-                    directory: Some(root.clone()),
-                })
+                let place = Place::Only(Arc::new(Clients::of_directory(files)));
+                Ok(Self { place: Arc::new(place), caller, directory: Some(root.clone()) })
             }
             Location::Bucket { provider, name, prefix } => {
-                let given = Bucket::from_env(*provider, name, prefix, caller)?;
-                // A bucket with Object Lock refuses uploads without a checksum.
-                let bucket = given.with_default("checksum_algorithm", "sha256");
-                let may_omit =
-                    (caller, *provider, given.setting("checksum_algorithm")) == (Caller::Node, Provider::S3, None);
-                Ok(Self {
-                    clients: Arc::new(Clients::of_bucket(&bucket, caller)?),
-                    without_checksum: may_omit.then(|| given.build()).transpose()?.map(|it| (it, false.into())),
-                    directory: None,
-                })
+                let place =
+                    Place::of_bucket(&Bucket::from_env(*provider, name, prefix, caller)?, name, prefix, caller)?;
+                Ok(Self { place: Arc::new(place), caller, directory: None })
             }
         }
     }
@@ -90,8 +83,15 @@ impl Objects {
     /// An empty store in memory, for simulations.
     #[must_use]
     pub fn in_memory() -> Self {
-        let clients = Arc::new(Clients::of_directory(Arc::new(InMemory::new())));
-        Self { clients, without_checksum: None, directory: None }
+        let place = Place::Only(Arc::new(Clients::of_directory(Arc::new(InMemory::new()))));
+        Self { place: Arc::new(place), caller: Caller::Command, directory: None }
+    }
+
+    /// While `has_older_users` is true, an empty location gets the place in which versions before 0.4.0 look.
+    pub fn share_with_older(&self, has_older_users: Box<dyn Fn() -> bool + Send + Sync>) {
+        if let Place::Either(choice) = &*self.place {
+            choice.has_older_users.get_or_init(|| has_older_users);
+        }
     }
 
     /// The directory; `None` for a bucket.
@@ -101,7 +101,9 @@ impl Objects {
 
     /// Begins to read an object; `None` if it doesn't exist.
     pub async fn get(&self, name: &str) -> Result<Option<GetResult>> {
-        unless_missing(self.clients.send(|client| async move { client.get(&Path::from(name)).await }).await)
+        unless_missing(
+            self.place.clients(false).await?.send(|client| async move { client.get(&Path::from(name)).await }).await,
+        )
     }
 
     /// Reads a whole object; `None` if it doesn't exist.
@@ -113,32 +115,39 @@ impl Objects {
     /// Reads a part of an object; `None` if it doesn't exist.
     pub async fn read_range(&self, name: &str, Range { start, end }: Range<u64>) -> Result<Option<Bytes>> {
         unless_missing(
-            self.clients.send(|client| async move { client.get_range(&Path::from(name), start..end).await }).await,
+            self.place
+                .clients(false)
+                .await?
+                .send(|client| async move { client.get_range(&Path::from(name), start..end).await })
+                .await,
         )
     }
 
     /// Lists the objects under a directory, at any depth.
     pub fn list(&self, directory: &str) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (clients, directory) = (Arc::clone(&self.clients), Path::from(directory));
+        let (place, directory) = (Arc::clone(&self.place), Path::from(directory));
         let first_page = async move {
             let begin = |client: Arc<dyn ObjectStore>| {
                 let mut all = client.list(Some(&directory)).fuse();
                 async move { all.try_next().await.map(|first| stream::iter(first.map(Ok)).chain(all).boxed()) }
             };
-            clients.send(begin).await
+            place.clients(false).await?.send(begin).await
         };
         stream::once(first_page).try_flatten().boxed()
     }
 
     /// Deletes an object, if it exists.
     pub async fn delete(&self, name: &str) -> Result<()> {
-        unless_missing(self.clients.send(|client| async move { client.delete(&Path::from(name)).await }).await)
-            .map(drop)
+        unless_missing(
+            self.place.clients(false).await?.send(|client| async move { client.delete(&Path::from(name)).await }).await,
+        )
+        .map(drop)
     }
 
     /// Creates or replaces an object.
     pub async fn put(&self, name: &str, content: Bytes) -> Result<()> {
-        let Some((plain, is_needed)) = &self.without_checksum else {
+        let clients = self.place.clients(true).await?;
+        let Some((plain, is_needed)) = &clients.without_checksum else {
             return self.upload(name, &content, &PutMode::Overwrite).await;
         };
         let first = match is_needed.load(Ordering::Relaxed) {
@@ -153,11 +162,11 @@ impl Objects {
         stored.map(drop).map_err(|error| first.unwrap_or(error))
     }
 
-    /// Creates an object, unless it exists.
+    /// Creates an object, unless it exists. Fails with [`Error::NotSupported`] in a store without conditional writes.
     pub async fn create(&self, name: &str, content: Bytes) -> Result<()> {
         let mut retries = 1..CONFLICT_ATTEMPTS;
         loop {
-            match self.upload(name, &content, &PutMode::Create).await {
+            match self.upload_if(name, &content, &PutMode::Create).await {
                 // S3 gives the same answer while another write is under way, which may yet fail.
                 Err(error) if is_conflict(&error) && self.get(name).await?.is_some() => return Ok(()),
                 Err(error) if is_conflict(&error) && retries.next().is_some() => {
@@ -189,12 +198,7 @@ impl Objects {
             let is_update = matches!(mode, PutMode::Update(_));
             let is_refusal =
                 |error: &Error| is_update && (matches!(error, Error::Precondition { .. }) || is_unsupported(error));
-            // The library would retry the status 501 for minutes.
-            let stored = match put(&*self.clients.without_retries, name, &content, &mode).await {
-                Err(error) if !is_refusal(&error) && !is_conflict(&error) => self.upload(name, &content, &mode).await,
-                stored => stored,
-            };
-            match stored {
+            match self.upload_if(name, &content, &mode).await {
                 Err(error) if is_refusal(&error) && retries.next().is_some() => refused = Some(mode),
                 Err(error) if is_conflict(&error) && retries.next().is_some() => {
                     tokio::time::sleep(CONFLICT_PAUSE).await
@@ -222,12 +226,32 @@ impl Objects {
         Ok(locking.await?)
     }
 
+    /// Uploads with a condition. The first attempt has no retries: the library would retry the status 501 for minutes.
+    async fn upload_if(&self, name: &str, content: &Bytes, mode: &PutMode) -> Result<()> {
+        let is_update = matches!(mode, PutMode::Update(_));
+        match put(&*self.place.clients(true).await?.without_retries, name, content, mode).await {
+            Err(error) if *mode == PutMode::Create && is_not_implemented(&error) => {
+                let why = format!(
+                    "the store has no conditional writes (If-None-Match), which a ledger needs; use another store, or a \
+                     directory. It answered: {error}"
+                );
+                Err(Error::NotSupported { source: why.into() })
+            }
+            Err(error) if !(is_conflict(&error) || (is_update && is_unsupported(&error))) => {
+                self.upload(name, content, mode).await
+            }
+            stored => stored,
+        }
+    }
+
     /// The library repeats neither a conditional write that times out, nor an upload that outlasts its time for
     /// retries.
     async fn upload(&self, name: &str, content: &Bytes, mode: &PutMode) -> Result<()> {
         let is_small = content.len() <= SMALL_BYTES;
+        // A node's tasks and clients repeat an upload themselves.
+        let is_repeated = (is_small || self.caller == Caller::Node) && *mode == PutMode::Overwrite;
         let request = |client: Arc<dyn ObjectStore>| async move {
-            let mut retries = 1..if is_small && *mode == PutMode::Overwrite { 1 } else { UPLOAD_ATTEMPTS };
+            let mut retries = 1..if is_repeated { 1 } else { UPLOAD_ATTEMPTS };
             loop {
                 match put(&*client, name, content, mode).await {
                     Err(error) if is_timeout(&error) && retries.next().is_some() => {}
@@ -235,7 +259,8 @@ impl Objects {
                 }
             }
         };
-        if is_small { self.clients.send(request).await } else { request(Arc::clone(&self.clients.plain)).await }
+        let clients = self.place.clients(true).await?;
+        if is_small { clients.send(request).await } else { request(Arc::clone(&clients.plain)).await }
     }
 }
 
@@ -252,6 +277,12 @@ fn unless_missing<T>(result: Result<T>) -> Result<Option<T>> {
 
 fn is_conflict(error: &Error) -> bool {
     matches!(error, Error::AlreadyExists { .. } | Error::Precondition { .. })
+}
+
+/// OSS answers with the code `NotImplemented`, and the status 400 or 501.
+fn is_not_implemented(error: &Error) -> bool {
+    let text = error.to_string();
+    text.contains("501 Not Implemented") || text.contains("NotImplemented")
 }
 
 /// Whether the store may lack a feature of the request. The library has the status only in its text.

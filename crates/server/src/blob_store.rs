@@ -18,7 +18,8 @@ use quorate_objects::{Caller, Location, ObjectMeta, Objects};
 use self::tier_directory::TierDirectory;
 use crate::config::{BlobsConfig, TierConfig};
 
-/// The longest wait for a write, a read, a deletion, or the next entry of a listing. A network file system may hang.
+/// The longest wait for a deletion, for the next entry of a listing, and for any use of a directory. A network file
+/// system may hang.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -32,6 +33,7 @@ fn open_store(section: &str, location: &Location) -> Result<ObjectBlobStore, Str
             Err(format!("{section}.store: there is no directory {}", root.display()))
         }
         _ => {
+            quorate_objects::notify_with(|text| tracing::warn!("{text}"));
             Objects::open(location, Caller::Node).map(ObjectBlobStore).map_err(|why| format!("{section}.store: {why}"))
         }
     }
@@ -72,17 +74,28 @@ async fn timed<T>(operation: impl Future<Output = quorate_objects::Result<T>>) -
     tokio::time::timeout(TIMEOUT, operation).await?.map_err(io::Error::other)
 }
 
+impl ObjectBlobStore {
+    /// Limits the time of a transfer in a directory. A bucket's client ends one when the store is silent.
+    async fn transfer<T>(&self, operation: impl Future<Output = quorate_objects::Result<T>>) -> io::Result<T> {
+        if self.0.directory().is_some() { timed(operation).await } else { operation.await.map_err(io::Error::other) }
+    }
+}
+
 impl BlobStore for ObjectBlobStore {
+    fn share_with_older(&self, has_older_nodes: Box<dyn Fn() -> bool + Send + Sync>) {
+        self.0.share_with_older(has_older_nodes);
+    }
+
     fn put<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, io::Result<()>> {
-        timed(self.0.put(name, content)).boxed()
+        self.transfer(self.0.put(name, content)).boxed()
     }
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Option<Bytes>>> {
-        timed(self.0.read(name)).boxed()
+        self.transfer(self.0.read(name)).boxed()
     }
 
     fn get_range<'a>(&'a self, name: &'a str, range: Range<u64>) -> BoxFuture<'a, io::Result<Option<Bytes>>> {
-        timed(self.0.read_range(name, range)).boxed()
+        self.transfer(self.0.read_range(name, range)).boxed()
     }
 
     fn list<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, io::Result<Vec<StoredObject>>> {

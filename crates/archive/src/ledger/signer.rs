@@ -63,6 +63,7 @@ pub fn is_transient(error: &Error) -> bool {
     let lasting = [Reason::TopicNotFound, Reason::PermissionDenied, Reason::Unauthenticated];
     match error {
         Error::Cluster(error) => !lasting.into_iter().any(|reason| error.is(reason)),
+        Error::Store(quorate_objects::Error::NotSupported { .. }) => false,
         other => matches!(other, Error::Store(_) | Error::Source(_)),
     }
 }

@@ -141,6 +141,11 @@ pub(super) async fn start(
         metadata_lacks_quorum: AtomicBool::new(false),
         draining: draining.clone(),
     });
+    for store in config.blobs.iter().map(|it| &it.store).chain(config.tier.iter().map(|it| &it.store)) {
+        let maps = cluster.map.watch();
+        store
+            .share_with_older(Box::new(move || maps.borrow().writable_level() < quorate_model::level::LOCATIONS_LEVEL));
+    }
     let broker = Arc::new(Broker::new(&cluster, storage.clone(), &config, runtimes.requests.clone()));
     let readiness = Readiness::new(draining.clone());
     let tasks = cluster.background.on(&runtimes.consensus);

@@ -58,11 +58,16 @@ pub struct TierLimits {
     pub uploads: usize,
     /// Their common rate; 0 pauses them.
     pub upload_bytes_per_second: u64,
+    /// What the checks of objects that are chosen at random may download.
+    pub check_bytes_per_day: u64,
 }
 
 /// Named objects that all nodes share. Names are paths with `/`. Once an operation has returned, every node must see
 /// its effect. Every operation must end within a limited time.
 pub trait BlobStore: Debug + Send + Sync {
+    /// Tells the store how to learn whether nodes of an earlier version may use it. They may look in another place.
+    fn share_with_older(&self, _has_older_nodes: Box<dyn Fn() -> bool + Send + Sync>) {}
+
     /// Creates or replaces an object, atomically and durably.
     fn put<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, io::Result<()>>;
 

@@ -1,0 +1,178 @@
+//! [`Place`]: where the objects of a location are.
+//!
+//! Versions before 0.4.0 percent-encoded the prefix, and took an endpoint that is addressed by host name for the
+//! bucket's own. A location that holds objects there stays there. The first request finds out.
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+
+use futures::{StreamExt, TryStreamExt};
+use object_store::path::Path;
+use object_store::{Error, ObjectMeta, ObjectStore, Result};
+use tokio::sync::OnceCell;
+
+use crate::Caller;
+use crate::bucket::Bucket;
+use crate::clients::Clients;
+
+/// Keeps the earlier place from becoming empty, so that a node that restarts chooses the same as the others.
+const MARKER: &str = "quorate-location";
+
+/// The statuses by which a store says that a place isn't the caller's. The library has them only in its text.
+const REFUSALS: [&str; 4] = ["400 Bad Request", "403 Forbidden", "404 Not Found", "405 Method Not Allowed"];
+
+/// A place with more objects of other programs is taken to hold Quorate's too.
+const LISTED_MAX: usize = 10_000;
+
+static NOTIFY: OnceLock<fn(&str)> = OnceLock::new();
+
+/// Sets how this process tells its user that a location keeps an earlier place. Only the first call has an effect.
+pub fn notify_with(notify: fn(&str)) {
+    NOTIFY.get_or_init(|| notify);
+}
+
+#[derive(Debug)]
+pub(crate) enum Place {
+    Only(Arc<Clients>),
+    Either(Box<Choice>),
+}
+
+pub(crate) struct Choice {
+    earlier: Arc<Clients>,
+    corrected: Arc<Clients>,
+    chosen: OnceCell<Arc<Clients>>,
+    caller: Caller,
+    /// The location, and how its earlier place differs.
+    names: (String, String),
+    has_same_bucket: bool,
+    /// Whether nodes of an earlier version may use the location too.
+    pub(crate) has_older_users: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+}
+
+/// Why a request has chosen no place.
+enum Undecided {
+    /// It uses this one, and the next request looks again.
+    Uses(Arc<Clients>),
+    Failed(Error),
+}
+
+impl From<Error> for Undecided {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// What a listing finds of Quorate's in a place.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Content {
+    Objects,
+    Nothing,
+    Refused,
+}
+
+impl Place {
+    pub(crate) fn of_bucket(given: &Bucket<'_>, name: &str, prefix: &str, caller: Caller) -> Result<Self, String> {
+        let earlier = Arc::new(Clients::of_bucket(given, caller)?);
+        let Some(corrected) = given.corrected(prefix) else { return Ok(Self::Only(earlier)) };
+        Ok(Self::Either(Box::new(Choice {
+            earlier,
+            corrected: Arc::new(Clients::of_bucket(&corrected, caller)?),
+            chosen: OnceCell::new(),
+            caller,
+            names: (format!("{name}/{prefix}"), given.difference(&corrected)),
+            has_same_bucket: given.has_same_bucket(&corrected),
+            has_older_users: OnceLock::new(),
+        })))
+    }
+
+    pub(crate) async fn clients(&self, writes: bool) -> Result<Arc<Clients>> {
+        let choice = match self {
+            Self::Only(clients) => return Ok(Arc::clone(clients)),
+            Self::Either(choice) => choice,
+        };
+        match choice.chosen.get_or_try_init(|| Box::pin(choice.choose(writes))).await {
+            Ok(chosen) => Ok(Arc::clone(chosen)),
+            Err(Undecided::Uses(clients)) => Ok(clients),
+            Err(Undecided::Failed(error)) => Err(error),
+        }
+    }
+}
+
+impl Choice {
+    async fn choose(&self, writes: bool) -> Result<Arc<Clients>, Undecided> {
+        let earlier = match self.earlier.send(has_own_objects).await {
+            Ok(true) => Content::Objects,
+            Ok(false) => Content::Nothing,
+            Err(error) if REFUSALS.iter().any(|status| error.to_string().contains(status)) => Content::Refused,
+            Err(error) => return Err(error.into()),
+        };
+        // If the endpoint answers like a bucket, the corrected host may not exist.
+        let is_in_doubt = earlier == Content::Objects || (earlier == Content::Nothing && !self.has_same_bucket);
+        let corrected = match is_in_doubt {
+            true => has_own_objects(Arc::clone(&self.corrected.without_retries)).await,
+            false => self.corrected.send(has_own_objects).await,
+        };
+        let is_shared = self.has_same_bucket && self.has_older_users.get().is_some_and(|has_older| has_older());
+        match (earlier, corrected) {
+            (Content::Objects, corrected) => self.keep_earlier(writes, corrected.unwrap_or(false)).await,
+            (Content::Nothing, Ok(false)) if is_shared && writes => self.keep_earlier(writes, false).await,
+            // An older node may yet write to the earlier place.
+            (Content::Nothing, Ok(false)) if is_shared => Err(Undecided::Uses(Arc::clone(&self.corrected))),
+            (_, Ok(_)) => Ok(Arc::clone(&self.corrected)),
+            (_, Err(error)) if is_in_doubt => {
+                let why = format!(
+                    "the endpoint answers like a bucket, but that of {} can't be reached in front of it. Give the \
+                     endpoint without a bucket's name, or name the same bucket in both. The cause: {error}",
+                    self.names.0
+                );
+                Err(Error::NotSupported { source: why.into() }.into())
+            }
+            // Wrong credentials make both places refuse, and must not choose one.
+            (_, Err(error)) => Err(error.into()),
+        }
+    }
+
+    async fn keep_earlier(&self, writes: bool, hides_objects: bool) -> Result<Arc<Clients>, Undecided> {
+        if self.caller == Caller::Node {
+            match self.earlier.put_marker(&Path::from(MARKER)).await {
+                // A salvage may have only the right to read.
+                Ok(()) | Err(Error::PermissionDenied { .. }) => {}
+                Err(error) if writes => return Err(error.into()),
+                Err(_) => return Err(Undecided::Uses(Arc::clone(&self.earlier))),
+            }
+        }
+        let (location, difference) = &self.names;
+        let hidden = if hides_objects { "; the objects at the named place are NOT used" } else { "" };
+        let notice = format!("{location} stays where versions before 0.4.0 have it: {difference}{hidden}");
+        NOTIFY.get().into_iter().for_each(|notify| notify(&notice));
+        Ok(Arc::clone(&self.earlier))
+    }
+}
+
+async fn has_own_objects(client: Arc<dyn ObjectStore>) -> Result<bool> {
+    let is_own = |(number, listed): (usize, Result<ObjectMeta>)| {
+        Ok(is_own_name(listed?.location.as_ref()) || number >= LISTED_MAX)
+    };
+    client.list(None).enumerate().map(is_own).try_any(std::future::ready).await
+}
+
+/// Whether a name has the form of an object of a backup, a ledger, the blobs or the tier.
+fn is_own_name(name: &str) -> bool {
+    let is_hex = |text: &str, digits| text.len() >= digits && text.bytes().all(|digit| digit.is_ascii_hexdigit());
+    match Vec::from_iter(name.split('/'))[..] {
+        [MARKER] => true,
+        [_, _, ..] if name.rsplit_once('.').is_some_and(|(_, hash)| is_hex(hash, 64)) => true,
+        ["tier", cluster, _, ..] if is_hex(cluster, 8) => true,
+        [cluster, "files" | "markers" | "references" | "sha256" | "topics", _, ..] if is_hex(cluster, 8) => true,
+        [_, partition, _, ..] => {
+            partition.parse::<u32>().is_ok() && (name.ends_with("/checkpoint") || name.contains("/tile/"))
+        }
+        _ => false,
+    }
+}
+
+impl fmt::Debug for Choice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Choice").field("names", &self.names).finish_non_exhaustive()
+    }
+}
