@@ -241,6 +241,11 @@ impl RaftGroups {
         })
     }
 
+    /// Creates a group that wasn't opened as new, with the voters that it was opened with.
+    pub fn create(&self, group: RaftGroup, voters: Vec<quorate_model::Replica>) {
+        self.inner.runtime.spawn(crate::initialization::create(group, voters, self.inner.config.detection));
+    }
+
     /// The open replica of a group.
     #[must_use]
     pub fn get(&self, group: GroupId) -> Option<RaftGroup> {

@@ -21,7 +21,13 @@ use crate::types::{Entry, Member, Membership};
 pub(crate) async fn run(group: RaftGroup, spec: GroupSpec, detection: DetectionSettings) {
     let Some(rank) = initial_rank(&spec) else { return };
     sleep(initialize_delay(detection, rank)).await;
-    Box::pin(group.create(&spec.placement)).await;
+    create(group, spec.placement, detection).await;
+}
+
+/// Creates the group, also if this replica has already voted. Returns when it has an entry, or restarts to get one.
+pub(crate) async fn create(group: RaftGroup, voters: Vec<Replica>, detection: DetectionSettings) {
+    group.allow_initializing();
+    Box::pin(group.create(&voters)).await;
     while lacks_first_entry(&group) && group.stop_reason().is_none() {
         sleep(initialize_delay(detection, 1)).await;
         if lacks_first_entry(&group) && !group.has_reachable_leader() {
@@ -34,7 +40,7 @@ pub(crate) async fn run(group: RaftGroup, spec: GroupSpec, detection: DetectionS
 
 /// Appends the first entry to the log of an initial voter that has only voted. Its core must be stopped.
 pub(crate) fn add_first_entry(group: &RaftGroup, spec: &GroupSpec) {
-    if initial_rank(spec).is_some() && lacks_first_entry(group) {
+    if (initial_rank(spec).is_some() || group.may_initialize()) && lacks_first_entry(group) {
         let log_id = codec::entry_id_to_log_id(EntryId { term: 0, index: 0 });
         let payload = EntryPayload::Membership(Membership::from(members(&spec.placement)));
         group.running().log.append(vec![codec::entry_to_stored(Entry { log_id, payload })], Completion::None);

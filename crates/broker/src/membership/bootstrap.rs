@@ -29,10 +29,14 @@ pub(crate) async fn agree(cluster: Arc<Cluster>, metadata: RaftGroup, initial_vo
     let mut pause = PAUSE_MIN;
     while !unconfirmed.is_empty() {
         // Another initial voter has bootstrapped the group, and is replicating its log here.
-        if metadata.leadership().leader.is_some() || cluster.map.current().version > 0 {
+        if metadata.has_entries() || cluster.map.current().version > 0 {
             return;
         }
-        for node in unconfirmed.clone() {
+        // A candidate that has only the first entry knows no cluster, and may have died since.
+        let candidate = initial_voters.iter().find(|voter| Some(voter.id) == metadata.first_candidate());
+        unconfirmed.retain(|node| candidate.is_none_or(|it| it.node != *node));
+        let is_led = metadata.leadership().leader.is_some_and(|leader| cluster.is_up(leader.node));
+        for node in unconfirmed.clone().into_iter().filter(|_| !is_led) {
             let Ok(Some(version)) = timeout(PEER_CALL_TIMEOUT, map_version(&cluster, node)).await else { continue };
             if version > 0 {
                 warn!(%node, "the cluster exists already, and this node's data directory is empty");
@@ -46,7 +50,7 @@ pub(crate) async fn agree(cluster: Arc<Cluster>, metadata: RaftGroup, initial_vo
         }
     }
     info!("all founders are there: founding the cluster");
-    metadata.create(&initial_voters).await;
+    cluster.router.groups().create(metadata, initial_voters);
 }
 
 /// The version of the cluster map that another node has; 0: it knows of no cluster.

@@ -224,3 +224,28 @@ async fn a_new_group_elects_a_leader_if_its_first_candidate_fails_after_the_vote
     let members = |voter: &RaftGroup| voter.raft().metrics().borrow_watched().membership_config.clone();
     cluster.until("all have equal members", |_| voters.iter().all(|it| members(it) == members(&voters[0]))).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_that_is_created_after_its_votes_elects_a_leader() {
+    let mut cluster = Cluster::start().await;
+    cluster.kill(1);
+    let replica = |node| Replica { id: ReplicaId::new(80_000 + node), node: NodeId::new(node) };
+    let mut voters = Vec::new();
+    for node in [2, 3] {
+        let (groups, placement) = (&cluster.nodes[&node].groups, NODES.map(replica).to_vec());
+        let spec = GroupSpec {
+            group: GroupId::new(2),
+            replica: replica(node).id,
+            placement,
+            is_new: false,
+            ..cluster.spec(node)
+        };
+        let voter = groups.open(spec.clone()).await.unwrap();
+        let first_entry = codec::entry_id_to_log_id(EntryId { term: 0, index: 0 });
+        let request = VoteRequest::new(Vote::new(1, replica(1).id.get()), Some(first_entry));
+        assert!(voter.raft().vote(request).await.unwrap().vote_granted);
+        groups.create(voter.clone(), spec.placement);
+        voters.push(voter);
+    }
+    cluster.until("a voter leads", |_| voters.iter().any(|voter| voter.leadership().is_self)).await;
+}

@@ -59,12 +59,17 @@ pub(super) struct Voting {
     awaited: Mutex<Option<(ReplicaId, u64, Instant)>>,
     /// Held while a leader's request to take over is handled.
     taking_over: tokio::sync::Mutex<()>,
+    /// A candidate whose log had only the first entry.
+    first_candidate: Mutex<Option<ReplicaId>>,
+    /// Whether this replica may write the first entry, although it wasn't opened as new.
+    may_initialize: AtomicBool,
 }
 
 impl Voting {
     pub(super) fn new(restore: Option<Arc<Restore>>) -> Self {
-        let (restored_term, has_seen_commit, awaited, taking_over) = Default::default();
-        Self { restore, restored_term, has_seen_commit, awaited, taking_over }
+        let (restored_term, has_seen_commit, awaited, taking_over, first_candidate, may_initialize) =
+            Default::default();
+        Self { restore, restored_term, has_seen_commit, awaited, taking_over, first_candidate, may_initialize }
     }
 
     fn awaited(&self) -> MutexGuard<'_, Option<(ReplicaId, u64, Instant)>> {
@@ -78,6 +83,33 @@ impl Voting {
 }
 
 impl RaftGroup {
+    /// Records the end of a candidate's log.
+    pub(crate) fn note_candidate(&self, candidate: ReplicaId, last: Option<EntryId>) {
+        if last.is_some_and(|last| last.index == 0) {
+            *self.inner.voting.first_candidate.lock() = Some(candidate);
+        }
+    }
+
+    /// A replica that has created the group and has asked for this one's vote, before any leader had written to it.
+    #[must_use]
+    pub fn first_candidate(&self) -> Option<ReplicaId> {
+        *self.inner.voting.first_candidate.lock()
+    }
+
+    /// Whether this replica's log has an entry.
+    #[must_use]
+    pub fn has_entries(&self) -> bool {
+        self.running().log.bounds().last.is_some()
+    }
+
+    pub(crate) fn allow_initializing(&self) {
+        self.inner.voting.may_initialize.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn may_initialize(&self) -> bool {
+        self.inner.voting.may_initialize.load(Ordering::Acquire)
+    }
+
     /// After a restore: stops following the stored leader, whose own data may be from before it led.
     pub(crate) async fn forget_restored_leader(&self) {
         if self.inner.voting.restore.is_some()
@@ -134,8 +166,8 @@ impl RaftGroup {
         Ok(handled.err().map(|error| error.to_string()).unwrap_or_default())
     }
 
-    /// At a shutdown: waits for the end of an election that a transfer to this replica has begun. If the replica stopped
-    /// meanwhile, the term would have no leader, and what [`BeforeTransfer`](crate::BeforeTransfer) has sent would be lost.
+    /// At a shutdown: waits for the end of an election that a transfer to this replica has begun. Otherwise its term
+    /// would have no leader, and what [`BeforeTransfer`](crate::BeforeTransfer) has sent would be lost.
     pub(crate) async fn finish_taking_over(&self) {
         let finishing = async {
             drop(self.inner.voting.taking_over.lock().await);

@@ -48,6 +48,7 @@ pub(super) async fn answer(group: &RaftGroup, request: Body) -> Body {
     let (candidate, last) =
         (ReplicaId::new(voted_for), vote.last_log_id.map(|id| EntryId { term: id.term, index: id.index }));
     group.on_vote_request(candidate, term).await;
+    group.note_candidate(candidate, last);
     if vote.leadership_transfer {
         // Also before the vote is stored: this replica then knows no leader, and would campaign.
         group.await_candidate(candidate, term);
