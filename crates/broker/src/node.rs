@@ -35,7 +35,7 @@ pub use crate::failure::NodeFailure;
 
 pub use crate::access::tokens::JwtKeysError;
 pub use crate::membership::join::JoinError;
-pub use crate::net::tls::CertificateError;
+pub use crate::net::tls::{CertificateError, reload_certificates};
 
 /// Where a node's work runs. Clients and consensus are kept apart, so that a burst of requests can't delay a
 /// heartbeat; in simulation all are the same.

@@ -1,15 +1,60 @@
-//! Requests to stop: Ctrl-C, and the SIGTERM of supervisors.
+//! Requests to stop: Ctrl-C, the SIGTERM of supervisors, and the SIGHUP of a terminal that closes. Each is reported.
 
 use std::io;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Resolves on SIGINT or SIGTERM. From this call on, these signals no longer terminate the process.
+use crate::terminal::notice;
+
+/// Resolves on SIGINT or SIGTERM. From this call on, these signals no longer terminate the process. SIGHUP still does.
 pub(crate) fn requested() -> io::Result<impl Future<Output = ()>> {
+    let (stopped, mut hangup) = (requested_despite_hangup()?, Hangup::unless_ignored()?);
+    Ok(async move {
+        tokio::select! {
+            () = stopped => {}
+            () = hangup.reported() => drop(signal_hook::low_level::emulate_default_handler(signal_hook::consts::SIGHUP)),
+        }
+    })
+}
+
+/// Like [`requested`], but also resolves on SIGHUP, for a command that has to clean up.
+pub(crate) fn requested_or_hung_up() -> io::Result<impl Future<Output = ()>> {
+    let (stopped, mut hangup) = (requested_despite_hangup()?, Hangup::unless_ignored()?);
+    Ok(async move {
+        tokio::select! {
+            () = stopped => {}
+            () = hangup.reported() => {}
+        }
+    })
+}
+
+/// Like [`requested`], for a command that handles SIGHUP itself.
+pub(crate) fn requested_despite_hangup() -> io::Result<impl Future<Output = ()>> {
     let (mut interrupted, mut terminated) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     Ok(async move {
         tokio::select! {
-            _ = interrupted.recv() => {}
-            _ = terminated.recv() => {}
+            _ = interrupted.recv() => notice!("stopping on SIGINT"),
+            _ = terminated.recv() => notice!("stopping on SIGTERM"),
         }
     })
+}
+
+/// `None` under `nohup`: a handler would replace its choice.
+struct Hangup(Option<Signal>);
+
+impl Hangup {
+    fn unless_ignored() -> io::Result<Self> {
+        // Without that file, the signal keeps whatever effect it has.
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+        let is_ignored = mask.is_none_or(|mask| mask >> (signal_hook::consts::SIGHUP - 1) & 1 == 1);
+        Ok(Self((!is_ignored).then(|| signal(SignalKind::hangup())).transpose()?))
+    }
+
+    async fn reported(&mut self) {
+        match &mut self.0 {
+            Some(hangup) => _ = hangup.recv().await,
+            None => std::future::pending().await,
+        }
+        notice!("stopping on SIGHUP");
+    }
 }

@@ -67,6 +67,7 @@ mod scale;
 mod schemas;
 mod sdk;
 mod secrets;
+mod signals;
 mod slow_link;
 mod stream_deletion;
 mod streams;

@@ -14,7 +14,7 @@ use crate::config::{self, Config, DataDirError};
 use crate::env::SystemEnv;
 use crate::node::{CertificateError, JwtKeysError, Node, NodeFailure, Runtimes, StartError};
 use crate::open_files::OpenFiles;
-use crate::telemetry::{self, TelemetryError};
+use crate::telemetry::{self, Telemetry, TelemetryError};
 use crate::workers::Workers;
 
 /// Why a server process failed. The caller prints the error and exits with code 1.
@@ -34,13 +34,13 @@ pub enum RunError {
     Failed(#[from] NodeFailure),
 }
 
-/// Runs a node until SIGTERM or SIGINT, then drains it; a second signal ends it at once. Blocks; must not be called
-/// from within a runtime.
+/// Runs a node until SIGTERM or SIGINT, then drains it; a second signal ends it at once. SIGHUP reloads its
+/// certificates and reopens its log. Blocks; must not be called from within a runtime.
 ///
 /// # Errors
 /// [`RunError`]: the node didn't start, or its disk failed.
 pub fn run(mut config: Config) -> Result<(), RunError> {
-    let _telemetry = telemetry::start(&config)?;
+    let telemetry = telemetry::start(&config)?;
     let logs_to_file = config.log_file.is_some();
     let files = OpenFiles::raise();
     if let Some(complaint) = files.complaint(config.limits.connections) {
@@ -59,7 +59,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         consensus: consensus.handle().clone(),
         requests: requests.handle().clone(),
     };
-    let ended = requests.handle().block_on(run_until_told(config, runtimes, files));
+    let ended = requests.handle().block_on(run_until_told(config, runtimes, files, &telemetry));
     if let Some(error) = ended.as_ref().err().filter(|_| logs_to_file) {
         error!("{error}");
     }
@@ -140,8 +140,13 @@ pub fn obstacles(config: &Config) -> Vec<(String, &'static str)> {
     config::machine::obstacles(config).into_iter().chain(ports).collect()
 }
 
-async fn run_until_told(config: Config, runtimes: Runtimes, files: OpenFiles) -> Result<(), RunError> {
-    let mut signals = Signals::new()?;
+async fn run_until_told(
+    config: Config,
+    runtimes: Runtimes,
+    files: OpenFiles,
+    telemetry: &Telemetry,
+) -> Result<(), RunError> {
+    let mut signals = Signals::new(telemetry)?;
     // Replica tail caches and dispatcher queues have separate memory budgets.
     let (memory_bytes, open_files) = (config.storage.memory_bytes, files.database());
     let storage = RocksOptions { memory_bytes, open_files, journal: config.storage.journal, ..RocksOptions::default() };
@@ -167,20 +172,31 @@ async fn run_until_told(config: Config, runtimes: Runtimes, files: OpenFiles) ->
     Ok(())
 }
 
-struct Signals {
+struct Signals<'a> {
     terminate: Signal,
     interrupt: Signal,
+    hangup: Signal,
+    telemetry: &'a Telemetry,
 }
 
-impl Signals {
-    fn new() -> io::Result<Self> {
-        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+impl<'a> Signals<'a> {
+    fn new(telemetry: &'a Telemetry) -> io::Result<Self> {
+        let (terminate, interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        Ok(Self { terminate, interrupt, hangup: signal(SignalKind::hangup())?, telemetry })
     }
 
+    /// The next signal that stops the node. Handles SIGHUP meanwhile.
     async fn next(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
+        loop {
+            tokio::select! {
+                _ = self.terminate.recv() => return "SIGTERM",
+                _ = self.interrupt.recv() => return "SIGINT",
+                Some(()) = self.hangup.recv() => {
+                    self.telemetry.reopen_log();
+                    info!(signal = "SIGHUP", "reopening the log and reloading certificates; settings need a restart");
+                    quorate_broker::node::reload_certificates();
+                }
+            }
         }
     }
 }

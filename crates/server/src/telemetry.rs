@@ -2,8 +2,10 @@
 
 mod escaping;
 
-use std::io::IsTerminal;
+use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use logroller::{LogRoller, LogRollerBuilder, Rotation, RotationSize};
 use quorate_broker::metrics::DROPPED_LINES;
@@ -70,13 +72,45 @@ fn with_split_crates(level: &str) -> String {
 pub(crate) struct Telemetry {
     _spans: Option<Exporter>,
     _lines: Option<WorkerGuard>,
+    reopens: Arc<AtomicBool>,
+}
+
+impl Telemetry {
+    /// Makes the next line go to a newly opened `log.file`, for a tool that has moved the old one.
+    pub(crate) fn reopen_log(&self) {
+        self.reopens.store(true, Ordering::Release);
+    }
+}
+
+/// The log file, which is opened again on request.
+struct Reopening {
+    settings: LogFile,
+    file: LogRoller,
+    reopens: Arc<AtomicBool>,
+}
+
+impl Write for Reopening {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if self.reopens.swap(false, Ordering::Acquire) {
+            match rotating(&self.settings) {
+                Ok(file) => self.file = file,
+                Err(error) => tracing::warn!(%error, "the log stays in the file that is open"),
+            }
+        }
+        self.file.write(line)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
 }
 
 /// Sets up logs and traces as configured. Must be called outside a runtime.
 pub(crate) fn start(config: &Config) -> Result<Telemetry, TelemetryError> {
-    let mut lines = None;
+    let (mut lines, reopens) = (None, Arc::default());
     if let Some(file) = &config.log_file {
-        let (writer, guard) = NonBlockingBuilder::default().buffered_lines_limit(WAITING_LINES).finish(rotating(file)?);
+        let file = Reopening { file: rotating(file)?, settings: file.clone(), reopens: Arc::clone(&reopens) };
+        let (writer, guard) = NonBlockingBuilder::default().buffered_lines_limit(WAITING_LINES).finish(file);
         DROPPED_LINES.get_or_init(|| writer.error_counter());
         write_to(BoxMakeWriter::new(writer), false, &config.log)?;
         lines = Some(guard);
@@ -85,7 +119,7 @@ pub(crate) fn start(config: &Config) -> Result<Telemetry, TelemetryError> {
     }
     let instance = config.node.client_address.as_ref().unwrap_or(&config.listen.client);
     let spans = config.tracing_endpoint.as_ref().map(|endpoint| Exporter::start(endpoint, instance)).transpose();
-    Ok(Telemetry { _spans: spans.map_err(|error| TelemetryError::Tracing(error.to_string()))?, _lines: lines })
+    Ok(Telemetry { _spans: spans.map_err(|error| TelemetryError::Tracing(error.to_string()))?, _lines: lines, reopens })
 }
 
 fn rotating(LogFile { file, file_bytes, files }: &LogFile) -> Result<LogRoller, TelemetryError> {
@@ -102,8 +136,8 @@ fn rotating(LogFile { file, file_bytes, files }: &LogFile) -> Result<LogRoller, 
 /// # Errors
 /// [`TelemetryError::Level`].
 pub fn install(config: &LogConfig) -> Result<(), TelemetryError> {
-    let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    write_to(BoxMakeWriter::new(std::io::stderr), colours, config)
+    let colours = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+    write_to(BoxMakeWriter::new(io::stderr), colours, config)
 }
 
 fn write_to(writer: BoxMakeWriter, colours: bool, config: &LogConfig) -> Result<(), TelemetryError> {

@@ -25,8 +25,8 @@ use self::clients::ClientAuthorities;
 use self::read_ahead::ReadAhead;
 use crate::settings::Settings;
 
-pub use self::certificate::CertificateError;
 pub(crate) use self::certificate::{Certificate, provider};
+pub use self::certificate::{CertificateError, reload_certificates};
 
 /// The first byte of a TLS handshake. HTTP/2 begins with a `P`.
 const HANDSHAKE: u8 = 0x16;

@@ -2,11 +2,12 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use parking_lot::RwLock;
 use quorate_model::pem;
+use tokio::sync::watch;
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
 use tokio_rustls::rustls::pki_types::pem::{Error as PemError, PemObject};
@@ -20,6 +21,13 @@ use crate::settings::{Settings, TlsFiles};
 
 /// How often the files are polled for changes. A file watcher would miss the symlink swaps that Kubernetes uses.
 const RELOAD_PERIOD: Duration = Duration::from_secs(5);
+
+static RELOAD_REQUESTS: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
+
+/// Makes the nodes of this process read their certificates and authorities now, instead of at the next poll.
+pub fn reload_certificates() {
+    RELOAD_REQUESTS.send_replace(());
+}
 
 const CERTIFICATE: &str = "tls.certificate_file";
 const KEY: &str = "tls.key_file";
@@ -152,7 +160,7 @@ pub(super) async fn follow_files(
     changed: &str,
     reload: impl Fn() -> Result<bool, CertificateError> + Clone + Send + 'static,
 ) {
-    let (mut found, mut reported) = (None, None);
+    let (mut found, mut reported, mut requests) = (None, None, RELOAD_REQUESTS.subscribe());
     loop {
         // File reads can block on a network file system.
         let problem = match tokio::task::spawn_blocking(reload.clone()).await {
@@ -170,7 +178,7 @@ pub(super) async fn follow_files(
             reported.clone_from(&problem);
         }
         found = problem;
-        tokio::time::sleep(RELOAD_PERIOD).await;
+        let _ = tokio::time::timeout(RELOAD_PERIOD, requests.changed()).await;
     }
 }
 

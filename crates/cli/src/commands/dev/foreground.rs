@@ -1,4 +1,5 @@
-//! `quorate dev` in the foreground: starts the cluster, shows an example, and watches the nodes until Ctrl-C.
+//! `quorate dev` in the foreground: starts the cluster, shows an example, and watches the nodes until Ctrl-C, or
+//! until its terminal closes.
 
 use super::{Start, demo, end, end_keeping_directory, overview, serve, tour};
 use crate::commands::apply::Resources;
@@ -17,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(start: &Start, output: Output) -> Result<(), Failure> {
     let resources = start.resources()?;
-    let stopped = stop::requested()?;
+    let stopped = stop::requested_or_hung_up()?;
     let mut cluster = {
         let _lock = DevLock::take()?;
         start.begin()?

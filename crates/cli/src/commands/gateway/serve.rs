@@ -5,12 +5,15 @@ use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::stop;
+use crate::terminal::notice;
+use parking_lot::Mutex;
 use quorate_client::{ClientError, Reason};
 use quorate_server::env::accepting;
 use quorate_server::{Config, Upstream, serve_gateway};
 use serde_json::json;
 use std::sync::Arc;
 use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 impl Gateway {
@@ -22,9 +25,10 @@ impl Gateway {
         let unused = ["node.id=1", "node.data_dir=unused", "cluster.voters=1=127.0.0.1:50052"].map(String::from);
         let config = Config::load(None, [], &[&unused, &self.set[..]].concat())
             .map_err(|error| Failure::usage(error.to_string()))?;
-        let proxy = connect.proxy()?;
+        let current = Arc::new(Mutex::new(connect.proxy()?));
+        let proxies = Arc::clone(&current);
         let upstream: Upstream = Arc::new(move |request, is_stream| {
-            let proxy = proxy.clone();
+            let proxy = proxies.lock().clone();
             let failed = |error: ClientError| {
                 (Reason::parse(error.reason()).unwrap_or(Reason::Internal), error.message().to_owned())
             };
@@ -35,11 +39,24 @@ impl Gateway {
         });
         let socket = TcpListener::bind(&self.listen).await.and_then(accepting);
         let socket = socket.map_err(|error| Failure::new(format!("--listen {}: {error}", self.listen)))?;
-        let (stopped, draining) = (stop::requested()?, CancellationToken::new());
+        let (stopped, draining) = (stop::requested_despite_hangup()?, CancellationToken::new());
+        let mut hangup = signal(SignalKind::hangup())?;
         let address = &socket.local_address;
         output.result(&json!({ "address": address }), || format!("listening at http://{address}/"))?;
         let stopping = async {
-            stopped.await;
+            let reloading = async {
+                while hangup.recv().await.is_some() {
+                    // Requests in flight keep the earlier connections.
+                    match connect.proxy().map(|proxy| *current.lock() = proxy) {
+                        Ok(()) => notice!("SIGHUP: reloaded the certificates for the nodes"),
+                        Err(failure) => notice!("SIGHUP: the earlier certificates stay in use: {failure}"),
+                    }
+                }
+            };
+            tokio::select! {
+                () = stopped => {}
+                () = reloading => {}
+            }
             draining.cancel();
             Ok(())
         };
