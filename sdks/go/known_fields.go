@@ -17,9 +17,16 @@ import (
 // checkSettings refuses a request with a setting that the call's node doesn't know. The node would ignore the field,
 // and create something else than was asked for. gRPC's reflection tells which fields a node of any release knows.
 func (c call) checkSettings(request any) *Error {
-	switch request.(type) {
+	switch put := request.(type) {
 	case *pb.CreateTopicRequest, *pb.UpdateTopicRequest, *pb.CreateSubscriptionRequest, *pb.UpdateSubscriptionRequest,
 		*pb.SetQuotaRequest:
+	case *pb.PutSchemaRequest:
+		required := &pb.PutSchemaRequest{DescriptorSet: put.GetDescriptorSet(), MessageName: put.GetMessageName()}
+		// A node that doesn't know the field checks both directions.
+		if put.GetCompatibility() != CompatibilityFull {
+			required.Compatibility = put.GetCompatibility()
+		}
+		request = required
 	default:
 		return nil
 	}

@@ -19,7 +19,8 @@ import (
 
 // olderNodes removes some fields from the nodes' reflection. That first fails with each of failures.
 func olderNodes(failures ...codes.Code) quorate.Option {
-	unknown := []string{"queue", "bytes", "max_deliveries_per_second", "weight", "pauses", "schemas", "unhandled"}
+	unknown := []string{"queue", "bytes", "max_deliveries_per_second", "weight", "pauses", "schemas", "unhandled",
+		"descriptor_set", "message_name", "compatibility"}
 	var answers atomic.Int64
 	return afterResponses(func(response any) error {
 		answer, ok := response.(*reflection.ServerReflectionResponse)
@@ -74,6 +75,15 @@ func TestASettingThatTheNodeWouldIgnoreFailsUnsent(t *testing.T) {
 	refuses("pauses", errorOf(c.UpdateSubscription(f.ctx, name, quorate.WithPauses(time.Second))))
 	refuses("weight", errorOf(c.CreateSubscription(f.ctx, name, name, quorate.WithRoute(route))))
 	refuses("schemas", errorOf(pb.NewAccessServiceClient(c.Conn()).SetQuota(f.ctx, quota)))
+	put := func(option quorate.SchemaOption) error {
+		return errorOf(c.PutSchema(f.ctx, name, quorate.SchemaProtobuf, "", option))
+	}
+	refuses("descriptor_set", put(quorate.WithDescriptorSet([]byte("set"))))
+	refuses("descriptor_set", put(quorate.WithMessageType(&pb.Schema{})))
+	refuses("message_name", put(quorate.WithMessageName("Order")))
+	refuses("compatibility", put(quorate.WithCompatibility(quorate.CompatibilityBackward)))
+	forward := quorate.WithCompatibility(quorate.CompatibilityForward)
+	refuses("compatibility", errorOf(c.CheckSchema(f.ctx, name, quorate.SchemaJSON, "{}", forward)))
 	f.equal(sent.Load(), int64(0))
 }
 
@@ -84,6 +94,29 @@ func TestDefaultsAndTheBusFallBackAtAnOlderNode(t *testing.T) {
 	f.subscribe(quorate.WithMaxDeliveriesPerSecond(0))
 	f.ok(must(bus.Open(f.ctx, f.client, f.name+"shop", "till")).Close())
 	f.equal(must(f.client.Topic(f.ctx, f.name+"shop.tasks")).Queue, false)
+}
+
+func TestFullCompatibilityWorksAtAnOlderNode(t *testing.T) {
+	f := setUp(t, olderNodes())
+	full := quorate.WithCompatibility(quorate.CompatibilityFull)
+	must(f.client.PutSchema(f.ctx, f.name, quorate.SchemaJSON, "{}", full))
+}
+
+func TestASchemaOfAnOlderNodeHasFullCompatibility(t *testing.T) {
+	f := setUp(t, afterResponses(func(response any) error {
+		switch response := response.(type) {
+		case *pb.GetSchemaResponse:
+			response.Schema.Compatibility = 0
+		case *pb.ListSchemasResponse:
+			for _, schema := range response.Schemas {
+				schema.Compatibility = 0
+			}
+		}
+		return nil
+	}))
+	must(f.client.PutSchema(f.ctx, f.name, quorate.SchemaJSON, "{}"))
+	f.equal(must(f.client.Schema(f.ctx, f.name)).Compatibility, quorate.CompatibilityFull)
+	f.equal(must(f.client.Schemas(f.ctx))[0].Compatibility, quorate.CompatibilityFull)
 }
 
 func TestWithoutReflectionNothingIsChecked(t *testing.T) {

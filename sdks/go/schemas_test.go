@@ -9,6 +9,8 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/descriptorpb"
 
 	quorate "example.com/quorate/sdks/go"
 	pb "example.com/quorate/sdks/go/quoratev1"
@@ -60,6 +62,56 @@ func TestASchemaIsRevisedEnforcedAndDeleted(t *testing.T) {
 	f.fails(errorOf(p.Publish(ctx, text("anything"))), quorate.ErrResourceUnusable)
 	f.ok(c.RemoveTopicSchema(ctx, name))
 	must(p.Publish(ctx, text("anything")))
+}
+
+func TestAProtobufSchemaImportsAFileAndNamesItsMessage(t *testing.T) {
+	f := setUp(t)
+	c, ctx, name := f.client, f.ctx, f.name
+	const definition = `syntax = "proto3"; package shop; import "customer.proto";
+		message Refund { int32 cents = 1; } message Order { Customer customer = 1; }`
+	imports := must(proto.Marshal(&descriptorpb.FileDescriptorSet{File: []*descriptorpb.FileDescriptorProto{{
+		Name: proto.String("customer.proto"), Package: proto.String("shop"), Syntax: proto.String("proto3"),
+		MessageType: []*descriptorpb.DescriptorProto{{Name: proto.String("Customer")}},
+	}}}))
+	f.fails(errorOf(c.PutSchema(ctx, name, quorate.SchemaProtobuf, definition)), quorate.ErrInvalidArgument)
+	must(c.PutSchema(ctx, name, quorate.SchemaProtobuf, definition,
+		quorate.WithDescriptorSet(imports), quorate.WithMessageName("shop.Order")))
+	revision := must(c.Schema(ctx, name)).Revisions[0]
+	f.equal([]any{revision.DescriptorSet, revision.MessageName}, []any{imports, "shop.Order"})
+
+	f.topic()
+	must(c.SetTopicSchema(ctx, name, name, quorate.WithSchemaEncoding(pb.SchemaEncoding_SCHEMA_ENCODING_JSON)))
+	p := f.publisher()
+	must(p.Publish(ctx, text(`{"customer":{}}`)))
+	f.fails(errorOf(p.Publish(ctx, text(`{"customer":1}`))), quorate.ErrSchemaViolation)
+}
+
+func TestAGeneratedTypeIsASchema(t *testing.T) {
+	f := setUp(t)
+	c, ctx, name, option := f.client, f.ctx, f.name, quorate.WithMessageType(&pb.SchemaRevision{})
+	f.fails(errorOf(c.PutSchema(ctx, name, quorate.SchemaProtobuf, "message A {}", option)), quorate.ErrInvalidArgument)
+	noType := quorate.WithMessageType(nil)
+	f.fails(errorOf(c.PutSchema(ctx, name, quorate.SchemaProtobuf, "", noType)), quorate.ErrInvalidArgument)
+	must(c.PutSchema(ctx, name, quorate.SchemaProtobuf, "", option))
+	f.equal(must(c.CheckSchema(ctx, name, quorate.SchemaProtobuf, "", option)), false)
+
+	f.topic()
+	must(c.SetTopicSchema(ctx, name, name, quorate.WithSchemaEncoding(pb.SchemaEncoding_SCHEMA_ENCODING_JSON)))
+	p := f.publisher()
+	must(p.Publish(ctx, text(`{"createTime":"2020-01-01T00:00:00Z"}`)))
+	f.fails(errorOf(p.Publish(ctx, text(`{"createTime":true}`))), quorate.ErrSchemaViolation)
+}
+
+func TestBackwardCompatibilityLetsAnEnumGrow(t *testing.T) {
+	f := setUp(t)
+	c, ctx, name := f.client, f.ctx, f.name
+	const two, three, four = `{"enum": ["a", "b"]}`, `{"enum": ["a", "b", "c"]}`, `{"enum": ["a", "b", "c", "d"]}`
+	must(c.PutSchema(ctx, name, quorate.SchemaJSON, two))
+	f.fails(errorOf(c.PutSchema(ctx, name, quorate.SchemaJSON, three)), quorate.ErrSchemaIncompatible)
+	must(c.PutSchema(ctx, name, quorate.SchemaJSON, three, quorate.WithCompatibility(quorate.CompatibilityBackward)))
+	must(c.PutSchema(ctx, name, quorate.SchemaJSON, four))
+	f.equal(must(c.Schema(ctx, name)).Compatibility, quorate.CompatibilityBackward)
+	f.fails(errorOf(c.PutSchema(ctx, name, quorate.SchemaJSON, `{"enum": ["a"]}`)), quorate.ErrSchemaIncompatible)
 }
 
 func TestASchemaViolationFailsAlone(t *testing.T) {

@@ -127,12 +127,70 @@ func (SchemaEncoding) EnumDescriptor() ([]byte, []int) {
 	return file_quorate_v1_schema_proto_rawDescGZIP(), []int{1}
 }
 
+// The directions in which a new revision must fit the earlier ones.
+type SchemaCompatibility int32
+
+const (
+	// The schema's present setting. For a new schema: full.
+	SchemaCompatibility_SCHEMA_COMPATIBILITY_UNSPECIFIED SchemaCompatibility = 0
+	// Both of the following.
+	SchemaCompatibility_SCHEMA_COMPATIBILITY_FULL SchemaCompatibility = 1
+	// New readers can read old messages. Upgrade the readers first.
+	SchemaCompatibility_SCHEMA_COMPATIBILITY_BACKWARD SchemaCompatibility = 2
+	// Old readers can read new messages. Upgrade the publishers first.
+	SchemaCompatibility_SCHEMA_COMPATIBILITY_FORWARD SchemaCompatibility = 3
+)
+
+// Enum value maps for SchemaCompatibility.
+var (
+	SchemaCompatibility_name = map[int32]string{
+		0: "SCHEMA_COMPATIBILITY_UNSPECIFIED",
+		1: "SCHEMA_COMPATIBILITY_FULL",
+		2: "SCHEMA_COMPATIBILITY_BACKWARD",
+		3: "SCHEMA_COMPATIBILITY_FORWARD",
+	}
+	SchemaCompatibility_value = map[string]int32{
+		"SCHEMA_COMPATIBILITY_UNSPECIFIED": 0,
+		"SCHEMA_COMPATIBILITY_FULL":        1,
+		"SCHEMA_COMPATIBILITY_BACKWARD":    2,
+		"SCHEMA_COMPATIBILITY_FORWARD":     3,
+	}
+)
+
+func (x SchemaCompatibility) Enum() *SchemaCompatibility {
+	p := new(SchemaCompatibility)
+	*p = x
+	return p
+}
+
+func (x SchemaCompatibility) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (SchemaCompatibility) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorate_v1_schema_proto_enumTypes[2].Descriptor()
+}
+
+func (SchemaCompatibility) Type() protoreflect.EnumType {
+	return &file_quorate_v1_schema_proto_enumTypes[2]
+}
+
+func (x SchemaCompatibility) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use SchemaCompatibility.Descriptor instead.
+func (SchemaCompatibility) EnumDescriptor() ([]byte, []int) {
+	return file_quorate_v1_schema_proto_rawDescGZIP(), []int{2}
+}
+
 type Schema struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Type  SchemaType             `protobuf:"varint,2,opt,name=type,proto3,enum=quorate.v1.SchemaType" json:"type,omitempty"`
 	// The oldest first; at most 20.
-	Revisions     []*SchemaRevision `protobuf:"bytes,3,rep,name=revisions,proto3" json:"revisions,omitempty"`
+	Revisions     []*SchemaRevision   `protobuf:"bytes,3,rep,name=revisions,proto3" json:"revisions,omitempty"`
+	Compatibility SchemaCompatibility `protobuf:"varint,4,opt,name=compatibility,proto3,enum=quorate.v1.SchemaCompatibility" json:"compatibility,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -188,11 +246,21 @@ func (x *Schema) GetRevisions() []*SchemaRevision {
 	return nil
 }
 
+func (x *Schema) GetCompatibility() SchemaCompatibility {
+	if x != nil {
+		return x.Compatibility
+	}
+	return SchemaCompatibility_SCHEMA_COMPATIBILITY_UNSPECIFIED
+}
+
 type SchemaRevision struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	CreateTime    *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
-	Definition    string                 `protobuf:"bytes,3,opt,name=definition,proto3" json:"definition,omitempty"`
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Id         string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	CreateTime *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
+	Definition string                 `protobuf:"bytes,3,opt,name=definition,proto3" json:"definition,omitempty"`
+	// As in PutSchemaRequest.
+	DescriptorSet []byte `protobuf:"bytes,4,opt,name=descriptor_set,json=descriptorSet,proto3" json:"descriptor_set,omitempty"`
+	MessageName   string `protobuf:"bytes,5,opt,name=message_name,json=messageName,proto3" json:"message_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -244,6 +312,20 @@ func (x *SchemaRevision) GetCreateTime() *timestamppb.Timestamp {
 func (x *SchemaRevision) GetDefinition() string {
 	if x != nil {
 		return x.Definition
+	}
+	return ""
+}
+
+func (x *SchemaRevision) GetDescriptorSet() []byte {
+	if x != nil {
+		return x.DescriptorSet
+	}
+	return nil
+}
+
+func (x *SchemaRevision) GetMessageName() string {
+	if x != nil {
+		return x.MessageName
 	}
 	return ""
 }
@@ -326,12 +408,20 @@ type PutSchemaRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// May be left out for an existing schema, whose type can't change.
 	Type SchemaType `protobuf:"varint,2,opt,name=type,proto3,enum=quorate.v1.SchemaType" json:"type,omitempty"`
-	// At most 300,000 bytes.
+	// At most 300,000 bytes, together with `descriptor_set`.
 	Definition string `protobuf:"bytes,3,opt,name=definition,proto3" json:"definition,omitempty"`
 	// Skips the comparison with earlier revisions.
 	Force bool `protobuf:"varint,4,opt,name=force,proto3" json:"force,omitempty"`
 	// Makes all checks, and no change.
-	ValidateOnly  bool `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	ValidateOnly bool `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	// Only for Protocol Buffers: an encoded google.protobuf.FileDescriptorSet with the files that `definition` imports.
+	// Without a `definition`, the set's last file takes its place. Needs feature level 5.
+	DescriptorSet []byte `protobuf:"bytes,6,opt,name=descriptor_set,json=descriptorSet,proto3" json:"descriptor_set,omitempty"`
+	// Only for Protocol Buffers: the message that is checked, with or without its package. Empty: the definition's first.
+	// Needs feature level 5.
+	MessageName string `protobuf:"bytes,7,opt,name=message_name,json=messageName,proto3" json:"message_name,omitempty"`
+	// Applies to this revision and to later ones. Backward and forward need feature level 5.
+	Compatibility SchemaCompatibility `protobuf:"varint,8,opt,name=compatibility,proto3,enum=quorate.v1.SchemaCompatibility" json:"compatibility,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -401,11 +491,32 @@ func (x *PutSchemaRequest) GetValidateOnly() bool {
 	return false
 }
 
+func (x *PutSchemaRequest) GetDescriptorSet() []byte {
+	if x != nil {
+		return x.DescriptorSet
+	}
+	return nil
+}
+
+func (x *PutSchemaRequest) GetMessageName() string {
+	if x != nil {
+		return x.MessageName
+	}
+	return ""
+}
+
+func (x *PutSchemaRequest) GetCompatibility() SchemaCompatibility {
+	if x != nil {
+		return x.Compatibility
+	}
+	return SchemaCompatibility_SCHEMA_COMPATIBILITY_UNSPECIFIED
+}
+
 type PutSchemaResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The revision with this definition. Empty if `validate_only` has kept it from being added.
 	RevisionId string `protobuf:"bytes,1,opt,name=revision_id,json=revisionId,proto3" json:"revision_id,omitempty"`
-	// False: the newest revision has this definition already.
+	// False: the newest revision has this definition already, and the compatibility stays.
 	Changed       bool `protobuf:"varint,2,opt,name=changed,proto3" json:"changed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -849,23 +960,26 @@ var File_quorate_v1_schema_proto protoreflect.FileDescriptor
 const file_quorate_v1_schema_proto_rawDesc = "" +
 	"\n" +
 	"\x17quorate/v1/schema.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x82\x01\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xc9\x01\n" +
 	"\x06Schema\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12*\n" +
 	"\x04type\x18\x02 \x01(\x0e2\x16.quorate.v1.SchemaTypeR\x04type\x128\n" +
-	"\trevisions\x18\x03 \x03(\v2\x1a.quorate.v1.SchemaRevisionR\trevisions\"}\n" +
+	"\trevisions\x18\x03 \x03(\v2\x1a.quorate.v1.SchemaRevisionR\trevisions\x12E\n" +
+	"\rcompatibility\x18\x04 \x01(\x0e2\x1f.quorate.v1.SchemaCompatibilityR\rcompatibility\"\xc7\x01\n" +
 	"\x0eSchemaRevision\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12;\n" +
 	"\vcreate_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"createTime\x12\x1e\n" +
 	"\n" +
 	"definition\x18\x03 \x01(\tR\n" +
-	"definition\"\x9e\x01\n" +
+	"definition\x12%\n" +
+	"\x0edescriptor_set\x18\x04 \x01(\fR\rdescriptorSet\x12!\n" +
+	"\fmessage_name\x18\x05 \x01(\tR\vmessageName\"\x9e\x01\n" +
 	"\vTopicSchema\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x126\n" +
 	"\bencoding\x18\x02 \x01(\x0e2\x1a.quorate.v1.SchemaEncodingR\bencoding\x12'\n" +
 	"\x0fregistry_header\x18\x03 \x01(\bR\x0eregistryHeader\x12\x1a\n" +
-	"\benforced\x18\x04 \x01(\bR\benforced\"\xad\x01\n" +
+	"\benforced\x18\x04 \x01(\bR\benforced\"\xbe\x02\n" +
 	"\x10PutSchemaRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12*\n" +
 	"\x04type\x18\x02 \x01(\x0e2\x16.quorate.v1.SchemaTypeR\x04type\x12\x1e\n" +
@@ -873,7 +987,10 @@ const file_quorate_v1_schema_proto_rawDesc = "" +
 	"definition\x18\x03 \x01(\tR\n" +
 	"definition\x12\x14\n" +
 	"\x05force\x18\x04 \x01(\bR\x05force\x12#\n" +
-	"\rvalidate_only\x18\x05 \x01(\bR\fvalidateOnly\"N\n" +
+	"\rvalidate_only\x18\x05 \x01(\bR\fvalidateOnly\x12%\n" +
+	"\x0edescriptor_set\x18\x06 \x01(\fR\rdescriptorSet\x12!\n" +
+	"\fmessage_name\x18\a \x01(\tR\vmessageName\x12E\n" +
+	"\rcompatibility\x18\b \x01(\x0e2\x1f.quorate.v1.SchemaCompatibilityR\rcompatibility\"N\n" +
 	"\x11PutSchemaResponse\x12\x1f\n" +
 	"\vrevision_id\x18\x01 \x01(\tR\n" +
 	"revisionId\x12\x18\n" +
@@ -909,7 +1026,12 @@ const file_quorate_v1_schema_proto_rawDesc = "" +
 	"\x0eSchemaEncoding\x12\x1f\n" +
 	"\x1bSCHEMA_ENCODING_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14SCHEMA_ENCODING_JSON\x10\x01\x12\x1a\n" +
-	"\x16SCHEMA_ENCODING_BINARY\x10\x022\xb5\x04\n" +
+	"\x16SCHEMA_ENCODING_BINARY\x10\x02*\x9f\x01\n" +
+	"\x13SchemaCompatibility\x12$\n" +
+	" SCHEMA_COMPATIBILITY_UNSPECIFIED\x10\x00\x12\x1d\n" +
+	"\x19SCHEMA_COMPATIBILITY_FULL\x10\x01\x12!\n" +
+	"\x1dSCHEMA_COMPATIBILITY_BACKWARD\x10\x02\x12 \n" +
+	"\x1cSCHEMA_COMPATIBILITY_FORWARD\x10\x032\xb5\x04\n" +
 	"\rSchemaService\x12g\n" +
 	"\tPutSchema\x12\x1c.quorate.v1.PutSchemaRequest\x1a\x1d.quorate.v1.PutSchemaResponse\"\x1d\x82\xd3\xe4\x93\x02\x17:\x01*\"\x12/v1/schemas/{name}\x12d\n" +
 	"\tGetSchema\x12\x1c.quorate.v1.GetSchemaRequest\x1a\x1d.quorate.v1.GetSchemaResponse\"\x1a\x82\xd3\xe4\x93\x02\x14\x12\x12/v1/schemas/{name}\x12c\n" +
@@ -930,51 +1052,54 @@ func file_quorate_v1_schema_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_schema_proto_rawDescData
 }
 
-var file_quorate_v1_schema_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_quorate_v1_schema_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_quorate_v1_schema_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_quorate_v1_schema_proto_goTypes = []any{
 	(SchemaType)(0),                // 0: quorate.v1.SchemaType
 	(SchemaEncoding)(0),            // 1: quorate.v1.SchemaEncoding
-	(*Schema)(nil),                 // 2: quorate.v1.Schema
-	(*SchemaRevision)(nil),         // 3: quorate.v1.SchemaRevision
-	(*TopicSchema)(nil),            // 4: quorate.v1.TopicSchema
-	(*PutSchemaRequest)(nil),       // 5: quorate.v1.PutSchemaRequest
-	(*PutSchemaResponse)(nil),      // 6: quorate.v1.PutSchemaResponse
-	(*GetSchemaRequest)(nil),       // 7: quorate.v1.GetSchemaRequest
-	(*GetSchemaResponse)(nil),      // 8: quorate.v1.GetSchemaResponse
-	(*ListSchemasRequest)(nil),     // 9: quorate.v1.ListSchemasRequest
-	(*ListSchemasResponse)(nil),    // 10: quorate.v1.ListSchemasResponse
-	(*DeleteSchemaRequest)(nil),    // 11: quorate.v1.DeleteSchemaRequest
-	(*DeleteSchemaResponse)(nil),   // 12: quorate.v1.DeleteSchemaResponse
-	(*SetTopicSchemaRequest)(nil),  // 13: quorate.v1.SetTopicSchemaRequest
-	(*SetTopicSchemaResponse)(nil), // 14: quorate.v1.SetTopicSchemaResponse
-	(*timestamppb.Timestamp)(nil),  // 15: google.protobuf.Timestamp
+	(SchemaCompatibility)(0),       // 2: quorate.v1.SchemaCompatibility
+	(*Schema)(nil),                 // 3: quorate.v1.Schema
+	(*SchemaRevision)(nil),         // 4: quorate.v1.SchemaRevision
+	(*TopicSchema)(nil),            // 5: quorate.v1.TopicSchema
+	(*PutSchemaRequest)(nil),       // 6: quorate.v1.PutSchemaRequest
+	(*PutSchemaResponse)(nil),      // 7: quorate.v1.PutSchemaResponse
+	(*GetSchemaRequest)(nil),       // 8: quorate.v1.GetSchemaRequest
+	(*GetSchemaResponse)(nil),      // 9: quorate.v1.GetSchemaResponse
+	(*ListSchemasRequest)(nil),     // 10: quorate.v1.ListSchemasRequest
+	(*ListSchemasResponse)(nil),    // 11: quorate.v1.ListSchemasResponse
+	(*DeleteSchemaRequest)(nil),    // 12: quorate.v1.DeleteSchemaRequest
+	(*DeleteSchemaResponse)(nil),   // 13: quorate.v1.DeleteSchemaResponse
+	(*SetTopicSchemaRequest)(nil),  // 14: quorate.v1.SetTopicSchemaRequest
+	(*SetTopicSchemaResponse)(nil), // 15: quorate.v1.SetTopicSchemaResponse
+	(*timestamppb.Timestamp)(nil),  // 16: google.protobuf.Timestamp
 }
 var file_quorate_v1_schema_proto_depIdxs = []int32{
 	0,  // 0: quorate.v1.Schema.type:type_name -> quorate.v1.SchemaType
-	3,  // 1: quorate.v1.Schema.revisions:type_name -> quorate.v1.SchemaRevision
-	15, // 2: quorate.v1.SchemaRevision.create_time:type_name -> google.protobuf.Timestamp
-	1,  // 3: quorate.v1.TopicSchema.encoding:type_name -> quorate.v1.SchemaEncoding
-	0,  // 4: quorate.v1.PutSchemaRequest.type:type_name -> quorate.v1.SchemaType
-	2,  // 5: quorate.v1.GetSchemaResponse.schema:type_name -> quorate.v1.Schema
-	2,  // 6: quorate.v1.ListSchemasResponse.schemas:type_name -> quorate.v1.Schema
-	4,  // 7: quorate.v1.SetTopicSchemaRequest.schema:type_name -> quorate.v1.TopicSchema
-	4,  // 8: quorate.v1.SetTopicSchemaResponse.schema:type_name -> quorate.v1.TopicSchema
-	5,  // 9: quorate.v1.SchemaService.PutSchema:input_type -> quorate.v1.PutSchemaRequest
-	7,  // 10: quorate.v1.SchemaService.GetSchema:input_type -> quorate.v1.GetSchemaRequest
-	9,  // 11: quorate.v1.SchemaService.ListSchemas:input_type -> quorate.v1.ListSchemasRequest
-	11, // 12: quorate.v1.SchemaService.DeleteSchema:input_type -> quorate.v1.DeleteSchemaRequest
-	13, // 13: quorate.v1.SchemaService.SetTopicSchema:input_type -> quorate.v1.SetTopicSchemaRequest
-	6,  // 14: quorate.v1.SchemaService.PutSchema:output_type -> quorate.v1.PutSchemaResponse
-	8,  // 15: quorate.v1.SchemaService.GetSchema:output_type -> quorate.v1.GetSchemaResponse
-	10, // 16: quorate.v1.SchemaService.ListSchemas:output_type -> quorate.v1.ListSchemasResponse
-	12, // 17: quorate.v1.SchemaService.DeleteSchema:output_type -> quorate.v1.DeleteSchemaResponse
-	14, // 18: quorate.v1.SchemaService.SetTopicSchema:output_type -> quorate.v1.SetTopicSchemaResponse
-	14, // [14:19] is the sub-list for method output_type
-	9,  // [9:14] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	4,  // 1: quorate.v1.Schema.revisions:type_name -> quorate.v1.SchemaRevision
+	2,  // 2: quorate.v1.Schema.compatibility:type_name -> quorate.v1.SchemaCompatibility
+	16, // 3: quorate.v1.SchemaRevision.create_time:type_name -> google.protobuf.Timestamp
+	1,  // 4: quorate.v1.TopicSchema.encoding:type_name -> quorate.v1.SchemaEncoding
+	0,  // 5: quorate.v1.PutSchemaRequest.type:type_name -> quorate.v1.SchemaType
+	2,  // 6: quorate.v1.PutSchemaRequest.compatibility:type_name -> quorate.v1.SchemaCompatibility
+	3,  // 7: quorate.v1.GetSchemaResponse.schema:type_name -> quorate.v1.Schema
+	3,  // 8: quorate.v1.ListSchemasResponse.schemas:type_name -> quorate.v1.Schema
+	5,  // 9: quorate.v1.SetTopicSchemaRequest.schema:type_name -> quorate.v1.TopicSchema
+	5,  // 10: quorate.v1.SetTopicSchemaResponse.schema:type_name -> quorate.v1.TopicSchema
+	6,  // 11: quorate.v1.SchemaService.PutSchema:input_type -> quorate.v1.PutSchemaRequest
+	8,  // 12: quorate.v1.SchemaService.GetSchema:input_type -> quorate.v1.GetSchemaRequest
+	10, // 13: quorate.v1.SchemaService.ListSchemas:input_type -> quorate.v1.ListSchemasRequest
+	12, // 14: quorate.v1.SchemaService.DeleteSchema:input_type -> quorate.v1.DeleteSchemaRequest
+	14, // 15: quorate.v1.SchemaService.SetTopicSchema:input_type -> quorate.v1.SetTopicSchemaRequest
+	7,  // 16: quorate.v1.SchemaService.PutSchema:output_type -> quorate.v1.PutSchemaResponse
+	9,  // 17: quorate.v1.SchemaService.GetSchema:output_type -> quorate.v1.GetSchemaResponse
+	11, // 18: quorate.v1.SchemaService.ListSchemas:output_type -> quorate.v1.ListSchemasResponse
+	13, // 19: quorate.v1.SchemaService.DeleteSchema:output_type -> quorate.v1.DeleteSchemaResponse
+	15, // 20: quorate.v1.SchemaService.SetTopicSchema:output_type -> quorate.v1.SetTopicSchemaResponse
+	16, // [16:21] is the sub-list for method output_type
+	11, // [11:16] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_schema_proto_init() }
@@ -987,7 +1112,7 @@ func file_quorate_v1_schema_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_schema_proto_rawDesc), len(file_quorate_v1_schema_proto_rawDesc)),
-			NumEnums:      2,
+			NumEnums:      3,
 			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,

@@ -33,8 +33,8 @@ const (
 // Schemas, which topics enforce on their publishers. Google's Pub/Sub API sees the same ones. A schema needs the
 // permissions of a topic with its name. Changes need feature level 4.
 type SchemaServiceClient interface {
-	// Creates a schema, or adds a revision unless the newest has this definition. SCHEMA_INCOMPATIBLE: the readers or the
-	// messages of an earlier revision wouldn't fit.
+	// Creates a schema, or adds a revision. A revision that has this definition already becomes the newest instead.
+	// SCHEMA_INCOMPATIBLE: the readers or the messages of an earlier revision wouldn't fit.
 	PutSchema(ctx context.Context, in *PutSchemaRequest, opts ...grpc.CallOption) (*PutSchemaResponse, error)
 	// RESOURCE_NOT_FOUND: there is no such schema.
 	GetSchema(ctx context.Context, in *GetSchemaRequest, opts ...grpc.CallOption) (*GetSchemaResponse, error)
@@ -111,8 +111,8 @@ func (c *schemaServiceClient) SetTopicSchema(ctx context.Context, in *SetTopicSc
 // Schemas, which topics enforce on their publishers. Google's Pub/Sub API sees the same ones. A schema needs the
 // permissions of a topic with its name. Changes need feature level 4.
 type SchemaServiceServer interface {
-	// Creates a schema, or adds a revision unless the newest has this definition. SCHEMA_INCOMPATIBLE: the readers or the
-	// messages of an earlier revision wouldn't fit.
+	// Creates a schema, or adds a revision. A revision that has this definition already becomes the newest instead.
+	// SCHEMA_INCOMPATIBLE: the readers or the messages of an earlier revision wouldn't fit.
 	PutSchema(context.Context, *PutSchemaRequest) (*PutSchemaResponse, error)
 	// RESOURCE_NOT_FOUND: there is no such schema.
 	GetSchema(context.Context, *GetSchemaRequest) (*GetSchemaResponse, error)

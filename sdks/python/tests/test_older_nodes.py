@@ -15,6 +15,7 @@ from quorate.testing import DevCluster
 from quorate.v1._reflection_pb2 import ReflectionRequest, ReflectionResponse
 
 UNKNOWN = {"queue", "partitioner", "messages", "max_deliveries_per_second", "weight", "maximum", "schemas", "unhandled"}
+UNKNOWN |= {"descriptor_set", "message_name", "compatibility"}
 ROUTE = v1.Route(to=[v1.RouteDestination(topic="a"), v1.RouteDestination(topic="b", weight=2)])
 QUOTA = v1.SetQuotaRequest(quota=v1.Quota(schemas=1))
 
@@ -84,6 +85,11 @@ async def older(cluster: DevCluster, *failures: grpc.StatusCode) -> AsyncIterato
         ("maximum", lambda it: it.subscriptions.update("w", retry=Exponential(1, 2))),
         ("weight", lambda it: it.subscriptions.create("w", "jobs", route=ROUTE)),
         ("schemas", lambda it: it.call(QUOTA, v1.SetQuotaResponse)),
+        ("descriptor_set", lambda it: it.schemas.put("order", "protobuf", "", descriptor_set=b"set")),
+        ("descriptor_set", lambda it: it.schemas.put("order", "protobuf", "", message_type=v1.Schema)),
+        ("message_name", lambda it: it.schemas.put("order", "protobuf", "", message_name="Order")),
+        ("compatibility", lambda it: it.schemas.put("order", "json", "{}", compatibility="backward")),
+        ("compatibility", lambda it: it.schemas.check("order", "json", "{}", compatibility="forward")),
     ],
 )
 @on_event_loop
@@ -104,6 +110,16 @@ async def test_defaults_and_the_bus_fall_back(quorate_cluster: DevCluster, clien
         await aio.subscriptions.create("workers", "jobs", max_deliveries_per_second=None)
         await aio.bus("shop", "till", retry=1).submit_task("mail", 1)
     assert not client.topics.get("shop.tasks").queue
+
+
+@on_event_loop
+async def test_full_compatibility_works_and_is_reported(quorate_cluster: DevCluster) -> None:
+    async with older(quorate_cluster) as (aio, _):
+        await aio.schemas.put("anything", "json", "{}", compatibility="full")
+        schemas = [await aio.schemas.get("anything"), *await aio.schemas.list()]
+        await aio.schemas.delete("anything")
+    reported = [it.compatibility for it in schemas if it.name == "anything"]
+    assert reported == [v1.SchemaCompatibility.SCHEMA_COMPATIBILITY_FULL] * 2
 
 
 @on_event_loop

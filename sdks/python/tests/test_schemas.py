@@ -2,11 +2,13 @@ import json
 from collections.abc import Iterator
 
 import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from test_publishing import lose_responses, lost
 from waiting import fails, on_event_loop, texts
 
 from quorate import AsyncClient, Client, Message, QuorateError, v1
 from quorate._refusal import refused_positions
+from quorate._schemas import _descriptor_set
 
 BOOK = json.dumps({"type": "object", "properties": {"pages": {"type": "integer"}, "title": {"type": "string"}}})
 
@@ -62,6 +64,70 @@ def test_a_schema_is_revised_enforced_and_deleted(client: Client) -> None:
     assert schemas.set_for_topic("books", None) is None
     client.publish("books", "anything")
     schemas.delete("novel")
+
+
+def test_a_protobuf_schema_imports_a_file_and_names_its_message(client: Client) -> None:
+    definition = """syntax = "proto3"; package shop; import "customer.proto";
+        message Refund { int32 cents = 1; } message Order { Customer customer = 1; }"""
+    files = FileDescriptorSet()
+    files.file.add(name="customer.proto", package="shop", syntax="proto3").message_type.add(name="Customer")
+    imports = files.SerializeToString()
+    with fails("INVALID_ARGUMENT"):
+        client.schemas.put("sale", "protobuf", definition)
+    client.schemas.put("sale", "protobuf", definition, descriptor_set=imports, message_name="shop.Order")
+    [revision] = client.schemas.get("sale").revisions
+    assert (revision.descriptor_set, revision.message_name) == (imports, "shop.Order")
+
+    client.topics.create("sales")
+    client.schemas.set_for_topic("sales", "sale", encoding="json")
+    client.publish("sales", {"customer": {}})
+    with fails("SCHEMA_VIOLATION"):
+        client.publish("sales", {"customer": 1})
+    client.schemas.delete("sale", force=True)
+
+
+def test_a_generated_class_is_a_schema(client: Client) -> None:
+    client.schemas.put("revision", "protobuf", "", message_type=v1.SchemaRevision)
+    assert not client.schemas.check("revision", "protobuf", "", message_type=v1.SchemaRevision)
+    client.topics.create("revisions")
+    client.schemas.set_for_topic("revisions", "revision", encoding="json")
+    client.publish("revisions", {"createTime": "2020-01-01T00:00:00Z"})
+    with fails("SCHEMA_VIOLATION"):
+        client.publish("revisions", {"createTime": True})
+    client.schemas.delete("revision", force=True)
+
+
+def test_a_descriptor_set_has_each_file_once_and_after_its_imports() -> None:
+    names: list[str] = []
+    for file in FileDescriptorSet.FromString(_descriptor_set(v1.Topic.DESCRIPTOR.file)).file:
+        assert file.name not in names and not file.name.startswith("google/protobuf/")
+        assert all(it in names or it.startswith("google/protobuf/") for it in file.dependency)
+        names.append(file.name)
+    assert len(names) > 1 and names[-1] == "quorate/v1/topic.proto"
+
+
+def test_wrong_arguments_of_a_put_are_refused(client: Client) -> None:
+    with pytest.raises(ValueError, match="must be empty"):
+        client.schemas.put("wrong", "protobuf", "message A {}", message_type=v1.Schema)
+    with pytest.raises(ValueError, match="compatibility is 'none'"):
+        client.schemas.put("wrong", "json", "{}", compatibility="none")  # type: ignore[arg-type]
+
+
+@on_event_loop
+async def test_backward_compatibility_lets_an_enum_grow(client: Client) -> None:
+    def enum(letters: str) -> str:
+        return json.dumps({"enum": list(letters)})
+
+    async with AsyncClient() as aio:
+        await aio.schemas.put("grade", "json", enum("ab"))
+        with fails("SCHEMA_INCOMPATIBLE"):
+            await aio.schemas.put("grade", "json", enum("abc"))
+        await aio.schemas.put("grade", "json", enum("abc"), compatibility="backward")
+        await aio.schemas.put("grade", "json", enum("abcd"))
+        assert (await aio.schemas.get("grade")).compatibility == v1.SchemaCompatibility.SCHEMA_COMPATIBILITY_BACKWARD
+        with fails("SCHEMA_INCOMPATIBLE"):
+            await aio.schemas.put("grade", "json", enum("a"))
+        await aio.schemas.delete("grade")
 
 
 @pytest.mark.parametrize("batch_messages", [1, 7, 1_000])

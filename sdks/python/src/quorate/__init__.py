@@ -51,7 +51,7 @@ from ._publisher import AsyncPublisher, Published
 from ._reader import AsyncReader
 from ._requests import AsyncReplier, Gathered, Request
 from ._saga import Saga, SagaCall, SagaFailure, SagaState, SagaStatus, Step
-from ._schemas import AsyncSchemas, SchemaType
+from ._schemas import AsyncSchemas, SchemaCompatibility, SchemaType
 from ._store import AsyncStore
 from ._streams import Aggregate, AsyncStreams
 from ._subscribe_stream import Settled
@@ -120,6 +120,7 @@ __all__ = [
     "SagaFailure",
     "SagaState",
     "SagaStatus",
+    "SchemaCompatibility",
     "SchemaType",
     "Schemas",
     "Sealer",

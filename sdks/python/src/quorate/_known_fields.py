@@ -24,6 +24,7 @@ REQUESTS_WITH_SETTINGS = (
     v1.CreateSubscriptionRequest,
     v1.UpdateSubscriptionRequest,
     v1.SetQuotaRequest,
+    v1.PutSchemaRequest,
 )
 
 _METHOD = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
@@ -34,7 +35,7 @@ async def check_fields(
 ) -> None:
     """Fails with `NOT_YET_SUPPORTED` if the node doesn't know a field that the request sets, or names in its mask."""
     known: dict[str, set[int]] = {}
-    for type_name, field in _used_fields(request):
+    for type_name, field in _used_fields(_required(request)):
         if type_name not in known:
             for file in await _files_with(channel, metadata, type_name, timeout):
                 known.update(_field_numbers(file.package, file.message_type))
@@ -44,6 +45,17 @@ async def check_fields(
         if field.number not in known[type_name]:
             text = f"the node runs an older version, which doesn't know the setting `{field.name}`; nothing was changed"
             raise replace(error_for("NOT_YET_SUPPORTED", text), metadata={"field": field.name})
+
+
+def _required(request: Message) -> Message:
+    """Returns the part of a request that its node must know."""
+    if not isinstance(request, v1.PutSchemaRequest):
+        return request
+    required = v1.PutSchemaRequest(descriptor_set=request.descriptor_set, message_name=request.message_name)
+    # A node that doesn't know the field checks both directions.
+    if request.compatibility != v1.SchemaCompatibility.SCHEMA_COMPATIBILITY_FULL:
+        required.compatibility = request.compatibility
+    return required
 
 
 def _used_fields(message: Message) -> Iterator[tuple[str, FieldDescriptor]]:

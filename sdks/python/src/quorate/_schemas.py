@@ -3,16 +3,31 @@
 from collections.abc import Sequence
 from typing import Literal
 
+from google.protobuf.descriptor import FileDescriptor
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from google.protobuf.message import Message
+
 from . import v1
 from ._cluster import Cluster
 
 SchemaType = Literal["avro", "protobuf", "json"]
 """The language of a definition: Avro, Protocol Buffers or JSON Schema."""
 
+SchemaCompatibility = Literal["full", "backward", "forward"]
+"""Backward: new readers can read old messages. Forward: old readers can read new messages. Full: both."""
+
+_MessageType = type[Message]
+
 _TYPES = {
     "avro": v1.SchemaType.SCHEMA_TYPE_AVRO,
     "protobuf": v1.SchemaType.SCHEMA_TYPE_PROTOCOL_BUFFER,
     "json": v1.SchemaType.SCHEMA_TYPE_JSON_SCHEMA,
+}
+_COMPATIBILITIES = {
+    None: v1.SchemaCompatibility.SCHEMA_COMPATIBILITY_UNSPECIFIED,
+    "full": v1.SchemaCompatibility.SCHEMA_COMPATIBILITY_FULL,
+    "backward": v1.SchemaCompatibility.SCHEMA_COMPATIBILITY_BACKWARD,
+    "forward": v1.SchemaCompatibility.SCHEMA_COMPATIBILITY_FORWARD,
 }
 _ENCODINGS = {
     None: v1.SchemaEncoding.SCHEMA_ENCODING_UNSPECIFIED,
@@ -27,22 +42,55 @@ class AsyncSchemas:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    async def put(self, name: str, type: SchemaType, definition: str, *, force: bool = False) -> v1.PutSchemaResponse:
-        """Creates a schema, or adds a revision unless the newest has this definition.
+    async def put(
+        self,
+        name: str,
+        type: SchemaType,
+        definition: str,
+        *,
+        force: bool = False,
+        compatibility: SchemaCompatibility | None = None,
+        descriptor_set: bytes = b"",
+        message_name: str = "",
+        message_type: _MessageType | None = None,
+    ) -> v1.PutSchemaResponse:
+        """Creates a schema, or adds a revision. A revision that has this definition already becomes the newest instead.
 
         `SCHEMA_INCOMPATIBLE`: the readers or the messages of an earlier revision wouldn't fit. `force` allows that.
-        """
-        return await self._cluster.call(_put_request(name, type, definition, force), v1.PutSchemaResponse)
+        `NOT_YET_SUPPORTED`: the cluster is too old for one of the arguments below. "full" works with any cluster.
 
-    async def check(self, name: str, type: SchemaType, definition: str, *, force: bool = False) -> bool:
-        """Raises what `put` would, and returns whether it would add a revision. Changes nothing."""
-        request = _put_request(name, type, definition, force)
+        Args:
+            compatibility: Applies to this revision and to later ones. By default the schema keeps its setting, and a
+                new schema gets "full".
+            descriptor_set: An encoded `FileDescriptorSet` with the files that a Protobuf definition imports. If the
+                definition is empty, the set's last file takes its place.
+            message_name: The Protobuf message that is checked, with or without its package. By default the first.
+            message_type: A generated Protobuf class, which supplies `descriptor_set` and `message_name`. The definition
+                must be empty.
+        """
+        request = _put_request(name, type, definition, force, compatibility, descriptor_set, message_name, message_type)
+        return await self._cluster.call(request, v1.PutSchemaResponse)
+
+    async def check(
+        self,
+        name: str,
+        type: SchemaType,
+        definition: str,
+        *,
+        force: bool = False,
+        compatibility: SchemaCompatibility | None = None,
+        descriptor_set: bytes = b"",
+        message_name: str = "",
+        message_type: _MessageType | None = None,
+    ) -> bool:
+        """Raises what `put` would, and returns whether it would change the schema. Changes nothing."""
+        request = _put_request(name, type, definition, force, compatibility, descriptor_set, message_name, message_type)
         request.validate_only = True
         return (await self._cluster.call(request, v1.PutSchemaResponse)).changed
 
     async def get(self, name: str) -> v1.Schema:
         """Returns a schema with its revisions, the oldest first. `RESOURCE_NOT_FOUND`: there is no such schema."""
-        return (await self._cluster.call(v1.GetSchemaRequest(name=name), v1.GetSchemaResponse)).schema
+        return _with_defaults((await self._cluster.call(v1.GetSchemaRequest(name=name), v1.GetSchemaResponse)).schema)
 
     async def list(self) -> Sequence[v1.Schema]:
         """Returns the schemas that the caller may see, without their definitions."""
@@ -50,7 +98,7 @@ class AsyncSchemas:
         request = v1.ListSchemasRequest(page_size=1_000)
         while True:
             page = await self._cluster.call(request, v1.ListSchemasResponse)
-            schemas += page.schemas
+            schemas += map(_with_defaults, page.schemas)
             if not page.next_page_token:
                 return schemas
             request.page_token = page.next_page_token
@@ -89,7 +137,53 @@ class AsyncSchemas:
         return reply.schema if reply.HasField("schema") else None
 
 
-def _put_request(name: str, type: SchemaType, definition: str, force: bool) -> v1.PutSchemaRequest:
+def _with_defaults(schema: v1.Schema) -> v1.Schema:
+    # An older node names no compatibility.
+    schema.compatibility = schema.compatibility or _COMPATIBILITIES["full"]
+    return schema
+
+
+def _put_request(
+    name: str,
+    type: SchemaType,
+    definition: str,
+    force: bool,
+    compatibility: SchemaCompatibility | None,
+    descriptor_set: bytes,
+    message_name: str,
+    message_type: _MessageType | None,
+) -> v1.PutSchemaRequest:
     if type not in _TYPES:
         raise ValueError(f"type is {type!r}; it must be 'avro', 'protobuf' or 'json'")
-    return v1.PutSchemaRequest(name=name, type=_TYPES[type], definition=definition, force=force)
+    if compatibility not in _COMPATIBILITIES:
+        raise ValueError(f"compatibility is {compatibility!r}; it must be 'full', 'backward', 'forward' or None")
+    if message_type is not None:
+        if definition or descriptor_set or message_name:
+            raise ValueError("with message_type, definition, descriptor_set and message_name must be empty")
+        descriptor = message_type.DESCRIPTOR
+        descriptor_set, message_name = _descriptor_set(descriptor.file), descriptor.full_name
+    return v1.PutSchemaRequest(
+        name=name,
+        type=_TYPES[type],
+        definition=definition,
+        force=force,
+        compatibility=_COMPATIBILITIES[compatibility],
+        descriptor_set=descriptor_set,
+        message_name=message_name,
+    )
+
+
+def _descriptor_set(last: FileDescriptor) -> bytes:
+    """Encodes a file after all that it imports, directly or not."""
+    files, seen = FileDescriptorSet(), set[str]()
+
+    def add(file: FileDescriptor) -> None:
+        seen.add(file.name)
+        for imported in file.dependencies:
+            # Nodes have the well-known types. A copy would make a new revision out of an upgrade of `protobuf`.
+            if imported.name not in seen and not imported.name.startswith("google/protobuf/"):
+                add(imported)
+        files.file.add().ParseFromString(file.serialized_pb)
+
+    add(last)
+    return files.SerializeToString(deterministic=True)

@@ -227,6 +227,7 @@ from .schema_pb2 import SetTopicSchemaRequest as SetTopicSchemaRequest
 from .schema_pb2 import SetTopicSchemaResponse as SetTopicSchemaResponse
 from .schema_pb2 import SchemaType as SchemaType
 from .schema_pb2 import SchemaEncoding as SchemaEncoding
+from .schema_pb2 import SchemaCompatibility as SchemaCompatibility
 from .stream_pb2 import AppendToStreamRequest as AppendToStreamRequest
 from .stream_pb2 import AppendToStreamResponse as AppendToStreamResponse
 from .stream_pb2 import ReadStreamRequest as ReadStreamRequest

@@ -25,43 +25,45 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorate/v1/schema.proto\x12\nquorate.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x82\x01\n\x06Schema\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x04type\x18\x02 \x01(\x0e\x32\x16.quorate.v1.SchemaTypeR\x04type\x12\x38\n\trevisions\x18\x03 \x03(\x0b\x32\x1a.quorate.v1.SchemaRevisionR\trevisions\"}\n\x0eSchemaRevision\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12;\n\x0b\x63reate_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\ncreateTime\x12\x1e\n\ndefinition\x18\x03 \x01(\tR\ndefinition\"\x9e\x01\n\x0bTopicSchema\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x36\n\x08\x65ncoding\x18\x02 \x01(\x0e\x32\x1a.quorate.v1.SchemaEncodingR\x08\x65ncoding\x12\'\n\x0fregistry_header\x18\x03 \x01(\x08R\x0eregistryHeader\x12\x1a\n\x08\x65nforced\x18\x04 \x01(\x08R\x08\x65nforced\"\xad\x01\n\x10PutSchemaRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x04type\x18\x02 \x01(\x0e\x32\x16.quorate.v1.SchemaTypeR\x04type\x12\x1e\n\ndefinition\x18\x03 \x01(\tR\ndefinition\x12\x14\n\x05\x66orce\x18\x04 \x01(\x08R\x05\x66orce\x12#\n\rvalidate_only\x18\x05 \x01(\x08R\x0cvalidateOnly\"N\n\x11PutSchemaResponse\x12\x1f\n\x0brevision_id\x18\x01 \x01(\tR\nrevisionId\x12\x18\n\x07\x63hanged\x18\x02 \x01(\x08R\x07\x63hanged\"&\n\x10GetSchemaRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"?\n\x11GetSchemaResponse\x12*\n\x06schema\x18\x01 \x01(\x0b\x32\x12.quorate.v1.SchemaR\x06schema\"P\n\x12ListSchemasRequest\x12\x1b\n\tpage_size\x18\x01 \x01(\rR\x08pageSize\x12\x1d\n\npage_token\x18\x02 \x01(\tR\tpageToken\"k\n\x13ListSchemasResponse\x12,\n\x07schemas\x18\x01 \x03(\x0b\x32\x12.quorate.v1.SchemaR\x07schemas\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"`\n\x13\x44\x65leteSchemaRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n\x0brevision_id\x18\x02 \x01(\tR\nrevisionId\x12\x14\n\x05\x66orce\x18\x03 \x01(\x08R\x05\x66orce\"\x16\n\x14\x44\x65leteSchemaResponse\"^\n\x15SetTopicSchemaRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x06schema\x18\x02 \x01(\x0b\x32\x17.quorate.v1.TopicSchemaR\x06schema\"I\n\x16SetTopicSchemaResponse\x12/\n\x06schema\x18\x01 \x01(\x0b\x32\x17.quorate.v1.TopicSchemaR\x06schema*}\n\nSchemaType\x12\x1b\n\x17SCHEMA_TYPE_UNSPECIFIED\x10\x00\x12\x1f\n\x1bSCHEMA_TYPE_PROTOCOL_BUFFER\x10\x01\x12\x14\n\x10SCHEMA_TYPE_AVRO\x10\x02\x12\x1b\n\x17SCHEMA_TYPE_JSON_SCHEMA\x10\x64*g\n\x0eSchemaEncoding\x12\x1f\n\x1bSCHEMA_ENCODING_UNSPECIFIED\x10\x00\x12\x18\n\x14SCHEMA_ENCODING_JSON\x10\x01\x12\x1a\n\x16SCHEMA_ENCODING_BINARY\x10\x02\x32\x9f\x03\n\rSchemaService\x12H\n\tPutSchema\x12\x1c.quorate.v1.PutSchemaRequest\x1a\x1d.quorate.v1.PutSchemaResponse\x12H\n\tGetSchema\x12\x1c.quorate.v1.GetSchemaRequest\x1a\x1d.quorate.v1.GetSchemaResponse\x12N\n\x0bListSchemas\x12\x1e.quorate.v1.ListSchemasRequest\x1a\x1f.quorate.v1.ListSchemasResponse\x12Q\n\x0c\x44\x65leteSchema\x12\x1f.quorate.v1.DeleteSchemaRequest\x1a .quorate.v1.DeleteSchemaResponse\x12W\n\x0eSetTopicSchema\x12!.quorate.v1.SetTopicSchemaRequest\x1a\".quorate.v1.SetTopicSchemaResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorate/v1/schema.proto\x12\nquorate.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xc9\x01\n\x06Schema\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x04type\x18\x02 \x01(\x0e\x32\x16.quorate.v1.SchemaTypeR\x04type\x12\x38\n\trevisions\x18\x03 \x03(\x0b\x32\x1a.quorate.v1.SchemaRevisionR\trevisions\x12\x45\n\rcompatibility\x18\x04 \x01(\x0e\x32\x1f.quorate.v1.SchemaCompatibilityR\rcompatibility\"\xc7\x01\n\x0eSchemaRevision\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12;\n\x0b\x63reate_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\ncreateTime\x12\x1e\n\ndefinition\x18\x03 \x01(\tR\ndefinition\x12%\n\x0e\x64\x65scriptor_set\x18\x04 \x01(\x0cR\rdescriptorSet\x12!\n\x0cmessage_name\x18\x05 \x01(\tR\x0bmessageName\"\x9e\x01\n\x0bTopicSchema\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x36\n\x08\x65ncoding\x18\x02 \x01(\x0e\x32\x1a.quorate.v1.SchemaEncodingR\x08\x65ncoding\x12\'\n\x0fregistry_header\x18\x03 \x01(\x08R\x0eregistryHeader\x12\x1a\n\x08\x65nforced\x18\x04 \x01(\x08R\x08\x65nforced\"\xbe\x02\n\x10PutSchemaRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x04type\x18\x02 \x01(\x0e\x32\x16.quorate.v1.SchemaTypeR\x04type\x12\x1e\n\ndefinition\x18\x03 \x01(\tR\ndefinition\x12\x14\n\x05\x66orce\x18\x04 \x01(\x08R\x05\x66orce\x12#\n\rvalidate_only\x18\x05 \x01(\x08R\x0cvalidateOnly\x12%\n\x0e\x64\x65scriptor_set\x18\x06 \x01(\x0cR\rdescriptorSet\x12!\n\x0cmessage_name\x18\x07 \x01(\tR\x0bmessageName\x12\x45\n\rcompatibility\x18\x08 \x01(\x0e\x32\x1f.quorate.v1.SchemaCompatibilityR\rcompatibility\"N\n\x11PutSchemaResponse\x12\x1f\n\x0brevision_id\x18\x01 \x01(\tR\nrevisionId\x12\x18\n\x07\x63hanged\x18\x02 \x01(\x08R\x07\x63hanged\"&\n\x10GetSchemaRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"?\n\x11GetSchemaResponse\x12*\n\x06schema\x18\x01 \x01(\x0b\x32\x12.quorate.v1.SchemaR\x06schema\"P\n\x12ListSchemasRequest\x12\x1b\n\tpage_size\x18\x01 \x01(\rR\x08pageSize\x12\x1d\n\npage_token\x18\x02 \x01(\tR\tpageToken\"k\n\x13ListSchemasResponse\x12,\n\x07schemas\x18\x01 \x03(\x0b\x32\x12.quorate.v1.SchemaR\x07schemas\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"`\n\x13\x44\x65leteSchemaRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n\x0brevision_id\x18\x02 \x01(\tR\nrevisionId\x12\x14\n\x05\x66orce\x18\x03 \x01(\x08R\x05\x66orce\"\x16\n\x14\x44\x65leteSchemaResponse\"^\n\x15SetTopicSchemaRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x06schema\x18\x02 \x01(\x0b\x32\x17.quorate.v1.TopicSchemaR\x06schema\"I\n\x16SetTopicSchemaResponse\x12/\n\x06schema\x18\x01 \x01(\x0b\x32\x17.quorate.v1.TopicSchemaR\x06schema*}\n\nSchemaType\x12\x1b\n\x17SCHEMA_TYPE_UNSPECIFIED\x10\x00\x12\x1f\n\x1bSCHEMA_TYPE_PROTOCOL_BUFFER\x10\x01\x12\x14\n\x10SCHEMA_TYPE_AVRO\x10\x02\x12\x1b\n\x17SCHEMA_TYPE_JSON_SCHEMA\x10\x64*g\n\x0eSchemaEncoding\x12\x1f\n\x1bSCHEMA_ENCODING_UNSPECIFIED\x10\x00\x12\x18\n\x14SCHEMA_ENCODING_JSON\x10\x01\x12\x1a\n\x16SCHEMA_ENCODING_BINARY\x10\x02*\x9f\x01\n\x13SchemaCompatibility\x12$\n SCHEMA_COMPATIBILITY_UNSPECIFIED\x10\x00\x12\x1d\n\x19SCHEMA_COMPATIBILITY_FULL\x10\x01\x12!\n\x1dSCHEMA_COMPATIBILITY_BACKWARD\x10\x02\x12 \n\x1cSCHEMA_COMPATIBILITY_FORWARD\x10\x03\x32\x9f\x03\n\rSchemaService\x12H\n\tPutSchema\x12\x1c.quorate.v1.PutSchemaRequest\x1a\x1d.quorate.v1.PutSchemaResponse\x12H\n\tGetSchema\x12\x1c.quorate.v1.GetSchemaRequest\x1a\x1d.quorate.v1.GetSchemaResponse\x12N\n\x0bListSchemas\x12\x1e.quorate.v1.ListSchemasRequest\x1a\x1f.quorate.v1.ListSchemasResponse\x12Q\n\x0c\x44\x65leteSchema\x12\x1f.quorate.v1.DeleteSchemaRequest\x1a .quorate.v1.DeleteSchemaResponse\x12W\n\x0eSetTopicSchema\x12!.quorate.v1.SetTopicSchemaRequest\x1a\".quorate.v1.SetTopicSchemaResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorate.v1.schema_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_SCHEMATYPE']._serialized_start=1338
-  _globals['_SCHEMATYPE']._serialized_end=1463
-  _globals['_SCHEMAENCODING']._serialized_start=1465
-  _globals['_SCHEMAENCODING']._serialized_end=1568
+  _globals['_SCHEMATYPE']._serialized_start=1629
+  _globals['_SCHEMATYPE']._serialized_end=1754
+  _globals['_SCHEMAENCODING']._serialized_start=1756
+  _globals['_SCHEMAENCODING']._serialized_end=1859
+  _globals['_SCHEMACOMPATIBILITY']._serialized_start=1862
+  _globals['_SCHEMACOMPATIBILITY']._serialized_end=2021
   _globals['_SCHEMA']._serialized_start=73
-  _globals['_SCHEMA']._serialized_end=203
-  _globals['_SCHEMAREVISION']._serialized_start=205
-  _globals['_SCHEMAREVISION']._serialized_end=330
-  _globals['_TOPICSCHEMA']._serialized_start=333
-  _globals['_TOPICSCHEMA']._serialized_end=491
-  _globals['_PUTSCHEMAREQUEST']._serialized_start=494
-  _globals['_PUTSCHEMAREQUEST']._serialized_end=667
-  _globals['_PUTSCHEMARESPONSE']._serialized_start=669
-  _globals['_PUTSCHEMARESPONSE']._serialized_end=747
-  _globals['_GETSCHEMAREQUEST']._serialized_start=749
-  _globals['_GETSCHEMAREQUEST']._serialized_end=787
-  _globals['_GETSCHEMARESPONSE']._serialized_start=789
-  _globals['_GETSCHEMARESPONSE']._serialized_end=852
-  _globals['_LISTSCHEMASREQUEST']._serialized_start=854
-  _globals['_LISTSCHEMASREQUEST']._serialized_end=934
-  _globals['_LISTSCHEMASRESPONSE']._serialized_start=936
-  _globals['_LISTSCHEMASRESPONSE']._serialized_end=1043
-  _globals['_DELETESCHEMAREQUEST']._serialized_start=1045
-  _globals['_DELETESCHEMAREQUEST']._serialized_end=1141
-  _globals['_DELETESCHEMARESPONSE']._serialized_start=1143
-  _globals['_DELETESCHEMARESPONSE']._serialized_end=1165
-  _globals['_SETTOPICSCHEMAREQUEST']._serialized_start=1167
-  _globals['_SETTOPICSCHEMAREQUEST']._serialized_end=1261
-  _globals['_SETTOPICSCHEMARESPONSE']._serialized_start=1263
-  _globals['_SETTOPICSCHEMARESPONSE']._serialized_end=1336
-  _globals['_SCHEMASERVICE']._serialized_start=1571
-  _globals['_SCHEMASERVICE']._serialized_end=1986
+  _globals['_SCHEMA']._serialized_end=274
+  _globals['_SCHEMAREVISION']._serialized_start=277
+  _globals['_SCHEMAREVISION']._serialized_end=476
+  _globals['_TOPICSCHEMA']._serialized_start=479
+  _globals['_TOPICSCHEMA']._serialized_end=637
+  _globals['_PUTSCHEMAREQUEST']._serialized_start=640
+  _globals['_PUTSCHEMAREQUEST']._serialized_end=958
+  _globals['_PUTSCHEMARESPONSE']._serialized_start=960
+  _globals['_PUTSCHEMARESPONSE']._serialized_end=1038
+  _globals['_GETSCHEMAREQUEST']._serialized_start=1040
+  _globals['_GETSCHEMAREQUEST']._serialized_end=1078
+  _globals['_GETSCHEMARESPONSE']._serialized_start=1080
+  _globals['_GETSCHEMARESPONSE']._serialized_end=1143
+  _globals['_LISTSCHEMASREQUEST']._serialized_start=1145
+  _globals['_LISTSCHEMASREQUEST']._serialized_end=1225
+  _globals['_LISTSCHEMASRESPONSE']._serialized_start=1227
+  _globals['_LISTSCHEMASRESPONSE']._serialized_end=1334
+  _globals['_DELETESCHEMAREQUEST']._serialized_start=1336
+  _globals['_DELETESCHEMAREQUEST']._serialized_end=1432
+  _globals['_DELETESCHEMARESPONSE']._serialized_start=1434
+  _globals['_DELETESCHEMARESPONSE']._serialized_end=1456
+  _globals['_SETTOPICSCHEMAREQUEST']._serialized_start=1458
+  _globals['_SETTOPICSCHEMAREQUEST']._serialized_end=1552
+  _globals['_SETTOPICSCHEMARESPONSE']._serialized_start=1554
+  _globals['_SETTOPICSCHEMARESPONSE']._serialized_end=1627
+  _globals['_SCHEMASERVICE']._serialized_start=2024
+  _globals['_SCHEMASERVICE']._serialized_end=2439
 # @@protoc_insertion_point(module_scope)

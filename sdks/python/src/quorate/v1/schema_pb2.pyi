@@ -56,6 +56,25 @@ SCHEMA_ENCODING_JSON: SchemaEncoding.ValueType  # 1
 SCHEMA_ENCODING_BINARY: SchemaEncoding.ValueType  # 2
 global___SchemaEncoding = SchemaEncoding
 
+class _SchemaCompatibility:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _SchemaCompatibilityEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_SchemaCompatibility.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    SCHEMA_COMPATIBILITY_UNSPECIFIED: _SchemaCompatibility.ValueType  # 0
+    SCHEMA_COMPATIBILITY_FULL: _SchemaCompatibility.ValueType  # 1
+    SCHEMA_COMPATIBILITY_BACKWARD: _SchemaCompatibility.ValueType  # 2
+    SCHEMA_COMPATIBILITY_FORWARD: _SchemaCompatibility.ValueType  # 3
+
+class SchemaCompatibility(_SchemaCompatibility, metaclass=_SchemaCompatibilityEnumTypeWrapper): ...
+
+SCHEMA_COMPATIBILITY_UNSPECIFIED: SchemaCompatibility.ValueType  # 0
+SCHEMA_COMPATIBILITY_FULL: SchemaCompatibility.ValueType  # 1
+SCHEMA_COMPATIBILITY_BACKWARD: SchemaCompatibility.ValueType  # 2
+SCHEMA_COMPATIBILITY_FORWARD: SchemaCompatibility.ValueType  # 3
+global___SchemaCompatibility = SchemaCompatibility
+
 @typing.final
 class Schema(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -63,8 +82,10 @@ class Schema(google.protobuf.message.Message):
     NAME_FIELD_NUMBER: builtins.int
     TYPE_FIELD_NUMBER: builtins.int
     REVISIONS_FIELD_NUMBER: builtins.int
+    COMPATIBILITY_FIELD_NUMBER: builtins.int
     name: builtins.str
     type: global___SchemaType.ValueType
+    compatibility: global___SchemaCompatibility.ValueType
     @property
     def revisions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SchemaRevision]: ...
     def __init__(
@@ -73,8 +94,9 @@ class Schema(google.protobuf.message.Message):
         name: builtins.str = ...,
         type: global___SchemaType.ValueType = ...,
         revisions: collections.abc.Iterable[global___SchemaRevision] | None = ...,
+        compatibility: global___SchemaCompatibility.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "revisions", b"revisions", "type", b"type"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["compatibility", b"compatibility", "name", b"name", "revisions", b"revisions", "type", b"type"]) -> None: ...
 
 global___Schema = Schema
 
@@ -85,8 +107,12 @@ class SchemaRevision(google.protobuf.message.Message):
     ID_FIELD_NUMBER: builtins.int
     CREATE_TIME_FIELD_NUMBER: builtins.int
     DEFINITION_FIELD_NUMBER: builtins.int
+    DESCRIPTOR_SET_FIELD_NUMBER: builtins.int
+    MESSAGE_NAME_FIELD_NUMBER: builtins.int
     id: builtins.str
     definition: builtins.str
+    descriptor_set: builtins.bytes
+    message_name: builtins.str
     @property
     def create_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     def __init__(
@@ -95,9 +121,11 @@ class SchemaRevision(google.protobuf.message.Message):
         id: builtins.str = ...,
         create_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         definition: builtins.str = ...,
+        descriptor_set: builtins.bytes = ...,
+        message_name: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["create_time", b"create_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["create_time", b"create_time", "definition", b"definition", "id", b"id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["create_time", b"create_time", "definition", b"definition", "descriptor_set", b"descriptor_set", "id", b"id", "message_name", b"message_name"]) -> None: ...
 
 global___SchemaRevision = SchemaRevision
 
@@ -134,11 +162,17 @@ class PutSchemaRequest(google.protobuf.message.Message):
     DEFINITION_FIELD_NUMBER: builtins.int
     FORCE_FIELD_NUMBER: builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: builtins.int
+    DESCRIPTOR_SET_FIELD_NUMBER: builtins.int
+    MESSAGE_NAME_FIELD_NUMBER: builtins.int
+    COMPATIBILITY_FIELD_NUMBER: builtins.int
     name: builtins.str
     type: global___SchemaType.ValueType
     definition: builtins.str
     force: builtins.bool
     validate_only: builtins.bool
+    descriptor_set: builtins.bytes
+    message_name: builtins.str
+    compatibility: global___SchemaCompatibility.ValueType
     def __init__(
         self,
         *,
@@ -147,8 +181,11 @@ class PutSchemaRequest(google.protobuf.message.Message):
         definition: builtins.str = ...,
         force: builtins.bool = ...,
         validate_only: builtins.bool = ...,
+        descriptor_set: builtins.bytes = ...,
+        message_name: builtins.str = ...,
+        compatibility: global___SchemaCompatibility.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["definition", b"definition", "force", b"force", "name", b"name", "type", b"type", "validate_only", b"validate_only"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["compatibility", b"compatibility", "definition", b"definition", "descriptor_set", b"descriptor_set", "force", b"force", "message_name", b"message_name", "name", b"name", "type", b"type", "validate_only", b"validate_only"]) -> None: ...
 
 global___PutSchemaRequest = PutSchemaRequest
 
