@@ -165,6 +165,56 @@ def test_a_child_collects_what_is_left_of_a_closed_client(client: Client) -> Non
     assert output_of(program) == "True\n0\n"
 
 
+SHARED_GRPC = """
+import asyncio, gc, os, threading, quorate
+from quorate import _process
+def refuse_a_copy():
+    raise _process._SharedLibraryError("shared")
+_process._is_self_contained, _process._load_copy = lambda: False, refuse_a_copy
+gc.disable()
+def print_poller():
+    print(any("_poll_wrapper" in it.name for it in threading.enumerate()))
+def blocking():
+    with quorate.Client() as client:
+        client.publish("jobs", "job")
+        with client.subscriber("workers") as deliveries:
+            next(deliveries).ack()
+    print_poller()
+async def aio():
+    async with quorate.AsyncClient() as client:
+        await client.publish("jobs", "job")
+    print_poller()
+def fail():
+    with quorate.Client() as client:
+        try:
+            client.topics.get("none")
+        except quorate.QuorateError as error:
+            return error
+def fork():
+    if not os.fork():
+        try:
+            with quorate.Client() as client:
+                print(client.topics.get("jobs").name)
+        except RuntimeError as error:
+            print(str(error).partition("; ")[2])
+        os._exit(0)
+    os.wait()
+"""
+
+
+@pytest.mark.parametrize(
+    ("steps", "output"),
+    [
+        ("blocking(); fork()", "False\njobs\n"),
+        ("asyncio.run(aio()); fork()", "False\njobs\n"),
+        ("fail(); fork()", "jobs\n"),
+        ("kept = fail(); fork()", "use the start method 'spawn'\n"),
+    ],
+)
+def test_closing_the_last_client_stops_a_shared_grpc(client: Client, jobs: None, steps: str, output: str) -> None:
+    assert output_of(SHARED_GRPC + steps) == output
+
+
 OWN_GRPC = """
 import asyncio, gc, os, time, quorate
 channels, method = [], "/quorate.v1.ClusterService/GetCluster"

@@ -3,6 +3,7 @@
 import asyncio
 import contextvars
 import math
+import sys
 import time
 import warnings
 import weakref
@@ -118,6 +119,9 @@ class Connections:
         self._closed = True
         await self._tasks.cancel()
         await self._close_channels()
+        # Elsewhere a self-contained gRPC isn't recognised, so the collection would slow down every program.
+        if self._pid is not None and sys.platform == "linux":
+            _process.collect_channels()
 
     def abandon(self) -> None:
         """Closes the connections of a client that was garbage-collected. Any thread may call this."""
@@ -317,8 +321,11 @@ class Connections:
         self._closed = True
         self._retired.update(self._current.values())
         self._current.clear()
+        closed = []
         while self._retired:
-            await self._retired.pop().channel.close(None)
+            closed.append(self._retired.pop().channel)
+            await closed[-1].close(None)
+        await _process.release(closed)
 
     def _may_use(self, address: str) -> bool:
         return self._key is None or self._tls is not None or is_loopback(address)

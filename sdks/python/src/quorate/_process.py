@@ -6,6 +6,7 @@ copy alone, and loads another.
 """
 
 import asyncio
+import gc
 import importlib
 import importlib.util
 import os
@@ -25,6 +26,8 @@ from typing import Any, Protocol
 import grpc
 
 KEEPALIVE_TIMEOUT_MS = 5_000
+# How long closing waits for cancelled calls to end, which needs no answer from a node.
+_RELEASE_SECONDS = 1
 _EXTENSION = "grpc._cython.cygrpc"
 _FORK_SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
 
@@ -43,6 +46,8 @@ runtime: Any = grpc
 # The process that has used `runtime`, if any has.
 _runtime_pid: int | None = None
 _configured_pid: int | None = None
+# Whether gRPC's poller was running at the last fork.
+_had_poller = False
 _pinning_threads: set[int] = set()
 _owners: weakref.WeakSet[ChannelOwner] = weakref.WeakSet()
 # Collecting an inherited channel would call into the inherited copy.
@@ -62,8 +67,8 @@ def grpc_runtime(owner: ChannelOwner) -> Any:
             try:
                 runtime = _load_copy()
             except (ImportError, OSError) as error:
-                # A shared libgrpc restarts by itself if the parent had closed all its channels.
-                if _inherited or not isinstance(error, _SharedLibraryError):
+                # A shared libgrpc restarts by itself if the parent had freed all its channels.
+                if _inherited or _had_poller or not isinstance(error, _SharedLibraryError):
                     raise RuntimeError(
                         f"gRPC can't be restarted in this forked process ({error}); use the start method 'spawn'"
                     ) from error
@@ -108,6 +113,44 @@ def without_fork_handlers() -> Iterator[None]:
                 del os.environ[_FORK_SUPPORT]
 
 
+async def release(closed: Iterable[grpc.aio.Channel]) -> None:
+    """Lets gRPC free closed channels. Until then its poller runs, and a child can't restart a shared libgrpc."""
+    if tasks := _tasks_of(closed):
+        await asyncio.wait(tasks, timeout=_RELEASE_SECONDS)
+
+
+def collect_channels() -> None:
+    """Stops the poller of a shared libgrpc after the last client. Calls are in reference cycles, and hold channels."""
+    if _poller_runs() and not _is_self_contained() and not _has_open_channels():
+        gc.collect()
+
+
+def _has_open_channels() -> bool:
+    # Other threads may add owners or channels meanwhile, which ends the iteration with an error.
+    with suppress(RuntimeError):
+        return any(any(owner.ports()) for owner in _owners)
+    return True
+
+
+def _tasks_of(channels: Iterable[grpc.aio.Channel]) -> list[asyncio.Task[Any]]:
+    """Finds the tasks in which gRPC waits for the end of these channels' calls. It offers no way to await them."""
+    inner = [it._channel for it in channels if hasattr(it, "_channel")]
+    return [
+        task
+        for task in asyncio.all_tasks()
+        if getattr(coroutine := task.get_coro(), "__qualname__", "").startswith("_AioCall.")
+        # A compiled coroutine has no frame with its variables. It refers to a closure, and that to the call.
+        and any(
+            type(it).__name__ == "_AioCall" and getattr(it, "_channel", None) in inner
+            for it in gc.get_referents(*gc.get_referents(coroutine))
+        )
+    ]
+
+
+def _poller_runs() -> bool:
+    return any("_poll_wrapper" in it.name for it in threading.enumerate())
+
+
 def _no_other_thread_runs() -> bool:
     """Returns true if no thread can import from `grpc` while `_load_copy` has replaced its modules."""
     # The main thread either makes this call, or waits for the blocking clients' thread.
@@ -136,7 +179,9 @@ def _load_copy() -> Any:
     """Imports `grpc` once more, from a copy of its extension module. Other users of `grpc` keep the original."""
     code = Path(sys.modules[_EXTENSION].__file__ or "").read_bytes()
     if re.search(rb"libgrpc\.(so|[\d.]*dylib)", code):
-        raise _SharedLibraryError("this grpcio uses a shared libgrpc, so the parent must close its clients first")
+        raise _SharedLibraryError(
+            "this grpcio uses a shared libgrpc, so the parent must close its clients first, and drop their errors"
+        )
     with _file_with(code) as path:
         finder, original = _ExtensionFinder(path), _remove_modules()
         sys.meta_path.insert(0, finder)
@@ -192,9 +237,14 @@ def _pin_poller() -> None:
 
     A child that collected the last inherited channel or call, even a closed one, would wait for that thread forever.
     """
-    global _runtime_pid
+    global _runtime_pid, _had_poller
+    if _runtime_pid not in (None, pid):
+        return
+    # An error that held a channel when its client closed may be garbage by now.
+    collect_channels()
+    _had_poller = _poller_runs()
     # A poller that has stopped must stay so, or the child couldn't use the inherited copy for its own calls.
-    if _runtime_pid not in (None, pid) or not any("_poll_wrapper" in it.name for it in threading.enumerate()):
+    if not _had_poller:
         return
     # The poller may be another library's. The child needs a new copy then too.
     _runtime_pid = pid
