@@ -103,7 +103,7 @@ impl Led {
                 let topic = map.topic(name).filter(|it| !it.name.is_of_system() || name == AUDIT_TOPIC)?;
                 Some((topic.id, topic.partition_count()))
             };
-            let (progress, change) = group.heartbeat(beat, map.version, find)?;
+            let (mut progress, change) = group.heartbeat(beat, map.version, find)?;
             if let Some(change) = change {
                 match self.change_consumers(id, change).await? {
                     Err(GroupRejected::Outdated) => continue,
@@ -111,7 +111,13 @@ impl Led {
                 }
             }
             if beat.epoch >= JOIN_EPOCH {
-                soft.timers.lock().heard(&beat.member_id, matched_in.version, Instant::now());
+                let group = self.look(|it| group_in(it, id));
+                let mut timers = soft.timers.lock();
+                timers.heard(&beat.member_id, matched_in.version, Instant::now());
+                // A response may be lost, so the assignment is sent until the member reports that it owns it.
+                let member =
+                    group.member(&beat.member_id).filter(|it| !timers.owns(beat, &it.assigned, Instant::now()));
+                progress.assigned = progress.assigned.or_else(|| Some(member?.assigned.clone()));
             }
             return Ok(progress);
         }

@@ -120,9 +120,14 @@ async fn a_rebalance_continues_at_a_new_coordinator_and_any_node_shows_the_group
 
     cluster.stop_node(coordinator).await;
     let (coordinator, waiting) = send_to_any(&cluster, &beat("g", "b", 2)).await;
-    assert_eq!(assigned(&waiting), (2, None));
+    assert_eq!(assigned(&waiting), (2, Some(vec![])));
     assert_eq!(assigned(&send_to_any(&cluster, &acknowledge("g", &revoked)).await.1), (2, None));
     assert_eq!(assigned(&send_to_any(&cluster, &beat("g", "b", 2)).await.1), (2, Some(vec![2, 3])));
+    // That response is lost. The assignment is repeated until the member reports it.
+    let repeated = send_to_any(&cluster, &beat("g", "b", 2)).await.1;
+    assert_eq!(assigned(&repeated), (2, Some(vec![2, 3])));
+    assert_eq!(assigned(&send_to_any(&cluster, &acknowledge("g", &repeated)).await.1), (2, None));
+    assert_eq!(assigned(&send_to_any(&cluster, &beat("g", "b", 2)).await.1), (2, None));
     let mut client = connect(&cluster.place(coordinator).client).await;
     assert_eq!(commit(&mut client, ("g", "a"), 1, 3).await, ErrorCode::STALE_MEMBER_EPOCH);
     assert_eq!(commit(&mut client, ("g", "a"), 2, 1).await, ErrorCode::NONE);
@@ -207,7 +212,7 @@ async fn a_coordinator_checks_heartbeats_follows_topics_and_removes_stalled_memb
     send(&mut client, &join("slow", "b")).await;
     assert_eq!(assigned(&send(&mut client, &beat("slow", "a", 1)).await), (1, Some(vec![0])));
     let taken = eventually("the slow member is removed", async || {
-        assigned(&client.call(1, &beat("slow", "b", 2)).await.unwrap()).1
+        assigned(&client.call(1, &beat("slow", "b", 2)).await.unwrap()).1.filter(|it| !it.is_empty())
     });
     assert_eq!(taken.await, [0, 1]);
     assert_eq!(commit(&mut client, ("slow", "a"), 1, 1).await, ErrorCode::UNKNOWN_MEMBER_ID);

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_model::coordinator::consumer::ConsumerGroup;
+use quorate_model::coordinator::consumer::{ConsumerGroup, Heartbeat, JOIN_EPOCH, Partitions};
 use tokio::time::Instant;
+use xxhash_rust::xxh3::Xxh3Default;
 
 /// The timers of each member.
 #[derive(Default)]
@@ -17,6 +18,17 @@ struct MemberTimers {
     map_version: Option<u64>,
     /// The member's epoch and the number of partitions that it must revoke, and since when both are the same.
     revoking: Option<((i32, usize), Instant)>,
+    /// A hash of the partitions that the member has last reported to this leader as its own.
+    owned: Option<u64>,
+}
+
+fn hash(partitions: &Partitions) -> u64 {
+    let mut hash = Xxh3Default::new();
+    for partition in partitions {
+        hash.update(&partition.topic.get().to_le_bytes());
+        hash.update(&partition.index.to_le_bytes());
+    }
+    hash.digest()
 }
 
 impl Timers {
@@ -32,6 +44,13 @@ impl Timers {
     pub(super) fn heard(&mut self, member: &str, map_version: u64, now: Instant) {
         let timers = self.of(member, now);
         (timers.heard, timers.map_version) = (now, Some(map_version));
+    }
+
+    /// Notes the partitions that a heartbeat reports, and returns whether the member is known to own just `assigned`.
+    pub(super) fn owns(&mut self, beat: &Heartbeat, assigned: &Partitions, now: Instant) -> bool {
+        let timers = self.of(&beat.member_id, now);
+        timers.owned = beat.owned.as_ref().map(hash).or(timers.owned.filter(|_| beat.epoch != JOIN_EPOCH));
+        timers.owned == Some(hash(assigned))
     }
 
     /// Starts and stops timers to match the group, and returns the members to remove, each with its timeout's name.
@@ -53,7 +72,12 @@ impl Timers {
     }
 
     fn of(&mut self, member: &str, now: Instant) -> &mut MemberTimers {
-        self.0.entry(member.to_owned()).or_insert(MemberTimers { heard: now, map_version: None, revoking: None })
+        self.0.entry(member.to_owned()).or_insert(MemberTimers {
+            heard: now,
+            map_version: None,
+            revoking: None,
+            owned: None,
+        })
     }
 }
 
