@@ -26,6 +26,11 @@ const CREATED_AT_ONCE: usize = 8;
 /// How long a request goes on creating topics. The client asks again for the others.
 const CREATION_TIME: Duration = Duration::from_secs(3);
 
+/// A request waits this long for the leaders of topics that are younger than [`NEW_TOPIC_MS`].
+const FIRST_ELECTION_TIME: Duration = Duration::from_secs(2);
+const NEW_TOPIC_MS: u64 = 5_000;
+const LEADER_POLL: Duration = Duration::from_millis(5);
+
 /// Kafka's own topics. Tools ask for them, and must not create ordinary topics by that.
 const KAFKA_TOPICS: [&str; 3] = ["__consumer_offsets", "__transaction_state", "__share_group_state"];
 
@@ -52,7 +57,7 @@ pub(crate) async fn metadata(call: &Call, request: MetadataRequest) -> MetadataR
     // The connection closes without a response if the caller has become unknown.
     let Ok(map) = call.session.discover().await else { return MetadataResponse::default() };
     // Version 0 has no null, and asks for all topics with an empty list.
-    let lookups = match request.topics.filter(|topics| call.version > 0 || !topics.is_empty()) {
+    let mut lookups = match request.topics.filter(|topics| call.version > 0 || !topics.is_empty()) {
         Some(asked) => {
             let mut lookups = look_up(call, asked).await;
             if request.allow_auto_topic_creation && call.auto_create_topics {
@@ -65,7 +70,11 @@ pub(crate) async fn metadata(call: &Call, request: MetadataRequest) -> MetadataR
             seen.map(|topic| Lookup { name: None, id: Uuid::ZERO, found: Ok(Arc::clone(topic)) }).collect()
         }
     };
+    await_first_leaders(call, &lookups).await;
     let map = call.session.metadata();
+    // A list of all topics leaves out those that were deleted meanwhile.
+    let is_named = |lookup: &Lookup| lookup.name.is_some() || lookup.id != Uuid::ZERO;
+    lookups.retain(|it| is_named(it) || !it.found.as_ref().is_ok_and(|topic| map.topic_by_id(topic.id).is_none()));
     let broker = |Endpoint { node_id, host, port, rack }| MetadataResponseBroker { node_id, host, port, rack };
     let brokers: Vec<_> = brokers(call, &map).map(broker).collect();
     let listed = brokers.iter().map(|broker| broker.node_id).collect();
@@ -81,6 +90,25 @@ pub(crate) async fn metadata(call: &Call, request: MetadataRequest) -> MetadataR
         response.cluster_authorized_operations = cluster_operations(call);
     }
     response
+}
+
+/// Waits for the first elections of new topics. Kafka never lists one without leaders, and some clients fail on that.
+async fn await_first_leaders(call: &Call, lookups: &[Lookup]) {
+    let (now_ms, deadline) = (call.session.now_ms(), Deadline::after(FIRST_ELECTION_TIME));
+    let found = lookups.iter().filter_map(|lookup| lookup.found.as_ref().ok());
+    for topic in found.filter(|topic| now_ms.abs_diff(topic.created_ms) < NEW_TOPIC_MS) {
+        for partition in &topic.partitions {
+            while call.session.known_leader(partition.group).is_none() {
+                if deadline.remaining().is_zero() || call.interruption.is_cancelled() {
+                    return;
+                }
+                if call.session.metadata().topic_by_id(topic.id).is_none() {
+                    break;
+                }
+                tokio::time::sleep(LEADER_POLL).await;
+            }
+        }
+    }
 }
 
 /// Looks each topic up once, however often the request names it.
@@ -137,6 +165,12 @@ fn describe(
     with_operations: bool,
 ) -> MetadataResponseTopic {
     let topic = match found {
+        // The topic was deleted during the request.
+        Ok(topic) if map.topic_by_id(topic.id).is_none() => {
+            let error_code =
+                if name.is_some() { ErrorCode::UNKNOWN_TOPIC_OR_PARTITION } else { ErrorCode::UNKNOWN_TOPIC_ID };
+            return MetadataResponseTopic { error_code, name, topic_id: id, ..Default::default() };
+        }
         Ok(topic) => topic,
         Err(error_code) => return MetadataResponseTopic { error_code, name, topic_id: id, ..Default::default() },
     };

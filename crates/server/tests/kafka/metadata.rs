@@ -95,3 +95,30 @@ async fn a_missing_topic_is_created_only_if_client_and_node_want_it() {
     assert_eq!(outcomes(&refused), [("other", unknown, 0)]);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_topic_is_listed_only_with_its_leaders() {
+    let cluster = Cluster::start(3).await;
+    let (first, mut client) = (cluster.place(1).client, connect(&cluster.place(2).client).await);
+    eventually("all nodes are listed", async || (metadata(&mut client, &[]).await.brokers.len() == 3).then_some(()))
+        .await;
+    let creating = async {
+        for name in ["a", "b", "c", "d"] {
+            create(&first, name, 2).await;
+        }
+    };
+    let listing = async {
+        let all = MetadataRequest { topics: None, ..Default::default() };
+        loop {
+            let asked = tokio::time::Instant::now();
+            let topics = client.call(12, &all).await.unwrap().topics;
+            let is_led = topics.iter().flat_map(|it| &it.partitions).all(|it| it.error_code == ErrorCode::NONE);
+            assert!(is_led || asked.elapsed().as_secs() >= 2, "only an election that takes too long shows: {topics:?}");
+            if topics.len() == 4 {
+                break;
+            }
+        }
+    };
+    tokio::join!(creating, listing);
+    cluster.stop().await;
+}
