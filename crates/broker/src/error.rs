@@ -1,6 +1,7 @@
 //! The only place that builds a `tonic::Status`. Every error has a reason from the model's error table,
 //! machine-readable metadata ("facts"), a human-readable message, and whether the request was executed.
 
+mod positions;
 mod rpc_status;
 mod shorten;
 

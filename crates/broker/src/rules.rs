@@ -171,7 +171,16 @@ impl<'a> TopicRules<'a> {
             }
             records.iter().for_each(|record| delays.add(&self, record));
             delays.check(can_retry_rest)?;
-            records.iter().try_for_each(|record| self.check(record, Some(partition)))?;
+            let faults = records.iter().map(|record| self.check(record, Some(partition)).err()).enumerate();
+            let mut faults = faults.filter_map(|(position, fault)| Some((position, fault?)));
+            match faults.next() {
+                Some((first, error)) if self.origin == Origin::Kafka => {
+                    let others = faults.map(|(position, _)| position);
+                    return Err(error.with_positions(&Vec::from_iter([first].into_iter().chain(others))));
+                }
+                Some((_, error)) => return Err(error),
+                None => {}
+            }
         }
         if self.refuses(Rule::Schema) {
             cluster.schemas.check_batch(&self.map, self.name.as_str(), batch).await?;

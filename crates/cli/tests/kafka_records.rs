@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::net::TcpStream;
 
 use crate::http::{curl, post};
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, Kafka, eventually};
 
 pub(crate) fn call<R: Request>(cluster: &Cluster, version: i16, request: &R) -> R::Response {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -88,4 +88,14 @@ fn commands_show_the_view_and_copies_keep_the_whole_batch() {
     copy.line(&format!("context set source {}", source.node(1).client)).ok();
     let _mirror = copy.background("mirror run --from source --topic orders", "mirror.log");
     assert_eq!(fetch(&copy, "orders"), batch);
+}
+
+#[test]
+fn a_compacted_topic_names_each_record_without_a_key() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create prices --partitions 1 --compact").ok();
+    let record = |has_key: bool| KafkaRecord { key: has_key.then(|| "k".into()), ..KafkaRecord::of("v") };
+    let records = [true, false, false, true, false].map(record).into();
+    let refused = Kafka::new(&cluster, None).refusal("prices", records, ErrorCode::INVALID_RECORD);
+    assert_eq!(Vec::from_iter(refused.record_errors.iter().map(|it| it.batch_index)), [1, 2, 4]);
 }

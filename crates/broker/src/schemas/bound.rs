@@ -25,8 +25,6 @@ const MEMORY_PER_BYTE: usize = 750;
 const VIOLATIONS_MAX: usize = 10_000;
 /// Up to this many different errors in a batch, each refusal lists only the messages with one of them.
 const DIFFERENT_ERRORS_MAX: usize = 8;
-/// The length at which a list of positions ends. A longer one would be cut.
-const POSITIONS_BYTES: usize = 1_000;
 
 /// The id of the newest revision that a message matches, or why it doesn't match the newest of all.
 type Verdict = Result<String, String>;
@@ -128,15 +126,7 @@ fn refusal(violations: &[(usize, String)]) -> Option<ApiError> {
     let (_, first) = violations.first()?;
     let is_mixed = BTreeSet::from_iter(violations.iter().map(|(_, why)| why)).len() > DIFFERENT_ERRORS_MAX;
     let listed = Vec::from_iter(violations.iter().filter(|(_, why)| is_mixed || why == first).map(|it| it.0));
-    let mut positions = String::new();
-    for run in listed.chunk_by(|one, next| one + 1 == *next) {
-        match run {
-            _ if positions.len() > POSITIONS_BYTES => break,
-            [first, .., last] => positions += &format!(",{first}-{last}"),
-            _ => positions += &format!(",{}", run[0]),
-        }
-    }
-    let error = violation("data", first).with("positions", &&positions[1..]);
+    let error = violation("data", first).with_positions(&listed);
     Some(if is_mixed { error.with_note("this is the first of many different faults in the batch") } else { error })
 }
 
@@ -157,6 +147,6 @@ mod tests {
         assert_eq!(positions(few.into()).as_deref(), Some("0-2,7"));
         assert_eq!(positions((0..9).map(|at| (at, at.to_string())).collect()).as_deref(), Some("0-8"));
         let long = positions((0..5_000).map(|at| (2 * at, String::new())).collect());
-        assert!(long.is_some_and(|it| it.len() < POSITIONS_BYTES + 20));
+        assert!(long.is_some_and(|it| it.len() < 1_020));
     }
 }

@@ -1,6 +1,6 @@
 //! Checks the batches of Kafka producers.
 
-use quorate_model::batch::kafka::{self, Accepted, ProduceRules};
+use quorate_model::batch::kafka::{self, Accepted, KafkaBatch, KafkaRecord, ProduceRules, Refused};
 use quorate_model::limits::MESSAGE_BYTES_CAP;
 use quorate_model::meta::kafka_settings::KafkaSettings;
 use quorate_model::{Reason, RecordBatch};
@@ -38,7 +38,16 @@ impl Session {
             Ok(accepted) => accepted,
             Err(refused) => {
                 pace_costly().await;
-                return Err(ApiError::new(refused.reason(), format!("{}: {refused}", partition.label())));
+                let error = ApiError::new(refused.reason(), format!("{}: {refused}", partition.label()));
+                // Only a batch within all other limits is decoded.
+                let without_keys = ProduceRules { requires_keys: false, ..rules };
+                return Err(match refused {
+                    Refused::NoKey { .. } if kafka::accept(records, partition.id, &without_keys).is_ok() => {
+                        error.with_positions(&positions(records, |record| record.key.is_none()))
+                    }
+                    Refused::NoKey { index } => error.with_positions(&[index as usize]),
+                    _ => error,
+                });
             }
         };
         pace_decompression(batch.header()).await;
@@ -48,7 +57,11 @@ impl Session {
         {
             let expected =
                 format!("{} to {}, by the topic's message.timestamp settings", allowed.start(), allowed.end());
-            return Err(ApiError::invalid(Reason::InvalidArgument, "timestamp", &ms, &expected));
+            let outside =
+                positions(records, |record| record.timestamp_ms != -1 && !allowed.contains(&record.timestamp_ms));
+            return Err(
+                ApiError::invalid(Reason::InvalidArgument, "timestamp", &ms, &expected).with_positions(&outside)
+            );
         }
         let (cluster, topic) = (&self.cluster, partition.id.topic);
         if topic.is_keyed() && batch.kafka_header().is_some_and(|header| header.is_transactional) {
@@ -61,4 +74,10 @@ impl Session {
         }
         Ok(batch)
     }
+}
+
+/// The positions of the faulty records of a checked batch. Without them, a client blames all records (KIP-467).
+fn positions(batch: &[u8], is_faulty: impl Fn(&KafkaRecord) -> bool) -> Vec<usize> {
+    let records = KafkaBatch::decode_all(batch).into_iter().flatten().flat_map(|batch| batch.records);
+    records.enumerate().filter(|(_, record)| is_faulty(record)).map(|(position, _)| position).collect()
 }
