@@ -12,11 +12,12 @@ use std::{env, fs};
 use definition::{Message, Versions};
 
 /// The APIs that a node offers, with their lowest and highest versions. Clients choose their code paths from this list,
-/// so it has only what is built. Produce starts at 0 because librdkafka doesn't compress otherwise (KAFKA-18659).
+/// so it has only what is built, or is refused with an error that clients print.
+/// Produce starts at 0 because librdkafka doesn't compress otherwise (KAFKA-18659).
 const OFFERED: &[(&str, i16, i16)] = &[
     ("Produce", 0, 12),
     ("Fetch", 4, 16),
-    ("ListOffsets", 1, 7),
+    ("ListOffsets", 1, 9),
     ("Metadata", 0, 12),
     ("OffsetCommit", 1, 9),
     ("OffsetFetch", 1, 9),
@@ -39,13 +40,17 @@ const OFFERED: &[(&str, i16, i16)] = &[
     ("EndTxn", 0, 5),
     ("TxnOffsetCommit", 0, 5),
     ("DescribeAcls", 0, 3),
+    ("CreateAcls", 0, 3),
+    ("DeleteAcls", 0, 3),
     ("DescribeConfigs", 0, 4),
     ("AlterConfigs", 0, 2),
     ("DescribeLogDirs", 0, 4),
     ("SaslAuthenticate", 0, 2),
     ("CreatePartitions", 0, 3),
     ("DeleteGroups", 0, 2),
+    ("ElectLeaders", 0, 2),
     ("IncrementalAlterConfigs", 0, 1),
+    ("AlterPartitionReassignments", 0, 1),
     ("ListPartitionReassignments", 0, 0),
     ("OffsetDelete", 0, 0),
     ("DescribeCluster", 0, 1),

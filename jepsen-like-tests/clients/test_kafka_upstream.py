@@ -22,9 +22,8 @@ FRANZ_GO_FAILURES = {
     "Test848RegexBrokerResolves": "reads __consumer_offsets, which doesn't exist",
 }
 KAFKA_PYTHON_FAILURES = {
-    "test_alter_partition_reassignments": "AlterPartitionReassignments is not offered",
+    "test_alter_partition_reassignments": "AlterPartitionReassignments is refused",
     "test_alter_replica_log_dirs": "AlterReplicaLogDirs is not offered",
-    "test_elect_leaders": "ElectLeaders is not offered",
     "test_create_describe_delete_acls": "needs an ACL authorizer",
     "test_create_partitions": "assigns replicas to broker 0, and node ids start at 1",
     "test_describe_configs_broker_resource_returns_configs": "expects Kafka 3's source of advertised.listeners, not Kafka 4's",
@@ -105,4 +104,4 @@ def test_kafka_python(tmp_path):
     for case in ElementTree.parse(tmp_path / "report.xml").iter("testcase"):
         tags = {it.tag for it in case}
         outcomes[case.get("name")] = "fail" if tags & {"failure", "error"} else "skip" if "skipped" in tags else "pass"
-    check(outcomes, KAFKA_PYTHON_FAILURES, passed=43)
+    check(outcomes, KAFKA_PYTHON_FAILURES, passed=44)

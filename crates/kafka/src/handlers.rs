@@ -8,8 +8,9 @@ pub(crate) use self::describe_cluster::describe_cluster;
 pub(crate) use self::metadata::metadata;
 mod admin;
 pub(crate) use admin::{
-    alter_configs, create_missing_topic, create_partitions, create_topics, delete_topics, describe_acls,
-    describe_configs, describe_log_dirs, incremental_alter_configs, list_partition_reassignments,
+    alter_configs, alter_partition_reassignments, create_acls, create_missing_topic, create_partitions, create_topics,
+    delete_acls, delete_topics, describe_acls, describe_configs, describe_log_dirs, elect_leaders,
+    incremental_alter_configs, list_partition_reassignments,
 };
 
 mod fetch;

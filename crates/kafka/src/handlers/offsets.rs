@@ -19,6 +19,9 @@ use crate::wire::messages::{
 
 /// The first version of ListOffsets that can ask for the greatest timestamp.
 const NEWEST_TIME_VERSION: i16 = 7;
+/// The first versions that can ask for the oldest local offset, and for the newest in the tier.
+const LOCAL_START_VERSION: i16 = 8;
+const NEWEST_TIERED_VERSION: i16 = 9;
 
 /// The partitions of a request, in its order. Only those that exist are passed to the broker.
 struct Asked<Q> {
@@ -84,6 +87,8 @@ fn offset_query(timestamp: i64, version: i16) -> Result<OffsetQuery, ErrorCode> 
         -1 => Ok(OffsetQuery::End),
         -2 => Ok(OffsetQuery::Start),
         -3 if version >= NEWEST_TIME_VERSION => Ok(OffsetQuery::NewestTime),
+        -4 if version >= LOCAL_START_VERSION => Ok(OffsetQuery::LocalStart),
+        -5 if version >= NEWEST_TIERED_VERSION => Ok(OffsetQuery::NewestTiered),
         // Other negative values belong to later versions.
         time_ms => time_ms.try_into().map(OffsetQuery::Time).map_err(|_| ErrorCode::UNSUPPORTED_VERSION),
     }

@@ -9,14 +9,18 @@ use quorate_kafka::wire::messages::create_topics_request::{
 };
 use quorate_kafka::wire::messages::create_topics_response::CreatableTopicResult;
 use quorate_kafka::wire::messages::delete_topics_request::DeleteTopicState;
+use quorate_kafka::wire::messages::elect_leaders_request::TopicPartitions;
 use quorate_kafka::wire::messages::{
-    CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeLogDirsRequest,
+    AlterPartitionReassignmentsRequest, CreateAclsRequest, CreatePartitionsRequest, CreateTopicsRequest,
+    DeleteAclsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeLogDirsRequest, ElectLeadersRequest,
     ListPartitionReassignmentsRequest,
 };
 use quorate_kafka::wire::{ErrorCode, Uuid};
+use quorate_proto::v1;
 
 use super::{Kafka, connect, metadata};
-use crate::nodes::{Cluster, eventually, publish};
+use crate::access::{close, grant, key};
+use crate::nodes::{Cluster, clusters, eventually, publish};
 
 fn topic(name: &str, num_partitions: i32, configs: &[(&str, &str)]) -> CreatableTopic {
     let config = |(name, value): &(&str, &str)| CreatableTopicConfig {
@@ -90,6 +94,14 @@ async fn every_node_knows_a_change_of_a_topic_when_it_is_acknowledged() {
     assert_eq!((moves.error_code, moves.topics.len()), (ErrorCode::NONE, 0));
     let acls = clients[0].call(3, &DescribeAclsRequest::default()).await.unwrap();
     assert_eq!(acls.error_code, ErrorCode::SECURITY_DISABLED);
+    let created_acls = clients[0].call(3, &CreateAclsRequest { creations: vec![Default::default()] }).await.unwrap();
+    let deleted_acls = clients[0].call(3, &DeleteAclsRequest { filters: vec![Default::default()] }).await.unwrap();
+    let moved = clients[0].call(0, &AlterPartitionReassignmentsRequest::default()).await.unwrap();
+    for message in
+        [&created_acls.results[0].error_message, &deleted_acls.filter_results[0].error_message, &moved.error_message]
+    {
+        assert!(message.as_ref().is_some_and(|it| it.contains("`quorate ")), "{message:?}");
+    }
 
     assert_eq!(delete(&mut clients[0], Some("9lives"), created.topic_id).await, ErrorCode::INVALID_REQUEST);
     assert_eq!(delete(&mut clients[0], None, created.topic_id).await, ErrorCode::NONE);
@@ -144,5 +156,37 @@ async fn each_topic_of_a_creation_fails_alone_and_a_validation_agrees() {
         let existing = found.iter().filter(|topic| topic.error_code == E::NONE).count();
         assert_eq!(existing, if validate_only { 0 } else { 2 });
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_election_gives_a_partition_its_preferred_leader() {
+    let cluster = Cluster::start(3).await;
+    let (address, mut client) = (cluster.place(1).client, connect_to(&cluster, 1).await);
+    create(&mut client, topic("orders", 1, &[])).await;
+    let elect = async |client: &mut Kafka, election_type, partition| {
+        let topic_partitions = Some(vec![TopicPartitions { topic: "orders".to_owned(), partitions: vec![partition] }]);
+        let request = ElectLeadersRequest { election_type, topic_partitions, ..Default::default() };
+        client.call(2, &request).await.unwrap().replica_election_results[0].partition_result[0].error_code
+    };
+    // The preferred replica also takes the leadership back by itself, so the election may come too late.
+    eventually("an election moves the leadership", async || {
+        let request = v1::TransferLeaderRequest { topic: "orders".to_owned(), partition: 0, target_node_id: 0 };
+        clusters(&address).await.transfer_leader(request).await.ok()?;
+        super::led_topic(&cluster, "orders").await;
+        (elect(&mut client, 0, 0).await == ErrorCode::NONE).then_some(())
+    })
+    .await;
+    let partition = super::led_topic(&cluster, "orders").await.partitions.remove(0);
+    assert_eq!(partition.leader_id, partition.replica_nodes[0]);
+    assert_eq!(elect(&mut client, 0, 0).await, ErrorCode::ELECTION_NOT_NEEDED);
+    assert_eq!(elect(&mut client, 1, 0).await, ErrorCode::ELECTION_NOT_NEEDED);
+    assert_eq!(elect(&mut client, 0, 1).await, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
+
+    let admin = close(&address).await;
+    let secret = key(&address, &admin, "clerk").await;
+    grant(&address, &admin, "key:clerk", "owner", "orders").await.unwrap();
+    let mut clerk = super::connect_with_key(&address, &secret).await;
+    assert_eq!(elect(&mut clerk, 0, 0).await, ErrorCode::CLUSTER_AUTHORIZATION_FAILED);
     cluster.stop().await;
 }

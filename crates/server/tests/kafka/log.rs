@@ -115,7 +115,7 @@ fn shown(data: &PartitionData) -> Vec<String> {
 async fn list_offset(client: &mut Kafka, topic: &str, timestamp: i64) -> Result<(i64, i64), ErrorCode> {
     let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
     let topics = vec![ListOffsetsTopic { name: topic.to_owned(), partitions }];
-    let response = client.call(7, &ListOffsetsRequest { topics, ..Default::default() }).await.unwrap();
+    let response = client.call(9, &ListOffsetsRequest { topics, ..Default::default() }).await.unwrap();
     let found = &response.topics[0].partitions[0];
     if found.error_code == ErrorCode::NONE { Ok((found.offset, found.timestamp)) } else { Err(found.error_code) }
 }

@@ -100,7 +100,7 @@ fn reassignment(partition_index: i32, state: &PartitionState) -> OngoingPartitio
 
 /// Grants aren't ACLs. With this error, tools such as `MirrorMaker` skip ACLs and go on.
 pub(crate) fn describe_acls(_: &Call, _: DescribeAclsRequest) -> impl Future<Output = DescribeAclsResponse> + use<> {
-    let error_message = Some("this cluster has grants instead of ACLs; see `quorate access`".to_owned());
+    let error_message = Some(super::unsupported::NO_ACLS.to_owned());
     let error_code = ErrorCode::SECURITY_DISABLED;
     std::future::ready(DescribeAclsResponse { error_code, error_message, ..Default::default() })
 }

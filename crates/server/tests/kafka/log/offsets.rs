@@ -15,6 +15,8 @@ use crate::nodes::{self, eventually, message, position, read_from, refusal, text
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const NEWEST_TIME: i64 = -3;
+const EARLIEST_LOCAL: i64 = -4;
+const LATEST_TIERED: i64 = -5;
 
 async fn partition_status(address: &str, topic: &str) -> v1::PartitionStatus {
     let topic = nodes::topics(address).await.get_topic(v1::GetTopicRequest { name: topic.to_owned() }).await;
@@ -54,14 +56,21 @@ async fn offsets_are_found_by_timestamps_in_any_order() {
         assert_eq!(list_offset(&mut client, "orders", timestamp).await, Ok(found), "{timestamp}");
     }
     assert_eq!(delete_records(&mut client, "orders", 2).await, Ok(2));
-    for (timestamp, found) in [(0, (2, 300)), (301, (73, 900)), (NEWEST_TIME, (73, 900)), (EARLIEST, (2, -1))] {
+    for (timestamp, found) in [
+        (0, (2, 300)),
+        (301, (73, 900)),
+        (NEWEST_TIME, (73, 900)),
+        (EARLIEST, (2, -1)),
+        (EARLIEST_LOCAL, (2, -1)),
+        (LATEST_TIERED, (-1, -1)),
+    ] {
         assert_eq!(list_offset(&mut client, "orders", timestamp).await, Ok(found), "{timestamp}");
     }
     delete_messages(&address, "orders", &[73]).await;
     for (timestamp, found) in [(301, (75, 800)), (801, (-1, -1)), (NEWEST_TIME, (75, 800))] {
         assert_eq!(list_offset(&mut client, "orders", timestamp).await, Ok(found), "{timestamp}");
     }
-    assert_eq!(list_offset(&mut client, "orders", -4).await, Err(ErrorCode::UNSUPPORTED_VERSION));
+    assert_eq!(list_offset(&mut client, "orders", -6).await, Err(ErrorCode::UNSUPPORTED_VERSION));
     assert_eq!(list_offset(&mut client, "missing", LATEST).await, Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
 
     let asked = |partition| OffsetForLeaderPartition { partition, current_leader_epoch: 99, leader_epoch: 5 };

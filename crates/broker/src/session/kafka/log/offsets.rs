@@ -30,6 +30,10 @@ pub enum OffsetQuery {
     Time(u64),
     /// The first record with the greatest timestamp.
     NewestTime,
+    /// The oldest offset that the nodes store themselves.
+    LocalStart,
+    /// The last offset that is only in the tier.
+    NewestTiered,
 }
 
 /// The answer to an [`OffsetQuery`].
@@ -75,6 +79,12 @@ impl Session {
             OffsetQuery::WaitLimit => {
                 let offset = range.wait_limit(&self.cluster.map.current(), log);
                 return Ok(Some(FoundOffset { offset, time_ms: None }));
+            }
+            OffsetQuery::LocalStart | OffsetQuery::NewestTiered => {
+                let local = group.look(PartitionMachine::local_start).unwrap_or(range.start).max(range.start);
+                let tiered = || (local > range.start).then(|| Offset::new(local.get() - 1));
+                let offset = if query == OffsetQuery::LocalStart { Some(local) } else { tiered() };
+                return Ok(offset.map(|offset| FoundOffset { offset, time_ms: None }));
             }
             OffsetQuery::Time(time_ms) => Some(time_ms),
             OffsetQuery::NewestTime => None,
