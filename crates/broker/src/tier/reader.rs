@@ -3,7 +3,7 @@
 //! Downloads are tasks of their own. One continues after its reader has timed out, so a retry finds the result.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -33,6 +33,10 @@ const PERMIT_BYTES: u64 = 256 << 10;
 const PERMITS: u32 = 64;
 /// The most objects whose blocks are prefetched for one reader.
 const PREFETCHED_OBJECTS: usize = 8;
+/// No more is prefetched than the link carries in this time, because it would delay the block that a reader waits for.
+const PREFETCH_TIME: Duration = Duration::from_secs(2);
+/// A smaller download says nothing about the link's rate.
+const MEASURED_BYTES_MIN: u64 = 32 << 10;
 
 pub(crate) struct TierReader {
     tier: Arc<TierStore>,
@@ -41,6 +45,8 @@ pub(crate) struct TierReader {
     permits: Arc<Semaphore>,
     /// Whether the last download has failed or timed out.
     is_failing: Arc<AtomicBool>,
+    /// The limit for prefetching that follows from the last download.
+    prefetch_bytes_max: Arc<AtomicU64>,
 }
 
 type Decode = fn(&[u8]) -> Result<Decoded, CodecError>;
@@ -48,7 +54,14 @@ type Decode = fn(&[u8]) -> Result<Decoded, CodecError>;
 impl TierReader {
     pub(crate) fn new(tier: Arc<TierStore>, runtime: Handle) -> Self {
         let permits = Arc::new(Semaphore::new(PERMITS as usize));
-        Self { tier, runtime, cache: Mutex::default(), permits, is_failing: Arc::default() }
+        Self {
+            tier,
+            runtime,
+            cache: Mutex::default(),
+            permits,
+            is_failing: Arc::default(),
+            prefetch_bytes_max: Arc::new(PERMIT_BYTES.into()),
+        }
     }
 
     /// `bytes` is the memory of the decoded extent.
@@ -57,9 +70,13 @@ impl TierReader {
         let download = cache.get_or_start((name, extent.start), bytes, self.tier.limits.cache_bytes, || {
             let (tier, permits, is_failing) =
                 (Arc::clone(&self.tier), Arc::clone(&self.permits), Arc::clone(&self.is_failing));
+            let prefetch_bytes_max = Arc::clone(&self.prefetch_bytes_max);
             let task = spawn_scoped_on(&self.runtime, async move {
-                let _permits =
-                    permits.acquire_many((bytes / PERMIT_BYTES).try_into().unwrap_or(PERMITS).clamp(1, PERMITS)).await;
+                let taken = (bytes / PERMIT_BYTES).try_into().unwrap_or(PERMITS).clamp(1, PERMITS);
+                let _permits = permits.acquire_many(taken).await;
+                let in_flight_bytes =
+                    || bytes * (u64::from(PERMITS) - permits.available_permits() as u64) / u64::from(taken);
+                let (began, in_flight_before) = (tokio::time::Instant::now(), in_flight_bytes());
                 let mut reading = std::pin::pin!(tier.read_extent(name, &extent));
                 let content = match tokio::time::timeout(WAIT, &mut reading).await {
                     Ok(content) => content,
@@ -68,6 +85,10 @@ impl TierReader {
                         reading.await
                     }
                 };
+                if content.is_ok() && bytes >= MEASURED_BYTES_MIN {
+                    let limit = prefetch_limit(in_flight_bytes().max(in_flight_before), began.elapsed());
+                    prefetch_bytes_max.store(limit, Ordering::Relaxed);
+                }
                 is_failing.store(matches!(content, Err(Fault::Unavailable(_))), Ordering::Relaxed);
                 if content.is_err() {
                     // A store refuses a range beyond the end of a truncated object like any other request.
@@ -117,6 +138,12 @@ impl TierReader {
     }
 }
 
+/// How much may be prefetched after a download that took `time`, while so many bytes were in flight.
+fn prefetch_limit(in_flight_bytes: u64, time: Duration) -> u64 {
+    let carried = u128::from(in_flight_bytes) * PREFETCH_TIME.as_millis() / time.as_millis().max(1);
+    u64::try_from(carried).unwrap_or(u64::MAX)
+}
+
 impl TierSource for TierReader {
     fn manifest<'a>(&'a self, pointer: &'a ManifestPointer) -> BoxFuture<'a, Result<Arc<Manifest>, String>> {
         Box::pin(async move {
@@ -151,11 +178,25 @@ impl TierSource for TierReader {
             let (download, offsets) = (self.start_block(object.name, block), block.offsets.clone());
             let [start, end] = [offsets.start, offsets.end].map(|offset| (object.name.group, offset));
             let bytes = self.cache.lock().prefetch_bytes(start, end, self.tier.limits.cache_bytes);
+            let bytes = bytes.min(self.prefetch_bytes_max.load(Ordering::Relaxed));
             if bytes > 0 {
                 self.prefetch(manifest, offsets.end, bytes);
             }
             let Decoded::Block(batches) = self.wait(download).await? else { return Err(missing()) };
             Ok((offsets, batches))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_link_limits_prefetching_to_what_it_carries_in_two_seconds() {
+        let limit = |blocks, ms| prefetch_limit(blocks * PERMIT_BYTES, Duration::from_millis(ms)) / PERMIT_BYTES;
+        assert_eq!([limit(1, 2_000), limit(32, 64_000)], [1, 1], "1 Mbit/s");
+        assert!(limit(4, 1_100) > 4, "a store that only answers late gets more requests at once");
+        assert_eq!(limit(1, 50), 40);
     }
 }
