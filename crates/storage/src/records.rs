@@ -4,11 +4,13 @@ mod tier;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{BatchError, CodecError, IndexBlock, Offset, PartitionCommand, RecordBatch};
+use tokio::time::Instant;
 
 pub(crate) use self::copies::BlockCache;
 pub use self::tier::{TierBlock, TierSource};
@@ -17,6 +19,9 @@ use crate::entry::{EntryKind, LogEntry};
 use crate::error::StorageError;
 use crate::raft_log::RaftLog;
 use crate::state_store::StateStore;
+
+/// After this time in the tier, a read returns what it has.
+const TIER_READ_TIME: Duration = Duration::from_secs(2);
 
 /// Reads a replica's message batches directly from its log, as the bytes that the producer sent.
 ///
@@ -139,7 +144,7 @@ impl RecordReader {
     ) -> Result<Vec<StoredBatch>, ReadRecordsError> {
         let mut batches: Vec<StoredBatch> = Vec::new();
         let mut bytes_left = bytes_max.max(1);
-        let mut next = from;
+        let (mut next, mut tier_since) = (from, None);
         while next < open.end_offset && bytes_left > 0 {
             let copied = match self.locate(next) {
                 Location::Appended => None,
@@ -148,6 +153,13 @@ impl RecordReader {
                     continue;
                 }
                 Location::Block(index, offsets) => Some((offsets, self.batches(index, next).await?)),
+                // Over a slow link, a reader that waited for all its bytes would time out.
+                Location::Tier
+                    if tier_since.get_or_insert_with(Instant::now).elapsed() >= TIER_READ_TIME
+                        && !batches.is_empty() =>
+                {
+                    break;
+                }
                 Location::Tier => match Box::pin(self.tier_batches(next)).await {
                     // The next read reports the failure.
                     Err(_) if !batches.is_empty() => break,
