@@ -52,6 +52,7 @@ fn paused_readers_of_large_messages_stay_near_the_budget() {
     }
     let mut last = 0;
     let settled = eventually("the memory stops growing", || {
+        // The interval between two samples.
         std::thread::sleep(Duration::from_secs(1));
         let now = resident_kib(&cluster);
         (now <= std::mem::replace(&mut last, now)).then_some(now)

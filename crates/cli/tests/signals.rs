@@ -1,4 +1,4 @@
-//! What long-running commands do on SIGHUP, and what they say when a signal stops them.
+//! Signal handling of long-running commands: SIGHUP, and the log line for the signal that stops them.
 
 #![allow(clippy::unwrap_used)]
 

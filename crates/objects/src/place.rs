@@ -62,7 +62,7 @@ impl From<Error> for Undecided {
     }
 }
 
-/// What a listing finds of Quorate's in a place.
+/// The result of listing a bucket's prefix for Quorate's objects.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Content {
     Objects,

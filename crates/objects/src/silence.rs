@@ -84,7 +84,7 @@ impl AsRef<[u8]> for Part {
     }
 }
 
-/// The same body, which drops `sending` when the connection has written all of it.
+/// Wraps a request body, so that `sending` is dropped when the connection has written all of it.
 async fn holding(mut body: HttpRequestBody, sending: oneshot::Sender<()>) -> Result<HttpRequestBody, HttpError> {
     let (sending, mut parts) = (Arc::new(sending), Vec::new());
     while let Some(frame) = body.frame().await {

@@ -53,7 +53,7 @@ const COMPARISONS_MAX: usize = 1_000_000;
 
 const PARSER_PANICKED: &str = "it can't be parsed";
 
-/// What a schema is compiled from.
+/// A schema's definition, with the imports and the message name that Protocol Buffers may add.
 #[derive(Clone, Copy, Default)]
 pub struct Source<'a> {
     /// The text of the definition.

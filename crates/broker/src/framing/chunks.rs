@@ -28,7 +28,7 @@ pub struct Chunks {
     permit: Option<OwnedSemaphorePermit>,
     /// Whether chunks count that aren't sliced.
     counts_whole: bool,
-    /// What is left of a sliced chunk.
+    /// The bytes of a sliced chunk that the connection hasn't got yet.
     rest: Bytes,
 }
 

@@ -58,7 +58,7 @@ pub struct TierLimits {
     pub uploads: usize,
     /// Their common rate; 0 pauses them.
     pub upload_bytes_per_second: u64,
-    /// What the checks of objects that are chosen at random may download.
+    /// The daily download limit for checks of randomly chosen objects.
     pub check_bytes_per_day: u64,
 }
 

@@ -23,7 +23,7 @@ const SET_ENDINGS: [&str; 4] = ["binpb", "desc", "pb", "protoset"];
 const BRACKETS_MAX: usize = 5_000;
 const PARSER_STACK_BYTES: usize = 256 << 20;
 
-/// What a file gives a schema.
+/// A schema definition that was read from a file, with its Protobuf imports.
 #[derive(Clone, Debug)]
 pub(crate) struct Definition {
     pub(crate) language: Language,
