@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_model::level::{CONTROLS_LEVEL, JOBS_LEVEL, TOPIC_OPTIONS_LEVEL};
+use quorate_model::level::{CONTROLS_LEVEL, JOBS_LEVEL, SHARE_GROUPS_LEVEL, TOPIC_OPTIONS_LEVEL};
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner, ResourceChange};
 use quorate_model::meta::import::{ImportChange, ImportCommand};
 use quorate_model::meta::unhandled::Unhandled;
@@ -137,6 +137,7 @@ pub(crate) fn subscriptions(original: &Original, target: &ClusterMap) -> Result<
     if changes.is_empty() {
         changes = controls(original, target)?;
         changes.extend(numbered_settings(original, target)?);
+        changes.extend(share_groups(original, target));
     }
     if changes.is_empty() {
         changes = documents(original, target)?.into_iter().map(ImportChange::Document).collect();
@@ -160,6 +161,19 @@ fn numbered_settings(original: &Original, target: &ClusterMap) -> Result<Vec<Imp
         return Err(Error::Refused(why.to_owned()));
     }
     Ok(changes)
+}
+
+/// Plans the share groups of subscriptions that the target has. A target that is being upgraded gets them afterwards.
+fn share_groups(original: &Original, target: &ClusterMap) -> Vec<ImportChange> {
+    let groups = original.map.share_groups().iter().filter(|_| target.writable_level() >= SHARE_GROUPS_LEVEL);
+    let differing = groups.filter_map(|(id, group)| {
+        let name = &original.map.subscription_by_id(*group.subscriptions.get(&original.topic.id)?)?.name;
+        let is_linked = target.share_subscription(id, target.subscription(name.as_str())?.topic).is_some();
+        let is_same = target.share_groups().get(id).is_some_and(|present| present.settings == group.settings);
+        let settings = (!is_same && target.imports_share_settings(id)).then(|| group.settings.clone());
+        (!is_linked || settings.is_some()).then(|| ImportChange::ShareGroup(name.clone(), id.clone(), settings))
+    });
+    differing.collect()
 }
 
 /// Plans the pauses, circuit breakers and push destinations of subscriptions that the target has.

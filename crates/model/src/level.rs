@@ -145,6 +145,9 @@ pub const SCHEMA_FILES_LEVEL: u32 = 5;
 /// From this feature level on, an empty store for blobs or the tier gets the place that other tools give its location.
 pub const LOCATIONS_LEVEL: u32 = 5;
 
+/// From this feature level on, Kafka's clients can use share groups.
+pub const SHARE_GROUPS_LEVEL: u32 = 5;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -313,6 +316,8 @@ tags! {
     MetaJobs = 167 since JOBS_LEVEL;
     /// The request for an erasure with its id, encoded like [`Tag::Meta`].
     MetaEraseOnce = 168 since REWRITE_KINDS_LEVEL;
+    /// A metadata command about a share group, encoded like [`Tag::Meta`].
+    MetaShareGroup = 169 since SHARE_GROUPS_LEVEL;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.

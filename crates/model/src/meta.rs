@@ -37,11 +37,11 @@ pub use self::nodes::plan::{BalanceTolerance, Disk, Movable, Sizes, UnreachableN
 pub use self::nodes::replicas::{Move, PartitionState, Replica, ReplicaCommand};
 pub use self::nodes::ring::HashRing;
 pub use self::nodes::zones;
-pub use self::subscriptions::numbered;
 pub use self::subscriptions::owners::{ExportedOwner, ExportedOwners, Owner, Owners, Revoked, TopicUse};
 pub use self::subscriptions::route::{Destination, Route, RouteCommand, Routes, Strategy};
 pub use self::subscriptions::subscription::{NewSubscription, SubscriptionChange, SubscriptionInfo};
 pub use self::subscriptions::subscription_rejected::SubscriptionRejected;
+pub use self::subscriptions::{numbered, share_groups};
 pub use self::topics::topic::{NewTopic, Retention, TopicChange, TopicState};
 pub use self::topics::topic_settings::{TopicSettings, TopicSettingsChange};
 pub use self::topics::{cleanup, deduplication, kafka_export, kafka_settings, topic_options, unhandled};
@@ -270,6 +270,7 @@ impl MetaMachine {
             MetaCommand::Settings(command) => self.apply_with_settings(*command),
             MetaCommand::Cleanup(command) => self.apply_cleanup(*command),
             MetaCommand::Hint(command) => self.apply_hint(command),
+            MetaCommand::ShareGroup(command) => self.change_share_group(*command),
             MetaCommand::SkipIds => Ok(self.skip_ids()),
             MetaCommand::CatalogWithDetail(command, _) => return self.apply(MetaCommand::Catalog(command)),
             MetaCommand::RestrictPushSecrets => Ok(self.restrict_push_secrets()),

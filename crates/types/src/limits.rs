@@ -120,6 +120,8 @@ pub const ACK_DEADLINE_MS_DEFAULT: u64 = 30 * 1_000;
 pub const DELIVERY_ATTEMPTS_MAX: u32 = 1_000;
 /// Delivery attempts before dead-lettering, if the dead-letter policy sets no maximum.
 pub const DELIVERY_ATTEMPTS_DEFAULT: u32 = 5;
+/// The size of all share groups in the metadata, for a caller that is alone.
+pub const SHARE_GROUPS_BYTES_MAX: u64 = 3 << 20;
 /// Longest backoff before a redelivery: 12 h.
 pub const RETRY_PAUSE_MS_MAX: u64 = 12 * 60 * 60 * 1_000;
 /// Maximum number of entries in an explicit list of retry backoffs.

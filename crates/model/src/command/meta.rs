@@ -45,6 +45,7 @@ const TAG_META_PUSH_SECRETS: u8 = Tag::MetaPushSecrets as u8;
 const TAG_META_CATALOG_WITH_DETAIL: u8 = Tag::MetaCatalogWithDetail as u8;
 const TAG_META_JOBS: u8 = Tag::MetaJobs as u8;
 const TAG_META_ERASE_ONCE: u8 = Tag::MetaEraseOnce as u8;
+const TAG_META_SHARE_GROUP: u8 = Tag::MetaShareGroup as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
@@ -123,6 +124,8 @@ pub enum MetaCommand {
     RestrictPushSecrets,
     /// Like [`MetaCommand::Catalog`], with the detail of its audit event: the state machine can't read documents.
     CatalogWithDetail(Box<CatalogCommand>, String),
+    /// Change a share group.
+    ShareGroup(Box<crate::meta::share_groups::ShareCommand>),
 }
 
 impl MetaCommand {
@@ -158,6 +161,7 @@ impl MetaCommand {
                 | TAG_META_CATALOG_WITH_DETAIL
                 | TAG_META_JOBS
                 | TAG_META_ERASE_ONCE
+                | TAG_META_SHARE_GROUP
                 | TAG_META_EXTENDED_NAME),
             ) => tag,
             _ => TAG_META,
@@ -303,6 +307,7 @@ impl MetaCommand {
             MetaCommand::Cleanup(_) => TAG_META_CLEANUP,
             MetaCommand::Hint(_) => TAG_META_HINT,
             MetaCommand::Access(AccessCommand { change: AccessChange::SetPassword { .. }, .. }) => TAG_META_PASSWORD,
+            MetaCommand::ShareGroup(_) => TAG_META_SHARE_GROUP,
             MetaCommand::SkipIds => TAG_META_SKIP_IDS,
             MetaCommand::RestrictPushSecrets => TAG_META_PUSH_SECRETS,
             MetaCommand::CatalogWithDetail(..) => TAG_META_CATALOG_WITH_DETAIL,
@@ -318,6 +323,7 @@ impl MetaCommand {
                 ) => TAG_META_SETTINGS,
                 ImportCommand::Change(_, ImportChange::Cleanup(..)) => TAG_META_CLEANUP,
                 ImportCommand::Change(_, ImportChange::ControlsWithUnseenSecret(..)) => TAG_META_PUSH_SECRETS,
+                ImportCommand::Change(_, ImportChange::ShareGroup(..)) => TAG_META_SHARE_GROUP,
                 _ => TAG_META_IMPORT,
             },
             MetaCommand::Route(command) => match &**command {

@@ -80,7 +80,9 @@ impl<Private: Default + PartialEq + Serialize + DeserializeOwned> Sections<Priva
     pub(super) fn format(&self, traits: HeadTraits) -> Format {
         let has_passwords = !self.access.passwords.is_empty();
         let has_parts = has_passwords || *self.parts != Parts::default();
-        let has_new_parts = !self.parts.unhandled.is_empty() || !self.parts.erasure_requests.is_empty();
+        let has_new_parts = !self.parts.unhandled.is_empty()
+            || !self.parts.erasure_requests.is_empty()
+            || !self.parts.share_groups.is_empty();
         if (traits.level >= PARTS_LEVEL && has_parts) || has_new_parts {
             WITH_PARTS
         } else if has_passwords {

@@ -89,6 +89,8 @@ pub enum ImportChange {
     ControlsWithUnseenSecret(SubscriptionName, DeliveryControls),
     /// Like [`ImportChange::Cleanup`], with the setting for unhandled jobs.
     CleanupWithUnhandled(CleanupChange, Option<KafkaSettings>, super::unhandled::Unhandled),
+    /// The id of the share group that consumes through a subscription, and new settings of that group.
+    ShareGroup(SubscriptionName, String, Option<super::share_groups::ShareSettings>),
 }
 
 impl ClusterMap {
@@ -152,6 +154,9 @@ impl MetaMachine {
             }
             ImportCommand::Change(topic, ImportChange::CleanupWithUnhandled(change, kafka, unhandled)) => {
                 self.import_cleanup(topic, CleanupChange { unhandled: Some(unhandled), ..change }, kafka)
+            }
+            ImportCommand::Change(topic, ImportChange::ShareGroup(name, group, settings)) => {
+                self.import_share_group(topic, &name, group, settings)
             }
             ImportCommand::Synced(topics, time_ms) => {
                 Ok(self.change_imports(&topics, |it| it.synced_ms = it.synced_ms.max(time_ms)))

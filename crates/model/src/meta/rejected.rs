@@ -247,6 +247,14 @@ pub enum MetaRejected {
         /// The limit for this caller.
         limit: u64,
     },
+    /// The share groups would exceed their limit.
+    #[error("the share groups would have {bytes} bytes, the limit is {limit}; delete unused groups and their settings")]
+    ShareGroupsFull {
+        /// The size after the change.
+        bytes: u64,
+        /// The limit.
+        limit: u64,
+    },
 }
 
 fn partitions_limit(existing: u64, asked: u32) -> u64 {
@@ -259,7 +267,9 @@ impl MetaRejected {
         match self {
             MetaRejected::TopicExists { .. } => Reason::TopicExists,
             MetaRejected::TopicNotFound { .. } | MetaRejected::TopicGone { .. } => Reason::TopicNotFound,
-            MetaRejected::CatalogFull { .. } | MetaRejected::MetadataFull { .. } => Reason::CatalogFull,
+            MetaRejected::CatalogFull { .. }
+            | MetaRejected::MetadataFull { .. }
+            | MetaRejected::ShareGroupsFull { .. } => Reason::CatalogFull,
             MetaRejected::ShareExceeded { limit, .. } => limit.reason(),
             MetaRejected::ImportRefused { .. } => Reason::ImportRefused,
             MetaRejected::DocumentChanged { .. } | MetaRejected::EtagMismatch { .. } => Reason::EtagMismatch,
@@ -308,6 +318,7 @@ impl MetaRejected {
             MetaRejected::ImportRefused { .. } => Vec::new(),
             MetaRejected::Setting { field, .. } => vec![("field", field.clone())],
             MetaRejected::CatalogFull { bytes, limit } => bounded("catalog", *bytes, *limit),
+            MetaRejected::ShareGroupsFull { bytes, limit } => bounded("share_groups", *bytes, *limit),
             MetaRejected::MetadataFull { bytes, limit } => bounded("metadata", *bytes, *limit),
             MetaRejected::ShareExceeded { caller, limit, wanted, free } => vec![
                 ("caller", caller.clone()),

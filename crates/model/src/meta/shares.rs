@@ -12,8 +12,8 @@ use super::{MetaMachine, MetaRejected, TopicState};
 use crate::access::{AccessMode, Caller, Permission};
 use crate::level::SHARES_LEVEL;
 use crate::limits::{
-    CATALOG_BYTES_MAX, CLUSTER_PARTITIONS_MAX, OWNERS_BYTES_MAX, PUSH_BYTES_MAX, SUBSCRIPTIONS_BYTES_MAX,
-    SUBSCRIPTIONS_MAX, TOPICS_MAX,
+    CATALOG_BYTES_MAX, CLUSTER_PARTITIONS_MAX, OWNERS_BYTES_MAX, PUSH_BYTES_MAX, SHARE_GROUPS_BYTES_MAX,
+    SUBSCRIPTIONS_BYTES_MAX, SUBSCRIPTIONS_MAX, TOPICS_MAX,
 };
 use crate::reason::Reason;
 
@@ -50,11 +50,13 @@ pub enum SharedLimit {
     SchemaBytes,
     /// The size of the catalog.
     CatalogBytes,
+    /// The size of the share groups' ids, settings and lists of subscriptions.
+    ShareGroupBytes,
 }
 
 impl SharedLimit {
     /// All limits.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Topics,
         Self::Partitions,
         Self::Subscriptions,
@@ -63,6 +65,7 @@ impl SharedLimit {
         Self::PushBytes,
         Self::SchemaBytes,
         Self::CatalogBytes,
+        Self::ShareGroupBytes,
     ];
 
     /// The limit for all callers together, in a cluster of this feature level.
@@ -76,6 +79,7 @@ impl SharedLimit {
             Self::PushBytes => PUSH_BYTES_MAX,
             Self::SchemaBytes => CATALOG_BYTES_MAX / 4 * 3,
             Self::CatalogBytes => CATALOG_BYTES_MAX,
+            Self::ShareGroupBytes => SHARE_GROUPS_BYTES_MAX,
         };
         if level >= SHARES_LEVEL { alone + alone.div_ceil(USED_PER_FREE) } else { alone }
     }
@@ -92,7 +96,7 @@ impl SharedLimit {
             Self::Subscriptions | Self::SubscriptionBytes | Self::OwnerBytes | Self::PushBytes => {
                 Reason::TooManySubscriptions
             }
-            Self::SchemaBytes | Self::CatalogBytes => Reason::CatalogFull,
+            Self::SchemaBytes | Self::CatalogBytes | Self::ShareGroupBytes => Reason::CatalogFull,
         }
     }
 }
@@ -108,6 +112,7 @@ impl fmt::Display for SharedLimit {
             Self::PushBytes => "the bytes of push URLs and secrets",
             Self::SchemaBytes => "the bytes of schemas and snapshots",
             Self::CatalogBytes => "the bytes of the catalog",
+            Self::ShareGroupBytes => "the bytes of share groups",
         })
     }
 }
@@ -162,10 +167,10 @@ impl MetaMachine {
 
     /// The encoded size of the resources that `is_own` accepts.
     fn estimated_bytes(&self, is_own: &dyn Fn(Permission, &str) -> bool) -> u64 {
-        use SharedLimit::{CatalogBytes, OwnerBytes, PushBytes, SubscriptionBytes};
+        use SharedLimit::{CatalogBytes, OwnerBytes, PushBytes, ShareGroupBytes, SubscriptionBytes};
         let topics = self.topics.values().filter(|it| is_own(Permission::TopicsCreate, it.name.as_str()));
-        let others = [SubscriptionBytes, OwnerBytes, PushBytes, CatalogBytes].map(|limit| self.used(limit, is_own));
-        topics.map(|topic| estimated_topic_bytes(topic)).chain(others).sum()
+        let others = [SubscriptionBytes, OwnerBytes, PushBytes, CatalogBytes, ShareGroupBytes];
+        topics.map(|topic| estimated_topic_bytes(topic)).chain(others.map(|limit| self.used(limit, is_own))).sum()
     }
 
     /// Sums a limit's use over the resources that `is_own` accepts, by their create permission and name.
@@ -187,6 +192,10 @@ impl MetaMachine {
             SharedLimit::OwnerBytes => subscriptions.map(|it| self.owners_bytes_of(it.id)).sum(),
             SharedLimit::PushBytes => {
                 subscriptions.filter_map(|it| self.details.controls.get(&it.id)).map(|it| it.push_bytes()).sum()
+            }
+            SharedLimit::ShareGroupBytes => {
+                let groups = self.parts.share_groups.iter();
+                groups.filter(|(id, _)| is_own(Permission::SubscriptionsConsume, id)).map(|(id, it)| it.bytes(id)).sum()
             }
             SharedLimit::SchemaBytes => schemas(),
             SharedLimit::CatalogBytes => {

@@ -4,6 +4,7 @@ pub mod numbered;
 pub(super) mod owners;
 pub(super) mod push_secrets;
 pub(super) mod route;
+pub mod share_groups;
 pub(super) mod subscription;
 pub(super) mod subscription_rejected;
 

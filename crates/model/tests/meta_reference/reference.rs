@@ -107,6 +107,7 @@ impl Reference {
             | MetaCommand::Controls(_)
             | MetaCommand::Settings(_)
             | MetaCommand::SkipIds
+            | MetaCommand::ShareGroup(_)
             | MetaCommand::Hint(_)
             | MetaCommand::Options(_)
             | MetaCommand::Cleanup(_)

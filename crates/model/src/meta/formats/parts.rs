@@ -13,6 +13,7 @@ use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::meta::cleanup::{CleanupByTopic, Erasure};
 use crate::meta::hints::SagaSteps;
 use crate::meta::numbered::SettingsBySubscription;
+use crate::meta::share_groups::{self, ShareGroups};
 use crate::meta::zones::Zones;
 use crate::partition::Payload;
 
@@ -85,6 +86,8 @@ parts! {
     12 => unhandled: crate::meta::unhandled::UnhandledByTopic, Topics;
     /// The hashes of the ids of the last requests for an erasure, the oldest first.
     13 => erasure_requests: Vec<u64>, Retries;
+    /// Kafka's share groups.
+    14 => share_groups: ShareGroups, Subscriptions;
 }
 
 impl Parts {
@@ -96,8 +99,10 @@ impl Parts {
     ) -> bool {
         let described = self.cleanup.keys().chain(self.compaction_requests.keys()).chain(self.unhandled.keys());
         let described = described.chain(self.leader_epoch_bases.keys()).chain(self.saga_steps.keys());
+        let linked = self.share_groups.values().flat_map(|group| group.subscriptions.values());
+        let named = self.subscription_settings.keys().chain(&self.unseen_push_secrets);
         described.chain(self.pins.iter().map(|pin| &pin.topic)).any(|id| !topics.contains(id))
-            || self.subscription_settings.keys().chain(&self.unseen_push_secrets).any(|id| !subscriptions.contains(id))
+            || named.chain(linked).any(|id| !subscriptions.contains(id))
     }
 
     /// Drops what [`Parts::has_others`] finds.
@@ -110,5 +115,6 @@ impl Parts {
         self.pins.retain(|pin| topics.contains(&pin.topic));
         self.subscription_settings.retain(|id, _| subscriptions.contains(id));
         self.unseen_push_secrets.retain(|id| subscriptions.contains(id));
+        share_groups::retain(&mut self.share_groups, subscriptions);
     }
 }

@@ -15,6 +15,7 @@ use crate::meta::formats::parts::Parts;
 use crate::meta::kafka_export::KafkaTopics;
 use crate::meta::kafka_settings::SettingsByTopic;
 use crate::meta::numbered::SettingsBySubscription;
+use crate::meta::share_groups::ShareGroups;
 use crate::meta::unhandled::UnhandledByTopic;
 use crate::meta::{ClusterMap, ExportedOwners, TopicSettings};
 
@@ -40,6 +41,8 @@ pub struct MapSupplement {
 pub struct Level5Settings {
     subscriptions: SettingsBySubscription,
     unhandled: UnhandledByTopic,
+    #[serde(default)]
+    share_groups: ShareGroups,
 }
 
 /// The version byte of exported [`Level5Settings`].
@@ -117,7 +120,11 @@ impl ClusterMap {
             kafka_topics,
             subscription_settings: released,
             cleanup: self.parts.cleanup.clone(),
-            level_5: Level5Settings { subscriptions: newer, unhandled: self.parts.unhandled.clone() },
+            level_5: Level5Settings {
+                subscriptions: newer,
+                unhandled: self.parts.unhandled.clone(),
+                share_groups: self.parts.share_groups.clone(),
+            },
         }
     }
 
@@ -140,6 +147,7 @@ impl ClusterMap {
             parts.set_cleanup(*topic, Cleanup { compacts: true, ..Cleanup::default() });
         }
         parts.unhandled = level_5.unhandled;
+        parts.share_groups = level_5.share_groups;
         for (id, settings) in level_5.subscriptions {
             parts.subscription_settings.entry(id).or_default().extend(settings);
         }

@@ -1,0 +1,191 @@
+//! Kafka's share groups: their settings, and the subscription through which each consumes a topic (ADR 0112).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{SubscriptionId, TopicId};
+use crate::meta::shares::SharedLimit;
+use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, SubscriptionInfo, SubscriptionRejected};
+use crate::names::SubscriptionName;
+
+/// The allowance for a group's numbers and lengths, and for each of its subscriptions and settings.
+const ENTRY_BYTES: usize = 20;
+
+/// The share groups by their ids. A group without settings and subscriptions has no entry, unless it is kept.
+pub type ShareGroups = BTreeMap<String, Arc<ShareGroup>>;
+
+/// The settings that a client has set, by Kafka's names. The broker validates them.
+pub type ShareSettings = BTreeMap<String, String>;
+
+/// What the metadata holds of a share group. Its members are only in its coordinator's memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShareGroup {
+    /// The settings. They may precede the group, and outlast it.
+    pub settings: ShareSettings,
+    /// The subscription for each topic. A subscription belongs to one group at most.
+    pub subscriptions: BTreeMap<TopicId, SubscriptionId>,
+    /// Whether the group exists even without subscriptions.
+    is_kept: bool,
+}
+
+/// A change of a share group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShareCommand {
+    /// The group's id.
+    pub group: String,
+    /// The change.
+    pub change: ShareChange,
+}
+
+/// A change of a share group. A variant of a later feature level needs a new command tag.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ShareChange {
+    /// Makes the group consume a topic through this subscription. Does nothing if the subscription is gone, belongs to
+    /// a group, or the group has another one for the topic.
+    Link(SubscriptionId),
+    /// Sets these settings. `None` removes one.
+    Configure(BTreeMap<String, Option<String>>),
+    /// Sets whether the group exists even without subscriptions.
+    Keep(bool),
+}
+
+impl ShareGroup {
+    /// Whether Kafka's tools list the group, also while it has no members.
+    pub fn exists(&self) -> bool {
+        self.is_kept || !self.subscriptions.is_empty()
+    }
+
+    /// Upper estimate of the group's size in a checkpoint.
+    pub(in crate::meta) fn bytes(&self, id: &str) -> u64 {
+        let settings: usize = self.settings.iter().map(|(name, value)| name.len() + value.len()).sum();
+        (id.len() + settings + ENTRY_BYTES * (1 + self.settings.len() + self.subscriptions.len())) as u64
+    }
+}
+
+impl ShareCommand {
+    /// Action, name and detail for the audit log.
+    pub(in crate::meta) fn described(&self) -> (&'static str, String, String) {
+        let (action, detail) = match &self.change {
+            ShareChange::Link(subscription) => ("share_group.link", format!("subscription id {subscription}")),
+            ShareChange::Configure(changes) => {
+                let shown = |(name, value): (&String, &Option<String>)| match value {
+                    Some(value) => format!("{name}={value}"),
+                    None => format!("{name} removed"),
+                };
+                ("share_group.configure", Vec::from_iter(changes.iter().map(shown)).join(", "))
+            }
+            ShareChange::Keep(true) => ("share_group.keep", String::new()),
+            ShareChange::Keep(false) => ("share_group.delete", String::new()),
+        };
+        (action, self.group.clone(), detail)
+    }
+}
+
+/// Removes deleted subscriptions from their groups, and the groups of which nothing is left.
+pub(in crate::meta) fn retain(groups: &mut ShareGroups, subscriptions: &BTreeSet<SubscriptionId>) {
+    groups.retain(|_, group| {
+        if group.subscriptions.values().any(|id| !subscriptions.contains(id)) {
+            Arc::make_mut(group).subscriptions.retain(|_, id| subscriptions.contains(id));
+        }
+        **group != ShareGroup::default()
+    });
+}
+
+fn group_of<'a>(groups: &'a ShareGroups, subscription: &SubscriptionInfo) -> Option<&'a str> {
+    let has_it = |group: &ShareGroup| group.subscriptions.get(&subscription.topic) == Some(&subscription.id);
+    groups.iter().find(|(_, group)| has_it(group)).map(|(id, _)| id.as_str())
+}
+
+impl ClusterMap {
+    /// All share groups, and the settings of those that don't exist.
+    pub fn share_groups(&self) -> &ShareGroups {
+        &self.parts.share_groups
+    }
+
+    /// Whether a share group with this id exists, apart from its members.
+    pub fn has_share_group(&self, id: &str) -> bool {
+        self.parts.share_groups.get(id).is_some_and(|group| group.exists())
+    }
+
+    /// The subscription through which a share group consumes a topic.
+    pub fn share_subscription(&self, group: &str, topic: TopicId) -> Option<&Arc<SubscriptionInfo>> {
+        self.subscription_by_id(*self.parts.share_groups.get(group)?.subscriptions.get(&topic)?)
+    }
+
+    /// The id of the share group that consumes through a subscription. Visits all groups.
+    pub fn share_group_of(&self, subscription: &SubscriptionInfo) -> Option<&str> {
+        group_of(&self.parts.share_groups, subscription)
+    }
+
+    /// Whether an import may replace a share group's settings: the group consumes only topics that are being imported.
+    pub fn imports_share_settings(&self, group: &str) -> bool {
+        let topics = self.parts.share_groups.get(group).into_iter().flat_map(|group| group.subscriptions.keys());
+        topics.copied().all(|topic| self.is_importing(topic))
+    }
+}
+
+impl MetaMachine {
+    pub(in crate::meta) fn change_share_group(&mut self, command: ShareCommand) -> Result<MetaReply, MetaRejected> {
+        let mut group = self.share_group(&command.group);
+        match command.change {
+            ShareChange::Link(id) => {
+                let subscription = self.subscriptions.by_name.values().find(|it| it.id == id);
+                subscription.into_iter().for_each(|subscription| self.link(&mut group, subscription));
+            }
+            ShareChange::Configure(changes) => {
+                group.settings.retain(|name, _| !changes.contains_key(name));
+                group.settings.extend(changes.into_iter().filter_map(|(name, value)| Some((name, value?))));
+            }
+            ShareChange::Keep(is_kept) => group.is_kept = is_kept,
+        }
+        self.store_share_group(command.group, group)
+    }
+
+    /// Gives a subscription of a topic that is being imported to a share group. `settings` replace the group's.
+    pub(in crate::meta) fn import_share_group(
+        &mut self,
+        topic: TopicId,
+        name: &SubscriptionName,
+        id: String,
+        settings: Option<ShareSettings>,
+    ) -> Result<MetaReply, MetaRejected> {
+        let subscription = self.subscriptions.by_name.get(name).filter(|it| it.topic == topic);
+        let subscription = subscription.ok_or_else(|| SubscriptionRejected::NotFound { name: name.clone() })?;
+        let mut group = self.share_group(&id);
+        self.link(&mut group, subscription);
+        group.settings = settings.unwrap_or(group.settings);
+        self.store_share_group(id, group)
+    }
+
+    fn share_group(&self, id: &str) -> ShareGroup {
+        self.parts.share_groups.get(id).map(|group| ShareGroup::clone(group)).unwrap_or_default()
+    }
+
+    fn link(&self, group: &mut ShareGroup, subscription: &SubscriptionInfo) {
+        if group_of(&self.parts.share_groups, subscription).is_none() {
+            group.subscriptions.entry(subscription.topic).or_insert(subscription.id);
+        }
+    }
+
+    fn store_share_group(&mut self, id: String, group: ShareGroup) -> Result<MetaReply, MetaRejected> {
+        let stored = self.parts.share_groups.get(&id);
+        let group = Some(Arc::new(group)).filter(|group| **group != ShareGroup::default());
+        if stored == group.as_ref() {
+            return Ok(self.reply_with_version(false));
+        }
+        let [before, after] = [stored, group.as_ref()].map(|group| group.map_or(0, |group| group.bytes(&id)));
+        let bytes = self.parts.share_groups.iter().map(|(id, group)| group.bytes(id)).sum::<u64>() - before + after;
+        let limit = self.total(SharedLimit::ShareGroupBytes);
+        if after > before && bytes > limit {
+            return Err(MetaRejected::ShareGroupsFull { bytes, limit });
+        }
+        let groups = &mut Arc::make_mut(&mut self.parts).share_groups;
+        match group {
+            Some(group) => groups.insert(id, group),
+            None => groups.remove(&id),
+        };
+        Ok(self.reply_with_version(true))
+    }
+}
