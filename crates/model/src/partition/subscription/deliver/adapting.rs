@@ -41,6 +41,7 @@ impl Dispatcher {
     /// Drops the figures of a consumer that is gone.
     pub fn forget_consumer(&mut self, consumer: ConsumerId) {
         self.consumers.remove(consumer);
+        self.sessions.forget_consumer(consumer);
     }
 
     /// The figures of all consumers.

@@ -22,7 +22,7 @@ impl Dispatcher {
     pub fn time_ack(&mut self, lease: LeaseId, now_ms: u64) -> Option<AckLatency> {
         let held = self.leases.get(lease)?;
         self.consumers.count_ack(held, now_ms);
-        self.sessions.count_ack(held.session, held.delivered_ms, now_ms);
+        self.sessions.count_ack(held, now_ms);
         Some(AckLatency::new(held.age_ms, held.delivered_ms, now_ms))
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use super::leases::Leases;
+use super::leases::{Lease, Leases};
 use super::pace::Pace;
 use super::{ConsumerId, LeaseId, SessionId};
 use crate::invariant::{Violation, require};
@@ -77,6 +77,8 @@ pub(super) struct Sessions {
     turn_left: u64,
     /// Number of consecutive messages per round-robin turn. The same for all sessions.
     turn: u64,
+    /// The speed of each consumer that pulls. Its acks arrive after the session of their pull has ended.
+    pull_paces: BTreeMap<ConsumerId, Pace>,
 }
 
 impl Sessions {
@@ -103,6 +105,13 @@ impl Sessions {
 
     pub(super) fn identify(&mut self, session: SessionId, consumer: ConsumerId, is_pull: bool) {
         self.sessions.entry(session).and_modify(|it| (it.consumer, it.is_pull) = (Some(consumer), is_pull));
+        if is_pull {
+            self.pull_paces.entry(consumer).or_default();
+        }
+    }
+
+    pub(super) fn forget_consumer(&mut self, consumer: ConsumerId) {
+        self.pull_paces.remove(&consumer);
     }
 
     pub(super) fn keep_leases(&mut self, session: SessionId, reports_taken: bool) {
@@ -186,7 +195,10 @@ impl Sessions {
     /// Advances the round robin to the next session, and sets the messages per turn by the slowest session. An ordered
     /// subscription gets one per turn: later messages follow their key, so a longer turn could claim all keys.
     pub(super) fn begin_round(&mut self, now_ms: u64, is_ordered: bool) {
-        let longest = self.sessions.values_mut().map(|deliveries| deliveries.pace.longest_turn(now_ms));
+        let longest = self.sessions.values_mut().map(|deliveries| {
+            let of_pulls = deliveries.consumer.and_then(|consumer| self.pull_paces.get_mut(&consumer));
+            of_pulls.unwrap_or(&mut deliveries.pace).longest_turn(now_ms)
+        });
         self.turn = if is_ordered { 1 } else { longest.min().unwrap_or(1) };
         self.turn_left = 0;
     }
@@ -197,10 +209,11 @@ impl Sessions {
         (self.last, self.turn_left) = (session, left.saturating_sub(1));
     }
 
-    /// Counts an ack towards a session's speed.
-    pub(super) fn count_ack(&mut self, session: SessionId, delivered_ms: u64, now_ms: u64) {
-        if let Some(deliveries) = self.sessions.get_mut(&session) {
-            deliveries.pace.count_ack(delivered_ms, now_ms);
+    /// Counts the ack of a lease towards the speed of its consumer.
+    pub(super) fn count_ack(&mut self, held: &Lease, now_ms: u64) {
+        let of_pulls = held.consumer.and_then(|consumer| self.pull_paces.get_mut(&consumer));
+        if let Some(pace) = of_pulls.or_else(|| Some(&mut self.sessions.get_mut(&held.session)?.pace)) {
+            pace.count_ack(held.delivered_ms, now_ms);
         }
     }
 
