@@ -148,6 +148,9 @@ pub const LOCATIONS_LEVEL: u32 = 5;
 /// From this feature level on, Kafka's clients can use share groups.
 pub const SHARE_GROUPS_LEVEL: u32 = 5;
 
+/// From this feature level on, an operator can name the nodes of new partitions.
+pub const ASSIGNMENTS_LEVEL: u32 = 5;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -318,6 +321,8 @@ tags! {
     MetaEraseOnce = 168 since REWRITE_KINDS_LEVEL;
     /// A metadata command about a share group, encoded like [`Tag::Meta`].
     MetaShareGroup = 169 since SHARE_GROUPS_LEVEL;
+    /// A metadata command that places new partitions, encoded like [`Tag::Meta`].
+    MetaAssigned = 170 since ASSIGNMENTS_LEVEL;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.

@@ -44,7 +44,7 @@ pub use self::subscriptions::subscription_rejected::SubscriptionRejected;
 pub use self::subscriptions::{numbered, share_groups};
 pub use self::topics::topic::{NewTopic, Retention, TopicChange, TopicState};
 pub use self::topics::topic_settings::{TopicSettings, TopicSettingsChange};
-pub use self::topics::{cleanup, deduplication, kafka_export, kafka_settings, topic_options, unhandled};
+pub use self::topics::{assigned, cleanup, deduplication, kafka_export, kafka_settings, topic_options, unhandled};
 pub use access::{AccessChange, AccessCommand};
 pub use access_rejected::AccessRejected;
 pub use attributed::Attribution;
@@ -271,6 +271,7 @@ impl MetaMachine {
             MetaCommand::Cleanup(command) => self.apply_cleanup(*command),
             MetaCommand::Hint(command) => self.apply_hint(command),
             MetaCommand::ShareGroup(command) => self.change_share_group(*command),
+            MetaCommand::Assigned(command) => self.apply_assigned(*command),
             MetaCommand::SkipIds => Ok(self.skip_ids()),
             MetaCommand::CatalogWithDetail(command, _) => return self.apply(MetaCommand::Catalog(command)),
             MetaCommand::RestrictPushSecrets => Ok(self.restrict_push_secrets()),

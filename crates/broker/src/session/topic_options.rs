@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_model::access::Permission;
-use quorate_model::level::{CLEANUP_LEVEL, KAFKA_LIMITS_LEVEL, TIER_LEVEL};
+use quorate_model::level::{ASSIGNMENTS_LEVEL, CLEANUP_LEVEL, KAFKA_LIMITS_LEVEL, TIER_LEVEL};
+use quorate_model::meta::assigned::Assignment;
 use quorate_model::meta::cleanup::CleanupChange;
 use quorate_model::meta::deduplication::TopicCommand;
 use quorate_model::meta::kafka_settings::KafkaSettings;
@@ -35,6 +36,8 @@ pub struct TopicPlan {
     pub max_message_bytes: u64,
     /// The partitioner and the Kafka settings.
     pub options: TopicOptions,
+    /// The nodes of each partition; empty: the cluster chooses. It applies only if the caller may operate the cluster.
+    pub assignment: Assignment,
 }
 
 /// The data directory of this node.
@@ -57,26 +60,29 @@ impl Session {
         validate_only: bool,
     ) -> BoxFuture<'_, Result<Arc<TopicState>, ApiError>> {
         Box::pin(async move {
-            let TopicPlan { name, partitions, replication_factor, retention, max_message_bytes, options } = plan;
+            let TopicPlan { name, partitions, replication_factor, retention, max_message_bytes, options, assignment } =
+                plan;
             let (name, partitions) = (name.to_string(), Some(partitions));
             let asked = v1::Topic { name, partitions, replication_factor, ..v1::Topic::default() };
             let new = NewTopic { retention, max_message_bytes, ..self.fork().prepare_topic(asked).await? };
-            self.commit_topic(TopicCommand::Create(new), options, validate_only).await
+            self.commit_topic(TopicCommand::Create(new), options, assignment, validate_only).await
         })
     }
 
     /// Changes a topic, and waits until new partitions have leaders and every reachable node knows the change.
+    /// `assignment` is that of the new partitions, as in [`TopicPlan`].
     pub fn change_topic_options(
         &self,
         change: TopicChange,
         options: TopicOptions,
+        assignment: Assignment,
         validate_only: bool,
     ) -> BoxFuture<'_, Result<Arc<TopicState>, ApiError>> {
         Box::pin(async move {
             let map = self.metadata();
             self.fork().require(&|needs| topic_change_needs(needs, &map, &change)).await?;
             TopicName::parse(change.name.as_str())?;
-            self.commit_topic(TopicCommand::Update(change), options, validate_only).await
+            self.commit_topic(TopicCommand::Update(change), options, assignment, validate_only).await
         })
     }
 
@@ -91,6 +97,7 @@ impl Session {
         &self,
         command: TopicCommand,
         mut options: TopicOptions,
+        mut assignment: Assignment,
         validate_only: bool,
     ) -> Result<Arc<TopicState>, ApiError> {
         self.check_settings_level(options.kafka.as_ref()).await?;
@@ -100,11 +107,14 @@ impl Session {
         if options.kafka.as_ref().is_some_and(KafkaSettings::is_compacted) && self.starts_compaction(&command).await {
             options.cleanup = Some(CleanupChange { compacts: Some(true), ..CleanupChange::default() });
         }
+        if !self.may(Permission::ClusterOperate, "") || self.metadata().writable_level() < ASSIGNMENTS_LEVEL {
+            assignment.clear();
+        }
         let adds_partitions = !matches!(command, TopicCommand::Update(TopicChange { partitions: None, .. }));
         let reply = if validate_only {
             self.cluster.known_map(self.deadline).await?.dry_run(command, options)?
         } else {
-            self.change(&command.with_options(options), self.deadline).await?
+            self.change(&command.with_assignment(options, assignment), self.deadline).await?
         };
         let (MetaReply::TopicCreated { topic, .. } | MetaReply::TopicUpdated { topic }) = reply else {
             return Err(ApiError::unexpected_reply());

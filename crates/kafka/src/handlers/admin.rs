@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
-use quorate_model::{TopicChange, TopicName, TopicState};
+use quorate_model::meta::assigned::Assignment;
+use quorate_model::{NodeId, TopicChange, TopicName, TopicState};
 
 pub(crate) use self::alter::{alter_configs, incremental_alter_configs};
 pub(crate) use self::create::{create_missing_topic, create_topics};
@@ -106,13 +107,23 @@ fn no_change(topic: &TopicState) -> TopicChange {
     TopicChange::new(topic.name.clone())
 }
 
-/// Checks a client's placement of one partition. The cluster places and moves replicas itself, so it can honour only a
-/// list of all its nodes.
-fn check_assignment(call: &Call, broker_ids: &[i32]) -> Result<(), Refusal> {
-    let nodes = Vec::from_iter(call.session.metadata().nodes.keys().map(|node| crate::topics::broker_id(*node)));
-    if broker_ids.len() == nodes.len() && nodes.iter().all(|node| broker_ids.contains(node)) {
-        return Ok(());
+/// Checks a client's placement of new partitions: each has the same number of distinct nodes of the cluster.
+fn assignment<'a>(call: &Call, partitions: impl Iterator<Item = &'a [i32]>) -> Result<Assignment, Refusal> {
+    let (map, mut assignment) = (call.session.metadata(), Assignment::new());
+    let invalid = |text: String| Err(Refusal::new(ErrorCode::INVALID_REPLICA_ASSIGNMENT, text));
+    for broker_ids in partitions {
+        let mut nodes = Vec::new();
+        for id in broker_ids {
+            match u64::try_from(*id).map(NodeId::new).ok().filter(|node| map.nodes.contains_key(node)) {
+                Some(node) if nodes.contains(&node) => return invalid(format!("a partition names node {id} twice")),
+                Some(node) => nodes.push(node),
+                None => return invalid(format!("the assignment names node {id}, which the cluster doesn't have")),
+            }
+        }
+        if nodes.is_empty() || assignment.first().is_some_and(|first| first.len() != nodes.len()) {
+            return invalid("all partitions of an assignment need the same number of nodes, at least 1".to_owned());
+        }
+        assignment.push(nodes);
     }
-    let text = "the cluster places replicas itself: give the numbers of partitions and replicas, and no assignment";
-    Err(Refusal::new(ErrorCode::INVALID_REPLICA_ASSIGNMENT, text))
+    Ok(assignment)
 }

@@ -46,6 +46,7 @@ const TAG_META_CATALOG_WITH_DETAIL: u8 = Tag::MetaCatalogWithDetail as u8;
 const TAG_META_JOBS: u8 = Tag::MetaJobs as u8;
 const TAG_META_ERASE_ONCE: u8 = Tag::MetaEraseOnce as u8;
 const TAG_META_SHARE_GROUP: u8 = Tag::MetaShareGroup as u8;
+const TAG_META_ASSIGNED: u8 = Tag::MetaAssigned as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
@@ -126,6 +127,8 @@ pub enum MetaCommand {
     CatalogWithDetail(Box<CatalogCommand>, String),
     /// Change a share group.
     ShareGroup(Box<crate::meta::share_groups::ShareCommand>),
+    /// Create or grow a topic, with its new partitions on the named nodes.
+    Assigned(Box<crate::meta::assigned::AssignedCommand>),
 }
 
 impl MetaCommand {
@@ -161,6 +164,7 @@ impl MetaCommand {
                 | TAG_META_CATALOG_WITH_DETAIL
                 | TAG_META_JOBS
                 | TAG_META_ERASE_ONCE
+                | TAG_META_ASSIGNED
                 | TAG_META_SHARE_GROUP
                 | TAG_META_EXTENDED_NAME),
             ) => tag,
@@ -308,6 +312,7 @@ impl MetaCommand {
             MetaCommand::Hint(_) => TAG_META_HINT,
             MetaCommand::Access(AccessCommand { change: AccessChange::SetPassword { .. }, .. }) => TAG_META_PASSWORD,
             MetaCommand::ShareGroup(_) => TAG_META_SHARE_GROUP,
+            MetaCommand::Assigned(_) => TAG_META_ASSIGNED,
             MetaCommand::SkipIds => TAG_META_SKIP_IDS,
             MetaCommand::RestrictPushSecrets => TAG_META_PUSH_SECRETS,
             MetaCommand::CatalogWithDetail(..) => TAG_META_CATALOG_WITH_DETAIL,

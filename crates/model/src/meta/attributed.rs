@@ -49,6 +49,7 @@ impl MetaMachine {
             | MetaCommand::UpdateTopic(_)
             | MetaCommand::Options(_)
             | MetaCommand::Cleanup(_)
+            | MetaCommand::Assigned(_)
             | MetaCommand::ShareGroup(_)
             | MetaCommand::Window(_) => false,
             // Imports are exempt from quotas, and their subscriptions must not depend on the key that restored them.

@@ -249,6 +249,7 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
         }
         MetaCommand::Controls(command) => command.described(),
         MetaCommand::Cleanup(command) => command.described(),
+        MetaCommand::Assigned(command) => command.described(),
         MetaCommand::ShareGroup(command) => command.described(),
         &MetaCommand::Hint(HintCommand::PinnedMove { group, join, leave }) => {
             described(&MetaCommand::Replicas(ReplicaCommand::Move { group, join, leave }))

@@ -1,5 +1,6 @@
 //! Topics: the commands that create, update and delete them, and below this module their types and settings.
 
+pub mod assigned;
 pub mod cleanup;
 pub mod deduplication;
 pub mod kafka_export;

@@ -107,6 +107,7 @@ impl Reference {
             | MetaCommand::Controls(_)
             | MetaCommand::Settings(_)
             | MetaCommand::SkipIds
+            | MetaCommand::Assigned(_)
             | MetaCommand::ShareGroup(_)
             | MetaCommand::Hint(_)
             | MetaCommand::Options(_)

@@ -76,7 +76,7 @@ async fn alter(call: &Call, asked: &Alteration<'_>, mut is_newest: bool, validat
     }
     loop {
         let (change, options) = plan(call, &*find(call, asked.name, is_newest)?, asked)?;
-        match call.session.change_topic_options(change, options, validate_only).await {
+        match call.session.change_topic_options(change, options, Vec::new(), validate_only).await {
             Err(error) if error.reason() == Reason::EtagMismatch => is_newest = refresh(call).await,
             outcome => return outcome.map(drop).map_err(|error| Refusal::of(&error, ErrorCode::INVALID_CONFIG)),
         }

@@ -12,7 +12,7 @@ use quorate_model::{TopicName, TopicState};
 
 use super::refusal::Refusal;
 use super::values::{SET, Values};
-use super::{check_assignment, for_each_distinct};
+use super::{assignment, for_each_distinct};
 use crate::call::Call;
 use crate::topics::uuid;
 use crate::wire::messages::create_topics_request::CreatableTopic;
@@ -48,6 +48,7 @@ pub(crate) async fn create_missing_topic(call: &Call, name: &str) -> Result<Arc<
         retention: call.session.default_retention(false),
         max_message_bytes: MESSAGE_BYTES_DEFAULT,
         options: TopicOptions::default(),
+        assignment: Vec::new(),
     };
     let error = match call.session.create_planned_topic(plan, false).await {
         Ok(topic) => return Ok(topic),
@@ -71,6 +72,9 @@ async fn create(
     validate_only: bool,
 ) -> Result<(Arc<TopicState>, KafkaSettings), Refusal> {
     let name = TopicName::parse(&asked.name)?;
+    let mut assigned = Vec::from_iter(&asked.assignments);
+    assigned.sort_by_key(|it| it.partition_index);
+    let assignment = assignment(call, assigned.into_iter().map(|it| &it.broker_ids[..]))?;
     let (partitions, replication_factor) = counts(call, asked)?;
     let mut values = Values::new(call.session.default_retention(false), replication_factor.unwrap_or_default());
     values.change(&Vec::from_iter(asked.configs.iter().map(|it| (it.name.as_str(), SET, it.value.as_deref()))))?;
@@ -83,6 +87,7 @@ async fn create(
         retention: values.retention(),
         max_message_bytes: values.max_message_bytes(),
         options: TopicOptions { window_ms: None, partitioner: values.partitioner(), kafka, cleanup: None },
+        assignment,
     };
     let created = call.session.create_planned_topic(plan, validate_only).await;
     created.map(|topic| (topic, settings)).map_err(|error| Refusal::of(&error, ErrorCode::INVALID_CONFIG))
@@ -102,7 +107,6 @@ fn counts(call: &Call, asked: &CreatableTopic) -> Result<(u32, Option<u32>), Ref
             let text = "the partitions of an assignment must be numbered from 0, without gaps";
             return Err(Refusal::new(ErrorCode::INVALID_REPLICA_ASSIGNMENT, text));
         }
-        asked.assignments.iter().try_for_each(|it| check_assignment(call, &it.broker_ids))?;
         [partitions, replicas] = [indexes.len(), first.broker_ids.len()].map(|it| i32::try_from(it).unwrap_or(0));
     }
     let checked = |field: &str, count: i32, max: u32, code| match u32::try_from(count) {

@@ -4,7 +4,7 @@ use quorate_model::TopicChange;
 use quorate_model::meta::topic_options::TopicOptions;
 
 use super::refusal::{Refusal, fields};
-use super::{check_assignment, find, for_each_distinct, no_change, refresh};
+use super::{assignment, find, for_each_distinct, no_change, refresh};
 use crate::call::Call;
 use crate::wire::ErrorCode;
 use crate::wire::messages::create_partitions_request::CreatePartitionsTopic;
@@ -43,9 +43,9 @@ async fn grow(call: &Call, asked: &CreatePartitionsTopic, is_newest: bool, valid
             let text = format!("expected an assignment of {added} new partitions with {factor} replicas each");
             return Err(Refusal::new(ErrorCode::INVALID_REPLICA_ASSIGNMENT, text));
         }
-        assignments.iter().try_for_each(|it| check_assignment(call, &it.broker_ids))?;
     }
+    let assignment = assignment(call, asked.assignments.iter().flatten().map(|it| &it.broker_ids[..]))?;
     let change = TopicChange { partitions: Some(count), ..no_change(&topic) };
-    let changed = call.session.change_topic_options(change, TopicOptions::default(), validate_only).await;
+    let changed = call.session.change_topic_options(change, TopicOptions::default(), assignment, validate_only).await;
     changed.map(drop).map_err(|error| Refusal::of(&error, ErrorCode::INVALID_PARTITIONS))
 }

@@ -58,7 +58,10 @@ impl Plan<'_> {
             Movable::AnyWithoutSlack => 0,
             _ => LEADER_SLACK_MIN.max(mean * PLACEMENT_SLACK_PERCENT / 100),
         };
-        let is_movable = |index: &usize| !self.groups[*index].busy && self.movable.allows(self.groups[*index].cost);
+        let is_movable = |index: &usize| {
+            let group = &self.groups[*index];
+            !group.busy && !group.is_pinned && self.movable.allows(group.cost)
+        };
         let mut order = Vec::from_iter((0..self.groups.len()).filter(is_movable));
         order.sort_unstable_by_key(|index| (self.groups[*index].cost, Reverse(self.groups[*index].group)));
         for cost in [MoveCost::Idle, MoveCost::InUse, MoveCost::System] {
