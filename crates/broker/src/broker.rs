@@ -12,6 +12,7 @@ use quorate_storage::Storage;
 
 use crate::access::control::AccessControl;
 use crate::activity::Activity;
+use crate::consumers::share_sessions::ShareSessions;
 use crate::coordinator::Coordinators;
 use crate::dispatch::Dispatch;
 use crate::metrics::{NodeState, forecasts, text};
@@ -29,6 +30,7 @@ pub struct Broker {
     pub(crate) dispatch: Arc<Dispatch>,
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) coordinators: Arc<Coordinators>,
+    pub(crate) share_sessions: ShareSessions,
     pub(crate) repliers: Arc<Repliers>,
     pub(crate) topologies: Topologies,
     pub(crate) sagas: SagaWatches,
@@ -67,6 +69,7 @@ impl Broker {
             transactions: Arc::new(Transactions::new(Arc::clone(cluster), Arc::clone(&dispatch))),
             dispatch,
             coordinators: Arc::new(Coordinators::new(Arc::clone(cluster))),
+            share_sessions: ShareSessions::default(),
             repliers: Arc::default(),
             push_policy: Arc::clone(&settings.push),
             push_shutdown: Default::default(),

@@ -3,4 +3,5 @@
 pub(crate) mod attach;
 mod remote_leader;
 pub(crate) mod settle;
+pub(crate) mod share_sessions;
 mod transfer;

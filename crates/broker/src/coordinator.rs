@@ -7,6 +7,7 @@
 //! | `shares` | keeps one caller from filling a partition |
 //! | `classic` | groups that use JoinGroup |
 //! | `consumer` | groups that use the protocol of KIP-848 |
+//! | `share_groups` | the members of share groups |
 //! | `transactions` | transactional ids |
 //! | `expiry` | removes old offsets, and those of deleted topics |
 //! | `groups` | the requests, answers and errors of consumer groups |
@@ -18,6 +19,7 @@ pub(crate) mod consumer_groups;
 mod expiry;
 pub mod groups;
 mod led;
+pub(crate) mod share_groups;
 mod shares;
 pub(crate) mod transactions;
 

@@ -489,3 +489,18 @@ pub(crate) const READ_MEMORY_STALLED_AFTER: Duration = Duration::from_millis(200
 
 /// HTTP/2 window of a client's stream that is read from another node.
 pub(crate) const FORWARDED_STREAM_WINDOW_BYTES: u32 = 128 << 10;
+
+/// Members of one share group.
+pub(crate) const SHARE_MEMBERS_MAX: usize = 1_000;
+
+/// The time between the heartbeats of a share group's member.
+pub const SHARE_HEARTBEAT: Duration = Duration::from_secs(5);
+
+/// How long a share group keeps a member without a heartbeat.
+pub(crate) const SHARE_MEMBER_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// Share sessions of one node.
+pub(crate) const SHARE_SESSIONS_MAX: usize = 10_000;
+
+/// Partitions of one share session.
+pub(crate) const SHARE_SESSION_PARTITIONS_MAX: usize = 10_000;

@@ -16,6 +16,7 @@ pub(crate) mod peers;
 pub(crate) mod permits;
 pub(crate) mod quorum;
 pub(crate) mod read_budget;
+pub(crate) mod retained;
 pub(crate) mod router;
 pub(crate) mod shares;
 pub(crate) mod status;

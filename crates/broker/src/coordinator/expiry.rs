@@ -1,4 +1,5 @@
-//! Removes expired offsets, the offsets of deleted topics, and groups that have neither members nor offsets.
+//! Removes expired offsets, the offsets of deleted topics, groups that have neither members nor offsets, and the
+//! expired members of share groups.
 
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ const GROUPS_AT_ONCE: usize = 64;
 pub(super) async fn run(led: &Led) {
     loop {
         tokio::time::sleep(PERIOD).await;
+        led.share_groups.expire();
         if led.look(|coordinator| coordinator.groups().iter().next().is_some()) {
             expire(led).await;
         }

@@ -13,7 +13,7 @@ use quorate_model::{PartitionCommand, Reason, Reply};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::{classic, consumer};
+use super::{classic, consumer, share_groups};
 use crate::coordinator::groups::GroupError;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
@@ -44,6 +44,7 @@ pub(crate) struct Led {
     pub(crate) group: RaftGroup,
     pub(crate) classic: classic::SoftState,
     pub(crate) consumer: consumer::SoftState,
+    pub(crate) share_groups: share_groups::SoftState,
     /// Cancelled when the coordinator has stopped.
     pub(crate) ended: CancellationToken,
     pub(super) shares: super::shares::Shares,
@@ -67,6 +68,7 @@ impl Led {
         let (queue, proposals) = mpsc::unbounded_channel();
         let led = Self {
             term: group.leadership().term,
+            share_groups: share_groups::SoftState::new(cluster.env.wall_clock_ms()),
             cluster,
             partition,
             group,

@@ -1,0 +1,37 @@
+//! [`Retained`]: the memory of state that outlasts a client's request.
+
+use quorate_consensus::Overload;
+
+use super::read_budget::Reads;
+use super::shares::{Claim, Share};
+use crate::error::ApiError;
+use crate::memory::{MemoryPool, Reservation};
+
+/// The name under which callers share this memory.
+const SHARED_AS: &str = "the memory of share groups";
+
+/// Bytes of the node's `retained` pool that also count towards their caller's share. They are released on drop.
+pub(crate) struct Retained {
+    pool: MemoryPool,
+    reservation: Reservation,
+    claim: Claim,
+}
+
+impl Retained {
+    pub(crate) fn new(reads: &Reads, share: &Share) -> Self {
+        Self { pool: reads.retained.clone(), reservation: reads.retained.reserve(), claim: share.claim(SHARED_AS) }
+    }
+
+    /// Sets the size. It stays as it was if the pool is full, or the caller has its share.
+    pub(crate) fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
+        let (free, limit) = (self.pool.free(), self.reservation.limit());
+        if bytes.saturating_sub(self.reservation.bytes()) > free {
+            return Err(Overload::new("limits.read_ahead_bytes", limit).into());
+        }
+        if !self.claim.resize(bytes, free) {
+            return Err(self.claim.refusal(limit));
+        }
+        self.reservation.resize(bytes);
+        Ok(())
+    }
+}
