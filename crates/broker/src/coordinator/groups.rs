@@ -109,8 +109,8 @@ pub struct DescribedGroup {
 pub struct ListedGroup {
     /// Its id.
     pub id: String,
-    /// Whether it uses JoinGroup, and not the protocol of KIP-848.
-    pub is_classic: bool,
+    /// Its type, as Kafka's tools show it: `classic`, `consumer` or `share`.
+    pub group_type: &'static str,
     /// The kind of members; empty if the group only stores offsets.
     pub protocol_type: String,
     /// The name of its state, as Kafka's tools show it.

@@ -156,7 +156,11 @@ fn append(
     let stamp = Some(stamp).filter(|_| !is_planted(Bug::DeadLetterTwice));
     let mut batch = RecordBatchBuilder::new(id, Codec::None, stamp);
     let time_ms = letter.returned_ms;
-    batch.push(with_provenance(record, source, subscription, letter)).map_err(|error| broken(&error))?;
+    let mut record = with_provenance(record, source, subscription, letter);
+    if let Some(group) = map.share_group_of(subscription) {
+        add_share_group_headers(&mut record, source, group, letter);
+    }
+    batch.push(record).map_err(|error| broken(&error))?;
     let batch = batch.build().map_err(|error| broken(&error))?;
     Ok((partition, Append::of_broker(&batch, time_ms)))
 }
@@ -190,4 +194,21 @@ fn with_provenance(
     record.attributes.extend(provenance.into_iter().take(room).map(|(name, value)| (format!("{PREFIX}{name}"), value)));
     record.attributes.sort();
     record
+}
+
+/// Adds the headers that Kafka gives the dead letters of a share group, as far as the attribute limit allows.
+fn add_share_group_headers(record: &mut Record, source: &Partition, group: &str, letter: &DeadLetter) {
+    const PREFIX: &str = "__dlq.errors.";
+    record.attributes.retain(|(name, _)| !name.starts_with(PREFIX));
+    let headers = [
+        ("topic", source.topic.to_string()),
+        ("partition", source.id.index.to_string()),
+        ("offset", letter.offset.to_string()),
+        ("group", group.to_owned()),
+        ("delivery.count", letter.attempts.to_string()),
+        ("message", letter.error.clone()),
+    ];
+    let room = ATTRIBUTES_MAX - record.attributes.len();
+    record.attributes.extend(headers.into_iter().take(room).map(|(name, value)| (format!("{PREFIX}{name}"), value)));
+    record.attributes.sort();
 }

@@ -8,12 +8,12 @@ use quorate_model::coordinator::rebalance::{
     Answer, Join, Leaving, NAME_BYTES_MAX, PROTOCOLS_MAX, SESSION_TIMEOUTS_MS, SyncRequest, Synced,
 };
 use quorate_model::coordinator::{
-    CONSUMER_PROTOCOL_TYPE, Committer, GROUP_ID_BYTES_MAX, Group, GroupCommand, GroupRejected, Membership,
+    CONSUMER_PROTOCOL_TYPE, Committer, GROUP_ID_BYTES_MAX, Group, GroupCommand, GroupRejected, Membership, partition_of,
 };
 use quorate_model::{NodeId, NodeInfo, Reason};
 
-use crate::coordinator::Led;
 use crate::coordinator::groups::{CoordinatorKind, DescribedGroup, GroupError, JoinOutcome, ListedGroup};
+use crate::coordinator::{Led, share_groups};
 use crate::error::ApiError;
 use crate::routing::router::LEADER_POLL;
 use crate::session::{Admission, Session};
@@ -79,6 +79,7 @@ impl Session {
     /// If the request exceeds a limit, the group rejects it, or this node is not its coordinator.
     pub async fn join_group(&self, group: &str, mut join: Join) -> Result<JoinOutcome, GroupError> {
         let led = self.coordinator_with(Permission::SubscriptionsConsume, group).await?;
+        self.check_no_share_group(&led, group)?;
         let member = &mut join.member;
         if !SESSION_TIMEOUTS_MS.contains(&member.session_timeout_ms) {
             return Err(GroupError::InvalidSessionTimeout);
@@ -163,16 +164,16 @@ impl Session {
             .or(stored.map(|stored| DescribedGroup { state: led.classic_state(group, &stored), group: stored })))
     }
 
-    /// Lists the groups of both protocols that this node coordinates, and that the caller may see.
+    /// Lists the groups of all types that this node coordinates, and that the caller may see.
     ///
     /// # Errors
     /// If the node drains, or loses one of its coordinators during the call.
     pub async fn list_local_groups(&self) -> Result<Vec<ListedGroup>, ApiError> {
         self.require(&|_| {}).await?;
-        let coordinators = &self.broker.coordinators;
+        let (coordinators, map) = (&self.broker.coordinators, self.cluster.map.current());
         let mut groups = BTreeMap::new();
-        let mut add = |id: &str, is_classic, protocol_type: &str, state| {
-            let listed = ListedGroup { id: id.to_owned(), is_classic, protocol_type: protocol_type.to_owned(), state };
+        let mut add = |id: &str, group_type, protocol_type: &str, state| {
+            let listed = ListedGroup { id: id.to_owned(), group_type, protocol_type: protocol_type.to_owned(), state };
             groups.insert(id.to_owned(), listed);
         };
         for partition in coordinators.partitions() {
@@ -183,23 +184,30 @@ impl Session {
             led.read(|coordinator| {
                 for (id, group) in coordinator.groups().iter() {
                     match &group.membership {
-                        Membership::Classic(group) => add(id, true, &group.protocol_type, "Empty"),
-                        Membership::Consumer(group) => add(id, false, CONSUMER_PROTOCOL_TYPE, group.state_name()),
+                        Membership::Classic(group) => add(id, "classic", &group.protocol_type, "Empty"),
+                        Membership::Consumer(group) => add(id, "consumer", CONSUMER_PROTOCOL_TYPE, group.state_name()),
                     }
                 }
             })
             .await?;
-            led.classic.each(|id, group| add(id, true, group.protocol_type(), group.state_name()));
+            led.classic.each(|id, group| add(id, "classic", group.protocol_type(), group.state_name()));
+            let stored =
+                map.share_groups().iter().filter(|(id, it)| it.exists() && partition_of(id) == partition.id.index);
+            stored.for_each(|(id, _)| add(id, "share", "share", share_groups::state_name(false)));
+            led.share_groups.ids().iter().for_each(|id| add(id, "share", "share", share_groups::state_name(true)));
         }
         Ok(groups.into_values().filter(|group| self.may(Permission::SubscriptionsGet, &group.id)).collect())
     }
 
-    /// Deletes a group that this node coordinates, with its offsets.
+    /// Deletes a group that this node coordinates, with its offsets. A share group loses its subscriptions.
     ///
     /// # Errors
     /// If the group doesn't exist or has members, the caller may not delete it, or this node is not its coordinator.
     pub async fn delete_local_group(&self, group: &str) -> Result<(), GroupError> {
         let led = self.coordinator_with(Permission::SubscriptionsDelete, group).await?;
+        if self.is_share_group(&led, group) {
+            return Box::pin(self.delete_share_group(&led, group)).await;
+        }
         let is_empty = led.read(|coordinator| coordinator.groups().get(group).map(Group::is_empty)).await?;
         if is_empty == Some(false) || led.classic.has_members(group) {
             return Err(GroupRejected::NotEmpty.into());
