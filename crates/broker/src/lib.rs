@@ -114,6 +114,6 @@ pub use access::caller::hide_keys;
 pub use access::scram;
 pub use coordinator::consumer::HeartbeatError;
 pub use coordinator::groups;
-pub use session::kafka::{log as kafka_log, transactions as kafka_transactions};
+pub use session::kafka::{log as kafka_log, share as kafka_share, transactions as kafka_transactions};
 pub use session::{LocalLogs, TopicPlan};
 pub use session::{MetadataChanges, Principal};

@@ -192,22 +192,33 @@ impl Session {
         indices: &[u32],
     ) -> Result<(Arc<SubscriptionInfo>, TopicName, Vec<Partition>), ApiError> {
         let subscription = self.cluster.subscription(name).await?;
-        self.cluster.check_open(subscription.topic).await?;
+        self.check_consumable(&subscription).await?;
         let map = self.cluster.map.current();
-        if map.routes.contains_key(&subscription.id) {
-            let text = format!("subscription {name} is a route: the broker takes its messages");
-            return Err(ApiError::new(Reason::InvalidArgument, text).with("subscription", &name));
-        }
-        check_not_stopped(&map, &subscription)?;
         let topic = map.topic_by_id(subscription.topic).ok_or_else(|| ApiError::subscription_not_found(&name))?;
         Ok((subscription, topic.name.clone(), self.cluster.partitions(topic, indices).await?))
     }
 
+    /// Fails unless clients can take a subscription's messages now.
+    pub(super) async fn check_consumable(&self, subscription: &SubscriptionInfo) -> Result<(), ApiError> {
+        self.cluster.check_open(subscription.topic).await?;
+        let (map, name) = (self.cluster.map.current(), &subscription.name);
+        if map.routes.contains_key(&subscription.id) {
+            let text = format!("subscription {name} is a route: the broker takes its messages");
+            return Err(ApiError::new(Reason::InvalidArgument, text).with("subscription", &name));
+        }
+        check_not_stopped(&map, subscription)
+    }
+
     /// Counts deliveries in the metrics, and returns the bytes that they count against quotas.
-    pub(super) fn count_delivered(&self, topic: &TopicName, deliveries: &[Delivery]) -> usize {
-        let bytes: usize = deliveries.iter().map(|delivery| content_bytes(&delivery.record)).sum();
-        self.cluster.metrics.count_out(topic.as_str(), deliveries.len() as u64, bytes as u64);
-        bytes + deliveries.len() * QUOTA_OVERHEAD_BYTES
+    pub(super) fn count_delivered<'a>(
+        &self,
+        topic: &TopicName,
+        deliveries: impl IntoIterator<Item = &'a Delivery>,
+    ) -> usize {
+        let sizes = deliveries.into_iter().map(|delivery| content_bytes(&delivery.record));
+        let (count, bytes) = sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size));
+        self.cluster.metrics.count_out(topic.as_str(), count as u64, bytes as u64);
+        bytes + count * QUOTA_OVERHEAD_BYTES
     }
 }
 

@@ -6,6 +6,7 @@
 //! | `groups` | finds coordinators, serves classic groups, and lists and deletes groups |
 //! | `consumer_protocol` | serves groups that use the protocol of KIP-848 |
 //! | `group_offsets` | commits, fetches and deletes offsets |
+//! | `share` | serves share groups through subscriptions |
 //! | `transactions` | begins, extends and ends transactions |
 
 mod batches;
@@ -13,4 +14,5 @@ mod consumer_protocol;
 mod group_offsets;
 mod groups;
 pub mod log;
+pub mod share;
 pub mod transactions;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `produce` | appends batches, in order |
 //! | `fetch`, `batches`, `waiting` | reads many partitions at once, and waits for records |
+//! | `selected` | reads the records at given offsets, for share groups |
 //! | `zones` | chooses a replica in the consumer's zone |
 //! | `offsets` | looks up offsets, and removes the records before one |
 
@@ -11,6 +12,7 @@ mod batches;
 mod fetch;
 mod offsets;
 mod produce;
+pub(super) mod selected;
 mod waiting;
 mod zones;
 

@@ -60,6 +60,18 @@ impl LogView<'_> {
         Ok(batches)
     }
 
+    /// Like [`LogView::read`], in one read that ends with the batch that reaches `bytes`.
+    pub(super) async fn read_once(
+        self,
+        wanted: Range<Offset>,
+        bytes: usize,
+        what: impl Fn() -> String,
+    ) -> Result<Vec<ReadBatch>, ApiError> {
+        let mut batches = Vec::new();
+        self.read_more(&mut batches, &wanted, bytes).await.map_err(|error| error.convert(&what))?;
+        Ok(batches)
+    }
+
     async fn read_more(
         self,
         into: &mut Vec<ReadBatch>,
@@ -114,6 +126,18 @@ impl Unreadable {
 }
 
 impl ReadBatch {
+    /// Gives the reader only the records at these ascending offsets. Returns those of them that the batch has.
+    pub(super) fn select(&mut self, offsets: impl Iterator<Item = Offset>) -> Vec<Offset> {
+        let kept = self.parts.as_deref().unwrap_or(std::slice::from_ref(&self.offsets));
+        let is_kept = |offset: &Offset| {
+            kept.get(kept.partition_point(|it| it.end <= *offset)).is_some_and(|it| it.contains(offset))
+        };
+        let selected: Vec<Offset> = offsets.filter(is_kept).collect();
+        let runs = selected.chunk_by(|one, next| one.next() == *next).map(|run| run[0]..run[run.len() - 1].next());
+        self.parts = Some(runs.collect()).filter(|runs: &Vec<_>| runs[..] != *std::slice::from_ref(&self.offsets));
+        selected
+    }
+
     /// Whether the reader gets a new encoding, and not a slice of the log.
     pub(super) fn is_converted(&self) -> bool {
         self.parts.is_some() || !self.batch.header().is_kafka
