@@ -59,6 +59,13 @@ const OFFERED: &[(&str, i16, i16)] = &[
     ("ListTransactions", 0, 1),
     ("ConsumerGroupHeartbeat", 0, 1),
     ("ConsumerGroupDescribe", 0, 1),
+    ("ShareGroupHeartbeat", 1, 1),
+    ("ShareGroupDescribe", 1, 1),
+    ("ShareFetch", 1, 2),
+    ("ShareAcknowledge", 1, 2),
+    ("DescribeShareGroupOffsets", 0, 1),
+    ("AlterShareGroupOffsets", 0, 0),
+    ("DeleteShareGroupOffsets", 0, 0),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -1,9 +1,11 @@
 //! [`Call`]: what a handler knows about a request besides its fields.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_broker::kafka_share::ShareSessionOwner;
 use quorate_broker::limits::REQUEST_TIME_MAX;
 use quorate_broker::{Deadline, Session};
 use tokio_util::sync::CancellationToken;
@@ -19,6 +21,9 @@ pub enum Listener {
 
 /// Memory reservations and permits that last until a response is written.
 pub(crate) type Guards = Vec<Box<dyn Send>>;
+
+/// The share sessions that a connection has opened. They end with it.
+pub(crate) type ShareSessions = Arc<Mutex<Vec<ShareSessionOwner>>>;
 
 /// One request of a connection.
 pub(crate) struct Call {
@@ -44,6 +49,7 @@ pub(crate) struct Call {
     /// Cancelled when the client has closed the connection, or the node drains.
     pub(crate) interruption: CancellationToken,
     pub(crate) guards: Mutex<Guards>,
+    pub(crate) share_sessions: ShareSessions,
 }
 
 impl Call {

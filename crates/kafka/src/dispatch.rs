@@ -39,6 +39,7 @@ impl Answer {
 pub(crate) fn is_for_leader(api: Api) -> bool {
     use Api::{DeleteRecords, DescribeProducers, Fetch, ListOffsets, OffsetForLeaderEpoch, Produce};
     matches!(api, Produce | Fetch | ListOffsets | OffsetForLeaderEpoch | DeleteRecords | DescribeProducers)
+        || matches!(api, Api::ShareFetch | Api::ShareAcknowledge)
 }
 
 /// Decodes a request, and returns the work that answers it. `None` for the APIs that the connection serves itself.
@@ -85,6 +86,13 @@ pub(crate) fn start(api: Api, call: &Call, body: Bytes) -> Option<Result<BoxFutu
         Api::ListTransactions => run(call, body, handlers::list_transactions),
         Api::ConsumerGroupHeartbeat => run(call, body, handlers::consumer_group_heartbeat),
         Api::ConsumerGroupDescribe => run(call, body, handlers::consumer_group_describe),
+        Api::ShareGroupHeartbeat => run(call, body, handlers::share_group_heartbeat),
+        Api::ShareGroupDescribe => run(call, body, handlers::share_group_describe),
+        Api::ShareFetch => run(call, body, handlers::share_fetch),
+        Api::ShareAcknowledge => run(call, body, handlers::share_acknowledge),
+        Api::DescribeShareGroupOffsets => run(call, body, handlers::describe_share_group_offsets),
+        Api::AlterShareGroupOffsets => run(call, body, handlers::alter_share_group_offsets),
+        Api::DeleteShareGroupOffsets => run(call, body, handlers::delete_share_group_offsets),
     })
 }
 

@@ -42,3 +42,9 @@ pub(crate) use describe_transactions::{describe_producers, describe_transactions
 pub(crate) use transactions::{
     add_offsets_to_txn, add_partitions_to_txn, end_txn, init_transactional_id, txn_offset_commit,
 };
+
+mod share;
+pub(crate) use share::{
+    alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets, share_acknowledge,
+    share_fetch, share_group_describe, share_group_heartbeat,
+};

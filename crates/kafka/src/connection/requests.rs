@@ -23,7 +23,7 @@ use super::frames::{BUFFER_BYTES, FRAME_BYTES_MAX, Frames};
 use super::replies::{Content, PendingReply, Reply};
 use super::sasl::Sasl;
 use super::{PIPELINE, Shared};
-use crate::call::{Call, Guards, Listener};
+use crate::call::{Call, Guards, Listener, ShareSessions};
 use crate::dispatch::{self, Answer};
 use crate::handlers::{self, ProduceState};
 use crate::wire::messages::{ApiVersionsRequest, ProduceRequest, SaslAuthenticateRequest, SaslHandshakeRequest};
@@ -52,6 +52,7 @@ pub(super) struct Requests<'a, R> {
     interruption: CancellationToken,
     sasl: Sasl,
     producing: ProduceState,
+    share_sessions: ShareSessions,
     count: usize,
 }
 
@@ -85,6 +86,7 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
             interruption: shared.context.draining.child_token(),
             sasl: Sasl::default(),
             producing: ProduceState::default(),
+            share_sessions: ShareSessions::default(),
             count: 0,
         }
     }
@@ -120,7 +122,8 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         let (mut guards, mut outcome) = (Guards::new(), Ok(()));
         let answer = match api {
             Api::ApiVersions => {
-                let (version, response) = handlers::api_versions(version);
+                let (version, response) =
+                    handlers::api_versions(version, self.principal.session(false).offers_share_groups());
                 Answer::of::<ApiVersionsRequest>(version, response)
             }
             Api::SaslHandshake => {
@@ -223,6 +226,7 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
             consumer_session_timeout_ms: self.shared.options.consumer_session_timeout_ms,
             interruption: self.interruption.clone(),
             guards: Mutex::default(),
+            share_sessions: Arc::clone(&self.share_sessions),
         })
     }
 

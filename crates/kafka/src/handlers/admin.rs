@@ -5,6 +5,7 @@ mod create;
 mod delete;
 mod describe;
 mod elect;
+mod group_settings;
 mod partitions;
 mod refusal;
 mod replicas;
@@ -37,6 +38,8 @@ use crate::wire::ErrorCode;
 const TOPIC: i8 = 2;
 /// The resource type of a broker.
 const BROKER: i8 = 4;
+/// The resource type of a group.
+const GROUP: i8 = 32;
 
 /// Maximum number of topics that one request changes.
 const CHANGES_MAX: usize = 1_000;

@@ -1,6 +1,6 @@
 //! ApiVersions: the offered APIs, and the features from which clients choose their protocols.
 
-use quorate_model::level::KAFKA_LEVEL;
+use quorate_model::level::{KAFKA_LEVEL, SHARE_GROUPS_LEVEL};
 
 use crate::wire::messages::ApiVersionsResponse;
 use crate::wire::messages::api_versions_response::{ApiVersion, FinalizedFeatureKey, SupportedFeatureKey};
@@ -9,9 +9,12 @@ use crate::wire::{Api, ErrorCode};
 /// KIP-848's consumer groups, and KIP-890's transactions.
 const FEATURES: [(&str, i16); 2] = [("group.version", 1), ("transaction.version", 2)];
 
+/// Share groups with dead-letter topics.
+const SHARE_FEATURE: (&str, i16) = ("share.version", 2);
+
 /// Returns the response, and the version in which to encode it. A client that asks in a newer version gets the range
 /// of this API in version 0, which it can always read, and asks again.
-pub(crate) fn api_versions(version: i16) -> (i16, ApiVersionsResponse) {
+pub(crate) fn api_versions(version: i16, offers_share_groups: bool) -> (i16, ApiVersionsResponse) {
     let range = |api: &Api| ApiVersion {
         api_key: api.key(),
         min_version: *api.versions().start(),
@@ -32,11 +35,13 @@ pub(crate) fn api_versions(version: i16) -> (i16, ApiVersionsResponse) {
         min_version_level: level,
         max_version_level: level,
     };
+    let features = || FEATURES.into_iter().chain(offers_share_groups.then_some(SHARE_FEATURE));
+    let is_offered = |api: &&Api| offers_share_groups || !api.name().contains("Share");
     let response = ApiVersionsResponse {
-        api_keys: Api::ALL.iter().map(range).collect(),
-        supported_features: FEATURES.map(supported).into(),
-        finalized_features_epoch: KAFKA_LEVEL.into(),
-        finalized_features: FEATURES.map(finalized).into(),
+        api_keys: Api::ALL.iter().filter(is_offered).map(range).collect(),
+        supported_features: features().map(supported).collect(),
+        finalized_features_epoch: if offers_share_groups { SHARE_GROUPS_LEVEL } else { KAFKA_LEVEL }.into(),
+        finalized_features: features().map(finalized).collect(),
         ..Default::default()
     };
     (version, response)

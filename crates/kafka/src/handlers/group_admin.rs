@@ -89,7 +89,7 @@ pub(crate) async fn list_groups(call: &Call, request: ListGroupsRequest) -> List
         group_id: group.id,
         protocol_type: group.protocol_type,
         group_state: group.state.to_owned(),
-        group_type: if group.is_classic { "classic" } else { "consumer" }.to_owned(),
+        group_type: group.group_type.to_owned(),
     });
     let groups = listed.filter(|it| passes(&states, &it.group_state) && passes(&types, &it.group_type)).collect();
     ListGroupsResponse { groups, ..Default::default() }
@@ -109,7 +109,7 @@ pub(crate) async fn delete_groups(call: &Call, request: DeleteGroupsRequest) -> 
 }
 
 /// Drops repeated ids, and keeps the order.
-fn distinct(mut ids: Vec<String>) -> Vec<String> {
+pub(super) fn distinct(mut ids: Vec<String>) -> Vec<String> {
     let mut seen = BTreeSet::new();
     ids.retain(|id| seen.insert(id.clone()));
     ids

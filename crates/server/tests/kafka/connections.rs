@@ -65,7 +65,8 @@ async fn clients_negotiate_and_pipeline_on_the_port_of_native_clients() {
         let offered = client.call(version, &ApiVersionsRequest::default()).await.unwrap();
         assert_eq!((offered.error_code, offered.api_keys.len()), (ErrorCode::NONE, Api::ALL.len()));
         let features: Vec<_> = offered.finalized_features.iter().map(|it| (&*it.name, it.max_version_level)).collect();
-        assert!(version < 3 || features == [("group.version", 1), ("transaction.version", 2)], "{features:?}");
+        let expected = [("group.version", 1), ("transaction.version", 2), ("share.version", 2)];
+        assert!(version < 3 || features == expected, "{features:?}");
     }
 
     // More requests than the pipeline holds; every third has no response. The last one must see them all.

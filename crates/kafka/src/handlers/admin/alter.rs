@@ -1,11 +1,11 @@
-//! `AlterConfigs`, which replaces all settings of a topic, and `IncrementalAlterConfigs`, which changes some.
+//! `AlterConfigs`, which replaces all settings of a topic or group, and `IncrementalAlterConfigs`, which changes some.
 
 use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::{Reason, TopicChange, TopicState};
 
 use super::refusal::{Refusal, fields};
 use super::values::{Change, SET, Values};
-use super::{BROKER, TOPIC, find, for_each_distinct, no_change, refresh};
+use super::{BROKER, GROUP, TOPIC, find, for_each_distinct, group_settings, no_change, refresh};
 use crate::call::Call;
 use crate::wire::ErrorCode;
 use crate::wire::messages::{
@@ -67,10 +67,13 @@ async fn alter_all<'a>(
 
 /// Reads the topic's settings, changes them and writes them back. Starts over if another request was faster.
 async fn alter(call: &Call, asked: &Alteration<'_>, mut is_newest: bool, validate_only: bool) -> Result<(), Refusal> {
+    if asked.resource_type == GROUP {
+        return group_settings::alter(call, asked.name, &asked.changes, asked.replaces, validate_only).await;
+    }
     if asked.resource_type != TOPIC {
         let text = match asked.resource_type {
             BROKER => "a broker's settings are read-only; change the node's configuration".to_owned(),
-            other => format!("resource_type is {other}; only topics have settings that can be changed"),
+            other => format!("resource_type is {other}; only topics and groups have settings that can be changed"),
         };
         return Err(Refusal::new(ErrorCode::INVALID_REQUEST, text));
     }

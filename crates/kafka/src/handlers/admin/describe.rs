@@ -1,4 +1,4 @@
-//! `DescribeConfigs`: the settings of topics, and a read-only list for brokers.
+//! `DescribeConfigs`: the settings of topics and groups, and a read-only list for brokers.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use quorate_model::meta::kafka_settings::table::{Kind, PARTITIONER, Setting};
 
 use super::refusal::{Refusal, fields, quoted};
 use super::values::{SOURCE_DEFAULT, SOURCE_NODE, SOURCE_TOPIC, Values};
-use super::{BROKER, TOPIC, find, refresh};
+use super::{BROKER, GROUP, TOPIC, find, group_settings, refresh};
 use crate::call::Call;
 use crate::topics::endpoint;
 use crate::wire::ErrorCode;
@@ -33,14 +33,16 @@ pub(crate) async fn describe_configs(call: &Call, request: DescribeConfigsReques
             continue;
         }
         tokio::task::consume_budget().await;
-        let described = admitted.clone().and_then(|()| match asked.resource_type {
+        let described = match asked.resource_type {
+            _ if admitted.is_err() => admitted.clone().map(|()| Vec::new()),
+            GROUP => group_settings::describe(call, &asked.resource_name).await,
             TOPIC => topic(call, &asked.resource_name, is_newest),
             BROKER => may_see_brokers.clone().and_then(|()| broker(call, &asked.resource_name)),
             other => {
-                let text = format!("resource_type is {other}; only topics and brokers have settings");
+                let text = format!("resource_type is {other}; only topics, groups and brokers have settings");
                 Err(Refusal::new(ErrorCode::INVALID_REQUEST, text))
             }
-        });
+        };
         let mut outcome = described.and_then(|entries| select(call, entries, asked, &request));
         let configs = outcome.as_mut().map(std::mem::take).unwrap_or_default();
         let (error_code, error_message) = fields(outcome);
@@ -130,7 +132,7 @@ fn broker(call: &Call, name: &str) -> Result<Vec<Entry>, Refusal> {
 }
 
 /// A read-only setting that is its own only synonym.
-fn entry(name: &str, kind: Kind, value: String, source: i8) -> Entry {
+pub(super) fn entry(name: &str, kind: Kind, value: String, source: i8) -> Entry {
     Entry {
         name: name.to_owned(),
         synonyms: vec![synonym(name, value.clone(), source)],

@@ -22,7 +22,8 @@ pub(super) const SOURCE_DEFAULT: i8 = 5;
 
 /// The operations of `IncrementalAlterConfigs`.
 pub(super) const SET: i8 = 0;
-const DELETE: i8 = 1;
+/// The operation that returns a setting to its default.
+pub(super) const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
