@@ -9,6 +9,7 @@ use quorate_model::{AckId, MessageId, Offset, PartitionId, TopicId};
 const NUMBERS: [u64; 10] = [0, 1, 2, 1_000, 1 << 31, (1 << 31) - 1, u32::MAX as u64, 1 << 63, (1 << 63) - 1, u64::MAX];
 
 pub(super) struct Values {
+    seed: u64,
     random: fastrand::Rng,
     /// Values that the node has returned, by the name of their field.
     seen: HashMap<String, Vec<Value>>,
@@ -18,7 +19,14 @@ pub(super) struct Values {
 
 impl Values {
     pub(super) fn new(seed: u64) -> Self {
-        Self { random: fastrand::Rng::with_seed(seed), seen: HashMap::new(), hostile_one_in: 0 }
+        Self { seed, random: fastrand::Rng::with_seed(seed), seen: HashMap::new(), hostile_one_in: 0 }
+    }
+
+    /// Starts the random numbers of one method and round. A response that comes too late, and so teaches no id, then
+    /// doesn't change the requests of all later methods.
+    pub(super) fn begin(&mut self, round: u64, method: &str) {
+        let mix = |hash: u64, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
+        self.random.seed(method.bytes().fold(self.seed ^ (round << 32), mix));
     }
 
     /// Remembers the ids, handles and tokens in a response.
@@ -169,6 +177,7 @@ fn plausible_text(field: &FieldDescriptor) -> Option<String> {
         "name" if has("Schema") => "schema",
         "name" if has("Snapshot") => "snapshot",
         "name" if has("Compact") => "store",
+        "name" if has("ConsumerGroup") => "consumer_group",
         "name" | "resource" => "topic",
         name => name,
     };
@@ -179,6 +188,8 @@ fn plausible_text(field: &FieldDescriptor) -> Option<String> {
         "topic" | "subscription" => format!("p.{kind}"),
         "project" | "parent" => "projects/p".to_owned(),
         "store" => "settings".to_owned(),
+        "bus" => "shop".to_owned(),
+        "consumer_group" => "readers".to_owned(),
         "schema_id" => "schema".to_owned(),
         "definition" => "syntax = \"proto3\"; message M { int32 n = 1; }".to_owned(),
         "key" | "caller" | "scope" => "key:other".to_owned(),
