@@ -56,6 +56,8 @@ pub enum Job {
     Store,
     /// Combine the features of queues at random, and account for every job.
     Mixed,
+    /// Like `queue`, with members of Kafka's share groups beside the subscribers.
+    Shares,
 }
 
 impl Job {
@@ -74,7 +76,14 @@ impl Job {
             Self::Kafka => "kafka",
             Self::Store => "store",
             Self::Mixed => "mixed",
+            Self::Shares => "shares",
         }
+    }
+
+    /// Whether it consumes through the subscriptions of [`queue`].
+    #[must_use]
+    pub fn is_queue(self) -> bool {
+        matches!(self, Self::Queue | Self::Shares)
     }
 
     /// Adds its processes.
@@ -82,7 +91,7 @@ impl Job {
         match self {
             Self::Log | Self::Retries => log::start(world, course, load),
             Self::Metadata => metadata::start(world, course, load),
-            Self::Queue => queue::start(world, course, load),
+            Self::Queue | Self::Shares => queue::start(world, course, load, self == Self::Shares),
             Self::Transactions => transactions::start(world, course, load),
             Self::Routes => routes::start(world, course, load),
             Self::Streams => streams::start(world, course, load),
@@ -120,7 +129,8 @@ impl Job {
                 ..Expected::default()
             },
             Self::Metadata => Expected { topics: true, groups: 1, ..Expected::default() },
-            Self::Queue => Expected {
+            Self::Queue | Self::Shares => Expected {
+                share_groups: self == Self::Shares,
                 partitions: load.partitions,
                 final_reads: log::Load::FINAL_READS,
                 subscriptions: queue::SUBSCRIPTIONS.len(),

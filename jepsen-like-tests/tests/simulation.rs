@@ -193,6 +193,12 @@ fn kafka_clients_lose_nothing_and_see_only_committed_transactions() {
 }
 
 #[test]
+fn share_groups_and_subscribers_settle_every_message_of_their_subscriptions() {
+    let options = ["--workload", "shares", "--faults", "crash,partition", "--seconds", "12", "--tick", "5"];
+    simulate_all(&[10_000_000_001], &options).iter().for_each(Run::assert_passed);
+}
+
+#[test]
 fn routes_forward_each_message_once_and_in_order() {
     let options = ["--workload", "routes", "--faults", "crash,partition", "--seconds", "20", "--tick", "2"];
     simulate_all(&[8_000_001, 8_000_002], &options).iter().for_each(Run::assert_passed);

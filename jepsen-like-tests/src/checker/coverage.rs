@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Delivery, Operations, Publish, Read};
 use crate::history::{Action, Event, History, Phase, Purpose, TopicOperation};
+use crate::workload::queue::SHARE_CONSUMERS;
 
 /// The coverage that a run must reach.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +26,9 @@ pub struct Expected {
     /// Number of subscriptions that must have had acks, nacks and expired leases, including acks after the faults.
     #[serde(default)]
     pub subscriptions: usize,
+    /// A member of a share group must have acknowledged a message.
+    #[serde(default)]
+    pub share_groups: bool,
     /// Messages must have expired before they were acknowledged.
     #[serde(default)]
     pub expiries: bool,
@@ -189,6 +193,11 @@ fn missing_of_subscriptions(plan: &Expected, operations: &Operations<'_>) -> Vec
         missing.push(format!("{} subscriptions, not {expected}", deliveries.subscriptions.len()));
     }
     let letters = deliveries.letters_by_place();
+    let is_of_share_group = |taken: &&Delivery<'_>| SHARE_CONSUMERS.iter().any(|it| taken.subscriber.starts_with(it));
+    if plan.share_groups && !deliveries.taken.iter().filter(is_of_share_group).any(|taken| taken.confirmed().is_some())
+    {
+        missing.push("no message that a member of a share group has acknowledged".to_owned());
+    }
     for (subscription, made) in &deliveries.subscriptions {
         if made.max_attempts.is_some() && !letters.keys().any(|place| place.subscription == *subscription) {
             missing.push(format!("no message of {subscription} that became a dead letter"));

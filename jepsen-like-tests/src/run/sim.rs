@@ -92,6 +92,9 @@ pub fn faults_of(seed: u64, names: &str) -> Result<Vec<Kind<SimWorld>>, String> 
     nemesis::pick(kinds, names, seed)
 }
 
+/// The first seed that may have share groups.
+const SHARES_FROM: u64 = 10_000_000_000;
+
 /// Returns a seed's workload. `log` is the most frequent, because it checks durability.
 #[must_use]
 pub fn job_of(seed: u64) -> Job {
@@ -116,7 +119,8 @@ pub fn job_of(seed: u64) -> Job {
         return Job::Transactions;
     }
     if seed >= QUEUES_FROM && fastrand::Rng::with_seed(seed ^ 0x0c).u8(..3) == 0 {
-        return Job::Queue;
+        let has_share_groups = seed >= SHARES_FROM && fastrand::Rng::with_seed(seed ^ 0x14).bool();
+        return if has_share_groups { Job::Shares } else { Job::Queue };
     }
     match fastrand::Rng::with_seed(seed ^ 0x0b).u8(..4) {
         0 => Job::Retries,
@@ -150,8 +154,8 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
         // Snapshots of the disks can be restored only within the grace period.
         scale.tier = (rng.u8(..4) > 0).then(|| (bucket.into(), if restores { 3_600_000 } else { 2_000 }));
         // The others have priorities or delays, or check the settings of their topics.
-        scale.tiers_topics =
-            scale.tier.is_some() && !matches!(options.job, Job::Queue | Job::Mixed | Job::Sagas | Job::Metadata);
+        scale.tiers_topics = scale.tier.is_some()
+            && !matches!(options.job, Job::Queue | Job::Shares | Job::Mixed | Job::Sagas | Job::Metadata);
         scale.zone_packet_ms = (rng.u8(..4) == 0).then_some(15);
     }
     let mut world = SimWorld::new(options.seed, &scale, options.lying_disks, trace.clone())?;
@@ -189,7 +193,7 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
 fn load(seed: u64, job: Job) -> Load {
     let mut rng = fastrand::Rng::with_seed(seed ^ 0x10ad);
     let (partitions, window) = (rng.u32(1..=5), rng.usize(1..=64));
-    let kept = if job == Job::Queue { KEPT_MESSAGES_OF_QUEUE } else { KEPT_MESSAGES };
+    let kept = if job.is_queue() { KEPT_MESSAGES_OF_QUEUE } else { KEPT_MESSAGES };
     let keys = [1, 4, 32][fastrand::Rng::with_seed(seed ^ 0x0be7).usize(..3)];
     // At a slower rate, leaders are more often idle for so long that they must confirm their leadership.
     let tempo = [1, 4, 16][rng.usize(..3)];
@@ -198,7 +202,7 @@ fn load(seed: u64, job: Job) -> Load {
     Load {
         partitions,
         keep_messages: seed.is_multiple_of(3).then_some(kept),
-        keys: if job == Job::Queue { keys } else { 0 },
+        keys: if job.is_queue() { keys } else { 0 },
         large_bytes: Load::LARGE_BYTES,
         window,
         burst: 1..=4,

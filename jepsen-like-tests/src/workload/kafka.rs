@@ -1,7 +1,7 @@
 //! Kafka's protocol: idempotent producers and a consumer group share one topic, and transactions write to another.
 
 mod group;
-mod link;
+pub(super) mod link;
 mod producer;
 mod reader;
 mod transactions;

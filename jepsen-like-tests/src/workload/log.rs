@@ -350,13 +350,17 @@ fn padding(message: &str, bytes: usize) -> String {
 }
 
 pub(super) fn what_was_seen(received: &ReceivedMessage) -> Seen {
-    let text = String::from_utf8_lossy(&received.data);
+    Seen { partition: received.partition, offset: received.offset, message: message_in(&received.data) }
+}
+
+/// The name of the message with this payload.
+pub(super) fn message_in(data: &[u8]) -> String {
+    let text = String::from_utf8_lossy(data);
     // A corrupt payload gets a name that no publisher used, which a checker reports.
-    let message = match text.split_once(' ') {
+    match text.split_once(' ') {
         Some((message, found)) if found == padding(message, found.len()) => message.to_owned(),
         _ => format!("damaged: {text}"),
-    };
-    Seen { partition: received.partition, offset: received.offset, message }
+    }
 }
 
 async fn transfer(course: &RunState, process: &str, partition: u32, replica: usize) {

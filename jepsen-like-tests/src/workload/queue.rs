@@ -5,6 +5,7 @@
 //! To cover another feature of subscriptions, add a file beside [`subscriber`], and a checker.
 
 mod dead_letters;
+mod share_consumer;
 mod subscriber;
 
 use std::collections::BTreeMap;
@@ -70,6 +71,9 @@ pub const SUBSCRIPTIONS: [Role; 3] = [
     },
 ];
 
+/// The member of a share group that consumes each subscription beside its subscribers.
+pub const SHARE_CONSUMERS: [&str; 3] = ["share1", "share2", "share3"];
+
 /// The ack deadline is short, so that many leases expire.
 pub(super) const ACK_DEADLINE: Duration = Duration::from_secs(3);
 
@@ -88,7 +92,7 @@ const QUIET: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Adds the processes.
-pub fn start(world: &mut dyn World, course: &RunState, load: &Load) {
+pub fn start(world: &mut dyn World, course: &RunState, load: &Load, has_share_groups: bool) {
     let over = Arc::new(watch::Sender::new(false));
     world.client("setup", set_up(course.clone(), load.clone()).boxed());
     let timeouts = [PUBLISH_DEADLINE, Duration::from_secs(3), Duration::from_secs(1)];
@@ -100,6 +104,9 @@ pub fn start(world: &mut dyn World, course: &RunState, load: &Load) {
             let subscribing = subscriber::subscribe(course.clone(), process, (role, behaviour), over.subscribe());
             world.client(process, subscribing.boxed());
         }
+    }
+    for (process, role) in SHARE_CONSUMERS.into_iter().zip(SUBSCRIPTIONS).filter(|_| has_share_groups) {
+        world.client(process, share_consumer::run(course.clone(), process, role, over.subscribe()).boxed());
     }
     world.client("d1", dead_letters::follow(course.clone(), "d1", over.subscribe()).boxed());
     world.client("f1", finish(course.clone(), "f1", load.partitions, over).boxed());

@@ -104,7 +104,7 @@ pub(crate) fn chaos(arguments: &Arguments) -> Result<Verdict, String> {
     let Arguments { workload: job, duration, seed, nodes, logs, .. } = arguments.clone();
     let host = Host::detect();
     let (mut kinds, mut missing) = nemesis::real::kinds(&host);
-    if !matches!(job, Job::Log | Job::Retries | Job::Queue) {
+    if !matches!(job, Job::Log | Job::Retries | Job::Queue | Job::Shares) {
         kinds.retain(|kind| kind.name != DAMAGED_ENTRIES);
         missing.push((DAMAGED_ENTRIES, format!("the workload {} has no large messages", job.name())));
     }
@@ -118,8 +118,8 @@ pub(crate) fn chaos(arguments: &Arguments) -> Result<Verdict, String> {
     if arguments.close && arguments.faults != "none" {
         return Err("--close needs --faults none: faults find leaders and replace nodes without an API key".to_owned());
     }
-    if job == Job::Kafka && arguments.upgrade_from.is_some() {
-        return Err("the workload kafka can't begin on an older version: all nodes must know the protocol".to_owned());
+    if matches!(job, Job::Kafka | Job::Shares) && arguments.upgrade_from.is_some() {
+        return Err(format!("the workload {} can't begin on an older version: all nodes must know it", job.name()));
     }
     let mut faults = choose(kinds, &missing, arguments)?;
     faults.extend(arguments.upgrade_from.iter().map(|_| nemesis::real::upgrade()));
@@ -234,9 +234,9 @@ fn load(seed: u64, job: Job, weight: Weight, large_bytes: usize) -> Load {
         partitions: rng.u32(2..=6),
         keep_messages: seed.is_multiple_of(3).then_some(if light { KEPT_MESSAGES / 10 } else { KEPT_MESSAGES }),
         keys: match (job, weight) {
-            (Job::Queue, Weight::Light) => KEYS,
+            (Job::Queue | Job::Shares, Weight::Light) => KEYS,
             // A message that is never acknowledged blocks its key for seconds.
-            (Job::Queue, Weight::Heavy) => KEYS * 10,
+            (Job::Queue | Job::Shares, Weight::Heavy) => KEYS * 10,
             _ => 0,
         },
         large_bytes,

@@ -17,7 +17,7 @@ use crate::history::KafkaAction;
 use crate::workload::RunState;
 
 /// How long a node may take to answer, unless the request waits on purpose.
-pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2_500);
+pub(in crate::workload) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How long a node may take to accept a connection, or to name a leader.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long [`Link::retry`] goes on.
@@ -28,7 +28,7 @@ pub(super) const LOST: ErrorCode = ErrorCode::REQUEST_TIMED_OUT;
 
 /// The node that a request must go to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Target {
+pub(in crate::workload) enum Target {
     /// The node with this address.
     Node(String),
     Leader(&'static str, u32),
@@ -37,7 +37,7 @@ pub(super) enum Target {
 }
 
 /// The connections of one client. It sends one request at a time.
-pub(super) struct Link {
+pub(in crate::workload) struct Link {
     pub(super) course: RunState,
     pub(super) process: &'static str,
     addresses: BTreeMap<Target, String>,
@@ -72,7 +72,7 @@ pub(super) fn is_uncertain(code: ErrorCode) -> bool {
 }
 
 impl Link {
-    pub(super) fn new(course: &RunState, process: &'static str) -> Self {
+    pub(in crate::workload) fn new(course: &RunState, process: &'static str) -> Self {
         let (addresses, connections) = Default::default();
         Self { course: course.clone(), process, addresses, connections, uncertain: 0 }
     }
@@ -84,7 +84,7 @@ impl Link {
     }
 
     /// Records an error, unless it is transient or `expected`.
-    pub(super) fn check(&self, request: &str, code: ErrorCode, expected: &[ErrorCode]) {
+    pub(in crate::workload) fn check(&self, request: &str, code: ErrorCode, expected: &[ErrorCode]) {
         if !is_transient(code) && !expected.contains(&code) {
             let action = KafkaAction::FatalError { what: format!("{code:?} for {request}") };
             self.course.recorder().remark(self.process, action.into());
@@ -92,7 +92,7 @@ impl Link {
     }
 
     /// Sends a request until it succeeds, has a lasting error, or [`RETRY_TIME`] is over.
-    pub(super) async fn retry<R: Request + Sync>(
+    pub(in crate::workload) async fn retry<R: Request + Sync>(
         &mut self,
         to: &Target,
         version: i16,
@@ -157,7 +157,7 @@ impl Link {
     }
 
     /// Takes a connection out of the pool, so that a request which is cancelled closes it.
-    async fn reach(&mut self, to: &Target) -> Option<(String, Client<BoxIo>)> {
+    pub(in crate::workload) async fn reach(&mut self, to: &Target) -> Option<(String, Client<BoxIo>)> {
         let address = match self.addresses.remove(to) {
             Some(address) => address,
             None => timeout(LOOKUP_TIMEOUT, self.look_up(to)).await.ok()??,
