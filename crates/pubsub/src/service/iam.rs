@@ -130,16 +130,14 @@ impl Resource {
             for member in &binding.members {
                 let refused =
                     |_| fields::invalid("members", member, "serviceAccount:API_KEY_NAME, user:SUBJECT or group:NAME");
-                wanted.insert((role, reprefixed(member, MEMBERS).parse().map_err(refused)?));
+                wanted.insert((role, caller_of(member).parse().map_err(refused)?));
             }
         }
         Ok(wanted)
     }
 
     fn policy(&self, all: &Bindings) -> iam::Policy {
-        let member = |(_, caller): &(Role, Identity)| {
-            reprefixed(&caller.to_string(), MEMBERS.map(|(google, own)| (own, google)))
-        };
+        let member = |(_, caller): &(Role, Identity)| member_of(&caller.to_string());
         let binding = |(name, role): (&str, Role)| {
             let members: Vec<_> = all.iter().filter(|(granted, _)| *granted == role).map(member).collect();
             (!members.is_empty()).then(|| iam::Binding { role: name.to_owned(), members, ..Default::default() })
@@ -149,11 +147,44 @@ impl Resource {
             bindings: self.roles().into_iter().filter_map(binding).collect(),
             ..Default::default()
         };
-        iam::Policy { etag: xxh3_64(&prost::Message::encode_to_vec(&policy)).to_be_bytes().to_vec().into(), ..policy }
+        let etag = xxh3_64(&prost::Message::encode_to_vec(&policy)).to_be_bytes().to_vec().into();
+        // Google's policy without bindings has no version.
+        iam::Policy { etag, version: (!policy.bindings.is_empty()).into(), ..policy }
+    }
+}
+
+/// The caller that a policy's member names. No key has an e-mail address as its name, so that is a token's subject.
+fn caller_of(member: &str) -> String {
+    match member.strip_prefix("serviceAccount:").filter(|account| account.contains('@')) {
+        Some(account) => format!("jwt:{account}"),
+        None => reprefixed(member, MEMBERS),
+    }
+}
+
+fn member_of(caller: &str) -> String {
+    match caller.strip_prefix("jwt:").filter(|subject| subject.ends_with(".gserviceaccount.com")) {
+        Some(account) => format!("serviceAccount:{account}"),
+        None => reprefixed(caller, MEMBERS.map(|(google, own)| (own, google))),
     }
 }
 
 fn reprefixed(text: &str, prefixes: [(&str, &str); 2]) -> String {
     let replaced = prefixes.into_iter().find_map(|(from, to)| Some(format!("{to}{}", text.strip_prefix(from)?)));
     replaced.unwrap_or_else(|| text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{caller_of, member_of};
+
+    #[test]
+    fn a_service_account_is_a_key_unless_it_is_an_address() {
+        for (member, caller) in [
+            ("serviceAccount:app", "key:app"),
+            ("serviceAccount:app@p.iam.gserviceaccount.com", "jwt:app@p.iam.gserviceaccount.com"),
+            ("user:a@example.com", "jwt:a@example.com"),
+        ] {
+            assert_eq!((caller_of(member), member_of(caller)), (caller.to_owned(), member.to_owned()));
+        }
+    }
 }
