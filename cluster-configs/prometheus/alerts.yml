@@ -406,6 +406,17 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratehalfmessageundecided{{ end }}
 
+      - alert: QuorateKafkaTransactionOpen
+        expr: max by (instance) (quorate_kafka_transactions_oldest_seconds{job="quorate"}) > 900
+        for: 1m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Readers at {{ $labels.instance }} have waited for an open Kafka transaction for 15 minutes"
+          action: Find its producer with `kafka-transactions.sh list`, then restart it.
+          runbook: docs/operating/alerts.md#quoratekafkatransactionopen
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratekafkatransactionopen{{ end }}
+
       - alert: QuorateSagaStuck
         expr: sum by (bus) (quorate_sagas_stuck{job="quorate"}) > 0
         for: 5m

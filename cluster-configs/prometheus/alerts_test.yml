@@ -638,6 +638,30 @@ tests:
       - alertname: QuorateHalfMessageUndecided
         eval_time: 3m
 
+  - name: QuorateKafkaTransactionOpen fires
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - { series: 'quorate_kafka_transactions_oldest_seconds{job="quorate", instance="b1"}', values: '1800x20' }
+    alert_rule_test:
+      - alertname: QuorateKafkaTransactionOpen
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: b1 }
+            exp_annotations:
+              summary: 'Readers at b1 have waited for an open Kafka transaction for 15 minutes'
+              action: Find its producer with `kafka-transactions.sh list`, then restart it.
+              runbook: docs/operating/alerts.md#quoratekafkatransactionopen
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratekafkatransactionopen
+
+  - name: QuorateKafkaTransactionOpen is silent
+    interval: 15s
+    input_series:
+      - { series: 'quorate_kafka_transactions_oldest_seconds{job="quorate", instance="b1"}', values: '450x20' }
+    alert_rule_test:
+      - alertname: QuorateKafkaTransactionOpen
+        eval_time: 3m
+
   - name: QuorateBreakerOpen fires, also across a change of leader
     external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
     interval: 15s

@@ -166,7 +166,7 @@ rules! {
     /// Committed messages wait for their partition.
     DestinationUnavailable = "destination_unavailable", Critical, Some("QuorateMessagesStalled");
     /// Readers wait for an open Kafka transaction.
-    KafkaTransactionOpen = "kafka_transaction_open", Warning, None;
+    KafkaTransactionOpen = "kafka_transaction_open", Warning, Some("QuorateKafkaTransactionOpen");
     /// Compensations of sagas keep failing.
     StuckSagas = "stuck_sagas", Warning, Some("QuorateSagaStuck");
     /// Requests or connections were refused at a limit of the node.
