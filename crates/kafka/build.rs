@@ -17,7 +17,7 @@ use definition::{Message, Versions};
 const OFFERED: &[(&str, i16, i16)] = &[
     ("Produce", 0, 12),
     ("Fetch", 4, 16),
-    ("ListOffsets", 1, 9),
+    ("ListOffsets", 0, 9),
     ("Metadata", 0, 12),
     ("OffsetCommit", 1, 9),
     ("OffsetFetch", 1, 9),

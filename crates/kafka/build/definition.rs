@@ -8,7 +8,9 @@ use serde::Deserialize;
 use serde_json::Value;
 
 /// The fields of offered versions that Kafka 4.0 has removed: the message, the field before, and the definition.
-const REMOVED_FIELDS: [(&str, &str, &str); 2] = [
+const REMOVED_FIELDS: [(&str, &str, &str); 4] = [
+    ("ListOffsetsRequest", "Timestamp", r#"{"name":"MaxNumOffsets","type":"int32","versions":"0","default":"1"}"#),
+    ("ListOffsetsResponse", "ErrorCode", r#"{"name":"OldStyleOffsets","type":"[]int64","versions":"0"}"#),
     ("OffsetCommitRequest", "CommittedOffset", r#"{"name":"CommitTimestamp","type":"int64","versions":"1"}"#),
     ("DescribeConfigsResponse", "ReadOnly", r#"{"name":"IsDefault","type":"bool","versions":"0"}"#),
 ];

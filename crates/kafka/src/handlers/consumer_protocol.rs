@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use quorate_broker::HeartbeatError;
 use quorate_model::coordinator::GroupRejected;
-use quorate_model::coordinator::consumer::{Assignor, ConsumerGroup, Heartbeat, HeartbeatRefused, Partitions};
+use quorate_model::coordinator::consumer::{
+    Assignor, ConsumerGroup, Heartbeat, HeartbeatRefused, Partitions, RESTART_EPOCH,
+};
 use quorate_model::{ClusterMap, PartitionId, TopicId};
 
 use super::group_admin::authorized_operations;
@@ -63,6 +65,7 @@ pub(crate) async fn consumer_group_heartbeat(
         names: request.subscribed_topic_names.map(BTreeSet::from_iter),
         regex: request.subscribed_topic_regex,
         matched: None,
+        outdated_members: Vec::new(),
         assignor: assignor.flatten(),
         owned,
     };
@@ -153,7 +156,8 @@ fn describe(id: &str, group: &ConsumerGroup, map: &ClusterMap) -> described::Des
         client_host: member.client_host.clone(),
         subscribed_topic_names: member.subscription.names.iter().cloned().collect(),
         subscribed_topic_regex: Some(member.subscription.regex.clone()).filter(|regex| !regex.is_empty()),
-        assignment: assignment(&member.assigned),
+        // A static member that has stopped gets its target back when it returns.
+        assignment: assignment(if member.epoch == RESTART_EPOCH { &member.target } else { &member.assigned }),
         target_assignment: assignment(&member.target),
         member_type: CONSUMER_MEMBER,
     });

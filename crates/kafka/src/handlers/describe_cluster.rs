@@ -22,6 +22,7 @@ pub(super) enum Operation {
     Delete = 6,
     Alter = 7,
     Describe = 8,
+    ClusterAction = 9,
     DescribeConfigs = 10,
     AlterConfigs = 11,
     IdempotentWrite = 12,
@@ -72,6 +73,8 @@ pub(super) fn cluster_operations(call: &Call) -> i32 {
     let needs = [
         (Operation::Create, Permission::TopicsCreate),
         (Operation::Alter, Permission::ClusterOperate),
+        (Operation::ClusterAction, Permission::ClusterOperate),
+        (Operation::AlterConfigs, Permission::ClusterOperate),
         (Operation::DescribeConfigs, Permission::ClusterGet),
     ];
     // Only the pattern `*` matches the empty name.

@@ -71,7 +71,9 @@ pub(crate) async fn list_offsets(call: &Call, request: ListOffsetsRequest) -> Li
             match next_answer() {
                 Ok(Some(FoundOffset { offset, time_ms })) => {
                     let (offset, timestamp) = (signed(offset.get()), time_ms.map_or(-1, signed));
-                    ListOffsetsPartitionResponse { offset, timestamp, ..none }
+                    // Only version 0 has this list.
+                    let old_style_offsets = Vec::from_iter((partition.max_num_offsets > 0).then_some(offset));
+                    ListOffsetsPartitionResponse { offset, timestamp, old_style_offsets, ..none }
                 }
                 Ok(None) => none,
                 Err(error_code) => ListOffsetsPartitionResponse { error_code, ..none },

@@ -63,7 +63,7 @@ async fn produce_as(client: &mut Kafka, version: i16, request: &ProduceRequest) 
 }
 
 /// Produces to partition 0, and returns the base offset.
-async fn produce(client: &mut Kafka, topic: &str, batch: &KafkaBatch) -> Result<i64, ErrorCode> {
+pub(super) async fn produce(client: &mut Kafka, topic: &str, batch: &KafkaBatch) -> Result<i64, ErrorCode> {
     let produced = produce_as(client, 11, &produce_request(topic, [(0, batch.encode())])).await;
     if produced.error_code == ErrorCode::NONE {
         return Ok(produced.base_offset);
@@ -115,8 +115,13 @@ fn shown(data: &PartitionData) -> Vec<String> {
 async fn list_offset(client: &mut Kafka, topic: &str, timestamp: i64) -> Result<(i64, i64), ErrorCode> {
     let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
     let topics = vec![ListOffsetsTopic { name: topic.to_owned(), partitions }];
-    let response = client.call(9, &ListOffsetsRequest { topics, ..Default::default() }).await.unwrap();
+    let request = ListOffsetsRequest { topics, ..Default::default() };
+    let response = client.call(9, &request).await.unwrap();
     let found = &response.topics[0].partitions[0];
+    if timestamp == -2 && found.offset >= 0 {
+        let oldest = client.call(0, &request).await.unwrap().topics.remove(0).partitions.remove(0);
+        assert!(matches!(oldest.old_style_offsets[..], [start] if start >= found.offset), "{oldest:?}");
+    }
     if found.error_code == ErrorCode::NONE { Ok((found.offset, found.timestamp)) } else { Err(found.error_code) }
 }
 

@@ -44,7 +44,10 @@ async fn metadata_follows_topics_leaders_and_nodes() {
     let described = client.call(1, &request).await.unwrap();
     assert_eq!(described.cluster_id, nodes::watch_until(&first, |_| true).await.cluster_id);
     assert!(described.brokers.iter().any(|it| it.broker_id == described.controller_id), "{described:?}");
-    assert!(described.cluster_authorized_operations > 0 && described.error_message.is_none(), "{described:?}");
+    assert!(
+        described.cluster_authorized_operations.count_ones() == 7 && described.error_message.is_none(),
+        "{described:?}"
+    );
     let refused = client.call(1, &DescribeClusterRequest { endpoint_type: 2, ..request }).await.unwrap();
     assert_eq!(refused.error_code, ErrorCode::MISMATCHED_ENDPOINT_TYPE);
 

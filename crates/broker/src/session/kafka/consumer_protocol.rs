@@ -74,6 +74,9 @@ impl Session {
         let is_current = regex == stored && led.consumer.map_version_of(id, &beat.member_id) == Some(map.version);
         if let Some(regex) = regex.filter(|_| !is_current && beat.epoch >= JOIN_EPOCH) {
             beat.matched = Some(self.matching_topics(&map, regex).await?);
+            let is_outdated =
+                |other: &&str| *other != beat.member_id && led.consumer.map_version_of(id, other) < Some(map.version);
+            beat.outdated_members = group.members().map(|(id, _)| id).filter(is_outdated).map(str::to_owned).collect();
         }
         led.consumer_heartbeat(id, beat, &map).await
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_model::NodeId;
 use quorate_model::access::Permission;
 use quorate_model::limits::REPLICATION_FACTOR_DEFAULT;
-use quorate_model::meta::kafka_settings::table::{Kind, PARTITIONER, Setting};
+use quorate_model::meta::kafka_settings::table::{Kind, PARTITIONER};
 
 use super::refusal::{Refusal, fields, quoted};
 use super::values::{SOURCE_DEFAULT, SOURCE_NODE, SOURCE_TOPIC, Values};
@@ -122,10 +122,12 @@ fn broker(call: &Call, name: &str) -> Result<Vec<Entry>, Refusal> {
         ("num.partitions", Kind::Int(1), call.default_partitions.to_string()),
     ];
     let own = own.into_iter().chain(node.rack.map(|rack| ("broker.rack", Kind::Text, rack)));
-    let mut entries = Vec::from_iter(own.map(|(name, kind, value)| entry(name, kind, value, SOURCE_NODE)));
+    let documented = |entry, text: &str| Entry { documentation: Some(text.to_owned()), ..entry };
+    let own = own.map(|(name, kind, value)| entry(name, kind, value, SOURCE_NODE));
+    let mut entries = Vec::from_iter(own.map(|entry| documented(entry, "It follows from the node's configuration.")));
     let defaults = Values::new(call.session.default_retention(false), replicas);
-    for (Setting { synonym, kind, .. }, value, source) in defaults.described().filter(|it| !it.0.synonym.is_empty()) {
-        entries.push(entry(synonym, *kind, value, source));
+    for (setting, value, source) in defaults.described().filter(|it| !it.0.synonym.is_empty()) {
+        entries.push(documented(entry(setting.synonym, setting.kind, value, source), setting.documentation()));
     }
     entries.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(entries)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::assignors::Subscriber;
 use super::{
     Assignor, Change, ConsumerGroup, GROUP_BYTES_MAX, JOIN_EPOCH, LEAVE_EPOCH, MEMBERS_MAX, Member, Partitions,
-    RESTART_EPOCH, Topics,
+    RESTART_EPOCH, Subscription, Topics,
 };
 use crate::TopicId;
 
@@ -35,6 +35,8 @@ pub struct Heartbeat {
     pub regex: Option<String>,
     /// The topics that match its regular expression. The leader fills this in.
     pub matched: Option<BTreeSet<String>>,
+    /// The other members whose expressions are matched again at their next heartbeats. The leader fills this in.
+    pub outdated_members: Vec<String>,
     /// The assignor that it prefers.
     pub assignor: Option<Assignor>,
     /// The partitions that it consumes.
@@ -100,7 +102,7 @@ impl Heartbeat {
         set(&mut member.rebalance_timeout_ms, self.rebalance_timeout_ms.as_ref());
         let subscription = &mut member.subscription;
         if self.epoch == JOIN_EPOCH {
-            *subscription = super::Subscription::default();
+            *subscription = Subscription::default();
         }
         set(&mut subscription.names, self.names.as_ref());
         set(&mut subscription.regex, self.regex.as_ref());
@@ -140,6 +142,9 @@ impl ConsumerGroup {
             Arc::make_mut(&mut next.members).remove(replaced);
         }
         next.put(&beat.member_id, &member);
+        if let Some(before) = before.filter(|it| it.subscription.regex == member.subscription.regex) {
+            next.share_new_matches(&before.subscription, &member.subscription, &beat.outdated_members);
+        }
         if is_outdated {
             next.assign(find);
             member.target = next.member(&beat.member_id).map(|it| it.target.clone()).unwrap_or_default();
@@ -206,6 +211,18 @@ impl ConsumerGroup {
         let mut next = self.clone();
         next.put(&beat.member_id, &member);
         self.change_to(&next)
+    }
+
+    /// Gives the topics that one member's expression newly matches to those of `others` with the same expression. They
+    /// would otherwise go wholly to that member, and be partly revoked moments later.
+    fn share_new_matches(&mut self, before: &Subscription, after: &Subscription, others: &[String]) {
+        let new = Vec::from_iter(after.matched.difference(&before.matched));
+        for id in others.iter().filter(|_| !new.is_empty()) {
+            if let Some(mut other) = self.member(id).filter(|it| it.subscription.regex == after.regex).cloned() {
+                other.subscription.matched.extend(new.iter().map(|name| (*name).clone()));
+                self.put(id, &other);
+            }
+        }
     }
 
     /// Adds or replaces a member. Copies nothing if it is unchanged.

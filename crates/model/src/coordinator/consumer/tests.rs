@@ -102,6 +102,22 @@ fn a_partition_moves_only_after_its_owner_has_given_it_up() {
 }
 
 #[test]
+fn a_new_topic_that_matches_an_expression_is_divided_at_once() {
+    let matching = |names: &[&str], beat| Heartbeat {
+        names: None,
+        regex: Some("t.*".to_owned()),
+        matched: Some(names.iter().map(|name| (*name).to_owned()).collect()),
+        ..beat
+    };
+    let mut world = World::new(4);
+    assert_eq!(["a", "b"].map(|member| world.answer(&matching(&[], join(member)))), ["1 []", "2 []"]);
+    let first = Heartbeat { outdated_members: vec!["b".to_owned()], ..matching(&["t"], beat("a", 1)) };
+    assert_eq!(world.answer(&first), "3 [0, 2]");
+    assert_eq!(world.answer(&matching(&[], beat("b", 2))), "4", "this member may not read the topic");
+    assert_eq!(world.answer(&beat("a", 3)), "4 [0, 1, 2, 3]");
+}
+
+#[test]
 fn a_lost_response_is_repeated_and_any_other_epoch_is_fenced() {
     let mut world = World::new(1);
     assert_eq!(world.answer(&join("a")), "1 [0]");
