@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_model::{AckId, Offset, PartitionId, Reason};
@@ -23,6 +24,10 @@ const HELD_BYTES: usize = 2 * size_of::<((PartitionId, Offset), Held)>();
 
 /// The records for which a session always has memory, so that it goes on while the node has none left.
 const HELD_RESERVED: usize = 16;
+
+/// For how long a held record keeps others from its member, if one of them goes alone. After that it is a long job,
+/// which must not stop a member that works on several.
+const ISOLATION_TIME: Duration = Duration::from_secs(5);
 
 /// Identifies a session. A caller can't reach the sessions of another.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +53,9 @@ pub(crate) struct ShareSession {
 pub(crate) struct Held {
     pub(crate) ack_id: AckId,
     pub(crate) until: Instant,
-    /// Whether the member must hold nothing else, because the record has few attempts left.
+    /// When it was sent. A renewal doesn't change that.
+    pub(crate) sent: Instant,
+    /// Whether the member should hold nothing else, because the record has few attempts left.
     pub(crate) is_alone: bool,
 }
 
@@ -67,6 +74,8 @@ pub(crate) struct SessionState {
     held: BTreeMap<(PartitionId, Offset), Held>,
     /// No held record expires before this time.
     first_expiry: Option<Instant>,
+    /// The last record that was sent alone.
+    alone: Option<(PartitionId, Offset)>,
     key_bytes: usize,
     memory: Retained,
 }
@@ -127,6 +136,7 @@ impl ShareSession {
             partitions: BTreeSet::new(),
             held: BTreeMap::new(),
             first_expiry: None,
+            alone: None,
             key_bytes: key.caller.len() + key.group.len() + key.member.len(),
             memory: Retained::new(reads, share),
         };
@@ -184,7 +194,9 @@ impl SessionState {
     /// Records a delivery, or a new deadline for it.
     pub(crate) fn hold(&mut self, held: Held) {
         self.first_expiry = Some(self.first_expiry.map_or(held.until, |first| first.min(held.until)));
-        self.held.insert((held.ack_id.partition, held.ack_id.position.offset()), held);
+        let place = (held.ack_id.partition, held.ack_id.position.offset());
+        self.alone = held.is_alone.then_some(place).or(self.alone);
+        self.held.insert(place, held);
     }
 
     /// The held records among these offsets.
@@ -205,12 +217,21 @@ impl SessionState {
         }
     }
 
-    pub(crate) fn holds_any(&self) -> bool {
+    /// Whether the member holds a record that isn't past its ack deadline.
+    pub(crate) fn holds_any(&mut self) -> bool {
+        self.expire(Instant::now());
         !self.held.is_empty()
     }
 
-    /// Whether the member holds a record that was sent alone.
-    pub(crate) fn holds_alone(&self) -> bool {
-        self.held.first_key_value().is_some_and(|(_, held)| held.is_alone)
+    /// Whether the member holds a record that it has just received.
+    pub(crate) fn holds_recent(&self) -> bool {
+        let now = Instant::now();
+        self.held.values().any(|held| now < held.sent + ISOLATION_TIME)
+    }
+
+    /// Whether the member holds a record that it has just received alone.
+    pub(crate) fn holds_recent_alone(&self) -> bool {
+        let alone = self.alone.and_then(|place| self.held.get(&place));
+        alone.is_some_and(|held| held.sent.elapsed() < ISOLATION_TIME)
     }
 }

@@ -10,6 +10,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_broker::Principal;
+use quorate_broker::kafka_share::ShareSessionOwner;
 use quorate_broker::metrics::Metrics;
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc::UnboundedSender;
@@ -165,7 +166,8 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         }
         match self.login_by {
             Some(deadline) if deadline <= Instant::now() => return Err(Closing::Idle),
-            deadline => self.frames.begin(deadline.unwrap_or_else(|| Instant::now() + IDLE_TIME)).await?,
+            Some(deadline) => self.frames.begin(deadline).await?,
+            None => self.await_request().await?,
         }
         let is_unknown = self.principal.is_unknown();
         let length = self.frames.length(if is_unknown { UNKNOWN_FRAME_BYTES_MAX } else { FRAME_BYTES_MAX }).await?;
@@ -177,6 +179,16 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
             None => None,
         };
         Ok((permit, self.frames.content(length).await?, reservation))
+    }
+
+    /// Waits for the first byte of a request. A connection isn't idle while one of its share sessions holds records.
+    async fn await_request(&mut self) -> Result<(), Closing> {
+        loop {
+            match self.frames.begin(Instant::now() + IDLE_TIME).await {
+                Err(Closing::Idle) if self.share_sessions.lock().iter().any(ShareSessionOwner::holds_records) => {}
+                begun => return begun,
+            }
+        }
     }
 
     /// Submits a request's batches, and queues its response without waiting for it.

@@ -47,9 +47,11 @@ impl Session {
         self.cluster.map.current().has_share_group(group) || led.share_groups.has_members(group)
     }
 
-    /// Refuses the member of a consumer group that has the id of a share group.
+    /// Refuses to begin a consumer group with the id of a share group. One that exists goes on: an import may have
+    /// added the share group.
     pub(super) fn check_no_share_group(&self, led: &Led, group: &str) -> Result<(), GroupRejected> {
-        if self.is_share_group(led, group) { Err(GroupRejected::OtherProtocol) } else { Ok(()) }
+        let is_new = || led.look(|coordinator| coordinator.groups().get(group).is_none());
+        if self.is_share_group(led, group) && is_new() { Err(GroupRejected::OtherProtocol) } else { Ok(()) }
     }
 
     /// Checks the id of a share group, and the cluster's feature level.

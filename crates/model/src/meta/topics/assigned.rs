@@ -14,7 +14,7 @@ use crate::meta::{MetaMachine, MetaRejected, MetaReply, PartitionState, Replica}
 /// For each new partition, its nodes with the preferred leader first.
 pub type Assignment = Vec<Vec<NodeId>>;
 
-/// Creates or grows a topic, places the new partitions, and pins them there.
+/// Creates or grows a topic, places the new partitions, and pins those that aren't on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignedCommand {
     topic: TopicCommand,
@@ -57,13 +57,16 @@ impl MetaMachine {
         let (open, changed) = (self.nodes.open(), Arc::make_mut(topic));
         let new = (0..).zip(&mut changed.partitions).filter(|(_, state)| state.group >= first_new_group);
         for ((index, state), asked) in new.zip(assignment) {
-            let mut nodes = Vec::new();
+            // Earlier versions accept a list of all nodes, and balance its partitions.
+            let (mut nodes, is_pinned) = (Vec::new(), asked.len() < self.nodes.known.len());
             for node in asked.into_iter().chain(state.replicas.iter().map(|replica| replica.node)) {
                 nodes.extend((open.contains_key(&node) && !nodes.contains(&node)).then_some(node));
             }
             let replicas = state.replicas.iter().zip(nodes).map(|(replica, node)| Replica { id: replica.id, node });
             *state = PartitionState::new(state.group, replicas.collect());
-            Arc::make_mut(&mut self.parts).pins.insert(PartitionId::new(changed.id, index));
+            if is_pinned {
+                Arc::make_mut(&mut self.parts).pins.insert(PartitionId::new(changed.id, index));
+            }
         }
         self.topics.insert(topic.name.clone(), Arc::clone(topic));
         Ok(reply)

@@ -108,8 +108,7 @@ impl Session {
                     let renewed = state.held(partition, &(offset..=offset)).next();
                     renewed.into_iter().for_each(|held| state.hold(Held { until, ..held }));
                 }
-                // A repeated attempt of this acknowledgement finds the record settled.
-                (AckOutcome::Done, _) | (AckOutcome::AlreadySettled, AckType::Accept | AckType::Reject) => {}
+                (AckOutcome::Done, _) => {}
                 (AckOutcome::Unknown, _) => _ = failures.insert(partition, ApiError::no_leader("the partition").into()),
                 _ => _ = failures.entry(partition).or_insert(ShareError::NotHeld),
             }

@@ -18,7 +18,9 @@ use super::sessions::return_records;
 use crate::access::quotas::Meters;
 use crate::consumers::attach::Attachments;
 use crate::consumers::share_sessions::Held;
-use crate::dispatch::{ConsumerKind, Credit, CreditWindow, Delivery, DeliveryMemory, Event, PrefetchProgress};
+use crate::dispatch::{
+    ConsumerKind, Credit, CreditWindow, Delivery, DeliveryMemory, Event, PrefetchProgress, content_bytes,
+};
 use crate::error::ApiError;
 use crate::limits::{ACK_IDS_MAX, DELIVERIES_BYTES};
 use crate::partition::Partition;
@@ -43,7 +45,7 @@ pub struct ShareFetchLimits {
     pub records_max: usize,
     /// It waits while its records have fewer bytes.
     pub bytes_min: usize,
-    /// It takes no further record once their values have this many bytes.
+    /// The most bytes of keys, values and headers, unless the first record has more.
     pub bytes_max: usize,
     /// How long it waits.
     pub wait: Duration,
@@ -120,19 +122,20 @@ impl Session {
             let records_max = {
                 let mut state = request.session.state.lock();
                 let wanted = limits.records_max.min(if state.expects_alone { 1 } else { ACK_IDS_MAX });
-                if state.holds_alone() { 0 } else { state.reserve_records(wanted) }
+                if state.holds_recent_alone() { 0 } else { state.reserve_records(wanted) }
             };
             if records_max == 0 {
                 sleep(limits.wait.min(PAUSE)).await;
                 return fetched;
             }
-            let limits = ShareFetchLimits { records_max, ..limits };
+            let bytes_max = limits.bytes_max.clamp(1, DELIVERIES_BYTES);
+            let limits = ShareFetchLimits { records_max, bytes_max, ..limits };
             let (mut deliveries, is_interrupted) =
                 self.collect_shared(request, &sources, limits, interrupted, &mut fetched).await;
             let delivered_at = Instant::now();
-            let sent = if is_interrupted { 0 } else { select(request, &sources, &mut deliveries).await };
+            let sent = if is_interrupted { 0 } else { select(request, &sources, &mut deliveries, bytes_max).await };
             let mut unsent: Vec<AckId> = deliveries.drain(sent..).map(|delivery| delivery.ack_id).collect();
-            let is_held_back = sent == 0 && !unsent.is_empty();
+            let is_held_back = !is_interrupted && sent == 0 && !unsent.is_empty();
             unsent.extend(self.read_shared(request, &sources, deliveries, delivered_at, &mut fetched).await);
             request.session.state.lock().release_memory();
             return_records(&self.broker, unsent, Return::Untouched).await;
@@ -199,17 +202,22 @@ impl Session {
         mut interrupted: BoxFuture<'_, ()>,
         fetched: &mut ShareFetched,
     ) -> (Vec<Delivery>, bool) {
-        let bytes_max = limits.bytes_max.clamp(1, DELIVERIES_BYTES);
+        let bytes_max = limits.bytes_max;
         let window = CreditWindow::new(Credit { messages: limits.records_max as u64, bytes: bytes_max as u64 });
         // No delivery is reported as taken, so those of a cancelled fetch don't count as attempts.
         let (mut consumer, mut events) = self.broker.dispatch.session(window, Some(PrefetchProgress::default()));
         consumer.identity = self.consumer_identity(ConsumerKind::Pull, &request.session.key.member).unwrap_or_default();
-        (consumer.keeps_leases, consumer.one_per_key) = (true, true);
+        // The leases end with a transfer of leadership: clients acknowledge a record only at the node that has sent it.
+        consumer.one_per_key = true;
         let attach = |source: &Source| {
-            let partitions = source.partitions.values().cloned().collect();
+            let mut partitions = Vec::from_iter(source.partitions.values().cloned());
+            fastrand::shuffle(&mut partitions);
             Attachments::of(&self.broker.dispatch, &source.subscription, partitions, &consumer, Routing::Direct)
         };
-        let (topics, mut attached): (Vec<_>, Vec<_>) = sources.iter().map(|(id, source)| (*id, attach(source))).unzip();
+        // The first partition with a backlog takes all credit, so each fetch has another order.
+        let mut topics = Vec::from_iter(sources.keys().copied());
+        fastrand::shuffle(&mut topics);
+        let mut attached = Vec::from_iter(topics.iter().map(|id| attach(&sources[id])));
         drop(consumer);
         // Attaching takes a moment, even for a fetch that doesn't want to wait.
         let mut until = Instant::now() + if fetched.partitions.is_empty() { limits.wait.max(PAUSE) } else { PAUSE };
@@ -223,7 +231,7 @@ impl Session {
                 biased;
                 () = &mut interrupted => is_interrupted = true,
                 Some(event) = events.recv() => if let Event::Delivered(more) = event {
-                    bytes += more.iter().map(|delivery| delivery.record.data.len()).sum::<usize>();
+                    bytes += more.iter().map(|delivery| content_bytes(&delivery.record)).sum::<usize>();
                     deliveries.extend(more);
                     // The records' ack deadlines are running.
                     let longest = if bytes >= limits.bytes_min.saturating_sub(1) { LINGER } else { self.share_lock_duration(request) / 10 };
@@ -284,7 +292,12 @@ impl Session {
             let mut sent = Vec::with_capacity(offsets.len());
             for delivery in of_partition {
                 if offsets.get(sent.len()) == Some(&delivery.ack_id.position.offset()) {
-                    state.hold(Held { ack_id: delivery.ack_id, until, is_alone: source.goes_alone(delivery) });
+                    state.hold(Held {
+                        ack_id: delivery.ack_id,
+                        until,
+                        sent: delivered_at,
+                        is_alone: source.goes_alone(delivery),
+                    });
                     share.add(delivery);
                     sent.push(delivery);
                 } else {
@@ -314,19 +327,19 @@ impl FetchedShare {
 }
 
 /// Moves the deliveries to send to the front, and returns their number. If one goes alone, only it is sent, and only
-/// once the member holds nothing else.
-async fn select(request: &ShareRequest, sources: &Sources, deliveries: &mut [Delivery]) -> usize {
+/// once the member holds no other recent record.
+async fn select(request: &ShareRequest, sources: &Sources, deliveries: &mut [Delivery], bytes_max: usize) -> usize {
     let goes_alone =
         |(_, delivery): &(usize, &Delivery)| sources[&delivery.ack_id.partition.topic].goes_alone(delivery);
     let alone = deliveries.iter().enumerate().filter(goes_alone).min_by_key(|(_, it)| it.attempt).map(|(at, _)| at);
-    let (holds_any, has_acknowledged) = {
+    let (must_wait, has_acknowledged) = {
         let mut state = request.session.state.lock();
         state.expects_alone = alone.is_some();
-        (state.holds_any(), state.has_acknowledged)
+        (alone.is_some() && state.holds_recent(), state.has_acknowledged)
     };
     match alone {
-        None => deliveries.len(),
-        Some(_) if holds_any => 0,
+        None => fitting(deliveries, bytes_max),
+        Some(_) if must_wait => 0,
         Some(at) => {
             deliveries.swap(0, at);
             if !has_acknowledged {
@@ -335,4 +348,13 @@ async fn select(request: &ShareRequest, sources: &Sources, deliveries: &mut [Del
             1
         }
     }
+}
+
+/// How many deliveries have at most this size together; the first always fits. Credit counts only their data.
+fn fitting(deliveries: &[Delivery], bytes_max: usize) -> usize {
+    let totals = deliveries.iter().scan(0, |total, delivery| {
+        *total += content_bytes(&delivery.record);
+        Some(*total)
+    });
+    totals.take_while(|total| *total <= bytes_max).count().max(1).min(deliveries.len())
 }

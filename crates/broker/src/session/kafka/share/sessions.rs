@@ -57,13 +57,20 @@ impl ShareSessionOwner {
         let state = self.request.session.state.lock();
         !state.is_closed && state.openings == self.request.opening
     }
+
+    /// Whether the member still works on records, which the end of the session would take from it.
+    #[must_use]
+    pub fn holds_records(&self) -> bool {
+        self.is_current() && self.request.session.state.lock().holds_any()
+    }
 }
 
 impl Drop for ShareSessionOwner {
     fn drop(&mut self) {
         let broker = Arc::clone(&self.broker);
         let held = broker.share_sessions.close(&self.request.session, self.request.opening);
-        // A node that shuts down closes the connections itself. Its members still work on their records.
+        // A node that shuts down closes the connections itself. The next leaders deliver the records, and count no
+        // attempt.
         if !held.is_empty() && !broker.cluster.draining.is_cancelled() {
             let returning = async move { return_records(&broker, held, failed()).await };
             self.broker.cluster.background.spawn_once("share_session_end", returning);
@@ -115,7 +122,7 @@ impl Session {
     }
 
     /// Ends a session. The records that it holds are delivered again at once, and have used an attempt.
-    pub fn close_share_session(&self, request: ShareRequest) -> BoxFuture<'_, ()> {
+    pub fn close_share_session(&self, request: &ShareRequest) -> BoxFuture<'_, ()> {
         let held = self.broker.share_sessions.close(&request.session, request.opening);
         Box::pin(return_records(&self.broker, held, failed()))
     }
