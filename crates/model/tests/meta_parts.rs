@@ -1,14 +1,18 @@
 //! The parts of the metadata: their format at feature level 5, and their conversion from the formats of level 4.
 
 use quorate_model::access::{KeyHash, Password};
+use quorate_model::level::command_level;
 use quorate_model::meta::cleanup::{CleanupChange, CleanupCommand};
 use quorate_model::meta::deduplication::TopicCommand;
 use quorate_model::meta::hints::{HintCommand, StepSet};
+use quorate_model::meta::import::{ImportChange, ImportCommand};
+use quorate_model::meta::share_groups::{ShareChange, ShareCommand};
 use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::meta::zones::ZonesChange;
 use quorate_model::{
-    AccessChange, AccessCommand, ClusterMap, GroupId, MetaCommand, MetaMachine, NewTopic, NodeCommand, NodeId,
-    NodeInfo, Offset, PartitionId, Reply, Retention, TopicId,
+    AccessChange, AccessCommand, ClusterMap, GroupId, MetaCommand, MetaMachine, MetaRejected, NewSubscription,
+    NewTopic, NodeCommand, NodeId, NodeInfo, Offset, PartitionId, Reply, Retention, RetryPolicy, SubscriptionId,
+    TopicChange, TopicId,
 };
 
 const JOBS: TopicId = TopicId::new(1);
@@ -136,7 +140,6 @@ fn the_parts_of_a_topic_end_with_it() {
 #[test]
 fn the_formats_about_push_secrets_never_change() {
     use quorate_model::controls::DeliveryControls;
-    use quorate_model::meta::import::{ImportChange, ImportCommand};
 
     let unseen = ImportChange::ControlsWithUnseenSecret("b".parse().unwrap(), DeliveryControls::NONE);
     let commands =
@@ -165,4 +168,88 @@ fn the_format_of_a_catalog_change_with_a_detail_never_changes() {
     assert_eq!(quorate_model::level::command_level(&command.encode()), 5);
     assert_eq!(MetaCommand::decode(&command.encode()).as_ref(), Ok(&command));
     assert_eq!(format!("{:x}", command.encode()), "a61b0301730001010700000164");
+}
+
+fn subscribe(machine: &mut MetaMachine, name: &str) {
+    let new = NewSubscription {
+        time_ms: 0,
+        request_id: String::new(),
+        name: name.parse().unwrap(),
+        topic: JOBS,
+        start: Vec::new(),
+        ack_deadline_ms: 1_000,
+        retry: RetryPolicy::Immediate,
+        dead_letter: None,
+        ordered: false,
+        filter: String::new(),
+        labels: [].into(),
+    };
+    apply(machine, MetaCommand::CreateSubscription(new));
+}
+
+fn share(group: &str, change: ShareChange) -> MetaCommand {
+    MetaCommand::ShareGroup(Box::new(ShareCommand { group: group.to_owned(), change }))
+}
+
+fn setting(value: Option<String>) -> ShareChange {
+    ShareChange::Configure([("a".to_owned(), value)].into())
+}
+
+#[test]
+fn a_subscription_belongs_to_one_share_group_until_it_is_deleted() {
+    let mut machine = cluster_with_parts();
+    register_both(&mut machine, 5);
+    subscribe(&mut machine, "a.jobs");
+    for group in ["a", "a.jobs"] {
+        apply(&mut machine, share(group, ShareChange::Link(SubscriptionId::new(1))));
+    }
+    apply(&mut machine, share("later", setting(Some("1".to_owned()))));
+    let map = machine.cluster_map();
+    assert_eq!(["a", "a.jobs", "later"].map(|group| map.has_share_group(group)), [true, false, false]);
+    let exported = ClusterMap::decode(&map.encode_for_export(false)).unwrap();
+    assert!(exported.share_groups().is_empty());
+    assert_eq!(exported.with_supplement(map.supplement()).share_groups(), map.share_groups());
+
+    apply(&mut machine, MetaCommand::DeleteSubscription { request_id: String::new(), name: "a.jobs".parse().unwrap() });
+    apply(&mut machine, share("later", setting(None)));
+    assert!(machine.cluster_map().share_groups().is_empty());
+}
+
+#[test]
+fn share_groups_stop_growing_at_their_limit_and_can_still_shrink() {
+    let mut machine = cluster_with_parts();
+    register_both(&mut machine, 5);
+    let large = || setting(Some("x".repeat(1_000_000)));
+    (0..4).for_each(|number| apply(&mut machine, share(&number.to_string(), large())));
+    let refused = machine.apply(share("4", large())).reply;
+    assert!(matches!(refused, Reply::Meta(Err(MetaRejected::ShareGroupsFull { .. }))), "{refused:?}");
+    apply(&mut machine, share("0", setting(None)));
+    apply(&mut machine, share("4", large()));
+}
+
+#[test]
+fn the_formats_of_share_groups_and_assignments_have_level_5_and_never_change() {
+    let mut machine = cluster_with_parts();
+    register_both(&mut machine, 5);
+    subscribe(&mut machine, "s");
+    let grown = TopicChange { partitions: Some(2), ..TopicChange::new("jobs".parse().unwrap()) };
+    let imported = ImportChange::ShareGroup("s".parse().unwrap(), "g".to_owned(), Some([].into()));
+    let commands = [
+        share("g", ShareChange::Link(SubscriptionId::new(1))),
+        share("g", setting(Some("b".to_owned()))),
+        share("g", ShareChange::Keep(true)),
+        TopicCommand::Update(grown).with_assignment(TopicOptions::default(), vec![vec![NodeId::new(2)]]),
+        MetaCommand::Import(Box::new(ImportCommand::Change(JOBS, imported))),
+    ];
+    let mut lines = Vec::from_iter(commands.iter().map(MetaCommand::encode));
+    for (command, encoded) in commands.into_iter().zip(&lines) {
+        assert_eq!((command_level(encoded), MetaCommand::decode(encoded).as_ref()), (5, Ok(&command)));
+        machine.apply(command);
+    }
+    let map = machine.cluster_map();
+    assert!(map.is_pinned(PartitionId::new(JOBS, 1)));
+    assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));
+    assert_eq!(MetaMachine::restore(&machine.checkpoint()).as_ref(), Ok(&machine));
+    lines.extend([map.encode(), map.supplement().level_5.encode()]);
+    insta::assert_snapshot!(lines.iter().map(|bytes| format!("{bytes:x}")).collect::<Vec<_>>().join("\n"));
 }

@@ -11,6 +11,7 @@ mod log;
 mod metadata;
 mod records;
 mod security;
+mod share;
 mod transactions;
 
 use bytes::Bytes;

@@ -1,7 +1,8 @@
 //! The administration of topics and their settings.
 
 mod access;
-mod settings;
+mod assignments;
+pub(super) mod settings;
 
 use quorate_kafka::wire::messages::create_partitions_request::CreatePartitionsTopic;
 use quorate_kafka::wire::messages::create_topics_request::{
@@ -141,7 +142,7 @@ async fn each_topic_of_a_creation_fails_alone_and_a_validation_agrees() {
         (topic("e", 1, &[("retention", "1")]), E::INVALID_CONFIG, "not a topic setting"),
         (topic("f", 1, &[("retention.ms", "1d")]), E::INVALID_CONFIG, "a whole number"),
         (assigned("g", 0, 1), E::NONE, ""),
-        (assigned("h", 0, 2), E::INVALID_REPLICA_ASSIGNMENT, "places replicas itself"),
+        (assigned("h", 0, 2), E::INVALID_REPLICA_ASSIGNMENT, "names node 2"),
         (assigned("i", 1, 1), E::INVALID_REPLICA_ASSIGNMENT, "numbered from 0"),
     ];
     for validate_only in [true, false] {

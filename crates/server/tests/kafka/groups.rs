@@ -121,7 +121,12 @@ async fn committed(client: &mut Kafka, group: &str) -> Vec<String> {
 }
 
 /// Sends a request to a group's coordinator, and repeats it as a client does. Returns the node that has served it.
-async fn at_coordinator<R: Request>(cluster: &Cluster, group: &str, version: i16, request: &R) -> (u64, R::Response) {
+pub(super) async fn at_coordinator<R: Request>(
+    cluster: &Cluster,
+    group: &str,
+    version: i16,
+    request: &R,
+) -> (u64, R::Response) {
     let transient = [ErrorCode::NOT_COORDINATOR, ErrorCode::COORDINATOR_NOT_AVAILABLE];
     let any = cluster.place(*cluster.nodes.keys().next().unwrap()).client;
     eventually("a coordinator serves the request", async || {

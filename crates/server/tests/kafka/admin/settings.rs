@@ -22,7 +22,7 @@ pub(super) const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 
-pub(super) async fn describe(client: &mut Kafka, resource_type: i8, name: &str) -> DescribeConfigsResult {
+pub(in crate::kafka) async fn describe(client: &mut Kafka, resource_type: i8, name: &str) -> DescribeConfigsResult {
     let resource = DescribeConfigsResource { resource_type, resource_name: name.to_owned(), configuration_keys: None };
     let request = DescribeConfigsRequest { resources: vec![resource], include_synonyms: true, ..Default::default() };
     client.call(4, &request).await.unwrap().results.remove(0)
@@ -45,7 +45,7 @@ fn alteration(name: &str, (setting, config_operation, value): (&str, i8, &str)) 
     IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false }
 }
 
-pub(super) async fn alter(client: &mut Kafka, name: &str, change: (&str, i8, &str)) -> ErrorCode {
+pub(in crate::kafka) async fn alter(client: &mut Kafka, name: &str, change: (&str, i8, &str)) -> ErrorCode {
     client.call(1, &alteration(name, change)).await.unwrap().responses[0].error_code
 }
 
@@ -146,7 +146,7 @@ async fn settings_are_shared_with_native_clients() {
     assert_eq!((broker["num.partitions"].as_str(), broker["message.max.bytes"].as_str()), ("1", "1048576"));
     for (resource_type, name, code) in [
         (BROKER, "2", ErrorCode::INVALID_REQUEST),
-        (32, "group", ErrorCode::INVALID_REQUEST),
+        (16, "client-metrics", ErrorCode::INVALID_REQUEST),
         (TOPIC, "", ErrorCode::INVALID_TOPIC_EXCEPTION),
     ] {
         assert_eq!(describe(client, resource_type, name).await.error_code, code, "{name}");

@@ -1,0 +1,140 @@
+//! The requests of `kafka-share-groups.sh`, and group settings.
+
+use quorate_kafka::wire::messages::alter_share_group_offsets_request::{
+    AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
+};
+use quorate_kafka::wire::messages::delete_share_group_offsets_request::DeleteShareGroupOffsetsRequestTopic;
+use quorate_kafka::wire::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
+use quorate_kafka::wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
+use quorate_kafka::wire::messages::{
+    AlterShareGroupOffsetsRequest, ApiVersionsRequest, DeleteGroupsRequest, DeleteShareGroupOffsetsRequest,
+    DescribeShareGroupOffsetsRequest, JoinGroupRequest, ListGroupsRequest, OffsetCommitRequest,
+    ShareGroupDescribeRequest,
+};
+use quorate_kafka::wire::{Api, ErrorCode, Field};
+
+use super::{ACCEPT, GROUP, Member, TOPIC, configure, heartbeat, subscription};
+use crate::kafka::groups::at_coordinator;
+use crate::kafka::{Kafka, connect, one_node};
+use crate::nodes::{Cluster, eventually, publish};
+
+/// The start and the lag in each partition.
+async fn positions(client: &mut Kafka) -> Vec<(i64, i64)> {
+    let groups = vec![DescribeShareGroupOffsetsRequestGroup { group_id: GROUP.to_owned(), topics: None }];
+    let group = client.call(1, &DescribeShareGroupOffsetsRequest { groups }).await.unwrap().groups.remove(0);
+    group.topics.iter().flat_map(|topic| &topic.partitions).map(|it| (it.start_offset, it.lag)).collect()
+}
+
+async fn listed(client: &mut Kafka) -> Vec<String> {
+    let request = ListGroupsRequest { types_filter: vec!["Share".to_owned()], ..Default::default() };
+    let listed = eventually("all coordinators are ready", async || {
+        Some(client.call(5, &request).await.unwrap()).filter(|response| response.error_code == ErrorCode::NONE)
+    });
+    listed.await.groups.iter().map(|it| format!("{} {}", it.group_id, it.group_state)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tools_describe_a_group_and_move_or_delete_it_only_without_members() {
+    let (cluster, address, mut client) = one_node(&[TOPIC]).await;
+    let mut member = Member::join(&cluster, GROUP, "a").await;
+    publish(&address, TOPIC, Some(0), &["a", "b", "c"]).await;
+    member.take(3).await;
+    assert_eq!(member.acknowledge(&[(0, 0, ACCEPT), (2, 2, ACCEPT)]).await, ErrorCode::NONE);
+    assert_eq!(
+        (positions(&mut client).await, listed(&mut client).await),
+        (vec![(1, 1)], vec!["workers Stable".to_owned()])
+    );
+    let describe = ShareGroupDescribeRequest { group_ids: vec![GROUP.to_owned()], ..Default::default() };
+    let described = client.call(1, &describe).await.unwrap().groups.remove(0).members.remove(0);
+    assert_eq!((&*described.member_id, &*described.assignment.topic_partitions[0].topic_name), ("a", TOPIC));
+
+    let (group_id, topic_name) = (GROUP.to_owned(), TOPIC.to_owned());
+    let partitions = vec![AlterShareGroupOffsetsRequestPartition { partition_index: 0, start_offset: 2 }];
+    let topics = vec![AlterShareGroupOffsetsRequestTopic { topic_name: topic_name.clone(), partitions }];
+    let alter = AlterShareGroupOffsetsRequest { group_id: group_id.clone(), topics };
+    let reset =
+        DeleteShareGroupOffsetsRequest { group_id, topics: vec![DeleteShareGroupOffsetsRequestTopic { topic_name }] };
+    let delete = DeleteGroupsRequest { groups_names: vec![GROUP.to_owned()] };
+    assert_eq!(client.call(0, &alter).await.unwrap().first_error(), ErrorCode::NON_EMPTY_GROUP);
+    assert_eq!(client.call(0, &reset).await.unwrap().first_error(), ErrorCode::NON_EMPTY_GROUP);
+    assert_eq!(client.call(2, &delete).await.unwrap().first_error(), ErrorCode::NON_EMPTY_GROUP);
+
+    client.call(1, &heartbeat(GROUP, "a", -1)).await.unwrap();
+    assert_eq!(client.call(0, &alter).await.unwrap().first_error(), ErrorCode::NONE);
+    assert_eq!(member.acknowledge(&[(1, 1, ACCEPT)]).await, ErrorCode::INVALID_RECORD_STATE);
+    assert_eq!(member.take(1).await, ["2:c#1"]);
+    assert_eq!(client.call(0, &reset).await.unwrap().first_error(), ErrorCode::NONE);
+    assert_eq!((positions(&mut client).await, listed(&mut client).await), (vec![], vec!["workers Empty".to_owned()]));
+    assert_eq!(client.call(0, &alter).await.unwrap().first_error(), ErrorCode::NONE);
+    assert_eq!(positions(&mut client).await, [(2, 1)]);
+    assert_eq!(client.call(2, &delete).await.unwrap().first_error(), ErrorCode::NONE);
+    assert!(listed(&mut client).await.is_empty() && subscription(&address, "workers.jobs").await.is_none());
+    assert_eq!(client.call(1, &describe).await.unwrap().first_error(), ErrorCode::GROUP_ID_NOT_FOUND);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_setting_changes_the_subscription_or_is_refused_by_name() {
+    let (cluster, address, mut client) = one_node(&[TOPIC, "failed"]).await;
+    Member::join(&cluster, GROUP, "a").await;
+    for (name, value, expected) in [
+        ("share.delivery.count.limit", "0", "1 to 1000"),
+        ("share.record.lock.duration.ms", "5s", "1000 to"),
+        ("share.auto.offset.reset", "none", "by_duration"),
+        ("share.isolation.level", "read_uncommitted", "read_committed"),
+        ("share.partition.max.record.locks", "5", "is not a setting"),
+        ("errors.deadletterqueue.copy.record.enable", "false", "true"),
+        ("errors.deadletterqueue.topic.name", "failed", "errors.deadletterqueue.group.enable=true"),
+    ] {
+        let (code, message) = configure(&mut client, GROUP, &[(name, value)]).await;
+        assert!(code == ErrorCode::INVALID_CONFIG && message.contains(name) && message.contains(expected), "{message}");
+    }
+    let enable = ("errors.deadletterqueue.group.enable", 0, "true");
+    assert_eq!(crate::kafka::admin::settings::alter(&mut client, "failed", enable).await, ErrorCode::NONE);
+    for (setting, topic) in [
+        (("share.delivery.count.limit", "9"), "workers.jobs.dlq"),
+        (("errors.deadletterqueue.topic.name", "failed"), "failed"),
+    ] {
+        assert_eq!(configure(&mut client, GROUP, &[setting]).await, (ErrorCode::NONE, String::new()));
+        let policy = subscription(&address, "workers.jobs").await.unwrap().dead_letter_policy.unwrap();
+        assert_eq!((&*policy.topic, policy.max_delivery_attempts), (topic, Some(9)));
+    }
+    let described = crate::kafka::admin::settings::describe(&mut client, 32, GROUP).await.configs;
+    let own = described.iter().filter(|it| it.config_source == 8).map(|it| it.value.as_deref().unwrap());
+    assert_eq!(Vec::from_iter(own), ["failed", "9"]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_share_group_and_a_consumer_group_cannot_have_one_id() {
+    let (cluster, _, _) = one_node(&[TOPIC]).await;
+    Member::join(&cluster, GROUP, "a").await;
+    let join = JoinGroupRequest { group_id: GROUP.to_owned(), session_timeout_ms: 10_000, ..Default::default() };
+    assert_eq!(at_coordinator(&cluster, GROUP, 5, &join).await.1.error_code, ErrorCode::INCONSISTENT_GROUP_PROTOCOL);
+
+    let partitions = vec![OffsetCommitRequestPartition::default()];
+    let topics = vec![OffsetCommitRequestTopic { name: TOPIC.to_owned(), partitions }];
+    let commit = OffsetCommitRequest { group_id: "readers".to_owned(), topics, ..Default::default() };
+    assert_eq!(at_coordinator(&cluster, "readers", 8, &commit).await.1.first_error(), ErrorCode::NONE);
+    let refused = at_coordinator(&cluster, "readers", 1, &heartbeat("readers", "a", 0)).await.1;
+    assert_eq!(refused.error_code, ErrorCode::GROUP_ID_NOT_FOUND);
+    let commit = OffsetCommitRequest { group_id: GROUP.to_owned(), ..commit };
+    assert_eq!(
+        at_coordinator(&cluster, GROUP, 8, &commit).await.1.first_error(),
+        ErrorCode::INCONSISTENT_GROUP_PROTOCOL
+    );
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_of_level_4_offers_no_share_groups() {
+    let mut cluster = Cluster::prepare(1);
+    cluster.start_node_of_level(1, 4).await;
+    let versions = eventually("the node serves Kafka's clients", async || {
+        connect(&cluster.place(1).client).await.call(3, &ApiVersionsRequest::default()).await.ok()
+    });
+    assert!(versions.await.api_keys.iter().all(|api| api.api_key != Api::ShareFetch.key()));
+    let refused = connect(&cluster.place(1).client).await.call(1, &heartbeat(GROUP, "a", 0)).await.unwrap();
+    assert_eq!(refused.error_code, ErrorCode::UNSUPPORTED_VERSION);
+    cluster.stop().await;
+}

@@ -1,0 +1,161 @@
+//! What members get, and what their acknowledgements do.
+
+use std::collections::BTreeMap;
+
+use quorate_kafka::wire::ErrorCode;
+use quorate_kafka::wire::messages::ShareFetchRequest;
+use quorate_model::batch::kafka::{KafkaBatch, KafkaRecord};
+use quorate_proto::v1;
+
+use super::{ACCEPT, GAP, GROUP, Member, REJECT, RELEASE, RENEW, TOPIC, configure, shown, subscription};
+use crate::kafka::log::produce;
+use crate::kafka::one_node;
+use crate::nodes::{Cluster, eventually, position, publish, read_from, subscriptions, topics};
+
+/// Waits for this many dead letters, and returns the data and the attributes of each.
+async fn dead_letters(address: &str, count: usize) -> Vec<(String, BTreeMap<String, String>)> {
+    let read = async || read_from(address, "workers.jobs.dlq", None).await.ok().filter(|all| all.len() >= count);
+    let messages = eventually("the dead letters arrive", read).await.into_iter().map(|it| it.message.unwrap());
+    messages.map(|it| (String::from_utf8_lossy(&it.data).into_owned(), it.attributes.into_iter().collect())).collect()
+}
+
+async fn backlog(address: &str, name: &str) -> u64 {
+    subscription(address, name).await.unwrap().partition_status[0].backlog_messages
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn accepted_records_are_settled_released_ones_return_and_rejected_ones_are_dead_letters() {
+    let (cluster, address, _) = one_node(&[TOPIC]).await;
+    publish(&address, TOPIC, Some(0), &["before"]).await;
+    let mut member = Member::join(&cluster, GROUP, "a").await;
+    publish(&address, TOPIC, Some(0), &["a", "b", "c", "d"]).await;
+    assert_eq!(member.take(4).await, ["1:a#1", "2:b#1", "3:c#1", "4:d#1"]);
+
+    let unsorted = [(4, 9, GAP), (1, 1, ACCEPT), (2, 2, RELEASE), (3, 3, REJECT)];
+    assert_eq!(member.acknowledge(&unsorted).await, ErrorCode::NONE);
+    assert_eq!(member.take(2).await, ["2:b#2", "4:d#2"], "a gap must not acknowledge a record");
+    assert_eq!(member.acknowledge(&[(1, 1, ACCEPT)]).await, ErrorCode::INVALID_RECORD_STATE);
+    for malformed in [&[(2, 4, ACCEPT), (4, 4, ACCEPT)][..], &[(4, 2, ACCEPT)], &[(2, 2, 9)], &[(-1, 2, ACCEPT)]] {
+        assert_eq!(member.acknowledge(malformed).await, ErrorCode::INVALID_REQUEST, "{malformed:?}");
+    }
+    assert_eq!(member.acknowledge(&[(0, i64::MAX, ACCEPT)]).await, ErrorCode::INVALID_RECORD_STATE);
+    assert_eq!(backlog(&address, "workers.jobs").await, 0, "the held records of that range are accepted");
+
+    let (data, headers) = dead_letters(&address, 1).await.remove(0);
+    let named =
+        ["topic", "offset", "group", "delivery.count"].map(|name| headers[&format!("__dlq.errors.{name}")].clone());
+    assert_eq!((data, named), ("c".to_owned(), [TOPIC, "3", GROUP, "1"].map(str::to_owned)));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_poison_record_takes_no_neighbour_with_it() {
+    let (cluster, address, mut client) = one_node(&[TOPIC]).await;
+    let settings = [("share.auto.offset.reset", "earliest"), ("share.delivery.count.limit", "3")];
+    assert_eq!(configure(&mut client, GROUP, &settings).await.0, ErrorCode::NONE);
+    publish(&address, TOPIC, Some(0), &["a", "poison", "b", "c"]).await;
+    let mut first = Member::join(&cluster, GROUP, "a").await;
+    assert_eq!(first.take(4).await.len(), 4);
+    drop(first);
+
+    let (mut member, mut accepted) = (Member::join(&cluster, GROUP, "a").await, Vec::new());
+    for _ in 0..5 {
+        let [record] = member.next_response().await.try_into().expect("a record comes alone");
+        assert_eq!(shown(&member.exchange(&[], 500).await), [""; 0], "nothing joins it");
+        let offset = record[..1].parse().unwrap();
+        if record.contains("poison") {
+            member.epoch = -1;
+            member.exchange(&[], 0).await;
+        } else {
+            assert_eq!(member.acknowledge(&[(offset, offset, ACCEPT)]).await, ErrorCode::NONE);
+            accepted.push(record);
+        }
+    }
+    accepted.sort();
+    assert_eq!(accepted, ["0:a#2", "2:b#2", "3:c#2"]);
+    assert_eq!(Vec::from_iter(dead_letters(&address, 1).await.into_iter().map(|it| it.0)), ["poison"]);
+    assert_eq!(backlog(&address, "workers.jobs").await, 0);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renewed_record_stays_with_its_member_while_another_expires() {
+    let (cluster, address, mut client) = one_node(&[TOPIC]).await;
+    let (mut member, mut other) = (Member::join(&cluster, GROUP, "a").await, Member::join(&cluster, GROUP, "b").await);
+    assert_eq!(configure(&mut client, GROUP, &[("share.record.lock.duration.ms", "3000")]).await.0, ErrorCode::NONE);
+    publish(&address, TOPIC, Some(0), &["a", "b"]).await;
+    member.take(2).await;
+    let expired = eventually("a lock expires", async || {
+        let mut response = member.send(&member.request(&[(0, 0, RENEW)], 0)).await;
+        assert_eq!(response.acquisition_lock_timeout_ms, 3_000);
+        assert_eq!(response.responses.remove(0).partitions[0].acknowledge_error_code, ErrorCode::NONE);
+        Some(shown(&other.exchange(&[], 500).await)).filter(|records| !records.is_empty())
+    });
+    assert_eq!(expired.await, ["1:b#2"]);
+    assert_eq!(member.acknowledge(&[(0, 0, ACCEPT)]).await, ErrorCode::NONE);
+    assert_eq!(member.acknowledge(&[(1, 1, ACCEPT)]).await, ErrorCode::INVALID_RECORD_STATE);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_uses_the_subscription_of_its_name_and_sees_only_what_its_filter_passes() {
+    let (cluster, address, mut client) = one_node(&[TOPIC]).await;
+    let (name, topic, filter) = (GROUP.to_owned(), TOPIC.to_owned(), "attributes.region == 'eu'".to_owned());
+    let subscription = Some(v1::Subscription { name, topic, filter, ..Default::default() });
+    let start = position(v1::position::Position::Offset(0));
+    let request = v1::CreateSubscriptionRequest { subscription, start, ..Default::default() };
+    subscriptions(&address).await.create_subscription(request).await.unwrap();
+    let record = |region: &'static str| {
+        KafkaRecord::of(region).at(7).with_header("region", region).with_header("x", "1").with_header("x", "2")
+    };
+    let batch = KafkaBatch::of(["eu", "us", "eu", "eu"].map(record));
+    produce(&mut client, TOPIC, &batch).await.unwrap();
+
+    let mut member = Member::join(&cluster, GROUP, "a").await;
+    let fetch = async || Some(member.exchange(&[], 500).await).filter(|data| !data.acquired_records.is_empty());
+    let data = eventually("the records arrive", fetch).await;
+    assert_eq!(shown(&data), ["0:eu#1", "2:eu#1", "3:eu#1"]);
+    let batches = KafkaBatch::decode_all(&data.records.0.concat()).unwrap();
+    assert!(batches.iter().flat_map(KafkaBatch::numbered).all(|(_, sent)| *sent == record("eu")), "{batches:?}");
+    assert!(super::subscription(&address, "workers.jobs").await.is_none());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_group_of_a_queue_gets_the_jobs_that_wait() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    let topic = Some(v1::Topic { name: TOPIC.to_owned(), partitions: Some(1), queue: true, ..Default::default() });
+    topics(&address).await.create_topic(v1::CreateTopicRequest { topic, ..Default::default() }).await.unwrap();
+    publish(&address, TOPIC, Some(0), &["waiting"]).await;
+    assert_eq!(Member::join(&cluster, "7 个 workers", "a").await.take(1).await, ["0:waiting#1"]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_and_headers_count_towards_the_size_of_a_response() {
+    let (cluster, _, mut client) = one_node(&[TOPIC]).await;
+    let mut member = Member::join(&cluster, GROUP, "a").await;
+    let batch = KafkaBatch::of(["a", "b", "c"].map(|value| KafkaRecord::of(value).with_header("x", "x".repeat(600))));
+    produce(&mut client, TOPIC, &batch).await.unwrap();
+    let first = eventually("a record arrives", async || {
+        let request = ShareFetchRequest { max_bytes: 1_000, ..member.request(&[], 500) };
+        Some(shown(&member.send(&request).await.responses[0].partitions[0])).filter(|records| !records.is_empty())
+    });
+    assert_eq!(first.await, ["0:a#1"]);
+    assert_eq!(member.take(2).await, ["1:b#1", "2:c#1"], "the records that didn't fit have used no attempt");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_job_delays_a_last_attempt_of_its_member_only_for_a_while() {
+    let (cluster, address, mut client) = one_node(&[TOPIC]).await;
+    let settings = [("share.record.lock.duration.ms", "3600000"), ("share.delivery.count.limit", "2")];
+    assert_eq!(configure(&mut client, GROUP, &settings).await.0, ErrorCode::NONE);
+    let mut member = Member::join(&cluster, GROUP, "a").await;
+    publish(&address, TOPIC, Some(0), &["long", "failing"]).await;
+    member.take(2).await;
+    assert_eq!(member.acknowledge(&[(1, 1, RELEASE)]).await, ErrorCode::NONE);
+    assert_eq!(member.next_response().await, ["1:failing#2"]);
+    cluster.stop().await;
+}
