@@ -56,6 +56,9 @@ pub struct Kafka {
     /// Leave out Kafka with `flush.messages=1`, which takes half of the time
     #[arg(long)]
     without_fsync: bool,
+    /// Read each topic once with `ShareConsumerPerformance` instead. Its time includes joining the group
+    #[arg(long)]
+    share: bool,
 }
 
 /// A running cluster, and the options of the topics that are created in it.
@@ -148,10 +151,18 @@ impl Kafka {
         );
         let produced = measure("ProducerPerformance", produce, &|it| tools::produced_per_second(it, records)).await?;
         let mut turn = vec![("publish", produced)];
-        if !side.has_fsync_option {
+        if self.share && !side.has_fsync_option {
+            let group = format!("--entity-type groups --entity-name {topic}");
+            tools
+                .run("ConfigCommand", &format!("--alter {group} --add-config share.auto.offset.reset=earliest"))
+                .await?;
+            let rate = |report: &str| tools::consumed_per_second(report, total, "nMsg.sec");
+            let consume = format!("--group {topic} --timeout 60000");
+            turn.push(("share", measure("ShareConsumerPerformance", consume, &rate).await?));
+        } else if !side.has_fsync_option {
             for (group, action) in ["read", "reread"].into_iter().enumerate() {
                 let consume = format!("--group {topic}-{group} --timeout 60000");
-                let rate = |report: &str| tools::consumed_per_second(report, total);
+                let rate = |report: &str| tools::consumed_per_second(report, total, "fetch.nMsg.sec");
                 turn.push((action, measure("ConsumerPerformance", consume, &rate).await?));
             }
         }

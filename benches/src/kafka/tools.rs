@@ -32,13 +32,13 @@ pub(super) fn produced_per_second(report: &str, records: u32) -> Option<f64> {
     (count.parse::<u32>().ok()? >= records).then(|| rest.split(' ').next()?.parse().ok())?
 }
 
-/// Returns the records per second from the report of `ConsumerPerformance`, without the time to join the group. `None`
-/// unless at least `records` were read: the tool succeeds after a timeout.
-pub(super) fn consumed_per_second(report: &str, records: u32) -> Option<f64> {
+/// Returns the records per second from the column `rate` of a consumer's report. `None` unless at least `records` were
+/// read: the tools succeed after a timeout.
+pub(super) fn consumed_per_second(report: &str, records: u32, rate: &str) -> Option<f64> {
     let mut lines = report.lines().skip_while(|line| !line.starts_with("start.time"));
     let (names, values) = (lines.next()?, lines.next()?);
     let field = |name: &str| names.split(", ").zip(values.split(", ")).find(|it| it.0 == name)?.1.parse::<f64>().ok();
-    (field("data.consumed.in.nMsg")? >= f64::from(records)).then(|| field("fetch.nMsg.sec"))?
+    (field("data.consumed.in.nMsg")? >= f64::from(records)).then(|| field(rate))?
 }
 
 #[cfg(test)]
@@ -55,6 +55,9 @@ mod tests {
     #[test]
     fn the_consumers_rate_excludes_the_rebalance_and_needs_all_records() {
         let report = "start.time, data.consumed.in.nMsg, nMsg.sec, fetch.nMsg.sec\n12:00:00:000, 300, 75.0, 300.5\n";
-        assert_eq!([300, 301].map(|records| consumed_per_second(report, records)), [Some(300.5), None]);
+        assert_eq!(
+            [300, 301].map(|records| consumed_per_second(report, records, "fetch.nMsg.sec")),
+            [Some(300.5), None]
+        );
     }
 }
