@@ -15,6 +15,7 @@ mod partial;
 mod redrive;
 mod removals;
 mod s3;
+mod share_groups;
 mod whole;
 
 use std::fs;

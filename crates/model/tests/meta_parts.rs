@@ -145,7 +145,7 @@ fn the_formats_about_push_secrets_never_change() {
     let commands =
         [MetaCommand::RestrictPushSecrets, MetaCommand::Import(Box::new(ImportCommand::Change(JOBS, unseen)))];
     for command in &commands {
-        assert_eq!(quorate_model::level::command_level(&command.encode()), 5);
+        assert_eq!(command_level(&command.encode()), 5);
         assert_eq!(MetaCommand::decode(&command.encode()).as_ref(), Ok(command));
     }
     assert_eq!(commands.map(|it| format!("{:x}", it.encode())), ["a51a", "a51101010a0162000000"]);
@@ -165,7 +165,7 @@ fn the_format_of_a_catalog_change_with_a_detail_never_changes() {
     let change =
         CatalogCommand { kind: Kind::Schema, name: "s".to_owned(), expected: None, bytes, owner: None, change: None };
     let command = MetaCommand::CatalogWithDetail(Box::new(change), "d".to_owned());
-    assert_eq!(quorate_model::level::command_level(&command.encode()), 5);
+    assert_eq!(command_level(&command.encode()), 5);
     assert_eq!(MetaCommand::decode(&command.encode()).as_ref(), Ok(&command));
     assert_eq!(format!("{:x}", command.encode()), "a61b0301730001010700000164");
 }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use quorate_kafka::client::Client;
 use quorate_kafka::wire::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
+use quorate_kafka::wire::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
 use quorate_kafka::wire::messages::fetch_request::{FetchPartition, FetchTopic};
 use quorate_kafka::wire::messages::metadata_request::MetadataRequestTopic;
 use quorate_kafka::wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
@@ -11,8 +12,9 @@ use quorate_kafka::wire::messages::offset_fetch_request::OffsetFetchRequestTopic
 use quorate_kafka::wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use quorate_kafka::wire::messages::produce_response::PartitionProduceResponse;
 use quorate_kafka::wire::messages::{
-    DeleteRecordsRequest, EndTxnRequest, FetchRequest, FindCoordinatorRequest, InitProducerIdRequest, MetadataRequest,
-    OffsetCommitRequest, OffsetFetchRequest, ProduceRequest, SaslAuthenticateRequest, SaslHandshakeRequest,
+    DeleteRecordsRequest, DescribeShareGroupOffsetsRequest, EndTxnRequest, FetchRequest, FindCoordinatorRequest,
+    InitProducerIdRequest, MetadataRequest, OffsetCommitRequest, OffsetFetchRequest, ProduceRequest,
+    SaslAuthenticateRequest, SaslHandshakeRequest, ShareGroupHeartbeatRequest,
 };
 use quorate_kafka::wire::{ErrorCode, Request};
 use quorate_model::batch::kafka::{KafkaBatch, KafkaProducer, KafkaRecord};
@@ -195,6 +197,28 @@ impl Kafka {
         let request = OffsetFetchRequest { group_id: group.to_owned(), topics, ..Default::default() };
         let found = self.call(7, &request, |it| it.error_code == ErrorCode::NONE)?.topics.pop()?.partitions.pop()?;
         Some((found.error_code, found.committed_offset))
+    }
+
+    /// Joins a share group, and waits until the topic is assigned.
+    pub(crate) fn join_share_group(&self, group: &str, topic: &str) -> Option<()> {
+        self.find_coordinator(group, 0)?;
+        let (group_id, member_id, topics) = (group.to_owned(), "member".to_owned(), vec![topic.to_owned()]);
+        let request = ShareGroupHeartbeatRequest {
+            group_id,
+            member_id,
+            subscribed_topic_names: Some(topics),
+            ..Default::default()
+        };
+        self.call(1, &request, |it| it.assignment.as_ref().is_some_and(|it| !it.topic_partitions.is_empty())).map(drop)
+    }
+
+    /// A share group's start and lag in each partition of its topics.
+    pub(crate) fn share_positions(&self, group: &str) -> Option<Vec<(i64, i64)>> {
+        self.find_coordinator(group, 0)?;
+        let groups = vec![DescribeShareGroupOffsetsRequestGroup { group_id: group.to_owned(), topics: None }];
+        let found = self
+            .call(1, &DescribeShareGroupOffsetsRequest { groups }, |it| it.groups[0].error_code == ErrorCode::NONE)?;
+        Some(found.groups[0].topics.iter().flat_map(|it| &it.partitions).map(|it| (it.start_offset, it.lag)).collect())
     }
 
     pub(crate) fn delete_records(&self, topic: &str, before: u64) -> Option<()> {

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use quorate_kafka::wire::ErrorCode;
 use quorate_kafka::wire::messages::ShareFetchRequest;
+use quorate_kafka::wire::messages::share_fetch_request::FetchPartition;
 use quorate_model::batch::kafka::{KafkaBatch, KafkaRecord};
 use quorate_proto::v1;
 
 use super::{ACCEPT, GAP, GROUP, Member, REJECT, RELEASE, RENEW, TOPIC, configure, shown, subscription};
 use crate::kafka::log::produce;
 use crate::kafka::one_node;
-use crate::nodes::{Cluster, eventually, position, publish, read_from, subscriptions, topics};
+use crate::nodes::{Cluster, eventually, grow, position, publish, read_from, subscriptions, topics};
 
 /// Waits for this many dead letters, and returns the data and the attributes of each.
 async fn dead_letters(address: &str, count: usize) -> Vec<(String, BTreeMap<String, String>)> {
@@ -157,5 +158,26 @@ async fn a_long_job_delays_a_last_attempt_of_its_member_only_for_a_while() {
     member.take(2).await;
     assert_eq!(member.acknowledge(&[(1, 1, RELEASE)]).await, ErrorCode::NONE);
     assert_eq!(member.next_response().await, ["1:failing#2"]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_partition_waits_for_the_backlog_of_another() {
+    let (cluster, address, _) = one_node(&[TOPIC]).await;
+    grow(&address, TOPIC, 3).await;
+    let mut member = Member::join(&cluster, GROUP, "a").await;
+    for partition in 0..3 {
+        publish(&address, TOPIC, Some(partition), &["x"; 100]).await;
+    }
+    let mut counts = [0; 3];
+    while counts.contains(&0) {
+        let mut request = member.request(&[], 1);
+        request.topics[0]
+            .partitions
+            .extend([1, 2].map(|partition_index| FetchPartition { partition_index, ..Default::default() }));
+        let answers = member.send(&request).await.responses.remove(0).partitions;
+        counts.iter_mut().zip(&answers).for_each(|(count, answer)| *count += shown(answer).len());
+        assert!(counts.iter().all(|count| *count < 100), "{counts:?}");
+    }
     cluster.stop().await;
 }

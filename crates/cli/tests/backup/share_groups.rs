@@ -1,0 +1,22 @@
+//! Kafka's share groups in backups and mirrors.
+
+use super::exact::mirror;
+use crate::disasters::wait_for_sync;
+use crate::support::{Cluster, Kafka, shell};
+
+#[test]
+fn a_share_group_keeps_its_subscription_and_position_in_a_mirror_and_a_restore() {
+    let (source, copy) = (Cluster::start(1), Cluster::start(1));
+    let run = |commands: &str| shell(&source, source.user().home(), commands);
+    run("quorate topic create jobs --partitions 1");
+    Kafka::new(&source, None).join_share_group("workers", "jobs").unwrap();
+    run("seq 5 | quorate pub jobs; quorate subscription seek workers.jobs --to 2; quorate backup create b");
+    let _running = copy.background(&mirror(&source), "log");
+    wait_for_sync(&copy, "jobs");
+    assert_eq!(Kafka::new(&copy, None).share_positions("workers").unwrap(), [(2, 3)]);
+
+    run("quorate topic delete jobs; quorate topic delete workers.jobs.dlq");
+    assert_eq!(Kafka::new(&source, None).share_positions("workers").unwrap(), []);
+    run("quorate restore b");
+    assert_eq!(Kafka::new(&source, None).share_positions("workers").unwrap(), [(2, 3)]);
+}
