@@ -33,9 +33,9 @@ const DECODED_BYTES: u32 = 64 << 20;
 
 /// A node's validators.
 pub struct Validators {
-    /// For publishers.
+    /// The validation of published messages.
     pub publishing: Validation,
-    /// For new definitions and for decoding, which must not delay publishers.
+    /// The validation of new definitions and the decoding of messages, which must not delay publishers.
     pub trials: Validation,
     decoded: Semaphore,
     /// A version of the cluster map, and its number of topics whose schema was deleted.
@@ -67,7 +67,7 @@ impl Validators {
 
 /// A cache of compiled schemas, and a limit on the work that uses them.
 pub struct Validation {
-    /// By the version of the document, which is unique across documents.
+    /// The compiled schemas by the version of their document, which is unique across documents.
     cache: Mutex<BTreeMap<u64, Cached>>,
     /// Beyond this size of compiled schemas, those that were used least recently are dropped.
     cache_bytes: usize,
@@ -82,12 +82,12 @@ struct Cached {
 
 /// A schema whose revisions are compiled.
 pub struct Compiled {
-    /// Distinguishes it from a later schema with the same name.
+    /// The schema's id, which distinguishes it from a later schema with the same name.
     pub id: u64,
-    /// Its language.
+    /// The schema's language.
     pub kind: SchemaType,
     compatibility: Compatibility,
-    /// The newest first.
+    /// The revisions against which messages can be checked, the newest first.
     pub revisions: Vec<(Revision, Validator)>,
     bytes: usize,
 }
@@ -181,7 +181,7 @@ fn source(revision: &Revision) -> Source<'_> {
 /// Compiles a revision. Blocks the calling thread.
 ///
 /// # Errors
-/// If it is invalid.
+/// If the revision's definition is invalid.
 pub fn compile(kind: SchemaType, revision: &Revision) -> Result<Validator, ApiError> {
     Validator::compile_source(kind, source(revision)).map_err(|why| invalid_definition(&why))
 }
@@ -201,7 +201,7 @@ pub fn compile_for_google(kind: SchemaType, definition: &str) -> Result<Validato
 /// Applies the stricter rules for a definition that is about to be stored.
 ///
 /// # Errors
-/// If it breaks one.
+/// If the definition breaks one of those rules.
 pub fn check_new(validator: Validator) -> Result<Validator, ApiError> {
     validator.violation().map_or(Ok(validator), |why| Err(invalid_definition(&why)))
 }

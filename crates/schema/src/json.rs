@@ -87,7 +87,7 @@ impl Schema {
         };
         let options = options
             .offline()
-            // These would compile or parse a string of each message.
+            // The checks of `regex` and of embedded JSON are off: they would compile or parse a string of each message.
             .with_format("regex", |_| true)
             .without_content_media_type_support("application/json");
         let validator = options.build(&document.root).map_err(|error| {

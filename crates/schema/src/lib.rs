@@ -31,7 +31,8 @@ pub use quorate_proto::v1::{SchemaCompatibility as Compatibility, SchemaEncoding
 /// Google's limit for a definition.
 const DEFINITION_BYTES_MAX: usize = 300_000;
 
-/// The parsers are recursive. This many opening brackets, all nested, fit [`PARSER_STACK_BYTES`].
+/// The most opening brackets in a definition. The parsers are recursive, and this many, all nested, fit
+/// [`PARSER_STACK_BYTES`].
 const BRACKETS_MAX: usize = 5_000;
 const PARSER_STACK_BYTES: usize = 256 << 20;
 
@@ -189,7 +190,7 @@ impl Validator {
 struct JsonSize {
     bytes: usize,
     brackets: usize,
-    /// An upper limit: one more than the opening brackets and commas.
+    /// An upper limit of the message's values: one more than the opening brackets and commas.
     values: usize,
 }
 

@@ -20,7 +20,7 @@ pub(crate) fn is_same(one: &Revision, other: &Revision) -> bool {
 /// Adds a revision with the content of `new`, and returns its id.
 ///
 /// # Errors
-/// At [`REVISIONS_MAX`].
+/// If the schema already has [`REVISIONS_MAX`] revisions.
 pub fn add_revision(schema: &mut Schema, new: Revision, now_ms: u64) -> Result<String, ApiError> {
     if schema.revisions.len() >= REVISIONS_MAX {
         let expected = format!("at most {REVISIONS_MAX}: delete one");
@@ -58,14 +58,15 @@ impl Validation {
     }
 }
 
-/// A new revision must fit each one that the newest fits. So one that a forced revision has broken counts no longer.
+/// Checks that a new revision fits each stored one that the newest fits. So a revision that a forced one has broken
+/// counts no longer. `is_stored` says whether the schema already has the new revision's content.
 fn compare(schema: &Schema, new: &Validator, is_stored: bool) -> Result<(), ApiError> {
     let (kind, mode) = (schema.r#type(), schema.compatibility());
     let is_full = !matches!(mode, Compatibility::Backward | Compatibility::Forward);
     let mut newest: Option<Validator> = None;
     for revision in schema.revisions.iter().rev() {
         let old = compile(kind, revision)?;
-        // In this order a revision takes no number that `old` has reserved.
+        // Compares as if `one` had come before `old`, so that it may use a field number that `old` has reserved.
         let precedes = |one: &Validator| is_full && old.check_compatible(one, mode).is_ok();
         let is_excused = || match newest.as_ref().filter(|newest| newest.check_compatible(&old, mode).is_err()) {
             Some(newest) => !precedes(newest) || precedes(new),

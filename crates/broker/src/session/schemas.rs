@@ -178,7 +178,7 @@ impl Session {
             if request.schema.is_some() && id.is_keyed() && topic.ends_with(quorate_model::names::SAGAS_SUFFIX) {
                 return Err(ApiError::invalid(Reason::InvalidArgument, "topic", &topic, "a topic that holds no sagas"));
             }
-            // The largest retention leaves it to the topic's own.
+            // New settings get the largest retention, so that only the topic's own retention applies.
             let present =
                 TopicSettings::load(&map, topic)?.unwrap_or(TopicSettings { retention_ms: u64::MAX, schema: None });
             let schema = request.schema.as_ref().map(|it| bind(&map, it, present.schema.as_ref())).transpose()?;
@@ -232,7 +232,7 @@ fn existing(map: &ClusterMap, name: &str) -> Result<Schema, ApiError> {
 fn set_compatibility(schema: &mut Schema, asked: Compatibility) -> Option<String> {
     let (stored, name) = match asked {
         Compatibility::Unspecified => return None,
-        // Any level can store that.
+        // Full compatibility is stored as unspecified, which needs no higher feature level.
         Compatibility::Full => (Compatibility::Unspecified, "full"),
         Compatibility::Backward => (asked, "backward"),
         Compatibility::Forward => (asked, "forward"),
@@ -259,7 +259,8 @@ fn check_type(schema: &Schema, asked: i32) -> Result<(), ApiError> {
     Err(ApiError::invalid(Reason::InvalidArgument, "type", &asked, &expected))
 }
 
-/// A topic that has the schema already keeps its range of revisions, and its encoding unless another is named.
+/// Builds the binding that enforces the `asked` schema. A topic that has the schema already keeps its range of
+/// revisions, and its encoding unless another is named.
 fn bind(map: &ClusterMap, asked: &v1::TopicSchema, present: Option<&SchemaBinding>) -> Result<SchemaBinding, ApiError> {
     let schema = existing(map, &asked.name)?;
     let is_json = schema.r#type() == SchemaType::JsonSchema;

@@ -58,7 +58,7 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::DeleteValueResponse, ApiError> {
         let v1::DeleteValueRequest { store, key, expected_revision, request_id } = request;
-        // At a storage quota, a tombstone must free a value.
+        // While the storage quota is used up, a tombstone is written only for a key that has a value to free.
         if ["", ANY_VERSION, NO_VERSION].contains(&expected_revision.as_str()) && self.is_storage_full(&store).await? {
             let get = v1::GetValueRequest { store: store.clone(), key: key.clone() };
             match self.handle_get_value(get, deadline).await {

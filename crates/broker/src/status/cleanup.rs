@@ -45,30 +45,30 @@ pub(crate) struct Work {
     /// The step of the rewrite that this node is copying, and its percentage.
     pub(crate) step: Option<(&'static str, u32)>,
     blocked: Option<(Blocker, Instant)>,
-    /// The last error of the rewrite, and the time of its first.
+    /// The last error of the rewrite, and since when its attempts have failed.
     failure: Option<(String, Instant)>,
     pub(crate) settled: Option<Offset>,
     /// The oldest message that stays, with the partition's numbers of seeks and subscriptions at that time.
     pub(crate) needed: Option<(Offset, u64, usize)>,
     pub(crate) oldest: OldestJob,
-    /// The bytes of unneeded messages that stay behind it, because the topic allows no rewrite.
+    /// The bytes of unneeded messages that stay behind the oldest needed one, because the topic allows no rewrite.
     pub(crate) held_bytes: u64,
     pub(crate) exempt: Exempt,
-    /// Whether a queue that keeps its unhandled jobs can't record any more.
+    /// Whether the record of handled messages is beyond its size limit, in a queue that keeps its unhandled jobs.
     pub(crate) is_record_full: bool,
 }
 
 /// Why the message at the settled offset isn't acknowledged.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct OldestJob {
-    /// Its delivery time, or 0. `None`: the message hasn't been read yet.
+    /// The message's delivery time, or 0 if it has no delay. `None`: the message hasn't been read yet.
     pub(crate) due_ms: Option<u64>,
     pub(crate) attempts: u32,
 }
 
 #[derive(Default)]
 pub(crate) struct CleanupStatus {
-    /// Only partitions that this node leads, and that have any.
+    /// The cleanup work of each partition that this node leads, and that has any.
     work: Mutex<BTreeMap<GroupId, Work>>,
     erasure: Mutex<v1::NodeErasure>,
     /// The replicas in which the last erasure has left replaced messages.
@@ -148,7 +148,7 @@ pub(crate) fn has_just_removed(handled: &Handled, now_ms: u64) -> bool {
     handled.removed > 0 && now_ms.abs_diff(handled.removed_announced_ms) < REMOVED_REPORTED_MS
 }
 
-/// `None` if the partition has never had an unhandled message.
+/// The status of a partition's unhandled messages; `None` if none is waiting, and none was removed.
 fn unhandled_status(handled: &Handled, cleanup: Cleanup, now_ms: u64) -> Option<v1::UnhandledStatus> {
     let waiting = handled.unhandled_of(handled.announced.selected(|_| true));
     let announced_ms = handled.announced.batches().map(|(time_ms, _)| time_ms).min();

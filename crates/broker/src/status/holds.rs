@@ -13,7 +13,7 @@ use tokio::time::Instant;
 /// The most holds of one partition. A further one replaces the one that ends first.
 const HOLDS_MAX: usize = 16;
 
-/// The most pages of commands of 0.2.0 that a node remembers.
+/// The most exported pages that a node remembers for the backup and mirror commands of version 0.2.0.
 const PAGES_MAX: usize = 4_096;
 
 /// By copy, the first held offset and when the hold ends.

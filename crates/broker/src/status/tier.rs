@@ -35,7 +35,7 @@ struct Found {
     damage: Vec<String>,
 }
 
-/// Has only the partitions with a worker.
+/// The blocker and the damage of each partition that has a tier worker on this node.
 #[derive(Default)]
 pub(crate) struct TierStatuses(Mutex<BTreeMap<GroupId, Found>>);
 

@@ -50,7 +50,7 @@ struct Cleaner {
     /// The partitions that are ready to be copied. The first is being copied.
     ready: Mutex<VecDeque<RaftGroup>>,
     has_ready: Notify,
-    /// Only for partitions that this node leads, and that have cleanup work.
+    /// The state of each partition that this node leads, and that has cleanup work.
     states: Mutex<BTreeMap<GroupId, CleanupState>>,
 }
 
@@ -61,17 +61,17 @@ struct CleanupState {
     needed: Option<Needed>,
     lanes: Option<LaneSearch>,
     unwanted: BTreeMap<SubscriptionId, Unwanted>,
-    /// When it last began a rewrite that frees a queue.
+    /// When the leader last began a rewrite that frees a queue.
     freed: Option<Instant>,
     /// The bytes of unneeded messages that stayed in the last period, because the topic allows no rewrite.
     held_bytes: u64,
-    /// When it last warned of unhandled messages.
+    /// When the leader last warned of unhandled messages.
     warned: Option<Instant>,
-    /// When it last closed a log segment of a queue.
+    /// When the leader last closed a log segment of a queue.
     closed: Option<Instant>,
     /// Since when an erasure or a deletion has waited for a compaction.
     urgent_since: Option<Instant>,
-    /// Whether it has given up that compaction, so that the next rewrite does none.
+    /// Whether the leader has aborted a compaction for an erasure or a deletion, so that the next rewrite does none.
     skips_compaction: bool,
     /// The generation and the cursor of a replacement, and since when they are unchanged.
     replaced: Option<((u64, Offset), Instant)>,

@@ -41,7 +41,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
 /// The state that a node's workers share.
 struct Tiering {
     cluster: Arc<Cluster>,
-    /// An upload or a check holds a whole object in memory.
+    /// Limits the concurrent uploads and checks, because each holds a whole object in memory.
     objects_in_memory: Semaphore,
     throttle: Mutex<Throttle>,
     /// The number of workers, which share the budget for checks.
@@ -174,7 +174,8 @@ impl Tiering {
     }
 }
 
-/// A partition whose objects have all expired needs no store, and must not block an erasure.
+/// The pass of a node without `tier.store`. A partition whose objects have all expired needs no store, and must not
+/// block an erasure.
 async fn without_store(led: &LedPartition<'_>) -> Result<(), Unfinished> {
     let state = led.look(|it| it.tier().clone());
     let erasure = led.map.rewrite_requests(led.id.topic, led.group.id()).erasure;
@@ -206,7 +207,7 @@ impl TierPass<'_> {
     async fn maintain(&self, worker: &mut WorkerState) -> Result<(), Unfinished> {
         let (version, manifest) = self.manifest().await?;
         if manifest.absent.len() != worker.absent_ranges {
-            // Counts are updated when an entry is applied. This one changes nothing else.
+            // Counts are updated when an entry is applied. A trim to offset 0 changes nothing else.
             let submitted = self.led.group.submit(PartitionCommand::TrimTo { offset: Offset::ZERO }.encode()).await;
             worker.absent_ranges = if submitted.is_ok() { manifest.absent.len() } else { usize::MAX };
         }

@@ -21,7 +21,7 @@ const ACTIVE_TIME: Duration = Duration::from_secs(5);
 
 /// An object, and the start of an extent in it.
 pub(super) type Key = (ObjectName, u64);
-/// Dropping the last clone cancels the download.
+/// The download of an extent, which its readers share. Dropping the last clone cancels it.
 pub(super) type Download = Shared<BoxFuture<'static, Result<Decoded, Fault>>>;
 
 #[derive(Clone)]
@@ -37,7 +37,7 @@ struct Entry {
     last_use: u64,
 }
 
-/// Evicts the least recently used entry.
+/// The running and finished downloads. At its limit, the cache evicts the least recently used one.
 #[derive(Default)]
 pub(super) struct Cache {
     entries: BTreeMap<Key, Entry>,

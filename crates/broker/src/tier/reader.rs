@@ -64,7 +64,7 @@ impl TierReader {
         }
     }
 
-    /// `bytes` is the memory of the decoded extent.
+    /// Returns an extent's download from the cache, or starts it. `bytes` is the memory of the decoded extent.
     fn start(&self, name: ObjectName, extent: Extent, bytes: u64, decode: Decode) -> Download {
         let mut cache = self.cache.lock();
         let download = cache.get_or_start((name, extent.start), bytes, self.tier.limits.cache_bytes, || {

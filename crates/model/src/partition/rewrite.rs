@@ -105,32 +105,32 @@ pub struct Purpose {
 /// The tombstones that a compaction has met.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tombstones {
-    /// The offset after the last one that was removed.
+    /// The offset after the last tombstone that was removed.
     pub removed_end: Offset,
-    /// The first one that was kept and may be removed later.
+    /// The first tombstone that was kept and may be removed later.
     pub first_kept: Option<Offset>,
 }
 
 /// A rewrite that is running.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rewrite {
-    /// The log index of its first entry.
+    /// The log index of the rewrite's first entry.
     pub generation: u64,
-    /// The first offset that it copies. Only a compaction also copies the tier.
+    /// The first offset that the rewrite copies. Only a compaction or a replacement also covers the tier.
     pub start: Offset,
-    /// The end of the log at that entry.
+    /// The end of the log when the rewrite began.
     pub end: Offset,
     /// The offset from which copies are missing.
     pub cursor: Offset,
-    /// Its purpose.
+    /// The reason for the rewrite, and what it removes.
     pub purpose: Purpose,
-    /// [`Deleted::deletions`](super::Deleted::deletions) at its first entry.
+    /// [`Deleted::deletions`](super::Deleted::deletions) when the rewrite began.
     pub deletions: u64,
-    /// The bytes that had been appended until then.
+    /// The bytes that had been appended when the rewrite began.
     appended_bytes: u64,
-    /// The deleted ranges that it frees.
+    /// The deleted ranges that the rewrite frees.
     freed: Vec<Range<Offset>>,
-    /// The bytes of its copies, by the end of their log segment.
+    /// The bytes of the rewrite's copies, by the end of their log segment.
     copied_bytes: BTreeMap<Offset, u64>,
 }
 
@@ -177,15 +177,16 @@ pub struct Rewrites {
     compacted_bytes: u64,
     /// [`Rewrite::deletions`] of the last finished rewrite.
     erased_deletions: u64,
-    /// The log start when that rewrite began. Its copies from there up to the present log start are still stored.
+    /// The first offset that the last finished rewrite has copied. Its copies from there up to the present log start
+    /// are still stored.
     copied_from: Offset,
     /// Number of rewrites that have freed deleted ranges.
     pub freeing_rounds: u64,
-    /// The ranges that the last of them has freed. Exports still name them, for mirrors that are a little behind.
+    /// The deleted ranges that were freed last. Exports still name them, for mirrors that are a little behind.
     pub freed: Vec<Range<Offset>>,
     /// Periods of the stream index that are older than the two which it knows itself.
     pub(super) older_periods: Vec<Offset>,
-    /// Set in a mirror.
+    /// In a mirror, the state of the source's rewrites that it has last seen.
     pub source: SourceMarks,
 }
 

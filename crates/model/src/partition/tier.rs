@@ -17,18 +17,19 @@ use crate::invariant::{Violation, require};
 /// The state of a partition's tier.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tier {
-    /// Grows with each change. An object is named after the version at its upload, and only the change from that
-    /// version can list it. So no later manifest lists an object of an earlier version that this one lacks.
+    /// The tier's version, which grows with each change. An object is named after the version at its upload, and only
+    /// the change from that version can list it. So no later manifest lists an object of an earlier version that the
+    /// present manifest lacks.
     pub version: u64,
-    /// `None`: there are no objects.
+    /// The pointer to the present manifest; `None`: there are no objects.
     pub manifest: Option<ManifestPointer>,
     /// Records before this offset are read from the objects.
     pub local_start: Offset,
     /// The bytes that had been appended before `local_start`.
     pub(super) moved_bytes: u64,
-    /// No listed object holds a record that was deleted before this rewrite began.
+    /// The generation of a rewrite. No listed object holds a record that was deleted before that rewrite began.
     pub cleaned_generation: u64,
-    /// No object holds a record that was deleted before this erasure.
+    /// The number of an erasure. No object holds a record that was deleted before that erasure.
     pub erased: u64,
 }
 
@@ -39,7 +40,7 @@ pub enum TierStep {
     SetManifest {
         /// The version that the leader has seen.
         expected: u64,
-        /// It must cover the offsets that the log no longer has.
+        /// The new manifest. It must cover the retained offsets that the local log no longer has.
         manifest: Option<ManifestPointer>,
     },
     /// Purge the log segments that end at or before this offset, if the manifest covers them.
@@ -92,7 +93,7 @@ impl PartitionMachine {
         end <= start || manifest.is_some_and(|it| it.offsets.start <= start && end <= it.offsets.end)
     }
 
-    /// Returns whether the step is accepted.
+    /// Applies a step to the tier. Returns whether it is accepted.
     pub(super) fn apply_tier_step(&mut self, step: TierStep) -> bool {
         let version = self.tier().version;
         match step {

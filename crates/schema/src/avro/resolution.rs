@@ -111,7 +111,7 @@ impl<'a> Resolution<'a> {
             }
             _ => {}
         }
-        // The bytes would be read, with another unit or scale.
+        // With another logical type, the reader would decode the bytes, but with another unit or scale.
         match (&attributes.logical_type, &writer.attributes[written].logical_type) {
             (Some(read), Some(written)) if read != written => Err(format!("{written} would be read as {read}")),
             (Some(one), None) | (None, Some(one)) if one.starts_with("decimal") => {

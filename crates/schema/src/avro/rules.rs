@@ -103,12 +103,12 @@ impl<'a> Rules<'a> {
     }
 }
 
-/// Only the names of types can have a namespace.
+/// Refuses a field's name or a symbol that has a dot. Only the names of types can have a namespace.
 fn simple_name(name: &str) -> Result<(), String> {
     if name.contains('.') { Err(format!("{name:?} isn't a valid name")) } else { Ok(()) }
 }
 
-/// An alias can be any string, so that it can repair an invalid name.
+/// Checks that `aliases` is a list of strings. An alias can be any string, so that it can repair an invalid name.
 fn aliases(schema: &Value) -> Result<(), String> {
     let is_valid = |aliases: &Value| aliases.as_array().is_some_and(|all| all.iter().all(Value::is_string));
     let wrong = schema.get("aliases").filter(|aliases| !is_valid(aliases));

@@ -34,7 +34,8 @@ struct Pair<'a> {
     outermost: [&'a Value; 2],
     /// Whether the properties must stay the same, because another schema of the value depends on them.
     is_closed: bool,
-    /// Full where a looser schema can make the whole refuse more, as under `not`.
+    /// The compatibility that the pair needs. It is full where a looser schema can make the whole refuse more, as under
+    /// `not`.
     mode: Compatibility,
 }
 
@@ -240,7 +241,8 @@ struct Found {
 }
 
 impl Search<'_> {
-    /// The recursion ends, because a definition has no references that lead to themselves.
+    /// Searches `outer`, and the schemas in it that apply to the same value. The recursion ends, because a definition
+    /// has no references that lead to themselves.
     fn within(&self, outer: &Value, steps: &mut Steps) -> Result<Found, String> {
         steps.take(names(outer).count() + size(&outer["required"]))?;
         let uses_field = outer["properties"].get(self.field).is_some()

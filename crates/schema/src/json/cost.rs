@@ -26,7 +26,7 @@ const BACKTRACKS_PER_SEARCH: usize = 4;
 struct Count<'a> {
     document: &'a Document,
     steps: Steps,
-    /// Set while the cost of an error is counted.
+    /// The values that errors would copy. It is set only while the cost of an error is counted.
     copies: Option<Steps>,
 }
 

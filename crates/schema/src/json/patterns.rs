@@ -15,10 +15,10 @@ const LOOKAROUNDS: [&str; 4] = ["(?=", "(?!", "(?<=", "(?<!"];
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct Pattern {
-    /// About the number of states in its automaton. A search may visit each for every byte.
+    /// About the number of states in the pattern's automaton. A search may visit each for every byte.
     pub(super) states: usize,
     pub(super) has_lookaround: bool,
-    /// Whether an engine that backtracks would do so for it.
+    /// Whether an engine that can backtrack would do so for this pattern.
     pub(super) may_backtrack: bool,
 }
 

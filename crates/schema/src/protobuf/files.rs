@@ -205,7 +205,7 @@ fn strip_scope(
     enums: &mut [EnumDescriptorProto],
     extensions: &mut Vec<FieldDescriptorProto>,
 ) {
-    // These declare custom options.
+    // Extensions of Google's own messages declare custom options, so they are removed.
     extensions.retain(|it| !it.extendee().trim_start_matches('.').starts_with("google.protobuf."));
     extensions.iter_mut().filter_map(|it| it.options.as_mut()).for_each(|it| strip(&mut it.uninterpreted_option));
     for kind in enums {

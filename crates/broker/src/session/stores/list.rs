@@ -41,7 +41,7 @@ enum Token {
 /// A key's place in the index of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct KeyPlace {
-    /// [`RaftGroup::stream_order`].
+    /// The replica's [`RaftGroup::stream_order`]. `place` is valid only in an index with the same order.
     order: u32,
     place: u128,
 }
@@ -150,7 +150,7 @@ fn page_size(request: &v1::ListValuesRequest) -> usize {
 
 fn listed(request: &v1::ListValuesRequest, partition: PartitionId, offset: Offset, record: Record) -> v1::KeyValue {
     let mut entry = entry(partition, offset, record);
-    // A copy, because a slice would keep its whole batch in memory.
+    // The value is copied, because a slice would keep its whole batch in memory.
     entry.value = if request.keys_only { Default::default() } else { entry.value.to_vec().into() };
     entry
 }

@@ -115,7 +115,7 @@ async fn first_position(
         next_offset: fetch.start.get(),
         compacted_offset: fetch.compacted.get(),
         topic_id: partition.id.topic.get(),
-        // An older node refuses JSON that has the field.
+        // `history` stays unset below its feature level, because an older node refuses JSON that has the field.
         history: if cluster.router.groups().level() >= STORE_TOKENS_LEVEL { history(cluster, partition) } else { 0 },
     })
 }

@@ -90,7 +90,7 @@ struct Writer<'a> {
 }
 
 impl Attempt<'_> {
-    /// An estimate, for which all records count as equally large.
+    /// Estimates the bytes that remain to be copied. All records count as equally large.
     fn bytes_to_copy(&self, survivors: Option<&RoaringTreemap>) -> u64 {
         let (group, rest) = (self.led.group, self.rewrite.cursor.max(self.start)..self.rewrite.end);
         let progress = *group.progress().borrow();

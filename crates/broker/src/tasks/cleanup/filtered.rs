@@ -25,7 +25,7 @@ const TIME_AT_ONCE: Duration = Duration::from_millis(200);
 pub(super) struct Unwanted {
     text: String,
     filter: Arc<Filter>,
-    /// Skips the searched messages, except those that match or for which the filter fails.
+    /// The result so far: it skips the searched messages, except those that match or for which the filter fails.
     pub(super) unmatched: OffsetFilter,
 }
 

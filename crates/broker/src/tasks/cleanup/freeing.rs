@@ -15,12 +15,12 @@ use super::usage::Usage;
 use super::{CleanupState, LedPartition};
 use crate::error::ApiError;
 
-/// A smaller rewrite waits until the oldest message has stayed for [`PAUSE`], and as long after the last rewrite. A
-/// trim is cheaper, and usually comes first.
+/// A rewrite that frees this many bytes begins at once. A smaller one waits until the oldest message has stayed for
+/// [`PAUSE`], and as long after the last rewrite. A trim is cheaper, and usually comes first.
 const URGENT_BYTES: u64 = 64 << 20;
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// Fewer bytes aren't worth a rewrite, unless space is short.
+/// The fewest freed bytes that are worth a rewrite, unless space is short.
 const BYTES_MIN: u64 = 64 << 10;
 
 /// The messages that a rewrite could leave out.

@@ -52,7 +52,7 @@ pub(super) struct Holder {
 /// A search of the delayed lanes. They are ordered by time, so their oldest message may be anywhere.
 #[derive(Clone)]
 pub(super) struct Needed {
-    /// The seeks and holders for which it is valid. Without a change of those, messages only become settled.
+    /// The seeks and holders for which the search is valid. Without a change of those, messages only become settled.
     valid_for: (u64, HolderKeys),
     /// The end of the log when the search began. Later messages may be missed.
     end: Offset,
@@ -183,7 +183,8 @@ impl LedPartition<'_> {
         Ok(Settled { offset: lowest.0, blocker: lowest.1, seeks, holders, end, searched_end })
     }
 
-    /// Messages of other lanes count here too, until the subscription has read past them.
+    /// The first offset from `start` on that a holder needs in the log's own lane. Messages of other lanes count here
+    /// too, until the subscription has read past them.
     fn first_needed_in_log(&self, holder: &Holder, start: Offset) -> Offset {
         let mut offset = start.max(holder.settled.start());
         loop {

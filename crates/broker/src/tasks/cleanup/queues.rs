@@ -72,7 +72,7 @@ impl LedPartition<'_> {
             self.set_exempt(held_end.unwrap_or_default(), None);
         } else {
             let first_counted = if cleanup.unhandled == Unhandled::Keep { first_unhandled } else { END };
-            // Past this size, the messages that can't be freed count too, or nothing would limit them.
+            // Beyond `held_bytes_max`, the messages that can't be freed count too, or nothing would limit them.
             let usage = usage.as_ref().filter(|_| stuck_bytes <= self.held_bytes_max());
             self.set_exempt(settled.offset.min(first_counted), usage.map(|it| it.counted(&kept.counted)));
         }
@@ -174,7 +174,8 @@ impl LedPartition<'_> {
         Some(found.map_or(0, |(_, record)| record.options.deliver_at_ms))
     }
 
-    /// `None` without a subscription: nothing is acknowledged then.
+    /// Like [`LedPartition::settled`], but `None` in a partial copy, and in a topic without a subscription: nothing is
+    /// acknowledged there.
     pub(super) async fn settled_by_any(&self, state: &mut CleanupState) -> Result<Option<Settled>, ApiError> {
         if self.map.subscriptions_of(self.id.topic).is_empty() || self.is_partial_copy() {
             return Ok(None);

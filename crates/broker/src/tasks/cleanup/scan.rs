@@ -32,7 +32,7 @@ pub(super) struct Attempt<'a> {
     /// A compaction keeps the records from this offset on, and they replace nothing.
     pub(super) compacts_before: Offset,
     pub(super) bytes_per_second: u64,
-    /// The leader's term, and the log start when the attempt began.
+    /// The leader's term when the attempt began.
     pub(super) term: u64,
     pub(super) start: Offset,
 }

@@ -64,7 +64,7 @@ impl Cleaner {
             if led.group.progress().borrow().stable < rewrite.end && !is_planted(Bug::RewriteIgnoresOpenTransaction) {
                 Some(Blocker::Transaction)
             } else if led.group.is_changing() {
-                // Its log would be purged while it is sent.
+                // The new replica's log would be purged while it is sent.
                 Some(Blocker::Replica)
             } else if led.purgeable_until_ms() < rewrite.purpose.time_ms {
                 Some(Blocker::Deduplication)

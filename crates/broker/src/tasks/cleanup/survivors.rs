@@ -18,7 +18,7 @@ const KEYS_MAX: usize = 1_800_000;
 
 /// The keys whose hashes lie in one share of all hashes, each with a value.
 pub(super) struct KeyShare {
-    /// Random, so that no publisher can choose keys with the same hash.
+    /// The seed of the hash. It is random, so that no publisher can choose keys with the same hash.
     seed: u64,
     /// The share, as the first and the last value of a hash's upper half.
     first: u64,

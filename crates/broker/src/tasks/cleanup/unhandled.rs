@@ -109,7 +109,8 @@ impl LedPartition<'_> {
         Ok(())
     }
 
-    /// Announces the unhandled messages before `end`, so that their removal is counted. A queue has done so.
+    /// Announces the unhandled messages before `end`, so that their removal is counted. Does nothing in a queue, whose
+    /// review of its jobs has announced them already.
     pub(in crate::tasks) async fn announce_removal(&self, end: Offset) -> Result<(), ApiError> {
         let Some(handled) = self.handled().filter(|_| !self.is_copy() && !self.map.cleanup(self.id.topic).is_queue)
         else {

@@ -22,11 +22,11 @@ const ROWS_AT_ONCE: usize = 100_000;
 pub(super) struct Usage {
     /// The readable messages.
     pub(super) present: OffsetSet,
-    /// Those that are needed, or may be.
+    /// The readable messages that are needed, or may be.
     pub(super) needed: OffsetSet,
-    /// Those that only may be needed, because the lanes haven't been searched for them yet.
+    /// The messages that count as needed only because the lanes haven't been searched for them yet.
     pub(super) unsearched: OffsetSet,
-    /// `needed` has no message before this offset only for lack of a search.
+    /// The offset up to which filters and lanes have been searched. From there on, `needed` may have too many messages.
     pub(super) searched_end: Offset,
     /// The offsets and the bytes of the log segments.
     segments: Vec<(Range<Offset>, u64)>,
@@ -37,11 +37,11 @@ pub(super) struct Usage {
 /// A search for the needed messages that have a priority or a delay.
 #[derive(Clone)]
 pub(super) struct LaneSearch {
-    /// The seeks and holders for which it is valid. Without a change of those, messages only become settled.
+    /// The seeks and holders for which the search is valid. Without a change of those, messages only become settled.
     valid_for: (u64, HolderKeys),
     /// The result of the last complete search, and the end of the log when that began.
     complete: (OffsetSet, Offset),
-    /// The same for the search in progress, and the positions that remain for it.
+    /// The result so far of the search in progress, and the end of the log when that began.
     running: (OffsetSet, Offset),
     rest: Vec<Position>,
     /// The partition's applied index when the last search began.

@@ -61,7 +61,8 @@ impl From<ApiError> for Stop {
 }
 
 impl Attempt<'_> {
-    /// `share` is `None` unless the rewrite compacts.
+    /// Compares the copies with the old log, in one pass for each share of the keys. `share` is `None` unless the
+    /// rewrite compacts.
     pub(super) async fn verify(&self, mut share: Option<KeyShare>) -> Result<Verdict, ApiError> {
         let mut verdict = None;
         loop {

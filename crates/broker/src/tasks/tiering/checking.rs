@@ -70,7 +70,7 @@ impl TierPass<'_> {
             damaged = self.damaged_objects(&manifest, &listing, checks, is_urgent).await?;
         }
         if !damaged.is_empty() {
-            // A later leader may have replaced and deleted them.
+            // A later leader may have replaced and deleted the objects that seem damaged.
             self.led.read_barrier().await?;
         }
         if self.state().version != state.version {
@@ -220,7 +220,7 @@ fn listed_fault(listing: &Listing, name: ObjectName, bytes: u64) -> Option<Fault
     }
 }
 
-/// Fails if the fault says nothing about the object.
+/// Returns a fault that shows damage of the object. Fails for one of the store or of this node's configuration.
 fn damage(fault: Fault) -> Result<Fault, Unfinished> {
     match fault {
         Fault::Missing(_) | Fault::Changed(_) => Ok(fault),

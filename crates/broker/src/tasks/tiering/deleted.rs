@@ -58,7 +58,7 @@ pub(in crate::tasks) async fn erase(cluster: &Cluster) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Returns at once if the node has no store.
+/// Repeats this module's pass, and reloads `tier.key_file` in between. Returns at once if the node has no store.
 pub(super) async fn run(cluster: &Cluster) {
     let Some(tier) = cluster.tier.as_deref() else { return };
     let Ok(Some(id)) = cluster.map.watch().wait_for(|map| map.id.is_some()).await.map(|map| map.id) else { return };

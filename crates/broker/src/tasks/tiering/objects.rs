@@ -91,7 +91,7 @@ impl TierPass<'_> {
             tokio::task::yield_now().await;
         }
         let (object, absent) = writer.upload(next).await?;
-        // A mistake here would reach all replicas.
+        // The object's gaps are compared with the log, because a missing record would be lost on all replicas.
         let mut gaps = absent.iter().map(|gap| (group.first_kept(gap.start.max(self.log_start())), gap.end));
         if let Some((offset, _)) = gaps.find(|(kept, end)| kept < end) {
             return Err(
@@ -151,7 +151,7 @@ impl TierPass<'_> {
         let unreadable =
             |_| TierBlocker::Configuration(format!("node {} can't read its tier.key_file", led.cluster.node));
         self.tier.reload_keys().map_err(unreadable)?;
-        // All earlier deletions are then applied.
+        // Once the fence is applied, all earlier deletions are too.
         self.propose(TierStep::Fence(0)).await?;
         let (mut next, key) = (Offset::ZERO, self.tier.key_id());
         loop {
@@ -164,7 +164,7 @@ impl TierPass<'_> {
                 match self.write_object(version, object.offsets.clone(), u64::MAX, &mut manifest).await {
                     Ok(end) => next = end,
                     Err(stop) if manifest == *old => return Err(stop),
-                    // Otherwise every retry would upload the objects before a damaged one again.
+                    // Without this commit, every retry would upload the objects before a damaged one again.
                     Err(stop) => return self.commit(version, manifest).await.and(Err(stop)),
                 }
             }

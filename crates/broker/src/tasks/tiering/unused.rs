@@ -38,7 +38,7 @@ impl TierPass<'_> {
         let (due, waiting): (BTreeMap<_, _>, _) =
             since.partition(|(_, ms)| Duration::from_millis(now_ms - ms) >= grace);
         if !waiting.is_empty() && waiting != known {
-            // A full store refuses this, and only the deletions free space.
+            // A failure to write the hint is ignored: a full store refuses it, and only the deletions free space.
             _ = store.put(&file, serde_json::json!(waiting).to_string().into()).await;
         }
         let hints = listing.keys().filter(|name| name.starts_with(&file) && (waiting.is_empty() || **name != file));

@@ -68,7 +68,7 @@ pub struct CleanupChange {
     pub compacts: Option<bool>,
     /// Asks each partition to compact now.
     pub compacts_now: bool,
-    /// Commands carry it beside the other fields, because this encoding is released.
+    /// The new [`Cleanup::unhandled`]. Commands carry it beside the other fields, because this encoding is released.
     #[serde(skip)]
     pub unhandled: Option<Unhandled>,
 }
@@ -105,7 +105,7 @@ pub enum CleanupCommand {
 pub struct Erasure {
     /// Counts the erasures; 0: there was none.
     pub number: u64,
-    /// When it was requested.
+    /// When the erasure was requested.
     pub time_ms: u64,
     /// The interval of regular erasures.
     pub every_ms: Option<u64>,
@@ -258,7 +258,7 @@ impl Parts {
         Cleanup { unhandled, ..self.cleanup.get(&topic).copied().unwrap_or_default() }
     }
 
-    /// The default isn't stored, so that the older formats can be written.
+    /// Stores a topic's settings. The default isn't stored, so that the older formats can be written.
     pub(in crate::meta) fn set_cleanup(&mut self, topic: TopicId, mut cleanup: Cleanup) {
         match std::mem::take(&mut cleanup.unhandled) {
             Unhandled::Report => self.unhandled.remove(&topic),
@@ -333,7 +333,7 @@ impl MetaMachine {
         Ok(self.reply_with_version(true))
     }
 
-    /// Returns whether anything has changed.
+    /// Sets a topic's settings, and records a request to compact now. Returns whether anything has changed.
     pub(in crate::meta) fn set_cleanup(&mut self, topic: TopicId, cleanup: Cleanup, compacts_now: bool) -> bool {
         if cleanup == self.parts.cleanup(topic) && !compacts_now {
             return false;

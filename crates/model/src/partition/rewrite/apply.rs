@@ -25,7 +25,7 @@ const COMPACTIONS_MAX: usize = 8;
 type Decoded = Vec<(CopiedBatch, Vec<Record>)>;
 
 impl PartitionMachine {
-    /// The reply says whether the step was accepted.
+    /// Applies a cleanup step. The reply says whether it was accepted.
     pub(in crate::partition) fn clean_up(&mut self, index: u64, step: CleanupStep) -> Applied {
         let mut changes = self.skip(index);
         let running = self.parts.rewrites.running.as_ref().map(|it| it.generation);
@@ -212,7 +212,7 @@ impl PartitionMachine {
             self.deleted.forget(&rewrite.freed, self.parts.first_offset);
             self.parts.gaps.trim_to(end);
             if let Some(gap) = self.parts.gaps.first() {
-                // It may have continued a gap that ended where the rewrite began.
+                // The first remaining gap may have continued one that ended where the rewrite began.
                 self.deleted.import(vec![gap], log_start..self.next_offset);
             }
             (rewrites.freed, rewrites.freeing_rounds) = (rewrite.freed, rewrites.freeing_rounds + 1);

@@ -33,7 +33,7 @@ impl Requests {
         }
     }
 
-    /// Whether it has a number that is higher than that of `other`.
+    /// Whether any of these requests has a higher number than in `other`.
     pub fn is_beyond(self, other: Self) -> bool {
         self.with(other) != other
     }

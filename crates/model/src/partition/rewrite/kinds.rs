@@ -20,16 +20,16 @@ pub enum RewriteKind {
     Partial {
         /// The records from this offset on aren't removed, and replace nothing.
         before: Offset,
-        /// Whether a subscription still needs a record before that offset.
+        /// Whether a subscription still needs a record below `before`, so that lost messages must be counted.
         counts_lost: bool,
-        /// The bytes of the copies that reach beyond that offset. They still count as uncompacted.
+        /// The bytes of the copies that reach beyond `before`. They still count as uncompacted.
         uncompacted_bytes: u64,
     },
     /// A replacement.
     Replacement,
 }
 
-/// A command that begins or ends such a rewrite, or adds the copies of a replacement.
+/// A command that makes a compaction partial, or carries out a replacement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RewriteKindStep {
     /// Make a compaction partial, unless it has copies.
@@ -88,7 +88,7 @@ impl PartitionMachine {
         self.rewrite_kind() == Some(RewriteKind::Replacement)
     }
 
-    /// `None` if the step isn't accepted.
+    /// Applies a step of a partial compaction or a replacement. `None` if it isn't accepted.
     pub(super) fn apply_kind_step(&mut self, index: u64, step: RewriteKindStep) -> Option<Vec<Change>> {
         let running = self.rewrites().running.as_ref();
         match step {
@@ -134,7 +134,7 @@ impl PartitionMachine {
     }
 
     fn begin_replacement(&mut self, index: u64, time_ms: u64) -> Vec<Change> {
-        // Like a compaction, it covers the tier too.
+        // A replacement covers the tier too, as a compaction does.
         let changes = self.begin_rewrite(index, Purpose { time_ms, compacts: true, ..Purpose::default() });
         if let Some(rewrite) = &mut self.parts.rewrites.running {
             // No replica verifies the copies, so they may have deleted records.

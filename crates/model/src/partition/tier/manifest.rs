@@ -31,26 +31,26 @@ pub struct ObjectName {
 /// Consecutive bytes of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
-    /// The position of the first.
+    /// The position of the extent's first byte.
     pub start: u64,
-    /// The position after the last.
+    /// The position after the extent's last byte.
     pub end: u64,
-    /// Their hash.
+    /// The hash of the extent's stored bytes.
     pub sha256: [u8; 32],
 }
 
 /// A manifest's name, with the figures that are needed while the store is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestPointer {
-    /// Its name.
+    /// The manifest's name.
     pub name: ObjectName,
-    /// All of its bytes.
+    /// The extent that covers the whole stored manifest.
     pub extent: Extent,
-    /// The offsets that its objects cover.
+    /// The offsets that the manifest's objects cover.
     pub offsets: Range<Offset>,
-    /// The number of its objects.
+    /// The number of the manifest's objects.
     pub objects: u64,
-    /// Their size.
+    /// The size of all objects that the manifest lists.
     pub stored_bytes: u64,
     /// The greatest timestamp of any record.
     pub max_timestamp_ms: u64,
@@ -59,7 +59,7 @@ pub struct ManifestPointer {
 /// The objects of a partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// In order. Each begins where the one before ends.
+    /// The objects, in the order of their offsets. Each begins where the one before ends.
     pub objects: Vec<Object>,
     /// The covered offsets that have no record, in order.
     pub absent: Vec<Range<Offset>>,
@@ -68,19 +68,19 @@ pub struct Manifest {
 /// An object: some [blocks](crate::partition::block::Block), and then their [`ObjectIndex`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Object {
-    /// Its name.
+    /// The object's name.
     pub name: ObjectName,
-    /// The offsets that it covers.
+    /// The offsets that the object covers.
     pub offsets: Range<Offset>,
-    /// The number of its records.
+    /// The number of the object's records.
     pub records: u64,
-    /// The bytes of its batches before the blocks' compression.
+    /// The bytes of the object's batches before the blocks' compression.
     pub batch_bytes: u64,
     /// The greatest timestamp of any record.
     pub max_timestamp_ms: u64,
-    /// The id of the master key that encrypts it.
+    /// The id of the master key that encrypts the object.
     pub key: Option<String>,
-    /// Its index, with which it ends.
+    /// The extent of the object's index, with which the object ends.
     pub index: Extent,
 }
 
@@ -91,13 +91,13 @@ pub struct ObjectIndex(pub Vec<BlockEntry>);
 /// A block in an object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockEntry {
-    /// The offsets that it covers.
+    /// The offsets that the block covers.
     pub offsets: Range<Offset>,
-    /// The memory that it takes when it is decoded.
+    /// The memory that the block takes when it is decoded.
     pub memory_bytes: u64,
     /// The greatest timestamp of any record.
     pub max_timestamp_ms: u64,
-    /// Its bytes.
+    /// The block's extent in its object.
     pub extent: Extent,
 }
 

@@ -32,7 +32,7 @@ struct Page<'a> {
     partition: &'a Partition,
     request: &'a v1::ListValuesRequest,
     decoder: Decoder,
-    /// The keys from this place on are done.
+    /// The place in the index below which the list continues; `None` at the partition's beginning.
     below: Option<u128>,
     entries: Vec<(Offset, v1::KeyValue)>,
     bytes: usize,
@@ -58,7 +58,8 @@ pub(super) async fn page(
     after: Option<KeyPlace>,
     request: &v1::ListValuesRequest,
 ) -> Result<v1::ListValuesResponse, ApiError> {
-    // Each encrypted directory has its own order. Another leader there begins the partition again, and misses no key.
+    // Each encrypted data directory orders its index differently. A leader with another order than the token's lists
+    // the partition from its beginning, so that no key is missed.
     let order = group.stream_order();
     let below = after.filter(|it| it.order == order).map(|it| it.place);
     let (decoder, until) = (session.cluster.reads.decoder(), Instant::now() + PAGE_TIME);
@@ -74,7 +75,7 @@ pub(super) async fn page(
 }
 
 impl Page<'_> {
-    /// Returns whether the partition has no further keys.
+    /// Fills the page. Returns whether the partition has no further keys.
     async fn fill(&mut self) -> Result<bool, ApiError> {
         // One more key shows whether this is the last page.
         let most = KEYS_AT_ONCE_MIN.max(page_size(self.request) + 1);
@@ -149,13 +150,13 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// `None` if the record is a tombstone, or doesn't match.
+    /// The list's entry for a record; `None` if it is a tombstone, or its key lacks the request's prefix.
     fn entry(&self, offset: Offset, record: Record) -> Option<v1::KeyValue> {
         let is_listed = !is_tombstone(&record) && record.ordering_key.starts_with(self.request.prefix.as_bytes());
         is_listed.then(|| listed(self.request, self.partition.id, offset, record))
     }
 
-    /// Returns `false` if the entry belongs to the next page.
+    /// Adds an entry to the page. Returns `false` if it belongs to the next page instead.
     fn add(&mut self, offset: Offset, entry: v1::KeyValue) -> bool {
         self.bytes += entry.encoded_len();
         if self.entries.len() == page_size(self.request) || (self.bytes > LIST_BYTES && !self.entries.is_empty()) {

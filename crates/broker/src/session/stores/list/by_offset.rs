@@ -1,6 +1,6 @@
 //! Lists a partition below feature level 5: reads its log, and keeps the records that are the last of their key.
 //!
-//! Older nodes know only these tokens. A key that is put meanwhile is listed again.
+//! Older nodes know only page tokens that name an offset. A key that is put during the list is listed again.
 
 use futures::future::try_join_all;
 use prost::Message as _;
@@ -36,7 +36,7 @@ pub(super) async fn page(
         Ok(v1::ListValuesResponse { entries, next_page_token: MessageId::new(partition, offset).to_string() })
     };
     let (mut entries, mut bytes, mut read) = (Vec::new(), 0, (0, 0));
-    // The end isn't fixed: the successor of a replaced record must be read.
+    // The end of the log is looked up in each round, because the successor of a replaced record must be read.
     loop {
         let scope = group.index_scope();
         next = group.first_kept(next.max(scope.offsets.start));
