@@ -131,7 +131,7 @@ fn protobuf_revisions_keep_the_meaning_of_stored_messages() {
 }
 
 #[test]
-fn a_revision_that_only_reads_may_accept_more() {
+fn a_looser_revision_is_backward_compatible_but_not_forward_compatible() {
     let avro = r#"{"type":"record","name":"Order","fields":[{"name":"id","type":"int"},
         {"name":"size","type":{"type":"enum","name":"Size","symbols":["S"]}}]}"#;
     let cases = [(r#""int""#, r#""long""#), (r#""int""#, r#"["null","int"]"#), (r#"["S"]"#, r#"["S","M"]"#)];

@@ -63,7 +63,7 @@ fn protobuf(definition: &str, descriptor_set: &[u8], message_name: &str) -> Resu
 }
 
 #[test]
-fn a_table_with_a_nullable_decimal_can_get_a_column_but_no_other_scale() {
+fn an_avro_change_event_can_get_a_column_but_its_decimal_keeps_its_scale() {
     let compile = |text: &str| Validator::compile(SchemaType::Avro, text).unwrap();
     let fits =
         |from, to| compile(&ENVELOPE.replace(from, to)).check_compatible(&compile(ENVELOPE), Compatibility::Full);

@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn avro_becomes_its_json_encoding() {
+    fn binary_avro_is_decoded_to_its_json_encoding() {
         let schema = r#"{"type":"record","name":"Order","fields":[
             {"name":"id","type":"long"},
             {"name":"size","type":{"type":"enum","name":"Size","symbols":["SMALL","LARGE"]}},
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn size_and_depth_are_limited() {
+    fn decoding_to_json_is_limited_in_size_and_depth() {
         let record =
             format!(r#"{{"type":"record","name":"A","fields":[{{"name":"{}","type":"null"}}]}}"#, "x".repeat(999));
         let list = format!(r#"{{"type":"array","items":{record}}}"#);

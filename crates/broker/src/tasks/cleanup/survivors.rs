@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shares_of_a_small_map_hold_every_key_once() {
+    fn keys_that_do_not_fit_in_memory_are_split_into_shares_that_hold_each_key_once() {
         let (mut share, mut found, mut passes) = (KeyShare { limit: 500, ..KeyShare::new(0) }, Vec::new(), 0);
         loop {
             passes += 1;

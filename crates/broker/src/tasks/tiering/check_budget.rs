@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_use_most_of_the_budget_and_no_more_and_reach_the_last_partitions() {
+    fn random_checks_of_objects_use_most_of_their_budget_and_no_more_and_reach_the_last_partitions() {
         assert_eq!([0, 1 << 30].map(|bytes| read_by(1, bytes).len()), [0, 240]);
         let read = read_by(1_000, 1 << 30);
         assert!((550..=640).contains(&read.len()), "{}", read.len());
