@@ -50,7 +50,8 @@ impl Session {
     /// Refuses to begin a consumer group with the id of a share group. One that exists goes on: an import may have
     /// added the share group.
     pub(super) fn check_no_share_group(&self, led: &Led, group: &str) -> Result<(), GroupRejected> {
-        let is_new = || led.look(|coordinator| coordinator.groups().get(group).is_none());
+        let is_new =
+            || !led.classic.has_members(group) && led.look(|coordinator| coordinator.groups().get(group).is_none());
         if self.is_share_group(led, group) && is_new() { Err(GroupRejected::OtherProtocol) } else { Ok(()) }
     }
 

@@ -119,10 +119,7 @@ async fn a_share_group_and_a_consumer_group_cannot_have_one_id() {
     let refused = at_coordinator(&cluster, "readers", 1, &heartbeat("readers", "a", 0)).await.1;
     assert_eq!(refused.error_code, ErrorCode::GROUP_ID_NOT_FOUND);
     let commit = OffsetCommitRequest { group_id: GROUP.to_owned(), ..commit };
-    assert_eq!(
-        at_coordinator(&cluster, GROUP, 8, &commit).await.1.first_error(),
-        ErrorCode::INCONSISTENT_GROUP_PROTOCOL
-    );
+    assert_eq!(at_coordinator(&cluster, GROUP, 9, &commit).await.1.first_error(), ErrorCode::GROUP_ID_NOT_FOUND);
     cluster.stop().await;
 }
 

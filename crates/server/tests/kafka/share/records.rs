@@ -112,7 +112,9 @@ async fn a_group_uses_the_subscription_of_its_name_and_sees_only_what_its_filter
     let batch = KafkaBatch::of(["eu", "us", "eu", "eu"].map(record));
     produce(&mut client, TOPIC, &batch).await.unwrap();
 
+    assert_eq!(configure(&mut client, GROUP, &[("share.record.lock.duration.ms", "50000")]).await.0, ErrorCode::NONE);
     let mut member = Member::join(&cluster, GROUP, "a").await;
+    assert_eq!(super::subscription(&address, GROUP).await.unwrap().ack_deadline.unwrap().seconds, 50);
     let fetch = async || Some(member.exchange(&[], 500).await).filter(|data| !data.acquired_records.is_empty());
     let data = eventually("the records arrive", fetch).await;
     assert_eq!(shown(&data), ["0:eu#1", "2:eu#1", "3:eu#1"]);
@@ -179,5 +181,24 @@ async fn no_partition_waits_for_the_backlog_of_another() {
         counts.iter_mut().zip(&answers).for_each(|(count, answer)| *count += shown(answer).len());
         assert!(counts.iter().all(|count| *count < 100), "{counts:?}");
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quota_holds_back_records_and_no_acknowledgement() {
+    let (cluster, address, _) = one_node(&[TOPIC]).await;
+    let mut member = Member::join(&cluster, GROUP, "a").await;
+    let quota =
+        Some(v1::Quota { scope: "workers.jobs".to_owned(), out_bytes_per_second: Some(10_000), ..Default::default() });
+    crate::access::access(&address).await.set_quota(v1::SetQuotaRequest { quota }).await.unwrap();
+    publish(&address, TOPIC, Some(0), &[&"x".repeat(900_000), "next"]).await;
+    assert_eq!(member.take(1).await.len(), 1);
+    let mut response = member.send(&member.request(&[(0, 0, ACCEPT)], 500)).await;
+    let answer = response.responses.remove(0).partitions.remove(0);
+    assert_eq!(
+        (response.throttle_time_ms, answer.error_code, answer.acknowledge_error_code),
+        (0, ErrorCode::NONE, ErrorCode::NONE)
+    );
+    assert_eq!(shown(&answer), [""; 0]);
     cluster.stop().await;
 }

@@ -17,6 +17,9 @@ use crate::session::Session;
 /// How long acknowledgements wait for their commit. The response also carries the records of other partitions.
 const COMMIT_WAIT: Duration = Duration::from_secs(5);
 
+/// The last error of a record that its member has released.
+pub(super) const RELEASED: &str = "released";
+
 /// What a member says about a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AckType {
@@ -89,7 +92,7 @@ impl Session {
         let action = match kind {
             AckType::Accept => AckAction::Ack,
             AckType::Gap | AckType::Release => {
-                AckAction::Nack(Return::Failed { pause_ms: None, error: "released".to_owned() })
+                AckAction::Nack(Return::Failed { pause_ms: None, error: RELEASED.to_owned() })
             }
             AckType::Reject => AckAction::Nack(Return::DeadLetter { error: "rejected".to_owned() }),
             AckType::Renew => AckAction::Extend { for_ms: subscription.ack_deadline_ms },

@@ -14,7 +14,9 @@ use quorate_model::{AckId, Offset, PartitionId, Reason, SubscriptionInfo, TopicI
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::ShareRequest;
+use super::acknowledge::RELEASED;
 use super::sessions::return_records;
+use crate::access::caller::Caller;
 use crate::access::quotas::Meters;
 use crate::consumers::attach::Attachments;
 use crate::consumers::share_sessions::Held;
@@ -90,11 +92,12 @@ struct Source {
 type Sources = BTreeMap<TopicId, Source>;
 
 impl Source {
-    /// Whether a delivery is one of its record's last two attempts. Such a record goes alone, so that a record that
-    /// makes its member crash can't use up the attempts of its neighbours.
+    /// Whether a record is sent alone, so that a poison record can't use up the attempts of its neighbours. That holds
+    /// for its last attempt, and after a possible crash also for the one before.
     fn goes_alone(&self, delivery: &Delivery) -> bool {
         let limit = self.subscription.dead_letter.as_ref().map(|policy| policy.max_attempts);
-        delivery.attempt > 1 && limit.is_some_and(|limit| delivery.attempt.saturating_add(1) >= limit)
+        let ahead = u32::from(delivery.last_error != RELEASED);
+        delivery.attempt > 1 && limit.is_some_and(|limit| delivery.attempt.saturating_add(ahead) >= limit)
     }
 }
 
@@ -146,7 +149,8 @@ impl Session {
         })
     }
 
-    /// Admits the topics of a session. Adds an error for each partition that can't be fetched.
+    /// Admits the topics of a session. Adds an error for each partition that can't be fetched, and leaves out the
+    /// topics whose quota is used up.
     async fn sources(&self, request: &ShareRequest, fetched: &mut ShareFetched) -> Sources {
         let (group, mut sources) = (&request.session.key.group, Sources::new());
         let all = Vec::from_iter(request.session.state.lock().partitions().iter().copied());
@@ -168,6 +172,9 @@ impl Session {
                 )),
             };
             match admitted {
+                Ok((_, source)) if source.meters.delay(Resource::Out).is_some() => {
+                    self.broker.activity.set_throttled(source.subscription.id);
+                }
                 Ok((topic, mut source)) => {
                     for id in ids {
                         match Partition::of(topic, id.index) {
@@ -184,11 +191,12 @@ impl Session {
     }
 
     async fn admit_source(&self, subscription: &Arc<SubscriptionInfo>) -> Result<Source, ApiError> {
-        let admission = Admission { spends: Some(Resource::Out), ..Admission::default() };
         self.cluster.accepting()?;
-        let meters = self
-            .enter(admission, &|needs| needs.on(Permission::SubscriptionsConsume, subscription.name.as_str()))
-            .await?;
+        // A quota holds back further records. Pausing the connection would also delay the acknowledgements.
+        let unpaused = Session { caller: Caller { throttle: None, ..self.caller.clone() }, ..self.clone() };
+        let name = subscription.name.as_str();
+        let meters =
+            unpaused.enter(Admission::default(), &|needs| needs.on(Permission::SubscriptionsConsume, name)).await?;
         self.check_consumable(subscription).await?;
         Ok(Source { subscription: Arc::clone(subscription), partitions: BTreeMap::new(), meters })
     }
@@ -305,9 +313,6 @@ impl Session {
                 }
             }
             source.meters.charge(Resource::Out, self.count_delivered(&partition.topic, sent.iter().copied()));
-            if source.meters.delay(Resource::Out).is_some() {
-                self.broker.activity.set_throttled(source.subscription.id);
-            }
             if read.is_err() || !sent.is_empty() {
                 fetched.partitions.insert(partition.id, read.map(|read| FetchedShare { chunks: read.chunks, ..share }));
             }

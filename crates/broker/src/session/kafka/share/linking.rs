@@ -41,6 +41,10 @@ impl Session {
                 Some(subscription) => {
                     self.require_on(Permission::SubscriptionsConsume, subscription.name.as_str()).await?;
                     self.check_consumable(subscription).await?;
+                    if self.may(Permission::SubscriptionsUpdate, subscription.name.as_str()) {
+                        self.apply_settings(subscription, &settings, &settings.differing(&GroupSettings::default()))
+                            .await?;
+                    }
                     subscription.id
                 }
                 None => {
@@ -152,6 +156,6 @@ mod tests {
             assert!(names.iter().all(|name| TopicName::parse(&default_dead_letter_topic(name)).is_ok()), "{names:?}");
         }
         assert_ne!(subscription_names("a.b", "c")[1], subscription_names("a", "b.c")[1]);
-        insta::assert_snapshot!(subscription_names("7 up", "jobs")[0], @"share-7-up.jobs-0");
+        insta::assert_snapshot!(subscription_names("7 up", "jobs")[0], @"share-7-up.jobs-3122f3e7754c01ce");
     }
 }

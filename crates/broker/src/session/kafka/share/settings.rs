@@ -65,6 +65,7 @@ pub const SHARE_SETTINGS: &[ShareSetting] = &[
 ];
 
 /// The stored settings of one group.
+#[derive(Default)]
 pub(super) struct GroupSettings(ShareSettings);
 
 impl GroupSettings {
@@ -256,7 +257,7 @@ mod tests {
     fn every_default_is_valid_and_the_fixed_times_are_those_of_the_coordinator() {
         SHARE_SETTINGS.iter().for_each(|it| assert!(check(it.name, Some(it.default)).is_ok(), "{}", it.name));
         let fixed = ["share.heartbeat.interval.ms", "share.session.timeout.ms"];
-        let times = fixed.map(|name| Duration::from_millis(GroupSettings(ShareSettings::new()).number(name).into()));
+        let times = fixed.map(|name| Duration::from_millis(GroupSettings::default().number(name).into()));
         assert_eq!(times, [SHARE_HEARTBEAT, SHARE_MEMBER_TIMEOUT]);
     }
 
