@@ -202,3 +202,25 @@ async fn a_quota_holds_back_records_and_no_acknowledgement() {
     assert_eq!(shown(&answer), [""; 0]);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rejected_record_never_returns_although_too_many_dead_letters_wait() {
+    let (cluster, address, mut client) = one_node(&[TOPIC]).await;
+    // Subscriptions share the room for dead letters that wait, so each of these 20 has room for 50.
+    for name in (1..20).map(|number| format!("other-{number}")) {
+        let subscription = Some(v1::Subscription { name, topic: TOPIC.to_owned(), ..Default::default() });
+        let request = v1::CreateSubscriptionRequest { subscription, ..Default::default() };
+        subscriptions(&address).await.create_subscription(request).await.unwrap();
+    }
+    let mut member = Member::join(&cluster, GROUP, "a").await;
+    produce(&mut client, TOPIC, &KafkaBatch::of(["x"; 80].map(KafkaRecord::of))).await.unwrap();
+    member.take(80).await;
+    assert_eq!(member.acknowledge(&[(0, 79, REJECT)]).await, ErrorCode::NONE);
+    eventually("all records are settled", async || {
+        assert_eq!(shown(&member.exchange(&[], 500).await), [""; 0]);
+        (backlog(&address, "workers.jobs").await == 0).then_some(())
+    })
+    .await;
+    assert_eq!(dead_letters(&address, 80).await.len(), 80);
+    cluster.stop().await;
+}

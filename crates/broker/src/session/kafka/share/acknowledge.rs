@@ -8,6 +8,7 @@ use quorate_model::partition::subscription::deliver::Return;
 use quorate_model::{AckId, Offset, PartitionId, Reason, SubscriptionId};
 use tokio::time::Instant;
 
+use super::rejected::REJECTED;
 use super::{ShareError, ShareRequest};
 use crate::consumers::share_sessions::{Held, SessionState};
 use crate::dispatch::{AckAction, AckOutcome};
@@ -87,14 +88,14 @@ impl Session {
     ) -> BTreeMap<PartitionId, ShareError> {
         let all = |error: ShareError| held.iter().map(|it| (it.ack_id.partition, error.clone())).collect();
         let Some(subscription) = self.cluster.map.current().subscription_by_id(subscription).cloned() else {
-            return all(ShareError::NotHeld);
+            return all(ApiError::subscription_not_found(&subscription).into());
         };
         let action = match kind {
             AckType::Accept => AckAction::Ack,
             AckType::Gap | AckType::Release => {
                 AckAction::Nack(Return::Failed { pause_ms: None, error: RELEASED.to_owned() })
             }
-            AckType::Reject => AckAction::Nack(Return::DeadLetter { error: "rejected".to_owned() }),
+            AckType::Reject => AckAction::Nack(Return::DeadLetter { error: REJECTED.to_owned() }),
             AckType::Renew => AckAction::Extend { for_ms: subscription.ack_deadline_ms },
         };
         let until = Instant::now() + Duration::from_millis(subscription.ack_deadline_ms);
