@@ -11,7 +11,7 @@ use crate::steps::{Done, Failure, Steps, run};
 use crate::tasks::LOCKED_ADVICE;
 use crate::tools::{self, Tool};
 use crate::workspace::Workspace;
-use crate::{clients, features, setup};
+use crate::{clients, features, kafka, setup};
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use std::collections::BTreeSet;
@@ -68,9 +68,9 @@ pub(crate) struct Selection {
 
 impl Selection {
     /// Each part with the name of its suite. A script's tests can't be listed, so it gets a filter only if its suite
-    /// was named.
+    /// was named, and has no other part.
     fn parts(&self) -> impl Iterator<Item = (&'static str, &'static Part)> {
-        let has_scripts = self.filter.is_empty() || self.suites.len() == 1;
+        let has_scripts = self.filter.is_empty() || matches!(self.suites[..], [suite] if suite.parts.len() == 1);
         let parts = self.suites.iter().flat_map(|suite| suite.parts.iter().map(|part| (suite.name, part)));
         parts.filter(move |(_, part)| has_scripts || matches!(part.tests, Tests::Rust(..)))
     }
@@ -98,6 +98,9 @@ impl Selection {
             }
             if !others.is_empty() {
                 run(workspace.cargo(&features::BUILD_LIKE_TESTS).args(others), LOCKED_ADVICE)?;
+            }
+            if self.tools().contains(&tools::MAVEN) && tools::missing(workspace, &[tools::MAVEN]).is_empty() {
+                kafka::compile(workspace)?;
             }
             Ok(Done::Passed)
         })?;
@@ -180,9 +183,9 @@ fn command(workspace: &Workspace, tests: &Tests, name: &str, programs: &[TestPro
             script.env("QUORATE_BIN", workspace.quorate()).env("CARGO_TARGET_DIR", &workspace.target);
             (script, filter_option)
         }
-        Tests::Clients => {
+        Tests::Clients(markers) => {
             let mut pytest = clients::pytest(workspace);
-            pytest.args(["-m", "not all_clients"]);
+            pytest.args(["-m", markers]);
             (pytest, "-k")
         }
         Tests::DocExamples => (workspace.cargo(&["test", "--locked", "--workspace", "--doc"]), "--"),

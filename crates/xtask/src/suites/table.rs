@@ -1,7 +1,9 @@
 //! The suites, and the tests that belong to each. Long suites stand first, because jobs start in this order.
 
 use super::queue::Sharing;
-use crate::tools::{self, BROWSER, CURL, GO, GRPC, IP, JQ, KCAT, MKFS, OPENSSL, PROMETHEUS, PYTHON, SCRIPT, Tool};
+use crate::tools::{
+    self, BROWSER, CURL, GO, GRPC, IP, JQ, KCAT, MAVEN, MKFS, OPENSSL, PROMETHEUS, PYTHON, SCRIPT, Tool,
+};
 use Target::{Bin, Lib, Test};
 
 /// A named set of tests.
@@ -29,8 +31,8 @@ pub(super) enum Tests {
     Rust(Target, &'static [&'static str]),
     /// A script with its arguments, and its option that takes a filter.
     Script(&'static [&'static str], &'static str),
-    /// The tests with outside clients that need only Python and kcat.
-    Clients,
+    /// The tests with outside clients that this expression of pytest's markers selects.
+    Clients(&'static str),
     /// The examples in doc comments.
     DocExamples,
 }
@@ -190,8 +192,8 @@ pub(crate) const EXTENDED: &[Suite] = &[
     },
     Suite {
         name: "clients",
-        about: "Pub/Sub's and Kafka's clients for Python",
-        parts: &[Part { programs: QUORATE, ..part(Tests::Clients).needs(&[PYTHON, KCAT, OPENSSL]) }],
+        about: "Pub/Sub's and Kafka's clients for Python, and Java's share consumer",
+        parts: &[clients("not all_clients").needs(&[PYTHON, KCAT, OPENSSL, MAVEN])],
     },
     Suite {
         name: "chaos",
@@ -217,7 +219,7 @@ pub(crate) const EXTENDED: &[Suite] = &[
     },
     Suite {
         name: "slow",
-        about: "memory, scale, disasters, and the SDK's examples and packages",
+        about: "memory, scale, disasters, further share consumers, and the SDK's examples and packages",
         parts: &[
             some(CLI, &["memory::", "scale::", "delivery::", "neighbours::slow_readers"])
                 .needs(&[CURL])
@@ -226,6 +228,7 @@ pub(crate) const EXTENDED: &[Suite] = &[
             some(MODEL, &["access::shares::labels_cannot"]).shares(Sharing::Background),
             some(CLI, &["readme::the_rust_examples_compile"]).shares(Sharing::Background),
             Part { programs: &["--package=quorate-client"], ..some(CLI, &["examples::"]) },
+            clients("slow").needs(&[PYTHON, GO, MAVEN]),
         ],
     },
     Suite {
@@ -263,6 +266,10 @@ const fn some(target: Target, prefixes: &'static [&'static str]) -> Part {
 
 const fn sdk(script: &'static [&'static str], filter_option: &'static str) -> Part {
     Part { programs: QUORATE, ..part(Tests::Script(script, filter_option)).shares(Sharing::DevPorts) }
+}
+
+const fn clients(markers: &'static str) -> Part {
+    Part { programs: QUORATE, ..part(Tests::Clients(markers)) }
 }
 
 impl Part {
