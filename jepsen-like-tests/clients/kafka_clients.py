@@ -4,6 +4,7 @@ KAFKA_HOME names a directory with Kafka's jars in `libs`, and the programs of `k
 """
 
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -87,6 +88,12 @@ def java(main, *arguments, home=None):
     path = f"{own}/classes:{home}/libs/*" if home else f"{own}/classes:{PROGRAMS}/java:{own}/libs/*"
     options = ["-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"]
     return ["java", *options, "-cp", path, main, *map(str, arguments)]
+
+
+def tool(kafka, name, arguments, **options):
+    """Runs one of Kafka's tools. Returns the output, with single spaces between columns."""
+    command = java(f"org.apache.kafka.tools.{name}", "--bootstrap-server", kafka.servers, *arguments.split())
+    return re.sub(r"[ \t]+", " ", output(command, **options))
 
 
 def jars(name, home):

@@ -4,7 +4,7 @@ import json
 import re
 
 import pytest
-from kafka_clients import TIMEOUT, Kafka, java, output, values
+from kafka_clients import TIMEOUT, Kafka, tool, values
 
 pytestmark = [pytest.mark.all_clients, pytest.mark.timeout(1800)]
 
@@ -12,12 +12,6 @@ pytestmark = [pytest.mark.all_clients, pytest.mark.timeout(1800)]
 @pytest.fixture(scope="module")
 def kafka(cluster):
     return Kafka(cluster.servers)
-
-
-def tool(kafka, name, arguments, **options):
-    """Returns the output, with single spaces between columns."""
-    command = java(f"org.apache.kafka.tools.{name}", "--bootstrap-server", kafka.servers, *arguments.split())
-    return re.sub(r"[ \t]+", " ", output(command, **options))
 
 
 def test_topics_and_configs(cluster, kafka):
