@@ -94,6 +94,8 @@ const SEEDS: &[&str] = &[
     "replicas_move",
     "rewrites_change_no_result",
     "routes_forward",
+    "a_store_stays_linearizable",
+    "ageing::",
 ];
 
 /// These suites need only the tools of the build, and curl.
@@ -214,7 +216,7 @@ pub(crate) const EXTENDED: &[Suite] = &[
     },
     Suite {
         name: "seeds",
-        about: "the simulation's other seeds",
+        about: "the simulation's other seeds, and its longest scenarios",
         parts: &[some(SIMULATION, SEEDS).shares(Sharing::Background)],
     },
     Suite {
