@@ -75,7 +75,7 @@ def test_franz_go(tmp_path):
     # A test that has begun and has no outcome has crashed or timed out. A failed subtest fails its parent.
     results = {"run": "fail", "fail": "fail", "pass": "pass", "skip": "skip"}
     outcomes = {it["Test"]: results[it["Action"]] for it in events if it["Action"] in results and "/" not in it.get("Test", "/")}
-    check(outcomes, FRANZ_GO_FAILURES, passed=145)
+    check(outcomes, FRANZ_GO_FAILURES, passed=149)
 
 
 def test_kafka_python(tmp_path):
