@@ -1,9 +1,16 @@
 //! Fixed limits and timeouts, each with its reason. Limits on messages and names are in the model; limits that depend
 //! on the machine are in the configuration.
 
+mod share_groups;
+
 use std::time::Duration;
 
 use quorate_model::limits::SNAPSHOT_BYTES_MAX;
+
+pub use self::share_groups::SHARE_HEARTBEAT;
+pub(crate) use self::share_groups::{
+    SHARE_MEMBER_TIMEOUT, SHARE_MEMBERS_MAX, SHARE_SESSION_PARTITIONS_MAX, SHARE_SESSIONS_MAX,
+};
 
 /// The timeout of a request without a deadline. Longer deadlines are capped to it.
 pub const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
@@ -489,18 +496,3 @@ pub(crate) const READ_MEMORY_STALLED_AFTER: Duration = Duration::from_millis(200
 
 /// HTTP/2 window of a client's stream that is read from another node.
 pub(crate) const FORWARDED_STREAM_WINDOW_BYTES: u32 = 128 << 10;
-
-/// Members of one share group.
-pub(crate) const SHARE_MEMBERS_MAX: usize = 1_000;
-
-/// The time between the heartbeats of a share group's member.
-pub const SHARE_HEARTBEAT: Duration = Duration::from_secs(5);
-
-/// How long a share group keeps a member without a heartbeat.
-pub(crate) const SHARE_MEMBER_TIMEOUT: Duration = Duration::from_secs(45);
-
-/// Share sessions of one node.
-pub(crate) const SHARE_SESSIONS_MAX: usize = 10_000;
-
-/// Partitions of one share session.
-pub(crate) const SHARE_SESSION_PARTITIONS_MAX: usize = 10_000;
