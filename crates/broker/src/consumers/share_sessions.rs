@@ -59,7 +59,7 @@ pub(crate) struct Held {
     pub(crate) is_alone: bool,
 }
 
-/// What a session's requests change.
+/// The mutable state of a share session, including its partitions and its records in flight.
 pub(crate) struct SessionState {
     /// Counts the times that the session was opened. Only the connection of the last one ends it by closing.
     pub(crate) openings: u64,

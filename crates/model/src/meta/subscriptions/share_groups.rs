@@ -19,7 +19,7 @@ pub type ShareGroups = BTreeMap<String, Arc<ShareGroup>>;
 /// The settings that a client has set, by Kafka's names. The broker validates them.
 pub type ShareSettings = BTreeMap<String, String>;
 
-/// What the metadata holds of a share group. Its members are only in its coordinator's memory.
+/// A share group's entry in the cluster map. Its members are only in its coordinator's memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShareGroup {
     /// The settings. They may precede the group, and outlast it.

@@ -1,4 +1,4 @@
-//! What members get, and what their acknowledgements do.
+//! Tests of the delivery and acknowledgement of records in share groups.
 
 use std::collections::BTreeMap;
 

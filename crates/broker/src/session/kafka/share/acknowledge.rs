@@ -21,7 +21,7 @@ const COMMIT_WAIT: Duration = Duration::from_secs(5);
 /// The last error of a record that its member has released.
 pub(super) const RELEASED: &str = "released";
 
-/// What a member says about a record.
+/// The type of a member's acknowledgement of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AckType {
     /// The client has found no record at the offset. It counts as a release, so that no record is lost by it.
