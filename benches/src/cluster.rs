@@ -2,6 +2,7 @@
 //! clusters and contexts.
 
 use crate::failure::Failure;
+use crate::usage::Usage;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quorate_client::{Client, ClusterView, PartitionView};
@@ -46,11 +47,19 @@ impl Cluster {
     /// # Errors
     /// Fails with the error of `quorate dev`.
     pub fn start_with(quorate: &Path, nodes: usize, options: &[&str]) -> Result<Cluster, Failure> {
+        Self::start_under(&[], quorate, nodes, options)
+    }
+
+    /// Like [`Cluster::start_with`], with a program and its arguments that runs `quorate dev` and its children.
+    ///
+    /// # Errors
+    /// Fails with the error of `quorate dev`.
+    pub fn start_under(runner: &[&str], quorate: &Path, nodes: usize, options: &[&str]) -> Result<Cluster, Failure> {
         let quorate = std::path::absolute(quorate)?;
         let mut cluster = Cluster { quorate, home: tempfile::tempdir()?, nodes: Vec::new() };
         let count = nodes.to_string();
         let start = ["dev", "--nodes", &count, "--ephemeral", "--detach", "-o", "json"];
-        let started = cluster.quorate(&[&start, options].concat())?;
+        let started = cluster.output(runner, &[&start, options].concat())?;
         let rows = started.first().and_then(|row| row["nodes"].as_array()).cloned().unwrap_or_default();
         let node =
             |row: &Value| Some(Node { id: row["node_id"].as_u64()?, client: row["client"].as_str()?.to_owned() });
@@ -66,7 +75,13 @@ impl Cluster {
     /// # Errors
     /// Fails with the command's error output.
     pub fn quorate(&self, arguments: &[&str]) -> Result<Vec<Value>, Failure> {
-        let output = self.command(arguments).output()?;
+        self.output(&[], arguments)
+    }
+
+    fn output(&self, runner: &[&str], arguments: &[&str]) -> Result<Vec<Value>, Failure> {
+        let mut command = self.command(runner, arguments);
+        let output = command.output();
+        let output = output.map_err(|error| Failure::new(format!("{}: {error}", command.get_program().display())))?;
         if !output.status.success() {
             let stderr = String::from_utf8_lossy(&output.stderr);
             return Err(Failure::new(format!("`quorate {}`: {}", arguments.join(" "), stderr.trim())));
@@ -105,6 +120,23 @@ impl Cluster {
         Ok(row.and_then(|row| row["pid"].as_i64()).and_then(|pid| i32::try_from(pid).ok()))
     }
 
+    /// Returns the pids of all nodes.
+    ///
+    /// # Errors
+    /// If a node isn't running.
+    pub fn pids(&self) -> Result<Vec<i32>, Failure> {
+        let pid = |id: u64| self.pid(id)?.ok_or_else(|| Failure::new(format!("node {id} has ended")));
+        self.nodes.iter().map(|node| pid(node.id)).collect()
+    }
+
+    /// Returns the processor time that all nodes have used since their start.
+    ///
+    /// # Errors
+    /// If a node isn't running.
+    pub fn processor_time(&self) -> Result<Duration, Failure> {
+        self.pids()?.into_iter().map(|pid| Ok(Usage::of(pid)?.cpu)).sum()
+    }
+
     /// Sends a signal to a process from [`pid`](Self::pid). It spawns nothing, so the caller can time the signal
     /// exactly.
     ///
@@ -130,9 +162,10 @@ impl Cluster {
         self.quorate(&["--timeout", "60s", "cluster", "health", "--wait", "-o", "json"]).map(|_| ())
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(&self.quorate);
-        command.args(arguments).env_remove("QUORATE_SERVER").env("NO_COLOR", "1");
+    fn command(&self, runner: &[&str], arguments: &[&str]) -> Command {
+        let mut words = runner.iter().map(Path::new).chain([self.quorate.as_path()]);
+        let mut command = Command::new(words.next().unwrap_or(&self.quorate));
+        command.args(words).args(arguments).env_remove("QUORATE_SERVER").env("NO_COLOR", "1");
         command.env("HOME", self.home.path()).env("TMPDIR", self.home.path());
         for variable in ["XDG_CONFIG_HOME", "XDG_STATE_HOME", "XDG_DATA_HOME"] {
             command.env(variable, self.home.path().join(variable));
@@ -148,7 +181,7 @@ impl Drop for Cluster {
         if !self.home.path().join("XDG_STATE_HOME/quorate/dev.json").exists() {
             return;
         }
-        let stopped = self.command(&["dev", "stop"]).output();
+        let stopped = self.command(&[], &["dev", "stop"]).output();
         if !stopped.is_ok_and(|output| output.status.success()) {
             eprintln!("the cluster could not be stopped");
         }

@@ -3,6 +3,7 @@
 use crate::cluster::{Cluster, build_of};
 use crate::failure::Failure;
 use crate::figures::{markdown, median, percentile};
+use crate::pauses::PauseMeter;
 use crate::usage::Usage;
 use clap::Args;
 use quorate_client::{Client, Compaction as Settings, Message, Publisher, TopicSpec, TopicUpdate};
@@ -39,6 +40,8 @@ pub struct Compaction {
 struct Samples {
     publish_ms: Vec<f64>,
     peak_kib: u64,
+    /// The percentage of the time in which the machine was paused.
+    paused: f64,
 }
 
 impl Compaction {
@@ -78,9 +81,9 @@ impl Compaction {
         println!("{} keys: {} MiB became {} MiB in {took:.1?}\n", self.keys, bytes >> 20, status.bytes >> 20);
         let rows = [("before", &before), ("during the rewrite", &during), ("after", &after)].map(|(when, it)| {
             let [p50, p99] = [median(&it.publish_ms), percentile(&it.publish_ms, 0.99)].map(|ms| format!("{ms:.2}"));
-            vec![when.to_owned(), p50, p99, (it.peak_kib >> 10).to_string()]
+            vec![when.to_owned(), p50, p99, format!("{:.1}", it.paused), (it.peak_kib >> 10).to_string()]
         });
-        println!("{}", markdown(&["", "publish p50 ms", "p99 ms", "leader's peak MiB"], &rows));
+        println!("{}", markdown(&["", "publish p50 ms", "p99 ms", "% paused", "leader's peak MiB"], &rows));
         let ratio = percentile(&during.publish_ms, 0.99) / percentile(&before.publish_ms, 0.99);
         println!("p99 during / before: {ratio:.2}");
         if self.store { self.measure_gets(&client).await } else { Ok(()) }
@@ -128,7 +131,7 @@ async fn compact(client: &Client) -> Result<(), Failure> {
 
 /// Publishes one message at a time until `work` is done.
 async fn sample<T>(publisher: &Publisher, pid: i32, work: impl Future<Output = T>) -> Result<(Samples, T), Failure> {
-    let mut samples = Samples::default();
+    let (mut samples, pauses) = (Samples::default(), PauseMeter::start());
     let publish = async {
         loop {
             let begun = Instant::now();
@@ -145,5 +148,5 @@ async fn sample<T>(publisher: &Publisher, pid: i32, work: impl Future<Output = T
         done = work => done,
         failure = publish => return Err(failure),
     };
-    Ok((samples, done))
+    Ok((Samples { paused: pauses.stop(), ..samples }, done))
 }

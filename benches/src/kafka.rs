@@ -98,8 +98,7 @@ impl Kafka {
         println!("{records} records of {} bytes, {} partitions × 3, acks=all.\n", self.size, self.partitions);
 
         let cluster = Cluster::start(quorate, 3)?;
-        let pids = cluster.nodes().iter().filter_map(|node| cluster.pid(node.id).transpose());
-        let pids = pids.collect::<Result<_, _>>()?;
+        let pids = cluster.pids()?;
         let mut sides = vec![Side { name: "Quorate", servers: cluster.servers(), pids, has_fsync_option: false }];
         let brokers = if self.only_quorate { None } else { Some(Brokers::start(&self.kafka_home).await?) };
         if let Some(Brokers { bootstrap, processes }) = &brokers {

@@ -11,16 +11,20 @@
 //! - [`compare`]: an older version against this one, or an open cluster against a closed one
 //! - [`failover`]: how long publishing stops when nodes die, freeze, or are restarted
 //! - [`idle`]: CPU and memory of an idle cluster
+//! - [`instructions`]: instructions per message, which show smaller gains than times do
 //! - [`kafka`]: Kafka's own load tools against Quorate and against Kafka, which [`processes`] runs
 //! - [`memory`]: peak memory of a node under load and overload, and a restart after a crash
 //! - [`neighbours`]: latency of a small caller beside a greedy one
+//! - [`removal`]: latency while retention or a deleted topic frees space
 //! - [`scale`]: a model of replacing one node of a large cluster
 //! - [`steady`]: latency, processor time and memory at a fixed rate
 //! - [`streams`]: loading a stream among millions of events, and the cost of an expected version
 //! - [`subscriptions`]: the cost of many filtered subscriptions, and the memory of idle ones and of past producers
 //! - [`sweep`]: throughput and latency as one parameter grows, with plots
 //! - [`tier`]: cold reads from MinIO at a distance, their memory, and the bytes of a replica's move
-//! - [`cluster`], [`usage`], [`machine`], [`figures`]: starting clusters, resource usage, and result tables
+//! - [`training`]: the load for a profile-guided build
+//! - [`cluster`], [`loads`], [`usage`], [`machine`], [`pauses`], [`figures`]: clusters, their loads, resource usage,
+//!   and result tables
 //!
 //! The same load on other brokers is in `peers/`, a workspace of its own.
 
@@ -32,18 +36,23 @@ pub mod failover;
 pub mod failure;
 pub mod figures;
 pub mod idle;
+pub mod instructions;
 pub mod kafka;
+pub mod loads;
 pub mod machine;
 pub mod memory;
 pub mod neighbours;
+pub mod pauses;
 mod plot;
 pub mod processes;
+pub mod removal;
 pub mod scale;
 pub mod steady;
 pub mod streams;
 pub mod subscriptions;
 pub mod sweep;
 pub mod tier;
+pub mod training;
 pub mod usage;
 
 use bytes::Bytes;

@@ -3,6 +3,7 @@
 use crate::cluster::{Cluster, build_of, wait_for_leaders};
 use crate::failure::Failure;
 use crate::figures::{figure, markdown};
+use crate::pauses::PauseMeter;
 use crate::usage::Usage;
 use clap::Args;
 use std::path::Path;
@@ -37,7 +38,8 @@ impl Steady {
             // Let Ctrl-C stop the run.
             tokio::task::yield_now().await;
         }
-        let columns = ["messages/s", "p50 ms", "p95 ms", "p99 ms", "% of a processor per node", "MiB per node"];
+        let columns =
+            ["messages/s", "p50 ms", "p95 ms", "p99 ms", "% paused", "% of a processor per node", "MiB per node"];
         println!("{}", markdown(&columns, &rows));
         Ok(())
     }
@@ -45,21 +47,20 @@ impl Steady {
     fn measure(&self, cluster: &Cluster, rate: u32) -> Result<Vec<String>, Failure> {
         let (rate, duration) = (rate.to_string(), format!("{}s", self.seconds));
         let load = ["--rate", &rate, "--in-flight", "4096", "--duration", &duration, "--payload", "random"];
-        let (before, begun) = (usages(cluster)?, Instant::now());
+        let (before, pauses, begun) = (usages(cluster)?, PauseMeter::start(), Instant::now());
         let reports = cluster.quorate(&[&["bench", "pub", "--topic", TOPIC, "-o", "json"], &load[..]].concat())?;
-        let (after, elapsed) = (usages(cluster)?, begun.elapsed());
+        let (paused, after, elapsed) = (pauses.stop(), usages(cluster)?, begun.elapsed());
         let report = reports.last().cloned().unwrap_or_default();
         let cpu: Duration = before.iter().zip(&after).map(|(before, after)| after.cpu - before.cpu).sum();
         let share = cpu.div_duration_f64(elapsed) / after.len() as f64;
         let mib = after.iter().map(|usage| usage.resident_kib / 1024).max().unwrap_or(0);
         let mut row = vec![figure(&report["messages_per_second"], 0)];
         row.extend(["p50", "p95", "p99"].map(|quantile| figure(&report["latency_ms"][quantile], 2)));
-        row.extend([format!("{:.0}", share * 100.0), mib.to_string()]);
+        row.extend([format!("{paused:.1}"), format!("{:.0}", share * 100.0), mib.to_string()]);
         Ok(row)
     }
 }
 
 fn usages(cluster: &Cluster) -> Result<Vec<Usage>, Failure> {
-    let usage = |id: u64| Usage::of(cluster.pid(id)?.ok_or_else(|| Failure::new(format!("node {id} has ended")))?);
-    cluster.nodes().iter().map(|node| usage(node.id)).collect()
+    cluster.pids()?.into_iter().map(Usage::of).collect()
 }

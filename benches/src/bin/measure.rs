@@ -6,9 +6,11 @@ use quorate_benches::compare::Compare;
 use quorate_benches::failover::Failover;
 use quorate_benches::failure::Failure;
 use quorate_benches::idle::Idle;
+use quorate_benches::instructions::Instructions;
 use quorate_benches::kafka::Kafka;
 use quorate_benches::memory::Memory;
 use quorate_benches::neighbours::Neighbours;
+use quorate_benches::removal::Removal;
 use quorate_benches::scale::Scale;
 use quorate_benches::steady::Steady;
 use quorate_benches::streams::Streams;
@@ -39,12 +41,16 @@ enum Measurement {
     Failover(Failover),
     /// CPU and memory of an idle cluster
     Idle(Idle),
+    /// Instructions per message on each path; needs Valgrind
+    Instructions(Instructions),
     /// Kafka's own load tools against Quorate and against Kafka
     Kafka(Kafka),
     /// Peak memory of a node under load and overload, and the time of a restart after a crash
     Memory(Memory),
     /// Latency of a small caller beside a greedy one
     Neighbours(Neighbours),
+    /// Latency while retention or a deleted topic frees space
+    Removal(Removal),
     /// A model of replacing one node of a large cluster: planning, and sending the map
     Scale(Scale),
     /// Latency, processor time and memory at a fixed rate
@@ -57,6 +63,8 @@ enum Measurement {
     Sweep(Sweep),
     /// Cold reads from MinIO at a distance, their memory, and the bytes of a replica's move
     Tier(Tier),
+    /// Run all loads, for the profile of an instrumented binary
+    Training,
 }
 
 #[tokio::main]
@@ -90,6 +98,9 @@ async fn run(arguments: &Arguments) -> Result<(), Failure> {
         Measurement::Kafka(kafka) => kafka.run(&arguments.quorate).await,
         Measurement::Memory(memory) => memory.run(&arguments.quorate).await,
         Measurement::Neighbours(neighbours) => neighbours.run(&arguments.quorate).await,
+        Measurement::Instructions(instructions) => instructions.run(&arguments.quorate).await,
+        Measurement::Removal(removal) => removal.run(&arguments.quorate).await,
+        Measurement::Training => quorate_benches::training::run(&arguments.quorate).await,
         Measurement::Scale(scale) => scale.run(),
         Measurement::Subscriptions(subscriptions) => subscriptions.run(&arguments.quorate).await,
         Measurement::Steady(steady) => steady.run(&arguments.quorate).await,

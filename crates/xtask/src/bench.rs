@@ -40,6 +40,10 @@ enum Measurement {
     Memory(Rest),
     /// Latency, processor time and memory at 1,000 and 10,000 messages per second
     Steady(Rest),
+    /// Latency while retention or a deleted topic frees space
+    Removal(Rest),
+    /// Instructions per message on each path; needs valgrind, kcat and curl
+    Instructions(Rest),
     /// Latency of a small caller beside a greedy one
     Neighbours(Rest),
     /// Loading a stream among millions of events, and the cost of an expected version
@@ -77,7 +81,7 @@ struct Rest {
     arguments: Vec<String>,
 }
 
-/// Further options are passed on: `--only pub,e2e,sub`, `--rounds` and `--seconds`.
+/// Further options are passed on: `--only LOADS`, `--rounds` and `--seconds`.
 #[derive(Args)]
 struct Compare {
     /// The older version: any commit that git knows. Both versions are built without link-time optimisation
@@ -140,6 +144,8 @@ impl Bench {
             Measurement::Failover(rest) => ("measure", Some("failover"), &rest.arguments),
             Measurement::Neighbours(rest) => ("measure", Some("neighbours"), &rest.arguments),
             Measurement::Steady(rest) => ("measure", Some("steady"), &rest.arguments),
+            Measurement::Removal(rest) => ("measure", Some("removal"), &rest.arguments),
+            Measurement::Instructions(rest) => ("measure", Some("instructions"), &rest.arguments),
             Measurement::Compaction(rest) => ("measure", Some("compaction"), &rest.arguments),
             Measurement::Subscriptions(rest) => ("measure", Some("subscriptions"), &rest.arguments),
             Measurement::Tier(rest) => ("measure", Some("tier"), &rest.arguments),
