@@ -6,6 +6,7 @@
 //! - [`jepsen`]: clusters under faults, simulated and real
 //! - [`kafka`]: Kafka's jars, and the Java programs that use them
 //! - [`linters`]: cargo-deny, and the linters of other languages
+//! - [`optimise`]: the profile-guided build
 //! - [`package`]: the Debian package, the Python wheels, the image and the Helm chart
 //! - [`pytest`]: tests written in Python
 //! - [`programs`]: builds test programs, and lists their tests
@@ -30,6 +31,7 @@ mod features;
 mod jepsen;
 mod kafka;
 mod linters;
+mod optimise;
 mod package;
 mod programs;
 mod pytest;
@@ -77,6 +79,8 @@ enum Task {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Make a release build that is optimised with a profile of all protocols; takes two release builds
+    Optimise,
     /// Build the archive, Debian package, wheels and chart of a release; test them, the image and the Compose file
     Package(package::Package),
     /// Compare the Rust SDK with its releases; needs cargo-semver-checks
@@ -112,6 +116,7 @@ fn main() -> ExitCode {
         Task::Test(test) => test.run(),
         Task::Coverage => coverage::measure(),
         Task::Clients { arguments } => clients::all(&arguments),
+        Task::Optimise => optimise::optimise(),
         Task::Package(package) => package.run(),
         Task::Semver => released::semver(),
         Task::Bench(bench) => bench.run(),

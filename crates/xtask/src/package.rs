@@ -8,17 +8,16 @@ use clap::Args;
 use crate::steps::{Done, Failure, Steps, run};
 use crate::tasks::BUILD_ADVICE;
 use crate::workspace::Workspace;
-use crate::{pytest, rocksdb};
-use crate::{setup, tools};
+use crate::{optimise, pytest, rocksdb, setup, tools};
 
 pub(crate) const TESTS: &str = "jepsen-like-tests/packages";
 
 #[derive(Args)]
 pub(crate) struct Package {
-    /// Pack this `quorate` binary instead of making a release build
+    /// Pack this `quorate` binary instead of building one with `cargo xtask optimise`
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// Only build the Debian package
+    /// Only build the Debian package, from a plain release build
     #[arg(long)]
     no_tests: bool,
 }
@@ -26,9 +25,13 @@ pub(crate) struct Package {
 impl Package {
     pub(crate) fn run(&self) -> Result<(), Failure> {
         let mut workspace = Workspace::find()?;
-        let mut steps = Steps::new(if self.no_tests { 3 } else { 4 });
+        let building = match &self.binary {
+            Some(_) => 0,
+            None if self.no_tests => 1,
+            None => optimise::STEPS,
+        };
+        let mut steps = Steps::new(building + if self.no_tests { 2 } else { 3 });
         let mut wanted = vec![tools::DPKG_DEV];
-        wanted.extend(tools::FOR_BUILDING.into_iter().filter(|_| self.binary.is_none()));
         wanted.extend(tools::FOR_PACKAGE_TESTS.into_iter().filter(|_| !self.no_tests));
         steps.run("tools", || {
             if !self.no_tests {
@@ -39,17 +42,19 @@ impl Package {
             }
             setup::require(&workspace, &wanted)
         })?;
-        steps.run("release build", || {
-            if self.binary.is_some() {
-                return Ok(Done::Skipped("--binary".to_owned()));
+        let binary = match &self.binary {
+            Some(binary) => binary.clone(),
+            None if self.no_tests => {
+                steps.run("release build", || {
+                    setup::require(&workspace, &tools::FOR_BUILDING)?;
+                    rocksdb::provide(&mut workspace)?;
+                    let build = ["build", "--locked", "--workspace", "--bin", "quorate", "--release"];
+                    run(&mut workspace.cargo(&build), BUILD_ADVICE)
+                })?;
+                workspace.built("release", "quorate")
             }
-            rocksdb::provide(&mut workspace)?;
-            run(
-                &mut workspace.cargo(&["build", "--locked", "--workspace", "--bin", "quorate", "--release"]),
-                BUILD_ADVICE,
-            )
-        })?;
-        let binary = self.binary.clone().unwrap_or_else(|| workspace.built("release", "quorate"));
+            None => optimise::build(&mut workspace, &mut steps)?,
+        };
         let binary = fs::canonicalize(&binary).map_err(|error| {
             Failure::new(format!("{}: {error}.", binary.display()), "Name a built `quorate` binary.")
         })?;

@@ -20,6 +20,10 @@ impl Server {
                     }
                     .report();
                 }
+                // An instrumented build writes its counters only at a normal exit.
+                if ended.is_ok() && env::var_os("LLVM_PROFILE_FILE").is_some() {
+                    return Ok(());
+                }
                 // After a fatal error or a second stop signal the database is still open. A normal exit would run
                 // RocksDB's static destructors while its threads still run, and could crash.
                 signal_hook::low_level::exit(ended.is_err().into())
