@@ -14,7 +14,6 @@ use futures::{StreamExt, stream};
 use openraft::Config;
 use parking_lot::RwLock;
 use quorate_model::{ClusterId, GroupId, MachineKind, NodeId, ReplicaId};
-use quorate_proto::internal::raft_service_server::{RaftService, RaftServiceServer};
 use quorate_storage::{RaftLog, RecordReader, StateStore, Storage, StorageError, StoreHistory};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -31,7 +30,7 @@ use crate::log_store::LogStore;
 use crate::network::Identity;
 use crate::network::client::NetworkFactory;
 use crate::network::peers::Peers;
-use crate::network::service::Service;
+use crate::network::service::RaftService;
 use crate::network::throttle::Throttle;
 use crate::repair::OtherReplicas;
 use crate::snapshot::{self, PurgeLimit};
@@ -324,8 +323,8 @@ impl RaftGroups {
 
     /// The gRPC service to serve on the peer listener.
     #[must_use]
-    pub fn raft_service(&self) -> RaftServiceServer<impl RaftService + use<>> {
-        Service::server(self.clone())
+    pub fn raft_service(&self) -> RaftService {
+        RaftService::new(self.clone())
     }
 
     /// This node.

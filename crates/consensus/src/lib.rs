@@ -78,5 +78,6 @@ pub use group::{
 };
 pub use groups::{GroupSpec, GroupsConfig, OpenGroupError, Peer, RaftGroups};
 pub use network::repeats::Repeats;
+pub use network::service::RaftService;
 pub use repair::Verdict;
 pub use scrubber::Scrubber;

@@ -14,6 +14,7 @@
 //! - `client`: openraft's network traits over links.
 //! - `commits`: delays the commit index that followers receive.
 //! - `service`, `requests`: the server side of a stream, and of one request.
+//! - `streams`, `wire`: the bodies of a stream, and their bytes.
 //! - `repeats`: rate limit for repeated log lines.
 //! - `throttle`: rate limit for replication to joining replicas.
 
@@ -24,22 +25,17 @@ pub(crate) mod peers;
 pub(crate) mod repeats;
 mod requests;
 pub(crate) mod service;
+mod streams;
 pub(crate) mod throttle;
+mod wire;
 
 use std::time::Duration;
 
-use futures::Stream;
-use futures::stream;
 use quorate_model::level::FIRST_LEVEL;
-use quorate_proto::internal::{Envelope, Frame, Hello, Refusal, StorePosition, envelope};
-use tokio::sync::mpsc;
+use quorate_proto::internal::{Envelope, Hello, Refusal, StorePosition, envelope};
 
 /// Largest message that either side accepts. Fits the largest record batch or snapshot, with its envelope.
 pub(crate) const FRAME_BYTES_MAX: usize = 96 << 20;
-/// A frame is sent once it holds this many bytes.
-const FRAME_BYTES_TARGET: usize = 1 << 20;
-/// Maximum envelopes per frame.
-const FRAME_ENVELOPES_MAX: usize = 256;
 /// Envelopes that may wait for a stream to become writable.
 const OUTBOX_ENVELOPES: usize = 4096;
 /// Maximum requests in flight per replication session. The follower buffers as many.
@@ -76,6 +72,15 @@ pub(crate) enum Class {
 
 impl Class {
     pub(crate) const ALL: [Self; 3] = [Self::Control, Self::Data, Self::Forward];
+
+    /// The path of the class's method in `raft.proto`.
+    fn path(self) -> &'static str {
+        match self {
+            Self::Control => "/quorate.internal.v1.RaftService/Control",
+            Self::Data => "/quorate.internal.v1.RaftService/Data",
+            Self::Forward => "/quorate.internal.v1.RaftService/Forward",
+        }
+    }
 }
 
 /// The identity that a node sends in its `Hello` when a stream opens.
@@ -111,31 +116,4 @@ fn address(group_id: u64, to_replica_id: u64, call_id: u64, body: envelope::Body
 
 pub(crate) fn refusal(reason: &impl ToString) -> envelope::Body {
     envelope::Body::Refusal(Refusal { reason: reason.to_string() })
-}
-
-/// Packs envelopes into frames, in order. A frame waits only for tasks that are ready to run, which may add to it.
-fn frames(outbox: mpsc::Receiver<Envelope>) -> impl Stream<Item = Frame> + Send + 'static {
-    stream::unfold(outbox, |mut outbox| async move {
-        let mut envelopes = vec![outbox.recv().await?];
-        let mut bytes = body_bytes(&envelopes[0]);
-        if bytes < FRAME_BYTES_TARGET && outbox.len() < FRAME_ENVELOPES_MAX {
-            crate::runtime::after_ready_tasks().await;
-        }
-        while bytes < FRAME_BYTES_TARGET && envelopes.len() < FRAME_ENVELOPES_MAX {
-            let Ok(next) = outbox.try_recv() else { break };
-            bytes += body_bytes(&next);
-            envelopes.push(next);
-        }
-        Some((Frame { envelopes }, outbox))
-    })
-}
-
-fn body_bytes(envelope: &Envelope) -> usize {
-    match &envelope.body {
-        Some(envelope::Body::Append(append)) => append.entries.iter().map(|entry| entry.body.len()).sum(),
-        Some(envelope::Body::Propose(propose)) => propose.command.len(),
-        Some(envelope::Body::Snapshot(snapshot)) => snapshot.data.len(),
-        Some(envelope::Body::FetchEntryReply(reply)) => reply.entry.as_ref().map_or(0, |entry| entry.body.len()),
-        _ => 0,
-    }
 }

@@ -8,19 +8,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use parking_lot::Mutex;
-use quorate_proto::internal::raft_service_client::RaftServiceClient;
-use quorate_proto::internal::{Envelope, Frame, envelope};
+use quorate_proto::internal::{Envelope, envelope};
 use thiserror::Error;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
-use tonic::Streaming;
 use tonic::transport::Channel;
 
 use super::peers::Peers;
-use super::{Class, FRAME_BYTES_MAX, HELLO_TIMEOUT, Identity, LINK_BYTES, OUTBOX_ENVELOPES, address, frames};
+use super::{Class, HELLO_TIMEOUT, Identity, LINK_BYTES, OUTBOX_ENVELOPES, address, streams};
 
 /// Range of the random reconnect delay, so that nodes don't reconnect in lockstep.
 const RECONNECT_MS: std::ops::Range<u64> = 100..200;
@@ -204,9 +201,10 @@ impl Link {
 
     async fn run_stream(&self, class: Class, peers: &Peers, channel: Channel) -> Result<(), StreamError> {
         let (outbox, waiting) = mpsc::channel(OUTBOX_ENVELOPES);
-        let opening = open(class, peers.hello(self.shared.node), &outbox, waiting, channel);
-        let mut incoming = tokio::time::timeout(HELLO_TIMEOUT, opening).await??;
-        let identity = tokio::time::timeout(HELLO_TIMEOUT, incoming.message()).await??;
+        // The outbox is still empty, so this can't fail.
+        let _ = outbox.try_send(peers.hello(self.shared.node));
+        let mut incoming = tokio::time::timeout(HELLO_TIMEOUT, streams::open(channel, class, waiting)).await??;
+        let identity = tokio::time::timeout(HELLO_TIMEOUT, incoming.next()).await??;
         let first = identity.and_then(|frame| frame.envelopes.into_iter().next()).and_then(|envelope| envelope.body);
         let peer = match first {
             Some(envelope::Body::Hello(hello)) => {
@@ -231,8 +229,7 @@ impl Link {
         if class == Class::Data {
             detector.linked(self.shared.node);
         }
-        while let Some(frame) = incoming.next().await {
-            let frame = frame?;
+        while let Some(frame) = incoming.next().await? {
             detector.heard(self.shared.node);
             for answer in frame.envelopes {
                 self.dispatch(answer);
@@ -275,27 +272,6 @@ impl Drop for UpGuard<'_> {
         self.link.shared.up.send_replace(None);
         drop(waiting);
     }
-}
-
-async fn open(
-    class: Class,
-    hello: Envelope,
-    outbox: &mpsc::Sender<Envelope>,
-    waiting: mpsc::Receiver<Envelope>,
-    channel: Channel,
-) -> Result<Streaming<Frame>, StreamError> {
-    // The outbox is still empty, so this can't fail.
-    let _ = outbox.try_send(hello);
-    let mut client = RaftServiceClient::new(channel)
-        .max_decoding_message_size(FRAME_BYTES_MAX)
-        .max_encoding_message_size(FRAME_BYTES_MAX);
-    let outgoing = frames(waiting);
-    let response = match class {
-        Class::Control => client.control(outgoing).await,
-        Class::Data => client.data(outgoing).await,
-        Class::Forward => client.forward(outgoing).await,
-    }?;
-    Ok(response.into_inner())
 }
 
 #[derive(Debug, Error)]

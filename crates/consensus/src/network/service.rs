@@ -1,7 +1,9 @@
 //! The server side of peer streams: checks the peer, routes each request to its group, and sends the response.
 
 use std::collections::BTreeMap;
-use std::pin::Pin;
+use std::convert::Infallible;
+use std::future::{Ready, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -10,16 +12,18 @@ use openraft::raft::{AppendEntriesRequest, AppendResult};
 use openraft_rt::{Mpsc as _, MpscSender as _};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{Appended, GroupId, PartitionCommand, ReplicaId};
-use quorate_proto::internal::raft_service_server::{RaftService, RaftServiceServer};
-use quorate_proto::internal::{self as wire, Envelope, Frame, envelope::Body};
+use quorate_proto::internal::{self as wire, Envelope, envelope::Body};
 use tokio::sync::mpsc;
 use tokio::task::unconstrained;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::Status;
+use tonic::body::Body as HttpBody;
+use tonic::server::NamedService;
 
 use super::requests::{answer, append_from_wire, append_reply, run_session};
+use super::streams::{self, Incoming};
 use super::{
-    FORWARD_TIME_MAX, FRAME_BYTES_MAX, HELLO_TIMEOUT, Identity, OTHER_REPLICA, OUTBOX_ENVELOPES, SESSION_WINDOW,
-    UNKNOWN_REQUEST, address, frames, refusal,
+    Class, FORWARD_TIME_MAX, HELLO_TIMEOUT, Identity, OTHER_REPLICA, OUTBOX_ENVELOPES, SESSION_WINDOW, UNKNOWN_REQUEST,
+    address, refusal,
 };
 use crate::admission::{Overload, Permit};
 use crate::codec;
@@ -33,46 +37,45 @@ use crate::{comparison, repair};
 /// No caller waits longer than this for a single response.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
 
-type Answers = Pin<Box<dyn Stream<Item = Result<Frame, Status>> + Send>>;
-
-/// The tonic service of a node's peer listener.
-pub(crate) struct Service {
+/// The service `RaftService` of a node's peer listener.
+#[derive(Clone)]
+pub struct RaftService {
     groups: RaftGroups,
 }
 
-impl Service {
-    pub(crate) fn server(groups: RaftGroups) -> RaftServiceServer<Self> {
-        RaftServiceServer::new(Self { groups })
-            .max_decoding_message_size(FRAME_BYTES_MAX)
-            .max_encoding_message_size(FRAME_BYTES_MAX)
+impl RaftService {
+    pub(crate) fn new(groups: RaftGroups) -> Self {
+        Self { groups }
     }
 
     /// Returns at once, so that the response headers are sent. A task serves the stream until it ends.
-    fn accept(&self, request: Request<Streaming<Frame>>) -> Response<Answers> {
+    fn accept(&self, request: http::Request<HttpBody>) -> http::Response<HttpBody> {
+        if Class::ALL.iter().all(|class| class.path() != request.uri().path()) {
+            return Status::unimplemented("").into_http();
+        }
         let (outbox, waiting) = mpsc::channel(OUTBOX_ENVELOPES);
         let certified = request.extensions().get::<CertifiedNode>().copied();
         let inbound = Inbound { groups: self.groups.clone(), outbox, sessions: BTreeMap::new(), certified };
-        tokio::spawn(inbound.run(request.into_inner()));
-        Response::new(frames(waiting).map(Ok).boxed())
+        tokio::spawn(inbound.run(Incoming::new(request.into_body())));
+        streams::response(waiting)
     }
 }
 
-#[tonic::async_trait]
-impl RaftService for Service {
-    type ControlStream = Answers;
-    type DataStream = Answers;
-    type ForwardStream = Answers;
+impl NamedService for RaftService {
+    const NAME: &'static str = quorate_proto::internal::raft_service_server::SERVICE_NAME;
+}
 
-    async fn control(&self, request: Request<Streaming<Frame>>) -> Result<Response<Answers>, Status> {
-        Ok(self.accept(request))
+impl tower::Service<http::Request<HttpBody>> for RaftService {
+    type Response = http::Response<HttpBody>;
+    type Error = Infallible;
+    type Future = Ready<Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
     }
 
-    async fn data(&self, request: Request<Streaming<Frame>>) -> Result<Response<Answers>, Status> {
-        Ok(self.accept(request))
-    }
-
-    async fn forward(&self, request: Request<Streaming<Frame>>) -> Result<Response<Answers>, Status> {
-        Ok(self.accept(request))
+    fn call(&mut self, request: http::Request<HttpBody>) -> Self::Future {
+        ready(Ok(self.accept(request)))
     }
 }
 
@@ -86,8 +89,8 @@ struct Inbound {
 }
 
 impl Inbound {
-    async fn run(mut self, mut incoming: Streaming<Frame>) {
-        let Ok(Ok(Some(first))) = tokio::time::timeout(HELLO_TIMEOUT, incoming.message()).await else { return };
+    async fn run(mut self, mut incoming: Incoming) {
+        let Ok(Ok(Some(first))) = tokio::time::timeout(HELLO_TIMEOUT, incoming.next()).await else { return };
         let mut envelopes = first.envelopes.into_iter();
         let Some(Body::Hello(hello)) = envelopes.next().and_then(|envelope| envelope.body) else { return };
         let identity = Identity::from(hello.clone());
@@ -105,7 +108,7 @@ impl Inbound {
         for envelope in envelopes {
             self.serve(envelope).await;
         }
-        while let Some(Ok(frame)) = incoming.next().await {
+        while let Ok(Some(frame)) = incoming.next().await {
             // Check again for each frame: the cluster map may since show that the peer's disk was replaced, and it must
             // not keep voting.
             if let Some(reason) = self.groups.peers().rejection_reason(&identity) {
