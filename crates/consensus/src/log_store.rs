@@ -14,6 +14,7 @@ use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use openraft_rt::{Watch as _, WatchSender as _};
+use quorate_model::PartitionCommand;
 use quorate_model::level::command_level;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_storage::{Completion, EntryId, EntryKind, LogEntry, RaftLog, StateStore, StorageError};
@@ -248,6 +249,9 @@ impl RaftLogStorage<Types> for LogStore {
     {
         let entries: Vec<LogEntry> = entries.into_iter().map(codec::entry_to_stored).collect();
         let commands = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
+        if commands.clone().any(|entry| PartitionCommand::is_append(&entry.body)) {
+            self.log.background_budget().record_publish();
+        }
         self.log.admit_level(commands.map(|entry| command_level(&entry.body)).max().unwrap_or_default());
         if is_planted(Bug::FollowersDoNotSync) && self.follows()? {
             self.log.append(entries, Completion::None);

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use quorate_model::{Replica, ReplicaId};
 use quorate_proto::internal::Comparison;
-use quorate_storage::{RaftLog, ScrubProgress, StorageError};
-use tokio::time::sleep;
+use quorate_storage::{Pacer, RaftLog, ScrubProgress, StorageError, Urgency};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::group::RaftGroup;
 use crate::groups::RaftGroups;
@@ -118,12 +118,13 @@ impl Scrubber {
     async fn scrub(&self, log: &RaftLog, bytes_per_second: u64) -> Result<u64, StorageError> {
         let progress = log.scrub_progress().await;
         let (mut scrub, mut steps) = (log.scrub(progress.next_index), 0);
+        let pacer = log.background_budget().pacer();
         while let Some(bytes) = scrub.step().await? {
             steps += 1;
             if steps % STEPS_PER_SAVE == 0 {
                 log.save_scrub_progress(ScrubProgress { next_index: scrub.next_index(), ..progress });
             }
-            sleep(Duration::from_micros(bytes.max(STEP_BYTES_MIN) * 1_000_000 / bytes_per_second)).await;
+            self.pause(&pacer, bytes, bytes_per_second).await;
         }
         let finished_ms = self.now_ms();
         log.save_scrub_progress(ScrubProgress { finished_ms, next_index: 0 });
@@ -136,11 +137,19 @@ impl Scrubber {
         let Some(own) = group.members().into_iter().find(can).filter(|first| first.id == group.replica()) else {
             return;
         };
-        let mut comparison = Comparison::default();
+        let (mut comparison, pacer) = (Comparison::default(), self.groups.storage().background_budget().pacer());
         while let Some(next) = self.groups.compare(group.id(), own, comparison).await.filter(|next| !next.is_finished) {
-            sleep(Duration::from_micros(next.step_bytes.max(STEP_BYTES_MIN) * 1_000_000 / bytes_per_second)).await;
+            self.pause(&pacer, next.step_bytes, bytes_per_second).await;
             comparison = next;
         }
+    }
+
+    /// Pauses after a step, as long as the rate or the node's budget requires. The budget's pauses shrink while a
+    /// replica is overdue, and end after half an interval.
+    async fn pause(&self, pacer: &Pacer, bytes: u64, bytes_per_second: u64) {
+        let end = Instant::now() + Duration::from_micros(bytes.max(STEP_BYTES_MIN) * 1_000_000 / bytes_per_second);
+        pacer.step(Urgency(2.0 * (self.age().div_duration_f64(self.interval) - 1.0))).await;
+        pacer.uncharged(sleep_until(end)).await;
     }
 
     fn now_ms(&self) -> u64 {

@@ -13,6 +13,7 @@
 //! - `raft_log`, `entry`, `tail_cache` — one replica's log, with its repair from peers and its scrub
 //! - `state_store`, `checkpoint` — one replica's checkpoint and offset index
 //! - `records` — reads message batches directly from the log
+//! - `budget` — paces the background work of the whole node
 //! - `damage` — tracks which replicas have corrupt rows
 //! - `encryption` — encrypts the rows of a node that has a key file, and rotates its keys
 //! - `history` — recognises a data directory that was restored from an older copy
@@ -22,6 +23,7 @@
 
 mod aborted;
 mod blocks;
+mod budget;
 mod checkpoint;
 mod damage;
 mod diverged;
@@ -47,6 +49,7 @@ mod streams;
 mod tail_cache;
 
 pub use blocks::{BlockIndex, SharedBlocks};
+pub use budget::{BackgroundBudget, Pacer, Urgency};
 pub use checkpoint::Checkpoint;
 pub use damage::{DamageCounts, Damaged};
 pub use diverged::DivergedCopy;

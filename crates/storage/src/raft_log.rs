@@ -127,6 +127,11 @@ impl RaftLog {
         self.storage.cork()
     }
 
+    /// See [`Storage::background_budget`].
+    pub fn background_budget(&self) -> &crate::BackgroundBudget {
+        self.storage.background_budget()
+    }
+
     /// See [`Storage::admit_level`].
     pub fn admit_level(&self, level: u32) {
         self.storage.admit_level(level);

@@ -14,6 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use quorate_model::ReplicaId;
 
 use self::damage::{intact, original};
+use crate::budget::BackgroundBudget;
 use crate::engine::{Direction, Durability, LogDevice, RowOp, RowReader, ScanLimit, Table, get_many};
 use crate::entry::{EntryId, LogEntry};
 use crate::error::{OpenError, StorageError};
@@ -79,7 +80,7 @@ impl SimDisk {
             disk.generation += 1;
             disk.generation
         };
-        let handle = SimHandle { sim: self.clone(), generation };
+        let handle = SimHandle { sim: self.clone(), generation, budget: BackgroundBudget::default() };
         Ok(Storage::on_this_runtime(handle.clone(), Arc::new(handle.clone()), Arc::new(handle)))
     }
 
@@ -207,6 +208,7 @@ fn bounds(table: Table, from: &[u8], to: &[u8]) -> Range<(Table, Bytes)> {
 struct SimHandle {
     sim: SimDisk,
     generation: u64,
+    budget: BackgroundBudget,
 }
 
 impl SimHandle {
@@ -323,6 +325,10 @@ fn take<'a>(
 impl EngineControl for SimHandle {
     fn properties(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
+    }
+
+    fn budget(&self) -> &BackgroundBudget {
+        &self.budget
     }
 
     fn synced_commit(&self) -> u64 {

@@ -10,6 +10,7 @@ use quorate_model::level::FIRST_LEVEL;
 use quorate_model::{GroupId, ReplicaId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
+use crate::budget::BackgroundBudget;
 use crate::damage::{DamageCounts, DamageTracker, DamageTrackingReader, Damaged};
 use crate::diverged::Copies;
 use crate::encryption::{DecryptingReader, Encryption};
@@ -51,6 +52,8 @@ const CONSUMER_READS_MAX: usize = 3;
 pub(crate) trait EngineControl: Send + Sync + 'static {
     /// Returns the engine's gauges by name.
     fn properties(&self) -> Vec<(&'static str, u64)>;
+
+    fn budget(&self) -> &BackgroundBudget;
 
     /// Returns the number of the last durable commit. It never decreases, also across restarts.
     fn synced_commit(&self) -> u64;
@@ -203,6 +206,7 @@ impl Storage {
     /// Sets whether the disk is nearly full. While it is, the space of removed entries is reclaimed even if that takes
     /// much copying.
     pub fn set_disk_is_low(&self, is_low: bool) {
+        self.control.budget().set_disk_is_low(is_low);
         self.control.set_disk_is_low(is_low);
     }
 

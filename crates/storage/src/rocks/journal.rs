@@ -24,7 +24,7 @@ mod rows;
 mod sync;
 mod writer;
 
-pub(super) use collect::{collect, is_stored, plan};
+pub(super) use collect::{Collector, Goal, collect, is_stored, plan};
 pub(super) use files::{JournalFiles, Resolver};
 pub(super) use prefetch::prefetch;
 pub(super) use recover::Recovery;

@@ -24,6 +24,7 @@ use super::reclaim::Reclaimer;
 use super::scrub_reader::ScrubReader;
 use super::settings::{RocksOptions, column_families, database_options};
 use super::{Families, quarantine, wal};
+use crate::budget::BackgroundBudget;
 use crate::engine::{ScanLimit, Table};
 use crate::error::{OpenError, StorageError};
 use crate::storage::EngineControl;
@@ -84,7 +85,7 @@ pub(crate) fn open(dir: &Path, options: &RocksOptions, keys_id: Option<u64>) -> 
 
     let reader = Arc::new(RocksReader::start(&db, &files, options.reader_threads).map_err(io)?);
     let scrub_reader = Arc::new(ScrubReader::start(&db, &files, direct_io).map_err(io)?);
-    let reclaimer = Arc::new(Reclaimer::start(&db, Arc::clone(&files), options).map_err(io)?);
+    let reclaimer = Arc::new(Reclaimer::start(&db, Arc::clone(&files), options, direct_io).map_err(io)?);
     if has_damage {
         // The journal's garbage collector lists the lost entries for repair.
         reclaimer.trims().start_pass();
@@ -331,7 +332,12 @@ impl EngineControl for RocksControl {
         let whole = |name| Some((name, db.property_int_value(name).ok().flatten()?));
         let sums = FAMILY_PROPERTIES.into_iter().map(|name| (name, family_sum(&db, &families, name)));
         let journal = ("journal.total-file-size", self.files.total_bytes());
-        sums.chain(DATABASE_PROPERTIES.into_iter().filter_map(whole)).chain([journal]).collect()
+        let paused = ("background.paused-seconds", self.budget().paused().as_secs());
+        sums.chain(DATABASE_PROPERTIES.into_iter().filter_map(whole)).chain([journal, paused]).collect()
+    }
+
+    fn budget(&self) -> &BackgroundBudget {
+        self.reclaimer.budget()
     }
 
     fn synced_commit(&self) -> u64 {

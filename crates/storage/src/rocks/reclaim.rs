@@ -1,4 +1,5 @@
 mod erase;
+mod pass;
 mod sweep;
 
 use std::collections::BTreeMap;
@@ -9,20 +10,21 @@ use std::{io, thread};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use quorate_model::ReplicaId;
-use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
+use rocksdb::DB;
 use tokio::sync::oneshot;
-use tracing::{debug, warn};
+use tracing::warn;
 
+use self::pass::Pass;
 use self::sweep::{Periodic, Schedule};
-use super::journal::{self, JournalFiles};
+use super::journal::JournalFiles;
 use super::settings::RocksOptions;
-use super::{Families, flush};
+use crate::budget::BackgroundBudget;
 use crate::engine::{RowOp, Table};
 use crate::error::StorageError;
 use crate::keys;
 
 /// A background thread that frees the disk space of deleted log entries. It collects journal files
-/// ([`journal::collect`]), then blob files. Blob files take two steps, each run only when needed:
+/// ([`super::journal::collect`]), then blob files. Blob files take two steps, each run only when needed:
 ///
 /// ```text
 ///   range deletion ──▶ memtable ─ 1. flush, compact keys ─▶ the blob files of its entries are garbage:
@@ -58,6 +60,8 @@ struct Shared {
     /// Maximum bytes that a sweep rewrites in the journal, and in each table.
     sweep_bytes: u64,
     schedule: Mutex<Schedule>,
+    budget: BackgroundBudget,
+    has_direct_io: bool,
 }
 
 /// The parameters of one reclamation pass.
@@ -65,7 +69,8 @@ struct Task {
     trimmed: Trimmed,
     force_compaction: bool,
     periodic: Option<Periodic>,
-    garbage_share_max: f64,
+    /// At least one whole replica was deleted.
+    follows_deletion: bool,
 }
 
 #[derive(Default)]
@@ -81,8 +86,8 @@ struct State {
     pause: Duration,
     /// Journal files sealed since garbage was last estimated.
     sealed_files: u32,
-    /// The target garbage share of a journal collection that was interrupted.
-    unfinished: Option<f64>,
+    /// The last journal collection, if it was interrupted.
+    unfinished: Option<pass::Unfinished>,
     periodic: Option<Periodic>,
     /// Waits for an erasure, for which the journal isn't sealed yet.
     asked_erasure: Option<Erased>,
@@ -93,23 +98,6 @@ struct State {
     disk_is_low: bool,
     closing: bool,
 }
-
-/// The share of garbage in blob files above which live payloads are moved. With a third, the files take at most 1.5
-/// times their live data, and moving writes at most two bytes for each byte freed.
-const GARBAGE_SHARE_MAX: f64 = 1.0 / 3.0;
-/// The garbage limit after a replica is deleted. Lower, because that is rare and the user may need the space.
-const GARBAGE_SHARE_AFTER_DELETION: f64 = 1.0 / 8.0;
-/// The journal's garbage limit while the disk is nearly full. Journal files mix all topics, so with the normal limit,
-/// trimming one topic might free nothing.
-const GARBAGE_SHARE_ON_LOW_DISK: f64 = 1.0 / 50.0;
-/// How often to check whether enough payloads have been moved.
-const POLL_EVERY: Duration = Duration::from_millis(50);
-/// If RocksDB runs no compaction for this long, it has nothing more to move.
-const IDLE_MAX: Duration = Duration::from_secs(1);
-
-/// The pause after choosing journal files, as a multiple of the time that took. Choosing reads one row per file; the
-/// pause limits its cost to 2 % of a core.
-const PAUSE_FACTOR: u32 = 50;
 
 /// Number of newly sealed journal files at which a pass starts without delay and interrupts the moving of entries.
 const SEALED_FILES_MAX: u32 = 8;
@@ -201,9 +189,8 @@ impl Shared {
         (state.since, state.is_urgent) = (None, false);
         let deleted = std::mem::take(&mut state.deleted);
         let is_first_pass = std::mem::take(&mut state.is_first_pass);
-        let garbage_share_max = if deleted { GARBAGE_SHARE_AFTER_DELETION } else { GARBAGE_SHARE_MAX };
         let (trimmed, periodic) = (state.trimmed.clone(), state.periodic.take());
-        Some(Task { trimmed, force_compaction: deleted || is_first_pass, periodic, garbage_share_max })
+        Some(Task { trimmed, force_compaction: deleted || is_first_pass, periodic, follows_deletion: deleted })
     }
 
     /// Schedules a failed pass again, after the usual delay.
@@ -212,7 +199,7 @@ impl Shared {
         state.since.get_or_insert_with(Instant::now);
         state.periodic = state.periodic.max(task.periodic);
         state.is_first_pass |= task.force_compaction;
-        state.deleted |= task.garbage_share_max == GARBAGE_SHARE_AFTER_DELETION;
+        state.deleted |= task.follows_deletion;
     }
 
     fn periodic_work(&self) -> Option<Periodic> {
@@ -248,7 +235,12 @@ impl Shared {
 }
 
 impl Reclaimer {
-    pub(super) fn start(db: &Arc<DB>, files: Arc<JournalFiles>, options: &RocksOptions) -> io::Result<Reclaimer> {
+    pub(super) fn start(
+        db: &Arc<DB>,
+        files: Arc<JournalFiles>,
+        options: &RocksOptions,
+        has_direct_io: bool,
+    ) -> io::Result<Reclaimer> {
         // Deletions from before the restart are unknown, so the first pass checks everything.
         let state = State { since: Some(Instant::now()), is_first_pass: true, ..State::default() };
         let shared = Arc::new(Shared {
@@ -258,6 +250,8 @@ impl Reclaimer {
             bytes_min: options.log_buffer_bytes() as u64,
             sweep_bytes: options.sweep_bytes(),
             schedule: Mutex::new(Schedule::new(options.sweep_interval, options.reclaim_delay, Instant::now())),
+            budget: BackgroundBudget::default(),
+            has_direct_io,
         });
         let (end, ended) = oneshot::channel();
         // A weak reference, so that this thread doesn't keep the database open after the storage is dropped.
@@ -266,7 +260,7 @@ impl Reclaimer {
             while let Some(task) = work.next()
                 && let Some(db) = db.upgrade()
             {
-                match reclaim(&db, &files, &task, &work) {
+                match Pass::begin(&db, &files, &task, &work).run() {
                     Ok(true) => work.lock().trimmed.retain(|replica, range| task.trimmed.get(replica) != Some(range)),
                     Ok(false) => {}
                     Err(StorageError::Closed) => break,
@@ -282,6 +276,10 @@ impl Reclaimer {
             let _ = end.send(());
         })?;
         Ok(Reclaimer { shared, ended: Mutex::new(Some(ended)) })
+    }
+
+    pub(super) fn budget(&self) -> &BackgroundBudget {
+        &self.shared.budget
     }
 
     pub(super) fn trims(&self) -> Trims {
@@ -315,131 +313,4 @@ impl Reclaimer {
             let _ = ended.await;
         }
     }
-}
-
-/// Collects journal files until the garbage is within its limit, or until too many new files have been sealed.
-fn collect_journal(
-    db: &DB,
-    files: &JournalFiles,
-    task: &Task,
-    shared: &Shared,
-    sweep_bytes: u64,
-) -> Result<(), StorageError> {
-    let (unfinished, disk_is_low) = {
-        let state = shared.lock();
-        (state.unfinished, state.disk_is_low)
-    };
-    let share = task.garbage_share_max.min(unfinished.unwrap_or(1.0));
-    let started = Instant::now();
-    let chosen = journal::plan(db, files, if disk_is_low { GARBAGE_SHARE_ON_LOW_DISK } else { share }, sweep_bytes);
-    let pause = started.elapsed() * PAUSE_FACTOR;
-    shared.lock().sealed_files = 0;
-    let should_stop = || shared.is_closing() || shared.is_journal_due();
-    let is_done = journal::collect(db, files, chosen?, should_stop, || shared.is_closing())?;
-    let mut state = shared.lock();
-    (state.unfinished, state.pause) = if is_done { (None, pause) } else { (Some(share), Duration::ZERO) };
-    Ok(())
-}
-
-/// Runs one pass. Returns false if too little was deleted to justify a compaction.
-fn reclaim(db: &DB, files: &JournalFiles, task: &Task, shared: &Shared) -> Result<bool, StorageError> {
-    if task.periodic == Some(Periodic::Erase) {
-        let erased = shared.lock().erasure.take();
-        if let Some(erased) = erased {
-            // The caller tries again after a failure, and may have stopped waiting.
-            let _ = erased.send(erase::run(db, files, task, shared));
-        }
-    }
-    let is_sweep = task.periodic == Some(Periodic::Sweep);
-    collect_journal(db, files, task, shared, if is_sweep { shared.sweep_bytes } else { 0 })?;
-    if task.periodic.is_some() {
-        flush(db)?;
-    }
-    if is_sweep {
-        // The stream index holds copies of messages.
-        sweep::rewrite(db, Table::State, shared.sweep_bytes)?;
-        if sweep::rewrite(db, Table::Log, shared.sweep_bytes)? {
-            return Ok(true);
-        }
-    }
-
-    let families = Families::of(db)?;
-    let log = families.get(Table::Log);
-    let property = |name: &str| db.property_int_value_cf(log, name).ok().flatten().unwrap_or(0);
-    let key_bytes = property("rocksdb.total-sst-files-size");
-    if !task.force_compaction {
-        let ranges: Vec<_> = task.trimmed.values().map(|range| rocksdb::Range::new(&range.start, &range.end)).collect();
-        let trimmed_key_bytes: u64 = db.get_approximate_sizes_cf(log, &ranges).into_iter().sum();
-        let blob_bytes = property("rocksdb.live-blob-file-size");
-        let share = trimmed_key_bytes as f64 / (key_bytes as f64).max(1.0);
-        // Small entries are stored with their keys, so deleted key bytes count as freed too.
-        let freed = blob_bytes as f64 * share + trimmed_key_bytes as f64;
-        // Skip a compaction that would rewrite more bytes than it frees.
-        if freed < shared.bytes_min.max(key_bytes.saturating_sub(trimmed_key_bytes)) as f64 {
-            return Ok(false);
-        }
-    }
-
-    let started = Instant::now();
-    let blob_bytes = property("rocksdb.total-blob-file-size");
-    flush(db)?;
-    let mut options = CompactOptions::default();
-    options.set_exclusive_manual_compaction(false);
-    options.set_bottommost_level_compaction(BottommostLevelCompaction::Skip);
-    db.compact_range_cf_opt(log, None::<&[u8]>, None::<&[u8]>, &options);
-
-    let garbage_share = || {
-        let garbage = property("rocksdb.live-blob-file-garbage-size") as f64;
-        garbage / (property("rocksdb.live-blob-file-size") as f64).max(1.0)
-    };
-    let garbage = garbage_share();
-    if garbage > task.garbage_share_max {
-        let enough = || {
-            // Moving may take minutes, in which the journal must not grow unchecked.
-            let has_failed = shared.is_journal_due() && collect_journal(db, files, task, shared, 0).is_err();
-            has_failed || shared.is_closing() || garbage_share() <= task.garbage_share_max
-        };
-        move_payloads(db, &families, task.garbage_share_max, enough)?;
-    }
-    debug!(
-        bytes = blob_bytes.saturating_sub(property("rocksdb.total-blob-file-size")),
-        garbage_before = garbage,
-        garbage_after = garbage_share(),
-        elapsed_ms = started.elapsed().as_millis(),
-        "took back the space of deleted entries"
-    );
-    Ok(true)
-}
-
-/// Enables RocksDB's blob garbage collection, oldest files first, until `enough` returns true or RocksDB is idle.
-fn move_payloads(
-    db: &DB,
-    families: &Families<'_>,
-    share_max: f64,
-    enough: impl Fn() -> bool,
-) -> Result<(), StorageError> {
-    let log = families.get(Table::Log);
-    let force = share_max.to_string();
-    // Enabled only temporarily: ordinary compactions would otherwise move every payload that they touch.
-    let on = [
-        ("blob_garbage_collection_age_cutoff", "1.0"),
-        ("blob_garbage_collection_force_threshold", &force),
-        ("enable_blob_garbage_collection", "true"),
-    ];
-    db.set_options_cf(log, &on)?;
-    let busy = || {
-        let jobs = ["rocksdb.num-running-compactions", "rocksdb.compaction-pending"];
-        jobs.into_iter().any(|name| db.property_int_value_cf(log, name).ok().flatten().unwrap_or(0) > 0)
-    };
-    // RocksDB schedules these compactions itself and has no call to wait for only them. It looks idle before the first
-    // and between two of them.
-    let mut busy_at = Instant::now();
-    while !enough() && busy_at.elapsed() < IDLE_MAX {
-        if busy() {
-            busy_at = Instant::now();
-        }
-        thread::sleep(POLL_EVERY);
-    }
-    db.set_options_cf(log, &[("enable_blob_garbage_collection", "false")])?;
-    Ok(())
 }

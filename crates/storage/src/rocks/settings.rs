@@ -98,6 +98,14 @@ const BUFFERED_RANGE_DELETIONS_MAX: u32 = 4096;
 /// are kept.
 const ENGINE_LOG_BYTES: usize = 8 << 20;
 
+/// The highest rate at which flushes and compactions write. RocksDB's limiter begins a burst of work at a twentieth of
+/// it, and doubles the rate every three seconds for as long as the work has to wait.
+const BACKGROUND_BYTES_PER_SECOND_MAX: i64 = 1 << 30;
+/// The limiter allows bytes for so many microseconds at once, which is how long a commit may wait behind them.
+const BACKGROUND_REFILL_MICROS: i64 = 2_000;
+/// A compaction gets one of so many turns although a flush waits.
+const BACKGROUND_FAIRNESS: i32 = 10;
+
 pub(super) fn database_options(settings: &RocksOptions, cache: &Cache, direct_io: bool) -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
@@ -120,6 +128,7 @@ pub(super) fn database_options(settings: &RocksOptions, cache: &Cache, direct_io
     // time of publishing, and evicts pages that readers need (docs/adr/0013-direct-io.md).
     options.set_use_direct_io_for_flush_and_compaction(direct_io);
     options.set_max_background_jobs(2);
+    options.set_auto_tuned_ratelimiter(BACKGROUND_BYTES_PER_SECOND_MAX, BACKGROUND_REFILL_MICROS, BACKGROUND_FAIRNESS);
     options.set_max_log_file_size(ENGINE_LOG_BYTES);
     options.set_keep_log_file_num(4);
     options.set_stats_dump_period_sec(0);

@@ -129,12 +129,11 @@ async fn space_is_reclaimed_when_only_some_logs_are_purged() {
 async fn deleting_replicas_reclaims_their_space_and_keeps_other_logs_intact() {
     for level in [WAL, JOURNAL] {
         let logs = Logs::written(64, level).await;
-        for log in logs.logs.iter().skip(1).step_by(4) {
+        for log in logs.logs.iter().skip(1).step_by(2) {
             logs.storage.destroy_replica(log.replica()).await.unwrap();
         }
-        logs.shrink_to(logs.written_bytes() * 3 / 4 * 4 / 5).await;
-        let left = (0..64).filter(|number| number % 4 != 1);
-        logs.close_after_reading(left).await;
+        logs.shrink_to(logs.written_bytes() / 2).await;
+        logs.close_after_reading((0..64).step_by(2)).await;
     }
 }
 

@@ -39,8 +39,9 @@ impl Cleaner {
             led.group.records().manifest().await.map_err(|error| ApiError::from_read(error.into(), &led.label()))?;
         }
         let (generation, start) = (rewrite.generation, led.look(PartitionMachine::log_start).max(rewrite.start));
-        let bytes_per_second = self.bytes_per_second;
-        let attempt = Attempt { led, rewrite, freed, compacts_before, bytes_per_second, term, start };
+        let (bytes_per_second, pacer) =
+            (self.bytes_per_second, led.cluster.router.groups().storage().background_budget().pacer());
+        let attempt = Attempt { led, rewrite, freed, compacts_before, bytes_per_second, pacer, term, start };
         let (offsets, share) = match attempt.rewrite.purpose.compacts {
             true => attempt.survivors().await.map(|it| (Some(it.offsets), Some(it.share)))?,
             false => {
@@ -215,12 +216,12 @@ impl Writer<'_> {
     }
 
     async fn flush(&mut self, end: Offset) -> Result<(), ApiError> {
-        let Attempt { led, rewrite, .. } = self.attempt;
+        let Attempt { led, rewrite, pacer, .. } = self.attempt;
         let block = std::mem::replace(&mut self.block, BlockBuilder::new(end)).finish(end);
         let bytes = block.bytes();
-        led.propose(CleanupStep::Copy { generation: rewrite.generation, block }).await?;
+        pacer.uncharged(led.propose(CleanupStep::Copy { generation: rewrite.generation, block })).await?;
         led.cluster.metrics.cleanup.copied_bytes.inc_by(bytes);
-        self.throttle.spend(bytes).await;
+        pacer.uncharged(self.throttle.spend(bytes)).await;
         Ok(())
     }
 }

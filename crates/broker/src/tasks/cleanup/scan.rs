@@ -9,6 +9,7 @@ use quorate_model::partition::block::CopiedBatch;
 use quorate_model::partition::rewrite::Rewrite;
 use quorate_model::partition::streams::StreamKey;
 use quorate_model::{Offset, RecordBatch};
+use quorate_storage::{Pacer, Urgency};
 
 use super::LedPartition;
 use crate::error::ApiError;
@@ -22,6 +23,8 @@ const READ_BYTES: u64 = 256 << 10;
 const READ_RATE_FACTOR: u64 = 4;
 /// Other tasks run after so many records.
 const RECORDS_PER_TURN: usize = 256;
+/// The least urgency of a rewrite that frees a queue. It then runs half of the time.
+const FREEING_URGENCY: f64 = 0.75;
 
 /// One attempt at the rewrite that is running.
 pub(super) struct Attempt<'a> {
@@ -32,6 +35,7 @@ pub(super) struct Attempt<'a> {
     /// A compaction keeps the records from this offset on, and they replace nothing.
     pub(super) compacts_before: Offset,
     pub(super) bytes_per_second: u64,
+    pub(super) pacer: Pacer,
     /// The leader's term when the attempt began.
     pub(super) term: u64,
     pub(super) start: Offset,
@@ -84,6 +88,15 @@ impl<'a> Attempt<'a> {
         Err(ApiError::no_leader(&self.led.label()))
     }
 
+    /// Pauses as the node's budget requires. The pauses shrink while the log grows, and end when it has doubled.
+    pub(super) async fn pace(&self) {
+        let distance = |from: Offset, to: Offset| to.checked_since(from).unwrap_or(0) as f64;
+        let end = self.led.group.progress().borrow().end;
+        let grown = distance(self.rewrite.end, end) / distance(self.start, self.rewrite.end);
+        // The publishers of a full queue wait for this rewrite, so its log can't grow.
+        self.pacer.step(Urgency(if self.freed.is_some() { grown.max(FREEING_URGENCY) } else { grown })).await;
+    }
+
     /// The share of the old log before an offset.
     pub(super) fn share_before(&self, offset: Offset) -> f64 {
         let distance = |to: Offset| to.checked_since(self.start).unwrap_or(0) as f64;
@@ -102,6 +115,7 @@ impl Scan<'_> {
             self.unyielded += 16 + copy.batch.header().count as usize;
             if self.unyielded >= RECORDS_PER_TURN {
                 self.unyielded = 0;
+                self.attempt.pace().await;
                 tokio::task::yield_now().await;
             }
             pace_decompression(copy.batch.header()).await;
@@ -148,7 +162,8 @@ impl Scan<'_> {
         }
         parts.retain(|part| part.offset() < rewrite.end);
         let bytes = |part: &Old| if let Old::Batch(copy, _) = part { copy.batch.len_bytes() as u64 } else { 0 };
-        self.throttle.spend(parts.iter().map(bytes).sum()).await;
+        self.attempt.pacer.uncharged(self.throttle.spend(parts.iter().map(bytes).sum())).await;
+        self.attempt.pace().await;
         self.ready = parts.into();
         Ok(())
     }

@@ -7,7 +7,7 @@ use quorate_model::partition::tier::TierStep;
 use quorate_model::partition::tier::manifest::{Manifest, Object, ObjectName};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{BatchError, Offset, PartitionMachine, RecordBatch};
-use quorate_storage::StoredBatch;
+use quorate_storage::{StoredBatch, Urgency};
 
 use super::{TierPass, Unfinished, deleted};
 use crate::error::ApiError;
@@ -64,6 +64,7 @@ impl TierPass<'_> {
             return Ok(offsets.end);
         }
         self.check_shared().await?;
+        let pacer = self.led.cluster.router.groups().storage().background_budget().pacer();
         'reading: while writer.bytes() < bytes_max {
             next = group.first_kept(next.max(self.log_start())).min(offsets.end);
             if next == offsets.end {
@@ -73,7 +74,8 @@ impl TierPass<'_> {
             let read =
                 group.read(next, READ_BYTES).await.map_err(|error| ApiError::from_read(error, &self.led.label()))?;
             let end = read.last().ok_or_else(|| self.interrupted())?.end_offset().min(offsets.end);
-            self.node.throttle.lock().await.spend(read.iter().map(|it| it.batch.len() as u64).sum()).await;
+            let bytes = read.iter().map(|it| it.batch.len() as u64).sum();
+            pacer.uncharged(async { self.node.throttle.lock().await.spend(bytes).await }).await;
             for stored in read {
                 for part in self.readable_parts(stored, next..end)? {
                     // A new replica couldn't rebuild the index rows of a message with a priority or a delay.
@@ -88,6 +90,10 @@ impl TierPass<'_> {
                 }
             }
             next = end;
+            // The pauses shrink with the share of the log that waits for the tier.
+            let waiting = offsets.end.checked_since(next).unwrap_or(0) as f64;
+            let local = group.progress().borrow().end.checked_since(next).unwrap_or(0) as f64;
+            pacer.step(Urgency(waiting / local)).await;
             tokio::task::yield_now().await;
         }
         let (object, absent) = writer.upload(next).await?;

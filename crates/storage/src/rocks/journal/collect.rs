@@ -27,44 +27,67 @@ pub(in crate::rocks) struct Usage {
     live: u64,
 }
 
-/// Chooses the files to delete so that at most `garbage_share_max` of the journal is garbage. Chooses further files
-/// as long as their live entries total at most `sweep_bytes`.
-pub(in crate::rocks) fn plan(
-    db: &DB,
-    files: &JournalFiles,
-    garbage_share_max: f64,
-    sweep_bytes: u64,
-) -> Result<Vec<Usage>, StorageError> {
-    Ok(choose(estimate_usage(db)?, garbage_share_max, files.file_bytes, sweep_bytes))
+/// Which files a [`plan`] chooses.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(in crate::rocks) struct Goal {
+    /// The share of the journal that may stay garbage.
+    pub(in crate::rocks) garbage_share_max: f64,
+    /// Whether every file is chosen that has more than that share of garbage itself.
+    pub(in crate::rocks) is_for_each_file: bool,
+    /// All files are chosen if their live entries total at most this.
+    pub(in crate::rocks) sweep_bytes: u64,
+}
+
+/// The files to delete, emptiest first.
+pub(in crate::rocks) struct Plan {
+    pub(in crate::rocks) files: Vec<Usage>,
+    /// The bytes that deleting them frees.
+    pub(in crate::rocks) garbage: u64,
+}
+
+/// What a collection needs from the thread that runs it.
+pub(in crate::rocks) trait Collector {
+    /// Called after every small step, and may pause. Fails with [`StorageError::Closed`] when the storage closes.
+    fn step(&self) -> Result<(), StorageError>;
+
+    /// Whether space must be freed before more is used.
+    fn disk_is_low(&self) -> bool;
+
+    /// Whether the file system has direct I/O.
+    fn has_direct_io(&self) -> bool;
+}
+
+pub(in crate::rocks) fn plan(db: &DB, files: &JournalFiles, goal: Goal) -> Result<Plan, StorageError> {
+    let files = choose(estimate_usage(db)?, goal, files.file_bytes);
+    Ok(Plan { garbage: files.iter().map(|usage| usage.bytes - usage.live).sum(), files })
 }
 
 /// Empties and deletes the files of a [`plan`]. Stops moving entries and returns false once `should_stop` returns true.
-/// Fails with [`StorageError::Closed`] once `is_closing` does.
 pub(in crate::rocks) fn collect(
     db: &DB,
     files: &JournalFiles,
     chosen: Vec<Usage>,
     should_stop: impl Fn() -> bool,
-    is_closing: impl Fn() -> bool,
+    collector: &impl Collector,
 ) -> Result<bool, StorageError> {
     let (mut emptied, mut moved) = (Vec::new(), 0);
     for usage in chosen {
         if usage.live > 0 && should_stop() {
-            return delete(db, files, &emptied).map(|()| false);
+            return delete(db, files, &emptied, collector).map(|()| false);
         }
-        // Free space before using more: the disk may be nearly full.
-        if usage.live > 0 && (moved == 0 || moved + usage.live > files.file_bytes) {
-            delete(db, files, &std::mem::take(&mut emptied))?;
+        // Each deletion needs a flush, so several files share one, unless their space is needed first.
+        if usage.live > 0 && ((moved == 0 && collector.disk_is_low()) || moved + usage.live > files.file_bytes) {
+            delete(db, files, &std::mem::take(&mut emptied), collector)?;
             moved = 0;
         }
         moved += usage.live;
-        match evacuate(db, files, usage.file, &is_closing) {
+        match evacuate(db, files, usage.file, collector) {
             Ok(()) => emptied.push(usage),
             Err(error @ (StorageError::Closed | StorageError::DiskFull { .. })) => return Err(error),
             Err(error) => warn!(%error, "a journal file is kept because one of its entries can't be moved"),
         }
     }
-    delete(db, files, &emptied).map(|()| true)
+    delete(db, files, &emptied, collector).map(|()| true)
 }
 
 /// Whether a file of a [`plan`] still exists.
@@ -98,33 +121,33 @@ fn entries(db: &DB, replica: ReplicaId, indices: Range<u64>) -> Result<DBIterato
 }
 
 /// Chooses the files to delete, emptiest first. Up to `slack` bytes of garbage aren't worth moving entries.
-fn choose(mut files: Vec<Usage>, garbage_share_max: f64, slack: u64, sweep_bytes: u64) -> Vec<Usage> {
+fn choose(mut files: Vec<Usage>, goal: Goal, slack: u64) -> Vec<Usage> {
     let live_share = |usage: &Usage| usage.live as f64 / usage.bytes as f64;
     files.sort_by(|a, b| live_share(a).total_cmp(&live_share(b)));
     let mut total: u64 = files.iter().map(|usage| usage.bytes).sum();
     let mut garbage: u64 = files.iter().map(|usage| usage.bytes - usage.live).sum();
-    let mut moved = 0;
+    // A sweep of only some files would rewrite live entries, and still leave removed ones behind.
+    let sweeps_all = total - garbage <= goal.sweep_bytes;
     let chosen = files.into_iter().take_while(|usage| {
-        let is_too_much = garbage > slack && garbage as f64 > total as f64 * garbage_share_max;
+        let is_too_much = garbage > slack && garbage as f64 > total as f64 * goal.garbage_share_max;
+        let is_worth_it = goal.is_for_each_file && 1.0 - live_share(usage) > goal.garbage_share_max;
         total -= usage.bytes;
         garbage -= usage.bytes - usage.live;
-        moved += usage.live;
-        moved <= sweep_bytes || is_too_much
+        usage.live == 0 || sweeps_all || is_too_much || is_worth_it
     });
     chosen.collect()
 }
 
 /// Replaces every pointer into a file with the entry itself. Lists unreadable entries for repair, and then fails.
-fn evacuate(db: &DB, files: &JournalFiles, file: u64, is_closing: impl Fn() -> bool) -> Result<(), StorageError> {
+fn evacuate(db: &DB, files: &JournalFiles, file: u64, collector: &impl Collector) -> Result<(), StorageError> {
     let log = Families::of(db)?.get(Table::Log);
-    let mut resolver = files.resolver();
+    // Through the page cache, the kernel would also read the garbage between the entries.
+    let mut resolver = files.resolver().with_direct_io(collector.has_direct_io());
     let Some((_, summary)) = Summary::load(db, file..file + 1)?.next().transpose()? else { return Ok(()) };
     let (mut unreadable, mut failure) = (Summary { bytes: summary.bytes, ..Summary::default() }, None);
     for (&replica, extent) in &summary.extents {
         for row in entries(db, replica, extent.first..extent.last + 1)? {
-            if is_closing() {
-                return Err(StorageError::Closed);
-            }
+            collector.step()?;
             let (key, row) = row?;
             if Pointer::from_row(&row).is_none_or(|pointer| pointer.file != file) {
                 continue;
@@ -154,7 +177,7 @@ fn evacuate(db: &DB, files: &JournalFiles, file: u64, is_closing: impl Fn() -> b
     Err(failure)
 }
 
-fn delete(db: &DB, files: &JournalFiles, emptied: &[Usage]) -> Result<(), StorageError> {
+fn delete(db: &DB, files: &JournalFiles, emptied: &[Usage], collector: &impl Collector) -> Result<(), StorageError> {
     if emptied.is_empty() {
         return Ok(());
     }
@@ -169,6 +192,8 @@ fn delete(db: &DB, files: &JournalFiles, emptied: &[Usage]) -> Result<(), Storag
             warn!(%error, "an unused journal file is kept until the next start");
         }
         files.total_bytes.fetch_sub(usage.bytes, Ordering::Relaxed);
+        // The rest is deleted also while the storage closes.
+        _ = collector.step();
     }
     Ok(())
 }
@@ -177,21 +202,31 @@ fn delete(db: &DB, files: &JournalFiles, emptied: &[Usage]) -> Result<(), Storag
 mod tests {
     use super::*;
 
-    fn chosen(live: &[u64]) -> Vec<u64> {
-        swept(live, 0)
-    }
+    const USUAL: Goal = Goal { garbage_share_max: 1.0 / 3.0, is_for_each_file: false, sweep_bytes: 0 };
 
-    fn swept(live: &[u64], sweep_bytes: u64) -> Vec<u64> {
+    fn chosen(live: &[u64], goal: Goal) -> Vec<u64> {
         let files = (0..).zip(live).map(|(file, &live)| Usage { file, bytes: 100, live }).collect();
-        choose(files, 1.0 / 3.0, 100, sweep_bytes).iter().map(|usage| usage.file).collect()
+        choose(files, goal, 100).iter().map(|usage| usage.file).collect()
     }
 
     #[test]
     fn journal_gc_deletes_empty_files_and_rewrites_others_only_above_the_garbage_limit() {
-        assert_eq!(chosen(&[100, 0, 100, 100, 100]), [1]);
-        assert_eq!(chosen(&[0, 10, 100]), [0], "within the slack");
-        assert_eq!(chosen(&[70; 10]), [0; 0], "within the share");
-        assert_eq!(chosen(&[20, 10, 30, 60, 100, 100]), [1, 0]);
-        assert_eq!(swept(&[90, 80, 70, 100], 160), [2, 1], "within the limit of a sweep");
+        assert_eq!(chosen(&[100, 0, 100, 100, 100], USUAL), [1]);
+        assert_eq!(chosen(&[0, 10, 100], USUAL), [0], "within the slack");
+        assert_eq!(chosen(&[70; 10], USUAL), [0; 0], "within the share");
+        assert_eq!(chosen(&[20, 10, 30, 60, 100, 100], USUAL), [1, 0]);
+    }
+
+    #[test]
+    fn a_deletion_rewrites_at_most_two_bytes_for_each_byte_that_it_frees() {
+        let after_deletion = Goal { is_for_each_file: true, ..USUAL };
+        assert_eq!(chosen(&[80; 10], after_deletion), [0; 0]);
+        assert_eq!(chosen(&[100, 100, 70, 60, 100, 10, 100], after_deletion), [5, 3]);
+    }
+
+    #[test]
+    fn a_sweep_rewrites_all_files_of_a_small_journal_and_none_of_a_large_one() {
+        assert_eq!(chosen(&[90, 80, 70, 100], Goal { sweep_bytes: 340, ..USUAL }), [2, 1, 0, 3]);
+        assert_eq!(chosen(&[90, 80, 70, 100], Goal { sweep_bytes: 339, ..USUAL }), [0; 0]);
     }
 }

@@ -1,71 +1,66 @@
 //! Erasure: a sweep without a limit on size, which checks that no older file is left (ADR 0091).
 
 use std::collections::BTreeSet;
-use std::time::Instant;
 
 use quorate_model::sabotage::{Bug, is_planted};
 use rocksdb::DB;
 
-use super::{POLL_EVERY, Shared, Task, collect_journal, sweep};
+use super::pass::{POLL_EVERY, Pass};
+use super::sweep;
 use crate::engine::Table;
 use crate::error::StorageError;
-use crate::rocks::journal::{self, JournalFiles};
+use crate::rocks::journal::{self, Collector as _, Goal};
 use crate::rocks::{Families, flush};
 
 /// How often to look for running compactions, and for files that readers still have open.
 const CHECKS_MAX: u32 = 200;
 
 /// Replaces the files that may hold deleted rows. The open journal file has just been sealed.
-pub(super) fn run(db: &DB, files: &JournalFiles, task: &Task, shared: &Shared) -> Result<(), StorageError> {
+pub(super) fn run(pass: &Pass<'_>) -> Result<(), StorageError> {
+    let db = pass.db;
     // Any compaction must move the blobs. Otherwise its new table keeps an older blob file in use.
     let families = Families::of(db)?;
     let set_moves_blobs = |moves| tables().try_for_each(|it| sweep::set_moves_blobs(db, families.get(it), moves));
-    let replaced = set_moves_blobs(true).and_then(|()| replace_files(db, files, task, shared));
+    let replaced = set_moves_blobs(true).and_then(|()| replace_files(pass));
     set_moves_blobs(false)?;
     replaced
 }
 
-fn replace_files(db: &DB, files: &JournalFiles, task: &Task, shared: &Shared) -> Result<(), StorageError> {
+fn replace_files(pass: &Pass<'_>) -> Result<(), StorageError> {
+    let Pass { db, files, .. } = *pass;
     // A compaction that is running moves no blobs. If it outlasts this wait, the erasure may need another attempt.
     for _ in 0..CHECKS_MAX {
         if db.property_int_value("rocksdb.num-running-compactions")?.unwrap_or_default() == 0 {
             break;
         }
-        shared.rest(POLL_EVERY)?;
+        pass.rest(POLL_EVERY)?;
     }
-    let journal_files = journal::plan(db, files, 0.0, u64::MAX)?;
+    let journal_files =
+        journal::plan(db, files, Goal { garbage_share_max: 0.0, is_for_each_file: true, sweep_bytes: u64::MAX })?.files;
     flush(db)?;
-    // The journal must not grow unchecked in the hours that this may take.
-    let between_slices = |began: Instant| {
-        if shared.is_journal_due() {
-            collect_journal(db, files, task, shared, 0)?;
-        }
-        shared.rest(began.elapsed())
-    };
     let mut old = files_with_messages(db)?;
     // Tables come first. The entries that then move from the journal into blob files needn't move again.
-    rewrite_tables(db, &old, between_slices)?;
+    rewrite_tables(pass, &old)?;
     for usage in journal_files.iter().filter(|_| !is_planted(Bug::ErasureSkipsJournal)) {
-        let began = Instant::now();
         if journal::is_stored(files, usage)? {
-            journal::collect(db, files, vec![*usage], || false, || shared.is_closing())?;
+            journal::collect(db, files, vec![*usage], || false, pass)?;
         }
         if journal::is_stored(files, usage)? {
             let detail =
                 "a journal file has an entry that can't be read, and is kept until that is repaired".to_owned();
             return Err(StorageError::Io { detail });
         }
-        between_slices(began)?;
+        between_slices(pass)?;
     }
     // A file that was still being written at the beginning has a table only now.
-    rewrite_tables(db, &old, between_slices)?;
+    rewrite_tables(pass, &old)?;
     for _ in 0..CHECKS_MAX {
         let present = files_with_messages(db)?;
         old.retain(|name| present.contains(name));
         if old.is_empty() {
             return Ok(());
         }
-        shared.rest(POLL_EVERY)?;
+        pass.rest(POLL_EVERY)?;
     }
     Err(StorageError::Io { detail: format!("the database still uses the older files {old:?}") })
 }
@@ -96,21 +91,21 @@ fn files_with_messages(db: &DB) -> Result<BTreeSet<String>, StorageError> {
     Ok(names)
 }
 
-fn rewrite_tables(
-    db: &DB,
-    old: &BTreeSet<String>,
-    between_slices: impl Fn(Instant) -> Result<(), StorageError> + Copy,
-) -> Result<(), StorageError> {
-    tables().try_for_each(|table| rewrite_table(db, table, old, between_slices))
+fn between_slices(pass: &Pass<'_>) -> Result<(), StorageError> {
+    // The journal must not grow unchecked in the hours that an erasure may take.
+    if pass.shared.is_journal_due() {
+        pass.collect_journal(0)?;
+    }
+    pass.step()
+}
+
+fn rewrite_tables(pass: &Pass<'_>, old: &BTreeSet<String>) -> Result<(), StorageError> {
+    tables().try_for_each(|table| rewrite_table(pass, table, old))
 }
 
 /// Compacts the keys of one `old` file of a table after the other.
-fn rewrite_table(
-    db: &DB,
-    table: Table,
-    old: &BTreeSet<String>,
-    between_slices: impl Fn(Instant) -> Result<(), StorageError>,
-) -> Result<(), StorageError> {
+fn rewrite_table(pass: &Pass<'_>, table: Table, old: &BTreeSet<String>) -> Result<(), StorageError> {
+    let db = pass.db;
     let (family, mut tried) = (Families::of(db)?.get(table), BTreeSet::new());
     loop {
         let mut live = db.live_files()?;
@@ -119,10 +114,10 @@ fn rewrite_table(
         let Some(file) = live.into_iter().filter(|it| !tried.contains(&it.name)).min_by_key(|it| it.level) else {
             return Ok(());
         };
-        let (began, keys) = (Instant::now(), (file.start_key.as_deref(), file.end_key.as_deref()));
-        sweep::read_all(db, family, keys)?;
+        let keys = (file.start_key.as_deref(), file.end_key.as_deref());
+        sweep::read_all(db, family, keys, || pass.step())?;
         sweep::compact(db, family, keys);
         tried.insert(file.name);
-        between_slices(began)?;
+        between_slices(pass)?;
     }
 }

@@ -1,7 +1,7 @@
 //! Sweeps: reclamation by time rather than by the amount of garbage (ADR 0042).
 //!
 //! A quiet node never fills a journal file or a write buffer, so removed messages would stay in its files indefinitely.
-//! A sweep seals the open journal file, and rewrites a limited number of bytes however little garbage they hold.
+//! A sweep seals the open journal file, and rewrites a small node however little garbage its files hold.
 
 use std::time::{Duration, Instant};
 
@@ -69,15 +69,24 @@ impl Schedule {
 
 /// Rewrites all files of a flushed table without its deleted rows. Returns false if it is larger than `bytes_max`,
 /// or damaged.
-pub(super) fn rewrite(db: &DB, table: Table, bytes_max: u64) -> Result<bool, StorageError> {
+pub(super) fn rewrite(
+    db: &DB,
+    table: Table,
+    bytes_max: u64,
+    step: impl Fn() -> Result<(), StorageError>,
+) -> Result<bool, StorageError> {
     let family = Families::of(db)?.get(table);
     let property = |name: &str| db.property_int_value_cf(family, name).map(Option::unwrap_or_default);
     if property("rocksdb.live-sst-files-size")? + property("rocksdb.live-blob-file-size")? > bytes_max {
         return Ok(false);
     }
-    if let Err(error) = read_all(db, family, (None, None)) {
-        warn!(table = table.name(), %error, "a table keeps its deleted rows because it can't be read");
-        return Ok(false);
+    match read_all(db, family, (None, None), step) {
+        Ok(()) => {}
+        Err(StorageError::Closed) => return Err(StorageError::Closed),
+        Err(error) => {
+            warn!(table = table.name(), %error, "a table keeps its deleted rows because it can't be read");
+            return Ok(false);
+        }
     }
     set_moves_blobs(db, family, true)?;
     compact(db, family, (None, None));
@@ -90,12 +99,18 @@ pub(super) type Keys<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
 
 /// Reads the rows before they are compacted. Damage that a compaction meets stops the database. Left alone, it may be
 /// repaired from other replicas.
-pub(super) fn read_all(db: &DB, family: &ColumnFamily, (first, last): Keys<'_>) -> Result<(), StorageError> {
+pub(super) fn read_all(
+    db: &DB,
+    family: &ColumnFamily,
+    (first, last): Keys<'_>,
+    step: impl Fn() -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     let mut cursor = db.raw_iterator_cf_opt(family, options);
     cursor.seek(first.unwrap_or_default());
     while cursor.key().is_some_and(|key| last.is_none_or(|last| key <= last)) {
+        step()?;
         cursor.next();
     }
     Ok(cursor.status()?)
@@ -137,19 +152,19 @@ mod tests {
         let log = Families::of(&db).unwrap().get(Table::Log);
         db.put_cf(log, [1; 16], [7; 2_000]).unwrap();
         flush(&db).unwrap();
-        assert_eq!(rewrite(&db, Table::Log, 2_000), Ok(false));
+        assert_eq!(rewrite(&db, Table::Log, 2_000, || Ok(())), Ok(false));
 
         let mut files = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path());
         let blob = files.find(|path| path.extension().is_some_and(|it| it == "blob")).unwrap();
         let mut bytes = std::fs::read(&blob).unwrap();
         bytes[1_000] ^= 1;
         std::fs::write(blob, bytes).unwrap();
-        assert_eq!(rewrite(&db, Table::Log, 1 << 20), Ok(false));
+        assert_eq!(rewrite(&db, Table::Log, 1 << 20, || Ok(())), Ok(false));
 
         // A repair replaces the row.
         db.put_cf(log, [1; 16], [7; 2_000]).unwrap();
         flush(&db).unwrap();
-        assert_eq!(rewrite(&db, Table::Log, 1 << 20), Ok(true));
+        assert_eq!(rewrite(&db, Table::Log, 1 << 20, || Ok(())), Ok(true));
         db.put_cf(log, [2; 16], []).unwrap();
     }
 
