@@ -79,6 +79,20 @@ def test_a_user_has_the_grants_of_its_key_until_that_is_revoked(cluster, mechani
     refusal(consumer, errors)
 
 
+def test_a_password_that_is_set_while_a_node_is_dead_works_at_that_node(cluster):
+    cluster.run("dev", "kill", "1")
+    try:
+        set_password(cluster, "late", PASSWORD)
+        kafka = log_in(cluster, "SCRAM-SHA-256", "late", PASSWORD)
+        kafka.create("late-orders")
+        kafka.produce("late-orders", [{"value": "tea"}])
+    finally:
+        cluster.run("dev", "restart", "1")
+    cluster.run("cluster", "health", "--wait")
+    restarted = Kafka(cluster.servers, {**kafka.settings, "bootstrap.servers": cluster.servers[0]})
+    assert values(restarted.read("late-orders")) == ["tea"]
+
+
 def test_a_new_password_ends_the_connections_of_the_old_one(cluster):
     errors = []
     set_password(cluster, "rotated", PASSWORD)

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::{Archive, Cause, Client};
@@ -24,9 +23,6 @@ use quorate_proto::v1::{
 
 use crate::access::AccessSummary;
 use crate::{Error, Result, blocks, each, placeholders};
-
-/// The time from which the leader epochs of copies count, in ms since 1970: the start of 2026.
-const EPOCH_ORIGIN_MS: u64 = 1_767_225_600_000;
 
 #[derive(Clone)]
 pub(crate) struct Cluster {
@@ -286,14 +282,12 @@ impl Cluster {
         self.import(group, ImportPartitionRequest { positions, ..Default::default() }).await
     }
 
-    /// Puts the leader epochs of a copy above those that Kafka's clients have seen under its topic id. Elections add
-    /// less than one a second, so the base is the time in seconds.
+    /// Puts the leader epochs of a copy above those that Kafka's clients have seen under its topic id.
     pub(crate) async fn raise_leader_epochs(&self, map: &ClusterMap, topic: TopicId, now_ms: u64) -> Result<()> {
         if map.writable_level() < GAPS_LEVEL {
             return Ok(());
         }
-        let seconds = Duration::from_millis(now_ms.saturating_sub(EPOCH_ORIGIN_MS)).as_secs();
-        let base = u32::try_from(seconds).unwrap_or(u32::MAX).min(i32::MAX.unsigned_abs() / 4 * 3);
+        let base = quorate_model::meta::leader_epochs::base_at(now_ms);
         self.change(ImportCommand::Change(topic, ImportChange::LeaderEpochBase(base))).await
     }
 

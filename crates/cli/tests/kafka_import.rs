@@ -88,3 +88,14 @@ fn a_setting_without_effect_is_shown_and_diagnosed() {
     cluster.line("topic update t --kafka-setting record.limits=kafka").ok();
     assert_eq!(shown(), [false; 2]);
 }
+
+#[test]
+fn an_import_beside_a_killed_node_creates_every_topic() {
+    let cluster = Cluster::start(3);
+    cluster.line("dev kill 1").ok();
+    kafka(&cluster, "import", DESCRIBED).ok();
+    kafka(&cluster, "import --finish", DESCRIBED).ok();
+    cluster.line("dev restart 1").ok();
+    cluster.line("dev kill 2").ok();
+    kafka(&cluster, "compare", DESCRIBED).ok();
+}

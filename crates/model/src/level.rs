@@ -151,6 +151,9 @@ pub const SHARE_GROUPS_LEVEL: u32 = 5;
 /// From this feature level on, an operator can name the nodes of new partitions.
 pub const ASSIGNMENTS_LEVEL: u32 = 5;
 
+/// The level from which a new topic's leader epochs are above those of earlier topics. All nodes must report the same.
+pub const EPOCH_BASES_LEVEL: u32 = 5;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {

@@ -13,6 +13,9 @@ const NAMES: [&str; 9] = [
     "last_returned_ms",
 ];
 
+/// The prefix of the headers that Kafka gives the dead letters of a share group.
+pub const SHARE_GROUP_PREFIX: &str = "__dlq.errors.";
+
 /// Whether an attribute is one of them. A new dead letter replaces these, and a redrive removes them. All other
 /// attributes stay, including those that name a blob.
 pub fn is_provenance(name: &str) -> bool {

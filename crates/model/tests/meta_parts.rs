@@ -240,6 +240,7 @@ fn the_formats_of_share_groups_and_assignments_have_level_5_and_never_change() {
         share("g", ShareChange::Keep(true)),
         TopicCommand::Update(grown).with_assignment(TopicOptions::default(), vec![vec![NodeId::new(2)]]),
         MetaCommand::Import(Box::new(ImportCommand::Change(JOBS, imported))),
+        MetaCommand::Import(Box::new(ImportCommand::Change(JOBS, ImportChange::ShareSettings("h".into(), [].into())))),
     ];
     let mut lines = Vec::from_iter(commands.iter().map(MetaCommand::encode));
     for (command, encoded) in commands.into_iter().zip(&lines) {

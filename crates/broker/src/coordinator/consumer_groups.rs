@@ -55,7 +55,7 @@ pub(crate) async fn query(
 
 async fn answer(led: &Led, query: &Query) -> Result<QueryGroupsResponse, ApiError> {
     let (names, with_details) = match query {
-        Query::NamesAfter(name) => return led.read(|it| names_after(it.groups(), name)).await,
+        Query::NamesAfter(name) => return led.read(|it| names_after(it, name)).await,
         Query::Export(request) => return led.read(|it| export(it.groups(), request)).await,
         Query::Summaries(wanted) => (wanted.names.as_slice(), false),
         Query::Details(name) => (std::slice::from_ref(name), true),
@@ -133,10 +133,11 @@ pub(crate) async fn behind(cluster: &Cluster, coordinated: Vec<Arc<Led>>) -> (Ve
     (groups.collect(), omitted)
 }
 
-fn names_after(groups: &Groups, name: &str) -> QueryGroupsResponse {
-    let mut rest = groups.after(name).map(|(name, _)| name.to_owned());
-    let names = rest.by_ref().take(PAGE_SIZE_MAX).collect();
-    QueryGroupsResponse { names, more: rest.next().is_some(), ..QueryGroupsResponse::default() }
+fn names_after(state: &quorate_model::coordinator::Coordinator, name: &str) -> QueryGroupsResponse {
+    let mut rest = state.groups().after(name).map(|(name, group)| (name.to_owned(), group.row_bytes(name) as u64));
+    let (names, group_bytes) = rest.by_ref().take(PAGE_SIZE_MAX).unzip();
+    let (more, state_bytes) = (rest.next().is_some(), state.bytes() as u64);
+    QueryGroupsResponse { names, more, group_bytes, state_bytes, ..QueryGroupsResponse::default() }
 }
 
 /// A page of committed offsets. It leaves out leader epochs, which mean nothing in another cluster.

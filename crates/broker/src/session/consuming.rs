@@ -109,7 +109,8 @@ impl Session {
             let mut deliveries = self.collect(&subscription, partitions, options).await?;
             // The deliveries may not all fit: credit doesn't count keys and attributes, and the last message may exceed
             // it.
-            let excess = deliveries.split_off(fitting(&deliveries, topic.as_str()));
+            let excess =
+                deliveries.split_off(fitting(&deliveries, DELIVERIES_BYTES, |it| response_bytes(it, topic.as_str())));
             if !excess.is_empty() {
                 let (release, excess) =
                     (AckAction::Nack(Return::Untouched), excess.iter().map(|it| it.ack_id).collect());
@@ -222,17 +223,21 @@ impl Session {
     }
 }
 
-/// How many deliveries fit into one response; the first always does.
-fn fitting(deliveries: &[Delivery], topic: &str) -> usize {
-    /// Tags and lengths of one attribute, at most.
-    const ATTRIBUTE_OVERHEAD_BYTES: usize = 9;
-    let totals = deliveries.iter().scan(0, |total, Delivery { record, last_error, .. }| {
-        let overhead = DELIVERY_OVERHEAD_BYTES + ATTRIBUTE_OVERHEAD_BYTES * record.attributes.len();
-        *total += overhead + topic.len() + last_error.len() + content_bytes(record);
-        *total += record.publisher.as_deref().map_or(0, str::len);
+/// How many deliveries have at most `bytes_max` together; the first always fits.
+pub(super) fn fitting(deliveries: &[Delivery], bytes_max: usize, bytes_of: impl Fn(&Delivery) -> usize) -> usize {
+    let totals = deliveries.iter().scan(0, |total, delivery| {
+        *total += bytes_of(delivery);
         Some(*total)
     });
-    totals.take_while(|total| *total <= DELIVERIES_BYTES).count().max(1).min(deliveries.len())
+    totals.take_while(|total| *total <= bytes_max).count().max(1).min(deliveries.len())
+}
+
+/// The most bytes that a delivery takes in a response.
+fn response_bytes(Delivery { record, last_error, .. }: &Delivery, topic: &str) -> usize {
+    /// Tags and lengths of one attribute, at most.
+    const ATTRIBUTE_OVERHEAD_BYTES: usize = 9;
+    let overhead = DELIVERY_OVERHEAD_BYTES + ATTRIBUTE_OVERHEAD_BYTES * record.attributes.len();
+    overhead + topic.len() + last_error.len() + content_bytes(record) + record.publisher.as_deref().map_or(0, str::len)
 }
 
 /// Fails if the subscription pushes, or its owner may no longer read its topic.

@@ -20,3 +20,15 @@ fn a_share_group_keeps_its_subscription_and_position_in_a_mirror_and_a_restore()
     run("quorate restore b");
     assert_eq!(Kafka::new(&source, None).share_positions("workers").unwrap(), [(2, 3)]);
 }
+
+#[test]
+fn a_share_group_that_has_not_started_keeps_its_settings_in_a_restore() {
+    let (source, copy) = (Cluster::start(1), Cluster::start(1));
+    let home = source.user().home();
+    shell(&source, home, "quorate topic create jobs --partitions 1; seq 5 | quorate pub jobs");
+    Kafka::new(&source, None).start_share_group_at_earliest("late").unwrap();
+    shell(&source, home, "quorate backup create b");
+    shell(&copy, home, "quorate restore b");
+    Kafka::new(&copy, None).join_share_group("late", "jobs").unwrap();
+    assert_eq!(Kafka::new(&copy, None).share_positions("late").unwrap(), [(0, 5)]);
+}

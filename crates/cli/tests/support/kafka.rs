@@ -212,6 +212,16 @@ impl Kafka {
         self.call(1, &request, |it| it.assignment.as_ref().is_some_and(|it| !it.topic_partitions.is_empty())).map(drop)
     }
 
+    pub(crate) fn start_share_group_at_earliest(&self, group: &str) -> Option<()> {
+        use quorate_kafka::wire::messages::IncrementalAlterConfigsRequest;
+        use quorate_kafka::wire::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
+        let (name, value) = ("share.auto.offset.reset".to_owned(), Some("earliest".to_owned()));
+        let configs = vec![AlterableConfig { name, config_operation: 0, value }];
+        let resources = vec![AlterConfigsResource { resource_type: 32, resource_name: group.to_owned(), configs }];
+        let request = IncrementalAlterConfigsRequest { resources, validate_only: false };
+        self.call(1, &request, |it| it.responses[0].error_code == ErrorCode::NONE).map(drop)
+    }
+
     /// A share group's start and lag in each partition of its topics.
     pub(crate) fn share_positions(&self, group: &str) -> Option<Vec<(i64, i64)>> {
         self.find_coordinator(group, 0)?;

@@ -328,7 +328,9 @@ impl MetaCommand {
                 ) => TAG_META_SETTINGS,
                 ImportCommand::Change(_, ImportChange::Cleanup(..)) => TAG_META_CLEANUP,
                 ImportCommand::Change(_, ImportChange::ControlsWithUnseenSecret(..)) => TAG_META_PUSH_SECRETS,
-                ImportCommand::Change(_, ImportChange::ShareGroup(..)) => TAG_META_SHARE_GROUP,
+                ImportCommand::Change(_, ImportChange::ShareGroup(..) | ImportChange::ShareSettings(..)) => {
+                    TAG_META_SHARE_GROUP
+                }
                 _ => TAG_META_IMPORT,
             },
             MetaCommand::Route(command) => match &**command {

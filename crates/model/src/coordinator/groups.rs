@@ -110,6 +110,11 @@ impl GroupCommand {
 }
 
 impl Group {
+    /// The size that the group adds to its coordinator's state.
+    pub fn row_bytes(&self, id: &str) -> usize {
+        ROW_BYTES + id.len() + self.bytes()
+    }
+
     fn new(time_ms: u64) -> Self {
         Self {
             membership: Membership::Classic(ClassicGroup::default()),
@@ -180,7 +185,7 @@ impl Groups {
 
     /// The size of the groups whose ids are selected.
     pub fn bytes_of(&self, is_selected: impl Fn(&str) -> bool) -> usize {
-        self.iter().filter(|(id, _)| is_selected(id)).map(|(id, group)| ROW_BYTES + id.len() + group.bytes()).sum()
+        self.iter().filter(|(id, _)| is_selected(id)).map(|(id, group)| group.row_bytes(id)).sum()
     }
 
     /// The size that creating the group would add; 0 if it exists.
@@ -229,7 +234,7 @@ impl Groups {
         }
         let exist = self.pending.values().flatten().all(|id| self.rows.contains_key(id));
         require("only existing groups have pending offsets", exist)?;
-        let bytes: usize = self.iter().map(|(id, group)| ROW_BYTES + id.len() + group.bytes()).sum();
+        let bytes: usize = self.iter().map(|(id, group)| group.row_bytes(id)).sum();
         require("all groups count with their size", self.bytes == bytes)
     }
 }

@@ -91,6 +91,8 @@ pub enum ImportChange {
     CleanupWithUnhandled(CleanupChange, Option<KafkaSettings>, super::unhandled::Unhandled),
     /// The id of the share group that consumes through a subscription, and new settings of that group.
     ShareGroup(SubscriptionName, String, Option<super::share_groups::ShareSettings>),
+    /// The id and the settings of a share group that has no subscription yet. A group that exists is left as it is.
+    ShareSettings(String, super::share_groups::ShareSettings),
 }
 
 impl ClusterMap {
@@ -157,6 +159,9 @@ impl MetaMachine {
             }
             ImportCommand::Change(topic, ImportChange::ShareGroup(name, group, settings)) => {
                 self.import_share_group(topic, &name, group, settings)
+            }
+            ImportCommand::Change(_, ImportChange::ShareSettings(group, settings)) => {
+                self.import_share_settings(group, settings)
             }
             ImportCommand::Synced(topics, time_ms) => {
                 Ok(self.change_imports(&topics, |it| it.synced_ms = it.synced_ms.max(time_ms)))

@@ -125,3 +125,20 @@ async fn a_new_topic_is_listed_only_with_its_leaders() {
     tokio::join!(creating, listing);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_topic_that_is_created_again_has_higher_leader_epochs() {
+    let mut cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "orders", 1).await;
+    led_topic(&cluster, "orders").await;
+    cluster.stop_node(1).await;
+    cluster.start_node(1).await;
+    let before = led_topic(&cluster, "orders").await.partitions[0].leader_epoch;
+    let deletion = quorate_proto::v1::DeleteTopicRequest { name: "orders".to_owned(), ..Default::default() };
+    nodes::topics(&address).await.delete_topic(deletion).await.unwrap();
+    create(&address, "orders", 1).await;
+    let after = led_topic(&cluster, "orders").await.partitions[0].leader_epoch;
+    assert!(after > before, "{after} after {before}");
+    cluster.stop().await;
+}

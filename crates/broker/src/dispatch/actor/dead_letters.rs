@@ -8,7 +8,7 @@ use quorate_model::batch::kafka::{omit_headers, partition_for_record};
 use quorate_model::level::KAFKA_LIMITS_LEVEL;
 use quorate_model::limits::ATTRIBUTES_MAX;
 use quorate_model::partition::subscription::{DeadLetter, DeadLetterOutbox};
-use quorate_model::provenance::is_provenance;
+use quorate_model::provenance::{SHARE_GROUP_PREFIX, is_provenance};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
     AppendRejected, ClusterMap, Codec, DeliveryOptions, PartitionCommand, PartitionId, ProducerStamp, Record,
@@ -71,7 +71,11 @@ impl DispatchLoop {
             let record = rules.adapted(record);
             rules.check(&record, None).map_err(|error| End::Letter(error.message().to_owned()))?;
             registers = self.cluster.blobs.needs_registration(topic.id, &record);
-            Some(append(&map, topic, &self.partition, info, (number, &letter), record)?)
+            // Only the partition of an earlier attempt would recognise the dead letter, whatever has changed since.
+            let earlier = self.letter_place.filter(|(of, id)| *of == number && id.topic == topic.id);
+            let index = earlier.map_or_else(|| place(&map, topic, &self.partition, info, &record), |(_, id)| id.index);
+            self.letter_place = Some((number, PartitionId::new(topic.id, index)));
+            Some(append(&map, (topic, index), &self.partition, info, (number, &letter), record)?)
         };
         let (group, cluster) = (self.group.clone(), Arc::clone(&self.cluster));
         let done = self.dead_letter_command(number, is_lost);
@@ -129,11 +133,30 @@ impl Letter {
     }
 }
 
-/// Builds the append for a dead letter. Unless the topic places it, it goes to one partition with all dead letters of
-/// its subscription and source partition.
-fn append(
+/// Chooses the partition of a dead letter. Unless the topic places it, it goes to one partition with all dead letters
+/// of its subscription and source partition. All leaders must agree, because that partition recognises a repetition.
+fn place(
     map: &ClusterMap,
     topic: &TopicState,
+    source: &Partition,
+    subscription: &SubscriptionInfo,
+    record: &Record,
+) -> u32 {
+    let count = topic.partition_count().max(1);
+    if topic.id.has_fixed_placement() && map.writable_level() >= KAFKA_LIMITS_LEVEL {
+        partition_for_record(topic.id, record, count).unwrap_or(source.id.index % count)
+    } else if map.keeps_source_partition(topic.id) {
+        source.id.index % count
+    } else {
+        let producer = DeadLetterOutbox::producer(subscription.id, source.id);
+        u32::try_from(producer.get() % u64::from(count)).unwrap_or(0)
+    }
+}
+
+/// Builds the append for a dead letter.
+fn append(
+    map: &ClusterMap,
+    (topic, index): (&TopicState, u32),
     source: &Partition,
     subscription: &SubscriptionInfo,
     (number, letter): (u32, &DeadLetter),
@@ -141,15 +164,6 @@ fn append(
 ) -> Result<(Partition, Append), End> {
     let broken = |error: &dyn std::fmt::Display| End::Letter(error.to_string());
     let producer = DeadLetterOutbox::producer(subscription.id, source.id);
-    let count = topic.partition_count().max(1);
-    // All leaders must agree on the partition, which recognises a repeated dead letter.
-    let index = if topic.id.has_fixed_placement() && map.writable_level() >= KAFKA_LIMITS_LEVEL {
-        partition_for_record(topic.id, &record, count).unwrap_or(source.id.index % count)
-    } else if map.keeps_source_partition(topic.id) {
-        source.id.index % count
-    } else {
-        u32::try_from(producer.get() % u64::from(count)).map_err(|error| broken(&error))?
-    };
     let partition = Partition::of(topic, index).map_err(|error| End::Letter(error.message().to_owned()))?;
     let stamp = ProducerStamp { id: producer, epoch: number, base_sequence: 0 };
     let id = PartitionId::new(topic.id, index);
@@ -198,8 +212,7 @@ fn with_provenance(
 
 /// Adds the headers that Kafka gives the dead letters of a share group, as far as the attribute limit allows.
 fn add_share_group_headers(record: &mut Record, source: &Partition, group: &str, letter: &DeadLetter) {
-    const PREFIX: &str = "__dlq.errors.";
-    record.attributes.retain(|(name, _)| !name.starts_with(PREFIX));
+    record.attributes.retain(|(name, _)| !name.starts_with(SHARE_GROUP_PREFIX));
     let headers = [
         ("topic", source.topic.to_string()),
         ("partition", source.id.index.to_string()),
@@ -209,6 +222,8 @@ fn add_share_group_headers(record: &mut Record, source: &Partition, group: &str,
         ("message", letter.error.clone()),
     ];
     let room = ATTRIBUTES_MAX - record.attributes.len();
-    record.attributes.extend(headers.into_iter().take(room).map(|(name, value)| (format!("{PREFIX}{name}"), value)));
+    record
+        .attributes
+        .extend(headers.into_iter().take(room).map(|(name, value)| (format!("{SHARE_GROUP_PREFIX}{name}"), value)));
     record.attributes.sort();
 }

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use quorate_model::Reason;
-use quorate_model::coordinator::{Committer, GroupCommand, NewOffset, OffsetCommit};
+use quorate_model::access::Permission;
+use quorate_model::coordinator::{Committer, GroupCommand, Groups, NewOffset, OffsetCommit, STATE_BYTES_MAX};
+use quorate_model::meta::shares::exceeds_share;
+use quorate_proto::internal::query_groups_request::Query;
 use quorate_proto::v1;
 
 use super::check_empty;
@@ -30,7 +33,9 @@ impl Session {
     ) -> Result<v1::SetConsumerGroupOffsetsResponse, ApiError> {
         let v1::SetConsumerGroupOffsetsRequest { name, positions, dry_run } = request;
         let targets = self.targets(positions).await?;
-        self.find_group(&name, deadline).await?.as_ref().map_or(Ok(()), check_empty)?;
+        let group = self.find_group(&name, deadline).await?;
+        group.as_ref().map_or(Ok(()), check_empty)?;
+        self.check_coordinator_share(&name, group.unwrap_or_default(), &targets, deadline).await?;
         let resolve = |(partition, start, field): Target| async move {
             let offset = self.cluster.offset_in(&partition, start, &field, deadline).await?;
             Ok::<_, ApiError>((partition, offset.get()))
@@ -44,12 +49,7 @@ impl Session {
                 all => format!("{} partitions of {} topics", all.len(), topics.len()),
             };
             self.audit("group.seek", &name, detail, deadline).await?;
-            let offsets = offsets.iter().map(|(partition, offset)| NewOffset {
-                partition: partition.id,
-                offset: i64::try_from(*offset).unwrap_or(i64::MAX),
-                leader_epoch: -1,
-                metadata: String::new(),
-            });
+            let offsets = offsets.iter().map(|(partition, offset)| new_offset(partition, *offset));
             let commit = OffsetCommit { group: name.clone(), by: Committer::outsider(), offsets: offsets.collect() };
             self.change_group(&name, GroupCommand::Commit(commit), deadline).await?;
         }
@@ -59,6 +59,45 @@ impl Session {
             offset,
         });
         Ok(v1::SetConsumerGroupOffsetsResponse { offsets: offsets.collect() })
+    }
+
+    /// Refuses new offsets that would take the caller beyond its share of the coordinator, as Kafka's commits are. The
+    /// coordinator may be another node, which doesn't know the caller.
+    async fn check_coordinator_share(
+        &self,
+        name: &str,
+        group: v1::ConsumerGroup,
+        targets: &[Target],
+        deadline: Deadline,
+    ) -> Result<(), ApiError> {
+        let is_own = |name: &str| self.may(Permission::SubscriptionsConsume, name);
+        let stored = group.partitions.iter().filter(|it| it.committed_offset.is_some());
+        let stored: BTreeSet<_> = stored.map(|it| (it.topic.as_str(), it.partition)).collect();
+        let added = targets.iter().filter(|(it, ..)| !stored.contains(&(it.topic.as_str(), it.id.index)));
+        let added = Vec::from_iter(added.map(|(partition, ..)| new_offset(partition, 0)));
+        // Only a grant for all names matches the empty one. Such a caller has no others.
+        if added.is_empty() || is_own("") {
+            return Ok(());
+        }
+        let partition = self.broker.coordinators.partition(name, deadline).await?;
+        let growth = Groups::default().growth(name, &added) as u64;
+        let (mut own, mut after) = (growth, String::new());
+        loop {
+            let page = self.query_groups(&partition, Query::NamesAfter(after), deadline).await?;
+            own += page.names.iter().zip(page.group_bytes).filter(|(it, _)| is_own(it)).map(|(_, it)| it).sum::<u64>();
+            let all = page.state_bytes + growth;
+            if exceeds_share(own, all, STATE_BYTES_MAX as u64) {
+                let caller = self.caller.identity(&self.cluster.map.current()).map(|it| it.to_string());
+                self.cluster.shares.note_reached(&caller.unwrap_or_default(), "a coordinator's bytes of groups");
+                let text =
+                    format!("group {name:?}: your groups have {own} bytes, which is your share of their coordinator");
+                return Err(ApiError::new(Reason::CatalogFull, format!("{text}; delete unused groups")));
+            }
+            if !page.more || !exceeds_share(all, all, STATE_BYTES_MAX as u64) {
+                return Ok(());
+            }
+            after = page.names.last().cloned().unwrap_or_default();
+        }
     }
 
     /// Lists the partitions that the positions name, by topic and index.
@@ -85,4 +124,9 @@ impl Session {
         }
         Ok(targets.into_values().collect())
     }
+}
+
+fn new_offset(partition: &Partition, offset: u64) -> NewOffset {
+    let offset = i64::try_from(offset).unwrap_or(i64::MAX);
+    NewOffset { partition: partition.id, offset, leader_epoch: -1, metadata: String::new() }
 }

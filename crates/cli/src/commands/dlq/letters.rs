@@ -77,7 +77,11 @@ pub(super) fn original(letter: &ReceivedMessage) -> ReceivedMessage {
 }
 
 fn without_provenance(attributes: &Attributes) -> Vec<(String, String)> {
-    attributes.iter().filter(|(key, _)| !quorate_model::provenance::is_provenance(key)).cloned().collect()
+    use quorate_model::provenance::{SHARE_GROUP_PREFIX, is_provenance};
+    // A client's own dead letters may have such headers too, but not the broker's attributes.
+    let is_of_broker = provenance(attributes, "subscription").is_some();
+    let is_added = |name: &str| is_provenance(name) || (is_of_broker && name.starts_with(SHARE_GROUP_PREFIX));
+    attributes.iter().filter(|(name, _)| !is_added(name)).cloned().collect()
 }
 
 /// Returns the time at which the message was dead-lettered.
@@ -116,6 +120,9 @@ mod tests {
         assert_eq!(describe_origin(&attributes), "# orders 2@17, given up by billing after 3 attempts: no cup");
         assert_eq!(without_provenance(&attributes), [("kind".to_owned(), "green".to_owned())]);
         assert_eq!(provenance(&attributes, "kind"), None);
+        let of_share_group = ["__dlq.errors.group", "quorate.subscription"].map(|name| (name.into(), "g".into()));
+        assert_eq!(without_provenance(&of_share_group), []);
+        assert_eq!(without_provenance(&of_share_group[..1]).len(), 1);
         assert_eq!(describe_origin(&[]), "# not from a subscription");
     }
 }

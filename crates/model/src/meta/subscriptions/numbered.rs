@@ -134,12 +134,6 @@ impl ClusterMap {
         self.parts.subscription_settings.get(&subscription)?.get(&setting).copied()
     }
 
-    /// The epoch of a partition's leader for Kafka's clients.
-    pub fn leader_epoch(&self, topic: TopicId, term: u64) -> i32 {
-        let base = self.parts.leader_epoch_bases.get(&topic).copied().unwrap_or(0);
-        i32::try_from(base.saturating_add(term)).unwrap_or(i32::MAX)
-    }
-
     /// The settings of each subscription that has any.
     pub fn subscription_settings(&self) -> &SettingsBySubscription {
         &self.parts.subscription_settings

@@ -159,6 +159,17 @@ impl MetaMachine {
         self.store_share_group(id, group)
     }
 
+    pub(in crate::meta) fn import_share_settings(
+        &mut self,
+        id: String,
+        settings: ShareSettings,
+    ) -> Result<MetaReply, MetaRejected> {
+        if self.parts.share_groups.contains_key(&id) {
+            return Ok(self.reply_with_version(false));
+        }
+        self.store_share_group(id, ShareGroup { settings, ..ShareGroup::default() })
+    }
+
     fn share_group(&self, id: &str) -> ShareGroup {
         self.parts.share_groups.get(id).map(|group| ShareGroup::clone(group)).unwrap_or_default()
     }

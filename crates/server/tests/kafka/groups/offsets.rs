@@ -9,9 +9,9 @@ use quorate_kafka::wire::{ErrorCode, Field};
 use quorate_proto::v1;
 
 use super::{Member, committed, describe, fetch_offsets, find, join_alone, single_node};
-use crate::access::{close, grant, key};
+use crate::access::{close, grant, key, with_key};
 use crate::kafka::{Kafka, connect_with_key};
-use crate::nodes::{create, topics};
+use crate::nodes::{self, create, topics};
 
 async fn codes(client: &mut Kafka, version: i16, commit: &OffsetCommitRequest) -> Vec<ErrorCode> {
     client.call(version, commit).await.unwrap().topics.iter().map(Field::first_error).collect()
@@ -52,7 +52,7 @@ async fn offsets_are_committed_fetched_and_deleted_per_partition() {
     // An offset may go back. An epoch that the partition never had comes from another cluster.
     let mut commit = outsider.commit(&[("orders", 0, 3), ("refunds", 0, 4)]);
     commit.topics[0].partitions[0].committed_leader_epoch = 0;
-    commit.topics[1].partitions[0].committed_leader_epoch = 900;
+    commit.topics[1].partitions[0].committed_leader_epoch = i32::MAX;
     assert_eq!(codes(&mut client, 9, &commit).await, [ErrorCode::NONE; 2]);
     let group = |id: &str| OffsetFetchRequestGroup { group_id: id.to_owned(), topics: None, ..Default::default() };
     let both = OffsetFetchRequest { groups: vec![group("billing"), group("unknown")], ..Default::default() };
@@ -119,8 +119,10 @@ async fn one_team_cannot_fill_a_coordinator() {
     create(&address, "b.orders", 100).await;
     create(&address, "a.orders", 1).await;
     let (admin, mut clients) = (close(&address).await, Vec::new());
+    let mut secrets = Vec::new();
     for team in ["a", "b"] {
         let secret = key(&address, &admin, team).await;
+        secrets.push(secret.clone());
         grant(&address, &admin, &format!("key:{team}"), "owner", &format!("{team}.*")).await.unwrap();
         clients.push(connect_with_key(&address, &secret).await);
     }
@@ -144,5 +146,24 @@ async fn one_team_cannot_fill_a_coordinator() {
     assert_eq!(codes(&mut clients[1], 8, &large(&first)).await[0], ErrorCode::NONE, "its groups can go on");
     let commit = Member::outsider("a.billing").commit(&[("a.orders", 0, 1)]);
     assert_eq!(codes(&mut clients[0], 8, &commit).await, [ErrorCode::NONE]);
+
+    // A native seek has the same share.
+    let groups = v1::consumer_group_service_client::ConsumerGroupServiceClient::new(nodes::channel(&address).await);
+    let seek = async |secret: &str, name: String, topic: &str| {
+        let position = nodes::position(v1::position::Position::Offset(0));
+        let positions = vec![v1::ConsumerGroupPosition { topic: topic.to_owned(), partition: None, position }];
+        let request = with_key(secret, v1::SetConsumerGroupOffsetsRequest { name, positions, dry_run: false });
+        groups.clone().set_consumer_group_offsets(request).await
+    };
+    let mut refusal = None;
+    for name in names.take(200) {
+        refusal = seek(&secrets[1], name, "b.orders").await.err();
+        if refusal.is_some() {
+            break;
+        }
+    }
+    assert!(refusal.as_ref().is_some_and(|it| it.message().contains("your share")), "{refusal:?}");
+    seek(&secrets[1], first, "b.orders").await.unwrap();
+    seek(&secrets[0], "a.billing".to_owned(), "a.orders").await.unwrap();
     cluster.stop().await;
 }

@@ -63,7 +63,10 @@ impl Session {
         let (mut outcomes, mut actions) = (Acknowledgements::new(), Actions::new());
         let mut state = request.session.state.lock();
         for (partition, batches) in partitions {
-            outcomes.insert(partition, take(&mut state, partition, batches, &mut actions));
+            let outcome = take(&mut state, partition, batches, &mut actions);
+            let is_deleted = outcome.is_err() && self.cluster.map.current().topic_by_id(partition.topic).is_none();
+            let deleted = || Err(ApiError::new(Reason::TopicNotFound, "the topic was deleted").into());
+            outcomes.insert(partition, if is_deleted { deleted() } else { outcome });
         }
         state.has_acknowledged |= !actions.is_empty();
         drop(state);

@@ -27,6 +27,7 @@ use crate::error::ApiError;
 use crate::limits::{ACK_IDS_MAX, DELIVERIES_BYTES};
 use crate::partition::Partition;
 use crate::routing::router::Routing;
+use crate::session::consuming::fitting;
 use crate::session::kafka::log::selected;
 use crate::session::{Admission, Session};
 
@@ -344,7 +345,8 @@ async fn select(request: &ShareRequest, sources: &Sources, deliveries: &mut [Del
         (alone.is_some() && state.holds_recent(), state.has_acknowledged)
     };
     match alone {
-        None => fitting(deliveries, bytes_max),
+        // Credit counts only the data of records.
+        None => fitting(deliveries, bytes_max, |delivery| content_bytes(&delivery.record)),
         Some(_) if must_wait => 0,
         Some(at) => {
             deliveries.swap(0, at);
@@ -354,13 +356,4 @@ async fn select(request: &ShareRequest, sources: &Sources, deliveries: &mut [Del
             1
         }
     }
-}
-
-/// How many deliveries have at most this size together; the first always fits. Credit counts only their data.
-fn fitting(deliveries: &[Delivery], bytes_max: usize) -> usize {
-    let totals = deliveries.iter().scan(0, |total, delivery| {
-        *total += content_bytes(&delivery.record);
-        Some(*total)
-    });
-    totals.take_while(|total| *total <= bytes_max).count().max(1).min(deliveries.len())
 }
