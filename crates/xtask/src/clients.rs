@@ -15,7 +15,10 @@ pub(crate) fn all(arguments: &[String]) -> Result<(), Failure> {
     let mut steps = Steps::new(7);
     setup::prepare_build(&mut workspace, &mut steps)?;
     steps.run("tools of the tests", || {
-        setup::require(&workspace, &[tools::PYTHON, tools::KCAT, tools::OPENSSL, tools::IP, tools::GO, tools::MAVEN])
+        setup::require(
+            &workspace,
+            &[tools::PYTHON, tools::KCAT, tools::OPENSSL, tools::IP, tools::GO, tools::MAVEN, tools::PROMETHEUS],
+        )
     })?;
     steps.run("build", || build_quorate(&workspace))?;
     steps.run("Kafka's jars and the Java programs", || kafka::compile(&workspace))?;

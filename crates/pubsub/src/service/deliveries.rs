@@ -56,8 +56,10 @@ impl PubSub {
         let most = u32::try_from(ACK_IDS_MAX).unwrap_or(u32::MAX);
         let max_messages = fields::number("max_messages", request.max_messages, 1..=u32::MAX)?.min(most);
         let wait = if request.return_immediately { Duration::ZERO } else { PULL_WAIT.min(deadline.remaining() / 2) };
-        let pulled =
-            self.session.pull(&consumer.name.local, quorate_broker::PullOptions::new(max_messages, wait)).await?;
+        let consumer_name = &self.session.consumer_name_from("");
+        let options =
+            quorate_broker::PullOptions { consumer_name, ..quorate_broker::PullOptions::new(max_messages, wait) };
+        let pulled = self.session.pull(&consumer.name.local, options).await?;
         Ok(g::PullResponse { received_messages: consumer.received(pulled.deliveries).await })
     }
 

@@ -74,8 +74,14 @@ impl Stream {
         let (consumer, lease_ms) = (Subscriber::find(session, &first.subscription).await?, lease_ms(&first)?);
         let limit = |given: i64| u64::try_from(given).ok().filter(|given| *given > 0).unwrap_or(u64::MAX);
         // Prefetching lets several messages of an ordering key be in flight.
-        let options =
-            SubscribeOptions { prefetches: true, follows_leases: true, keeps_leases: true, ..Default::default() };
+        let consumer_name = session.consumer_name_from(&first.client_id);
+        let options = SubscribeOptions {
+            prefetches: true,
+            follows_leases: true,
+            keeps_leases: true,
+            consumer_name,
+            ..Default::default()
+        };
         let attached = session.subscribe(&consumer.name.local, options).await?;
         let (in_flight, bytes_max) = (BTreeMap::new(), limit(first.max_outstanding_bytes));
         let (bytes_granted, untaken, takes) = (0, VecDeque::new(), 1);

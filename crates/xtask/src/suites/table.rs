@@ -195,7 +195,7 @@ pub(crate) const EXTENDED: &[Suite] = &[
     Suite {
         name: "clients",
         about: "Pub/Sub's and Kafka's clients for Python, and Java's share consumer",
-        parts: &[clients("not all_clients").needs(&[PYTHON, KCAT, OPENSSL, MAVEN])],
+        parts: &[clients("not all_clients").needs(&[PYTHON, KCAT, OPENSSL, MAVEN, PROMETHEUS])],
     },
     Suite {
         name: "chaos",

@@ -60,10 +60,8 @@ impl Session {
         let found = self.cluster.topic(&topic).await?;
         check_keyed(&found)?;
         let subscription = self.ensure_saga_subscription(&found, &name, step).await?;
-        // The workers of released SDKs give no name. Each request of an HTTP client may have a connection of its own.
-        let connection = self.connection.as_ref().filter(|_| consumer_name.is_empty() && self.origin.http.is_none());
-        let consumer_name =
-            &connection.map_or_else(|| consumer_name.clone(), |it| format!("connection-{}", it.number()));
+        // The workers of released SDKs give no name.
+        let consumer_name = &if consumer_name.is_empty() { self.consumer_name_from("") } else { consumer_name.clone() };
         let options =
             PullOptions { linger: LINGER, consumer_name, ..PullOptions::new((*max_tokens).max(1), until.remaining()) };
         let pulled = self.pull(name.as_str(), options).await?;

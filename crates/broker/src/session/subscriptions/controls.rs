@@ -158,6 +158,16 @@ impl Session {
         Some(subscription)
     }
 
+    /// A valid consumer name for a client that can't choose one: its own id, or else the number of its connection.
+    #[must_use]
+    pub fn consumer_name_from(&self, client_id: &str) -> String {
+        let mut name = client_id[..client_id.floor_char_boundary(CONSUMER_NAME_BYTES_MAX)].to_owned();
+        name.retain(|letter| !letter.is_control());
+        // Each request of an HTTP client may have a connection of its own.
+        let connection = self.connection.as_ref().filter(|_| name.is_empty() && self.origin.http.is_none());
+        connection.map_or(name, |it| format!("connection-{}", it.number()))
+    }
+
     /// Describes the caller as a consumer.
     pub(in crate::session) fn consumer_identity(
         &self,
