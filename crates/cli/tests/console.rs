@@ -38,7 +38,7 @@ fn a_dead_node_is_one_finding_however_many_partitions_it_has() {
     browser.wait_for("There are no topics yet");
     browser.type_keys(&format!("{TAB}{ENTER}"));
     browser.wait_until("document.activeElement.name === 'name'");
-    browser.type_keys(&format!("books{TAB}12{ENTER}"));
+    browser.type_keys(&format!("books{TAB}{TAB}12{ENTER}"));
     browser.wait_for("12 partitions · 3 replicas");
     cluster.wait_healthy();
 

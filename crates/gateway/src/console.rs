@@ -50,6 +50,7 @@ const FILES: &[(&str, &str)] = embedded![
     "pages/subscription.js",
     "pages/subscriptions.js",
     "pages/topic-forms.js",
+    "pages/topic-kinds.js",
     "pages/topic-messages.js",
     "pages/topic.js",
     "pages/topics.js",

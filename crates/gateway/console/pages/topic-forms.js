@@ -5,26 +5,19 @@ import { count, counted, exactSize, pairLines, parseDuration, parsePairs, parseS
 import { announceChange } from "../messages/results.js";
 import { html } from "../preact.js";
 import { href, navigate } from "../router.js";
-import { cluster, refresh } from "../state/cluster.js";
+import { refresh } from "../state/cluster.js";
 import { retentionFields, retentionOf, shortensRetention } from "./retention-fields.js";
+import {
+  KIND_FIELD, UNHANDLED_CHOICES, compactionFields, compactionOf, compacts, queueFields, queueOf,
+} from "./topic-kinds.js";
 import { unreadWarning } from "./unread.js";
 
 /** @typedef {import("../state/resources.js").Topic} Topic */
 /** @typedef {import("../ui/dialog.js").Form} Form */
 /** @typedef {import("../ui/dialog.js").Field} Field */
 
-/** The feature level that a queue's setting `unhandled` needs. */
-const UNHANDLED_LEVEL = 5;
-
 /** The most subscriptions, and the most routes, that the form for deleting their topic names. */
 const NAMES_MAX = 50;
-
-/** @type {[string, string][]} What a queue does with a job that no subscription takes. */
-export const UNHANDLED_CHOICES = [
-  ["keep", "keep: report them, and keep them"],
-  ["report", "report: report them, then remove them"],
-  ["drop", "drop: remove them without a report"],
-];
 
 /** @param {string} text */
 export const optionalNumber = (text) => (text === "" ? undefined : Number(text));
@@ -75,50 +68,46 @@ function settingsOf(values, retention) {
   };
 }
 
-/** @param {Record<string, string>} values */
-const isQueue = ({ kind }) => kind === "queue";
-
 /**
- * A caller without `cluster.get` doesn't see the feature level. It gets the choice, and the broker checks the level.
- * @param {Record<string, string>} values
+ * Shows a field only for some kinds of topics.
+ * @param {Field} field
+ * @param {(kind: string) => boolean} applies
+ * @returns {Field}
  */
-const offersUnhandled = (values) =>
-  isQueue(values) && (cluster.status?.feature_level ?? UNHANDLED_LEVEL) >= UNHANDLED_LEVEL;
-
-/** @type {Field[]} */
-const QUEUE_FIELDS = [
-  {
-    name: "kind",
-    label: "Kind",
-    options: [
-      ["", "Topic: keeps messages for its retention"],
-      ["queue", "Queue: keeps jobs until acknowledged"],
-    ],
-  },
-  {
-    name: "unhandled",
-    label: "Unhandled jobs",
-    options: UNHANDLED_CHOICES,
-    hint: "Jobs that no subscription takes. Kept ones count towards the limits. `report` removes them after a day.",
-    when: offersUnhandled,
-  },
-];
+const onlyFor = (field, applies) => ({
+  ...field,
+  when: (values) => applies(values.kind) && (field.when?.(values) ?? true),
+});
 
 /** @returns {Field[]} */
 function newTopicFields() {
   const defaults = { partitions: 3, retention: { age: "604800s" }, max_message_bytes: 1024 ** 2 };
-  // A queue has no retention by age.
-  const settings = settingFields(defaults).flatMap((it) =>
-    it.name === "age" ? [...QUEUE_FIELDS, { ...it, when: (/** @type {Json} */ values) => !isQueue(values) }] : [it],
-  );
-  return [{ name: "name", label: "Name", required: true }, ...settings];
+  const [partitions, replicas, age, bytes, messages, largest, labels] = settingFields(defaults);
+  return [
+    { name: "name", label: "Name", required: true },
+    KIND_FIELD,
+    onlyFor(partitions, (kind) => !compacts(kind)),
+    onlyFor({ ...partitions, hint: "More would separate a key's messages." }, (kind) => kind === "compacted"),
+    onlyFor({ ...partitions, hint: "Can't change later." }, (kind) => kind === "store"),
+    replicas,
+    onlyFor(age, (kind) => kind === ""),
+    ...[bytes, messages].map((it) => onlyFor(it, (kind) => !compacts(kind))),
+    largest,
+    ...queueFields({ unhandled: "keep" }).map((it) => onlyFor(it, (kind) => kind === "queue")),
+    ...compactionFields({}).map((it) => onlyFor(it, compacts)),
+    labels,
+  ];
 }
 
-/** @param {Record<string, string>} values */
-function newQueueOf(values) {
-  // `report` is the default, and needs no feature level if it is left out.
-  const unhandled = offersUnhandled(values) && values.unhandled !== "report" ? values.unhandled : undefined;
-  return { ...settingsOf({ ...values, age: "" }), queue: true, unhandled };
+/**
+ * A queue has no retention by age. In a compacted topic, any retention would remove a key's last message too.
+ * @param {Record<string, string>} values
+ */
+function newTopicOf(values) {
+  if (values.kind === "queue") return { ...settingsOf({ ...values, age: "" }), ...queueOf(values) };
+  if (!compacts(values.kind)) return settingsOf(values);
+  const unlimited = settingsOf({ ...values, age: "", bytes: "", messages: "" });
+  return { ...unlimited, ...compactionOf(values), keyed: values.kind === "store" };
 }
 
 /** @returns {Form} */
@@ -127,37 +116,81 @@ export const createTopic = () => ({
   fields: newTopicFields(),
   submit: "Create",
   async run(values) {
-    const settings = isQueue(values) ? newQueueOf(values) : settingsOf(values);
-    const { topic } = await request("topics", { body: { name: values.name.trim(), ...settings } });
+    const { topic } = await request("topics", { body: { name: values.name.trim(), ...newTopicOf(values) } });
     await refresh();
     navigate("topics", topic.name);
   },
 });
 
+/** @param {Json} settings */
+function retentionText({ queue, compaction }) {
+  if (queue) return "A queue has no retention by age. At its limit on size or count, it refuses publishers.";
+  if (compaction) return "A retention limit also removes the last message of a key.";
+  return "A shorter retention deletes messages, also those that a subscription hasn't processed.";
+}
+
+/**
+ * What an edit may remove.
+ * @param {Topic} topic
+ * @param {Record<string, string>} values
+ */
+function editWarning({ name, settings: { queue, unhandled, compaction, retention } }, values) {
+  if (queue) {
+    const order = UNHANDLED_CHOICES.map(([it]) => it);
+    const removesSooner = order.indexOf(values.unhandled) > order.indexOf(unhandled || "report");
+    return removesSooner && "The stored jobs that no subscription takes will be removed.";
+  }
+  if (!shortensRetention(values, retention)) return undefined;
+  const unread = unreadWarning(name, "The shorter retention may remove unread messages");
+  return compaction ? [html`<div>The shorter retention may remove the current values of keys.</div>`, unread] : unread;
+}
+
 /**
  * @param {Topic} topic
  * @returns {Form}
  */
-export function editTopic({ name, settings }) {
-  const fields = settingFields(settings);
-  const { retention, etag, queue } = settings;
-  const before = settingsOf(initialValues(fields), retention);
+export function editTopic(topic) {
+  const { name, settings } = topic;
+  const { retention, etag, queue, compaction } = settings;
+  const common = settingFields(settings);
+  const own = [...(queue ? queueFields(settings) : []), ...(compaction ? compactionFields(compaction) : [])];
+  // The labels stay last.
+  const fields = [...common.slice(0, -1), ...own, ...common.slice(-1)];
+  const allOf = (/** @type {Record<string, string>} */ values) => ({
+    ...settingsOf(values, retention),
+    ...(queue && queueOf(values)),
+    ...(compaction && compactionOf(values)),
+  });
+  const before = allOf(initialValues(fields));
   return {
     title: `Edit ${name}`,
-    text: queue
-      ? "A queue has no retention by age. At its limit on size or count, it refuses publishers."
-      : "A shorter retention deletes messages, also those that a subscription hasn't processed.",
+    text: retentionText(settings),
     fields,
-    warning: (values) =>
-      !queue &&
-      shortensRetention(values, retention) &&
-      unreadWarning(name, "The shorter retention may remove unread messages"),
+    warning: (values) => editWarning(topic, values),
     confirm: name,
     confirmsOnlyWarning: true,
     submit: "Save",
-    run: (values) => update(path`topics/${name}`, etag, before, settingsOf(values, retention)),
+    run: (values) => update(path`topics/${name}`, etag, before, allOf(values)),
   };
 }
+
+/**
+ * @param {Topic} topic
+ * @returns {Form}
+ */
+export const compactTopic = ({ name, settings }) => ({
+  title: `Compact ${name}`,
+  text: "This removes the messages that a later one with the same key has replaced. It can't be undone.",
+  warning: () => !settings.compaction?.started && "The topic has kept every message. This starts its compaction.",
+  confirm: name,
+  confirmsOnlyWarning: true,
+  submit: "Compact",
+  danger: true,
+  async run() {
+    await request(path`topics/${name}:compact`, { body: {} });
+    return html`The compaction is requested. <a href=${href("topics", name, "partitions")}>Show its progress</a>`;
+  },
+});
 
 /**
  * @param {Topic} topic

@@ -19,9 +19,8 @@ import { TopicGroups } from "./groups.js";
 import { MissingPage } from "./missing.js";
 import { createSubscription } from "./subscription-forms.js";
 import { SubscriptionListing } from "./subscriptions.js";
-import {
-  UNHANDLED_CHOICES, deleteTopic, editTopic, publishMessage, purgeTopic, transferLeader,
-} from "./topic-forms.js";
+import { compactTopic, deleteTopic, editTopic, publishMessage, purgeTopic, transferLeader } from "./topic-forms.js";
+import { UNHANDLED_CHOICES } from "./topic-kinds.js";
 import { TopicMessages } from "./topic-messages.js";
 import { backlogOf, isStore, topicBadges } from "./topics.js";
 
@@ -298,6 +297,8 @@ function Settings({ topic }) {
   ];
   const actions = html`
     ${can("topics.update", name) && html`<${Action} form=${() => editTopic(topic)}>Edit<//>`}
+    ${can("topics.erase", name) && settings.compaction &&
+      html`<${Action} form=${() => compactTopic(topic)}>Compact<//>`}
     ${can("topics.erase", name) && !isStore(topic) &&
       html`<${Action} style="danger" form=${() => purgeTopic(topic)}>Purge<//>`}
     ${can("topics.delete", name) && html`<${Action} style="danger" form=${() => deleteTopic(topic)}>Delete<//>`}`;
