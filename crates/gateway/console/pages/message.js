@@ -6,10 +6,12 @@ import { Payload } from "../messages/payload.js";
 import { html, useRef } from "../preact.js";
 import { href } from "../router.js";
 import { can } from "../state/caller.js";
+import { cluster } from "../state/cluster.js";
 import { Action } from "../ui/dialog.js";
 import { Card, ErrorBox, Facts, Header, Loading, badge, code, link } from "../ui/parts.js";
 import { usePolled } from "../ui/polling.js";
 import { deleteMessage } from "./topic-forms.js";
+import { isStore } from "./topics.js";
 
 /** @param {{events: {kind: string, time?: string, detail: string}[]}} props the oldest event first */
 export function Timeline({ events }) {
@@ -78,9 +80,12 @@ export function MessagePage({ name: id }) {
   });
   const trace = usePolled(() => request(path`messages/${id}:trace`));
   const topic = message?.topic ?? trace.data?.topic;
+  const known = cluster.topics.get(topic);
+  // A store refuses it, because it would uncover an older value.
+  const mayDelete = can("topics.erase", topic) && !(known && isStore(known));
   return html`
     <${Header} title="Message ${id}" parent=${topic && [topic, href("topics", topic)]}>
-      ${message && can("topics.erase", topic) &&
+      ${message && mayDelete &&
         html`<${Action} style="danger" form=${() => deleteMessage(message)}>Delete<//>`}
     <//>
     <${ErrorBox} error=${error ?? trace.error} />

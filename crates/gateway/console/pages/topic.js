@@ -17,6 +17,8 @@ import { usePolled } from "../ui/polling.js";
 import { Listing, numeric, select } from "../ui/table.js";
 import { TopicGroups } from "./groups.js";
 import { MissingPage } from "./missing.js";
+import { putForm } from "./store-forms.js";
+import { StoreValues } from "./store-values.js";
 import { createSubscription } from "./subscription-forms.js";
 import { SubscriptionListing } from "./subscriptions.js";
 import { compactTopic, deleteTopic, editTopic, publishMessage, purgeTopic, transferLeader } from "./topic-forms.js";
@@ -31,6 +33,7 @@ export function TopicPage({ name, tab = "" }) {
   const topic = cluster.topics.get(name);
   if (!topic) return html`<${MissingPage} kind="topics" name=${name} />`;
   const views = {
+    values: StoreValues,
     messages: TopicMessages,
     traffic: Traffic,
     subscriptions: Subscriptions,
@@ -38,14 +41,16 @@ export function TopicPage({ name, tab = "" }) {
     partitions: Partitions,
     settings: Settings,
   };
-  const tabs = Object.keys(views).filter((it) => it !== "messages" || can("topics.read", name));
+  /** @type {Record<string, boolean>} */
+  const isShown = { values: isStore(topic), messages: can("topics.read", name) };
+  const tabs = Object.keys(views).filter((it) => isShown[it] ?? true);
   const current = /** @type {keyof typeof views} */ (tabs.includes(tab) ? tab : tabs[0]);
   const { partitions, replication_factor } = topic.settings;
   const about = [`${counted(partitions, "partition")} · ${counted(replication_factor, "replica")}`, topicBadges(topic)];
   const groups = topic.groups.length;
   const tiles = [
     ["Published", describe(topic.rate, rate)],
-    ["Messages", describe(topic.messages)],
+    ["Messages", describe(topic.messages), isStore(topic) && "with replaced values and tombstones"],
     ["Size", describe(topic.bytes, size)],
     ["Backlog", describe(backlogOf(topic)), groups > 0 && `with ${counted(groups, "consumer group")}`],
   ];
@@ -55,7 +60,9 @@ export function TopicPage({ name, tab = "" }) {
         html`<a class="button" href=${href("dead-letters", name)}>Dead letters</a>`}
       ${canAny("subscriptions.create") && can("topics.read", name) &&
         html`<${Action} form=${() => createSubscription(name)}>Create subscription<//>`}
-      ${can("topics.publish", name) && html`<${Action} style="primary" form=${() => publishMessage(topic)}>Publish<//>`}
+      ${can("topics.publish", name) && (isStore(topic)
+        ? html`<${Action} style="primary" form=${() => putForm(name)}>Put value<//>`
+        : html`<${Action} style="primary" form=${() => publishMessage(topic)}>Publish<//>`)}
     <//>
     ${(topic.settings.queue || topic.deadLetterSources.length > 0) &&
       html`<${JobNotices} key=${name} topic=${topic} />`}
