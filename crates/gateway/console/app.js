@@ -4,7 +4,7 @@
 // - `state`: the polled state of the cluster, its history, and findings
 // - `messages`: searching and showing messages
 // - `ui`: components that know no particular page
-// - `pages`: one file per page, and the forms of topics and subscriptions
+// - `pages`: one file per page, and the forms that change its resources
 
 import { time } from "./format.js";
 import { AccessPage } from "./pages/access.js";
@@ -17,6 +17,7 @@ import { NodePage, NodesPage } from "./pages/nodes.js";
 import { OverviewPage } from "./pages/overview.js";
 import { SagaPage } from "./pages/saga.js";
 import { SagasPage } from "./pages/sagas.js";
+import { SchemaPage, SchemasPage } from "./pages/schemas.js";
 import { SignInPage } from "./pages/sign-in.js";
 import { SubscriptionPage } from "./pages/subscription.js";
 import { SubscriptionsPage } from "./pages/subscriptions.js";
@@ -37,6 +38,7 @@ const PAGES = new Map(
     topics: [TopicsPage, TopicPage],
     subscriptions: [SubscriptionsPage, SubscriptionPage],
     groups: [GroupsPage, GroupPage],
+    schemas: [SchemasPage, SchemaPage],
     messages: [UnknownPage, MessagePage],
     flow: [FlowPage],
     "dead-letters": [DeadLetterTopicsPage, DeadLettersPage],

@@ -45,6 +45,8 @@ const FILES: &[(&str, &str)] = embedded![
     "pages/retention-fields.js",
     "pages/saga.js",
     "pages/sagas.js",
+    "pages/schema-forms.js",
+    "pages/schemas.js",
     "pages/sign-in.js",
     "pages/store-forms.js",
     "pages/store-values.js",

@@ -94,7 +94,7 @@ export async function fetchBlob(id, signal) {
 
 /**
  * Fetches all pages of a list.
- * @param {"topics" | "subscriptions"} kind
+ * @param {"topics" | "subscriptions" | "schemas"} kind
  * @param {"" | ":summaries"} [verb]
  * @returns {Promise<Json[]>}
  */

@@ -17,6 +17,7 @@ import { usePolled } from "../ui/polling.js";
 import { Listing, numeric, select } from "../ui/table.js";
 import { TopicGroups } from "./groups.js";
 import { MissingPage } from "./missing.js";
+import { TopicSchema } from "./schemas.js";
 import { putForm } from "./store-forms.js";
 import { StoreValues } from "./store-values.js";
 import { createSubscription } from "./subscription-forms.js";
@@ -309,5 +310,7 @@ function Settings({ topic }) {
     ${can("topics.erase", name) && !isStore(topic) &&
       html`<${Action} style="danger" form=${() => purgeTopic(topic)}>Purge<//>`}
     ${can("topics.delete", name) && html`<${Action} style="danger" form=${() => deleteTopic(topic)}>Delete<//>`}`;
-  return html`<${Card} title="Settings" actions=${actions}><${Facts} rows=${rows} /><//>`;
+  return html`
+    <${Card} title="Settings" actions=${actions}><${Facts} rows=${rows} /><//>
+    <${TopicSchema} topic=${topic} />`;
 }

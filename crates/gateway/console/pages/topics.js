@@ -36,6 +36,7 @@ export const topicBadges = (topic) => [
   isStore(topic) ? badge("store") : topic.settings.keyed && badge("keyed"),
   !isStore(topic) && topic.settings.compaction?.started && badge("compacted"),
   topic.settings.compaction && !topic.settings.compaction.started && badge("compaction not started", "warn"),
+  topic.settings.schema && badge("schema"),
 ];
 
 /** @type {import("../ui/table.js").Column<Topic>[]} */

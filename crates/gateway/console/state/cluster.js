@@ -23,6 +23,10 @@ export const cluster = {
   groups: new Map(),
   /** Why `groups` is incomplete. Empty if it isn't. */
   groupsWarning: "",
+  /** @type {Map<string, Json>} Without their definitions. */
+  schemas: new Map(),
+  /** @type {unknown} Why the schemas couldn't be listed. */
+  schemasError: undefined,
   isLoaded: false,
   needsSignIn: false,
   /** @type {unknown} Why the last refresh failed. */
@@ -77,6 +81,7 @@ async function load() {
   ]);
   const listing = JSON.stringify([map.cluster_id, map.version, identity]);
   const lists = listing !== listedFor && (await Promise.all([listAll("topics"), listAll("subscriptions")]));
+  if (lists || cluster.schemasError) await loadSchemas();
   Object.assign(cluster, { map, status });
   // Summaries wait for every node, so the first page is drawn without them.
   if (lists && !cluster.isLoaded) {
@@ -95,6 +100,16 @@ async function load() {
   for (const summary of subscriptions) cluster.subscriptions.get(summary.name)?.setSummary(summary);
   setGroups(groups);
   cluster.groupsWarning = warning;
+}
+
+/** A failure affects only the pages of schemas: the nodes behind a gateway may be too old to have any. */
+async function loadSchemas() {
+  try {
+    const schemas = await listAll("schemas");
+    Object.assign(cluster, { schemas: new Map(schemas.map((it) => [it.name, it])), schemasError: undefined });
+  } catch (error) {
+    cluster.schemasError = error;
+  }
 }
 
 /** @param {Json[]} groups */
@@ -138,3 +153,7 @@ export function deadLettersIn(topic) {
 }
 
 export const deadLetterTopics = () => [...cluster.topics.values()].filter((it) => it.deadLetterSources.length > 0);
+
+/** @param {string} name of a schema */
+export const topicsWithSchema = (name) =>
+  [...cluster.topics.values()].filter((it) => it.settings.schema?.name === name);

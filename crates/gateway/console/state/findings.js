@@ -13,6 +13,7 @@ import { cluster, workingSubscriptions } from "./cluster.js";
  * @property {string} text
  * @property {string} remedy
  * @property {string} [link]
+ * @property {{node_id?: number, topic?: string, subscription?: string, group?: string}} [subject]
  * @property {Finding[]} [similar] further findings of the same kind
  * @property {number} [omitted] the number of those that the broker left out
  */
@@ -23,6 +24,7 @@ function linkOf({ symptom, kind, node_id, topic, subscription, group }) {
   if (group) return href("groups", group);
   if (topic && kind === "dead_letters") return href("dead-letters", topic);
   if (topic && kind === "stuck_sagas") return `${href("sagas", topic)}?status=stuck`;
+  if (topic && kind === "schema_deleted") return href("topics", topic, "settings");
   if (topic) return href("topics", topic, "partitions");
   if (node_id) return href("nodes", node_id);
   if (symptom === "transactions") return href("transactions");
@@ -46,6 +48,7 @@ export function useDiagnosis(subscription = "") {
     text: /^\w+:\S/.test(it.cause) ? it.cause : capitalised(it.cause),
     remedy: capitalised(it.remedy),
     link: linkOf(it),
+    subject: { node_id: it.node_id, topic: it.topic, subscription: it.subscription, group: it.group },
     omitted: data?.omitted[it.kind],
   });
   const findings = [

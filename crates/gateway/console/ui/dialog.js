@@ -30,6 +30,7 @@ import { ErrorBox, withCode } from "./parts.js";
  * @property {string} [confirm] a name that the user must type
  * @property {(values: Record<string, string>) => View} [warning] what the change would destroy
  * @property {boolean} [confirmsOnlyWarning] `confirm` applies only while there is a warning
+ * @property {(values: Record<string, string>) => Promise<View>} [check] a dry run, after which the form stays open
  * @property {(values: Record<string, string>, task: Task) => Promise<View | void>} run its result stays on the screen
  */
 
@@ -127,6 +128,17 @@ function Dialog({ form }) {
       setState(({ output }) => ({ output, error }));
     }
   };
+  const onCheck = async () => {
+    if (state.isBusy || !dialog.current?.querySelector("form")?.reportValidity()) return;
+    setState({ isBusy: true });
+    try {
+      setState({ output: await form.check?.(values) });
+    } catch (error) {
+      setState({ error });
+    }
+  };
+  // The result of a check is about the earlier values.
+  useLayoutEffect(() => form.check && setState(({ isBusy, error }) => ({ isBusy, error })), [values]);
   const input = (/** @type {Field} */ it) => html`
     <${Input} key=${it.name} field=${it} value=${values[it.name] ?? ""}
       onInput=${(/** @type {string} */ value) => setValues((all) => ({ ...all, [it.name]: value }))} />`;
@@ -146,6 +158,7 @@ function Dialog({ form }) {
         <${ErrorBox} error=${state.error} />
         <footer>
           <button type="button" onClick=${close}>${state.isDone ? "Close" : "Cancel"}</button>
+          ${!state.isDone && form.check && html`<button type="button" onClick=${onCheck}>Check</button>`}
           ${
             !state.isDone &&
             html`

@@ -24,6 +24,7 @@ const sections = () => [
   ["topics", "Topics", "M2 3.5h12M2 8h12M2 12.5h8", canAny("topics.get")],
   ["subscriptions", "Subscriptions", "M8 2v7M5 6l3 3 3-3M2 10v4h12v-4", canAny("subscriptions.get")],
   ["groups", "Consumer groups", "M2 3h5v4H2zM9 3h5v4H9zM4.5 7v3h7V7M8 10v4", canAny("subscriptions.get")],
+  ["schemas", "Schemas", "M6 2H4v5L2 8l2 1v5h2M10 2h2v5l2 1-2 1v5h-2", canAny("topics.get")],
   ["flow", "Flow", "M1 8h4c3 0 2-5 5-5h5M5 8c3 0 2 5 5 5h5", canAny("subscriptions.get")],
   ["dead-letters", "Dead letters", "M2 3h12v10H2zM6 6l4 4M10 6l-4 4", canAny("topics.read")],
   ["sagas", "Sagas", "M1 13h5V8h4V3h5", canAny("topics.read")],
@@ -33,7 +34,7 @@ const sections = () => [
   ["audit", "Audit log", "M3 2h10v12H3zM6 6h4M6 9h4", can("audit.read")],
 ];
 
-/** Opens a topic, a subscription, a consumer group or a message. The key `/` focuses it. */
+/** Opens a topic, a subscription, a consumer group, a schema or a message. The key `/` focuses it. */
 function GoTo() {
   const input = useRef(/** @type {HTMLInputElement | null} */ (null));
   const [text, setText] = useState("");
@@ -49,8 +50,9 @@ function GoTo() {
   const name = text.trim();
   const matching = (/** @type {Map<string, unknown>} */ all) =>
     name ? [...all.keys()].filter((it) => it.includes(name)) : [];
-  const { topics, subscriptions, groups } = cluster;
-  const found = Object.entries({ topics, subscriptions, groups }).map(([page, it]) => ({ page, names: matching(it) }));
+  const { topics, subscriptions, groups, schemas } = cluster;
+  const byPage = Object.entries({ topics, subscriptions, groups, schemas });
+  const found = byPage.map(([page, it]) => ({ page, names: matching(it) }));
   const onSubmit = (/** @type {Event} */ event) => {
     event.preventDefault();
     if (!name) return;
@@ -64,7 +66,7 @@ function GoTo() {
   return html`
     <form role="search" onSubmit=${onSubmit}>
       <input ref=${input} name="goto" list="names" autocomplete="off" value=${text} onInput=${onInput}
-        placeholder="Name or message id" aria-label="Go to a topic, subscription, group or message"
+        placeholder="Name or message id" aria-label="Go to a topic, subscription, group, schema or message"
         aria-keyshortcuts="/" />
       <datalist id="names">${found.flatMap((it) => it.names).slice(0, SUGGESTIONS_MAX).map((it) =>
         html`<option value=${it} />`)}</datalist>
