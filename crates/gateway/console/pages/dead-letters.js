@@ -66,7 +66,7 @@ const LETTER_COLUMNS = [
  * The subscriptions whose dead letters in a topic the caller may redrive.
  * @param {Topic} topic
  */
-const redrivable = ({ name, deadLetterSources }) =>
+export const redrivable = ({ name, deadLetterSources }) =>
   deadLetterSources.map((it) => it.name).filter((it) => can("topics.read", name) && can("subscriptions.seek", it));
 
 /**
@@ -93,7 +93,7 @@ async function runRedrive(subscriptions, which, { report, signal }) {
  * @param {Topic} topic
  * @returns {import("../ui/dialog.js").Form}
  */
-function redriveAll(topic) {
+export function redriveAll(topic) {
   const names = redrivable(topic);
   /** @type {[string, string][]} */
   const options = names.map((it) => [it, it]);

@@ -3,17 +3,19 @@
 import { path, request } from "../api/client.js";
 import { NONE, count, counted, duration, secondsOf, some } from "../format.js";
 import { html } from "../preact.js";
-import { href, navigate } from "../router.js";
+import { href } from "../router.js";
 import { can } from "../state/caller.js";
-import { cluster, refresh } from "../state/cluster.js";
+import { cluster } from "../state/cluster.js";
 import { describe, figure } from "../state/figures.js";
 import { oneLinePerCause, useDiagnosis } from "../state/findings.js";
 import { Group } from "../state/resources.js";
 import { Action } from "../ui/dialog.js";
 import { forecastTile } from "../ui/forecast.js";
-import { Card, ErrorBox, Header, Loading, Notice, Tiles, badge, link } from "../ui/parts.js";
+import { Card, ErrorBox, Header, Loading, Tiles, badge, link } from "../ui/parts.js";
 import { usePolled } from "../ui/polling.js";
 import { Listing, Table, measured, numeric, select } from "../ui/table.js";
+import { deleteGroup, seekGroup } from "./group-forms.js";
+import { FindingNotice } from "./remedies.js";
 
 /** @param {Json} group */
 function stateBadge({ state, lag }) {
@@ -101,57 +103,6 @@ const MEMBER_COLUMNS = [
   { title: "Host", value: (it) => it.client_host },
 ];
 
-/**
- * @param {Json} group
- * @returns {import("../ui/dialog.js").Form}
- */
-const seekGroup = ({ name, topics }) => ({
-  title: `Seek ${name}`,
-  text: "The group's consumers continue at this position when they start again.",
-  fields: [
-    {
-      name: "topic",
-      label: "Topic",
-      options: [["", "All topics"], ...topics.map((/** @type {string} */ it) => [it, it])],
-    },
-    {
-      name: "to",
-      label: "Position",
-      options: [
-        ["time", "A time"],
-        ["earliest", "The oldest message: read everything again"],
-        ["latest", "The end: skip the whole lag"],
-      ],
-    },
-    { name: "time", label: "Time", type: "datetime-local", required: true, when: (values) => values.to === "time" },
-  ],
-  confirm: name,
-  submit: "Seek",
-  danger: true,
-  async run({ topic, to, time }) {
-    const position = to === "time" ? { time: new Date(time).toISOString() } : { [to]: {} };
-    const positions = (topic ? [topic] : topics).map((/** @type {string} */ it) => ({ topic: it, position }));
-    await request(path`consumerGroups/${name}:setOffsets`, { body: { positions } });
-  },
-});
-
-/**
- * @param {string} name
- * @returns {import("../ui/dialog.js").Form}
- */
-const deleteGroup = (name) => ({
-  title: `Delete ${name}`,
-  text: "Its offsets are lost. A consumer that joins later starts where its `auto.offset.reset` says.",
-  confirm: name,
-  submit: "Delete",
-  danger: true,
-  async run() {
-    await request(path`consumerGroups/${name}`, { method: "DELETE" });
-    await refresh();
-    navigate("groups");
-  },
-});
-
 /** @param {{name: string}} props */
 export function GroupPage({ name }) {
   const { data: group, error } = usePolled(async () => (await request(path`consumerGroups/${name}`)).group);
@@ -184,7 +135,7 @@ export function GroupPage({ name }) {
         html`<${Action} style="danger" form=${() => deleteGroup(name)}>Delete<//>`}
     <//>
     <${ErrorBox} error=${error} />
-    ${oneLinePerCause(findings).map((it) => html`<${Notice} finding=${it} />`)}
+    ${oneLinePerCause(findings).map((it) => html`<${FindingNotice} finding=${it} />`)}
     <${Tiles} tiles=${lagTiles} />
     <${Tiles} tiles=${tiles} />
     <${Card} title="Partitions">

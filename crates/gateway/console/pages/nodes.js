@@ -1,6 +1,5 @@
 // The nodes of the cluster, and one node with its settings.
 
-import { path, request } from "../api/client.js";
 import { NONE, count, counted, duration, rate, size, some, time } from "../format.js";
 import { html } from "../preact.js";
 import { href } from "../router.js";
@@ -12,6 +11,8 @@ import { Action } from "../ui/dialog.js";
 import { forecastColumn, forecastTile } from "../ui/forecast.js";
 import { Card, Header, Notice, Tiles, badge, code, joined } from "../ui/parts.js";
 import { Listing, Table, numeric, select } from "../ui/table.js";
+import { drain } from "./node-forms.js";
+import { FindingNotice } from "./remedies.js";
 
 /** @param {Json} condition */
 const partitionName = (condition) =>
@@ -131,21 +132,6 @@ export function NodesPage() {
     <//>`;
 }
 
-/**
- * @param {Json} node
- * @returns {import("../ui/dialog.js").Form}
- */
-const drain = ({ node_id: id, draining }) => ({
-  title: draining ? `Stop draining node ${id}` : `Drain node ${id}`,
-  text: draining
-    ? "Replicas that have moved stay where they are."
-    : "This moves all replicas to the other nodes, and places no new ones on this node.",
-  submit: draining ? "Stop draining" : "Drain",
-  async run() {
-    await request(path`nodes/${id}:drain`, { body: { cancel: draining } });
-  },
-});
-
 /** @type {import("../ui/table.js").Column<[string, string]>[]} */
 const SETTING_COLUMNS = [
   { title: "Setting", value: ([key]) => key },
@@ -177,7 +163,7 @@ export function NodePage({ name }) {
       ${can("cluster.operate") &&
         html`<${Action} form=${() => drain(node)}>${node.draining ? "Stop draining" : "Drain"}<//>`}
     <//>
-    ${findings.filter((it) => it.link === href("nodes", name)).map((it) => html`<${Notice} finding=${it} />`)}
+    ${findings.filter((it) => it.link === href("nodes", name)).map((it) => html`<${FindingNotice} finding=${it} />`)}
     <${Tiles} tiles=${tiles} />
     <${Tiles} tiles=${diskTiles} />
     ${node.certificate_expires_ms > 0 &&

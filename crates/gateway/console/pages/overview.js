@@ -9,9 +9,10 @@ import { oneLinePerCause, unexamined, useDiagnosis } from "../state/findings.js"
 import { useHistory } from "../state/history.js";
 import { Group } from "../state/resources.js";
 import { Charts } from "../ui/chart.js";
-import { Card, ErrorBox, Header, Notice, Tiles, badge } from "../ui/parts.js";
+import { Card, ErrorBox, Header, Tiles, badge } from "../ui/parts.js";
 import { Table, measured } from "../ui/table.js";
 import { groupName } from "./groups.js";
+import { FindingNotice } from "./remedies.js";
 import { consumersBadge, subscriptionName } from "./subscriptions.js";
 import { TOPIC_COLUMNS } from "./topics.js";
 
@@ -56,7 +57,7 @@ function Findings() {
   return html`
     <section class="findings" aria-label="Findings">
       <${ErrorBox} error=${error} />
-      ${found.map((it) => html`<${Notice} key=${it.kind} finding=${it} />`)}
+      ${found.map((it) => html`<${FindingNotice} key=${it.kind} finding=${it} />`)}
       ${hasNone && !missing && html`<div class="notice finding good"><strong>Nothing needs attention</strong></div>`}
       ${missing && html`<p class=${hasNone ? "notice warn" : "quiet"}>Couldn't be read: ${missing}.</p>`}
     </section>`;

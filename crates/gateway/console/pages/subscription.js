@@ -9,9 +9,10 @@ import { describe, figure } from "../state/figures.js";
 import { useDiagnosis } from "../state/findings.js";
 import { Action } from "../ui/dialog.js";
 import { forecastTile } from "../ui/forecast.js";
-import { Card, Facts, Header, Notice, Tabs, Tiles, code, joined, link } from "../ui/parts.js";
+import { Card, Facts, Header, Tabs, Tiles, code, joined, link } from "../ui/parts.js";
 import { PUSH_FORMATS } from "./delivery-fields.js";
 import { MissingPage } from "./missing.js";
+import { FindingNotice } from "./remedies.js";
 import {
   STRATEGIES,
   deleteSubscription,
@@ -25,7 +26,7 @@ import { consumersBadge, troubleBadges } from "./subscriptions.js";
 /** @typedef {import("../state/resources.js").Subscription} Subscription */
 
 /** @param {{name: string}} props */
-const Findings = ({ name }) => useDiagnosis(name).findings.map((it) => html`<${Notice} finding=${it} />`);
+const Findings = ({ name }) => useDiagnosis(name).findings.map((it) => html`<${FindingNotice} finding=${it} />`);
 
 /** @param {{name: string, tab?: string}} props */
 export function SubscriptionPage({ name, tab = "" }) {

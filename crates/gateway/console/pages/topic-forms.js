@@ -175,6 +175,20 @@ export function editTopic(topic) {
 }
 
 /**
+ * Keeps a queue's unhandled jobs, or the dead letters of another topic.
+ * @param {Topic} topic
+ * @returns {Form}
+ */
+export const keepUnhandled = ({ name, settings: { queue, etag } }) => ({
+  title: queue ? `Keep the unhandled jobs of ${name}` : `Make ${name} a queue`,
+  text: queue
+    ? "The jobs that no subscription takes then stay, and count towards the queue's limits."
+    : "Messages then stay until they are acknowledged or redriven. At a limit on size or count, new ones are refused.",
+  submit: "Save",
+  run: () => update(path`topics/${name}`, etag, {}, queue ? { unhandled: "keep" } : { queue: true }),
+});
+
+/**
  * @param {Topic} topic
  * @returns {Form}
  */

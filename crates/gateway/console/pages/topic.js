@@ -12,11 +12,12 @@ import { describe } from "../state/figures.js";
 import { useHistory } from "../state/history.js";
 import { Charts } from "../ui/chart.js";
 import { Action } from "../ui/dialog.js";
-import { Card, ErrorBox, Facts, Header, Notice, Tabs, Tiles, badge, code, joined, link } from "../ui/parts.js";
+import { Card, ErrorBox, Facts, Header, Tabs, Tiles, badge, code, joined, link } from "../ui/parts.js";
 import { usePolled } from "../ui/polling.js";
 import { Listing, numeric, select } from "../ui/table.js";
 import { TopicGroups } from "./groups.js";
 import { MissingPage } from "./missing.js";
+import { FindingNotice } from "./remedies.js";
 import { TopicSchema } from "./schemas.js";
 import { putForm } from "./store-forms.js";
 import { StoreValues } from "./store-values.js";
@@ -82,7 +83,7 @@ function JobNotices({ topic }) {
   const partitions = data?.topic.partition_status ?? [];
   const statuses = partitions.map((it) => it.cleanup).filter(Boolean);
   return [unhandledNotice(topic, statuses), oldestJobNotice(statuses)].map(
-    (it) => it && html`<${Notice} finding=${{ level: "info", ...it }} />`,
+    (it) => it && html`<${FindingNotice} finding=${{ level: "info", subject: { topic: topic.name }, ...it }} />`,
   );
 }
 

@@ -102,17 +102,18 @@ export function ErrorBox({ error, children }) {
 const findingText = ({ text, link: target }) =>
   target && target !== location.hash ? html`<a href=${target}>${withCode(text)}</a>` : withCode(text);
 
-/** @param {{finding: Finding}} props */
-export function Notice({ finding }) {
+/** @param {{finding: Finding, actionsOf?: (finding: Finding) => View}} props */
+export function Notice({ finding, actionsOf }) {
   const { level, remedy, similar = [], omitted = 0 } = finding;
   return html`
     <div class="notice finding ${level}">
       <strong>${findingText(finding)}</strong>
       <span class="quiet">${withCode(remedy)}</span>
+      ${actionsOf?.(finding)}
       ${similar.length > 0 && html`
         <details>
           <summary>${count(similar.length + omitted)} more of this kind</summary>
-          <ul>${similar.map((it) => html`<li>${findingText(it)}</li>`)}</ul>
+          <ul>${similar.map((it) => html`<li>${findingText(it)} ${actionsOf?.(it)}</li>`)}</ul>
         </details>`}
     </div>`;
 }
