@@ -16,7 +16,11 @@ mod browser;
 mod groups;
 mod messages;
 mod payloads;
+mod remedies;
+mod schemas;
+mod stores;
 mod subscriptions;
+mod topics;
 
 const HOSTILE: &str = "<img src=x onerror=\"document.title='broken'\">";
 
@@ -24,6 +28,23 @@ const ONE_BANNER: &str = "[...document.querySelectorAll('.notice')].filter((it) 
 
 fn post(cluster: &Cluster, path: &str, body: &Value) -> Value {
     crate::http::post(&cluster.node(1).client, path, body)
+}
+
+/// A topic or a schema, as the HTTP API returns it.
+fn get(cluster: &Cluster, kind: &str, name: &str) -> Value {
+    crate::http::curl(&cluster.node(1).client, &format!("{kind}s/{name}"), &[])[kind].take()
+}
+
+/// Creates the key `name` with a role on a pattern, and opens a page as that caller.
+fn open_as(cluster: &Cluster, name: &str, role: &str, pattern: &str, page: &str) -> Browser {
+    let file = cluster.user().home().join(format!("{name}.key"));
+    cluster
+        .run(&["access", "key", "create", name, "--role", role, "--on", pattern, "--file", file.to_str().unwrap()])
+        .ok();
+    let browser = Browser::open(&cluster.node(1).client, page);
+    browser.fill(&[("secret", fs::read_to_string(file).unwrap().trim())]);
+    browser.press("Sign in");
+    browser
 }
 
 #[test]

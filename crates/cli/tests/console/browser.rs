@@ -88,6 +88,13 @@ impl Browser {
         self.wait_until(&format!("{tile}.nextElementSibling.textContent === {}", json!(value)));
     }
 
+    /// Waits until the buttons within a CSS selector have these labels, in this order.
+    #[track_caller]
+    pub(super) fn wait_for_buttons(&self, within: &str, labels: &[&str]) {
+        let found = format!("[...document.querySelectorAll('{within} button')].map((it) => it.textContent.trim())");
+        self.wait_until(&format!("JSON.stringify({found}) === JSON.stringify({})", json!(labels)));
+    }
+
     /// Checks the current page, and goes to another.
     #[track_caller]
     pub(super) fn visit(&self, page: &str) {
