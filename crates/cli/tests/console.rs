@@ -178,6 +178,10 @@ fn the_demo_has_traffic_dead_letters_and_a_stuck_saga_that_can_be_skipped() {
     browser.wait_until("/^[1-9]/.test(document.querySelector('.series b').textContent)");
     browser.wait_until("performance.getEntriesByType('resource').some((it) => it.name.endsWith('period=3600s'))");
     browser.wait_until("/p99 \\d/.test(document.querySelector('.charts').textContent)");
+    browser.visit("schemas");
+    browser.wait_for_column(3, &["shop.stock"]);
+    browser.press("shop.stock");
+    browser.wait_for_column(1, &["espresso beans", "filter paper", "green tea", "grinder", "teapot"]);
     browser.visit("flow?q=reviews");
     browser.wait_for("route · backlog");
     browser.wait_until("document.querySelector('.edge.active') && document.querySelector('.edge.dead')");

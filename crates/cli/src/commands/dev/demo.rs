@@ -7,6 +7,7 @@
 //!         └─ large-orders    (a route) ──▶ reviews ── fraud-check (has no consumer)
 //! payments ── receipts
 //! shop.sagas                 (one saga is stuck)
+//! shop.stock                 (a store, whose values have the schema shop.stock-level)
 //! ```
 
 use crate::dev::cluster::DevCluster;
@@ -16,7 +17,7 @@ use crate::terminal::notice;
 use futures::future::try_join_all;
 use quorate_client::{
     Bus, Client, ClientError, DeadLetterPolicy, Delivery, Message, Publisher, Reason, ReceivedMessage, RetryPolicy,
-    Route, SagaCall, SubscriptionSpec, TopicSpec, step,
+    Route, SagaCall, SchemaType, SubscriptionSpec, TopicSchema, TopicSpec, step,
 };
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -26,6 +27,12 @@ use tokio::time::{Instant, interval, sleep};
 const TOPICS: [(&str, u32); 4] = [("orders", 6), ("payments", 3), ("reviews", 1), ("orders.dead", 1)];
 const REGIONS: [&str; 3] = ["eu", "us", "apac"];
 const PRODUCTS: [&str; 5] = ["green tea", "espresso beans", "teapot", "grinder", "filter paper"];
+
+/// The schema is attached to a store of the shop's own, because `orders` may be a topic that the user publishes to.
+const STOCK_STORE: &str = "shop.stock";
+const STOCK_SCHEMA: &str = "shop.stock-level";
+const STOCK_DEFINITION: &str =
+    r#"{"type": "object", "required": ["units"], "properties": {"units": {"type": "integer", "minimum": 0}}}"#;
 
 /// Interval between bursts of orders.
 const ORDER_INTERVAL: Duration = Duration::from_millis(500);
@@ -68,6 +75,9 @@ pub(super) async fn run(cluster: &DevCluster) -> Result<(), Failure> {
     let servers = cluster.client_addresses();
     let client = client_of(&cluster.directory, &servers).build()?;
     create_resources(&client).await?;
+    if let Err(error) = create_stock(&client).await {
+        notice!("the demo shop has no stock: {error}");
+    }
     let bus = open_bus(client.clone()).await?;
     let orders = client.publisher("orders").build().await?;
     let payments = Arc::new(client.publisher("payments").build().await?);
@@ -109,6 +119,24 @@ async fn create_resources(client: &Client) -> Result<(), ClientError> {
         Err(error) if !error.is(Reason::SubscriptionExists) => Err(error),
         _ => Ok(()),
     }
+}
+
+/// Creates a store with a schema and a value for each product. Keeps the user's changes since an earlier run.
+async fn create_stock(client: &Client) -> Result<(), ClientError> {
+    let schemas = client.schemas();
+    match schemas.get(STOCK_SCHEMA).await {
+        Err(error) if error.is(Reason::ResourceNotFound) => {}
+        other => return other.map(drop),
+    }
+    client.topics().create_store_if_missing(TopicSpec::named(STOCK_STORE)).await?;
+    schemas.put(STOCK_SCHEMA, SchemaType::JsonSchema, STOCK_DEFINITION).await?;
+    schemas.set_for_topic(STOCK_STORE, Some(TopicSchema::named(STOCK_SCHEMA))).await?;
+    let store = client.store(STOCK_STORE);
+    for product in PRODUCTS {
+        let level = serde_json::json!({ "units": fastrand::u32(20..500) }).to_string();
+        store.put(product, level).await?;
+    }
+    Ok(())
 }
 
 /// Publishes 10 to 50 orders a second, in waves, or fewer if the cluster is slow.
