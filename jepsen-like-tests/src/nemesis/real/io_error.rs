@@ -17,8 +17,10 @@ struct IoError {
 pub(super) fn begin(world: &mut RealWorld, rng: &mut Rng) -> Result<Begun, String> {
     let node = any_node(world, rng);
     let nth = rng.u32(1..=200);
-    let (calls, error) =
-        any(&[("fsync,fdatasync", "EIO"), ("write,pwrite64", "EIO"), ("write,pwrite64", "ENOSPC")], rng);
+    let (calls, error) = any(
+        &[("fsync,fdatasync", "EIO"), ("write,pwrite64,pwritev", "EIO"), ("write,pwrite64,pwritev", "ENOSPC")],
+        rng,
+    );
     // Connections are written to with the same calls, so writes need a file. A node that is starting may have none: its
     // syncs fail instead.
     let logs = log_files(world, node)?;

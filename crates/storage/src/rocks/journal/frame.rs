@@ -5,7 +5,10 @@
 //! operation  kind u8 · table u8 · key length u32 · value length u32 · key · value
 //! ```
 
+use std::io::IoSlice;
+
 use bytes::{Buf as _, BufMut as _};
+use crc_fast::{CrcAlgorithm, Digest};
 use quorate_model::sabotage::{Bug, is_planted};
 
 use super::checksum;
@@ -13,6 +16,8 @@ use crate::engine::{RowOp, Table};
 use crate::error::StorageError;
 
 const HEADER_BYTES: usize = 40;
+/// The smallest value that is written from its row, without a copy into the buffer.
+const UNCOPIED_BYTES_MIN: usize = 4096;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
@@ -50,11 +55,22 @@ pub(super) struct Operation<'a> {
     pub(super) value_at: usize,
 }
 
-impl<'a> Frame<'a> {
-    /// Replaces the content of `buffer` with the frame of a commit.
-    pub(super) fn encode(header: Header, ops: &[RowOp], buffer: &'a mut Vec<u8>) -> Result<Self, StorageError> {
+/// A commit that is ready to be written. Its large values stay in their rows, and the rest is in a buffer.
+pub(super) struct Encoded<'a> {
+    /// The parts of the frame, in order.
+    pub(super) parts: Vec<IoSlice<'a>>,
+    pub(super) len: usize,
+    pub(super) operations: Vec<Operation<'a>>,
+}
+
+impl<'a> Encoded<'a> {
+    /// Replaces the content of `buffer`.
+    pub(super) fn new(header: Header, ops: &'a [RowOp], buffer: &'a mut Vec<u8>) -> Result<Self, StorageError> {
         buffer.clear();
         buffer.resize(HEADER_BYTES, 0);
+        // Each large value, and its place in the buffer.
+        let (mut large, mut large_bytes) = (Vec::new(), 0);
+        let mut operations = Vec::with_capacity(ops.len());
         for op in ops {
             let (kind, table, key, value) = match op {
                 RowOp::Put { table, key, value } => (Kind::Put, *table, key, &value[..]),
@@ -66,24 +82,42 @@ impl<'a> Frame<'a> {
                 buffer.put_u32_le(len.try_into().map_err(|_| StorageError::malformed(table, "larger than 4 GiB"))?);
             }
             buffer.put_slice(key);
-            buffer.put_slice(value);
+            operations.push(Operation { kind, table, key, value, value_at: buffer.len() + large_bytes });
+            if value.len() < UNCOPIED_BYTES_MIN {
+                buffer.put_slice(value);
+            } else {
+                large.push((buffer.len(), value));
+                large_bytes += value.len();
+            }
         }
-        let (head, body) = buffer.split_at_mut(HEADER_BYTES);
-        let (fields, mut crc) = head.split_at_mut(HEADER_BYTES - 4);
+        let len = buffer.len() + large_bytes;
+        let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
+        interleaved(buffer, HEADER_BYTES, &large).for_each(|part| digest.update(part));
+        let (fields, mut crc) = buffer[..HEADER_BYTES].split_at_mut(HEADER_BYTES - 4);
         let mut rest = &mut *fields;
-        for field in [header.salt, header.number, header.synced, body.len() as u64] {
+        for field in [header.salt, header.number, header.synced, (len - HEADER_BYTES) as u64] {
             rest.put_u64_le(field);
         }
-        rest.put_u32_le(checksum(body));
+        rest.put_uint_le(digest.finalize(), 4);
         crc.put_u32_le(checksum(fields));
         debug_assert_eq!(
-            decode_header(header.salt, buffer).map(|(decoded, len, _)| (decoded, HEADER_BYTES + len)),
-            Some((header, buffer.len())),
+            decode_header(header.salt, buffer).map(|(decoded, body, _)| (decoded, HEADER_BYTES + body)),
+            Some((header, len)),
             "recovery must be able to decode every frame header"
         );
-        Ok(Frame { header, bytes: buffer })
+        Ok(Encoded { parts: interleaved(buffer, 0, &large).map(IoSlice::new).collect(), len, operations })
     }
+}
 
+/// The buffer from `start` on, with each large value at its place.
+fn interleaved<'a>(buffer: &'a [u8], start: usize, large: &[(usize, &'a [u8])]) -> impl Iterator<Item = &'a [u8]> {
+    let places = || large.iter().map(|(at, _)| *at);
+    let between = [start].into_iter().chain(places()).zip(places());
+    let parts = between.zip(large).flat_map(move |((from, to), (_, value))| [&buffer[from..to], *value]);
+    parts.chain([&buffer[places().next_back().unwrap_or(start)..]]).filter(|part| !part.is_empty())
+}
+
+impl<'a> Frame<'a> {
     /// Reads the frame at the start of `bytes`; `None` if it is torn or damaged.
     pub(super) fn decode(salt: u64, bytes: &'a [u8]) -> Option<Self> {
         let (header, len, crc) = decode_header(salt, bytes)?;
@@ -150,7 +184,27 @@ mod tests {
             RowOp::Delete { table: Table::Raft, key: b"d".into() },
             RowOp::DeleteRange { table: Table::State, from: b"a".into(), to: b"z".into() },
         ];
-        Frame::encode(Header { salt, number: 9, synced }, &ops, &mut Vec::new()).unwrap().bytes.to_vec()
+        joined(&Encoded::new(Header { salt, number: 9, synced }, &ops, &mut Vec::new()).unwrap())
+    }
+
+    fn joined(encoded: &Encoded<'_>) -> Vec<u8> {
+        encoded.parts.iter().flat_map(|part| part.to_vec()).collect()
+    }
+
+    #[test]
+    fn a_frame_with_uncopied_values_decodes_to_the_operations_that_the_writer_indexes() {
+        let put = |len: usize| RowOp::Put {
+            table: Table::Log,
+            key: b"k".into(),
+            value: vec![len.to_le_bytes()[0]; len].into(),
+        };
+        for lengths in [&[4_096][..], &[5_000, 4_097, 3], &[0, 4_095, 9_000]] {
+            let (ops, mut buffer) = (Vec::from_iter(lengths.iter().copied().map(put)), Vec::new());
+            let encoded = Encoded::new(Header { salt: SALT, number: 9, synced: 7 }, &ops, &mut buffer).unwrap();
+            let bytes = joined(&encoded);
+            assert_eq!(bytes.len(), encoded.len);
+            assert_eq!(Frame::decode(SALT, &bytes).unwrap().operations().unwrap(), encoded.operations);
+        }
     }
 
     #[test]

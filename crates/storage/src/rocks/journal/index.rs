@@ -41,14 +41,24 @@ impl Indexer {
 
     /// Adds the next frame of the open file to its summary, and writes its rows unless the database has them already.
     pub(super) fn apply(&mut self, frame: &Frame<'_>, is_synced: bool) -> Result<(), StorageError> {
+        self.apply_operations(frame.header.number, frame.bytes.len(), &frame.operations()?, is_synced)
+    }
+
+    /// Like [`Indexer::apply`], for the frame of commit `number`, which is `len` bytes long.
+    pub(super) fn apply_operations(
+        &mut self,
+        number: u64,
+        len: usize,
+        operations: &[Operation<'_>],
+        is_synced: bool,
+    ) -> Result<(), StorageError> {
         let db = Arc::clone(&self.db);
         let families = Families::of(&db)?;
         let mut batch = WriteBatch::default();
-        for op in frame.operations()? {
-            debug_assert!(frame.bytes[op.value_at..].starts_with(op.value), "a pointer would miss its value");
+        for op in operations {
             let family = families.get(op.table);
             match op.kind {
-                Kind::Put => match is_synced.then(|| self.point_at(&op)).flatten() {
+                Kind::Put => match is_synced.then(|| self.point_at(op)).flatten() {
                     Some(pointer) => batch.put_cf(family, op.key, pointer.to_row()),
                     None => batch.put_cf(family, op.key, op.value),
                 },
@@ -56,13 +66,13 @@ impl Indexer {
                 Kind::DeleteRange => batch.delete_range_cf(family, op.key, op.value),
             }
         }
-        self.summary.bytes += frame.bytes.len() as u64;
-        if frame.header.number <= self.progress.applied {
+        self.summary.bytes += len as u64;
+        if number <= self.progress.applied {
             return Ok(());
         }
-        self.progress.applied = frame.header.number;
+        self.progress.applied = number;
         if is_synced {
-            self.progress.synced = frame.header.number;
+            self.progress.synced = number;
         }
         self.write(&families, batch)
     }

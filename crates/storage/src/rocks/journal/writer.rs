@@ -2,16 +2,17 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io;
+use std::io::{self, IoSlice};
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
 use rocksdb::DB;
+use rustix::io::{pwritev, retry_on_intr};
 
 use super::files::JournalFiles;
-use super::frame::{Frame, Header};
+use super::frame::{Encoded, Header};
 use super::index::Indexer;
 use super::rows::Progress;
 use crate::engine::{Durability, RowOp};
@@ -65,7 +66,7 @@ impl JournalWriter {
 
     pub(in crate::rocks) fn commit(&mut self, ops: &[RowOp], durability: Durability) -> Result<(), StorageError> {
         let Progress { salt, open_file, applied, synced } = self.indexer.progress;
-        let frame = Frame::encode(Header { salt, number: applied + 1, synced }, ops, &mut self.buffer)?;
+        let mut frame = Encoded::new(Header { salt, number: applied + 1, synced }, ops, &mut self.buffer)?;
         let (files, sync) = (&self.indexer.files, durability == Durability::Synced);
         let failure = |error| files.failure(open_file, &error);
         let file = match &mut self.file {
@@ -76,12 +77,12 @@ impl JournalWriter {
             }
         };
         assert_eq!(file.end, self.indexer.offset(), "pointers must use the offset at which the frame is written");
-        file.append(frame.bytes).map_err(failure)?;
+        file.append(&mut frame.parts).map_err(failure)?;
         if sync {
             file.sync().map_err(failure)?;
         }
-        files.total_bytes.fetch_add(frame.bytes.len() as u64, Ordering::Relaxed);
-        self.indexer.apply(&frame, sync)
+        files.total_bytes.fetch_add(frame.len as u64, Ordering::Relaxed);
+        self.indexer.apply_operations(applied + 1, frame.len, &frame.operations, sync)
     }
 
     pub(in crate::rocks) fn is_full(&self) -> bool {
@@ -136,9 +137,15 @@ impl OpenFile {
         Ok(OpenFile { file, end: 0, synced_end: 0, zeroed_end: 0, bytes_per_sync: 2 * SMALL_SYNC_BYTES })
     }
 
-    fn append(&mut self, frame: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(frame, self.end)?;
-        self.end += frame.len() as u64;
+    fn append(&mut self, mut parts: &mut [IoSlice<'_>]) -> io::Result<()> {
+        while !parts.is_empty() {
+            let written = retry_on_intr(|| pwritev(&self.file, parts, self.end))?;
+            if written == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+            self.end += written as u64;
+            IoSlice::advance_slices(&mut parts, written);
+        }
         Ok(())
     }
 
