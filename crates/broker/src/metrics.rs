@@ -212,7 +212,7 @@ impl Metrics {
             log_dropped_lines: make.gauge("log_dropped_lines", "Log lines dropped because log.file was too slow.")?,
             rocksdb: make.gauges(
                 "rocksdb",
-                "Properties of the database by RocksDB's names, and journal.total-file-size.",
+                "Properties of the database by RocksDB's names, journal.total-file-size and background.paused-seconds.",
                 &["property"],
             )?,
             access_refused,
