@@ -287,7 +287,7 @@ impl Cluster {
         if map.writable_level() < GAPS_LEVEL {
             return Ok(());
         }
-        let base = quorate_model::meta::leader_epochs::base_at(now_ms);
+        let base = map.leader_epoch_base_of_copy(topic, now_ms);
         self.change(ImportCommand::Change(topic, ImportChange::LeaderEpochBase(base))).await
     }
 

@@ -169,8 +169,10 @@ fn share_groups(original: &Original, target: &ClusterMap) -> Vec<ImportChange> {
     let differing = groups.filter_map(|(id, group)| {
         if group.subscriptions.is_empty() {
             // It may start on any topic after a failover, and its settings say at which record.
-            let is_missing = !group.settings.is_empty() && !target.share_groups().contains_key(id);
-            return is_missing.then(|| ImportChange::ShareSettings(id.clone(), group.settings.clone()));
+            let present = target.share_groups().get(id);
+            let differs =
+                present.map_or(!group.settings.is_empty(), |it| !it.exists() && it.settings != group.settings);
+            return differs.then(|| ImportChange::ShareSettings(id.clone(), group.settings.clone()));
         }
         let name = &original.map.subscription_by_id(*group.subscriptions.get(&original.topic.id)?)?.name;
         let is_linked = target.share_subscription(id, target.subscription(name.as_str())?.topic).is_some();

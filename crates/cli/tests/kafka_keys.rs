@@ -39,20 +39,3 @@ fn binary_keys_keep_their_partition_between_murmur2_topics() {
 fn keys_keep_the_partition_that_their_producer_chose() {
     check("--kafka-setting keep.source.partition=true");
 }
-
-#[test]
-fn a_redrive_after_an_update_keeps_the_partition_that_librdkafka_chose() {
-    let cluster = Cluster::start(1);
-    let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
-    run("quorate topic create source --partitions 4; quorate topic create dead
-        quorate subscription create worker --topic source --dead-letter-topic dead");
-    let keys = (0..)
-        .map(|number| format!("key-{number}"))
-        .filter(|key| crc_fast::crc32_iso_hdlc(key.as_bytes()).is_multiple_of(4));
-    let record = |key: String| KafkaRecord { key: Some(key.into()), ..KafkaRecord::of("v") };
-    Kafka::new(&cluster, None).produce_all("source", keys.take(8).map(record).collect(), None).unwrap();
-    run("quorate sub worker --count 8 --nack down --dead-letter; quorate read dead --from earliest --count 8
-        quorate topic update source --retention 30d; quorate dlq redrive dead");
-    let messages = cluster.line("read source --from earliest --count 16 -o json").ok().objects();
-    assert_eq!(Vec::from_iter(messages.iter().map(|it| it["partition"].clone())), vec![0; 16]);
-}

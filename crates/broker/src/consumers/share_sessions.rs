@@ -195,8 +195,8 @@ impl SessionState {
     pub(crate) fn hold(&mut self, held: Held) {
         self.first_expiry = Some(self.first_expiry.map_or(held.until, |first| first.min(held.until)));
         let place = (held.ack_id.partition, held.ack_id.position.offset());
-        self.alone = held.is_alone.then_some(place).or(self.alone);
-        self.held.insert(place, held);
+        let is_renewal = self.held.insert(place, held).is_some_and(|earlier| earlier.ack_id == held.ack_id);
+        self.alone = (held.is_alone && !is_renewal).then_some(place).or(self.alone);
     }
 
     /// The held records among these offsets.

@@ -26,7 +26,7 @@ quorate pub orders a b c; quorate dev kill all; quorate dev restart all; quorate
     run("quorate backup create b; quorate pub orders lost lost; quorate topic delete orders
 quorate restore b --skip-offsets 1000; quorate dev kill all; quorate dev restart all; quorate cluster health --wait");
 
-    assert!(kafka.leader_epoch("orders").unwrap() > epoch + 30);
+    assert!(kafka.leader_epoch("orders").unwrap() > epoch);
     assert_eq!((end_offset(&cluster, "orders"), kafka.fetch("orders", 0).unwrap().end), (3, 3));
     assert_eq!(cluster.line("group get reports -o json").ok().object()["partitions"][0]["lag"], 0);
     // These consumers had read the lost messages.

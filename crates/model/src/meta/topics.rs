@@ -5,7 +5,7 @@ pub mod cleanup;
 pub mod deduplication;
 pub mod kafka_export;
 pub mod kafka_settings;
-pub mod leader_epochs;
+mod leader_epochs;
 pub(super) mod topic;
 pub(super) mod topic_numbers;
 pub mod topic_options;

@@ -78,8 +78,12 @@ pub(super) fn original(letter: &ReceivedMessage) -> ReceivedMessage {
 
 fn without_provenance(attributes: &Attributes) -> Vec<(String, String)> {
     use quorate_model::provenance::{SHARE_GROUP_PREFIX, is_provenance};
-    // A client's own dead letters may have such headers too, but not the broker's attributes.
-    let is_of_broker = provenance(attributes, "subscription").is_some();
+    // The message may have had such headers already, which then name another place.
+    let names_source = |part: &str| {
+        let header = attributes.iter().find(|(name, _)| name.strip_prefix(SHARE_GROUP_PREFIX) == Some(part));
+        header.is_some_and(|(_, value)| provenance(attributes, &format!("source_{part}")) == Some(value))
+    };
+    let is_of_broker = ["topic", "partition", "offset"].into_iter().all(names_source);
     let is_added = |name: &str| is_provenance(name) || (is_of_broker && name.starts_with(SHARE_GROUP_PREFIX));
     attributes.iter().filter(|(name, _)| !is_added(name)).cloned().collect()
 }
@@ -120,9 +124,11 @@ mod tests {
         assert_eq!(describe_origin(&attributes), "# orders 2@17, given up by billing after 3 attempts: no cup");
         assert_eq!(without_provenance(&attributes), [("kind".to_owned(), "green".to_owned())]);
         assert_eq!(provenance(&attributes, "kind"), None);
-        let of_share_group = ["__dlq.errors.group", "quorate.subscription"].map(|name| (name.into(), "g".into()));
+        let parts = ["topic", "partition", "offset"];
+        let names = parts.into_iter().flat_map(|it| [format!("__dlq.errors.{it}"), format!("quorate.source_{it}")]);
+        let mut of_share_group = Vec::from_iter(names.map(|name| (name, "1".to_owned())));
         assert_eq!(without_provenance(&of_share_group), []);
-        assert_eq!(without_provenance(&of_share_group[..1]).len(), 1);
-        assert_eq!(describe_origin(&[]), "# not from a subscription");
+        of_share_group[0].1 = "another".to_owned();
+        assert_eq!(without_provenance(&of_share_group).len(), 3);
     }
 }

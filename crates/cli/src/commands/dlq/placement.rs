@@ -18,7 +18,7 @@ pub(super) fn partition(letter: &ReceivedMessage, to: &TopicDetails) -> Option<u
             .or(source);
     }
     // A Kafka producer has its own hash, so only the source partition says where its key belongs. A native publisher's
-    // key has moved if the topic has got more partitions since, unless the hash of Java or librdkafka explains its place.
+    // key has moved if the topic has got more partitions since.
     let is_set = |name: &str, value: &str| to.kafka_settings.get(name).is_some_and(|it| it == value);
     let has_kafka_key = letter.attribute("quorate.key_form").is_some();
     let has_moved = |source: u32| {
@@ -26,7 +26,6 @@ pub(super) fn partition(letter: &ReceivedMessage, to: &TopicDetails) -> Option<u
             && !is_set(RECORD_LIMITS, "kafka")
             && !is_set(KEEP_SOURCE_PARTITION, "true")
             && Partitioner::Murmur2.partition(key, count) != source
-            && crc_fast::crc32_iso_hdlc(key) % count != source
             && (source + 1..count).any(|earlier| id.partition_for_key(key, earlier) == source)
     };
     source.filter(|source| has_kafka_key || (!key.is_empty() && !has_moved(*source)))

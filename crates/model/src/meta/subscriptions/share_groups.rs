@@ -164,7 +164,7 @@ impl MetaMachine {
         id: String,
         settings: ShareSettings,
     ) -> Result<MetaReply, MetaRejected> {
-        if self.parts.share_groups.contains_key(&id) {
+        if self.share_group(&id).exists() {
             return Ok(self.reply_with_version(false));
         }
         self.store_share_group(id, ShareGroup { settings, ..ShareGroup::default() })

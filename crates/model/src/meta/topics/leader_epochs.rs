@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::CLUSTER_BITS;
 use crate::ids::TopicId;
 use crate::level::EPOCH_BASES_LEVEL;
 use crate::meta::ClusterMap;
@@ -12,17 +13,21 @@ use crate::meta::ClusterMap;
 /// The time from which bases count, in ms since 1970: the start of 2026.
 const ORIGIN_MS: u64 = 1_767_225_600_000;
 
-/// A topic counts as created this much earlier, so that its copy's base is above its first terms.
-const COPY_MARGIN_SECONDS: u64 = 60;
+/// What each topic adds to the base of all later ones, for a topic that is created in the same second.
+const EPOCHS_PER_TOPIC: u32 = 16;
+/// After so many topics, their numbers begin again.
+const NUMBERS_MAX: u64 = 1 << 22;
+/// What a copy adds, for one that is made in the same second as its original. A later topic still exceeds it.
+const EPOCHS_PER_COPY: u32 = EPOCHS_PER_TOPIC / 2;
 
-/// What each topic id adds, for a topic that is created in the same second as its predecessor.
-const EPOCHS_PER_ID: u64 = 16;
-const IDS_MAX: u64 = 1 << 22;
-
-/// The base for a topic that begins at this time. Elections add less than one a second, so it counts seconds.
-pub fn base_at(time_ms: u64) -> u32 {
+/// Elections add less than one a second, so a base counts seconds.
+fn base_at(time_ms: u64) -> u32 {
     let seconds = Duration::from_millis(time_ms.saturating_sub(ORIGIN_MS)).as_secs();
     u32::try_from(seconds).unwrap_or(u32::MAX).min(i32::MAX.unsigned_abs() / 4 * 3)
+}
+
+fn base_of_number(topic: TopicId) -> u32 {
+    u32::try_from((topic.unmarked() >> CLUSTER_BITS) % NUMBERS_MAX).unwrap_or(0) * EPOCHS_PER_TOPIC
 }
 
 impl ClusterMap {
@@ -30,9 +35,27 @@ impl ClusterMap {
     pub fn leader_epoch(&self, topic: TopicId, term: u64) -> i32 {
         let mut base = self.parts.leader_epoch_bases.get(&topic).copied().unwrap_or(0);
         if self.level >= EPOCH_BASES_LEVEL {
-            let created = self.topic_by_id(topic).map_or(0, |topic| u64::from(base_at(topic.created_ms)));
-            base = base.max(created.saturating_sub(COPY_MARGIN_SECONDS)) + topic.unmarked() % IDS_MAX * EPOCHS_PER_ID;
+            let created = self.topic_by_id(topic).map_or(0, |topic| base_at(topic.created_ms));
+            base = base.max(created.into()) + u64::from(base_of_number(topic));
         }
         i32::try_from(base.saturating_add(term)).unwrap_or(i32::MAX)
+    }
+
+    /// The base to store for a copy that is opened in this cluster now, so that its epochs exceed its original's.
+    pub fn leader_epoch_base_of_copy(&self, topic: TopicId, now_ms: u64) -> u32 {
+        // Older nodes don't add it themselves, and the original's may have.
+        let number = if self.writable_level() < EPOCH_BASES_LEVEL { base_of_number(topic) } else { 0 };
+        base_at(now_ms) + EPOCHS_PER_COPY + number
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_topic_has_a_higher_base_than_the_one_before_whatever_its_cluster_and_kind() {
+        let base = |number: u64| base_of_number(TopicId::new(number << CLUSTER_BITS | (0xffff - number % 7)).keyed());
+        assert!((1..100_000).all(|number| base(number + 1) == base(number) + EPOCHS_PER_TOPIC));
     }
 }
