@@ -138,7 +138,9 @@ impl Scrubber {
             return;
         };
         let (mut comparison, pacer) = (Comparison::default(), self.groups.storage().background_budget().pacer());
-        while let Some(next) = self.groups.compare(group.id(), own, comparison).await.filter(|next| !next.is_finished) {
+        while let Some(next) =
+            pacer.uncharged(self.groups.compare(group.id(), own, comparison)).await.filter(|next| !next.is_finished)
+        {
             self.pause(&pacer, next.step_bytes, bytes_per_second).await;
             comparison = next;
         }

@@ -19,6 +19,7 @@ mod verifying;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -50,6 +51,8 @@ struct Cleaner {
     /// The partitions that are ready to be copied. The first is being copied.
     ready: Mutex<VecDeque<RaftGroup>>,
     has_ready: Notify,
+    /// Whether one of the partitions behind the first is a queue that needs space.
+    has_waiting_queue: AtomicBool,
     /// The state of each partition that this node leads, and that has cleanup work.
     states: Mutex<BTreeMap<GroupId, CleanupState>>,
 }
@@ -80,8 +83,15 @@ struct CleanupState {
 }
 
 pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>, bytes_per_second: u64) {
-    let (ready, has_ready, states) = Default::default();
-    let cleaner = Arc::new(Cleaner { cluster: Arc::clone(cluster), bytes_per_second, ready, has_ready, states });
+    let (ready, has_ready, has_waiting_queue, states) = Default::default();
+    let cleaner = Arc::new(Cleaner {
+        cluster: Arc::clone(cluster),
+        bytes_per_second,
+        ready,
+        has_ready,
+        has_waiting_queue,
+        states,
+    });
     tasks.every("cleanup", RETENTION_PERIOD, Arc::clone(&cleaner), |cleaner, (): &mut ()| Box::pin(cleaner.schedule()));
     tasks.spawn("rewrite", Arc::clone(&cleaner), async |cleaner| cleaner.copy().await);
     tasks.every("lane_cleanup", 10 * RETENTION_PERIOD, cleaner, |cleaner, swept| Box::pin(cleaner.sweep_lanes(swept)));
@@ -136,12 +146,14 @@ impl Cleaner {
 
     /// Hands a partition to the worker. Returns a blocker if another comes first.
     fn enqueue(&self, group: &RaftGroup) -> Option<Blocker> {
+        let frees = group.look(|machine| machine.jobs().freeing.is_some()) == Some(true);
         let mut ready = self.ready.lock();
         let position = ready.iter().position(|it| it.id() == group.id()).unwrap_or_else(|| {
             ready.push_back(group.clone());
             self.has_ready.notify_one();
             ready.len() - 1
         });
+        self.has_waiting_queue.fetch_or(frees && position > 0, Ordering::Relaxed);
         (position > 0).then_some(Blocker::Turn)
     }
 
@@ -161,6 +173,8 @@ impl Cleaner {
             }
             self.cluster.cleanup.update(group.id(), |work| work.step = None);
             self.ready.lock().pop_front();
+            // A queue that still waits sets it again in the next period.
+            self.has_waiting_queue.store(false, Ordering::Relaxed);
         }
     }
 

@@ -99,15 +99,17 @@ const BUFFERED_RANGE_DELETIONS_MAX: u32 = 4096;
 const ENGINE_LOG_BYTES: usize = 8 << 20;
 
 /// The highest rate at which flushes and compactions write. RocksDB's limiter begins a burst of work at a twentieth of
-/// it, and doubles the rate every three seconds for as long as the work has to wait.
-const BACKGROUND_BYTES_PER_SECOND_MAX: i64 = 1 << 30;
-/// The limiter allows bytes for so many microseconds at once, which is how long a commit may wait behind them.
-const BACKGROUND_REFILL_MICROS: i64 = 2_000;
+/// it, and raises the rate by 5 % in each second in which the work has to wait.
+const BACKGROUND_BYTES_PER_SECOND_MAX: i64 = 2 << 30;
+/// The limiter allows bytes for so many microseconds at once. In shorter periods, the work would mostly wait for syncs,
+/// and the rate would never rise.
+const BACKGROUND_REFILL_MICROS: i64 = 10_000;
 /// A compaction gets one of so many turns although a flush waits.
 const BACKGROUND_FAIRNESS: i32 = 10;
 
 pub(super) fn database_options(settings: &RocksOptions, cache: &Cache, direct_io: bool) -> Options {
-    let mut options = Options::default();
+    // RocksDB's default for slowed writes, which it would otherwise take from the limiter. The bindings have no setter.
+    let mut options = Options::default().get_options_from_string("delayed_write_rate=16777216").unwrap_or_default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     options.set_paranoid_checks(true);

@@ -41,7 +41,19 @@ impl Cleaner {
         let (generation, start) = (rewrite.generation, led.look(PartitionMachine::log_start).max(rewrite.start));
         let (bytes_per_second, pacer) =
             (self.bytes_per_second, led.cluster.router.groups().storage().background_budget().pacer());
-        let attempt = Attempt { led, rewrite, freed, compacts_before, bytes_per_second, pacer, term, start };
+        let (log_bytes, has_waiting_queue) = (led.group.progress().borrow().bytes, &self.has_waiting_queue);
+        let attempt = Attempt {
+            led,
+            rewrite,
+            freed,
+            compacts_before,
+            bytes_per_second,
+            pacer,
+            log_bytes,
+            has_waiting_queue,
+            term,
+            start,
+        };
         let (offsets, share) = match attempt.rewrite.purpose.compacts {
             true => attempt.survivors().await.map(|it| (Some(it.offsets), Some(it.share)))?,
             false => {

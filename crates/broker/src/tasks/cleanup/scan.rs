@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_consensus::Piece;
 use quorate_model::partition::OffsetSet;
@@ -23,7 +24,7 @@ const READ_BYTES: u64 = 256 << 10;
 const READ_RATE_FACTOR: u64 = 4;
 /// Other tasks run after so many records.
 const RECORDS_PER_TURN: usize = 256;
-/// The least urgency of a rewrite that frees a queue. It then runs half of the time.
+/// The least urgency of a rewrite that a queue waits for. It then runs half of the time.
 const FREEING_URGENCY: f64 = 0.75;
 
 /// One attempt at the rewrite that is running.
@@ -36,6 +37,10 @@ pub(super) struct Attempt<'a> {
     pub(super) compacts_before: Offset,
     pub(super) bytes_per_second: u64,
     pub(super) pacer: Pacer,
+    /// The size of the log when the attempt began.
+    pub(super) log_bytes: u64,
+    /// Whether a rewrite that frees a queue waits for this one.
+    pub(super) has_waiting_queue: &'a AtomicBool,
     /// The leader's term when the attempt began.
     pub(super) term: u64,
     pub(super) start: Offset,
@@ -90,11 +95,11 @@ impl<'a> Attempt<'a> {
 
     /// Pauses as the node's budget requires. The pauses shrink while the log grows, and end when it has doubled.
     pub(super) async fn pace(&self) {
-        let distance = |from: Offset, to: Offset| to.checked_since(from).unwrap_or(0) as f64;
-        let end = self.led.group.progress().borrow().end;
-        let grown = distance(self.rewrite.end, end) / distance(self.start, self.rewrite.end);
-        // The publishers of a full queue wait for this rewrite, so its log can't grow.
-        self.pacer.step(Urgency(if self.freed.is_some() { grown.max(FREEING_URGENCY) } else { grown })).await;
+        // Bytes, because the offsets of a compacted log are sparse.
+        let grown = self.led.group.progress().borrow().bytes as f64 / self.log_bytes as f64 - 1.0;
+        // The publishers of a full queue wait for its rewrite, so its log can't grow.
+        let frees = self.freed.is_some() || self.has_waiting_queue.load(Ordering::Relaxed);
+        self.pacer.step(Urgency(if frees { grown.max(FREEING_URGENCY) } else { grown })).await;
     }
 
     /// The share of the old log before an offset.

@@ -19,6 +19,8 @@ use crate::tier::writer::ObjectWriter;
 pub(super) const OBJECT_BYTES: u64 = 16 << 20;
 /// Bytes per read of the log.
 const READ_BYTES: u64 = 256 << 10;
+/// An upload has no pauses while about so many bytes are due.
+const URGENT_BYTES: f64 = (16 * OBJECT_BYTES) as f64;
 /// Small objects are merged once there are so many.
 const MERGED_OBJECTS: usize = 8;
 /// The most objects that are replaced for one commit.
@@ -90,10 +92,9 @@ impl TierPass<'_> {
                 }
             }
             next = end;
-            // The pauses shrink with the share of the log that waits for the tier.
-            let waiting = offsets.end.checked_since(next).unwrap_or(0) as f64;
-            let local = group.progress().borrow().end.checked_since(next).unwrap_or(0) as f64;
-            pacer.step(Urgency(waiting / local)).await;
+            let (waiting, progress) = (offsets.end.checked_since(next).unwrap_or(0), *group.progress().borrow());
+            let record_bytes = progress.local_bytes as f64 / group.count_present(&(start..progress.end)).max(1) as f64;
+            pacer.step(Urgency(waiting as f64 * record_bytes / URGENT_BYTES)).await;
             tokio::task::yield_now().await;
         }
         let (object, absent) = writer.upload(next).await?;

@@ -53,8 +53,8 @@ pub(in crate::rocks) trait Collector {
     /// Whether space must be freed before more is used.
     fn disk_is_low(&self) -> bool;
 
-    /// Whether the file system has direct I/O.
-    fn has_direct_io(&self) -> bool;
+    /// Whether single entries may be read past the page cache, which takes longer and costs less.
+    fn may_read_directly(&self) -> bool;
 }
 
 pub(in crate::rocks) fn plan(db: &DB, files: &JournalFiles, goal: Goal) -> Result<Plan, StorageError> {
@@ -81,7 +81,7 @@ pub(in crate::rocks) fn collect(
             moved = 0;
         }
         moved += usage.live;
-        match evacuate(db, files, usage.file, collector) {
+        match evacuate(db, files, usage, collector) {
             Ok(()) => emptied.push(usage),
             Err(error @ (StorageError::Closed | StorageError::DiskFull { .. })) => return Err(error),
             Err(error) => warn!(%error, "a journal file is kept because one of its entries can't be moved"),
@@ -139,10 +139,11 @@ fn choose(mut files: Vec<Usage>, goal: Goal, slack: u64) -> Vec<Usage> {
 }
 
 /// Replaces every pointer into a file with the entry itself. Lists unreadable entries for repair, and then fails.
-fn evacuate(db: &DB, files: &JournalFiles, file: u64, collector: &impl Collector) -> Result<(), StorageError> {
+fn evacuate(db: &DB, files: &JournalFiles, usage: Usage, collector: &impl Collector) -> Result<(), StorageError> {
+    let Usage { file, bytes, live } = usage;
     let log = Families::of(db)?.get(Table::Log);
     // Through the page cache, the kernel would also read the garbage between the entries.
-    let mut resolver = files.resolver().with_direct_io(collector.has_direct_io());
+    let mut resolver = files.resolver().with_direct_io(live < bytes / 2 && collector.may_read_directly());
     let Some((_, summary)) = Summary::load(db, file..file + 1)?.next().transpose()? else { return Ok(()) };
     let (mut unreadable, mut failure) = (Summary { bytes: summary.bytes, ..Summary::default() }, None);
     for (&replica, extent) in &summary.extents {

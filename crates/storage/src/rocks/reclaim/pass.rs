@@ -63,8 +63,8 @@ impl Collector for Pass<'_> {
         self.shared.lock().disk_is_low
     }
 
-    fn has_direct_io(&self) -> bool {
-        self.shared.has_direct_io
+    fn may_read_directly(&self) -> bool {
+        self.shared.has_direct_io && !self.is_behind.get() && !self.disk_is_low()
     }
 }
 
