@@ -43,6 +43,8 @@ pub(in crate::rocks) struct Plan {
     pub(in crate::rocks) files: Vec<Usage>,
     /// The bytes that deleting them frees.
     pub(in crate::rocks) garbage: u64,
+    /// Whether no sealed file stays.
+    pub(in crate::rocks) has_all: bool,
 }
 
 /// What a collection needs from the thread that runs it.
@@ -58,8 +60,9 @@ pub(in crate::rocks) trait Collector {
 }
 
 pub(in crate::rocks) fn plan(db: &DB, files: &JournalFiles, goal: Goal) -> Result<Plan, StorageError> {
-    let files = choose(estimate_usage(db)?, goal, files.file_bytes);
-    Ok(Plan { garbage: files.iter().map(|usage| usage.bytes - usage.live).sum(), files })
+    let all = estimate_usage(db)?;
+    let (count, files) = (all.len(), choose(all, goal, files.file_bytes));
+    Ok(Plan { has_all: files.len() == count, garbage: files.iter().map(|usage| usage.bytes - usage.live).sum(), files })
 }
 
 /// Empties and deletes the files of a [`plan`]. Stops moving entries and returns false once `should_stop` returns true.

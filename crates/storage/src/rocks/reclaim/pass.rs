@@ -89,11 +89,12 @@ impl<'a> Pass<'a> {
             }
         }
         let is_sweep = task.periodic == Some(Periodic::Sweep);
-        self.collect_journal(if is_sweep { shared.sweep_bytes } else { 0 })?;
+        let has_all_files = self.collect_journal(if is_sweep { shared.sweep_bytes } else { 0 })?;
         if task.periodic.is_some() {
             flush(db)?;
         }
-        if is_sweep {
+        // On a larger node, a removed message may stay in the journal whatever happens to the tables.
+        if is_sweep && has_all_files {
             // The stream index holds copies of messages.
             sweep::rewrite(db, Table::State, shared.sweep_bytes, || self.step())?;
             if sweep::rewrite(db, Table::Log, shared.sweep_bytes, || self.step())? {
@@ -107,7 +108,8 @@ impl<'a> Pass<'a> {
     }
 
     /// Collects journal files until the garbage is within its limit, or until too many new files have been sealed.
-    pub(super) fn collect_journal(&self, sweep_bytes: u64) -> Result<(), StorageError> {
+    /// Returns whether it has chosen all files.
+    pub(super) fn collect_journal(&self, sweep_bytes: u64) -> Result<bool, StorageError> {
         let Self { db, files, shared, .. } = *self;
         let unfinished = shared.lock().unfinished;
         let follows_deletion = self.task.follows_deletion || unfinished.is_some_and(|it| it.follows_deletion);
@@ -125,7 +127,7 @@ impl<'a> Pass<'a> {
         let unfinished = Unfinished { follows_deletion, garbage: plan.garbage };
         let mut state = shared.lock();
         (state.unfinished, state.pause) = if is_done { (None, pause) } else { (Some(unfinished), Duration::ZERO) };
-        Ok(())
+        Ok(plan.has_all)
     }
 
     fn log_property(&self, name: &str) -> u64 {
