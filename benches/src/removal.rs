@@ -22,7 +22,7 @@ const QUIET_WINDOWS: u32 = 3;
 #[derive(Debug, Args)]
 pub struct Removal {
     /// Windows of ten seconds in each run. Nothing is removed in the first three
-    #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(5..=360))]
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(5..=360))]
     windows: u32,
     /// The runs. Ratios are to the first
     #[arg(long, value_delimiter = ',', default_value = "control,retention,deletion")]
@@ -92,6 +92,8 @@ impl Removal {
         }
         publish("deleted", "--messages 100000".to_owned())?;
 
+        // Otherwise the kernel writes out the pages of a build or an earlier run in the middle of this one.
+        nix::unistd::sync();
         let (pids, before, pauses) = (cluster.pids()?, cluster.processor_time()?, PauseMeter::start());
         let (began, mut peak_kib) = (Instant::now(), 0);
         let windows = thread::scope(|scope| {
