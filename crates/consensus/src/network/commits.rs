@@ -21,10 +21,11 @@ use crate::types::{LogId, Types};
 /// Limits of both delays. Between them, the delays grow with the follower's round trip, and so with the load.
 const DELAY_MIN: Duration = Duration::from_millis(20);
 const DELAY_MAX: Duration = Duration::from_millis(500);
-/// Round trips that a session waits for more entries: enough for a publisher to get its answer and send again.
-const WAIT_ROUND_TRIPS: u32 = 4;
+/// Round trips that a session waits for more entries: enough for a publisher to serve its other partitions, and to
+/// send again.
+const WAIT_ROUND_TRIPS: u32 = 12;
 /// Round trips after which the next request raises the commit index at the latest.
-const RAISE_ROUND_TRIPS: u32 = 16;
+const RAISE_ROUND_TRIPS: u32 = 8;
 /// Bytes of entries after which the commit index is raised at once, so that the follower applies them from its tail
 /// cache.
 const RAISE_BYTES: usize = 16 << 10;
@@ -110,7 +111,7 @@ mod tests {
     async fn the_commit_index_sent_to_followers_advances_after_enough_time_or_bytes() {
         let mut pacer = CommitPacer::new(CompactWatch::channel(None).1);
         assert_eq!(sent_commit(&mut pacer, 1, &[(2, 10)]), Some(1));
-        sleep(Duration::from_millis(159)).await;
+        sleep(Duration::from_millis(79)).await;
         assert_eq!(sent_commit(&mut pacer, 2, &[(3, 10)]), Some(1));
         sleep(Duration::from_millis(1)).await;
         assert_eq!(sent_commit(&mut pacer, 3, &[(4, 10)]), Some(3));
@@ -136,7 +137,7 @@ mod tests {
             began.elapsed().as_millis()
         };
         assert_eq!(waited_ms(6, 10).await, 0);
-        assert_eq!([waited_ms(7, 10_000).await, waited_ms(7, 10).await, waited_ms(7, 1).await], [500, 40, 20]);
+        assert_eq!([waited_ms(7, 10_000).await, waited_ms(7, 10).await, waited_ms(7, 1).await], [500, 120, 20]);
         let append = async {
             sleep(Duration::from_millis(3)).await;
             log.send(Some(8)).is_ok()
