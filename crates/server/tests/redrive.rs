@@ -229,6 +229,27 @@ async fn dead_letters_wait_while_their_topic_has_no_leader_and_then_arrive_once(
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_arrive_once_although_their_topic_grows_while_they_are_retried() {
+    let mut cluster = Cluster::start(3).await;
+    let holder = create_unreplicated(&cluster.place(1).client, "dead", 1).await[0];
+    let address = cluster.place(1 + holder % 3).client;
+    create(&address, "orders", 1).await;
+    subscribe(&address, "billing", v1::Subscription::default()).await.unwrap();
+    publish(&address, "orders", None, &["a", "b"]).await;
+    cluster.stop_node(holder).await;
+    nack(&address, "billing", &pull(&address, "billing", 2).await, true).await;
+    await_waiting_dead_letters(&address, 2).await;
+    nodes::grow(&address, "dead", 4).await;
+
+    cluster.start_node(holder).await;
+    await_waiting_dead_letters(&address, 0).await;
+    let mut arrived = nodes::texts(&dead_letters(&address, 2).await);
+    arrived.sort();
+    assert_eq!(arrived, ["a", "b"], "and no probe was stored");
+    cluster.stop().await;
+}
+
 /// Waits until the status of `billing` shows this many unpublished dead letters in its only partition.
 async fn await_waiting_dead_letters(address: &str, count: u64) {
     eventually(&format!("{count} dead letters are waiting"), async || {

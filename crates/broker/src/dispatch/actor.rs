@@ -159,8 +159,8 @@ struct DispatchLoop {
     delays: Delays,
     /// The dead letter that is being published.
     letter: Option<BoxFuture<'static, Result<(), End>>>,
-    /// The number of the last dead letter, and the partition that it was sent to.
-    letter_place: Option<(u32, quorate_model::PartitionId)>,
+    /// The number of the last dead letter that this leader has tried to publish.
+    last_letter: Option<u32>,
     /// When to check for the next dead letter.
     letters_at: Option<Instant>,
     /// The deadline for settling skipped messages.
@@ -280,7 +280,7 @@ impl DispatchLoop {
             letter: None,
             read_retry_at: None,
             delivery_retry_at: None,
-            letter_place: None,
+            last_letter: None,
             letters_at: Some(Instant::now()),
             settle_all_at: None,
         })

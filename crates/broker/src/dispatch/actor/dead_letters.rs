@@ -11,8 +11,8 @@ use quorate_model::partition::subscription::{DeadLetter, DeadLetterOutbox};
 use quorate_model::provenance::{SHARE_GROUP_PREFIX, is_provenance};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
-    AppendRejected, ClusterMap, Codec, DeliveryOptions, PartitionCommand, PartitionId, ProducerStamp, Record,
-    RecordBatchBuilder, SubscriptionInfo, TopicState, TopicUse,
+    AppendRejected, Appended, ClusterMap, Codec, DeliveryOptions, PartitionCommand, PartitionId, ProducerId,
+    ProducerStamp, Record, RecordBatchBuilder, SubscriptionInfo, TopicState, TopicUse,
 };
 use tokio::time::Instant;
 use tracing::warn;
@@ -52,7 +52,7 @@ impl DispatchLoop {
             return Ok(());
         }
         let is_lost = letter.offset < self.progress.borrow().log_start;
-        let mut registers = false;
+        let (mut registers, mut probes) = (false, Vec::new());
         let append = if is_lost {
             let (partition, offset) = (self.partition.label(), letter.offset);
             warn!(partition, %subscription, %offset, "retention removed a dead letter before it was published");
@@ -71,15 +71,19 @@ impl DispatchLoop {
             let record = rules.adapted(record);
             rules.check(&record, None).map_err(|error| End::Letter(error.message().to_owned()))?;
             registers = self.cluster.blobs.needs_registration(topic.id, &record);
-            // Only the partition of an earlier attempt would recognise the dead letter, whatever has changed since.
-            let earlier = self.letter_place.filter(|(of, id)| *of == number && id.topic == topic.id);
-            let index = earlier.map_or_else(|| place(&map, topic, &self.partition, info, &record), |(_, id)| id.index);
-            self.letter_place = Some((number, PartitionId::new(topic.id, index)));
+            let index = place(&map, topic, &self.partition, info, &record);
+            // An earlier attempt, also one of an earlier leader, may have chosen another partition before the update.
+            let may_be_repeated = self.last_letter.replace(number).is_none_or(|last| last == number);
+            if may_be_repeated && map.topic_updated_ms(topic) > letter.returned_ms.max(topic.created_ms) {
+                let producer = DeadLetterOutbox::producer(subscription, self.partition.id);
+                let others = (0..topic.partition_count()).filter(|other| *other != index);
+                probes = others.map(|other| probe(topic, other, producer, number)).collect::<Result<_, _>>()?;
+            }
             Some(append(&map, (topic, index), &self.partition, info, (number, &letter), record)?)
         };
         let (group, cluster) = (self.group.clone(), Arc::clone(&self.cluster));
         let done = self.dead_letter_command(number, is_lost);
-        self.letter = Some(beside(Letter { group, cluster, append, registers, done }.send()).boxed());
+        self.letter = Some(beside(Letter { group, cluster, append, probes, registers, done }.send()).boxed());
         Ok(())
     }
 
@@ -105,6 +109,8 @@ struct Letter {
     cluster: Arc<Cluster>,
     /// The destination and the batch; `None` if retention has removed the message, or a user has deleted it.
     append: Option<(Partition, Append)>,
+    /// Ask other partitions whether they have it already.
+    probes: Vec<(Partition, Append)>,
     /// Whether the message names a blob, for which the destination must be registered first.
     registers: bool,
     /// The command that drops the dead letter from the outbox.
@@ -115,7 +121,12 @@ impl Letter {
     /// Publishes the dead letter and records that in the source partition. Both steps are idempotent, also across
     /// leaders.
     async fn send(self) -> Result<(), End> {
-        if let Some((partition, append)) = self.append {
+        let mut is_stored = false;
+        for (partition, probe) in self.probes {
+            let answer = self.cluster.append_own(&partition, probe, SETTLEMENT_TIMEOUT).await;
+            is_stored |= has_letter(&answer.map_err(|error| End::Letter(error.message().to_owned()))?);
+        }
+        if let Some((partition, append)) = self.append.filter(|_| !is_stored) {
             if self.registers {
                 let registered = self.cluster.blobs.register(self.cluster.map.current(), partition.id.topic).await;
                 registered.map_err(|error| End::Letter(error.message().to_owned()))?;
@@ -151,6 +162,20 @@ fn place(
         let producer = DeadLetterOutbox::producer(subscription.id, source.id);
         u32::try_from(producer.get() % u64::from(count)).unwrap_or(0)
     }
+}
+
+/// An append that is always refused, because it skips a sequence number. The refusal tells how far the producer is.
+fn probe(topic: &TopicState, index: u32, producer: ProducerId, number: u32) -> Result<(Partition, Append), End> {
+    let partition = Partition::of(topic, index).map_err(|error| End::Letter(error.message().to_owned()))?;
+    let stamp = ProducerStamp { id: producer, epoch: number, base_sequence: 2 };
+    let batch =
+        RecordBatchBuilder::new(partition.id, Codec::None, Some(stamp)).build_with(&[Record::new(0, "", [], "")]);
+    Ok((partition, Append::of_broker(&batch.map_err(|error| End::Letter(error.to_string()))?, 0)))
+}
+
+/// Whether the answer to a [`probe`] shows its dead letter, or a later one.
+fn has_letter(answer: &Result<Appended, AppendRejected>) -> bool {
+    matches!(answer, Err(AppendRejected::SequenceGap { expected: 1, .. } | AppendRejected::Fenced { .. }))
 }
 
 /// Builds the append for a dead letter.
