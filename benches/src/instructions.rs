@@ -50,7 +50,12 @@ impl Instructions {
         fs::create_dir_all(&directory)?;
         let out = format!("--callgrind-out-file={}/%p", directory.display());
         let valgrind = ["valgrind", "-q", "--tool=callgrind", "--trace-children=yes", "--instr-atstart=no", &out];
-        let cluster = Cluster::start_under(&[&valgrind[..], &["--fair-sched=yes"]].concat(), quorate, 3, &[])?;
+        let cluster = Cluster::start_under(
+            &[&valgrind[..], &["--fair-sched=yes", &pipes(&directory)]].concat(),
+            quorate,
+            3,
+            &[],
+        )?;
         let counters = Counters { pids: cluster.pids()?, directory: &directory };
         let mut rows = Vec::new();
         for load in loads {
@@ -96,7 +101,11 @@ impl Counters<'_> {
     fn tell(&self, command: &[&str]) -> Result<(), Failure> {
         let start = |pid: &i32| {
             let mut vgdb = Command::new("vgdb");
-            vgdb.arg(format!("--pid={pid}")).args(command).stderr(std::process::Stdio::null()).spawn()
+            vgdb.arg(format!("--pid={pid}"))
+                .arg(pipes(self.directory))
+                .args(command)
+                .stderr(std::process::Stdio::null())
+                .spawn()
         };
         for mut vgdb in self.pids.iter().map(start).collect::<Result<Vec<_>, _>>()? {
             if !vgdb.wait()?.success() {
@@ -105,6 +114,11 @@ impl Counters<'_> {
         }
         Ok(())
     }
+}
+
+/// The option with which Valgrind and `vgdb` find each other, although the nodes have their own `TMPDIR`.
+fn pipes(directory: &Path) -> String {
+    format!("--vgdb-prefix={}/vgdb", directory.display())
 }
 
 fn total_of(profile: &str) -> Option<f64> {

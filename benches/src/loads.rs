@@ -161,7 +161,7 @@ impl Load {
                 // Letters and digits are valid Base64.
                 let body = json!({ "messages": Vec::from_iter((0..PUBSUB_BATCH).map(|_| json!({ "data": text() }))) });
                 let calls = messages.div_ceil(PUBSUB_BATCH);
-                let url = url(format!("projects/bench/topics/{}:publish", self.name));
+                let url = url(format!("projects/default/topics/{}:publish", self.name));
                 post(&url, calls, &body.to_string()).map(|()| done(calls * PUBSUB_BATCH))
             }
         }
@@ -210,7 +210,7 @@ fn text() -> String {
 /// Posts a body so many times, on 16 connections.
 fn post(url: &str, times: u32, body: &str) -> Result<(), Failure> {
     let mut curl = Command::new("curl");
-    curl.args(["--silent", "--show-error", "--fail", "--fail-early", "--noproxy", "*", "--data-binary", "@-"]);
+    curl.args(["--no-progress-meter", "--fail", "--fail-early", "--noproxy", "*", "--data-binary", "@-"]);
     // curl repeats the call for each number, and doesn't send the fragment.
     curl.args(["--parallel", "--parallel-immediate", "--parallel-max", "16", &format!("{url}#[1-{times}]")]);
     output(&mut curl, body).map(drop)
