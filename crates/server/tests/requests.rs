@@ -226,4 +226,5 @@ async fn each_request_of_a_batch_has_its_own_result_as_soon_as_it_is_known() {
     drop(program);
     assert_eq!(next().await, (0, "REPLIER_LOST".to_owned()));
     assert_eq!(refusal(&send(&[("up", ""); 101]).await.unwrap_err()).2["limit"], "100");
+    cluster.stop().await;
 }

@@ -167,6 +167,7 @@ async fn a_rebalance_continues_at_a_new_coordinator_and_any_node_shows_the_group
         page_token = page.next_page_token;
     }
     assert_eq!((listed, page_token), (Vec::from_iter(expected), String::new()));
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -234,6 +235,7 @@ async fn a_coordinator_checks_heartbeats_follows_topics_and_removes_stalled_memb
     grant(&address, &admin, "key:clerk", "reader", "salaries").await.unwrap();
     let (epoch, partitions) = assigned(&send(&mut clerk, &beat("all", "a", 1)).await);
     assert_eq!((epoch, partitions.map(|it| it.len())), (2, Some(4)));
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -247,6 +249,7 @@ async fn a_member_without_heartbeats_is_removed_after_the_configured_time() {
     })
     .await;
     assert_eq!(send(&mut client, &beat("g", "a", 1)).await.error_code, ErrorCode::UNKNOWN_MEMBER_ID);
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
