@@ -211,6 +211,8 @@ fn text() -> String {
 fn post(url: &str, times: u32, body: &str) -> Result<(), Failure> {
     let mut curl = Command::new("curl");
     curl.args(["--no-progress-meter", "--fail", "--fail-early", "--noproxy", "*", "--data-binary", "@-"]);
+    // A node that runs under Valgrind may stall long enough for an election.
+    curl.args(["--retry", "5"]);
     // curl repeats the call for each number, and doesn't send the fragment.
     curl.args(["--parallel", "--parallel-immediate", "--parallel-max", "16", &format!("{url}#[1-{times}]")]);
     output(&mut curl, body).map(drop)
