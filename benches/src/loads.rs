@@ -30,7 +30,7 @@ pub struct Load {
 enum Driver {
     /// `quorate bench` with these arguments, and a number of messages to publish.
     Publish(&'static str),
-    /// The same with a duration instead.
+    /// `quorate bench` with these arguments, and a duration.
     Timed(&'static str),
     /// `quorate bench sub` with these arguments, on a filled topic.
     Read(&'static str),
@@ -40,7 +40,7 @@ enum Driver {
     PubSub,
 }
 
-/// What a run of a load did.
+/// The result of one run of a load.
 pub struct Outcome {
     /// The messages that it published or read.
     pub messages: f64,

@@ -13,11 +13,11 @@ use crate::meta::ClusterMap;
 /// The time from which bases count, in ms since 1970: the start of 2026.
 const ORIGIN_MS: u64 = 1_767_225_600_000;
 
-/// What each topic adds to the base of all later ones, for a topic that is created in the same second.
+/// The epochs that each topic adds to the base of all later topics, which may be created in the same second.
 const EPOCHS_PER_TOPIC: u32 = 16;
 /// After so many topics, their numbers begin again.
 const NUMBERS_MAX: u64 = 1 << 22;
-/// What a copy adds, for one that is made in the same second as its original. A later topic still exceeds it.
+/// The epochs that a copy adds to its base, in case its original is under a second old. A later topic adds more.
 const EPOCHS_PER_COPY: u32 = EPOCHS_PER_TOPIC / 2;
 
 /// Elections add less than one a second, so a base counts seconds.

@@ -47,7 +47,7 @@ pub(in crate::rocks) struct Plan {
     pub(in crate::rocks) has_all: bool,
 }
 
-/// What a collection needs from the thread that runs it.
+/// The pacing and the disk's state, which a journal collection gets from the thread that runs it.
 pub(in crate::rocks) trait Collector {
     /// Called after every small step, and may pause. Fails with [`StorageError::Closed`] when the storage closes.
     fn step(&self) -> Result<(), StorageError>;
