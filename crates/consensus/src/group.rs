@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use errors::{ProposeError, ReadError};
-pub use leadership::{BeforeTransfer, TransferError};
+pub use leadership::{BeforeTransfer, PreparedTransfer, TransferError};
 pub use queue::{Counted, Exempt, QueueLimits};
 pub use reading::Piece;
 pub use replicas::{Change, ChangeError};

@@ -74,7 +74,7 @@ pub use detection::DetectionSettings;
 pub use env::{Accepted, BoxIo, DiskSpace, Env, Io, Listener};
 pub use group::{
     BeforeTransfer, Change, ChangeError, Counted, Counts, Exempt, GroupStatus, Leadership, Marks, PendingReply, Piece,
-    Progress, ProposeError, QueueLimits, RaftGroup, ReadError, TransferError,
+    PreparedTransfer, Progress, ProposeError, QueueLimits, RaftGroup, ReadError, TransferError,
 };
 pub use groups::{GroupSpec, GroupsConfig, OpenGroupError, Peer, RaftGroups};
 pub use network::repeats::Repeats;

@@ -54,8 +54,11 @@ pub enum TransferError {
 /// Passes state that only the leader has to its successor. Every transfer of leadership begins with it.
 pub trait BeforeTransfer: Send + Sync {
     /// Returns within a few seconds. The result is dropped when the transfer has ended, which ends the leader's term.
-    fn prepare(self: Arc<Self>, group: RaftGroup, successor: NodeId) -> BoxFuture<'static, Box<dyn Send>>;
+    fn prepare(self: Arc<Self>, group: RaftGroup, successor: NodeId) -> BoxFuture<'static, PreparedTransfer>;
 }
+
+/// Waits until the leader's state has been sent to a node, which is about to be asked instead of the successor.
+pub type PreparedTransfer = Box<dyn Fn(NodeId) -> BoxFuture<'static, ()> + Send + Sync>;
 
 impl RaftGroup {
     /// Transfers the leadership and waits until it has moved. Without `to`, picks the voter with the longest log. The
@@ -79,23 +82,28 @@ impl RaftGroup {
         if !self.can_take_over(target) {
             return Err(TransferError::Unreachable);
         }
-        let group = self.clone();
+        let (group, term) = (self.clone(), self.leadership().term);
         let transfer = tokio::spawn(async move {
-            let _prepared = match group.inner.peers.before_transfer().zip(group.node_of(target)) {
+            let prepared = match group.inner.peers.before_transfer().zip(group.node_of(target)) {
                 Some((before, successor)) => Some(before.prepare(group.clone(), successor).await),
                 None => None,
             };
-            group.transfer_to(target).await
+            group.transfer_to(target, term, prepared.as_ref()).await
         });
         transfer.await.unwrap_or(Err(TransferError::Stopped))
     }
 
-    async fn transfer_to(&self, target: ReplicaId) -> Result<ReplicaId, TransferError> {
+    async fn transfer_to(
+        &self,
+        target: ReplicaId,
+        term: u64,
+        prepared: Option<&PreparedTransfer>,
+    ) -> Result<ReplicaId, TransferError> {
         assert_ne!(target, self.inner.replica, "a leader does not transfer to itself");
         let mut leadership = self.watch_leadership();
         let raft = self.raft();
         let (begun, mut asked) = (tokio::time::Instant::now(), target);
-        let (term, mut pause) = (self.leadership().term, TRANSFER_REPEAT);
+        let mut pause = TRANSFER_REPEAT;
         let asking = async {
             loop {
                 // The group is about to be closed, so it doesn't matter that openraft keeps refusing writes.
@@ -104,6 +112,9 @@ impl RaftGroup {
                 }
                 if asked == target && (begun.elapsed() >= TRANSFER_TARGET_TIME || !self.can_take_over(target)) {
                     asked = self.most_caught_up(Some(target)).unwrap_or(target);
+                    if let Some((sent_to, node)) = prepared.zip(self.node_of(asked)) {
+                        sent_to(node).await;
+                    }
                 }
                 // A target that has written nothing since its start needs a heartbeat to learn its flushed log
                 // position. It can't take over before that.
@@ -116,9 +127,11 @@ impl RaftGroup {
                 pause = (pause * 2).min(TRANSFER_TARGET_TIME.saturating_sub(begun.elapsed())).max(TRANSFER_REPEAT);
             }
         };
-        let elsewhere = |now: &Leadership| now.leader.is_some_and(|leader| leader.id != self.inner.replica);
+        // A target that is shutting down may have passed the leadership back before this task has seen it lead.
+        let elsewhere = |now: &Leadership| now.leader.is_some_and(|it| it.id != self.inner.replica || now.term > term);
         let moved = async {
             tokio::select! {
+                biased;
                 now = leadership.wait_for(elsewhere) => now.map(|now| *now).map_err(|_| TransferError::Stopped),
                 error = asking => Err(error),
             }
