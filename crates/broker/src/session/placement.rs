@@ -228,7 +228,8 @@ impl Session {
             leader_zone: map.configured_leader_zone().unwrap_or_default().to_owned(),
             kafka_reads_in_zone: map.kafka_reads_in_zone(),
             feature_level: map.level,
-            upgrade_held: answers.values().flatten().any(|answer| answer.holds_upgrade),
+            // A node whose map is older than this one may not know yet that the upgrade is finished.
+            upgrade_held: answers.values().flatten().any(|it| it.holds_upgrade && it.feature_level > map.level),
             partitions: u32::try_from(map.groups().count().saturating_sub(1)).unwrap_or(u32::MAX),
             conditions: map.groups().filter(|state| !state.replicas.is_empty()).filter_map(condition).collect(),
         }
