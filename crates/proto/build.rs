@@ -19,6 +19,7 @@ const PUBLIC: &[&str] = &[
     "quorate/v1/stream.proto",
     "quorate/v1/key_value.proto",
     "quorate/v1/schema.proto",
+    "quorate/v1/schedule.proto",
     "quorate/v1/blob.proto",
     "quorate/v1/saga.proto",
     "quorate/v1/consumer_group.proto",

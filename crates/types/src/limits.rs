@@ -122,6 +122,14 @@ pub const DELIVERY_ATTEMPTS_MAX: u32 = 1_000;
 pub const DELIVERY_ATTEMPTS_DEFAULT: u32 = 5;
 /// The size of all share groups in the metadata, for a caller that is alone.
 pub const SHARE_GROUPS_BYTES_MAX: u64 = 3 << 20;
+/// Most schedules in a cluster.
+pub const SCHEDULES_MAX: u64 = 10_000;
+/// Most bytes of all schedules, with their messages.
+pub const SCHEDULES_BYTES_MAX: u64 = 6 << 20;
+/// Most bytes of a schedule's message, with its key and attributes.
+pub const SCHEDULE_MESSAGE_BYTES_MAX: usize = 64 << 10;
+/// Most missed occurrences that a schedule publishes after downtime.
+pub const MISSED_OCCURRENCES_MAX: u32 = 100;
 /// Longest backoff before a redelivery: 12 h.
 pub const RETRY_PAUSE_MS_MAX: u64 = 12 * 60 * 60 * 1_000;
 /// Maximum number of entries in an explicit list of retry backoffs.
@@ -218,7 +226,7 @@ pub const META_COMMAND_BYTES_MAX: usize = 1 << 20;
 pub const REPLY_BYTES_MAX: usize = 4 << 20;
 /// Largest encoded checkpoint or cluster map. A lagging replica receives it in one piece, so it must fit in one message
 /// between nodes.
-pub const CHECKPOINT_BYTES_MAX: usize = 92 << 20;
+pub const CHECKPOINT_BYTES_MAX: usize = 95 << 20;
 
 /// Number of recent messages of a keyed partition whose key fingerprints stay in the state machine. An append with an
 /// expected version is planned again if more messages than this are appended before it.

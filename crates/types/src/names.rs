@@ -130,6 +130,11 @@ name! {
     KeyName, "key", check_plain_or_system, begins_with_underscore
 }
 
+name! {
+    /// The name of a schedule.
+    ScheduleName, "schedule", check_plain_or_system, begins_with_underscore
+}
+
 impl TopicName {
     /// The topic that holds the audit log.
     pub fn audit() -> Self {

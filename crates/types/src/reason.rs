@@ -252,7 +252,7 @@ reasons! {
         "There is no message with this id: it was deleted, retention removed it, or it was never published."
         "`quorate message ls` lists the messages of a topic; `quorate topic get` says which offsets are kept."
     TooManyDeleted "TOO_MANY_DELETED" FAILED_PRECONDITION No Surface
-        "Too many separate ranges of messages were deleted in the partition."
+        "Too many separate ranges of messages were deleted or cancelled in the partition."
         "Repeat the call once a rewrite has freed the ranges; `quorate topic get` shows what that waits for."
     SnapshotTooLarge "SNAPSHOT_TOO_LARGE" FAILED_PRECONDITION No Surface
         "The subscription's acknowledged messages form too many separate ranges for a snapshot, or for a seek to one."
@@ -291,10 +291,10 @@ reasons! {
         "The consumer group has members, so its offsets can't be set or deleted."
         "Stop the consumers that `quorate group get` lists. One that was killed stays until its session expires."
     ResourceNotFound "RESOURCE_NOT_FOUND" NOT_FOUND No Surface
-        "There is no schema, schema revision or Pub/Sub snapshot with this name. Snapshots expire."
+        "There is no schedule, schema, schema revision or Pub/Sub snapshot with this name. Snapshots expire."
         "Check the name, and in Pub/Sub the project."
     ResourceExists "RESOURCE_EXISTS" ALREADY_EXISTS No Surface
-        "A Pub/Sub schema or snapshot with this name exists."
+        "A schedule, or a Pub/Sub schema or snapshot, with this name exists."
         "Use it, or choose another name."
     ResourceUnusable "RESOURCE_UNUSABLE" FAILED_PRECONDITION No Surface
         "The state of a resource forbids the request: a detached subscription, a schema that is deleted or in use, or a backlog too old for a snapshot."
@@ -306,8 +306,8 @@ reasons! {
         "The readers or the messages of an earlier revision wouldn't fit the new revision of a schema."
         "Change the field that the error names. If nobody depends on the earlier revision, use `quorate schema put --force`."
     CatalogFull "CATALOG_FULL" FAILED_PRECONDITION No Surface
-        "Pub/Sub settings, schemas and snapshots, or the consumer groups of a coordinator, are at their size limit."
-        "Delete the snapshots, schema revisions or consumer groups that are no longer needed."
+        "Schedules, Pub/Sub settings, schemas and snapshots, or a coordinator's consumer groups, are at their limit."
+        "Delete the schedules, snapshots, schema revisions or consumer groups that are no longer needed."
     TopicImporting "TOPIC_IMPORTING" FAILED_PRECONDITION No Surface
         "The topic is a mirror, or is being restored. It can be read, but takes no publishers and no subscribers."
         "Wait for `quorate restore` to end, and run it again if it was interrupted. `quorate mirror promote` opens a mirror."
