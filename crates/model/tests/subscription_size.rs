@@ -16,8 +16,9 @@ const SUBSCRIPTION: SubscriptionId = SubscriptionId::new(7);
 /// The limit of settled intervals for a partition's only subscription.
 const INTERVALS: u64 = INTERVALS_SHARED as u64;
 /// Maximum size of the rest of a partition's checkpoint: 10,000 producers with their last batches, 275 bytes each;
-/// 10,000 deleted ranges; a 16 MiB outbox plus one entry; and 8 MiB of half messages with their topics.
-const OTHER_BYTES: usize = (3 + 16 + 5 + 8 + 3) << 20;
+/// 10,000 deleted ranges; a 16 MiB outbox plus one entry; 8 MiB of half messages with their topics; the progress of all
+/// schedules; and the outcomes of messages, whose cancelled ones are in two sets.
+const OTHER_BYTES: usize = (3 + 16 + 5 + 8 + 3 + 4 + 1 + 2 * 2) << 20;
 /// A realistic timestamp. The numbers in these tests are large, so that their encodings have full length.
 const NOW_MS: u64 = 1_800_000_000_000;
 const FAR: u64 = 1 << 40;

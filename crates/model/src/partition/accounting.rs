@@ -39,6 +39,9 @@ impl PartitionMachine {
             Accounting::Settle(settlement, notes, exclusions) => {
                 subscription_reply(self.settle(settlement, &notes, Some(&exclusions)), changes)
             }
+            Accounting::SettleWithOutcomes(settlement, notes, exclusions, cancelled) => {
+                subscription_reply(self.settle_with_outcomes(settlement, (&notes, &exclusions), cancelled), changes)
+            }
             Accounting::DeadLetterLost { subscription, number } => {
                 subscription_reply(self.subscriptions.dead_letter_lost(subscription, number), changes)
             }

@@ -27,7 +27,8 @@ const WITH_EXCLUSIONS: Format = Format { version: 9, since: EXCLUSIONS_LEVEL };
 const WITH_PARTS: Format = Format { version: 10, since: KAFKA_LEVEL };
 /// As [`WITH_PARTS`], with parts that feature level 3 doesn't know.
 const WITH_LEVEL_4_PARTS: Format = Format { version: 11, since: GAPS_LEVEL };
-/// As [`WITH_PARTS`], with the parts of feature level 5, and followed by the messages that subscriptions skip.
+/// As [`WITH_PARTS`], with the parts of feature level 5, and followed by the subscriptions' skipped messages and
+/// outcomes.
 const WITH_JOBS: Format = Format { version: 12, since: JOBS_LEVEL };
 
 impl PartitionMachine {
@@ -37,7 +38,8 @@ impl PartitionMachine {
     }
 
     fn format(&self) -> Format {
-        if self.parts.need_level_5() || !self.subscriptions.skipped().is_empty() {
+        let subscriptions = &self.subscriptions;
+        if self.parts.need_level_5() || !subscriptions.skipped().is_empty() || !subscriptions.outcomes().is_empty() {
             WITH_JOBS
         } else if self.parts.need_level_4() {
             WITH_LEVEL_4_PARTS
@@ -70,7 +72,10 @@ impl PartitionMachine {
                 let (excluded, redrives) = (&self.subscriptions.excluded, &self.subscriptions.redrives);
                 let with_parts = (earlier, excluded, redrives, self.parts.encode());
                 match format {
-                    WITH_JOBS => codec::encode(format.version, &(with_parts, self.subscriptions.skipped())),
+                    WITH_JOBS => {
+                        let of_subscriptions = (self.subscriptions.skipped(), self.subscriptions.outcomes());
+                        codec::encode(format.version, &(with_parts, of_subscriptions))
+                    }
                     _ => codec::encode(format.version, &with_parts),
                 }
             }
@@ -93,7 +98,7 @@ impl PartitionMachine {
         let is = |format: Format| checkpoint.first() == Some(&format.version);
         let with_parts = [WITH_PARTS, WITH_LEVEL_4_PARTS, WITH_JOBS].into_iter().find(|format| is(*format));
         let machine = if with_parts.is_some() || is(WITH_EXCLUSIONS) {
-            let ((earlier, parts), skipped): ((_, Vec<Payload>), _) = match with_parts {
+            let ((earlier, parts), (skipped, outcomes)): ((_, Vec<Payload>), (_, _)) = match with_parts {
                 Some(WITH_JOBS) => decode(WITH_JOBS, checkpoint)?,
                 Some(format) => (decode(format, checkpoint)?, Default::default()),
                 None => ((decode(WITH_EXCLUSIONS, checkpoint)?, Vec::new()), Default::default()),
@@ -103,6 +108,7 @@ impl PartitionMachine {
             machine.subscriptions.excluded = excluded;
             machine.subscriptions.redrives = redrives;
             machine.subscriptions.set_skipped(skipped);
+            machine.subscriptions.set_outcomes(outcomes);
             machine
         } else if is(WITH_IMPORT) {
             let (machine, outgoing, commits, streams, import) = decode(WITH_IMPORT, checkpoint)?;

@@ -1,7 +1,8 @@
 //! Records which messages of a queue, or of its dead-letter topic, somebody has handled (ADR 0104).
 //!
-//! An ack, a published dead letter or an expiry makes a message *handled*. A filter, a start or a seek only skips it.
-//! The leader *announces* the messages that are neither handled nor needed, and counts those when they are removed.
+//! An ack, a published dead letter, an expiry or a cancellation makes a message *handled*. A filter, a start or a seek
+//! only skips it. The leader *announces* the messages that are neither handled nor needed, and counts those when they
+//! are removed.
 
 mod apply;
 mod timed;
@@ -113,7 +114,14 @@ impl Handled {
         self.offsets.bytes() + self.announced.bytes() + self.failed.bytes()
     }
 
-    fn insert(&mut self, offsets: &Range<Offset>) {
+    /// Whether the record shows that nobody has handled a message.
+    pub(super) fn lacks(&self, offset: Offset) -> bool {
+        offset >= self.first_unhandled()
+            && self.closed_at.is_none_or(|end| offset < end)
+            && !self.offsets.contains(offset)
+    }
+
+    pub(super) fn insert(&mut self, offsets: &Range<Offset>) {
         self.offsets.insert_range(&(offsets.start.max(self.floor)..offsets.end));
         // Single acks fill a bitmap of 65,536 offsets, which is mostly one run by the time the next begins.
         if offsets.start.get().saturating_sub(1) >> 16 != offsets.end.get().saturating_sub(1) >> 16 {

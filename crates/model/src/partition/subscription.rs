@@ -8,6 +8,7 @@ mod backlog;
 mod dead_letters;
 pub mod deliver;
 mod exclusions;
+mod outcomes;
 mod redrive;
 mod settled;
 mod snapshot;
@@ -24,6 +25,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use backlog::{ATTEMPTS_BUCKETS, BacklogStats};
 pub use dead_letters::{DeadLetter, DeadLetterOutbox};
 pub use exclusions::{Accounting, ExclusionCounters, Exclusions, Lost, limited_error};
+pub use outcomes::{MessageState, Outcomes, OutcomesBySubscription};
 pub use quorate_types::position::{Lane, LanePosition, Position};
 pub use redrive::{Redrive, RedriveLog, RedriveMessage};
 pub use settled::Settled;
@@ -48,10 +50,13 @@ pub struct SubscriptionState {
     retries: BTreeMap<Position, Retry>,
     outbox: DeadLetterOutbox,
     tally: DeliveryCounters,
-    /// The messages from before the subscription's creation that it doesn't get, although they follow its start. A seek
-    /// ends that. Encoded apart, as [`SkippedBySubscription`].
+    /// The messages that the subscription doesn't get, although they follow its start: the cancelled ones, and until a
+    /// seek, those that were handled before its creation. Encoded apart, as [`SkippedBySubscription`].
     #[serde(skip)]
     pub(super) skipped: Option<Arc<OffsetFilter>>,
+    /// Encoded apart, as [`OutcomesBySubscription`].
+    #[serde(skip)]
+    pub(super) outcomes: Option<Arc<Outcomes>>,
 }
 
 /// [`SubscriptionState::skipped`] of each subscription that skips any messages.
@@ -215,6 +220,16 @@ impl Subscriptions {
     pub(super) fn set_skipped(&mut self, all: SkippedBySubscription) {
         for (id, skipped) in all {
             self.states.entry(id).and_modify(|state| state.skipped = Some(skipped));
+        }
+    }
+
+    pub(super) fn outcomes(&self) -> OutcomesBySubscription {
+        self.states.iter().filter_map(|(id, state)| Some((*id, state.outcomes.clone()?))).collect()
+    }
+
+    pub(super) fn set_outcomes(&mut self, all: OutcomesBySubscription) {
+        for (id, outcomes) in all {
+            self.states.entry(id).and_modify(|state| state.outcomes = Some(outcomes));
         }
     }
 

@@ -64,6 +64,12 @@ impl Notes {
         handled.filter_map(|note| Some(note.first..note.first.checked_add(note.count.into())?))
     }
 
+    /// The messages that have expired.
+    pub(super) fn expired(&self) -> impl Iterator<Item = Range<Offset>> {
+        let expired = self.notes.iter().filter(|note| note.outcome == TraceOutcome::Expired);
+        expired.filter_map(|note| Some(note.first..note.first.checked_add(note.count.into())?))
+    }
+
     fn find(&self, offset: Offset, outcome: TraceOutcome) -> Option<&Note> {
         let covers = |note: &Note| offset.checked_since(note.first).is_some_and(|nth| nth < note.count.into());
         self.notes.iter().find(|note| note.outcome == outcome && covers(note))
@@ -100,6 +106,8 @@ pub enum Event {
     Seeked(bool),
     /// The message's dead letter was redriven.
     Redriven,
+    /// The message was cancelled.
+    Cancelled,
 }
 
 /// Collects the events of one message in one subscription.
@@ -148,7 +156,21 @@ impl History {
             PartitionCommand::Settle(settlement) => self.settle(settlement, None),
             PartitionCommand::SettleNoted(settlement, notes) => self.settle(settlement, Some(notes)),
             PartitionCommand::Transact(it) => it.acknowledged.iter().for_each(|acked| self.commit(acked, it.time_ms)),
-            PartitionCommand::Account(Accounting::Settle(settlement, notes, exclusions)) => {
+            PartitionCommand::Account(Accounting::SettleWithOutcomes(settlement, notes, _, cancelled))
+                if cancelled.contains(self.position.offset()) =>
+            {
+                let was_settled = self.is_settled;
+                self.settle(settlement, Some(notes));
+                if self.accepts(settlement.subscription, settlement.generation) {
+                    self.end(Some(notes.time_ms), Event::Cancelled);
+                } else if !was_settled {
+                    self.amend(Event::Cancelled);
+                }
+            }
+            PartitionCommand::Account(
+                Accounting::Settle(settlement, notes, exclusions)
+                | Accounting::SettleWithOutcomes(settlement, notes, exclusions, _),
+            ) => {
                 let was_settled = self.is_settled;
                 self.settle(settlement, Some(notes));
                 if !was_settled && let Some(error) = exclusions.error_of(self.position.offset()) {

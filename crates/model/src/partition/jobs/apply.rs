@@ -135,10 +135,12 @@ impl PartitionMachine {
         };
         let first = skipped.first_kept(skipped.range.start);
         skipped.trim_to(first);
-        let used: usize = self.subscriptions.skipped().values().map(|it| it.listed.bytes()).sum();
+        // The size in memory depends on whether a replica has restored a checkpoint.
+        let encoded_bytes = |filter: &OffsetFilter| crate::codec::encode(0, &filter.listed).len();
+        let used: usize = self.subscriptions.skipped().values().map(|it| encoded_bytes(it)).sum();
         let changed = self.subscriptions.begin(subscription, first, self.first_offset());
         let skips_any = skipped.kept(skipped.range.clone()).next().is_some_and(|kept| kept != skipped.range);
-        if skips_any && used + skipped.listed.bytes() <= SKIPPED_BYTES_MAX {
+        if skips_any && used + encoded_bytes(&skipped) <= SKIPPED_BYTES_MAX {
             self.subscriptions.set_skipped([(subscription, skipped.into())].into());
         }
         changed

@@ -16,6 +16,7 @@
 
 mod adapting;
 mod breaker;
+mod cancelling;
 mod consumers;
 mod controlling;
 mod delivering;
@@ -40,6 +41,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub use breaker::BreakerState;
+pub use cancelling::Inspection;
 pub use consumers::{ConsumerFigures, ConsumerId, ConsumerState};
 pub use dispatch_limits::{DeliveryLimit, DispatchLimits, KeyLimits};
 pub use excluding::Exclusion;
@@ -60,8 +62,8 @@ use super::{Exclusions, KeyHash, Lane, LanePosition, Position, Retry, Settled, S
 pub use crate::ack_id::LeaseId;
 use crate::ids::{Offset, SubscriptionId};
 use crate::invariant::{Violation, require};
-use crate::partition::OffsetFilter;
 use crate::partition::trace::Observation;
+use crate::partition::{OffsetFilter, OffsetSet};
 use crate::policy::RetryPolicy;
 use crate::record::Record;
 use crate::sabotage::{Bug, is_planted};
@@ -232,6 +234,10 @@ pub struct Dispatcher {
     floor: Offset,
     /// See [`SubscriptionState::skipped`].
     skipped: Option<Arc<OffsetFilter>>,
+    /// The messages that this dispatcher has cancelled, which it skips too.
+    cancelled: OffsetSet,
+    /// Those of them that belong to the proposed settlement.
+    cancellations: OffsetSet,
     /// The position up to which each priority lane is readable.
     ends: BTreeMap<Lane, LanePosition>,
     /// The position up to which each priority lane has been read.
@@ -302,6 +308,8 @@ impl Dispatcher {
             bounds,
             floor: state.start(),
             skipped: state.skipped().cloned(),
+            cancelled: OffsetSet::default(),
+            cancellations: OffsetSet::default(),
             ends: BTreeMap::new(),
             read: BTreeMap::new(),
             settled: state.lanes().clone(),

@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{DeadLetter, Position, Settlement, SubscriptionChanged, SubscriptionRejected, Subscriptions, count};
 use crate::ids::{Offset, SubscriptionId};
+use crate::level::Tag;
 use crate::limits::RETURN_ERROR_BYTES_MAX;
+use crate::partition::OffsetSet;
 use crate::partition::trace::Notes;
 
 /// Maximum number of different error texts in one settlement. Further failures are logged without a text.
@@ -43,6 +45,19 @@ pub enum Accounting {
         /// As in [`Accounting::Trim`]. Empty if all messages are delivered in log order.
         lost: Vec<Lost>,
     },
+    /// Like [`Accounting::Settle`], with the messages that are cancelled. Records the [`Outcomes`](super::Outcomes).
+    SettleWithOutcomes(Settlement, Notes, Exclusions, OffsetSet),
+}
+
+impl Accounting {
+    pub(crate) fn tag(&self) -> Tag {
+        match self {
+            Self::Settle(..) | Self::DeadLetterLost { .. } | Self::Trim { .. } | Self::RemoveBefore { .. } => {
+                Tag::Account
+            }
+            Self::SettleWithOutcomes(..) => Tag::AccountOutcomes,
+        }
+    }
 }
 
 /// How many unsettled messages of a subscription a trim removes.

@@ -22,6 +22,7 @@ impl SubscriptionState {
             outbox: DeadLetterOutbox::default(),
             tally: DeliveryCounters::default(),
             skipped: None,
+            outcomes: None,
         };
         state.settle_before(start);
         state
@@ -64,7 +65,7 @@ impl SubscriptionState {
         self.tally
     }
 
-    /// The messages that the subscription skips, because they were handled before its creation.
+    /// The messages that the subscription skips, because they were cancelled, or handled before its creation.
     pub fn skipped(&self) -> Option<&Arc<OffsetFilter>> {
         self.skipped.as_ref()
     }
@@ -148,6 +149,7 @@ impl SubscriptionState {
             count(&mut self.tally.lost, lost);
         }
         self.skipped.take_if(|skipped| skipped.range.end <= log_start);
+        self.trim_outcomes(log_start);
         for (_, settled) in self.lanes.iter_mut().filter(|(lane, _)| !lane.delayed) {
             settled.insert(gone.clone());
         }

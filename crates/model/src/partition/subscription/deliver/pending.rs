@@ -14,6 +14,7 @@ pub(super) struct Pending {
     pub(super) dead: Vec<(Position, DeadLetter)>,
     pub(super) acknowledged: u64,
     pub(super) expired: u64,
+    pub(super) cancelled: crate::partition::OffsetSet,
     pub(super) observed: Vec<Observation>,
     /// Whether a request or a message waits for the commit. Skipped messages alone aren't urgent.
     pub(super) urgent: bool,
@@ -58,6 +59,6 @@ impl Pending {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.settled.is_empty() && self.retries.is_empty() && self.dead.is_empty()
+        self.settled.is_empty() && self.retries.is_empty() && self.dead.is_empty() && self.cancelled.is_empty()
     }
 }

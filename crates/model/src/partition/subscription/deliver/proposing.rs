@@ -12,12 +12,12 @@ impl Dispatcher {
         if self.proposed.is_some() || self.pending.is_empty() || !(all || self.pending.urgent) {
             return None;
         }
-        let Pending { settled, retries, dead, acknowledged, expired, on_commit, observed, .. } =
+        let Pending { settled, retries, dead, acknowledged, expired, on_commit, observed, cancelled, .. } =
             std::mem::take(&mut self.pending);
         assert_eq!(on_commit.dead_letters, dead.len(), "every dead letter counts towards the limit");
         assert_eq!(on_commit.scheduled.len(), retries.len(), "every retry is scheduled once it is committed");
         self.proposed = Some(on_commit);
-        self.observed = observed;
+        (self.observed, self.cancellations) = (observed, cancelled);
         let (subscription, generation) = (self.subscription, self.generation);
         Some(Settlement { subscription, generation, settled, retries, dead, acknowledged, expired })
     }

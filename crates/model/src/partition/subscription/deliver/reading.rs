@@ -198,9 +198,10 @@ impl Dispatcher {
         self.settled.get(&lane).map_or(place, |settled| settled.first_unsettled(place))
     }
 
-    /// Whether a message was handled before the subscription's creation. It is settled when it is read.
+    /// Whether a message was cancelled, or handled before the subscription's creation. It is settled when it is read.
     pub(super) fn is_skipped(&self, place: LanePosition) -> bool {
         self.skipped.as_ref().is_some_and(|skipped| skipped.skips(place.offset))
+            || self.cancelled.contains(place.offset)
     }
 
     pub(super) fn is_settled(&self, position: Position) -> bool {

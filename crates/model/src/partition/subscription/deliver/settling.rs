@@ -207,6 +207,7 @@ impl Dispatcher {
     /// Drops the state of messages before `log_start`, which retention has removed.
     pub fn trim_to(&mut self, log_start: Offset) {
         self.floor = self.floor.max(log_start);
+        self.cancelled.remove_before(log_start);
         self.settled.entry(Lane::LOG).or_default().insert(LanePosition::FIRST..LanePosition::at(log_start));
         let is_gone = |position: &Position| position.offset() < log_start && !is_planted(Bug::RemovedStaysInHand);
         self.last_leases.retain(|position, _| !is_gone(position));

@@ -1,0 +1,53 @@
+//! Cancels messages, and tells what the replicated state doesn't know about a message yet (ADR 0117).
+
+use super::pending::Outcome;
+use super::{Dispatcher, KeyHash, Position, WaiterId};
+use crate::partition::OffsetSet;
+
+/// What a dispatcher knows about a message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Inspection {
+    /// The attempt and the time of its delivery, if it is in flight.
+    pub in_flight: Option<(u32, u64)>,
+    /// The number of its failed attempts. The last one may be uncommitted.
+    pub failed_attempts: u32,
+    /// Whether it is settled otherwise than by a cancellation. That may be uncommitted.
+    pub is_settled: bool,
+}
+
+impl Dispatcher {
+    /// Looks a message up.
+    pub fn inspect(&self, position: Position) -> Inspection {
+        Inspection {
+            in_flight: self.delivery_of(position),
+            failed_attempts: self.retries.get(&position).map_or(0, |retry| retry.attempts),
+            is_settled: self.is_settled(position) && !self.is_skipped(position.place),
+        }
+    }
+
+    /// Cancels a message, unless it is settled or in flight. The waiter gets its answer once that is committed. Returns
+    /// `false`, and gives no answer, if the subscription has too many gaps between its settled messages.
+    pub fn cancel(&mut self, position: Position, key: Option<KeyHash>, waiter: WaiterId) -> bool {
+        if self.is_settled(position) || self.is_skipped(position.place) || self.leases.at(position).is_some() {
+            self.answer_after_commit(waiter, Outcome::AlreadySettled);
+            return true;
+        }
+        // An unread message is skipped when it is read.
+        if position.place < self.read_upto(position.lane) || self.is_tracked(position) {
+            let borders = self.settled.get(&position.lane).is_none_or(|settled| settled.borders(position.place));
+            if self.is_scattered() && !borders && !self.is_tracked(position) {
+                return false;
+            }
+            self.settle_deleted(position, key);
+        }
+        self.cancelled.insert(position.offset());
+        self.pending.cancelled.insert(position.offset());
+        self.answer_after_commit(waiter, Outcome::Done);
+        true
+    }
+
+    /// Takes the cancelled messages that belong to the last [`Dispatcher::settlement`].
+    pub fn cancellations(&mut self) -> OffsetSet {
+        std::mem::take(&mut self.cancellations)
+    }
+}
