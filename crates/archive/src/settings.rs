@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_model::level::{CONTROLS_LEVEL, JOBS_LEVEL, SHARE_GROUPS_LEVEL, TOPIC_OPTIONS_LEVEL};
+use quorate_model::level::{CONTROLS_LEVEL, JOBS_LEVEL, SCHEDULES_LEVEL, SHARE_GROUPS_LEVEL, TOPIC_OPTIONS_LEVEL};
+use quorate_model::limits::META_COMMAND_BYTES_MAX;
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner, ResourceChange};
 use quorate_model::meta::import::{ImportChange, ImportCommand};
 use quorate_model::meta::unhandled::Unhandled;
@@ -138,6 +139,7 @@ pub(crate) fn subscriptions(original: &Original, target: &ClusterMap) -> Result<
         changes = controls(original, target)?;
         changes.extend(numbered_settings(original, target)?);
         changes.extend(share_groups(original, target));
+        changes.extend(schedules(original, target, copy.id)?);
     }
     if changes.is_empty() {
         changes = documents(original, target)?.into_iter().map(ImportChange::Document).collect();
@@ -181,6 +183,31 @@ fn share_groups(original: &Original, target: &ClusterMap) -> Vec<ImportChange> {
         (!is_linked || settings.is_some()).then(|| ImportChange::ShareGroup(name.clone(), id.clone(), settings))
     });
     differing.collect()
+}
+
+/// Plans the schedules of a topic, in commands that each stay well within their size limit.
+fn schedules(original: &Original, target: &ClusterMap, copy: TopicId) -> Result<Vec<ImportChange>> {
+    let (wanted, present) = (original.map.schedules(), target.schedules());
+    let is_own = |name| wanted.get(name).is_some_and(|it| it.definition.topic == original.topic.id);
+    let deleted = present.iter().filter(|(name, it)| it.definition.topic == copy && !is_own(*name));
+    let changed =
+        wanted.iter().filter(|(name, it)| it.definition.topic == original.topic.id && present.get(*name) != Some(*it));
+    let changes = deleted
+        .map(|(name, _)| (name.clone(), None))
+        .chain(changed.map(|(name, it)| (name.clone(), Some((**it).clone()))));
+    let (mut commands, mut bytes) = (Vec::<Vec<_>>::new(), 0);
+    for (name, schedule) in changes {
+        if commands.is_empty() || bytes > META_COMMAND_BYTES_MAX as u64 / 2 {
+            commands.push(Vec::new());
+            bytes = 0;
+        }
+        bytes += schedule.as_ref().map_or(name.as_str().len() as u64 * 2, |it| it.bytes(&name));
+        commands.last_mut().into_iter().zip([(name, schedule)]).for_each(|(command, change)| command.push(change));
+    }
+    if !commands.is_empty() && target.writable_level() < SCHEDULES_LEVEL {
+        return Err(Error::Refused("it has schedules; upgrade all nodes of the target".to_owned()));
+    }
+    Ok(commands.into_iter().map(ImportChange::Schedules).collect())
 }
 
 /// Plans the pauses, circuit breakers and push destinations of subscriptions that the target has.

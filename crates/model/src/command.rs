@@ -56,6 +56,8 @@ const TAG_BEGIN_RECORDED: u8 = Tag::BeginRecorded as u8;
 const TAG_IMPORT_JOBS: u8 = Tag::ImportJobs as u8;
 const TAG_SKIP_UNMATCHED: u8 = Tag::SkipUnmatched as u8;
 const TAG_EXPIRE_PRODUCERS: u8 = Tag::ExpireProducers as u8;
+const TAG_ACCOUNT_OUTCOMES: u8 = Tag::AccountOutcomes as u8;
+const TAG_SCHEDULES: u8 = Tag::Schedules as u8;
 const TAG_APPEND_SCOPED: u8 = Tag::AppendScoped as u8;
 const TAG_WINDOWED_COMMIT: u8 = Tag::WindowedCommit as u8;
 const TAG_COMMIT_WITH_OUTPUTS: u8 = Tag::CommitWithOutputs as u8;
@@ -221,6 +223,8 @@ pub enum PartitionCommand {
         /// The least time for which a forgotten producer has been idle.
         idle_ms: u64,
     },
+    /// Append occurrences of schedules, and change their progress.
+    Schedules(crate::partition::schedules::ScheduleStep),
 }
 
 impl Command {
@@ -260,6 +264,7 @@ impl PartitionCommand {
                     | TAG_WINDOWED_COMMIT
                     | TAG_COMMIT_WITH_OUTPUTS
                     | TAG_APPEND_OUTBOX_BATCH
+                    | TAG_SCHEDULES
                     | TAG_IMPORT_BATCH)
             )
         )
@@ -300,6 +305,7 @@ impl PartitionCommand {
             PartitionCommand::AppendMerged(merged) => Some(merged.batch),
             PartitionCommand::AppendKafka(append) => Some(append.batch),
             PartitionCommand::GroupCommit(commit) => commit.here.map(|batch| batch.0),
+            PartitionCommand::Schedules(step) => step.batch.map(|batch| batch.0),
             PartitionCommand::ImportBatch(imported) => Some(imported.batch),
             PartitionCommand::ImportStep(ImportStep::Placeholders { batch, .. }) => Some(batch.0),
             _ => None,
@@ -315,6 +321,7 @@ impl PartitionCommand {
             PartitionCommand::AppendMerged(merged) => Some(merged.time_ms),
             PartitionCommand::AppendKafka(append) => Some(append.time_ms),
             PartitionCommand::GroupCommit(commit) => Some(commit.time_ms),
+            PartitionCommand::Schedules(step) => Some(step.time_ms),
             PartitionCommand::ImportBatch(imported) => Some(imported.appended_ms),
             _ => None,
         }

@@ -15,6 +15,7 @@ mod open_transactions;
 mod refusals;
 mod replicas;
 mod rule;
+mod schedules;
 mod settings;
 mod tasks;
 #[cfg(test)]
@@ -29,6 +30,7 @@ pub use self::facts::{Facts, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, 
 pub use self::refusals::RefusalFacts;
 pub use self::replicas::TWO_REPLICAS_WARNING;
 pub use self::rule::{Rule, RuleInfo, Severity};
+pub use self::schedules::ScheduleFacts;
 pub use self::tasks::TaskFacts;
 pub use self::tier::TierFacts;
 
@@ -122,6 +124,7 @@ impl Symptom {
                 refusals::repeated(facts),
                 nodes::versions(facts),
                 nodes::held_upgrade(facts),
+                schedules::failing(facts),
             ]
             .concat(),
             Self::Latency => nodes::latency(facts),

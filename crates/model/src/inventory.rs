@@ -66,6 +66,7 @@ states! {
     Deletions "deletions of messages" [Yes; 3];
     Gaps "skipped offsets" [Yes; 3];
     Subscriptions "subscriptions and routes" [Yes; 3];
+    Schedules "schedules and their progress" [Yes; 3];
     Owners "owners and stopped states" [Yes; 3];
     Positions "acknowledgements, attempts and redrive marks" [Yes; 3];
     PendingTransactions "pending transactions and their check topics" [Yes; 3];

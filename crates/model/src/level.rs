@@ -154,6 +154,12 @@ pub const ASSIGNMENTS_LEVEL: u32 = 5;
 /// The level from which a new topic's leader epochs are above those of earlier topics. All nodes must report the same.
 pub const EPOCH_BASES_LEVEL: u32 = 5;
 
+/// From this feature level on, a cluster has schedules.
+pub const SCHEDULES_LEVEL: u32 = 5;
+
+/// From this feature level on, messages can be cancelled, and a subscription records which have died or expired.
+pub const OUTCOMES_LEVEL: u32 = 5;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -274,6 +280,10 @@ tags! {
     RewriteKind = 64 since REWRITE_KINDS_LEVEL;
     /// The start of the tracking of staged messages, encoded like [`Tag::Cleanup`].
     TrackStaged = 65 since REWRITE_KINDS_LEVEL;
+    /// A settlement whose dead, expired and cancelled messages are recorded, encoded like [`Tag::Account`].
+    AccountOutcomes = 66 since OUTCOMES_LEVEL;
+    /// Occurrences of schedules with their progress, in the first version of their encoding.
+    Schedules = 67 since SCHEDULES_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that sets the cluster id, encoded like [`Tag::Meta`].
@@ -326,6 +336,8 @@ tags! {
     MetaShareGroup = 169 since SHARE_GROUPS_LEVEL;
     /// A metadata command that places new partitions, encoded like [`Tag::Meta`].
     MetaAssigned = 170 since ASSIGNMENTS_LEVEL;
+    /// A metadata command about schedules, encoded like [`Tag::Meta`].
+    MetaSchedule = 171 since SCHEDULES_LEVEL;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.

@@ -67,7 +67,7 @@ pub use meta::{
     SubscriptionChange, SubscriptionInfo, SubscriptionRejected, TopicChange, TopicSettings, TopicSettingsChange,
     TopicState, TopicUse, UnreachableNodes,
 };
-pub use names::{KeyName, NameError, SubscriptionName, TopicName};
+pub use names::{KeyName, NameError, ScheduleName, SubscriptionName, TopicName};
 pub use opaque::OpaqueIdError;
 pub use partition::{
     AppendRejected, Appended, Deleted, DeletionRejected, IndexBlock, LogSegment, LogSegments, PartitionMachine,

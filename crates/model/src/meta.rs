@@ -14,6 +14,7 @@ mod labels;
 mod nodes;
 mod rejected;
 mod requests;
+pub mod schedules;
 pub mod shares;
 mod skip_ids;
 mod subscriptions;
@@ -272,6 +273,7 @@ impl MetaMachine {
             MetaCommand::Hint(command) => self.apply_hint(command),
             MetaCommand::ShareGroup(command) => self.change_share_group(*command),
             MetaCommand::Assigned(command) => self.apply_assigned(*command),
+            MetaCommand::Schedule(command) => self.change_schedule(*command),
             MetaCommand::SkipIds => Ok(self.skip_ids()),
             MetaCommand::CatalogWithDetail(command, _) => return self.apply(MetaCommand::Catalog(command)),
             MetaCommand::RestrictPushSecrets => Ok(self.restrict_push_secrets()),
@@ -287,6 +289,7 @@ impl MetaMachine {
             self.prune_catalog();
             self.prune_owners();
             self.prune_details();
+            self.prune_schedules();
         }
         let mut effects = Vec::new();
         if self.version > before {

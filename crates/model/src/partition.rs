@@ -29,6 +29,7 @@ mod producers;
 mod rejected;
 pub mod rewrite;
 mod route_transaction;
+pub mod schedules;
 mod staged;
 pub mod streams;
 pub mod subscription;
@@ -241,6 +242,7 @@ impl PartitionMachine {
             PartitionCommand::AppendKafka(append) => self.apply_kafka_append(index, append),
             PartitionCommand::EndKafkaTransaction(end) => self.end_kafka_transaction(index, end),
             PartitionCommand::GroupCommit(commit) => self.apply_group_commit(index, commit),
+            PartitionCommand::Schedules(step) => self.apply_schedule_step(index, step),
             PartitionCommand::ImportBatch(batch) => self.import_batch(index, batch),
             PartitionCommand::ImportStep(step) => self.import_step(index, step),
             PartitionCommand::TrimTo { offset } => {
@@ -287,14 +289,22 @@ impl PartitionMachine {
             }
             PartitionCommand::Seek { subscription, request, to } => {
                 let changes = self.skip(index);
+                let seeks = self.subscriptions.seeks();
                 let start = self.subscriptions.seek(subscription, request, to.max(self.first_offset()));
+                if self.subscriptions.seeks() != seeks {
+                    self.reset_outcomes(subscription, false);
+                }
                 Applied { reply: Reply::Seeked(start), changes, effects: Vec::new() }
             }
             PartitionCommand::Restore { subscription, request, snapshot } => {
                 let changes = self.skip(index);
                 let ends = self.lanes.ends().chain([(Lane::LOG, LanePosition::at(self.next_offset))]).collect();
                 let log = self.first_offset()..self.next_offset;
+                let seeks = self.subscriptions.seeks();
                 let start = self.subscriptions.restore(subscription, request, &snapshot, log, &ends);
+                if self.subscriptions.seeks() != seeks {
+                    self.reset_outcomes(subscription, true);
+                }
                 Applied { reply: Reply::Seeked(start), changes, effects: Vec::new() }
             }
             PartitionCommand::Delete { ranges } => {

@@ -459,7 +459,7 @@ fn decode_errors_describe_what_is_wrong_with_the_command() {
         partition command is cut short: it needs 9 bytes and has 1
         partition command has tag 127, which is not known
         metadata command has format version 129, known is 130
-        metadata command is malformed: invalid value: integer `127`, expected variant index 0 <= i < 30
+        metadata command is malformed: invalid value: integer `127`, expected variant index 0 <= i < 31
         metadata command is malformed: its tag is 130, which belongs to other commands
         metadata command is followed by 1 bytes that do not belong to it
         metadata command has 1048577 bytes, the limit is 1048576

@@ -254,3 +254,43 @@ fn the_formats_of_share_groups_and_assignments_have_level_5_and_never_change() {
     lines.extend([map.encode(), map.supplement().level_5.encode()]);
     insta::assert_snapshot!(lines.iter().map(|bytes| format!("{bytes:x}")).collect::<Vec<_>>().join("\n"));
 }
+
+#[test]
+fn the_formats_of_schedules_have_level_5_and_never_change() {
+    use quorate_model::meta::schedules::{
+        Definition, Missed, Schedule, ScheduleChange, ScheduleCommand, Template, Timing,
+    };
+
+    let schedule = |timing, missed| {
+        let attributes = [("a".to_owned(), "b".to_owned())].into();
+        let message = Template { data: vec![7], attributes, ordering_key: "k".to_owned(), priority: 3 };
+        let definition = Definition { topic: JOBS, timing, missed, message };
+        Schedule { definition, partition: 0, created_ms: 1, since_ms: 2, is_paused: false, owner: None }
+    };
+    let change =
+        |name: &str, change| MetaCommand::Schedule(Box::new(ScheduleCommand { name: name.parse().unwrap(), change }));
+    let put = |name, new| change(name, ScheduleChange::Put { new: Box::new(new), create_only: true });
+    let cron = Timing::Cron { expression: "@daily".to_owned(), zone: "UTC".to_owned() };
+    let (mut machine, mut lines) = (cluster_with_parts(), Vec::new());
+    register_both(&mut machine, 5);
+    for command in [
+        put("a", schedule(cron, Missed::Latest)),
+        put("b", schedule(Timing::Interval(1_000), Missed::All(9))),
+        put("c", schedule(Timing::Interval(2_000), Missed::Skip)),
+        change("a", ScheduleChange::Pause),
+        change("b", ScheduleChange::Resume(3)),
+        change("c", ScheduleChange::Delete),
+    ] {
+        lines.push(command.encode());
+        apply(&mut machine, MetaCommand::decode(&command.encode()).unwrap());
+    }
+    let imported = ImportChange::Schedules(vec![("a".parse().unwrap(), None)]);
+    lines.push(MetaCommand::Import(Box::new(ImportCommand::Change(JOBS, imported))).encode());
+    assert!(lines.iter().all(|command| command_level(command) == 5) && format_of(&machine) == 12);
+    lines.extend([machine.cluster_map().encode(), machine.checkpoint()]);
+    insta::assert_snapshot!(lines.iter().map(|bytes| format!("{bytes:x}")).collect::<Vec<_>>().join("\n"));
+
+    assert_eq!(machine.cluster_map().encode_for_export(true)[0], 11);
+    apply(&mut machine, MetaCommand::DeleteTopic { request_id: String::new(), name: "jobs".parse().unwrap() });
+    assert!(machine.cluster_map().schedules().is_empty());
+}

@@ -4,6 +4,8 @@
 mod jobs;
 #[path = "rewrites/kinds.rs"]
 mod kinds;
+#[path = "rewrites/schedules.rs"]
+mod schedules;
 #[path = "rewrites/tier.rs"]
 mod tier;
 

@@ -28,7 +28,7 @@ pub enum Resource {
     Topics,
     /// Number of partitions of all topics.
     Partitions,
-    /// Number of subscriptions, including routes.
+    /// Number of subscriptions, including routes and schedules.
     Subscriptions,
     /// Number of schemas.
     Schemas,

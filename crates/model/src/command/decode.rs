@@ -136,7 +136,17 @@ impl PartitionCommand {
                 return Ok(Self::ExpireProducers { time_ms, idle_ms });
             }
             Some(&TAG_REDRIVE) => return codec::decode("redrive", TAG_REDRIVE, limit, bytes).map(Self::Redrive),
-            Some(&TAG_ACCOUNT) => return codec::decode("accounting", TAG_ACCOUNT, limit, bytes).map(Self::Account),
+            Some(&tag @ (TAG_ACCOUNT | super::TAG_ACCOUNT_OUTCOMES)) => {
+                let accounting: super::Accounting = codec::decode("accounting", tag, limit, bytes)?;
+                if accounting.tag() as u8 != tag {
+                    let detail = format!("its tag is {tag}, which belongs to other commands");
+                    return Err(CodecError::Malformed { what: "accounting", detail });
+                }
+                return Ok(Self::Account(accounting));
+            }
+            Some(&tag @ super::TAG_SCHEDULES) => {
+                return codec::decode("step of schedules", tag, limit, bytes).map(Self::Schedules);
+            }
             Some(&TAG_TRANSACT_ROUTE) => {
                 return codec::decode("transaction", TAG_TRANSACT_ROUTE, limit, bytes).map(Self::TransactRoute);
             }

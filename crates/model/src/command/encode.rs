@@ -3,12 +3,12 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{
-    APPEND_PREFIX_BYTES, FOUR_NUMBERS_BYTES, PartitionCommand, TAG_ACCOUNT, TAG_APPEND, TAG_APPEND_MERGED,
-    TAG_APPEND_OUTBOX_BATCH, TAG_APPEND_SCOPED, TAG_BEGIN_SUBSCRIPTION, TAG_BEGIN_SUBSCRIPTION_COUNTING,
-    TAG_CLOSE_SEGMENT, TAG_COMMIT_WITH_OUTPUTS, TAG_CONDITIONAL_COMMIT, TAG_DEAD_LETTERS_SENT, TAG_DELETE,
-    TAG_END_SUBSCRIPTION, TAG_GROUP_COMMIT, TAG_IMPORT_BATCH, TAG_OUTBOX_ENTRIES_SENT, TAG_REDRIVE, TAG_RELEASE,
-    TAG_RESTORE, TAG_SEEK, TAG_SETTLE, TAG_SETTLE_NOTED, TAG_TRANSACT, TAG_TRANSACT_ROUTE, TAG_TRIM_TO,
-    TAG_WINDOWED_COMMIT, TAG_WITH_PUBLISHERS, TWO_NUMBERS_BYTES,
+    APPEND_PREFIX_BYTES, FOUR_NUMBERS_BYTES, PartitionCommand, TAG_APPEND, TAG_APPEND_MERGED, TAG_APPEND_OUTBOX_BATCH,
+    TAG_APPEND_SCOPED, TAG_BEGIN_SUBSCRIPTION, TAG_BEGIN_SUBSCRIPTION_COUNTING, TAG_CLOSE_SEGMENT,
+    TAG_COMMIT_WITH_OUTPUTS, TAG_CONDITIONAL_COMMIT, TAG_DEAD_LETTERS_SENT, TAG_DELETE, TAG_END_SUBSCRIPTION,
+    TAG_GROUP_COMMIT, TAG_IMPORT_BATCH, TAG_OUTBOX_ENTRIES_SENT, TAG_REDRIVE, TAG_RELEASE, TAG_RESTORE, TAG_SEEK,
+    TAG_SETTLE, TAG_SETTLE_NOTED, TAG_TRANSACT, TAG_TRANSACT_ROUTE, TAG_TRIM_TO, TAG_WINDOWED_COMMIT,
+    TAG_WITH_PUBLISHERS, TWO_NUMBERS_BYTES,
 };
 use crate::batch::RecordBatch;
 use crate::codec;
@@ -105,7 +105,8 @@ impl PartitionCommand {
                 return codec::encode(super::TAG_EXPIRE_PRODUCERS, &(time_ms, idle_ms));
             }
             PartitionCommand::Redrive(redrive) => return codec::encode(TAG_REDRIVE, redrive),
-            PartitionCommand::Account(accounting) => return codec::encode(TAG_ACCOUNT, accounting),
+            PartitionCommand::Account(accounting) => return codec::encode(accounting.tag() as u8, accounting),
+            PartitionCommand::Schedules(step) => return codec::encode(super::TAG_SCHEDULES, step),
             PartitionCommand::GroupCommit(commit) if !commit.outputs.is_empty() => {
                 let parts = (commit, &commit.unchanged, commit.window_ms, &commit.outputs);
                 return codec::encode(TAG_COMMIT_WITH_OUTPUTS, &parts);

@@ -47,6 +47,7 @@ const TAG_META_JOBS: u8 = Tag::MetaJobs as u8;
 const TAG_META_ERASE_ONCE: u8 = Tag::MetaEraseOnce as u8;
 const TAG_META_SHARE_GROUP: u8 = Tag::MetaShareGroup as u8;
 const TAG_META_ASSIGNED: u8 = Tag::MetaAssigned as u8;
+const TAG_META_SCHEDULE: u8 = Tag::MetaSchedule as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
@@ -129,6 +130,8 @@ pub enum MetaCommand {
     ShareGroup(Box<crate::meta::share_groups::ShareCommand>),
     /// Create or grow a topic, with its new partitions on the named nodes.
     Assigned(Box<crate::meta::assigned::AssignedCommand>),
+    /// Create, change or delete a schedule.
+    Schedule(Box<crate::meta::schedules::ScheduleCommand>),
 }
 
 impl MetaCommand {
@@ -165,6 +168,7 @@ impl MetaCommand {
                 | TAG_META_JOBS
                 | TAG_META_ERASE_ONCE
                 | TAG_META_ASSIGNED
+                | TAG_META_SCHEDULE
                 | TAG_META_SHARE_GROUP
                 | TAG_META_EXTENDED_NAME),
             ) => tag,
@@ -313,6 +317,7 @@ impl MetaCommand {
             MetaCommand::Access(AccessCommand { change: AccessChange::SetPassword { .. }, .. }) => TAG_META_PASSWORD,
             MetaCommand::ShareGroup(_) => TAG_META_SHARE_GROUP,
             MetaCommand::Assigned(_) => TAG_META_ASSIGNED,
+            MetaCommand::Schedule(_) => TAG_META_SCHEDULE,
             MetaCommand::SkipIds => TAG_META_SKIP_IDS,
             MetaCommand::RestrictPushSecrets => TAG_META_PUSH_SECRETS,
             MetaCommand::CatalogWithDetail(..) => TAG_META_CATALOG_WITH_DETAIL,
@@ -331,6 +336,7 @@ impl MetaCommand {
                 ImportCommand::Change(_, ImportChange::ShareGroup(..) | ImportChange::ShareSettings(..)) => {
                     TAG_META_SHARE_GROUP
                 }
+                ImportCommand::Change(_, ImportChange::Schedules(_)) => TAG_META_SCHEDULE,
                 _ => TAG_META_IMPORT,
             },
             MetaCommand::Route(command) => match &**command {

@@ -51,6 +51,8 @@ pub struct Facts {
     pub ineffective_settings: BTreeMap<String, BTreeMap<String, String>>,
     /// The topics that enforce a schema which was deleted.
     pub deleted_schemas: Vec<String>,
+    /// The schedules that can't publish.
+    pub schedules: Vec<super::ScheduleFacts>,
     /// The topics with a replication factor of 2.
     pub two_replicas: Vec<String>,
     /// The topics with one replica, if the cluster has at least three nodes.

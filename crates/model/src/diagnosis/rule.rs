@@ -135,6 +135,8 @@ rules! {
     SettingIneffective = "setting_ineffective", Notice, None;
     /// A topic refuses all messages, because its schema was deleted.
     SchemaDeleted = "schema_deleted", Warning, Some("QuorateSchemaDeleted");
+    /// A schedule can't publish.
+    ScheduleFailing = "schedule_failing", Warning, Some("QuorateScheduleFailing");
     /// A partition of a queue refuses publishers.
     QueueFull = "queue_full", Critical, Some("QuorateQueueFull");
     /// A queue has jobs that no subscription takes, or a dead-letter topic has letters that retention soon removes.

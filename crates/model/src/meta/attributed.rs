@@ -51,6 +51,7 @@ impl MetaMachine {
             | MetaCommand::Cleanup(_)
             | MetaCommand::Assigned(_)
             | MetaCommand::ShareGroup(_)
+            | MetaCommand::Schedule(_)
             | MetaCommand::Window(_) => false,
             // Imports are exempt from quotas, and their subscriptions must not depend on the key that restored them.
             MetaCommand::Import(ref import)

@@ -251,6 +251,7 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
         MetaCommand::Cleanup(command) => command.described(),
         MetaCommand::Assigned(command) => command.described(),
         MetaCommand::ShareGroup(command) => command.described(),
+        MetaCommand::Schedule(command) => command.described(),
         &MetaCommand::Hint(HintCommand::PinnedMove { group, join, leave }) => {
             described(&MetaCommand::Replicas(ReplicaCommand::Move { group, join, leave }))
         }

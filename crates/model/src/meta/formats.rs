@@ -82,7 +82,8 @@ impl<Private: Default + PartialEq + Serialize + DeserializeOwned> Sections<Priva
         let has_parts = has_passwords || *self.parts != Parts::default();
         let has_new_parts = !self.parts.unhandled.is_empty()
             || !self.parts.erasure_requests.is_empty()
-            || !self.parts.share_groups.is_empty();
+            || !self.parts.share_groups.is_empty()
+            || !self.parts.schedules.is_empty();
         if (traits.level >= PARTS_LEVEL && has_parts) || has_new_parts {
             WITH_PARTS
         } else if has_passwords {

@@ -93,6 +93,8 @@ pub enum ImportChange {
     ShareGroup(SubscriptionName, String, Option<super::share_groups::ShareSettings>),
     /// The id and the settings of a share group that has no subscription yet. A group that exists is left as it is.
     ShareSettings(String, super::share_groups::ShareSettings),
+    /// New or changed schedules of the topic. `None` deletes one.
+    Schedules(Vec<(crate::names::ScheduleName, Option<super::schedules::Schedule>)>),
 }
 
 impl ClusterMap {
@@ -163,6 +165,7 @@ impl MetaMachine {
             ImportCommand::Change(_, ImportChange::ShareSettings(group, settings)) => {
                 self.import_share_settings(group, settings)
             }
+            ImportCommand::Change(topic, ImportChange::Schedules(changes)) => self.import_schedules(topic, changes),
             ImportCommand::Synced(topics, time_ms) => {
                 Ok(self.change_imports(&topics, |it| it.synced_ms = it.synced_ms.max(time_ms)))
             }
@@ -173,7 +176,10 @@ impl MetaMachine {
                     why: format!("topic {topic} has got more partitions meanwhile; try again"),
                 })
             }
-            ImportCommand::Finish(topic, _) => Ok(self.change_imports(&[topic], |it| it.is_finished = true)),
+            ImportCommand::Finish(topic, _) => {
+                self.drop_unknown_schedule_owners(topic);
+                Ok(self.change_imports(&[topic], |it| it.is_finished = true))
+            }
         }
     }
 

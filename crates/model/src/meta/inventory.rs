@@ -25,7 +25,7 @@ classify!(MetaMachine {
     owners: Owners,
     deduplication_windows: Topics,
     details: Topics | Subscriptions | Statistics | Nodes,
-    parts: Topics | Subscriptions | Erasures | Statistics | Nodes | Retries,
+    parts: Topics | Subscriptions | Schedules | Erasures | Statistics | Nodes | Retries,
 });
 
 classify!(Access {

@@ -255,6 +255,9 @@ pub enum MetaRejected {
         /// The limit.
         limit: u64,
     },
+    /// A change of a schedule was rejected.
+    #[error(transparent)]
+    Schedule(#[from] super::schedules::ScheduleRejected),
 }
 
 fn partitions_limit(existing: u64, asked: u32) -> u64 {
@@ -284,6 +287,7 @@ impl MetaRejected {
             MetaRejected::Subscription(rejected) => rejected.reason(),
             MetaRejected::Cluster(rejected) => rejected.reason(),
             MetaRejected::Access(rejected) => rejected.reason(),
+            MetaRejected::Schedule(rejected) => rejected.reason(),
             MetaRejected::NoPartitions
             | MetaRejected::FewerPartitions { .. }
             | MetaRejected::KeyedPartitions { .. }
@@ -364,6 +368,7 @@ impl MetaRejected {
             MetaRejected::Subscription(rejected) => rejected.metadata(),
             MetaRejected::Cluster(rejected) => rejected.metadata(),
             MetaRejected::Access(rejected) => rejected.metadata(),
+            MetaRejected::Schedule(rejected) => rejected.metadata(),
             MetaRejected::FewerPartitions { asked, present } | MetaRejected::KeyedPartitions { asked, present } => {
                 bounded("partitions", (*asked).into(), (*present).into())
             }

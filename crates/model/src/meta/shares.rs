@@ -12,8 +12,8 @@ use super::{MetaMachine, MetaRejected, TopicState};
 use crate::access::{AccessMode, Caller, Permission};
 use crate::level::SHARES_LEVEL;
 use crate::limits::{
-    CATALOG_BYTES_MAX, CLUSTER_PARTITIONS_MAX, OWNERS_BYTES_MAX, PUSH_BYTES_MAX, SHARE_GROUPS_BYTES_MAX,
-    SUBSCRIPTIONS_BYTES_MAX, SUBSCRIPTIONS_MAX, TOPICS_MAX,
+    CATALOG_BYTES_MAX, CLUSTER_PARTITIONS_MAX, OWNERS_BYTES_MAX, PUSH_BYTES_MAX, SCHEDULES_BYTES_MAX, SCHEDULES_MAX,
+    SHARE_GROUPS_BYTES_MAX, SUBSCRIPTIONS_BYTES_MAX, SUBSCRIPTIONS_MAX, TOPICS_MAX,
 };
 use crate::reason::Reason;
 
@@ -52,11 +52,15 @@ pub enum SharedLimit {
     CatalogBytes,
     /// The size of the share groups' ids, settings and lists of subscriptions.
     ShareGroupBytes,
+    /// The number of schedules.
+    Schedules,
+    /// The size of the schedules, with their messages.
+    ScheduleBytes,
 }
 
 impl SharedLimit {
     /// All limits.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::Topics,
         Self::Partitions,
         Self::Subscriptions,
@@ -66,6 +70,8 @@ impl SharedLimit {
         Self::SchemaBytes,
         Self::CatalogBytes,
         Self::ShareGroupBytes,
+        Self::Schedules,
+        Self::ScheduleBytes,
     ];
 
     /// The limit for all callers together, in a cluster of this feature level.
@@ -80,6 +86,8 @@ impl SharedLimit {
             Self::SchemaBytes => CATALOG_BYTES_MAX / 4 * 3,
             Self::CatalogBytes => CATALOG_BYTES_MAX,
             Self::ShareGroupBytes => SHARE_GROUPS_BYTES_MAX,
+            Self::Schedules => SCHEDULES_MAX,
+            Self::ScheduleBytes => SCHEDULES_BYTES_MAX,
         };
         if level >= SHARES_LEVEL { alone + alone.div_ceil(USED_PER_FREE) } else { alone }
     }
@@ -96,7 +104,9 @@ impl SharedLimit {
             Self::Subscriptions | Self::SubscriptionBytes | Self::OwnerBytes | Self::PushBytes => {
                 Reason::TooManySubscriptions
             }
-            Self::SchemaBytes | Self::CatalogBytes | Self::ShareGroupBytes => Reason::CatalogFull,
+            Self::SchemaBytes | Self::CatalogBytes | Self::ShareGroupBytes | Self::Schedules | Self::ScheduleBytes => {
+                Reason::CatalogFull
+            }
         }
     }
 }
@@ -113,6 +123,8 @@ impl fmt::Display for SharedLimit {
             Self::SchemaBytes => "the bytes of schemas and snapshots",
             Self::CatalogBytes => "the bytes of the catalog",
             Self::ShareGroupBytes => "the bytes of share groups",
+            Self::Schedules => "the cluster's schedules",
+            Self::ScheduleBytes => "the bytes of schedules",
         })
     }
 }
@@ -167,9 +179,9 @@ impl MetaMachine {
 
     /// The encoded size of the resources that `is_own` accepts.
     fn estimated_bytes(&self, is_own: &dyn Fn(Permission, &str) -> bool) -> u64 {
-        use SharedLimit::{CatalogBytes, OwnerBytes, PushBytes, ShareGroupBytes, SubscriptionBytes};
+        use SharedLimit::{CatalogBytes, OwnerBytes, PushBytes, ScheduleBytes, ShareGroupBytes, SubscriptionBytes};
         let topics = self.topics.values().filter(|it| is_own(Permission::TopicsCreate, it.name.as_str()));
-        let others = [SubscriptionBytes, OwnerBytes, PushBytes, CatalogBytes, ShareGroupBytes];
+        let others = [SubscriptionBytes, OwnerBytes, PushBytes, CatalogBytes, ShareGroupBytes, ScheduleBytes];
         topics.map(|topic| estimated_topic_bytes(topic)).chain(others.map(|limit| self.used(limit, is_own))).sum()
     }
 
@@ -184,7 +196,11 @@ impl MetaMachine {
             documents(Kind::Schema, Permission::TopicsCreate)
                 + documents(Kind::Snapshot, Permission::SubscriptionsCreate)
         };
+        let schedules = self.parts.schedules.iter();
+        let schedules = schedules.filter(|(name, _)| is_own(Permission::SubscriptionsCreate, name.as_str()));
         match limit {
+            SharedLimit::Schedules => schedules.count() as u64,
+            SharedLimit::ScheduleBytes => schedules.map(|(name, it)| it.bytes(name)).sum(),
             SharedLimit::Topics => topics.count() as u64,
             SharedLimit::Partitions => topics.map(|it| it.partitions.len() as u64).sum(),
             SharedLimit::Subscriptions => subscriptions.count() as u64,

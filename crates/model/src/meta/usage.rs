@@ -13,6 +13,7 @@ struct Counted<'a> {
     topics: &'a BTreeMap<TopicName, Arc<TopicState>>,
     subscriptions: &'a BTreeMap<SubscriptionName, Arc<SubscriptionInfo>>,
     catalog: &'a Catalog,
+    schedules: &'a super::schedules::Schedules,
 }
 
 impl Counted<'_> {
@@ -26,6 +27,7 @@ impl Counted<'_> {
             Resource::Partitions => topics.map(|topic| topic.partitions.len()).sum(),
             Resource::Subscriptions => {
                 self.subscriptions.keys().filter(|it| names.matches(subject(it.as_str()))).count()
+                    + self.schedules.keys().filter(|it| names.matches(it.as_str())).count()
             }
             Resource::Schemas => documents(Kind::Schema).count(),
             Resource::Storage => {
@@ -40,14 +42,15 @@ impl Counted<'_> {
 impl ClusterMap {
     /// The number of topics, partitions, subscriptions or schemas with these names.
     pub fn count(&self, names: &Pattern, resource: Resource) -> u64 {
-        Counted { topics: &self.topics, subscriptions: &self.subscriptions, catalog: &self.catalog }
-            .usage(names, resource)
+        let (topics, subscriptions, schedules) = (&self.topics, &self.subscriptions, self.schedules());
+        Counted { topics, subscriptions, catalog: &self.catalog, schedules }.usage(names, resource)
     }
 }
 
 impl MetaMachine {
     fn counted(&self) -> Counted<'_> {
-        Counted { topics: &self.topics, subscriptions: &self.subscriptions.by_name, catalog: &self.catalog }
+        let (subscriptions, schedules) = (&self.subscriptions.by_name, &self.parts.schedules);
+        Counted { topics: &self.topics, subscriptions, catalog: &self.catalog, schedules }
     }
 
     /// Checks the quotas on a name after a change. Usage that already exceeds a limit may stay, but not grow.

@@ -14,7 +14,8 @@ use super::commit::HalfMessage;
 use super::jobs::Handled;
 use super::kafka_transactions::{AbortedRange, placeholder};
 use super::rewrite::SourceMarks;
-use super::subscription::{SkippedBySubscription, SubscriptionState};
+use super::schedules::ProgressBySchedule;
+use super::subscription::{OutcomesBySubscription, SkippedBySubscription, SubscriptionState};
 use super::{
     AppendRejected, Appended, LogSegment, OutboxEntry, PartitionMachine, Payload, TransactionOutbox, to_index,
 };
@@ -118,7 +119,7 @@ pub enum ImportStep {
     /// Note what a mirror has seen of its source.
     Source(SourceMarks),
     /// Like [`ImportStep::Positions`], with the handled messages.
-    PositionsWithJobs(Positions, JobPositions),
+    PositionsWithJobs(Positions, Box<JobPositions>),
 }
 
 impl ImportStep {
@@ -155,6 +156,9 @@ pub struct Positions {
     /// The handled messages of a queue. Encoded apart, as [`JobPositions`].
     #[serde(skip)]
     pub handled: Option<Handled>,
+    /// The progress of schedules. Encoded apart, as [`JobPositions`].
+    #[serde(skip)]
+    pub schedules: ProgressBySchedule,
 }
 
 /// The part of [`Positions`] that needs feature level 5. Backups contain it.
@@ -162,6 +166,8 @@ pub struct Positions {
 pub struct JobPositions {
     handled: Option<Handled>,
     skipped: SkippedBySubscription,
+    outcomes: OutcomesBySubscription,
+    schedules: ProgressBySchedule,
 }
 
 impl JobPositions {
@@ -187,7 +193,9 @@ impl Positions {
 
     fn jobs(&self) -> Option<JobPositions> {
         let skipped = self.subscriptions.iter().filter_map(|(id, state)| Some((*id, state.skipped.clone()?)));
-        let jobs = JobPositions { handled: self.handled.clone(), skipped: skipped.collect() };
+        let outcomes = self.subscriptions.iter().filter_map(|(id, state)| Some((*id, state.outcomes.clone()?)));
+        let (handled, schedules) = (self.handled.clone(), self.schedules.clone());
+        let jobs = JobPositions { handled, skipped: skipped.collect(), outcomes: outcomes.collect(), schedules };
         Some(jobs).filter(|jobs| *jobs != JobPositions::default())
     }
 
@@ -199,9 +207,11 @@ impl Positions {
     }
 
     /// Undoes [`Positions::take_jobs`].
-    pub fn set_jobs(&mut self, JobPositions { handled, mut skipped }: JobPositions) {
-        self.handled = handled;
-        self.subscriptions.iter_mut().for_each(|(id, state)| state.skipped = skipped.remove(id));
+    pub fn set_jobs(&mut self, JobPositions { handled, mut skipped, mut outcomes, schedules }: JobPositions) {
+        (self.handled, self.schedules) = (handled, schedules);
+        for (id, state) in &mut self.subscriptions {
+            (state.skipped, state.outcomes) = (skipped.remove(id), outcomes.remove(id));
+        }
     }
 
     /// Decodes the result of [`Positions::encode`]. Rejects dead letters whose numbers later ones would reuse.
@@ -272,6 +282,7 @@ impl PartitionMachine {
             staged: self.outgoing.staged().map(|(number, batch)| (number, batch.clone())).collect(),
             held: self.commits.held().clone(),
             handled: self.jobs().handled.clone(),
+            schedules: self.schedules().progress.clone(),
         }
     }
 
@@ -335,7 +346,7 @@ impl PartitionMachine {
                 self.begin_import(Offset::ZERO).map(|()| changes.extend(self.start_at(index, offset)))
             }
             ImportStep::Positions(positions) => self.import_positions(positions, JobPositions::default()),
-            ImportStep::PositionsWithJobs(positions, jobs) => self.import_positions(positions, jobs),
+            ImportStep::PositionsWithJobs(positions, jobs) => self.import_positions(positions, *jobs),
             ImportStep::Finish { series, time_ms } => {
                 self.finish_import(series, time_ms, 0);
                 Ok(())
@@ -438,7 +449,8 @@ impl PartitionMachine {
         // The source's log may end in a gap that is still pending here.
         self.begin_import(if positions.end <= self.append_offset() { Offset::ZERO } else { positions.end })?;
         positions.set_jobs(jobs);
-        let Positions { released_ms, subscriptions, deleted, staged, held, mut handled, .. } = positions;
+        let Positions { released_ms, subscriptions, deleted, staged, held, mut handled, schedules, .. } = positions;
+        self.parts.schedules.import(schedules);
         handled.iter_mut().for_each(|handled| handled.clip(&(self.log_start()..self.next_offset)));
         self.parts.jobs.handled = handled;
         self.lanes.release(released_ms);

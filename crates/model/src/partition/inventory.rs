@@ -20,7 +20,7 @@ classify!(PartitionMachine {
     commits: PendingTransactions | Retries,
     streams: Messages,
     import: Statistics,
-    parts: GroupOffsets | KafkaSessions | Deletions | Gaps | Messages | Retries | Statistics | Positions,
+    parts: GroupOffsets | KafkaSessions | Deletions | Gaps | Messages | Retries | Statistics | Positions | Schedules,
 });
 
 classify!(Parts {
@@ -34,4 +34,5 @@ classify!(Parts {
     jobs: Positions | Statistics,
     rewrite_kind: Statistics,
     staged: Statistics,
+    schedules: Schedules,
 });

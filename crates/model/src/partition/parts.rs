@@ -60,6 +60,8 @@ parts! {
     9 => rewrite_kind: Option<super::rewrite::RewriteKind>;
     /// The messages that were staged for other partitions. `None`: they aren't tracked.
     10 => staged: Option<super::staged::Staged>;
+    /// The progress of schedules.
+    11 => schedules: super::schedules::ScheduleLog;
 }
 
 impl Parts {
@@ -69,7 +71,10 @@ impl Parts {
 
     /// Whether a part is used that feature level 4 doesn't know.
     pub(super) fn need_level_5(&self) -> bool {
-        self.jobs != super::jobs::Jobs::default() || self.rewrite_kind.is_some() || self.staged.is_some()
+        self.jobs != super::jobs::Jobs::default()
+            || self.rewrite_kind.is_some()
+            || self.staged.is_some()
+            || self.schedules != super::schedules::ScheduleLog::default()
     }
 
     /// Whether a part is used that feature level 3 doesn't know.

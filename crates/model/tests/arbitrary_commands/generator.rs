@@ -197,8 +197,10 @@ impl<'de> de::Deserializer<'de> for &mut Generator {
     }
 
     fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let is_set = ["added", "withdrawn", "BeginFreeing", "Confirm", "offsets", "listed", "announced", "failed"];
-        visitor.visit_byte_buf(if is_set.contains(&self.field) { self.offset_set() } else { self.batch().to_vec() })
+        let of_jobs = ["added", "withdrawn", "BeginFreeing", "Confirm", "offsets", "listed", "announced", "failed"];
+        let is_set = of_jobs.contains(&self.field)
+            || ["SettleWithOutcomes", "dead", "expired", "cancelled"].contains(&self.field);
+        visitor.visit_byte_buf(if is_set { self.offset_set() } else { self.batch().to_vec() })
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {

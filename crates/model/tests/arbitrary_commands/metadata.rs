@@ -71,6 +71,7 @@ fn hint(g: &mut Generator, map: &ClusterMap) {
     g.hint(&["ack_deadline_ms", "max_message_bytes", "maximum_ms", "until_ms"], [1_000]);
     g.hint(&["failure_percent", "window", "min_failures", "max_concurrency"], [1, 2]);
     g.hint(&["probe_interval_ms"], [1_000]);
+    g.hint(&["partition"], [0, 0, 1]);
     g.hint(&["window_ms", "DeduplicationWindow"], [1_000, 600_000]);
 }
 

@@ -76,6 +76,7 @@ const COMMANDS: &[Make] = &[
     |g| PartitionCommand::Cleanup(CleanupStep::Jobs(g.value(""))),
     finish_freeing,
     |g| PartitionCommand::SkipUnmatched(g.value("")),
+    |g| PartitionCommand::Schedules(g.value("")),
     |g| PartitionCommand::ExpireProducers { time_ms: g.value("time_ms"), idle_ms: g.pick(&[0, 1, u64::MAX]) },
 ];
 
@@ -198,7 +199,7 @@ fn step(run: &mut Run, group: &mut Group, commands: &[Make]) {
     g.hint(&["cursor"], rewrite.map(|it| it.cursor.get()));
     g.hint(&["rewrite_end"], rewrite.map(|it| it.end.get()));
     g.hint(&["seeks"], [subscriptions.seeks()]);
-    g.hint(&["seen"], [machine.commits().count()]);
+    g.hint(&["seen"], [machine.commits().count(), machine.schedules().steps]);
     g.hint(&["numbers"], machine.outgoing().staged().map(|(number, _)| number));
     g.hint(&["priority", "due_ms", "base_sequence", "expire_at_ms"], [0, 0, 0, 1, 2]);
     g.hint(&["revision"], [0, 0, 1, 2]);

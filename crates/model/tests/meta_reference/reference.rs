@@ -109,6 +109,7 @@ impl Reference {
             | MetaCommand::SkipIds
             | MetaCommand::Assigned(_)
             | MetaCommand::ShareGroup(_)
+            | MetaCommand::Schedule(_)
             | MetaCommand::Hint(_)
             | MetaCommand::Options(_)
             | MetaCommand::Cleanup(_)

@@ -98,8 +98,10 @@ fn the_formats_of_handled_messages_never_change() {
     lines.extend([log.0.checkpoint(), positions.encode()]);
     let jobs = positions.take_jobs().unwrap();
     assert_eq!((JobPositions::decode(&jobs.encode()).as_ref(), positions.encode()[0]), (Ok(&jobs), 1));
-    lines
-        .extend([jobs.encode(), PartitionCommand::ImportStep(ImportStep::PositionsWithJobs(positions, jobs)).encode()]);
+    lines.extend([
+        jobs.encode(),
+        PartitionCommand::ImportStep(ImportStep::PositionsWithJobs(positions, jobs.into())).encode(),
+    ]);
     insta::assert_snapshot!(lines.iter().map(|bytes| format!("{bytes:x}")).collect::<Vec<_>>().join("\n"));
 }
 

@@ -17,13 +17,14 @@ use crate::meta::details::Details;
 use crate::meta::formats::Sections;
 use crate::meta::formats::parts::Parts;
 use crate::meta::import::Imports;
+use crate::meta::schedules::{Schedule, Schedules};
 use crate::meta::{ClusterMap, NodeInfo, Owners, PartitionState, Routes, SubscriptionInfo, Tombstones, TopicState};
-use crate::names::{SubscriptionName, TopicName};
+use crate::names::{ScheduleName, SubscriptionName, TopicName};
 use crate::partition::Payload;
 
 /// The version of the encoding. A node sends differences only to one that names the same version. Any change of the
 /// map's encoding needs a new one, except a new part.
-pub const DIFFERENCE_FORMAT: u8 = 3;
+pub const DIFFERENCE_FORMAT: u8 = 4;
 
 const WHAT: &str = "difference of cluster maps";
 
@@ -54,8 +55,9 @@ struct Difference {
     owners: Option<Arc<Owners>>,
     deduplication_windows: Option<Arc<DeduplicationWindows>>,
     details: Option<Arc<Details>>,
-    /// Without the passwords, which `access` has.
+    /// Without the passwords, which `access` has, and without the schedules.
     parts: Option<Vec<Payload>>,
+    schedules: Changes<ScheduleName, Arc<Schedule>>,
 }
 
 impl ClusterMap {
@@ -87,7 +89,13 @@ impl ClusterMap {
             owners: changed(&base.owners, &self.owners),
             deduplication_windows: changed(&base.deduplication_windows, &self.deduplication_windows),
             details: changed(&base.details, &self.details),
-            parts: changed(&base.parts, &self.parts).map(|parts| parts.encode(&Passwords::new())),
+            parts: changed(&base.parts, &self.parts)
+                .and_then(|parts| changed(&without_schedules(&base.parts), &without_schedules(&parts)))
+                .map(|parts| parts.encode(&Passwords::new())),
+            schedules: match Arc::ptr_eq(base.schedules(), self.schedules()) {
+                true => Vec::new(),
+                false => changes(base.schedules(), self.schedules()),
+            },
         };
         codec::encode(DIFFERENCE_FORMAT, &difference)
     }
@@ -107,7 +115,14 @@ impl ClusterMap {
                 *old.ok_or_else(|| malformed(format!("partition {name}/{index} is unknown")))? = state;
             }
         }
-        let parts = it.parts.map(|encoded| Parts::decode(&encoded)).transpose()?.map(|(parts, _)| Arc::new(parts));
+        let decoded = it.parts.map(|encoded| Parts::decode(&encoded)).transpose()?;
+        let mut parts = decoded.map_or_else(
+            || Arc::clone(&self.parts),
+            |(parts, _)| Arc::new(Parts { schedules: Arc::clone(self.schedules()), ..parts }),
+        );
+        if !it.schedules.is_empty() {
+            Arc::make_mut(&mut parts).schedules = Arc::new(with_changes(self.schedules(), it.schedules));
+        }
         let access =
             it.access.map(|(access, passwords)| Arc::new(Access { passwords, ..Arc::unwrap_or_clone(access) }));
         let head = MapHead {
@@ -132,10 +147,14 @@ impl ClusterMap {
             owners: it.owners.unwrap_or_else(|| Arc::clone(&self.owners)),
             deduplication_windows: it.deduplication_windows.unwrap_or_else(|| Arc::clone(&self.deduplication_windows)),
             details: it.details.unwrap_or_else(|| Arc::clone(&self.details)),
-            parts: parts.unwrap_or_else(|| Arc::clone(&self.parts)),
+            parts,
         };
         Ok(Self::new(head, sections))
     }
+}
+
+fn without_schedules(parts: &Parts) -> Parts {
+    Parts { schedules: Schedules::default(), ..parts.clone() }
 }
 
 /// Two `Arc`s of one allocation are equal without a comparison of their content, because that is `Eq`.

@@ -88,6 +88,8 @@ parts! {
     13 => erasure_requests: Vec<u64>, Retries;
     /// Kafka's share groups.
     14 => share_groups: ShareGroups, Subscriptions;
+    /// The definitions of schedules.
+    15 => schedules: crate::meta::schedules::Schedules, Schedules;
 }
 
 impl Parts {

@@ -43,6 +43,8 @@ pub struct Level5Settings {
     unhandled: UnhandledByTopic,
     #[serde(default)]
     share_groups: ShareGroups,
+    #[serde(default)]
+    schedules: crate::meta::schedules::Schedules,
 }
 
 /// The version byte of exported [`Level5Settings`].
@@ -124,6 +126,7 @@ impl ClusterMap {
                 subscriptions: newer,
                 unhandled: self.parts.unhandled.clone(),
                 share_groups: self.parts.share_groups.clone(),
+                schedules: self.schedules_for_export(),
             },
         }
     }
@@ -148,6 +151,7 @@ impl ClusterMap {
         }
         parts.unhandled = level_5.unhandled;
         parts.share_groups = level_5.share_groups;
+        parts.schedules = level_5.schedules;
         for (id, settings) in level_5.subscriptions {
             parts.subscription_settings.entry(id).or_default().extend(settings);
         }

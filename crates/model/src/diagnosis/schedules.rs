@@ -1,0 +1,29 @@
+//! Schedules that can't publish.
+
+use super::{Facts, Finding, Rule, Subject};
+
+/// A schedule that can't publish.
+#[derive(Clone, Debug, Default)]
+pub struct ScheduleFacts {
+    /// Its name.
+    pub name: String,
+    /// The name of its topic.
+    pub topic: String,
+    /// The cause.
+    pub problem: String,
+    /// Whether its owner has lost the permission to publish.
+    pub is_stopped: bool,
+}
+
+pub(super) fn failing(facts: &Facts) -> Vec<Finding> {
+    let finding = |ScheduleFacts { name, topic, problem, is_stopped }: &ScheduleFacts| {
+        let remedy = if *is_stopped {
+            format!("grant the permission again, or become its owner with `quorate schedule update {name}`")
+        } else {
+            format!("remove that cause, and it continues by itself; or run `quorate schedule pause {name}`")
+        };
+        let cause = format!("schedule {name} can't publish to {topic}: {problem}");
+        Subject::Topic(topic.clone()).found(Rule::ScheduleFailing, cause, remedy)
+    };
+    facts.schedules.iter().map(finding).collect()
+}

@@ -1,0 +1,360 @@
+//! The definitions of schedules. Their [progress](crate::partition::schedules) is in their partitions (ADR 0116).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::shares::SharedLimit;
+use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Owner, Revoked};
+use crate::access::{AccessMode, Caller, Permission};
+use crate::ids::TopicId;
+use crate::names::ScheduleName;
+use crate::reason::Reason;
+
+/// Allowances for the numbers and lengths of an encoded schedule, and of each of its attributes.
+const SCHEDULE_BYTES: usize = 64;
+const ATTRIBUTE_BYTES: usize = 6;
+
+/// All schedules by name. Other changes of the metadata share them.
+pub type Schedules = Arc<BTreeMap<ScheduleName, Arc<Schedule>>>;
+
+/// A schedule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    /// What its user has set.
+    pub definition: Definition,
+    /// The index of the partition that gets its messages and keeps its progress.
+    pub partition: u32,
+    /// The time of its creation, which tells it from an earlier schedule with the same name.
+    pub created_ms: u64,
+    /// It has no occurrence up to this time: its creation, its last resumption, or the last change of its timing.
+    pub since_ms: u64,
+    /// Whether it is paused.
+    pub is_paused: bool,
+    /// The caller with whose permission it publishes. `None`: nothing stops it, as for a subscription without one.
+    pub owner: Option<Owner>,
+}
+
+/// What a schedule publishes, and when. The broker validates it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Definition {
+    /// The topic.
+    pub topic: TopicId,
+    /// When it publishes.
+    pub timing: Timing,
+    /// What it publishes after downtime.
+    pub missed: Missed,
+    /// The message.
+    pub message: Template,
+}
+
+/// The times of a schedule's occurrences. A new variant needs a new command tag.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Timing {
+    /// The times that match a cron expression.
+    Cron {
+        /// The expression.
+        expression: String,
+        /// The name of its time zone.
+        zone: String,
+    },
+    /// The multiples of this number of milliseconds.
+    Interval(u64),
+}
+
+/// The occurrences that a schedule publishes after downtime. A new variant needs a new command tag.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Missed {
+    /// The newest.
+    Latest,
+    /// The newest, unless that is late too.
+    Skip,
+    /// The newest ones, up to this number.
+    All(u32),
+}
+
+/// The message of a schedule, without the attributes of an occurrence.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Template {
+    /// The payload.
+    pub data: Vec<u8>,
+    /// The attributes.
+    pub attributes: BTreeMap<String, String>,
+    /// The ordering key.
+    pub ordering_key: String,
+    /// The priority.
+    pub priority: u8,
+}
+
+/// A change of a schedule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduleCommand {
+    /// The schedule.
+    pub name: ScheduleName,
+    /// The change.
+    pub change: ScheduleChange,
+}
+
+/// A change of a schedule. A variant of a later feature level needs a new command tag.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ScheduleChange {
+    /// Creates the schedule, or [replaces](ClusterMap::replaced_schedule) it.
+    Put {
+        /// The schedule as it is if it is new.
+        new: Box<Schedule>,
+        /// Whether another definition with this name refuses the command.
+        create_only: bool,
+    },
+    /// Pauses the schedule.
+    Pause,
+    /// Ends its pause at this time.
+    Resume(u64),
+    /// Deletes it.
+    Delete,
+}
+
+/// Why the metadata group rejected a change of a schedule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum ScheduleRejected {
+    /// There is no schedule with this name.
+    #[error("there is no schedule {0}")]
+    NotFound(ScheduleName),
+    /// A schedule with this name has another definition.
+    #[error("schedule {0} exists with another definition")]
+    Exists(ScheduleName),
+    /// The change concerns the field that chooses the schedule's partition.
+    #[error("{1} can't change; delete schedule {0} first")]
+    Unchangeable(ScheduleName, String),
+    /// The schedules would exceed a limit.
+    #[error("{limit} would be {wanted}, the limit is {total}; delete unused schedules")]
+    Full {
+        /// The limit.
+        limit: SharedLimit,
+        /// Its use after the change.
+        wanted: u64,
+        /// Its value.
+        total: u64,
+    },
+}
+
+impl ScheduleRejected {
+    pub(super) fn reason(&self) -> Reason {
+        match self {
+            Self::NotFound(_) => Reason::ResourceNotFound,
+            Self::Exists(_) => Reason::ResourceExists,
+            Self::Unchangeable(..) => Reason::InvalidArgument,
+            Self::Full { limit, .. } => limit.reason(),
+        }
+    }
+
+    pub(super) fn metadata(&self) -> Vec<(&'static str, String)> {
+        match self {
+            Self::NotFound(name) | Self::Exists(name) => vec![("name", name.to_string())],
+            Self::Unchangeable(name, field) => vec![("name", name.to_string()), ("field", field.clone())],
+            Self::Full { wanted, total, .. } => {
+                vec![("field", "schedules".to_owned()), ("value", wanted.to_string()), ("limit", total.to_string())]
+            }
+        }
+    }
+}
+
+impl Template {
+    /// The size of the data, the key and the attributes.
+    pub fn bytes(&self) -> usize {
+        let attributes = self.attributes.iter().map(|(name, value)| name.len() + value.len());
+        self.data.len() + self.ordering_key.len() + attributes.sum::<usize>()
+    }
+}
+
+impl Schedule {
+    /// Upper estimate of the schedule's size in a checkpoint.
+    pub fn bytes(&self, name: &ScheduleName) -> u64 {
+        let Definition { timing, message, .. } = &self.definition;
+        let timing = match timing {
+            Timing::Cron { expression, zone } => expression.len() + zone.len(),
+            Timing::Interval(_) => 0,
+        };
+        let owner: usize = self.callers().map(Caller::name_bytes).sum();
+        let message = message.bytes() + ATTRIBUTE_BYTES * message.attributes.len();
+        (SCHEDULE_BYTES + name.as_str().len() + timing + owner + message) as u64
+    }
+
+    fn callers(&self) -> impl Iterator<Item = &Caller> {
+        self.owner.iter().flat_map(|owner| std::iter::once(&owner.caller).chain(&owner.group))
+    }
+
+    /// This schedule after a put of `new`. The owner stays if the definition does, unless `is_stopped`.
+    fn replaced_by(&self, name: &ScheduleName, new: Self, is_stopped: bool) -> Result<Self, ScheduleRejected> {
+        let (old, wanted) = (&self.definition, &new.definition);
+        let refuse = |field: &str| Err(ScheduleRejected::Unchangeable(name.clone(), field.to_owned()));
+        if old.topic != wanted.topic {
+            return refuse("topic");
+        }
+        if old.message.ordering_key != wanted.message.ordering_key {
+            return refuse("message.ordering_key");
+        }
+        let since_ms = if old.timing == wanted.timing { self.since_ms } else { new.since_ms };
+        let keeps_owner = old == wanted && self.owner.is_some() && !is_stopped;
+        let owner = if keeps_owner { self.owner.clone() } else { new.owner };
+        Ok(Self { definition: new.definition, since_ms, owner, ..*self })
+    }
+}
+
+impl ScheduleCommand {
+    /// Action, name and detail for the audit log.
+    pub(super) fn described(&self) -> (&'static str, String, String) {
+        let (action, detail) = match &self.change {
+            ScheduleChange::Put { new, .. } => {
+                let timing = match &new.definition.timing {
+                    Timing::Cron { expression, zone } => format!("{expression} in {zone}"),
+                    Timing::Interval(ms) => format!("every {} s", ms / 1_000),
+                };
+                ("schedules.put", format!("{timing}; topic id {}", new.definition.topic))
+            }
+            ScheduleChange::Pause => ("schedules.pause", String::new()),
+            ScheduleChange::Resume(_) => ("schedules.resume", String::new()),
+            ScheduleChange::Delete => ("schedules.delete", String::new()),
+        };
+        (action, self.name.to_string(), detail)
+    }
+}
+
+impl ClusterMap {
+    /// All schedules.
+    pub fn schedules(&self) -> &Schedules {
+        &self.parts.schedules
+    }
+
+    /// The lost permission that stops a schedule.
+    pub fn schedule_revoked(&self, schedule: &Schedule) -> Option<Revoked> {
+        let owner = schedule.owner.as_ref().filter(|_| self.access.mode == AccessMode::Closed)?;
+        let (topic, permission) = (&self.topic_by_id(schedule.definition.topic)?.name, Permission::TopicsPublish);
+        let is_allowed = schedule.callers().any(|it| self.access.allows(it, permission, topic.as_str()).is_some());
+        (!is_allowed).then(|| Revoked { owner: owner.caller.clone(), permission, topic: topic.clone() })
+    }
+
+    /// The schedule that a put of `new` would leave. It keeps its partition and its pause.
+    pub fn replaced_schedule(&self, name: &ScheduleName, new: Schedule) -> Result<Schedule, ScheduleRejected> {
+        match self.schedules().get(name) {
+            Some(old) => old.replaced_by(name, new, self.schedule_revoked(old).is_some()),
+            None => Ok(new),
+        }
+    }
+
+    /// The schedules for a backup or a mirror. A stopped one is paused, because a copy may not know its owner.
+    pub(super) fn schedules_for_export(&self) -> Schedules {
+        let mut all = Arc::clone(self.schedules());
+        for (name, stopped) in self.schedules().iter().filter(|(_, it)| self.schedule_revoked(it).is_some()) {
+            let paused = Schedule { is_paused: true, ..Schedule::clone(stopped) };
+            Arc::make_mut(&mut all).insert(name.clone(), Arc::new(paused));
+        }
+        all
+    }
+}
+
+impl MetaMachine {
+    pub(super) fn change_schedule(&mut self, command: ScheduleCommand) -> Result<MetaReply, MetaRejected> {
+        let ScheduleCommand { name, change } = command;
+        let old = self.parts.schedules.get(&name).map(|old| Schedule::clone(old));
+        let new = match (change, old) {
+            (ScheduleChange::Put { new, .. }, None) => Some(*new),
+            (ScheduleChange::Put { new, create_only: true }, Some(old)) if old.definition != new.definition => {
+                return Err(ScheduleRejected::Exists(name).into());
+            }
+            (ScheduleChange::Put { new, .. }, Some(old)) => Some(old.replaced_by(&name, *new, self.stops(&old))?),
+            (_, None) => return Err(ScheduleRejected::NotFound(name).into()),
+            (ScheduleChange::Pause, Some(old)) => Some(Schedule { is_paused: true, ..old }),
+            (ScheduleChange::Resume(since_ms), Some(old)) if old.is_paused => {
+                Some(Schedule { is_paused: false, since_ms, ..old })
+            }
+            (ScheduleChange::Resume(_), old) => old,
+            (ScheduleChange::Delete, Some(_)) => None,
+        };
+        self.store_schedules(vec![(name, new)])
+    }
+
+    fn stops(&self, schedule: &Schedule) -> bool {
+        let topic = self.named(schedule.definition.topic).map(|name| name.to_string()).unwrap_or_default();
+        let is_allowed = |caller| self.access.allows(caller, Permission::TopicsPublish, &topic).is_some();
+        self.access.mode == AccessMode::Closed && !schedule.callers().any(is_allowed)
+    }
+
+    /// Sets or deletes schedules of a topic that is being imported.
+    pub(super) fn import_schedules(
+        &mut self,
+        topic: TopicId,
+        changes: Vec<(ScheduleName, Option<Schedule>)>,
+    ) -> Result<MetaReply, MetaRejected> {
+        for (name, new) in &changes {
+            let mut concerned = self.parts.schedules.get(name).map(|old| &**old).into_iter().chain(new);
+            if concerned.any(|it| it.definition.topic != topic) {
+                let why = format!("a schedule of another topic has the name {name}; delete it");
+                return Err(MetaRejected::ImportRefused { why });
+            }
+        }
+        self.store_schedules(changes)
+    }
+
+    /// At the end of an import from another cluster: drops the owners that mean nothing here, and would stop their
+    /// schedules.
+    pub(super) fn drop_unknown_schedule_owners(&mut self, topic: TopicId) {
+        if self.imports.get(&topic).is_none_or(|it| it.is_finished || Some(it.origin.cluster) == self.id) {
+            return;
+        }
+        let is_known = |caller: &Caller| {
+            matches!(caller, Caller::Key(key) if self.access.keys.contains_key(key))
+                || self.access.grants_of(caller).next().is_some()
+        };
+        let unowned = self.parts.schedules.iter().filter(|(_, it)| it.definition.topic == topic && it.owner.is_some());
+        let unowned = unowned.filter(|(_, it)| !it.callers().any(is_known));
+        let unowned = unowned.map(|(name, it)| (name.clone(), Arc::new(Schedule { owner: None, ..(**it).clone() })));
+        let unowned = Vec::from_iter(unowned);
+        if !unowned.is_empty() {
+            Arc::make_mut(&mut Arc::make_mut(&mut self.parts).schedules).extend(unowned);
+        }
+    }
+
+    fn store_schedules(&mut self, changes: Vec<(ScheduleName, Option<Schedule>)>) -> Result<MetaReply, MetaRejected> {
+        let mut all = BTreeMap::clone(&self.parts.schedules);
+        for (name, new) in changes {
+            let Some(new) = new else {
+                all.remove(&name);
+                continue;
+            };
+            let topic = self.topics.values().find(|topic| topic.id == new.definition.topic);
+            if topic.is_none_or(|topic| new.partition >= topic.partition_count()) {
+                let why = "it was deleted meanwhile, or lacks the partition".to_owned();
+                return Err(MetaRejected::Setting { field: "topic".to_owned(), why });
+            }
+            if all.get(&name).is_none_or(|old| **old != new) {
+                all.insert(name, Arc::new(new));
+            }
+        }
+        if all == *self.parts.schedules {
+            return Ok(self.reply_with_version(false));
+        }
+        let bytes = all.iter().map(|(name, it)| it.bytes(name)).sum();
+        for (limit, wanted) in [(SharedLimit::Schedules, all.len() as u64), (SharedLimit::ScheduleBytes, bytes)] {
+            let total = self.total(limit);
+            if wanted > total {
+                return Err(ScheduleRejected::Full { limit, wanted, total }.into());
+            }
+        }
+        Arc::make_mut(&mut self.parts).schedules = Arc::new(all);
+        Ok(self.reply_with_version(true))
+    }
+
+    /// Deletes the schedules whose topic is deleted.
+    pub(super) fn prune_schedules(&mut self) {
+        if self.parts.schedules.is_empty() {
+            return;
+        }
+        let topics =
+            BTreeSet::from_iter(self.topics.values().map(|it| it.id).filter(|id| !self.catalog.is_retired(*id)));
+        if self.parts.schedules.values().any(|it| !topics.contains(&it.definition.topic)) {
+            let all = Arc::make_mut(&mut Arc::make_mut(&mut self.parts).schedules);
+            all.retain(|_, it| topics.contains(&it.definition.topic));
+        }
+    }
+}

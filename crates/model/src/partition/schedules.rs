@@ -1,0 +1,113 @@
+//! The progress of the [schedules](crate::meta::schedules) that publish to a partition (ADR 0116).
+//!
+//! One log entry appends occurrences and moves the progress past them, so that each is published once. The leader
+//! decides what is due. Replicas only check that it has seen the latest step, and no older cluster map than that one.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::producers::Source;
+use super::{PartitionMachine, Payload};
+use crate::ids::Offset;
+use crate::machine::Applied;
+use crate::names::ScheduleName;
+use crate::reply::Reply;
+
+/// The progress of each schedule that has had an occurrence.
+pub type ProgressBySchedule = BTreeMap<ScheduleName, ScheduleProgress>;
+
+/// The state of a partition's schedules.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduleLog {
+    /// The number of steps and imports so far.
+    pub steps: u64,
+    /// The version of the cluster map in the last step. An older map may have a schedule whose progress is dropped.
+    pub map_version: u64,
+    /// The progress.
+    pub progress: ProgressBySchedule,
+}
+
+/// How far a schedule has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduleProgress {
+    /// As [`Schedule::created_ms`](crate::meta::schedules::Schedule::created_ms).
+    pub created_ms: u64,
+    /// All occurrences up to this time are published, or counted as missed.
+    pub through_ms: u64,
+    /// The number of published occurrences.
+    pub published: u64,
+    /// The number of occurrences that were left out.
+    pub missed: u64,
+    /// The planned time and the offset of the last published one.
+    pub last: Option<(u64, Offset)>,
+    /// Whether the progress was imported. The imported log may have later occurrences.
+    pub is_imported: bool,
+}
+
+/// A step of a partition's leader.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduleStep {
+    /// The leader's wall-clock time.
+    pub time_ms: u64,
+    /// [`ScheduleLog::steps`] when the leader read the progress.
+    pub seen: u64,
+    /// The version of the cluster map from which it took the schedules.
+    pub map_version: u64,
+    /// The new progress of some schedules.
+    pub changes: Vec<ProgressChange>,
+    /// The occurrences.
+    pub batch: Option<Payload>,
+}
+
+/// The new progress of one schedule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProgressChange {
+    /// The schedule.
+    pub name: ScheduleName,
+    /// `None`: the schedule is deleted.
+    pub progress: Option<ScheduleProgress>,
+    /// The planned time of its last occurrence in the step's batch, and the position of that.
+    pub appended: Option<(u64, u32)>,
+}
+
+impl ScheduleLog {
+    /// Replaces the progress by that of another cluster's partition.
+    pub(super) fn import(&mut self, mut progress: ProgressBySchedule) {
+        if !progress.is_empty() || !self.progress.is_empty() {
+            progress.values_mut().for_each(|it| it.is_imported = true);
+            (self.steps, self.progress) = (self.steps.wrapping_add(1), progress);
+        }
+    }
+}
+
+impl PartitionMachine {
+    /// The state of the partition's schedules.
+    pub fn schedules(&self) -> &ScheduleLog {
+        &self.parts.schedules
+    }
+
+    /// Replies with [`Reply::CleanedUp`], unless the step appends its batch or fails to.
+    pub(super) fn apply_schedule_step(&mut self, index: u64, step: ScheduleStep) -> Applied {
+        let ScheduleStep { time_ms, seen, map_version, changes, batch } = step;
+        let (log, base) = (&self.parts.schedules, self.append_offset());
+        let is_current = seen == log.steps && map_version >= log.map_version;
+        let applied = match batch.filter(|_| is_current) {
+            Some(Payload(batch)) => self.apply_append(index, time_ms, batch, Source::Plain),
+            None => Applied { reply: Reply::CleanedUp(is_current), changes: self.skip(index), effects: Vec::new() },
+        };
+        if !matches!(applied.reply, Reply::CleanedUp(true) | Reply::Partition(Ok(_))) {
+            return applied;
+        }
+        let log = &mut self.parts.schedules;
+        (log.steps, log.map_version) = (log.steps.wrapping_add(1), map_version);
+        for ProgressChange { name, progress, appended } in changes {
+            let at = |(planned_ms, position): (u64, u32)| Some((planned_ms, base.checked_add(position.into())?));
+            match progress {
+                Some(new) => log.progress.insert(name, ScheduleProgress { last: appended.map_or(new.last, at), ..new }),
+                None => log.progress.remove(&name),
+            };
+        }
+        applied
+    }
+}

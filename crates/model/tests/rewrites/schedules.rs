@@ -1,0 +1,84 @@
+//! The progress of schedules and the outcomes of messages in a partition, and their formats.
+
+use quorate_model::level::{OUTCOMES_LEVEL, SCHEDULES_LEVEL, command_level};
+use quorate_model::partition::OffsetSet;
+use quorate_model::partition::schedules::{ProgressChange, ScheduleProgress, ScheduleStep};
+use quorate_model::partition::subscription::{Accounting, Exclusions, MessageState, Position, Settlement};
+use quorate_model::partition::trace::Notes;
+use quorate_model::{Machine, Offset, PartitionCommand, Reply, SubscriptionId};
+
+use super::{Log, record};
+
+const WORKERS: SubscriptionId = SubscriptionId::new(7);
+
+fn occurrence(seen: u64, map_version: u64) -> PartitionCommand {
+    let progress = ScheduleProgress { created_ms: 1, through_ms: 2, published: 3, missed: 4, ..Default::default() };
+    let change = ProgressChange { name: "nightly".parse().unwrap(), progress: Some(progress), appended: Some((2, 0)) };
+    PartitionCommand::Schedules(ScheduleStep {
+        time_ms: 5,
+        seen,
+        map_version,
+        changes: vec![change],
+        batch: Some(record()),
+    })
+}
+
+fn cancel(offsets: &[u64]) -> PartitionCommand {
+    let (settled, retries, dead) = Default::default();
+    let settlement =
+        Settlement { subscription: WORKERS, generation: 1, settled, retries, dead, acknowledged: 0, expired: 0 };
+    let cancelled: OffsetSet = offsets.iter().map(|it| Offset::new(*it)..Offset::new(it + 1)).collect();
+    PartitionCommand::Account(Accounting::SettleWithOutcomes(
+        settlement,
+        Notes::default(),
+        Exclusions::default(),
+        cancelled,
+    ))
+}
+
+fn subscribed() -> Log {
+    let mut log = Log::new();
+    log.apply(&PartitionCommand::BeginSubscription {
+        subscription: WORKERS,
+        start: Offset::ZERO,
+        counts_removed: true,
+    });
+    log
+}
+
+#[test]
+fn a_step_of_a_former_leader_or_from_an_older_map_appends_nothing() {
+    let mut log = Log::new();
+    assert!(matches!(log.apply(&occurrence(0, 9)), Reply::Partition(Ok(_))));
+    for stale in [occurrence(0, 9), occurrence(0, 10), occurrence(1, 8)] {
+        assert_eq!(log.apply(&stale), Reply::CleanedUp(false));
+    }
+    assert_eq!(log.0.next_offset(), Offset::new(4));
+    assert_eq!(log.0.schedules().progress["nightly"].last, Some((2, Offset::new(3))));
+}
+
+#[test]
+fn a_cancelled_message_stays_settled_after_a_seek() {
+    let mut log = subscribed();
+    let state = |log: &Log, offset| log.0.message_state(WORKERS, Offset::ZERO, Position::at(Offset::new(offset)));
+    assert!(matches!(log.apply(&cancel(&[1, 3])), Reply::Subscription(Ok(_))));
+    for request in 1..=2 {
+        let expected = [MessageState::Unsettled(None), MessageState::Cancelled, MessageState::Unknown];
+        assert_eq!([0, 1, 3].map(|offset| state(&log, offset)), expected);
+        let subscription = log.0.subscriptions().get(WORKERS).unwrap();
+        assert!(subscription.is_settled(Position::at(Offset::new(1))) && subscription.cancelled_total() == 1);
+        log.apply(&PartitionCommand::Seek { subscription: WORKERS, request, to: Offset::ZERO });
+    }
+}
+
+#[test]
+fn the_formats_of_progress_and_outcomes_never_change() {
+    let (mut log, mut lines) = (subscribed(), Vec::new());
+    for (command, level) in [(occurrence(0, 9), SCHEDULES_LEVEL), (cancel(&[1]), OUTCOMES_LEVEL)] {
+        assert_eq!((command_level(&command.encode()), level), (5, 5));
+        log.apply(&command);
+        assert_eq!(Machine::Partition(log.0.clone()).level(), level);
+        lines.extend([command.encode(), log.0.checkpoint(), log.0.positions().encode()]);
+    }
+    insta::assert_snapshot!(lines.iter().map(|bytes| format!("{bytes:x}")).collect::<Vec<_>>().join("\n"));
+}
