@@ -34,6 +34,7 @@ pub struct Broker {
     pub(crate) repliers: Arc<Repliers>,
     pub(crate) topologies: Topologies,
     pub(crate) sagas: SagaWatches,
+    pub(crate) timetable: crate::schedules::Timetable,
     pub(crate) activity: Activity,
     /// Limits the concurrent `Diagnose` calls of callers without `cluster.get`.
     pub(crate) diagnoses: tokio::sync::Semaphore,
@@ -79,6 +80,7 @@ impl Broker {
             activity: Activity::new(cluster.env.wall_clock_ms()),
             diagnoses: tokio::sync::Semaphore::new(crate::limits::DIAGNOSES_MAX),
             sagas: SagaWatches::default(),
+            timetable: Default::default(),
             storage,
             scrubber: Scrubber::new(cluster.router.groups().clone(), Duration::from_millis(settings.scrub_interval_ms)),
             settings: settings.shown.clone(),
@@ -98,6 +100,7 @@ impl Broker {
         let Cluster { metrics, router, map, env, data_dir, .. } = &*self.cluster;
         metrics.observe_process();
         metrics.deleted_schemas.set(self.cluster.schemas.topics_with_deleted_schema(&map.current()));
+        metrics.schedules.failing.set(self.timetable.failing(&self.cluster).len().try_into().unwrap_or(i64::MAX));
         self.cluster.background.failures().observe();
         let (groups, map) = (router.groups(), map.current());
         metrics.render(&NodeState {

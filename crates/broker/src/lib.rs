@@ -19,6 +19,7 @@
 //! | `broker` | holds the parts of one node |
 //! | `coordinator` | coordinates Kafka's consumer groups and transactions in led partitions |
 //! | `sagas` | follows the sagas of led partitions, to time their claims and to count them |
+//! | `schedules` | the times and messages of schedules, and which are due in led partitions |
 //! | `activity` | samples of rates and backlogs of the last hour |
 //! | `repliers` | programs that answer requests |
 //! | `consumers` | attaches consumers to leaders, at this node or at others |
@@ -87,6 +88,7 @@ mod routes;
 mod routing;
 mod rules;
 mod sagas;
+mod schedules;
 pub mod schemas;
 mod session;
 pub mod settings;

@@ -10,6 +10,7 @@ mod hardware;
 pub mod kafka;
 pub(crate) mod publishing;
 mod sampled;
+mod schedules;
 pub mod spans;
 pub(crate) mod tasks;
 mod tier;
@@ -52,6 +53,7 @@ pub struct Metrics {
     topics: Topics,
     pub(crate) transactions: Transactions,
     pub(crate) cleanup: cleanup::CleanupMetrics,
+    pub(crate) schedules: schedules::ScheduleMetrics,
     pub(crate) tasks: tasks::TaskMetrics,
     pub(crate) tier: tier::TierMetrics,
     refused: IntCounterVec,
@@ -140,6 +142,7 @@ impl Metrics {
             kafka: kafka::KafkaMetrics::new(&make)?,
             deliveries: deliveries::Deliveries::new(&make)?,
             blobs: blobs::BlobMetrics::new(&make)?,
+            schedules: schedules::ScheduleMetrics::new(&make)?,
             tasks: tasks::TaskMetrics::new(&make)?,
             open_connections: make.gauge("open_connections", "Connections of clients that are open now.")?,
             deleted_schemas: make.gauge(

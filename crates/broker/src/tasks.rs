@@ -20,6 +20,7 @@ pub(crate) mod replica_moves;
 pub(crate) mod replica_repair;
 pub(crate) mod retention;
 pub(crate) mod sampling;
+pub(crate) mod schedules;
 pub(crate) mod slow_disk;
 pub(crate) mod subscription_cleanup;
 mod throttle;

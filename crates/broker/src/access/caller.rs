@@ -126,6 +126,11 @@ impl Caller {
         Self { is_system: true, ..Self::default() }
     }
 
+    /// A caller on whose behalf the broker publishes, so that its quotas apply. Like a certificate, it is only a name.
+    pub(crate) fn named(identity: Identity) -> Self {
+        Self { credential: Credential::Certificate([identity]), ..Self::default() }
+    }
+
     /// Identifies the caller of a gRPC request.
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
         // The listener has usually identified the caller already.

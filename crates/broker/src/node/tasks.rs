@@ -15,8 +15,8 @@ use crate::settings::Settings;
 use crate::tasks::balance::Balancer;
 use crate::tasks::{
     audit, cleanup, disk_space, erasure, follow_leaders, half_messages, idle_producers, kafka_transactions,
-    preferred_leaders, quotas, replica_moves, replica_repair, retention, sampling, slow_disk, subscription_cleanup,
-    tiering,
+    preferred_leaders, quotas, replica_moves, replica_repair, retention, sampling, schedules, slow_disk,
+    subscription_cleanup, tiering,
 };
 use crate::transactions::outbox;
 
@@ -74,5 +74,6 @@ pub(super) fn start(
     tasks.spawn("saga_partitions", Arc::clone(broker), sagas::leader::run);
     tasks.spawn("coordinators", Arc::clone(&broker.coordinators), Coordinators::run);
     tasks.spawn("route_destinations", Arc::clone(broker), diagnostics::destinations::run);
+    schedules::start(&tasks, broker);
     tasks.spawn("routes", Arc::clone(broker), crate::routes::run);
 }

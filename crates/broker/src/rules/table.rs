@@ -18,6 +18,8 @@ pub(crate) enum Origin {
     DeadLetter,
     /// The question about an overdue half message, with the key and the data of its first message.
     CheckBack,
+    /// The occurrence of a schedule.
+    Schedule,
 }
 
 /// A demand of a topic on its messages.
@@ -59,11 +61,11 @@ impl Rule {
         [Self::Size, Self::Delay, Self::Tier, Self::Compaction, Self::KeyPlacement, Self::Schema];
 
     pub(super) fn effect(self, origin: Origin) -> Effect {
-        use Origin::{Batch, Blob, CheckBack, DeadLetter, Kafka, Publish, Route, Transaction};
+        use Origin::{Batch, Blob, CheckBack, DeadLetter, Kafka, Publish, Route, Schedule, Transaction};
         // A dead letter or a check-back has no sender to tell, and no other place to go, so no rule refuses it.
         match self {
             Self::Size => match origin {
-                Publish | Blob | Transaction | Route => Effect::Refuse,
+                Publish | Blob | Transaction | Route | Schedule => Effect::Refuse,
                 Batch | Kafka => Effect::RefuseInParser,
                 DeadLetter | CheckBack => Effect::None,
             },
@@ -71,16 +73,16 @@ impl Rule {
                 Publish | Blob => Effect::Refuse,
                 Batch | Transaction => Effect::RefuseOrCount,
                 // These messages have no delay.
-                Kafka | Route | DeadLetter | CheckBack => Effect::None,
+                Kafka | Route | DeadLetter | CheckBack | Schedule => Effect::None,
             },
             Self::Tier => match origin {
-                Publish | Batch | Blob | Transaction => Effect::Refuse,
+                Publish | Batch | Blob | Transaction | Schedule => Effect::Refuse,
                 Route | DeadLetter => Effect::Adapt,
                 // These messages have no priority.
                 Kafka | CheckBack => Effect::None,
             },
             Self::Compaction => match origin {
-                Publish | Batch | Blob | Transaction | Route => Effect::Refuse,
+                Publish | Batch | Blob | Transaction | Route | Schedule => Effect::Refuse,
                 Kafka => Effect::RefuseInParser,
                 DeadLetter | CheckBack => Effect::None,
             },
@@ -88,10 +90,10 @@ impl Rule {
                 Publish | Batch | Blob | Transaction | Route => Effect::Refuse,
                 Kafka => Effect::RefuseIfKeyed,
                 // The broker places these by their keys.
-                DeadLetter | CheckBack => Effect::None,
+                DeadLetter | CheckBack | Schedule => Effect::None,
             },
             Self::Schema => match origin {
-                Publish | Batch | Blob | Kafka | Transaction | Route => Effect::Refuse,
+                Publish | Batch | Blob | Kafka | Transaction | Route | Schedule => Effect::Refuse,
                 DeadLetter | CheckBack => Effect::None,
             },
         }
