@@ -4,4 +4,5 @@ pub(crate) mod attach;
 mod remote_leader;
 pub(crate) mod settle;
 pub(crate) mod share_sessions;
+pub(crate) mod states;
 mod transfer;

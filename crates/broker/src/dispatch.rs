@@ -17,6 +17,7 @@ mod decoded;
 mod delivery;
 mod depth;
 mod filtering;
+mod inspection;
 mod lane_blocks;
 mod memory;
 pub(crate) mod metrics;
@@ -36,8 +37,8 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
-use quorate_model::partition::subscription::Position;
-use quorate_model::partition::subscription::deliver::{Gauges, Return, SessionId, StepAttempt};
+use quorate_model::partition::subscription::deliver::{Gauges, Inspection, Return, SessionId, StepAttempt};
+use quorate_model::partition::subscription::{KeyHash, Position};
 use quorate_model::{AckId, GroupId, SubscriptionId, SubscriptionInfo};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -132,8 +133,15 @@ pub(crate) enum DispatchCommand {
     },
     /// A transaction has settled messages.
     Settled(Vec<Position>),
-    /// Asks for the attempt and time of delivery of a message, if it is in flight.
-    Inspect(Position, oneshot::Sender<Option<(u32, u64)>>),
+    /// Asks what the dispatcher knows about messages.
+    Inspect(Vec<Position>, oneshot::Sender<Vec<Inspection>>),
+    /// Cancels a message, unless it is settled or in flight.
+    Cancel {
+        position: Position,
+        key: Option<KeyHash>,
+        /// `true` once the replicated state shows the result; `false` at the limit of gaps.
+        answer: oneshot::Sender<bool>,
+    },
     /// Acks, nacks or extends deliveries.
     Settle {
         say: AckAction,
@@ -236,8 +244,8 @@ impl Dispatch {
         position: Position,
     ) -> Option<(u32, u64)> {
         let (answer, answered) = oneshot::channel();
-        self.existing(group, subscription)?.send(DispatchCommand::Inspect(position, answer)).await;
-        answered.await.ok().flatten()
+        self.existing(group, subscription)?.send(DispatchCommand::Inspect(vec![position], answer)).await;
+        answered.await.ok()?.pop()?.in_flight
     }
 
     /// Number of subscribers in a partition that this node leads.

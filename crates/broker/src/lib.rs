@@ -22,7 +22,7 @@
 //! | `schedules` | the times and messages of schedules, and which are due in led partitions |
 //! | `activity` | samples of rates and backlogs of the last hour |
 //! | `repliers` | programs that answer requests |
-//! | `consumers` | attaches consumers to leaders, at this node or at others |
+//! | `consumers` | attaches consumers to leaders, at this node or at others; tells the state of a message |
 //! | `transactions` | commits transactions, and appends their messages to other partitions |
 //! | `convert` | converts between `quorate.v1` and the broker's types |
 //! | `dispatch` | delivers a subscription's messages at a partition's leader |

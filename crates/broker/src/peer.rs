@@ -5,7 +5,7 @@ mod dispatch;
 mod fetch;
 mod joining;
 mod members;
-mod redrive;
+mod messages;
 mod service;
 
 use std::sync::Arc;

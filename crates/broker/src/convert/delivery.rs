@@ -138,6 +138,7 @@ pub(crate) fn status(status: PartitionStatus) -> v1::SubscriptionPartitionStatus
         filtered_total: status.filtered_total,
         failed_total: status.failed_total,
         expired_total: status.expired_total,
+        cancelled_total: status.cancelled_total,
         dead_letters_waiting: status.dead_letters_waiting,
         subscribers: status.subscribers,
         attempts: status.attempts.into_iter().map(bucket).collect(),

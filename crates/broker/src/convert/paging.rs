@@ -42,6 +42,24 @@ impl<Name: TryFrom<String> + Display + Ord> Paging<Name> {
         };
         (page, next)
     }
+
+    /// Like [`Paging::cut`], and also ends the page once its items have `limit` bytes.
+    pub(crate) fn cut_by_bytes<T: Copy>(
+        &self,
+        rest: impl Iterator<Item = T> + Clone,
+        name: impl Fn(T) -> Name,
+        limit: usize,
+        bytes: impl Fn(T) -> usize,
+    ) -> (Vec<T>, String) {
+        let mut sum = 0;
+        let has_room = |item: &T| {
+            let before = sum;
+            sum += bytes(*item);
+            before < limit
+        };
+        let size = rest.clone().take(self.size).take_while(has_room).count();
+        Self { size, after: None }.cut(rest, name)
+    }
 }
 
 /// The number of items in a page, for a requested size.

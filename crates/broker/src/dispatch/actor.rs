@@ -143,6 +143,8 @@ struct DispatchLoop {
     orders: mpsc::Receiver<DispatchCommand>,
     gauges: watch::Sender<Gauges>,
     waiters: BTreeMap<WaiterId, PendingAck>,
+    /// The cancellations that wait for their commit.
+    cancellers: BTreeMap<WaiterId, oneshot::Sender<bool>>,
     last_waiter: u64,
     clock: Clock,
     progress: watch::Receiver<Progress>,
@@ -261,6 +263,7 @@ impl DispatchLoop {
             orders,
             gauges,
             waiters: BTreeMap::new(),
+            cancellers: BTreeMap::new(),
             last_waiter: 0,
             clock,
             log_start,

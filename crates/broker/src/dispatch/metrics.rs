@@ -90,7 +90,7 @@ const GAUGES: [Counted; 12] = [
     }),
 ];
 
-const COUNTERS: [Counted; 7] = [
+const COUNTERS: [Counted; 8] = [
     ("acknowledged_total", "Messages acknowledged.", |status| status.acknowledged_total),
     ("redelivered_total", "Messages redelivered after a nack or an expired lease.", |status| status.redelivered_total),
     ("dead_lettered_total", "Messages that became dead letters.", |status| status.dead_lettered_total),
@@ -98,6 +98,7 @@ const COUNTERS: [Counted; 7] = [
     ("filtered_total", "Messages that the filter didn't match.", |status| status.filtered_total),
     ("failed_total", "Messages for which the filter or route failed, except dead letters.", |it| it.failed_total),
     ("expired_total", "Messages that expired before they were acknowledged.", |status| status.expired_total),
+    ("cancelled_total", "Messages that were cancelled.", |status| status.cancelled_total),
 ];
 
 fn scheduled(status: &PartitionStatus) -> u64 {

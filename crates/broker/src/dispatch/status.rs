@@ -33,6 +33,7 @@ pub(crate) struct PartitionStatus {
     pub(crate) filtered_total: u64,
     pub(crate) failed_total: u64,
     pub(crate) expired_total: u64,
+    pub(crate) cancelled_total: u64,
     pub(crate) dead_letters_waiting: u64,
     pub(crate) subscribers: u32,
     /// The offset of the oldest unsettled message, or else `end_offset`.
@@ -104,9 +105,10 @@ impl Dispatch {
             let (backlog, end) = (Backlog::of(group, machine, state), machine.stable_offset());
             let counter = DepthCounter::of(machine, state, backlog.first_from(Offset::ZERO), now_ms);
             let standing = state.standing(machine.log_start()..end, machine.deleted(), now_ms);
-            (standing, machine.subscriptions().excluded(subscription), end, Some((backlog, counter)))
+            let excluded = (machine.subscriptions().excluded(subscription), state.cancelled_total());
+            (standing, excluded, end, Some((backlog, counter)))
         });
-        let (standing, excluded, end, unsettled) = looked.unwrap_or_default();
+        let (standing, (excluded, cancelled_total), end, unsettled) = looked.unwrap_or_default();
         let (gauges, (consumers, last_error)) = self.observed(group.id(), subscription, now_ms).unwrap_or_default();
         let Counted { depth, accuracy, position, sample } = match unsettled {
             Some(it) => {
@@ -136,6 +138,7 @@ impl Dispatch {
             filtered_total: excluded.filtered,
             failed_total: excluded.failed,
             expired_total: standing.tally.expired,
+            cancelled_total,
             dead_letters_waiting: standing.dead_letters_waiting,
             subscribers: u32::try_from(gauges.sessions).unwrap_or(u32::MAX),
             position_offset: position.unwrap_or(end).get(),

@@ -66,6 +66,10 @@ impl StoredLeases {
         self.0.lock().get_mut(&(group, term))?.remove(&subscription).map(aged)
     }
 
+    pub(super) fn has(&self, group: GroupId, term: u64, subscription: SubscriptionId) -> bool {
+        self.0.lock().get(&(group, term)).is_some_and(|all| all.contains_key(&subscription))
+    }
+
     fn take_all(&self, group: GroupId, term: u64) -> BySubscription {
         self.0.lock().remove(&(group, term)).unwrap_or_default()
     }

@@ -157,6 +157,21 @@ service!(
             self.unary("Redrive", self.redrive_here(request.into_inner(), deadline)).await
         }
 
+        async fn fetch_statuses(
+            &self,
+            request: Request<wire::FetchStatusesRequest>,
+        ) -> Result<Response<wire::FetchStatusesResponse>, Status> {
+            self.unary("FetchStatuses", self.statuses_here(request.into_inner())).await
+        }
+
+        async fn fetch_schedules(
+            &self,
+            request: Request<wire::FetchSchedulesRequest>,
+        ) -> Result<Response<wire::FetchSchedulesResponse>, Status> {
+            let statuses = self.broker.timetable.statuses(&self.cluster, &request.into_inner().names);
+            self.unary("FetchSchedules", async { Ok(wire::FetchSchedulesResponse { statuses }) }).await
+        }
+
         async fn fetch(
             &self,
             request: Request<wire::FetchRequest>,

@@ -1,6 +1,7 @@
 //! `MessageService`: looks up and deletes individual messages.
 
 mod list;
+mod status;
 pub(crate) mod trace;
 
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Chooses the commands that record what became of messages, as far as the cluster's feature level allows.
 
 use quorate_model::PartitionCommand;
-use quorate_model::level::{EXCLUSIONS_LEVEL, TRACE_LEVEL};
+use quorate_model::level::{EXCLUSIONS_LEVEL, OUTCOMES_LEVEL, TRACE_LEVEL};
 use quorate_model::partition::subscription::{Accounting, Settlement};
 
 use super::DispatchLoop;
@@ -11,7 +11,11 @@ impl DispatchLoop {
     pub(super) fn settle_command(&mut self, settlement: Settlement) -> PartitionCommand {
         let level = self.cluster.router.groups().level();
         let (notes, exclusions) = (self.dispatcher.notes(self.clock.now_ms()), self.dispatcher.exclusions());
-        if level >= EXCLUSIONS_LEVEL && !exclusions.is_empty() {
+        let (cancelled, has_failures) =
+            (self.dispatcher.cancellations(), !settlement.dead.is_empty() || settlement.expired > 0);
+        if !cancelled.is_empty() || (level >= OUTCOMES_LEVEL && has_failures) {
+            PartitionCommand::Account(Accounting::SettleWithOutcomes(settlement, notes, exclusions, cancelled))
+        } else if level >= EXCLUSIONS_LEVEL && !exclusions.is_empty() {
             PartitionCommand::Account(Accounting::Settle(settlement, notes, exclusions))
         } else if level >= TRACE_LEVEL {
             PartitionCommand::SettleNoted(settlement, notes)

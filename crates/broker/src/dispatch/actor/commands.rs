@@ -20,7 +20,18 @@ impl DispatchLoop {
             DispatchCommand::Granted => {}
             DispatchCommand::Barrier(reached) => drop(reached),
             DispatchCommand::Transfer(ended) => self.transfer = Some(ended),
-            DispatchCommand::Inspect(position, answer) => _ = answer.send(self.dispatcher.delivery_of(position)),
+            DispatchCommand::Inspect(positions, answer) => {
+                _ = answer.send(positions.into_iter().map(|position| self.dispatcher.inspect(position)).collect());
+            }
+            DispatchCommand::Cancel { position, key, answer } => {
+                self.last_waiter += 1;
+                let waiter = WaiterId(self.last_waiter);
+                if self.dispatcher.cancel(position, key, waiter) {
+                    self.cancellers.insert(waiter, answer);
+                } else {
+                    _ = answer.send(false);
+                }
+            }
             DispatchCommand::Leave { session, how } => {
                 self.apply_prefetch_progress();
                 if let Some(consumer) = self.activity.left(session) {
@@ -118,7 +129,10 @@ impl DispatchLoop {
 
     pub(super) fn answer(&mut self) {
         for Answer { waiter, outcome } in self.dispatcher.answers() {
-            let Some(pending) = self.waiters.remove(&waiter) else { continue };
+            let Some(pending) = self.waiters.remove(&waiter) else {
+                self.cancellers.remove(&waiter).map(|answer| answer.send(true));
+                continue;
+            };
             let outcome = match outcome {
                 Outcome::Done => AckOutcome::Done,
                 Outcome::AlreadySettled => AckOutcome::AlreadySettled,

@@ -47,6 +47,7 @@ impl DispatchLoop {
         self.sessions.values().for_each(|session| join(&mut self.dispatcher, &self.activity, session, time_ms));
         self.proposed = None;
         self.settle_all_at = None;
+        self.cancellers.clear();
         for (_, pending) in std::mem::take(&mut self.waiters) {
             pending.answer(AckOutcome::Seeked);
         }

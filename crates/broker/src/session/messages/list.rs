@@ -1,10 +1,15 @@
 //! Lists the messages that match a query, in pages.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::TryStreamExt;
-use quorate_model::{Offset, Reason, Record, TopicName};
+use quorate_model::{Offset, Reason, Record, SubscriptionInfo, SubscriptionName, TopicName, TopicState};
+use quorate_proto::internal::fetch_statuses_request::Message;
 use quorate_proto::v1;
 
+use super::status::{Asked, First};
+use crate::consumers::states::described;
 use crate::convert::packing::encoded_bytes;
 use crate::convert::{self, paging};
 use crate::deadline::Deadline;
@@ -22,7 +27,8 @@ const TOKEN_PREFIX: &str = "at:";
 
 /// The criteria that messages must match.
 struct Wanted {
-    filter: Option<Filter>,
+    /// The request's filter, and that of its subscription.
+    filters: Vec<Filter>,
     ordering_key: String,
     before_ms: Option<u64>,
     without_data: bool,
@@ -34,6 +40,8 @@ struct Page {
     scanned: usize,
     bytes: usize,
     messages: Vec<v1::ReceivedMessage>,
+    /// What a leader needs to know of each of them, with the index of its partition.
+    described: Vec<(u32, Message)>,
 }
 
 impl Session {
@@ -45,14 +53,20 @@ impl Session {
         let size_max = paging::size_of(request.page_size)?;
         let resume = resume(&request.page_token)?;
         let start = convert::start_or_earliest(request.start, "start")?;
-        let topic = self.cluster.topic(TopicName::parse_existing(&request.topic)?.as_str()).await?;
+        let (topic, subscription) = self.listed(&request.topic, &request.subscription, &request.states).await?;
         self.check_audit(&topic.name)?;
         let partitions = self.cluster.partitions(&topic, &request.partitions).await?;
         if resume.is_some_and(|(index, _)| partitions.iter().all(|partition| partition.id.index != index)) {
             return Err(paging::invalid_token(&request.page_token));
         }
         let wanted = Wanted {
-            filter: Filter::optional(&request.filter)?,
+            filters: [
+                Filter::optional(&request.filter)?,
+                Filter::optional(subscription.as_ref().map_or("", |it| &it.filter))?,
+            ]
+            .into_iter()
+            .flatten()
+            .collect(),
             ordering_key: request.ordering_key,
             before_ms: match request.end_time {
                 Some(time) => Some(convert::time_ms(time, Reason::InvalidArgument, "end_time")?),
@@ -60,7 +74,7 @@ impl Session {
             },
             without_data: request.without_data,
         };
-        let mut page = Page { size_max, scanned: 0, bytes: 0, messages: Vec::new() };
+        let mut page = Page { size_max, scanned: 0, bytes: 0, messages: Vec::new(), described: Vec::new() };
         let reading = async {
             for partition in partitions {
                 let fetch = match resume {
@@ -77,8 +91,47 @@ impl Session {
             Ok::<_, ApiError>(String::new())
         };
         let next_page_token = deadline.limit(reading).await.map_err(|_| ApiError::expired())??;
-        self.cluster.metrics.topic_out(topic.name.as_str(), &page.messages);
-        Ok(v1::ListMessagesResponse { messages: page.messages, next_page_token })
+        let Page { mut messages, described, .. } = page;
+        let mut statuses = Vec::new();
+        if let Some(subscription) = subscription {
+            for run in described.chunk_by(|one, other| one.0 == other.0) {
+                let (partition, messages) =
+                    (self.cluster.partition(topic.id, run[0].0).await?, run.iter().map(|it| it.1).collect());
+                let asked = Asked { partition, subscription: Arc::clone(&subscription), messages };
+                statuses.extend(self.statuses(&asked, First::Nothing, deadline).await?);
+            }
+            let is_wanted =
+                |(_, it): &(_, v1::MessageStatus)| request.states.is_empty() || request.states.contains(&it.state);
+            (messages, statuses) = messages.into_iter().zip(statuses).filter(is_wanted).unzip();
+        }
+        self.cluster.metrics.topic_out(topic.name.as_str(), &messages);
+        Ok(v1::ListMessagesResponse { messages, next_page_token, statuses })
+    }
+
+    /// The topic and the subscription that a request names.
+    async fn listed(
+        &self,
+        topic: &str,
+        subscription: &str,
+        states: &[i32],
+    ) -> Result<(Arc<TopicState>, Option<Arc<SubscriptionInfo>>), ApiError> {
+        let is_wrong =
+            |state: &&i32| **state == 0 || v1::MessageState::try_from(**state).is_err() || subscription.is_empty();
+        if let Some(state) = states.iter().find(is_wrong) {
+            let expected = "states of messages, together with `subscription`";
+            return Err(ApiError::invalid(Reason::InvalidArgument, "states", state, expected));
+        } else if subscription.is_empty() {
+            return Ok((self.cluster.topic(TopicName::parse_existing(topic)?.as_str()).await?, None));
+        }
+        self.check_states_supported().await?;
+        let found = self.cluster.subscription(SubscriptionName::parse(subscription)?.as_str()).await?;
+        let own = self.cluster.find(|map| map.topic_by_id(found.topic).cloned()).await?;
+        let own = own.ok_or_else(|| ApiError::subscription_not_found(subscription))?;
+        if !topic.is_empty() && topic != own.name.as_str() {
+            let expected = format!("{}, the topic of subscription {subscription}", own.name);
+            return Err(ApiError::invalid(Reason::InvalidArgument, "topic", topic, &expected));
+        }
+        Ok((own, Some(found)))
     }
 
     pub(in crate::session) async fn fetch_from(
@@ -112,10 +165,11 @@ impl Wanted {
     async fn includes(&self, partition: &Partition, offset: Offset, record: &Record) -> bool {
         let key = self.ordering_key.is_empty() || record.ordering_key == self.ordering_key.as_bytes();
         let time = self.before_ms.is_none_or(|before_ms| record.timestamp_ms < before_ms);
-        match &self.filter {
-            Some(filter) if key && time => filter.finds(partition, offset, record).await,
-            _ => key && time,
+        let mut matches = key && time;
+        for filter in &self.filters {
+            matches = matches && filter.finds(partition, offset, record).await;
         }
+        matches
     }
 }
 
@@ -153,7 +207,7 @@ impl Page {
     fn take(&mut self, partition: &Partition, offset: Offset, record: Record, wanted: &Wanted) -> bool {
         // A slice would keep its whole batch in memory.
         let data = if wanted.without_data { Bytes::new() } else { Bytes::copy_from_slice(&record.data) };
-        let record = Record { data, ..record };
+        let (described, record) = (described(offset, &record, true), Record { data, ..record });
         let message = convert::received_message(partition.topic.as_str(), partition.id, offset, record);
         let bytes = self.bytes + encoded_bytes(&message);
         if bytes > LIST_BYTES && !self.messages.is_empty() {
@@ -161,6 +215,7 @@ impl Page {
         }
         self.bytes = bytes;
         self.messages.push(message);
+        self.described.push((partition.id.index, described));
         true
     }
 }

@@ -281,6 +281,7 @@ fn described((time_ms, happened): (Option<u64>, Event)) -> v1::TraceEvent {
         Event::Failed(error) if error.is_empty() => event("failed", time_ms, "the filter fails"),
         Event::Failed(error) => event("failed", time_ms, format!("{error:?}")),
         Event::Settled => event("settled", time_ms, "acknowledged, expired or skipped"),
+        Event::Cancelled => event("cancelled", time_ms, ""),
         Event::Redriven => event("redriven", time_ms, "from its dead letter"),
         Event::Seeked(true) => event("seeked", time_ms, "past this message"),
         Event::Seeked(false) => event("seeked", time_ms, "to before this message"),

@@ -1,4 +1,4 @@
-//! The leader's side of a redrive that another node serves.
+//! The leader's side of the redrives, lookups and cancellations that another node serves.
 
 use quorate_model::{Offset, SubscriptionId, TopicId};
 use quorate_proto::internal as wire;
@@ -25,5 +25,18 @@ impl PeerService {
         let Redriven { redriven, unavailable } =
             self.broker.dispatch.redrive(&group, &partition, &subscription, &letters, deadline).await?;
         Ok(wire::RedriveResponse { redriven: Vec::from_iter(redriven), unavailable: Vec::from_iter(unavailable) })
+    }
+
+    pub(super) async fn statuses_here(
+        &self,
+        request: wire::FetchStatusesRequest,
+    ) -> Result<wire::FetchStatusesResponse, ApiError> {
+        let group = self.led(request.group_id)?;
+        let partition = self.cluster.partition(TopicId::new(request.topic_id), request.partition).await?;
+        let id = SubscriptionId::new(request.subscription_id);
+        let found = self.cluster.find(|map| map.subscription_by_id(id).cloned()).await?;
+        let subscription = found.ok_or_else(|| ApiError::subscription_not_found(&id))?;
+        let statuses = self.broker.dispatch.statuses((&group, &partition), &subscription, request).await?;
+        Ok(wire::FetchStatusesResponse { statuses })
     }
 }
