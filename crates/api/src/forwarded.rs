@@ -13,6 +13,7 @@ use quorate_proto::v1::message_service_server::MessageService;
 use quorate_proto::v1::reader_service_server::ReaderService;
 use quorate_proto::v1::request_service_server::RequestService;
 use quorate_proto::v1::saga_service_server::SagaService;
+use quorate_proto::v1::schedule_service_server::ScheduleService;
 use quorate_proto::v1::schema_service_server::SchemaService;
 use quorate_proto::v1::stream_service_server::StreamService;
 use quorate_proto::v1::subscription_service_server::SubscriptionService;
@@ -171,6 +172,20 @@ forward! {
         list_messages "ListMessages" (ListMessagesRequest) -> ListMessagesResponse;
         delete_messages "DeleteMessages" (DeleteMessagesRequest) -> DeleteMessagesResponse;
         purge_messages "PurgeMessages" (PurgeMessagesRequest) -> PurgeMessagesResponse;
+        get_message_status "GetMessageStatus" (GetMessageStatusRequest) -> GetMessageStatusResponse;
+        cancel_message "CancelMessage" (CancelMessageRequest) -> CancelMessageResponse;
+    }
+}
+
+forward! {
+    ScheduleService {
+        put_schedule "PutSchedule" (PutScheduleRequest) -> PutScheduleResponse;
+        get_schedule "GetSchedule" (GetScheduleRequest) -> GetScheduleResponse;
+        list_schedules "ListSchedules" (ListSchedulesRequest) -> ListSchedulesResponse;
+        pause_schedule "PauseSchedule" (PauseScheduleRequest) -> PauseScheduleResponse;
+        resume_schedule "ResumeSchedule" (ResumeScheduleRequest) -> ResumeScheduleResponse;
+        run_schedule "RunSchedule" (RunScheduleRequest) -> RunScheduleResponse;
+        delete_schedule "DeleteSchedule" (DeleteScheduleRequest) -> DeleteScheduleResponse;
     }
 }
 

@@ -36,6 +36,7 @@ use quorate_proto::v1::publisher_service_server::PublisherServiceServer;
 use quorate_proto::v1::reader_service_server::ReaderServiceServer;
 use quorate_proto::v1::request_service_server::RequestServiceServer;
 use quorate_proto::v1::saga_service_server::SagaServiceServer;
+use quorate_proto::v1::schedule_service_server::ScheduleServiceServer;
 use quorate_proto::v1::schema_service_server::SchemaServiceServer;
 use quorate_proto::v1::stream_service_server::StreamServiceServer;
 use quorate_proto::v1::subscriber_service_server::SubscriberServiceServer;
@@ -75,6 +76,7 @@ pub fn add_services(broker: &Arc<Broker>, routes: &mut RoutesBuilder) -> Vec<&'s
         ReaderServiceServer: ADMIN_MESSAGE_BYTES,
         RequestServiceServer: REQUEST_MESSAGE_BYTES,
         SagaServiceServer: TRANSACTION_MESSAGE_BYTES,
+        ScheduleServiceServer: ADMIN_MESSAGE_BYTES,
         SchemaServiceServer: TRANSACTION_MESSAGE_BYTES,
         StreamServiceServer: TRANSACTION_MESSAGE_BYTES,
         SubscriberServiceServer: ADMIN_MESSAGE_BYTES,

@@ -8,8 +8,8 @@
 //! | `catalog` | reads the metadata, and stores what only one protocol knows about a resource |
 //! | `kafka`, `topic_options` | Kafka's logs, groups and transactions; its administration of topics |
 //! | `operations` | admits the operations below, in the messages of `quorate.v1`; `permissions` lists what each needs |
-//! | `topics`, `subscriptions`, `schemas`, `consumer_groups` | creates, describes, changes and deletes these |
-//! | `reader`, `messages` | reads topics; looks up, traces and deletes single messages |
+//! | `topics`, `subscriptions`, `schemas`, `schedules`, `consumer_groups` | creates, describes, changes and deletes these |
+//! | `reader`, `messages` | reads topics; looks up, traces, cancels and deletes single messages |
 //! | `transactions`, `streams`, `sagas`, `requests` | commits; event streams; sagas; request and reply |
 //! | `test_filter`, `test_route` | tries a filter or a route without side effects |
 //! | `access` | keys, grants and quotas |
@@ -51,6 +51,7 @@ mod publishing;
 mod reader;
 pub(crate) mod requests;
 pub(crate) mod sagas;
+mod schedules;
 mod schemas;
 mod shares;
 pub(crate) mod stores;

@@ -35,6 +35,7 @@ const FOR_EVERY_KEY: &[&str] = &[
     "GetCluster",
     "GetHistory",
     "ListConsumerGroups",
+    "ListSchedules",
     "ListSchemas",
     "ListSubscriptionSummaries",
     "ListSubscriptions",

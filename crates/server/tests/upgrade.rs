@@ -4,6 +4,7 @@
 
 use quorate_model::FEATURE_LEVEL;
 use quorate_proto::v1;
+use quorate_proto::v1::schedule_service_client::ScheduleServiceClient;
 use quorate_proto::v1::schema_service_client::SchemaServiceClient;
 
 use crate::access::access;
@@ -51,6 +52,10 @@ async fn every_node_can_go_back_until_a_held_upgrade_is_finished() {
     assert_eq!(level(&address).await, (OLDER, true));
     let of_new_level = async || access(&address).await.restrict_push_secrets(v1::RestrictPushSecretsRequest {}).await;
     assert!(of_new_level().await.unwrap_err().message().contains("`quorate cluster finish-upgrade`"));
+    let schedule = v1::Schedule { name: "s".into(), topic: "t".into(), cron: "@daily".into(), ..Default::default() };
+    let mut schedules = ScheduleServiceClient::new(nodes::channel(&address).await);
+    let refused = schedules.put_schedule(v1::PutScheduleRequest { schedule: Some(schedule), ..Default::default() });
+    assert_eq!(refusal(&refused.await.unwrap_err()).1, "NOT_YET_SUPPORTED");
 
     cluster.stop_node(3).await;
     assert!(finish(&address).await.unwrap_err().contains("nodes 3 don't answer"));

@@ -26,9 +26,8 @@ enum On {
     Topic { id: TopicId, name: String },
     /// The topic of a subscription that doesn't exist.
     Missing { subscription: String },
-    /// A subscription or a snapshot, or else any of the topics that it uses: a caller who may delete one of them may
-    /// also see and delete it.
-    Attached { name: String, topics: Vec<String> },
+    /// A subscription, a snapshot or a schedule. The permission `instead` on any of the `topics` is enough too.
+    Attached { name: String, topics: Vec<String>, instead: Permission },
 }
 
 impl Need {
@@ -86,7 +85,29 @@ impl<'a> Needs<'a> {
     /// A permission on a subscription that the owners of the topics which it uses also have.
     pub(crate) fn on_attached(&mut self, permission: Permission, subscription: &str) {
         let topics = self.uses(subscription).into_iter().map(|(_, topic)| topic).collect();
-        self.all.push(Need { permission, on: On::Attached { name: subject(subscription).to_owned(), topics } });
+        self.on_either((permission, subscription), (Permission::TopicsDelete, topics));
+    }
+
+    /// A permission on a schedule that the owners of its topic also have.
+    pub(crate) fn on_schedule(&mut self, permission: Permission, schedule: &str) {
+        let topic = self.map.schedules().get(schedule).and_then(|it| self.map.topic_by_id(it.definition.topic));
+        let topics = Vec::from_iter(topic.map(|it| it.name.to_string()));
+        self.on_either((permission, schedule), (Permission::TopicsDelete, topics));
+    }
+
+    /// A permission on a subscription, or that to publish to the topic of a message. The handler checks whether the
+    /// message is a task that the caller has sent.
+    pub(crate) fn on_delivery(&mut self, permission: Permission, subscription: &str, message_id: &String) {
+        if subscription.is_empty() {
+            return self.on_messages(Permission::TopicsPublish, [message_id]);
+        }
+        let topic = MessageId::parse(message_id).ok().and_then(|id| self.map.topic_by_id(id.topic));
+        let topics = Vec::from_iter(topic.map(|it| it.name.to_string()));
+        self.on_either((permission, subscription), (Permission::TopicsPublish, topics));
+    }
+
+    fn on_either(&mut self, (permission, name): (Permission, &str), (instead, topics): (Permission, Vec<String>)) {
+        self.all.push(Need { permission, on: On::Attached { name: subject(name).to_owned(), topics, instead } });
     }
 
     /// A permission on a snapshot that the owners of its topic also have.
@@ -95,8 +116,7 @@ impl<'a> Needs<'a> {
             Some(Owner::Topic(topic)) => self.map.topic_by_id(topic).map(|it| it.name.to_string()),
             _ => None,
         };
-        let on = On::Attached { name: subject(snapshot).to_owned(), topics: Vec::from_iter(topic) };
-        self.all.push(Need { permission, on });
+        self.on_either((permission, snapshot), (Permission::TopicsDelete, Vec::from_iter(topic)));
     }
 
     /// The permissions with which a subscription reads and publishes.
@@ -163,10 +183,10 @@ pub(crate) fn judge(map: &ClusterMap, caller: &Caller, needs: &[Need]) -> Result
     let identities = caller.identities(map);
     let identity = identities.first().cloned().ok_or_else(unknown)?;
     let is_missing = |need: &&Need| {
-        let topics = if let On::Attached { topics, .. } = &need.on { topics.as_slice() } else { &[] };
         let allows = |identity| {
             map.access.allows(identity, need.permission, need.on.name()).is_some()
-                || topics.iter().any(|topic| map.access.allows(identity, Permission::TopicsDelete, topic).is_some())
+                || matches!(&need.on, On::Attached { topics, instead, .. }
+                    if topics.iter().any(|topic| map.access.allows(identity, *instead, topic).is_some()))
         };
         !identities.iter().any(allows)
     };

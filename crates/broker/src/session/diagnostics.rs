@@ -4,6 +4,7 @@ pub(crate) mod destinations;
 mod findings;
 mod history;
 pub(crate) mod led;
+mod schedules;
 mod summaries;
 
 use std::collections::BTreeMap;

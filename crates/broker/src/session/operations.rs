@@ -73,6 +73,24 @@ unary_operations! {
     delete_messages(DeleteMessagesRequest) -> DeleteMessagesResponse = handle_delete_messages;
     /// Deletes a topic's messages before a position.
     purge_messages(PurgeMessagesRequest) -> PurgeMessagesResponse = handle_purge_messages;
+    /// Returns the state of a message in a subscription.
+    get_message_status(GetMessageStatusRequest) -> GetMessageStatusResponse = handle_get_message_status;
+    /// Settles a message that isn't in flight, in one subscription.
+    cancel_message(CancelMessageRequest) -> CancelMessageResponse = handle_cancel_message;
+    /// Creates or replaces a schedule.
+    put_schedule(PutScheduleRequest) -> PutScheduleResponse = handle_put_schedule;
+    /// Returns a schedule with its status.
+    get_schedule(GetScheduleRequest) -> GetScheduleResponse = handle_get_schedule;
+    /// Returns a page of the schedules that the caller may see.
+    list_schedules(ListSchedulesRequest) -> ListSchedulesResponse = handle_list_schedules;
+    /// Pauses a schedule.
+    pause_schedule(PauseScheduleRequest) -> PauseScheduleResponse = handle_pause_schedule;
+    /// Ends the pause of a schedule.
+    resume_schedule(ResumeScheduleRequest) -> ResumeScheduleResponse = handle_resume_schedule;
+    /// Publishes the message of a schedule now.
+    run_schedule(RunScheduleRequest) -> RunScheduleResponse = handle_run_schedule;
+    /// Deletes a schedule.
+    delete_schedule(DeleteScheduleRequest) -> DeleteScheduleResponse = handle_delete_schedule;
     /// Creates a topic, and waits for its leaders.
     create_topic(CreateTopicRequest) -> CreateTopicResponse = handle_create_topic;
     /// Returns a topic with the status of its partitions.

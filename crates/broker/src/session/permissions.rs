@@ -29,7 +29,27 @@ governed! {
     ReadRequest (READS) (LASTS) |it, needs| needs.on(P::TopicsRead, &it.topic);
     GetMessageRequest (READS) |it, needs| needs.on_messages(P::TopicsRead, [&it.message_id]);
     TraceMessageRequest |it, needs| needs.on_messages(P::TopicsRead, [&it.message_id]);
-    ListMessagesRequest (READS) |it, needs| needs.on(P::TopicsRead, &it.topic);
+    ListMessagesRequest (READS) |it, needs| match it.subscription.as_str() {
+        "" => needs.on(P::TopicsRead, &it.topic),
+        subscription => needs.on_topic_of(P::TopicsRead, subscription),
+    };
+    GetMessageStatusRequest |it, needs| needs.on_delivery(P::SubscriptionsGet, &it.subscription, &it.message_id);
+    CancelMessageRequest |it, needs| needs.on_delivery(P::SubscriptionsConsume, &it.subscription, &it.message_id);
+    PutScheduleRequest |it, needs| if let Some(schedule) = &it.schedule {
+        needs.on(P::SubscriptionsCreate, &schedule.name);
+        needs.on(P::TopicsPublish, &schedule.topic);
+    } else {
+        needs.on(P::SubscriptionsCreate, "");
+    };
+    GetScheduleRequest |it, needs| needs.on_schedule(P::SubscriptionsGet, &it.name);
+    ListSchedulesRequest |it, needs| if !it.topic.is_empty() {
+        needs.on(P::TopicsGet, &it.topic);
+    };
+    PauseScheduleRequest (EXEMPT) |it, needs| needs.on(P::SubscriptionsUpdate, &it.name);
+    ResumeScheduleRequest |it, needs| needs.on(P::SubscriptionsUpdate, &it.name);
+    // The handler publishes as the caller.
+    RunScheduleRequest |it, needs| needs.on(P::SubscriptionsUpdate, &it.name);
+    DeleteScheduleRequest |it, needs| needs.on_schedule(P::SubscriptionsDelete, &it.name);
     DeleteMessagesRequest |it, needs| needs.on_messages(P::TopicsErase, &it.message_ids);
     PurgeMessagesRequest |it, needs| if !is_planted(Bug::CallUnguarded) {
         needs.on(P::TopicsErase, &it.topic);

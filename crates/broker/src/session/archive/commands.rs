@@ -66,7 +66,9 @@ pub(super) fn of(
     if !positions.is_empty() {
         let mut positions = checked_positions(&positions, map)?;
         commands.push(step(match positions.take_jobs() {
-            Some(jobs) => require_level(JOBS_LEVEL, map).map(|()| ImportStep::PositionsWithJobs(positions, jobs))?,
+            Some(jobs) => {
+                require_level(JOBS_LEVEL, map).map(|()| ImportStep::PositionsWithJobs(positions, jobs.into()))?
+            }
             None => ImportStep::Positions(positions),
         }));
     }

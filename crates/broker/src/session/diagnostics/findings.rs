@@ -66,7 +66,10 @@ impl Session {
         };
         let refused = OptionFuture::from(is_whole.then(|| Box::pin(self.refused_callers(&map))));
         let refused = refused.map(Option::unwrap_or_default);
-        let (reports, (), refused_callers) = tokio::join!(self.reports(&map, asked, deadline), adding, refused);
+        let schedules = OptionFuture::from(is_whole.then(|| Box::pin(self.schedule_facts(&map, deadline))));
+        let (reports, (), refused_callers, schedules) =
+            tokio::join!(self.reports(&map, asked, deadline), adding, refused, schedules);
+        facts.schedules = schedules.unwrap_or_default();
         facts.metrics = metrics_of(&reports);
         for topic in topics.iter().filter(|topic| topic.partition_count() > 1) {
             facts.growth.extend(reports.growth(topic).map(|growth| (topic.name.to_string(), growth)));
