@@ -25,6 +25,7 @@ mod service;
 mod settings;
 mod task_checks;
 mod task_options;
+mod tasks;
 mod work;
 
 pub use definition::Saga;
@@ -35,6 +36,7 @@ pub use saga::{SagaCall, SagaState};
 pub use sagas::{SagaQuery, Sagas};
 pub use settings::{BusOptions, BusSettings};
 pub use task_options::{SubmitOptions, TaskOptions};
+pub use tasks::ScheduleOptions;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};

@@ -35,9 +35,10 @@
 //! | `consumer_name` | the name under which a subscription's status lists a consumer |
 //! | `access` | [`Access`]: the access mode, API keys, grants and quotas |
 //! | `cluster`, `placement` | [`Cluster`]: the status of nodes and replicas, and replica moves |
-//! | `messages` | [`Messages`]: single messages, looked up, listed, deleted |
+//! | `messages` | [`Messages`]: single messages, looked up, listed, cancelled, deleted |
 //! | `message` | [`Message`] and [`ReceivedMessage`] |
 //! | `transaction`, `requests` | [`Transaction`]; [`RequestBuilder`] and [`Replier`] |
+//! | `schedules` | [`Schedules`]: messages that the broker publishes at planned times |
 //! | `schemas` | [`Schemas`]: the formats that topics enforce |
 //! | `streams` | [`Streams`]: event sourcing on keyed topics; [`Projection`] |
 //! | `bus` | with the feature `bus`: requests, events, tasks and sagas between services |
@@ -93,6 +94,7 @@ mod requests;
 mod retry;
 mod routes;
 mod routing;
+mod schedules;
 mod schemas;
 mod span;
 mod store;
@@ -115,7 +117,8 @@ pub use blobs::{Blob, BlobReader, Blobs, PublishedBlob};
 #[cfg(feature = "bus")]
 pub use bus::{
     Bus, BusOptions, BusSettings, HandlerError, HandlerOptions, MessageCall, Saga, SagaCall, SagaFailure,
-    SagaIntervention, SagaQuery, SagaState, SagaStatus, SagaStep, Sagas, SubmitOptions, TaskOptions, step,
+    SagaIntervention, SagaQuery, SagaState, SagaStatus, SagaStep, Sagas, ScheduleOptions, SubmitOptions, TaskOptions,
+    step,
 };
 pub use client::{Client, ClientBuilder};
 pub use cluster::{Cluster, HealthStatus, NodeEncryption, NodeHealth, NodeMetrics};
@@ -135,7 +138,7 @@ pub use envelope::{
 pub use erasure::{Erasure, NodeErasure};
 pub use error::{Cause, ClientError, EnvelopeFault};
 pub use message::{Message, ReceivedMessage};
-pub use messages::{Deletion, MessagePage, MessageQuery, Messages};
+pub use messages::{Cancellation, Deletion, MessagePage, MessageQuery, MessageState, MessageStatus, Messages};
 pub use placement::replicas::{ClusterReport, DivergedCopy, VerifiedPartition};
 pub use placement::{ClusterStatus, NodeStatus, PartitionCondition, PlannedMove, ReplicaMove};
 pub use proxy::Proxy;
@@ -145,6 +148,7 @@ pub use requests::{Gathered, Replier, Reply, Request, RequestBuilder};
 pub use retry::RetrySettings;
 pub use routes::{Route, RouteDetails, RouteStrategy, RouteTested, Routes, SkipUnhealthy};
 pub use routing::{ClusterView, Leadership, NodeView, PartitionView, TopicView};
+pub use schedules::{Missed, Schedule, ScheduleSpec, ScheduleStatus, Schedules, Timing};
 pub use schemas::{
     PutSchema, Schema, SchemaCompatibility, SchemaEncoding, SchemaRevision, SchemaType, Schemas, TopicSchema,
 };

@@ -1,4 +1,6 @@
-//! [`Messages`]: looks up, lists and deletes single messages.
+//! [`Messages`]: looks up, lists, cancels and deletes single messages.
+
+mod status;
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -7,6 +9,7 @@ use quorate_proto::v1 as pb;
 use quorate_proto::v1::message_service_client::MessageServiceClient;
 use quorate_types::limits::DELETIONS_MAX;
 
+pub use self::status::{Cancellation, MessageState, MessageStatus};
 use crate::ANSWER_BYTES_MAX;
 use crate::call::call;
 use crate::client::Client;
@@ -73,6 +76,21 @@ impl MessageQuery {
     #[must_use]
     pub fn before(self, time: SystemTime) -> Self {
         Self { before_ms: Some(since_epoch_ms(time)), ..self }
+    }
+
+    fn to_wire(&self, page_token: Option<String>) -> pb::ListMessagesRequest {
+        pb::ListMessagesRequest {
+            topic: self.topic.clone(),
+            partitions: self.partitions.clone(),
+            start: self.start.map(Start::to_wire),
+            end_time: self.before_ms.map(crate::wire::timestamp),
+            ordering_key: self.ordering_key.clone(),
+            filter: self.filter.clone(),
+            without_data: self.without_data,
+            page_size: 1000,
+            page_token: page_token.unwrap_or_default(),
+            ..Default::default()
+        }
     }
 }
 
@@ -147,17 +165,12 @@ impl Messages {
         query: &MessageQuery,
         next: Option<String>,
     ) -> Result<(Vec<MessageDetails>, Option<String>), ClientError> {
-        let request = pb::ListMessagesRequest {
-            topic: query.topic.clone(),
-            partitions: query.partitions.clone(),
-            start: query.start.map(Start::to_wire),
-            end_time: query.before_ms.map(crate::wire::timestamp),
-            ordering_key: query.ordering_key.clone(),
-            filter: query.filter.clone(),
-            without_data: query.without_data,
-            page_size: 1000,
-            page_token: next.unwrap_or_default(),
-        };
+        let pb::ListMessagesResponse { messages, next_page_token, .. } = self.send_list(query.to_wire(next)).await?;
+        let messages = messages.into_iter().map(present).collect::<Result<_, _>>()?;
+        Ok((messages, Some(next_page_token).filter(|token| !token.is_empty())))
+    }
+
+    async fn send_list(&self, request: pb::ListMessagesRequest) -> Result<pb::ListMessagesResponse, ClientError> {
         let response = call(self.client.router(), "ListMessages", |channel| {
             let request = request.clone();
             Box::pin(async move {
@@ -165,9 +178,7 @@ impl Messages {
                 client.max_decoding_message_size(ANSWER_BYTES_MAX).list_messages(request).await
             })
         });
-        let pb::ListMessagesResponse { messages, next_page_token } = response.await.into_result()?;
-        let messages = messages.into_iter().map(present).collect::<Result<_, _>>()?;
-        Ok((messages, Some(next_page_token).filter(|token| !token.is_empty())))
+        response.await.into_result()
     }
 
     /// Deletes messages, so that no reader or subscription receives them. This also cancels a delayed message. The data

@@ -82,6 +82,8 @@ pub struct SkippedTotals {
     pub failed: u64,
     /// Messages that expired before they were acknowledged.
     pub expired: u64,
+    /// Messages that were cancelled.
+    pub cancelled: u64,
 }
 
 impl SubscriptionDetails {
@@ -106,6 +108,7 @@ impl SubscriptionDetails {
             filtered: sum.filtered + more.filtered,
             failed: sum.failed + more.failed,
             expired: sum.expired + more.expired,
+            cancelled: sum.cancelled + more.cancelled,
         })
     }
 }
@@ -127,7 +130,12 @@ impl From<pb::Subscription> for SubscriptionDetails {
 
 impl From<&pb::SubscriptionPartitionStatus> for SkippedTotals {
     fn from(status: &pb::SubscriptionPartitionStatus) -> Self {
-        Self { filtered: status.filtered_total, failed: status.failed_total, expired: status.expired_total }
+        Self {
+            filtered: status.filtered_total,
+            failed: status.failed_total,
+            expired: status.expired_total,
+            cancelled: status.cancelled_total,
+        }
     }
 }
 

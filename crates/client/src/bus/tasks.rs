@@ -1,0 +1,85 @@
+//! The state and the cancellation of a bus's tasks, and the schedules that submit them.
+
+use std::time::Duration;
+
+use quorate_types::MessageId;
+use serde::Serialize;
+
+use super::handler::Kind;
+use super::{Bus, check_name};
+use crate::{Cancellation, ClientError, Message, MessageStatus, Missed, Schedule, ScheduleSpec, Timing};
+
+/// Options for [`Bus::schedule_task`]. A [`Timing`] converts into the defaults.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use]
+pub struct ScheduleOptions(ScheduleSpec);
+
+impl From<Timing> for ScheduleOptions {
+    fn from(timing: Timing) -> Self {
+        Self(ScheduleSpec::new("", "", timing))
+    }
+}
+
+impl ScheduleOptions {
+    /// Sets what is submitted after downtime. Default: the newest occurrence.
+    pub fn missed(self, missed: Missed) -> Self {
+        Self(self.0.missed(missed))
+    }
+
+    /// See [`TaskOptions::priority`](super::TaskOptions::priority).
+    pub fn priority(self, priority: u8) -> Self {
+        Self(ScheduleSpec { priority, ..self.0 })
+    }
+
+    /// See [`SubmitOptions::key`](super::SubmitOptions::key).
+    pub fn key(self, key: impl Into<String>) -> Self {
+        Self(ScheduleSpec { ordering_key: key.into(), ..self.0 })
+    }
+}
+
+impl Bus {
+    /// Has the broker submit a task at each occurrence of a schedule. This [puts](crate::Schedules::put) the schedule
+    /// `BUS.schedule.SCHEDULE`, so every instance of a service can call it at its start.
+    ///
+    /// # Errors
+    /// As [`Schedules::put`](crate::Schedules::put); `INVALID_JSON`.
+    pub async fn schedule_task(
+        &self,
+        schedule: &str,
+        name: &str,
+        task: &(impl Serialize + ?Sized),
+        options: impl Into<ScheduleOptions>,
+    ) -> Result<Schedule, ClientError> {
+        check_name(schedule)?;
+        check_name(name)?;
+        let (bus, ScheduleOptions(spec)) = (&self.0.name, options.into());
+        let spec = ScheduleSpec { name: format!("{bus}.schedule.{schedule}"), topic: format!("{bus}.tasks"), ..spec };
+        let spec = spec.data(Message::json(task)?.data).attribute("task", name);
+        self.create_subscription(Kind::Task, name).await?;
+        self.0.client.schedules().put(&spec).await
+    }
+
+    /// The state of a task, by the id that [`submit`](Self::submit) has returned.
+    ///
+    /// # Errors
+    /// As [`Messages::status`](crate::Messages::status).
+    pub async fn task_status(&self, id: MessageId) -> Result<MessageStatus, ClientError> {
+        self.0.client.messages().status("", id.to_string()).await
+    }
+
+    /// The state of a task, once it [has ended](MessageStatus::has_ended) or `timeout` has passed.
+    ///
+    /// # Errors
+    /// As [`Messages::status`](crate::Messages::status).
+    pub async fn wait_for_task(&self, id: MessageId, timeout: Duration) -> Result<MessageStatus, ClientError> {
+        self.0.client.messages().wait("", id.to_string(), timeout).await
+    }
+
+    /// Cancels a task, unless a worker has it or it has ended.
+    ///
+    /// # Errors
+    /// As [`Messages::status`](crate::Messages::status).
+    pub async fn cancel_task(&self, id: MessageId) -> Result<Cancellation, ClientError> {
+        self.0.client.messages().cancel("", id.to_string()).await
+    }
+}

@@ -1,0 +1,146 @@
+//! The state of a message in a subscription, and its cancellation.
+
+use std::time::{Duration, SystemTime};
+
+use quorate_proto::v1 as pb;
+pub use quorate_proto::v1::MessageState;
+use quorate_proto::v1::message_service_client::MessageServiceClient;
+use quorate_types::Reason;
+
+use super::{MessageQuery, Messages, present};
+use crate::call::{call, call_lasting};
+use crate::details::MessageDetails;
+use crate::error::ClientError;
+use crate::retry::Deadline;
+use crate::wire::wire_duration;
+
+/// The longest wait of one request.
+const WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// What has become of a message in a subscription.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MessageStatus {
+    /// The state.
+    pub state: MessageState,
+    /// The attempts so far, while it is running, retrying or dead.
+    pub attempts: u32,
+    /// When it is due, while it is scheduled or retrying.
+    pub next_time: Option<SystemTime>,
+    /// The error text of the last failed attempt, while it is running, retrying or dead. Empty: none is known.
+    pub last_error: String,
+}
+
+/// The result of a cancellation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Cancellation {
+    /// Whether it was in time, so that no further attempt begins.
+    pub cancelled: bool,
+    /// The status afterwards, which says why it wasn't.
+    pub status: MessageStatus,
+}
+
+impl MessageStatus {
+    /// Whether no attempt runs or follows: the message is done, dead, cancelled, expired or no longer known.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        use MessageState::{Retrying, Running, Scheduled, Waiting};
+        !matches!(self.state, Scheduled | Waiting | Running | Retrying)
+    }
+
+    fn of(wire: pb::MessageStatus) -> Self {
+        let (state, next_time) = (wire.state(), wire.next_time.and_then(|time| time.try_into().ok()));
+        Self { state, attempts: wire.attempts, next_time, last_error: wire.last_error }
+    }
+}
+
+impl Messages {
+    /// The state of a message in a subscription. An empty `subscription` stands for that of a bus's task.
+    ///
+    /// # Errors
+    /// `SUBSCRIPTION_NOT_FOUND`; `INVALID_ARGUMENT` if that is no id of a message in its topic.
+    pub async fn status(
+        &self,
+        subscription: &str,
+        message_id: impl Into<String>,
+    ) -> Result<MessageStatus, ClientError> {
+        self.wait(subscription, message_id, Duration::ZERO).await
+    }
+
+    /// Like [`Messages::status`], once the message [has ended](MessageStatus::has_ended) or `timeout` has passed.
+    ///
+    /// # Errors
+    /// As [`Messages::status`].
+    pub async fn wait(
+        &self,
+        subscription: &str,
+        message_id: impl Into<String>,
+        timeout: Duration,
+    ) -> Result<MessageStatus, ClientError> {
+        let (message_id, until) = (message_id.into(), Deadline::after(timeout));
+        loop {
+            let answered =
+                call_lasting(self.client.router(), "GetMessageStatus", until.remaining().min(WAIT_MAX), |channel| {
+                    let (message_id, subscription) = (message_id.clone(), subscription.to_owned());
+                    let wait = Some(wire_duration(until.remaining().min(WAIT_MAX)));
+                    let request = pb::GetMessageStatusRequest { message_id, subscription, wait };
+                    Box::pin(async move { MessageServiceClient::new(channel).get_message_status(request).await })
+                });
+            let response = answered.await.into_result().map_err(ClientError::unknown_rpc_as_unsupported)?;
+            let status = MessageStatus::of(response.status.unwrap_or_default());
+            if status.has_ended() || until.remaining().is_zero() {
+                return Ok(status);
+            }
+        }
+    }
+
+    /// Settles a message that is scheduled, waiting or retrying, so that a subscription doesn't deliver it. It stays in
+    /// its topic. An empty `subscription` stands for that of a bus's task.
+    ///
+    /// # Errors
+    /// As [`Messages::status`].
+    pub async fn cancel(&self, subscription: &str, message_id: impl Into<String>) -> Result<Cancellation, ClientError> {
+        let request = pb::CancelMessageRequest { message_id: message_id.into(), subscription: subscription.to_owned() };
+        let answered = call(self.client.router(), "CancelMessage", |channel| {
+            let request = request.clone();
+            Box::pin(async move { MessageServiceClient::new(channel).cancel_message(request).await })
+        });
+        let response = answered.await.into_result().map_err(ClientError::unknown_rpc_as_unsupported)?;
+        Ok(Cancellation {
+            cancelled: response.cancelled,
+            status: MessageStatus::of(response.status.unwrap_or_default()),
+        })
+    }
+
+    /// Lists at most `limit` messages of a subscription that are in one of `states`, or in any if that is empty. The
+    /// query's topic may be empty. This reads the topic, so it takes longer the more messages that has.
+    ///
+    /// # Errors
+    /// As [`Messages::list`]; `SUBSCRIPTION_NOT_FOUND`.
+    pub async fn list_by_state(
+        &self,
+        subscription: &str,
+        states: &[MessageState],
+        query: &MessageQuery,
+        limit: usize,
+    ) -> Result<Vec<(MessageDetails, MessageStatus)>, ClientError> {
+        let (mut found, mut token) = (Vec::new(), None);
+        loop {
+            let (subscription, states) = (subscription.to_owned(), states.iter().map(|it| (*it).into()).collect());
+            let page = self.send_list(pb::ListMessagesRequest { subscription, states, ..query.to_wire(token) }).await?;
+            if page.statuses.len() != page.messages.len() {
+                let text = "the node can't tell the states of messages; upgrade it";
+                return Err(ClientError::known(Reason::NotYetSupported, text));
+            }
+            for (message, status) in page.messages.into_iter().zip(page.statuses) {
+                found.push((present(message)?, MessageStatus::of(status)));
+            }
+            if found.len() >= limit || page.next_page_token.is_empty() {
+                found.truncate(limit);
+                return Ok(found);
+            }
+            token = Some(page.next_page_token);
+        }
+    }
+}

@@ -1,0 +1,341 @@
+//! [`Schedules`]: messages that the broker publishes by a cron expression, or at an interval.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use quorate_proto::v1 as pb;
+use quorate_proto::v1::schedule_service_client::ScheduleServiceClient;
+use quorate_types::{MessageId, Reason};
+
+use crate::call::{Answered, call};
+use crate::error::Cause;
+use crate::wire::{duration, request_id, wire_duration};
+use crate::{Client, ClientError};
+
+/// The schedules of a cluster; from [`Client::schedules`]. Each occurrence is published exactly once, with the
+/// attributes `quorate.schedule` and `quorate.planned_time`.
+///
+/// ```no_run
+/// # use quorate_client::{Client, ClientError, ScheduleSpec, Timing};
+/// # async fn example(client: Client) -> Result<(), ClientError> {
+/// let nightly = ScheduleSpec::new("nightly", "reports", Timing::cron("30 2 * * *", "Europe/Berlin")).data("sales");
+/// println!("{:?}", client.schedules().put(&nightly).await?.next_times);
+/// # Ok(()) }
+/// ```
+#[derive(Debug, Clone)]
+pub struct Schedules {
+    client: Client,
+}
+
+/// When a schedule publishes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Timing {
+    /// At the times that match a cron expression.
+    Cron {
+        /// Five fields, as in `30 2 * * *`, or a name such as `@daily`.
+        expression: String,
+        /// A name of the IANA database, such as `Europe/Berlin`.
+        time_zone: String,
+    },
+    /// At the multiples of this many whole seconds, counted from 1970.
+    Every(Duration),
+}
+
+/// What a schedule publishes after downtime, which is when an occurrence is more than a minute late.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Missed {
+    /// The newest occurrence.
+    #[default]
+    Latest,
+    /// The newest occurrence, unless that is more than a minute late too.
+    Skip,
+    /// The newest occurrences, up to this number: 1 to 100.
+    All(u32),
+}
+
+/// The definition of a schedule.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use]
+pub struct ScheduleSpec {
+    /// The name, which needs the permissions of a subscription with that name.
+    pub name: String,
+    /// The topic. It can't change.
+    pub topic: String,
+    /// When it publishes.
+    pub timing: Timing,
+    /// What it publishes after downtime.
+    pub missed: Missed,
+    /// The payload. With the attributes and the key, at most 64 KiB.
+    pub data: Bytes,
+    /// The attributes.
+    pub attributes: BTreeMap<String, String>,
+    /// The ordering key. It can't change.
+    pub ordering_key: String,
+    /// The priority, 0 to 9.
+    pub priority: u8,
+    /// Whether it is paused. A put sets that only for a new schedule.
+    pub paused: bool,
+}
+
+/// A schedule in a cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Schedule {
+    /// Its definition.
+    pub spec: ScheduleSpec,
+    /// Whether `spec` lacks the message, because the caller may neither change the schedule nor read its topic.
+    pub is_message_hidden: bool,
+    /// The caller with whose permissions it publishes.
+    pub owner: Option<String>,
+    /// When it was created.
+    pub create_time: Option<SystemTime>,
+    /// The partition of its messages.
+    pub partition: u32,
+    /// The next five occurrences; none during a pause.
+    pub next_times: Vec<SystemTime>,
+    /// `None`: the partition's leader didn't answer.
+    pub status: Option<ScheduleStatus>,
+}
+
+/// What a schedule has done.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ScheduleStatus {
+    /// The number of published occurrences.
+    pub published: u64,
+    /// The number of occurrences that were left out after downtime.
+    pub missed: u64,
+    /// The planned time of the last published one.
+    pub last_planned_time: Option<SystemTime>,
+    /// The id of its message.
+    pub last_message_id: Option<MessageId>,
+    /// Why the schedule can't publish.
+    pub problem: Option<String>,
+}
+
+impl Timing {
+    /// At the times that match a cron expression, in a time zone such as `UTC` or `Europe/Berlin`.
+    #[must_use]
+    pub fn cron(expression: impl Into<String>, time_zone: impl Into<String>) -> Self {
+        Self::Cron { expression: expression.into(), time_zone: time_zone.into() }
+    }
+}
+
+impl ScheduleSpec {
+    /// A schedule that publishes an empty message.
+    pub fn new(name: impl Into<String>, topic: impl Into<String>, timing: Timing) -> Self {
+        let (missed, data, attributes, ordering_key) = Default::default();
+        let (name, topic) = (name.into(), topic.into());
+        Self { name, topic, timing, missed, data, attributes, ordering_key, priority: 0, paused: false }
+    }
+
+    /// Sets the payload.
+    pub fn data(self, data: impl Into<Bytes>) -> Self {
+        Self { data: data.into(), ..self }
+    }
+
+    /// Adds an attribute.
+    pub fn attribute(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        self.attributes.insert(key.into(), value.into());
+        self
+    }
+
+    /// Sets what it publishes after downtime.
+    pub fn missed(self, missed: Missed) -> Self {
+        Self { missed, ..self }
+    }
+
+    fn to_wire(&self) -> Result<pb::Schedule, ClientError> {
+        let Self { name, topic, timing, missed, data, attributes, ordering_key, priority, paused } = self.clone();
+        let (cron, time_zone, interval) = match timing {
+            Timing::Cron { expression, time_zone } => (expression, time_zone, None),
+            Timing::Every(interval) => (String::new(), String::new(), Some(wire_duration(interval))),
+        };
+        let (missed, missed_limit) = match missed {
+            Missed::Latest => (pb::MissedPolicy::Latest, 0),
+            Missed::Skip => (pb::MissedPolicy::Skip, 0),
+            Missed::All(0) => {
+                let error = ClientError::known(Reason::InvalidArgument, "missed_limit is 0; expected 1 to 100");
+                return Err(error.with_fact("field", "missed_limit"));
+            }
+            Missed::All(limit) => (pb::MissedPolicy::All, limit),
+        };
+        let message =
+            Some(pb::Message { data, attributes, ordering_key, priority: priority.into(), ..Default::default() });
+        let missed = missed.into();
+        Ok(pb::Schedule {
+            name,
+            topic,
+            cron,
+            time_zone,
+            interval,
+            message,
+            missed,
+            missed_limit,
+            paused,
+            ..Default::default()
+        })
+    }
+}
+
+impl From<pb::Schedule> for Schedule {
+    fn from(wire: pb::Schedule) -> Self {
+        let time = |time: prost_types::Timestamp| SystemTime::try_from(time).ok();
+        let text = |text: String| Some(text).filter(|text| !text.is_empty());
+        let missed = match wire.missed() {
+            pb::MissedPolicy::Unspecified | pb::MissedPolicy::Latest => Missed::Latest,
+            pb::MissedPolicy::Skip => Missed::Skip,
+            pb::MissedPolicy::All => Missed::All(wire.missed_limit),
+        };
+        let timing =
+            wire.interval.map_or_else(|| Timing::cron(wire.cron, wire.time_zone), |it| Timing::Every(duration(it)));
+        let is_message_hidden = wire.message.is_none();
+        let pb::Message { data, attributes, ordering_key, priority, .. } = wire.message.unwrap_or_default();
+        let (name, topic, priority, paused) =
+            (wire.name, wire.topic, priority.try_into().unwrap_or(u8::MAX), wire.paused);
+        Self {
+            spec: ScheduleSpec { name, topic, timing, missed, data, attributes, ordering_key, priority, paused },
+            is_message_hidden,
+            owner: text(wire.owner),
+            create_time: wire.create_time.and_then(time),
+            partition: wire.partition,
+            next_times: wire.next_times.into_iter().filter_map(time).collect(),
+            status: wire.status.map(|status| ScheduleStatus {
+                published: status.published_total,
+                missed: status.missed_total,
+                last_planned_time: status.last_planned_time.and_then(time),
+                last_message_id: MessageId::parse(&status.last_message_id).ok(),
+                problem: text(status.problem),
+            }),
+        }
+    }
+}
+
+impl Client {
+    /// Schedules, which publish a message again and again.
+    #[must_use]
+    pub fn schedules(&self) -> Schedules {
+        Schedules { client: self.clone() }
+    }
+}
+
+macro_rules! ask {
+    ($schedules:expr, $method:ident, $rpc:literal, $request:expr) => {{
+        let request = $request;
+        let answered = call($schedules.client.router(), $rpc, |channel| {
+            let request = request.clone();
+            Box::pin(async move { ScheduleServiceClient::new(channel).$method(request).await })
+        });
+        let answered = answered.await;
+        Answered { outcome: answered.outcome.map_err(ClientError::unknown_rpc_as_unsupported), ..answered }
+    }};
+}
+
+fn present(schedule: Option<pb::Schedule>) -> Result<Schedule, ClientError> {
+    schedule.map(Into::into).ok_or_else(|| ClientError::new(Cause::Protocol, "the node answered without a schedule"))
+}
+
+impl Schedules {
+    /// Creates a schedule, or replaces its definition. A service can call this at each start: that changes nothing,
+    /// and ends no pause. The schedule publishes with the permissions of the caller who has last changed it.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` with the field, `TOPIC_NOT_FOUND`, or why the topic would refuse the message.
+    pub async fn put(&self, spec: &ScheduleSpec) -> Result<Schedule, ClientError> {
+        self.send(spec, false, false).await
+    }
+
+    /// Like [`Schedules::put`], but replaces no other definition.
+    ///
+    /// # Errors
+    /// As [`Schedules::put`]; `RESOURCE_EXISTS`.
+    pub async fn create(&self, spec: &ScheduleSpec) -> Result<Schedule, ClientError> {
+        self.send(spec, true, false).await
+    }
+
+    /// Returns the schedule as [`Schedules::put`] would leave it, and changes nothing.
+    ///
+    /// # Errors
+    /// As [`Schedules::put`].
+    pub async fn preview(&self, spec: &ScheduleSpec) -> Result<Schedule, ClientError> {
+        self.send(spec, false, true).await
+    }
+
+    async fn send(&self, spec: &ScheduleSpec, create_only: bool, validate_only: bool) -> Result<Schedule, ClientError> {
+        let request = pb::PutScheduleRequest { schedule: Some(spec.to_wire()?), create_only, validate_only };
+        present(ask!(self, put_schedule, "PutSchedule", request).into_result()?.schedule)
+    }
+
+    /// Returns a schedule with its next times and its status.
+    ///
+    /// # Errors
+    /// `RESOURCE_NOT_FOUND`.
+    pub async fn get(&self, name: &str) -> Result<Schedule, ClientError> {
+        let request = pb::GetScheduleRequest { name: name.to_owned() };
+        present(ask!(self, get_schedule, "GetSchedule", request).into_result()?.schedule)
+    }
+
+    /// Lists the schedules that the caller may see, by name: those of a topic, or all.
+    ///
+    /// # Errors
+    /// `TOPIC_NOT_FOUND`.
+    pub async fn list(&self, topic: Option<&str>) -> Result<Vec<Schedule>, ClientError> {
+        let (mut all, mut page_token) = (Vec::new(), String::new());
+        loop {
+            let request =
+                pb::ListSchedulesRequest { page_size: 1_000, page_token, topic: topic.unwrap_or_default().to_owned() };
+            let page = ask!(self, list_schedules, "ListSchedules", request).into_result()?;
+            all.extend(page.schedules.into_iter().map(Schedule::from));
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Pauses a schedule. The occurrences during a pause are neither published nor counted.
+    ///
+    /// # Errors
+    /// `RESOURCE_NOT_FOUND`.
+    pub async fn pause(&self, name: &str) -> Result<Schedule, ClientError> {
+        let request = pb::PauseScheduleRequest { name: name.to_owned() };
+        present(ask!(self, pause_schedule, "PauseSchedule", request).into_result()?.schedule)
+    }
+
+    /// Ends the pause of a schedule.
+    ///
+    /// # Errors
+    /// `RESOURCE_NOT_FOUND`.
+    pub async fn resume(&self, name: &str) -> Result<Schedule, ClientError> {
+        let request = pb::ResumeScheduleRequest { name: name.to_owned() };
+        present(ask!(self, resume_schedule, "ResumeSchedule", request).into_result()?.schedule)
+    }
+
+    /// Publishes a schedule's message once more, now, with the caller's permissions.
+    ///
+    /// # Errors
+    /// `RESOURCE_NOT_FOUND`, or why the message can't be published.
+    pub async fn run(&self, name: &str) -> Result<MessageId, ClientError> {
+        let request = pb::RunScheduleRequest { name: name.to_owned(), request_id: request_id() };
+        let id = ask!(self, run_schedule, "RunSchedule", request).into_result()?.message_id;
+        MessageId::parse(&id).map_err(|_| ClientError::new(Cause::Protocol, "the node answered without a message id"))
+    }
+
+    /// Deletes a schedule.
+    ///
+    /// # Errors
+    /// `RESOURCE_NOT_FOUND`.
+    pub async fn delete(&self, name: &str) -> Result<(), ClientError> {
+        match ask!(self, delete_schedule, "DeleteSchedule", pb::DeleteScheduleRequest { name: name.to_owned() }) {
+            // An attempt whose answer was lost has deleted it.
+            Answered { outcome: Err(error), earlier_attempt_lost: true } if error.is(Reason::ResourceNotFound) => {
+                Ok(())
+            }
+            answered => answered.into_result().map(drop),
+        }
+    }
+}
