@@ -30,6 +30,7 @@ use crate::commands::request::{AnswerRequests, SendRequest};
 use crate::commands::restore::Restore;
 use crate::commands::route::RouteCommand;
 use crate::commands::saga::SagaCommand;
+use crate::commands::schedule::ScheduleCommand;
 use crate::commands::schema::SchemaCommand;
 use crate::commands::server::Server;
 use crate::commands::stream::StreamCommand;
@@ -106,6 +107,9 @@ pub(crate) enum Command {
     /// Get, put, delete, list and watch the values of a key-value store
     #[command(subcommand)]
     Kv(KvCommand),
+    /// Publish a message, or submit a task, by a cron expression or at an interval
+    #[command(subcommand)]
+    Schedule(ScheduleCommand),
     /// Manage Avro, Protobuf and JSON schemas, and make topics enforce them
     #[command(subcommand)]
     Schema(SchemaCommand),

@@ -35,6 +35,7 @@ pub(crate) mod restore;
 pub(crate) mod roll;
 pub(crate) mod route;
 pub(crate) mod saga;
+pub(crate) mod schedule;
 pub(crate) mod schema;
 pub(crate) mod server;
 pub(crate) mod stream;

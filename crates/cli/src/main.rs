@@ -126,6 +126,7 @@ fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Route(route) => block_on(route.run(&arguments.connect, output)),
         Command::Blob(blob) => block_on(blob.run(&arguments.connect, output)),
         Command::Kv(kv) => block_on(kv.run(&arguments.connect, output)),
+        Command::Schedule(schedule) => block_on(schedule.run(&arguments.connect, output)),
         Command::Schema(schema) => block_on(schema.run(&arguments.connect, output)),
         Command::Kafka(kafka) => block_on(kafka.run(&arguments.connect, output)),
         Command::Stream(stream) => block_on(stream.run(&arguments.connect, output)),

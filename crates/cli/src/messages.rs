@@ -97,6 +97,32 @@ pub(crate) fn write_details(out: &mut impl Write, details: &MessageDetails, form
     write_with(out, &details.message, Extras { attempt: None, publisher_id, envelope }, format)
 }
 
+/// Like [`write_details`], with the name of the message's state in a subscription. JSON has the fields of `status`.
+pub(crate) fn write_with_status(
+    out: &mut impl Write,
+    details: &MessageDetails,
+    (state, status): (&str, impl Serialize),
+    format: Format,
+) -> Result<(), Failure> {
+    #[derive(Serialize)]
+    struct Both<'a, S> {
+        #[serde(flatten)]
+        message: Row<'a>,
+        #[serde(flatten)]
+        status: S,
+    }
+    match format {
+        Format::Raw => {}
+        Format::Text => write!(out, "{state:10}{} ", details.message.message_id)?,
+        Format::Json => {
+            let extras = Extras { attempt: None, publisher_id: details.publisher_id.as_deref(), envelope: None };
+            let json = serde_json::to_string(&Both { message: Row::of(&details.message, extras), status });
+            return Ok(writeln!(out, "{}", escape_json(&json.map_err(io::Error::from)?))?);
+        }
+    }
+    write_details(out, details, format)
+}
+
 /// Like [`write_details`], for a subscription's delivery.
 pub(crate) fn write_delivery(out: &mut impl Write, delivery: &Delivery, format: Format) -> Result<(), Failure> {
     let (publisher_id, envelope) = (delivery.publisher_id(), delivery.envelope());

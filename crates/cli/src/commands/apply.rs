@@ -1,8 +1,9 @@
-//! `quorate apply`: makes the cluster's schemas, topics, subscriptions and routes match a file.
+//! `quorate apply`: makes the cluster's schemas, topics, subscriptions, routes and schedules match a file.
 
 mod file;
 mod plan;
 mod routes;
+mod schedules;
 mod schemas;
 mod subscriptions;
 mod topics;
@@ -25,11 +26,11 @@ use crate::values::counted;
 /// How often the changes are planned when another program changes the same resources.
 const ATTEMPTS: u32 = 10;
 
-/// Create and update the schemas, topics, subscriptions and routes of a TOML file
+/// Create and update the schemas, topics, subscriptions, routes and schedules of a TOML file
 ///
-/// The file has a [[schema]], [[topic]], [[subscription]] or [[route]] table for each, with a `name`. The other keys
-/// are the options of `create`, such as max_attempts = 5. A key that is left out keeps its value. Nothing is deleted
-/// without --prune, and schemas never are.
+/// The file has a [[schema]], [[topic]], [[subscription]], [[route]] or [[schedule]] table for each, with a `name`. The
+/// other keys are the options of `create`, such as max_attempts = 5. A key that is left out keeps its value. Nothing is
+/// deleted without --prune, and schemas never are.
 #[derive(Debug, Args)]
 pub(crate) struct Apply {
     /// File with the resources; `-` is standard input

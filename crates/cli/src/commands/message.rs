@@ -1,5 +1,8 @@
-//! `quorate message`: looks up, lists and deletes single messages.
+//! `quorate message`: looks up, lists, cancels and deletes single messages.
 
+mod status;
+
+use self::status::{Delivery, Row, State};
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::messages;
@@ -20,10 +23,20 @@ pub(crate) enum MessageCommand {
         /// Message id, as printed by `quorate pub`, `quorate read -o json` and `quorate message ls -o json`
         message_id: String,
     },
-    /// List messages by key, time, partition or filter
+    /// Show whether a message is scheduled, waiting, running, retrying, done, dead, cancelled, expired or unknown
+    Status {
+        #[command(flatten)]
+        delivery: Delivery,
+        /// Wait up to this long for its end, and fail if it hasn't ended
+        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        wait: Option<std::time::Duration>,
+    },
+    /// Keep a subscription from delivering a message, which stays in its topic. Fails if it is running or has ended
+    Cancel(Delivery),
+    /// List messages by key, time, partition, filter, or their state in a subscription
     #[command(visible_alias = "list")]
     Ls(List),
-    /// Permanently delete messages. Delayed messages can be cancelled this way
+    /// Permanently delete messages, for all readers and subscriptions
     Delete {
         /// Message ids, as printed by `quorate pub`, `quorate read -o json` and `quorate message ls -o json`
         #[arg(required = true)]
@@ -36,7 +49,14 @@ pub(crate) enum MessageCommand {
 #[derive(Debug, Args)]
 pub(crate) struct List {
     /// Topic to search
-    topic: String,
+    #[arg(required_unless_present = "subscription")]
+    topic: Option<String>,
+    /// List only the messages that this subscription takes, each with its state
+    #[arg(long)]
+    subscription: Option<String>,
+    /// List only messages in this state; may be repeated
+    #[arg(long, value_enum, value_delimiter = ',', requires = "subscription")]
+    state: Vec<State>,
     /// Partition to search; may be repeated [default: all]
     #[arg(short, long)]
     partition: Vec<u32>,
@@ -95,6 +115,8 @@ impl MessageCommand {
                 let message = client.describe(message_id).await?;
                 messages::write_details(&mut io::stdout(), &message, output.format)
             }
+            MessageCommand::Status { delivery, wait } => delivery.status(&client, *wait, output).await,
+            MessageCommand::Cancel(delivery) => delivery.cancel(&client, output).await,
             MessageCommand::Ls(list) => list.run(&client, output).await,
             MessageCommand::Delete { message_ids } => {
                 let done = client.delete(message_ids).await?;
@@ -121,7 +143,7 @@ impl MessageCommand {
 impl List {
     async fn run(&self, client: &Messages, output: Output) -> Result<(), Failure> {
         let query = MessageQuery {
-            topic: self.topic.clone(),
+            topic: self.topic.clone().unwrap_or_default(),
             partitions: self.partition.clone(),
             start: Some(self.from),
             before_ms: self.before,
@@ -130,6 +152,18 @@ impl List {
             without_data: false,
         };
         let mut out = BufWriter::new(io::stdout());
+        if let Some(subscription) = &self.subscription {
+            let states = Vec::from_iter(self.state.iter().map(|state| (*state).into()));
+            for (message, status) in client.list_by_state(subscription, &states, &query, self.count).await? {
+                messages::write_with_status(
+                    &mut out,
+                    &message,
+                    (&status::name(&status), Row::of(&status)),
+                    output.format,
+                )?;
+            }
+            return Ok(out.flush()?);
+        }
         for message in client.describe_all(&query, self.count).await? {
             messages::write_details(&mut out, &message, output.format)?;
         }

@@ -120,8 +120,12 @@ impl TopicCommand {
             TopicCommand::Update(update) => update.run(&client, output).await,
             TopicCommand::Delete { name, confirmation } => {
                 confirmation.ask(&client, &[Removal::Topic(name)]).await?;
+                // An older node has no schedules.
+                let schedules = client.schedules().list(Some(name)).await.unwrap_or_default();
+                let schedules = schedules.into_iter().map(|it| it.spec.name).collect();
                 let deleted = topics.delete_and_list(name).await?;
-                let kinds = [("subscription", deleted.subscriptions), ("route", deleted.routes)];
+                let kinds =
+                    [("subscription", deleted.subscriptions), ("route", deleted.routes), ("schedule", schedules)];
                 let mut lines =
                     kinds.iter().flat_map(|(kind, names)| names.iter().map(move |it| format!("{kind} {it} deleted")));
                 if output.is_json() {

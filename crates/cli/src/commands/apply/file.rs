@@ -7,6 +7,7 @@ use quorate_model::{SubscriptionName, TopicName};
 use serde::Deserialize;
 
 use super::routes::DeclaredRoute;
+use super::schedules::DeclaredSchedule;
 use super::schemas::DeclaredSchema;
 use super::subscriptions::DeclaredSubscription;
 use super::topics::DeclaredTopic;
@@ -27,6 +28,8 @@ pub(crate) struct Resources {
     pub(super) subscriptions: Vec<DeclaredSubscription>,
     #[serde(default, rename = "route")]
     pub(super) routes: Vec<DeclaredRoute>,
+    #[serde(default, rename = "schedule")]
+    pub(super) schedules: Vec<DeclaredSchedule>,
 }
 
 impl Resources {
@@ -55,7 +58,7 @@ impl Resources {
             let line = line_at(error.span().map_or(0, |span| span.start));
             let quoted: String = text.lines().nth(line - 1).unwrap_or_default().trim().chars().take(100).collect();
             let hint = match quoted.as_str() {
-                "[schema]" | "[topic]" | "[subscription]" | "[route]" => format!("; write [{quoted}]"),
+                "[schema]" | "[topic]" | "[subscription]" | "[route]" | "[schedule]" => format!("; write [{quoted}]"),
                 _ if quoted.contains(['“', '”', '‘', '’']) => "; write straight quotes".to_owned(),
                 _ => String::new(),
             };
@@ -81,6 +84,10 @@ impl Resources {
         seen.clear();
         if let Some(schema) = self.schemas.iter().find(|schema| !seen.insert(&schema.name)) {
             return Err(format!("schema {} is declared twice", schema.name));
+        }
+        seen.clear();
+        if let Some(schedule) = self.schedules.iter().find(|schedule| !seen.insert(&schedule.name)) {
+            return Err(format!("schedule {} is declared twice", schedule.name));
         }
         seen.clear();
         for name in self.subscription_names() {

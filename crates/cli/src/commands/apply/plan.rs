@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use quorate_client::{
-    Client, ClientError, DeliveryControls, Reason, Route, RouteDetails, Schema, SkipUnhealthy, Start, Subscription,
-    SubscriptionSpec, SubscriptionUpdate, TopicDetails, TopicOptions, TopicSchema, TopicSpec, TopicUpdate,
+    Client, ClientError, DeliveryControls, Reason, Route, RouteDetails, ScheduleSpec, Schema, SkipUnhealthy, Start,
+    Subscription, SubscriptionSpec, SubscriptionUpdate, TopicDetails, TopicOptions, TopicSchema, TopicSpec,
+    TopicUpdate,
 };
 use quorate_model::access::Pattern;
 use quorate_model::names::{SAGAS_SUFFIX, is_managed_subscription, is_managed_topic};
 use serde::Serialize;
 
-use super::Resources;
 use super::schemas::DeclaredSchema;
+use super::{Resources, schedules};
 use crate::commands::subscription::controls::changing;
 use crate::failure::Failure;
 use crate::removal::Removal;
@@ -32,6 +33,9 @@ pub(super) struct Existing {
     schemas: BTreeMap<String, Schema>,
     /// For each declared schema: what putting it would do, or why it is refused.
     definitions: Vec<Result<quorate_client::PutSchema, String>>,
+    schedules: BTreeMap<String, ScheduleSpec>,
+    /// For each declared schedule: its definition, or why that is refused.
+    wanted_schedules: Vec<Result<ScheduleSpec, String>>,
 }
 
 /// One change to one resource.
@@ -73,6 +77,11 @@ pub(super) enum Operation {
     UpdateRoute(Route, Option<SkipUnhealthy>),
     /// Deletes a route too.
     DeleteSubscription,
+    PutSchedule {
+        spec: ScheduleSpec,
+        was_paused: Option<bool>,
+    },
+    DeleteSchedule,
 }
 
 impl Existing {
@@ -87,7 +96,17 @@ impl Existing {
             let checked = schema.check(client).await;
             definitions.push(checked.map_err(|error| Failure::from(error).during(format!("schema {}", schema.name)))?);
         }
+        let schedules = match client.schedules().list(None).await {
+            Err(error) if error.is(Reason::Unsupported) && declared.schedules.is_empty() => BTreeMap::new(),
+            listed => listed?.into_iter().map(|it| (it.spec.name.clone(), it.spec)).collect(),
+        };
+        let mut wanted_schedules = Vec::new();
+        for schedule in &declared.schedules {
+            wanted_schedules.push(schedule.check(client, schedules.get(&schedule.name)).await?);
+        }
         Ok(Self {
+            schedules,
+            wanted_schedules,
             schemas: schemas.into_iter().map(|it| (it.name.clone(), it)).collect(),
             definitions,
             controls: subscriptions.iter().map(|it| (it.subscription.name.clone(), it.controls.clone())).collect(),
@@ -151,6 +170,11 @@ pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pat
         };
         add("route", name, step);
     }
+    for (schedule, wanted) in declared.schedules.iter().zip(&existing.wanted_schedules) {
+        used.insert(schedule.topic.clone(), &schedule.name);
+        let step = |wanted| schedules::step(existing.schedules.get(&schedule.name), wanted);
+        add("schedule", &schedule.name, wanted.clone().map(step));
+    }
     let topics: BTreeSet<_> = declared.topics.iter().map(|topic| &topic.name).collect();
     for (topic, user) in &used {
         if !topics.contains(topic) && !existing.topics.contains_key(topic) {
@@ -175,7 +199,8 @@ fn deletions<'a>(
 ) -> Result<Vec<Step>, String> {
     let subscriptions: BTreeSet<_> = declared.subscription_names().collect();
     let topics: BTreeSet<_> = declared.topics.iter().map(|topic| &topic.name).collect();
-    if topics.is_empty() && subscriptions.is_empty() {
+    let schedules: BTreeSet<_> = declared.schedules.iter().map(|schedule| &schedule.name).collect();
+    if topics.is_empty() && subscriptions.is_empty() && schedules.is_empty() {
         return Err("--prune is refused with a file that declares nothing".to_owned());
     }
     // The names of the broker and of Kafka's tools begin with an underscore. `*` doesn't select them.
@@ -192,6 +217,13 @@ fn deletions<'a>(
             steps.push(Step::new("delete", kind, name, Operation::DeleteSubscription));
         } else {
             used.extend(existing.topics_of(subscription).map(|topic| (topic.clone(), name)));
+        }
+    }
+    for (name, schedule) in existing.schedules.iter().filter(|(name, _)| !schedules.contains(name)) {
+        if is_selected(name) {
+            steps.push(Step::new("delete", "schedule", name, Operation::DeleteSchedule));
+        } else {
+            used.insert(schedule.topic.clone(), name);
         }
     }
     // The topic of sagas is keyed.
@@ -294,6 +326,10 @@ impl Step {
             }
             Operation::UpdateRoute(route, skip) => {
                 client.routes().with_skip_unhealthy(*skip).update(route.clone()).await.map(drop)
+            }
+            Operation::PutSchedule { spec, was_paused } => schedules::put(client, spec, *was_paused).await,
+            Operation::DeleteSchedule => {
+                client.schedules().delete(name).await.or_else(|error| is_gone(error, Reason::ResourceNotFound))
             }
             Operation::DeleteSubscription => {
                 subscriptions.delete(name).await.or_else(|error| is_gone(error, Reason::SubscriptionNotFound))

@@ -7,6 +7,7 @@
 //!         └─ large-orders    (a route) ──▶ reviews ── fraud-check (has no consumer)
 //! payments ── receipts
 //! shop.sagas                 (one saga is stuck)
+//! shop.tasks                 (a queue, to which two schedules submit tasks)
 //! shop.stock                 (a store, whose values have the schema shop.stock-level)
 //! ```
 
@@ -17,7 +18,7 @@ use crate::terminal::notice;
 use futures::future::try_join_all;
 use quorate_client::{
     Bus, Client, ClientError, DeadLetterPolicy, Delivery, Message, Publisher, Reason, ReceivedMessage, RetryPolicy,
-    Route, SagaCall, SchemaType, SubscriptionSpec, TopicSchema, TopicSpec, step,
+    Route, SagaCall, SchemaType, SubscriptionSpec, Timing, TopicSchema, TopicSpec, step,
 };
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -79,6 +80,9 @@ pub(super) async fn run(cluster: &DevCluster) -> Result<(), Failure> {
         notice!("the demo shop has no stock: {error}");
     }
     let bus = open_bus(client.clone()).await?;
+    if let Err(error) = create_schedules(&bus).await {
+        notice!("the demo shop has no schedules: {error}");
+    }
     let orders = client.publisher("orders").build().await?;
     let payments = Arc::new(client.publisher("payments").build().await?);
     if let Some(server) = servers.first() {
@@ -137,6 +141,11 @@ async fn create_stock(client: &Client) -> Result<(), ClientError> {
         store.put(product, level).await?;
     }
     Ok(())
+}
+
+async fn create_schedules(bus: &Bus) -> Result<(), ClientError> {
+    bus.schedule_task("nightly-report", "report", "sales", Timing::cron("30 2 * * *", "Europe/Berlin")).await?;
+    bus.schedule_task("stock-check", "report", "stock", Timing::Every(Duration::from_secs(30))).await.map(drop)
 }
 
 /// Publishes 10 to 50 orders a second, in waves, or fewer if the cluster is slow.
@@ -207,6 +216,7 @@ async fn open_bus(client: Client) -> Result<Bus, ClientError> {
     bus.register_action_handler("charge", charge)?;
     bus.register_compensate_handler("refund", refund)?;
     bus.register_action_handler("ship", succeed)?;
+    bus.register_task_handler("report", |_: String| async { Ok::<_, String>(()) })?;
     bus.start().await?;
     Ok(bus)
 }

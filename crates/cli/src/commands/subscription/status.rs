@@ -72,6 +72,7 @@ struct Numbers {
     filtered_total: u64,
     failed_total: u64,
     expired_total: u64,
+    cancelled_total: u64,
     dead_letters_waiting: u64,
     subscribers: u32,
     attempts: BTreeMap<String, u64>,
@@ -218,8 +219,8 @@ impl Status {
             let (name, partition) = (&row.reached_limit.as_ref()?.name, row.partition);
             Some(format!("limit reached {name}, in partition {partition}; see `quorate diagnose backlog`"))
         }));
-        let Numbers { filtered_total, expired_total, .. } = self.numbers;
-        let skipped = [("filtered out", filtered_total), ("expired", expired_total)];
+        let Numbers { filtered_total, expired_total, cancelled_total, .. } = self.numbers;
+        let skipped = [("filtered out", filtered_total), ("expired", expired_total), ("cancelled", cancelled_total)];
         lines.extend(skipped.iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("{name:14}{count}")));
         if !priorities.is_empty() {
             lines.push(format!("by priority   {about}{}", priorities.join(", ")));
@@ -258,6 +259,7 @@ impl Numbers {
             filtered_total: skipped.filtered,
             failed_total: skipped.failed,
             expired_total: skipped.expired,
+            cancelled_total: skipped.cancelled,
             dead_letters_waiting: numbers.dead_letters_waiting,
             subscribers: numbers.subscribers,
             attempts: numbers.attempts.iter().map(|(most, count)| (bound(*most), *count)).collect(),

@@ -1,0 +1,103 @@
+//! Declared schedules.
+
+use std::collections::BTreeMap;
+
+use quorate_client::{Client, ClientError, Reason, ScheduleSpec};
+use serde::Deserialize;
+
+use super::plan::{Operation, Settings as Shown, Step, unchangeable};
+use super::values::{Period, pairs};
+use crate::commands::schedule::settings::{Policy, Settings, missed_text, timing_text};
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct DeclaredSchedule {
+    pub(super) name: String,
+    pub(super) topic: String,
+    cron: Option<String>,
+    time_zone: Option<String>,
+    every: Option<Period>,
+    data: Option<String>,
+    task: Option<String>,
+    attributes: Option<BTreeMap<String, String>>,
+    key: Option<String>,
+    priority: Option<u8>,
+    missed: Option<Policy>,
+    missed_limit: Option<u32>,
+    paused: Option<bool>,
+}
+
+fn shown(spec: &ScheduleSpec) -> Shown {
+    vec![
+        ("timing", timing_text(&spec.timing)),
+        ("data", String::from_utf8_lossy(&spec.data).into_owned()),
+        ("attributes", pairs(&spec.attributes)),
+        ("priority", spec.priority.to_string()),
+        ("missed", missed_text(spec.missed)),
+        ("paused", spec.paused.to_string()),
+    ]
+}
+
+impl DeclaredSchedule {
+    fn wanted(&self, old: Option<&ScheduleSpec>) -> Result<ScheduleSpec, String> {
+        let settings = Settings {
+            cron: self.cron.clone(),
+            time_zone: self.time_zone.clone(),
+            every: self.every.as_ref().map(|period| period.0),
+            data: self.data.clone(),
+            task: self.task.clone(),
+            attributes: self.attributes.clone().map(Vec::from_iter),
+            priority: self.priority,
+            missed: self.missed,
+            missed_limit: self.missed_limit,
+        };
+        let mut spec = match old {
+            Some(old) => {
+                unchangeable("topic", &old.topic, &self.topic)?;
+                unchangeable("key", &old.ordering_key, self.key.as_ref().unwrap_or(&old.ordering_key))?;
+                settings.applied_to(old.clone())?
+            }
+            None => settings.new_schedule(&self.name, &self.topic)?,
+        };
+        spec.ordering_key = self.key.clone().unwrap_or(spec.ordering_key);
+        spec.paused = self.paused.unwrap_or(spec.paused);
+        Ok(spec)
+    }
+
+    /// Has the cluster check a changed definition, and returns it. The inner error says why it would be refused.
+    pub(super) async fn check(
+        &self,
+        client: &Client,
+        old: Option<&ScheduleSpec>,
+    ) -> Result<Result<ScheduleSpec, String>, ClientError> {
+        let wanted = self.wanted(old);
+        let Some(spec) = wanted.as_ref().ok().filter(|spec| Some(*spec) != old) else { return Ok(wanted) };
+        match client.schedules().preview(spec).await {
+            // The file may create the topic, or change its schema, first.
+            Err(error) if error.is(Reason::TopicNotFound) || error.is(Reason::SchemaViolation) => Ok(wanted),
+            Err(error) if !error.retryable() => Ok(Err(error.message().to_owned())),
+            previewed => previewed.map(|_| wanted),
+        }
+    }
+}
+
+pub(super) fn step(old: Option<&ScheduleSpec>, new: ScheduleSpec) -> Option<Step> {
+    let (name, after) = (new.name.clone(), shown(&new));
+    let put = Operation::PutSchedule { was_paused: old.map(|old| old.paused), spec: new };
+    match old {
+        Some(old) => Step::update("schedule", &name, shown(old), after, put),
+        None => Some(Step::create("schedule", &name, put)),
+    }
+}
+
+pub(super) async fn put(client: &Client, spec: &ScheduleSpec, was_paused: Option<bool>) -> Result<(), ClientError> {
+    let schedules = client.schedules();
+    if was_paused == Some(false) && spec.paused {
+        schedules.pause(&spec.name).await?;
+    }
+    schedules.put(spec).await?;
+    if was_paused == Some(true) && !spec.paused {
+        schedules.resume(&spec.name).await?;
+    }
+    Ok(())
+}
