@@ -30,6 +30,7 @@ impl Site<'_> {
         self.check_deliveries(history);
         self.check_kafka(history);
         self.check_store(history);
+        self.check_schedule();
         assert!(self.values("a.log").iter().eq(["kept"]), "deleted messages are back");
         assert_eq!(self.values("b.copy"), BTreeSet::new(), "team b has got its right back");
         assert_eq!(self.run("admin", "read b.open --exit", "").text(), "", "the transaction was never committed");
@@ -79,6 +80,19 @@ impl Site<'_> {
         }
         self.run("admin", "kv get a.settings deleted", "").fails(1, &["has no value"]);
         assert_eq!(self.admin("topic get a.jobs -o json").object()["queue"], true);
+    }
+
+    /// The schedule publishes again, and has each occurrence once or counts it.
+    fn check_schedule(&self) {
+        let now = jiff::Timestamp::now();
+        let planned = |it: &serde_json::Value| it["attributes"]["quorate.planned_time"].as_str()?.parse().ok();
+        let times = eventually("a new occurrence", || {
+            let messages = self.admin("read a.ticks --from earliest --exit -o json").objects();
+            messages.iter().map(planned).collect::<Option<Vec<jiff::Timestamp>>>().filter(|it| it.last() > Some(&now))
+        });
+        let missed = self.admin("schedule get a.tick -o json").object()["missed_total"].as_i64().unwrap();
+        let gaps = Vec::from_iter(times.windows(2).map(|pair| (pair[1].as_second() - pair[0].as_second()) / 2 - 1));
+        assert!(gaps.iter().all(|gap| *gap >= 0) && gaps.iter().sum::<i64>() == missed, "{gaps:?}, {missed} missed");
     }
 
     /// Both protocols read the same, and the consumer that kept running gets every new record.

@@ -147,6 +147,8 @@ impl<'a> Site<'a> {
             kv delete a.settings deleted
             subscription create a.billing --topic a.orders --dead-letter-topic a.dead --ack-deadline 2s --max-attempts 100
             route create a.invoicing --from a.orders --to a.invoices
+            topic create a.ticks --partitions 1
+            schedule create a.tick --topic a.ticks --every 2s --missed all
             pub a.log removed removed deleted kept
             access grant key:b.lead reader --on a.orders",
         );

@@ -31,9 +31,9 @@ pub(crate) fn methods() -> Vec<MethodDescriptor> {
     let pool = DescriptorPool::from_file_descriptor_set(protox::compile(files, [&root]).unwrap()).unwrap();
     let mut methods: Vec<_> = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()).collect();
     // Each round creates and publishes first, and deletes last.
-    let prefixes = ["Create", "Publish", "Pull", "", "Seek", "Purge", "Detach", "Delete"];
+    let prefixes = ["Create", "PutSchedule", "Publish", "Pull", "", "Seek", "Purge", "Detach", "Delete"];
     methods.sort_by_key(|method| {
-        prefixes.iter().position(|it| !it.is_empty() && method.name().starts_with(it)).unwrap_or(3)
+        prefixes.iter().position(|it| !it.is_empty() && method.name().starts_with(it)).unwrap_or(4)
     });
     methods
 }

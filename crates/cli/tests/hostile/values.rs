@@ -154,8 +154,19 @@ fn forge(id: &str, number: u64) -> Option<String> {
 
 /// `None`: the field is better left unset. Fields that aren't numbers get 0.
 fn plausible_number(field: &FieldDescriptor) -> Option<u64> {
-    const REQUIRED: [&str; 10] =
-        ["topic", "subscription", "message", "messages", "events", "open", "credit", "grant", "quota", "schema"];
+    const REQUIRED: [&str; 11] = [
+        "topic",
+        "subscription",
+        "message",
+        "messages",
+        "events",
+        "open",
+        "credit",
+        "grant",
+        "quota",
+        "schema",
+        "schedule",
+    ];
     match field.name() {
         "max_messages" | "stream_ack_deadline_seconds" | "requests_per_second" | "at_once" => Some(10),
         name if matches!(field.kind(), Kind::Message(_)) => {
@@ -175,6 +186,7 @@ fn plausible_text(field: &FieldDescriptor) -> Option<String> {
     let kind = match field.name() {
         "name" if has("Subscription") => "subscription",
         "name" if has("Schema") => "schema",
+        "name" if has("Schedule") => "subscription",
         "name" if has("Snapshot") => "snapshot",
         "name" if has("Compact") => "store",
         "name" if has("ConsumerGroup") => "consumer_group",
@@ -189,6 +201,7 @@ fn plausible_text(field: &FieldDescriptor) -> Option<String> {
         "project" | "parent" => "projects/p".to_owned(),
         "store" => "settings".to_owned(),
         "bus" => "shop".to_owned(),
+        "cron" => "* * * * *".to_owned(),
         "consumer_group" => "readers".to_owned(),
         "schema_id" => "schema".to_owned(),
         "definition" => "syntax = \"proto3\"; message M { int32 n = 1; }".to_owned(),

@@ -1,0 +1,110 @@
+//! The state of a message in a subscription, and its cancellation.
+
+#![allow(clippy::unwrap_used)]
+
+use serde_json::json;
+
+use crate::support::{Cluster, CommandOutput, data, eventually};
+use crate::teams::Teams;
+
+fn id(published: CommandOutput) -> String {
+    published.ok().object()["message_ids"][0].as_str().unwrap().to_owned()
+}
+
+fn listed(cluster: &Cluster, state: &str) -> Vec<String> {
+    let found = cluster.line(&format!("message ls --subscription work --state {state} -o json")).ok().objects();
+    found.iter().map(|it| String::from_utf8(data(it)).unwrap()).collect()
+}
+
+#[test]
+fn a_cancelled_message_is_delivered_neither_after_a_failover_nor_a_seek_nor_a_restore() {
+    let (cluster, restored) = (Cluster::start(3), Cluster::start(1));
+    for line in
+        ["topic create jobs --partitions 1", "subscription create work -t jobs", "subscription create all -t jobs"]
+    {
+        cluster.line(line).ok();
+    }
+    let [first, second, later] =
+        ["first", "second", "later --delay 1h"].map(|it| id(cluster.line(&format!("pub jobs {it} -o json"))));
+    let on_work = |command: &str, id: &str| cluster.line(&format!("message {command} {id} --subscription work"));
+    assert!(on_work("status", &later).ok().text().starts_with("scheduled; due at"));
+    on_work("status --wait 200ms", &first).fails(1, &["hasn't ended"]);
+    for id in [&second, &later, &second] {
+        assert_eq!(on_work("cancel", id).ok().text(), "cancelled\n");
+    }
+    cluster.line(&format!("dev kill {}", cluster.leader("jobs", 0))).ok();
+    for _ in 0..2 {
+        assert_eq!(cluster.line("sub work --exit -o raw").ok().text(), "first\n");
+        on_work("cancel", &first).fails(1, &["because it is done"]);
+        assert_eq!([listed(&cluster, "done"), listed(&cluster, "cancelled")], [vec!["first"], vec!["second", "later"]]);
+        cluster.line("subscription seek work --to earliest").ok();
+    }
+    assert_eq!(cluster.line("sub all --exit -o raw").ok().text(), "first\nsecond\n");
+    assert!(cluster.line(&format!("trace {second}")).ok().text().contains("cancelled"));
+
+    let backup = cluster.user().home().join("backup").display().to_string();
+    cluster.line(&format!("backup create {backup}")).ok();
+    restored.line(&format!("restore {backup}")).ok();
+    assert_eq!(restored.line("sub work --exit -o raw").ok().text(), "first\n");
+    assert_eq!(listed(&restored, "cancelled"), ["second", "later"]);
+}
+
+#[test]
+fn a_queue_frees_a_cancelled_job_as_handled() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create jobs --queue --retention-acknowledged 0s").ok();
+    cluster.line("subscription create work -t jobs").ok();
+    let job = id(cluster.line("pub jobs unwanted -o json"));
+    cluster.line(&format!("message cancel {job}")).fails(1, &["subscription", "no task of a bus"]);
+    cluster.line(&format!("message cancel {job} --subscription missing")).fails(1, &["SUBSCRIPTION_NOT_FOUND"]);
+    cluster.line("message status 17 --subscription work").fails(1, &["message_id"]);
+    cluster.line(&format!("message cancel {job} --subscription work")).ok();
+    let status = || cluster.line(&format!("message status {job} --subscription work")).ok().text();
+    eventually("the job is freed", || (status() == "unknown\n").then_some(()));
+    let work = cluster.line("subscription get work -o json").ok().object();
+    assert_eq!(json!([work["cancelled_total"], work["lost_total"], work["backlog_messages"]]), json!([1, 0, 0]));
+}
+
+#[test]
+fn the_step_of_a_saga_is_not_cancelled() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create shop.sagas --keyed --partitions 1").ok();
+    cluster.line("subscription create shop.do.pay -t shop.sagas").ok();
+    let step = id(cluster.line("pub shop.sagas {} -k order-1 -H next=do:pay -o json"));
+    cluster.line(&format!("message cancel {step} --subscription shop.do.pay")).fails(1, &["no step of a saga"]);
+}
+
+#[test]
+fn a_message_that_an_earlier_filter_has_skipped_is_not_done() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create jobs --partitions 1").ok();
+    cluster.line("subscription create work -t jobs --filter size>4").ok();
+    cluster.line("pub jobs tiny larger").ok();
+    cluster.line("sub work --exit").ok();
+    assert_eq!(listed(&cluster, "done"), ["larger"]);
+    cluster.line("subscription update work --filter size>0").ok();
+    cluster.line("pub jobs new").ok();
+    cluster.line("sub work --count 1").ok();
+    assert_eq!(listed(&cluster, "done"), ["new"]);
+}
+
+#[test]
+fn a_sender_may_ask_about_and_cancel_only_its_own_tasks() {
+    let teams = Teams::start(1);
+    for line in
+        ["topic create b.tasks", "subscription create b.task.mail -t b.tasks", "subscription create b.audit -t b.tasks"]
+    {
+        teams.by("b.lead", line).ok();
+    }
+    teams.by("b.lead", "access grant key:a.lead publisher --on b.tasks").ok();
+    let [own, other] = ["a.lead", "b.lead"].map(|key| id(teams.by(key, "pub b.tasks {} -H task=mail -o json")));
+    let ask = |command: &str, id: &str| teams.by("a.lead", &format!("message {command} {id}"));
+    for command in ["status", "cancel"] {
+        ask(command, &own).ok();
+        ask(command, &other).fails(1, &["PERMISSION_DENIED"]);
+        ask(&format!("{command} --subscription b.audit"), &own).fails(1, &["PERMISSION_DENIED"]);
+    }
+    teams.by("a.lead", "message ls --subscription b.task.mail").fails(1, &["PERMISSION_DENIED"]);
+    teams.by("b.lead", "access revoke key:a.lead publisher --on b.tasks").ok();
+    ask("status", &own).fails(1, &["PERMISSION_DENIED"]);
+}

@@ -1,0 +1,161 @@
+//! Schedules on the command line, in `apply` and over HTTP: in a closed cluster, through a failover, and in copies.
+
+#![allow(clippy::unwrap_used)]
+
+use serde_json::{Value, json};
+
+use crate::disasters::wait_for_sync;
+use crate::http::curl;
+use crate::support::{Cluster, at_least, eventually};
+use crate::teams::Teams;
+
+/// The planned times in a topic, as seconds.
+fn planned(cluster: &Cluster, topic: &str) -> Vec<i64> {
+    let messages = cluster.line(&format!("read {topic} --from earliest --exit -o json")).ok().objects();
+    let time = |it: &Value| it["attributes"]["quorate.planned_time"].as_str().unwrap().parse::<jiff::Timestamp>();
+    messages.iter().map(|it| time(it).unwrap().as_second()).collect()
+}
+
+/// Waits for two further occurrences of a schedule that runs every second, and checks that each is there once.
+#[track_caller]
+fn assert_continues(cluster: &Cluster) {
+    let before = planned(cluster, "ticks").len();
+    let times = at_least("occurrences", before + 2, || planned(cluster, "ticks"));
+    assert!(times.windows(2).all(|pair| pair[1] == pair[0] + 1), "{times:?}");
+}
+
+fn ticking(nodes: usize) -> Cluster {
+    let cluster = Cluster::start(nodes);
+    cluster.line("topic create ticks --partitions 1").ok();
+    cluster.line("schedule create tick --topic ticks --every 1s --missed all --data tock -H from=test").ok();
+    assert_continues(&cluster);
+    cluster
+}
+
+#[test]
+fn a_schedule_publishes_each_occurrence_once_while_its_leaders_are_killed() {
+    let cluster = ticking(3);
+    for _ in 0..2 {
+        let leader = cluster.leader("ticks", 0);
+        cluster.line(&format!("dev kill {leader}")).ok();
+        assert_continues(&cluster);
+        cluster.line(&format!("dev restart {leader}")).ok();
+        cluster.wait_healthy();
+    }
+    assert_eq!(cluster.line("schedule pause tick -o json").ok().object()["next_times"], json!([]));
+    let id = cluster.line("schedule run tick").ok().text();
+    let manual = cluster.line(&format!("message get {} -o json", id.trim())).ok().object();
+    assert_eq!(json!([manual["attributes"]["quorate.manual"], manual["attributes"]["from"]]), json!(["true", "test"]));
+    assert_eq!(cluster.line("schedule resume tick -o json").ok().object()["next_times"].as_array().unwrap().len(), 5);
+    assert!(cluster.line("topic delete ticks --yes").ok().text().contains("schedule tick deleted"));
+    cluster.line("schedule get tick").fails(1, &["there is no schedule tick"]);
+}
+
+#[test]
+fn wrong_input_names_its_field_and_creates_nothing() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create jobs --max-message-bytes 1KiB").ok();
+    cluster.line("topic create prices --compact").ok();
+    let create = |options: &[&str]| cluster.run(&[&["schedule", "create", "s", "--topic", "jobs"], options].concat());
+    for (options, expected) in [
+        (&["--cron", "61 * * * *"][..], "minute"),
+        (&["--cron", "0 0 0 * * *"], "five fields"),
+        (&["--cron", "0 0 30 2 *"], "leap year"),
+        (&["--cron", "@daily", "--time-zone", "Mars/Olympus"], "time_zone"),
+        (&["--every", "1500ms"], "interval"),
+        (&["--every", "2y"], "interval"),
+        (&["--every", "1h", "--missed", "all", "--missed-limit", "101"], "missed_limit"),
+        (&["--every", "1h", "--data", &"x".repeat(2_000)], "MESSAGE_TOO_LARGE"),
+        (&["--every", "1h", "-H", "quorate.planned_time=now"], "quorate.planned_time"),
+    ] {
+        create(options).fails(1, &[expected]);
+    }
+    create(&[]).fails(2, &["needs `cron`"]);
+    cluster.line("schedule create s --topic missing --every 1h").fails(1, &["TOPIC_NOT_FOUND"]);
+    cluster.line("schedule create s --topic prices --every 1h").fails(1, &["key"]);
+    let next = create(&["--cron", "30 2 * * *", "--dry-run", "-o", "json"]).ok().object();
+    assert!(next["next_times"][4].as_str().unwrap().contains("T02:30:00"), "{next}");
+    assert_eq!(cluster.line("schedule ls -o json").ok().text(), "");
+
+    create(&["--every", "1h", "--data", "\u{1b}[2J"]).ok();
+    create(&["--every", "2h"]).fails(1, &["exists with another definition"]);
+    assert!(!cluster.line("schedule get s").ok().text().contains('\u{1b}'));
+}
+
+#[test]
+fn apply_and_http_manage_the_same_schedules() {
+    let cluster = Cluster::start(1);
+    let apply = |settings: &str| {
+        let file = format!("[[topic]]\nname = 'jobs'\n[[schedule]]\nname = 'nightly'\ntopic = 'jobs'\n{settings}");
+        cluster.user().run_with_input(&["apply", "-f", "-"], file.as_bytes())
+    };
+    let http = |path: &str, options: &[&str]| curl(&cluster.node(1).client, &format!("schedules{path}"), options);
+    apply("cron = '0 25 * * *'").fails(1, &["nightly", "cron"]);
+    assert_eq!(cluster.line("topic ls -o json").ok().text(), "");
+    apply("cron = '@daily'\ntime_zone = 'Asia/Tokyo'\ndata = 'sales'").ok();
+    assert!(http("/nightly", &[])["schedule"]["next_times"][0].as_str().unwrap().contains("T15:00:00"));
+    assert_eq!(http("/nightly:pause", &["-d", "{}"])["schedule"]["paused"], true);
+    apply("every = '6h'").ok();
+    let changed = cluster.line("schedule get nightly -o json").ok().object();
+    assert_eq!(
+        json!([changed["state"], changed["every_seconds"], changed["data"]]),
+        json!(["paused", 21_600, "sales"])
+    );
+    apply("key = 'other'").fails(1, &["key"]);
+
+    http("", &["-d", r#"{"schedule":{"name":"web","topic":"jobs","interval":"60s"}}"#]);
+    assert_eq!(http("?page_size=1&topic=jobs", &[])["schedules"][0]["name"], "nightly");
+    assert_eq!(http("/nightly", &["-X", "DELETE"]), json!({}));
+    assert_eq!(cluster.line("schedule ls -o json").ok().object()["name"], "web");
+}
+
+#[test]
+fn a_schedule_publishes_as_its_owner_and_stops_at_a_revocation() {
+    let teams = Teams::start(1);
+    teams.by("b.lead", "topic create b.inbox --partitions 1").ok();
+    let (create, grant) = ("--topic b.inbox --every 1s --missed all --data hello", "key:a.lead publisher --on b.inbox");
+    teams.by("a.lead", &format!("schedule create a.tick {create}")).fails(1, &["topics.publish"]);
+    teams.by("b.lead", &format!("access grant {grant}")).ok();
+    teams.by("a.lead", &format!("schedule create b.tick {create}")).fails(1, &["PERMISSION_DENIED"]);
+    teams.by("admin", "access quota set a.* --subscriptions 1").ok();
+    teams.by("a.lead", &format!("schedule create a.tick {create}")).ok();
+    teams.by("a.lead", &format!("schedule create a.second {create}")).fails(1, &["quota"]);
+    teams.wait_for("b.inbox", "hello");
+    let read = || teams.by("b.lead", "read b.inbox --from earliest --exit -o json").ok().objects();
+    assert!(read()[0].to_string().contains("key:a.lead"));
+
+    teams.by("b.lead", &format!("access revoke {grant}")).ok();
+    let finding = || Some(teams.by("admin", "diagnose").text()).filter(|it| it.contains("schedule a.tick"));
+    assert!(eventually("the schedule is a finding", finding).contains("topics.publish"));
+    let stopped = teams.by("a.lead", "schedule get a.tick -o json").ok().object();
+    assert_eq!(json!([stopped["state"], stopped["published_total"]]), json!(["failing", read().len()]));
+    teams.by("a.lead", "schedule run a.tick").fails(1, &["topics.publish"]);
+    teams.by("b.lead", "schedule update a.tick --data mine").fails(1, &["PERMISSION_DENIED"]);
+
+    let count = read().len();
+    assert_eq!(teams.by("admin", "schedule update a.tick -o json").ok().object()["owner"], "key:admin");
+    at_least("occurrences", count + 1, read);
+    teams.by("b.lead", "schedule delete a.tick").ok();
+}
+
+#[test]
+fn a_restored_and_a_promoted_schedule_continue_without_a_gap_or_a_repetition() {
+    let (source, mirror, restored) = (ticking(1), Cluster::start(1), Cluster::start(1));
+    let backup = source.user().home().join("backup").display().to_string();
+    source.line(&format!("backup create {backup}")).ok();
+    mirror.line(&format!("context set source {}", source.servers().join(","))).ok();
+    let running = mirror.background("mirror run --from source --sync-every 1s", "mirror.log");
+    wait_for_sync(&mirror, "ticks");
+    assert_continues(&mirror);
+    drop(running);
+
+    let standby = mirror.line("schedule get tick -o json").ok().object();
+    assert_continues(&source);
+    let copied = planned(&mirror, "ticks");
+    assert_continues(&source);
+    assert_eq!((standby["state"].as_str(), planned(&mirror, "ticks")), (Some("standby"), copied));
+    mirror.line("mirror promote *").ok();
+    assert_continues(&mirror);
+    restored.line(&format!("restore {backup}")).ok();
+    assert_continues(&restored);
+}
