@@ -40,6 +40,7 @@ mod replicas;
 mod resources;
 mod rolled_back;
 mod sagas;
+mod schedules;
 #[cfg(test)]
 pub(crate) mod script;
 mod settled;
@@ -143,6 +144,11 @@ pub fn judge(history: &History) -> Verdict {
         ("values: the keys of a store are linearizable", store::check_values(history)),
         ("tables: readers and watchers of a compacted topic get its last values", store::check_tables(history)),
         ("sagas: each ends completed or compensated, and no action follows a compensation", sagas::check(history)),
+        ("occurrences: a schedule publishes each once, or counts it as missed", schedules::check_occurrences(history)),
+        (
+            "cancellations: a message is cancelled or done, as its cancellation was answered",
+            schedules::check_reminders(history, operations.clocks_were_set),
+        ),
         ("kafka errors: a client gets only errors that it recovers from", kafka::errors(history)),
         ("kafka transactions: readers see all of a committed one, and nothing of others", kafka::transactions(history)),
         ("kafka offsets: a group has its last commit, and none of a fenced member", kafka::offsets(history)),

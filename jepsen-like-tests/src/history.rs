@@ -8,6 +8,7 @@ mod counters;
 mod jobs;
 mod kafka;
 mod recorder;
+mod schedules;
 mod store;
 
 use serde::{Deserialize, Serialize};
@@ -17,6 +18,7 @@ pub use self::counters::Counters;
 pub use self::jobs::{Copied, Feature, JobAction, JobTopic};
 pub use self::kafka::KafkaAction;
 pub use self::recorder::{History, Op, Recorder};
+pub use self::schedules::{Occurrences, Reminder, ScheduleAction};
 pub use self::store::{StoreAction, ValueOperation};
 
 /// One line of a history.

@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::history::{Action, Feature, History, JobAction, Phase};
+use crate::history::{Action, Feature, History, JobAction, Phase, ScheduleAction};
 
 /// Among so many runs of `mixed`, every pair of features must have met.
 const MIXED_RUNS_ENOUGH: u64 = 60;
@@ -57,6 +57,8 @@ impl Report {
                 Action::Found { .. } => "found",
                 Action::StreamAppend { .. } => "append",
                 Action::Store { store } => store.name(),
+                Action::Schedule { schedule: ScheduleAction::Occurrences(_) } => "read of occurrences",
+                Action::Schedule { schedule: ScheduleAction::Reminder(it) } => it.state.as_str(),
                 Action::Job { job: JobAction::Used(feature) } => {
                     features.insert(*feature);
                     continue;

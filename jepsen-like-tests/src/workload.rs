@@ -12,6 +12,7 @@ pub mod operator;
 pub mod queue;
 pub mod routes;
 pub mod sagas;
+pub mod schedules;
 pub mod store;
 pub mod streams;
 pub mod transactions;
@@ -58,6 +59,8 @@ pub enum Job {
     Mixed,
     /// Like `queue`, with members of Kafka's share groups beside the subscribers.
     Shares,
+    /// Run, pause and replace schedules, and cancel delayed messages.
+    Schedules,
 }
 
 impl Job {
@@ -77,6 +80,7 @@ impl Job {
             Self::Store => "store",
             Self::Mixed => "mixed",
             Self::Shares => "shares",
+            Self::Schedules => "schedules",
         }
     }
 
@@ -99,6 +103,7 @@ impl Job {
             Self::Kafka => kafka::start(world, course, load),
             Self::Store => store::start(world, course, load),
             Self::Mixed => mixed::start(world, course, load),
+            Self::Schedules => schedules::start(world, course, load),
         }
     }
 
@@ -120,6 +125,7 @@ impl Job {
             Self::Streams => Expected { streams: true, groups: streams::GROUPS, ..Expected::default() },
             Self::Store => Expected { store: true, groups: store::GROUPS, ..Expected::default() },
             Self::Mixed => Expected { mixed: true, groups: mixed::GROUPS, ..Expected::default() },
+            Self::Schedules => Expected { schedules: true, groups: schedules::GROUPS, ..Expected::default() },
             Self::Sagas => Expected { sagas: true, groups: sagas::GROUPS, ..Expected::default() },
             Self::Kafka => Expected {
                 kafka: true,

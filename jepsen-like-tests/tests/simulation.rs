@@ -25,6 +25,8 @@ mod outage;
 mod queues;
 #[path = "simulation/scenario.rs"]
 mod scenario;
+#[path = "simulation/schedules.rs"]
+mod schedules;
 #[path = "simulation/siblings.rs"]
 mod siblings;
 #[path = "simulation/steps.rs"]
@@ -174,6 +176,12 @@ fn streams_are_linearizable_and_sagas_finish() {
 fn a_store_stays_linearizable_while_it_is_compacted() {
     let options = ["--workload", "store", "--faults", "crash,partition", "--seconds", "20", "--tick", "5"];
     simulate_all(&[1, 6_000_000_002], &options).iter().for_each(Run::assert_passed);
+}
+
+#[test]
+fn occurrences_are_published_once_and_cancellations_hold_through_crashes_and_wrong_clocks() {
+    let options = ["--workload", "schedules", "--faults", "crash,clock,partition", "--seconds", "20", "--tick", "5"];
+    simulate_all(&[1, 20_000_000_002], &options).iter().for_each(Run::assert_passed);
 }
 
 /// These seeds have rewrites at random.

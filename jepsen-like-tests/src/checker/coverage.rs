@@ -47,6 +47,9 @@ pub struct Expected {
     /// A store must have been compacted, and its writers must have raced.
     #[serde(default)]
     pub store: bool,
+    /// Schedules must have published, and reminders must have been cancelled and delivered.
+    #[serde(default)]
+    pub schedules: bool,
     /// Jobs must have been handled, and looked for in the end.
     #[serde(default)]
     pub mixed: bool,
@@ -161,6 +164,9 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
     }
     if expected.mixed {
         missing.extend(super::accounted::missing(history));
+    }
+    if expected.schedules {
+        missing.extend(super::schedules::missing(history));
     }
     if expected.store {
         missing.extend(super::store::missing(history));

@@ -163,6 +163,11 @@ pub enum Action {
         /// The operation.
         store: super::StoreAction,
     },
+    /// A result of the `schedules` workload.
+    Schedule {
+        /// The result.
+        schedule: super::ScheduleAction,
+    },
     /// In the end: the content of a result topic.
     Results {
         /// Its name.

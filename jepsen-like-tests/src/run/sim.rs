@@ -95,9 +95,15 @@ pub fn faults_of(seed: u64, names: &str) -> Result<Vec<Kind<SimWorld>>, String> 
 /// The first seed that may have share groups.
 const SHARES_FROM: u64 = 10_000_000_000;
 
+/// From this seed on, an eighth of the runs use `schedules`.
+const SCHEDULES_FROM: u64 = 20_000_000_000;
+
 /// Returns a seed's workload. `log` is the most frequent, because it checks durability.
 #[must_use]
 pub fn job_of(seed: u64) -> Job {
+    if seed >= SCHEDULES_FROM && fastrand::Rng::with_seed(seed ^ 0x15).u8(..8) == 0 {
+        return Job::Schedules;
+    }
     if seed >= MIXED_FROM && fastrand::Rng::with_seed(seed ^ 0x13).u8(..4) == 0 {
         return Job::Mixed;
     }
@@ -155,7 +161,10 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
         scale.tier = (rng.u8(..4) > 0).then(|| (bucket.into(), if restores { 3_600_000 } else { 2_000 }));
         // The others have priorities or delays, or check the settings of their topics.
         scale.tiers_topics = scale.tier.is_some()
-            && !matches!(options.job, Job::Queue | Job::Shares | Job::Mixed | Job::Sagas | Job::Metadata);
+            && !matches!(
+                options.job,
+                Job::Queue | Job::Shares | Job::Mixed | Job::Sagas | Job::Schedules | Job::Metadata
+            );
         scale.zone_packet_ms = (rng.u8(..4) == 0).then_some(15);
     }
     let mut world = SimWorld::new(options.seed, &scale, options.lying_disks, trace.clone())?;
