@@ -8,13 +8,155 @@ import collections.abc
 import google.protobuf.descriptor
 import google.protobuf.duration_pb2
 import google.protobuf.internal.containers
+import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
 import google.protobuf.timestamp_pb2
 import quorate.v1.message_pb2
 import quorate.v1.reader_pb2
+import sys
 import typing
 
+if sys.version_info >= (3, 10):
+    import typing as typing_extensions
+else:
+    import typing_extensions
+
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+
+class _MessageState:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _MessageStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_MessageState.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    MESSAGE_STATE_UNSPECIFIED: _MessageState.ValueType  # 0
+    MESSAGE_STATE_SCHEDULED: _MessageState.ValueType  # 1
+    MESSAGE_STATE_WAITING: _MessageState.ValueType  # 2
+    MESSAGE_STATE_RUNNING: _MessageState.ValueType  # 3
+    MESSAGE_STATE_RETRYING: _MessageState.ValueType  # 4
+    MESSAGE_STATE_DONE: _MessageState.ValueType  # 5
+    MESSAGE_STATE_DEAD: _MessageState.ValueType  # 6
+    MESSAGE_STATE_CANCELLED: _MessageState.ValueType  # 7
+    MESSAGE_STATE_EXPIRED: _MessageState.ValueType  # 8
+    MESSAGE_STATE_UNKNOWN: _MessageState.ValueType  # 9
+
+class MessageState(_MessageState, metaclass=_MessageStateEnumTypeWrapper): ...
+
+MESSAGE_STATE_UNSPECIFIED: MessageState.ValueType  # 0
+MESSAGE_STATE_SCHEDULED: MessageState.ValueType  # 1
+MESSAGE_STATE_WAITING: MessageState.ValueType  # 2
+MESSAGE_STATE_RUNNING: MessageState.ValueType  # 3
+MESSAGE_STATE_RETRYING: MessageState.ValueType  # 4
+MESSAGE_STATE_DONE: MessageState.ValueType  # 5
+MESSAGE_STATE_DEAD: MessageState.ValueType  # 6
+MESSAGE_STATE_CANCELLED: MessageState.ValueType  # 7
+MESSAGE_STATE_EXPIRED: MessageState.ValueType  # 8
+MESSAGE_STATE_UNKNOWN: MessageState.ValueType  # 9
+global___MessageState = MessageState
+
+@typing.final
+class MessageStatus(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: builtins.int
+    ATTEMPTS_FIELD_NUMBER: builtins.int
+    NEXT_TIME_FIELD_NUMBER: builtins.int
+    LAST_ERROR_FIELD_NUMBER: builtins.int
+    state: global___MessageState.ValueType
+    attempts: builtins.int
+    last_error: builtins.str
+    @property
+    def next_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        state: global___MessageState.ValueType = ...,
+        attempts: builtins.int = ...,
+        next_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        last_error: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["next_time", b"next_time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["attempts", b"attempts", "last_error", b"last_error", "next_time", b"next_time", "state", b"state"]) -> None: ...
+
+global___MessageStatus = MessageStatus
+
+@typing.final
+class GetMessageStatusRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MESSAGE_ID_FIELD_NUMBER: builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: builtins.int
+    WAIT_FIELD_NUMBER: builtins.int
+    message_id: builtins.str
+    subscription: builtins.str
+    @property
+    def wait(self) -> google.protobuf.duration_pb2.Duration: ...
+    def __init__(
+        self,
+        *,
+        message_id: builtins.str = ...,
+        subscription: builtins.str = ...,
+        wait: google.protobuf.duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["wait", b"wait"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["message_id", b"message_id", "subscription", b"subscription", "wait", b"wait"]) -> None: ...
+
+global___GetMessageStatusRequest = GetMessageStatusRequest
+
+@typing.final
+class GetMessageStatusResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    STATUS_FIELD_NUMBER: builtins.int
+    @property
+    def status(self) -> global___MessageStatus: ...
+    def __init__(
+        self,
+        *,
+        status: global___MessageStatus | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["status", b"status"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["status", b"status"]) -> None: ...
+
+global___GetMessageStatusResponse = GetMessageStatusResponse
+
+@typing.final
+class CancelMessageRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MESSAGE_ID_FIELD_NUMBER: builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: builtins.int
+    message_id: builtins.str
+    subscription: builtins.str
+    def __init__(
+        self,
+        *,
+        message_id: builtins.str = ...,
+        subscription: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["message_id", b"message_id", "subscription", b"subscription"]) -> None: ...
+
+global___CancelMessageRequest = CancelMessageRequest
+
+@typing.final
+class CancelMessageResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CANCELLED_FIELD_NUMBER: builtins.int
+    STATUS_FIELD_NUMBER: builtins.int
+    cancelled: builtins.bool
+    @property
+    def status(self) -> global___MessageStatus: ...
+    def __init__(
+        self,
+        *,
+        cancelled: builtins.bool = ...,
+        status: global___MessageStatus | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["status", b"status"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cancelled", b"cancelled", "status", b"status"]) -> None: ...
+
+global___CancelMessageResponse = CancelMessageResponse
 
 @typing.final
 class GetMessageRequest(google.protobuf.message.Message):
@@ -198,18 +340,23 @@ class ListMessagesRequest(google.protobuf.message.Message):
     WITHOUT_DATA_FIELD_NUMBER: builtins.int
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: builtins.int
+    STATES_FIELD_NUMBER: builtins.int
     topic: builtins.str
     ordering_key: builtins.str
     filter: builtins.str
     without_data: builtins.bool
     page_size: builtins.int
     page_token: builtins.str
+    subscription: builtins.str
     @property
     def partitions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     @property
     def start(self) -> quorate.v1.reader_pb2.Position: ...
     @property
     def end_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    @property
+    def states(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[global___MessageState.ValueType]: ...
     def __init__(
         self,
         *,
@@ -222,9 +369,11 @@ class ListMessagesRequest(google.protobuf.message.Message):
         without_data: builtins.bool = ...,
         page_size: builtins.int = ...,
         page_token: builtins.str = ...,
+        subscription: builtins.str = ...,
+        states: collections.abc.Iterable[global___MessageState.ValueType] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["end_time", b"end_time", "start", b"start"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["end_time", b"end_time", "filter", b"filter", "ordering_key", b"ordering_key", "page_size", b"page_size", "page_token", b"page_token", "partitions", b"partitions", "start", b"start", "topic", b"topic", "without_data", b"without_data"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["end_time", b"end_time", "filter", b"filter", "ordering_key", b"ordering_key", "page_size", b"page_size", "page_token", b"page_token", "partitions", b"partitions", "start", b"start", "states", b"states", "subscription", b"subscription", "topic", b"topic", "without_data", b"without_data"]) -> None: ...
 
 global___ListMessagesRequest = ListMessagesRequest
 
@@ -234,16 +383,20 @@ class ListMessagesResponse(google.protobuf.message.Message):
 
     MESSAGES_FIELD_NUMBER: builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    STATUSES_FIELD_NUMBER: builtins.int
     next_page_token: builtins.str
     @property
     def messages(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[quorate.v1.message_pb2.ReceivedMessage]: ...
+    @property
+    def statuses(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___MessageStatus]: ...
     def __init__(
         self,
         *,
         messages: collections.abc.Iterable[quorate.v1.message_pb2.ReceivedMessage] | None = ...,
         next_page_token: builtins.str = ...,
+        statuses: collections.abc.Iterable[global___MessageStatus] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["messages", b"messages", "next_page_token", b"next_page_token"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["messages", b"messages", "next_page_token", b"next_page_token", "statuses", b"statuses"]) -> None: ...
 
 global___ListMessagesResponse = ListMessagesResponse
 

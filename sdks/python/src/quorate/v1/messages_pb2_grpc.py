@@ -59,6 +59,16 @@ class MessageServiceStub(object):
                 request_serializer=quorate_dot_v1_dot_messages__pb2.PurgeMessagesRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_messages__pb2.PurgeMessagesResponse.FromString,
                 _registered_method=True)
+        self.GetMessageStatus = channel.unary_unary(
+                '/quorate.v1.MessageService/GetMessageStatus',
+                request_serializer=quorate_dot_v1_dot_messages__pb2.GetMessageStatusRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_messages__pb2.GetMessageStatusResponse.FromString,
+                _registered_method=True)
+        self.CancelMessage = channel.unary_unary(
+                '/quorate.v1.MessageService/CancelMessage',
+                request_serializer=quorate_dot_v1_dot_messages__pb2.CancelMessageRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_messages__pb2.CancelMessageResponse.FromString,
+                _registered_method=True)
 
 
 class MessageServiceServicer(object):
@@ -94,6 +104,18 @@ class MessageServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetMessageStatus(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CancelMessage(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_MessageServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -121,6 +143,16 @@ def add_MessageServiceServicer_to_server(servicer, server):
                     servicer.PurgeMessages,
                     request_deserializer=quorate_dot_v1_dot_messages__pb2.PurgeMessagesRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_messages__pb2.PurgeMessagesResponse.SerializeToString,
+            ),
+            'GetMessageStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetMessageStatus,
+                    request_deserializer=quorate_dot_v1_dot_messages__pb2.GetMessageStatusRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_messages__pb2.GetMessageStatusResponse.SerializeToString,
+            ),
+            'CancelMessage': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelMessage,
+                    request_deserializer=quorate_dot_v1_dot_messages__pb2.CancelMessageRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_messages__pb2.CancelMessageResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -258,6 +290,60 @@ class MessageService(object):
             '/quorate.v1.MessageService/PurgeMessages',
             quorate_dot_v1_dot_messages__pb2.PurgeMessagesRequest.SerializeToString,
             quorate_dot_v1_dot_messages__pb2.PurgeMessagesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetMessageStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.MessageService/GetMessageStatus',
+            quorate_dot_v1_dot_messages__pb2.GetMessageStatusRequest.SerializeToString,
+            quorate_dot_v1_dot_messages__pb2.GetMessageStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CancelMessage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.MessageService/CancelMessage',
+            quorate_dot_v1_dot_messages__pb2.CancelMessageRequest.SerializeToString,
+            quorate_dot_v1_dot_messages__pb2.CancelMessageResponse.FromString,
             options,
             channel_credentials,
             insecure,
