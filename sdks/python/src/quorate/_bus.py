@@ -10,8 +10,9 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from . import v1
-from ._admin import DeadLetter, Retry
+from ._admin import Retry
 from ._bus_handler import BusHandler, HandlerOptions
+from ._bus_resources import BusResources
 from ._credentials import log
 from ._errors import QuorateError, check_range, error_for
 from ._message import Message, Seconds, duration, seconds
@@ -59,21 +60,18 @@ class AsyncBus:
         check_range("start_timeout", start_timeout, 0, math.inf)
         if isinstance(ordered_tasks, str):
             raise TypeError(f"ordered_tasks is {ordered_tasks!r}; it must be a list of names")
-        self._start_timeout, self._ordered_tasks = start_timeout, set(map(_checked, ordered_tasks))
-        self._client, self._name, self._service = client, _checked(name), _checked(service)
+        ordered = set(map(_checked, ordered_tasks))
+        self._client, self._name = client, _checked(name)
         self._cluster = client._cluster
-        self._concurrency, self._attempts, self._retry = concurrency, attempts, retry
-        self._partitions, self._shutdown_timeout = partitions, shutdown_timeout
+        self._concurrency, self._start_timeout, self._shutdown_timeout = concurrency, start_timeout, shutdown_timeout
         self._handlers: dict[tuple[str, str], BusHandler] = {}
+        settings = (attempts, retry, partitions, ordered)
+        self._resources = BusResources(client, name, _checked(service), self._handlers, *settings)
         self._started: set[tuple[str, str]] = set()
-        # The id of each topic when it was last set up, and when the last check of each task's subscription began.
-        self._topic_ids: dict[str, int] = {}
-        self._checked_at: dict[str, float] = {}
         self._consumers: dict[tuple[str, str], AsyncSubscriber | AsyncReplier] = {}
         self._workers: dict[tuple[str, str], StepWorker] = {}
         self._taking = Tasks()
         self._waiting = asyncio.Semaphore(_WAITING_MAX)
-        self._setup, self._checking = asyncio.Lock(), asyncio.Lock()
         self._stopping = asyncio.Event()
         self._tasks, self._starts = Tasks(), Tasks()
 
@@ -193,7 +191,7 @@ class AsyncBus:
         with call_span("send", f"{self._name}.sagas"):
             request = start_request(self._name, saga, id, data, with_trace({}))
             async with time_limit(self._cluster.timeout, f"preparing {self._name}.sagas"):
-                await self._ensure_topic("saga")
+                await self._resources.ensure_topic("saga")
             await self._cluster.call(request, v1.StartSagaResponse)
 
     async def execute_saga(
@@ -324,7 +322,7 @@ class AsyncBus:
 
     async def _start_handlers(self) -> None:
         for key, worker in list(self._workers.items()):
-            await self._ensure_topic("saga")
+            await self._resources.ensure_topic("saga")
             if key not in self._started:
                 await worker.apply_retry_policy()
             if key not in self._started and not self._stopping.is_set():
@@ -345,7 +343,7 @@ class AsyncBus:
         is_restart = False
         while not self._stopping.is_set():
             try:
-                await self._ensure_topic("saga")
+                await self._resources.ensure_topic("saga")
                 if is_restart:
                     await worker.apply_retry_policy()
                 await worker.run()
@@ -353,7 +351,7 @@ class AsyncBus:
                 is_restart = True
                 log.warning("restarting the handler of %s %s after %s", kind, name, error)
                 if isinstance(error, QuorateError) and error.reason == "TOPIC_NOT_FOUND":
-                    self._topic_ids.clear()
+                    self._resources.forget_topics()
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._stopping.wait(), _RESTART_SECONDS)
 
@@ -377,71 +375,16 @@ class AsyncBus:
         while True:
             try:
                 async with time_limit(deadline.remaining(), f"preparing {topic}"):
-                    await (self._check_task_subscription(name) if kind == "task" else self._ensure_topic(kind))
+                    if kind == "task":
+                        await self._resources.check_task_subscription(name)
+                    else:
+                        await self._resources.ensure_topic(kind)
                 return (await self._client.publish(topic, message, timeout=max(deadline.remaining(), 0.001))).message_id
             except QuorateError as error:
                 if is_last or error.reason != "TOPIC_NOT_FOUND" or error.maybe_executed:
                     raise
                 is_last = True
-                self._topic_ids.clear()
-
-    async def _ensure_topic(self, kind: str) -> int:
-        cluster, name = self._cluster, f"{self._name}.{kind}s"
-        async with self._setup:
-            if name not in cluster.topics or cluster.topics[name].topic_id != self._topic_ids.get(kind):
-                await self._create_topic(f"{self._name}.failed")
-                await self._create_topic(name, keyed=kind == "saga", queue=kind == "task")
-                await cluster.refresh()
-                self._topic_ids[kind] = (await cluster.topic(name)).topic_id
-            return self._topic_ids[kind]
-
-    async def _create_topic(self, name: str, *, keyed: bool = False, queue: bool = False) -> None:
-        try:
-            topics = self._client.topics
-            # A failed task can be redriven for seven days.
-            kept = 7 * 24 * 3600 if queue else None
-            await topics.create(
-                name,
-                partitions=self._partitions,
-                keyed=keyed,
-                queue=queue,
-                acknowledged_retention=kept,
-                if_missing=True,
-            )
-        except QuorateError as error:
-            if not queue or error.reason != "NOT_YET_SUPPORTED":
-                raise
-            # Queues need all nodes to be upgraded.
-            await self._create_topic(name)
-
-    async def _check_task_subscription(self, name: str) -> None:
-        """Asks the broker every time: older nodes never deliver a task that was published without a subscription."""
-        called = time.monotonic()
-        # The lock is fair, so submissions keep their order. Those that wait for it share the next check.
-        async with self._checking:
-            if self._checked_at.get(name, -math.inf) <= called:
-                began = time.monotonic()
-                await self._ensure_subscription("task", name)
-                self._checked_at[name] = began
-
-    async def _ensure_subscription(self, kind: str, name: str) -> v1.Subscription:
-        await self._ensure_topic(kind)
-        own = handler.options if (handler := self._handlers.get((kind, name))) else HandlerOptions()
-        ordered = kind == "task" and name in self._ordered_tasks
-        found = await self._client.subscriptions.create(
-            f"{self._name}.task.{name}" if kind == "task" else f"{self._name}.{self._service}.on.{name}",
-            f"{self._name}.{kind}s",
-            # A new service gets no earlier events, even if their topic is a queue.
-            start="latest" if kind == "event" else None,
-            filter=f'attributes.{kind} == "{name}"',
-            ordered=ordered,
-            retry=own.get("retry", self._retry),
-            dead_letter=DeadLetter(f"{self._name}.failed", own.get("attempts", self._attempts)),
-            if_missing=True,
-        )
-        if ordered and not found.ordered:
-            raise error_for("SUBSCRIPTION_EXISTS", f"subscription {found.name!r} exists, and isn't ordered")
-        return found
+                self._resources.forget_topics()
 
     async def _open(self, kind: str, name: str) -> None:
         handler = self._handlers[kind, name]
@@ -451,7 +394,7 @@ class AsyncBus:
             self._consumers[kind, name] = consumer
             await consumer.start(handler.answer, handler.limits.concurrency)
         else:
-            subscription = await self._ensure_subscription(kind, name)
+            subscription = await self._resources.ensure_subscription(kind, name)
             if changes := handler.changes_to(subscription, f"{self._name}.failed"):
                 await self._client.subscriptions.update(subscription.name, **changes)
             consumer = self._client.subscriber(
@@ -479,7 +422,7 @@ class AsyncBus:
                     await consumer._run(handler.handle, handler.limits)
             except Exception as error:  # noqa: BLE001 - no caller would see it
                 log.warning("restarting the handler of %s %s after %s", kind, name, error)
-                self._topic_ids.clear()
+                self._resources.forget_topics()
             is_open = False
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), _RESTART_SECONDS)
