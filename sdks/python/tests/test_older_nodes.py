@@ -15,7 +15,8 @@ from quorate.testing import DevCluster
 from quorate.v1._reflection_pb2 import ReflectionRequest, ReflectionResponse
 
 UNKNOWN = {"queue", "partitioner", "messages", "max_deliveries_per_second", "weight", "maximum", "schemas", "unhandled"}
-UNKNOWN |= {"descriptor_set", "message_name", "compatibility"}
+UNKNOWN |= {"descriptor_set", "message_name", "compatibility", "states"}
+UNKNOWN_RPCS = ("Watch", "Schedule", "GetMessageStatus", "CancelMessage")
 ROUTE = v1.Route(to=[v1.RouteDestination(topic="a"), v1.RouteDestination(topic="b", weight=2)])
 QUOTA = v1.SetQuotaRequest(quota=v1.Quota(schemas=1))
 
@@ -39,7 +40,8 @@ class OlderNode(grpc.GenericRpcHandler):
 
         if details.method == "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo":
             return grpc.stream_stream_rpc_method_handler(self._reflect, ReflectionRequest.FromString)
-        return None if "Watch" in details.method else grpc.unary_unary_rpc_method_handler(forward)
+        is_unknown = any(name in details.method for name in UNKNOWN_RPCS)
+        return None if is_unknown else grpc.unary_unary_rpc_method_handler(forward)
 
     async def _reflect(self, requests: AsyncIterator[ReflectionRequest], context: Any) -> AsyncIterator[bytes]:
         async for request in requests:
@@ -90,6 +92,7 @@ async def older(cluster: DevCluster, *failures: grpc.StatusCode) -> AsyncIterato
         ("message_name", lambda it: it.schemas.put("order", "protobuf", "", message_name="Order")),
         ("compatibility", lambda it: it.schemas.put("order", "json", "{}", compatibility="backward")),
         ("compatibility", lambda it: it.schemas.check("order", "json", "{}", compatibility="forward")),
+        ("states", lambda it: it.messages.list_by_state("workers", "dead")),
     ],
 )
 @on_event_loop
@@ -101,6 +104,30 @@ async def test_a_setting_that_the_node_would_ignore_fails_unsent(
             await call(aio)
     assert raised.value.metadata == {"field": field}
     assert set(methods) <= {"GetTopic"}
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda it: it.schedules.put("nightly", "jobs", cron="@daily"),
+        lambda it: it.schedules.get("nightly"),
+        lambda it: it.schedules.list(),
+        lambda it: it.schedules.pause("nightly"),
+        lambda it: it.schedules.resume("nightly"),
+        lambda it: it.schedules.run("nightly"),
+        lambda it: it.schedules.delete("nightly"),
+        lambda it: it.messages.status("workers", "id"),
+        lambda it: it.messages.wait("workers", "id"),
+        lambda it: it.messages.cancel("workers", "id"),
+    ],
+)
+@on_event_loop
+async def test_an_rpc_that_the_node_lacks_is_not_yet_supported(
+    quorate_cluster: DevCluster, call: Callable[[AsyncClient], Awaitable[object]]
+) -> None:
+    async with older(quorate_cluster) as (aio, _):
+        with fails("NOT_YET_SUPPORTED"):
+            await call(aio)
 
 
 @on_event_loop

@@ -121,3 +121,30 @@ def test_a_key_function_that_hangs_does_not_outlast_the_timeout(closed: DevClust
             client.topics.list()
     finally:
         keys.put("late")
+
+
+def test_a_sender_may_ask_about_and_cancel_only_its_own_tasks(closed: DevCluster) -> None:
+    with closed.client() as admin:
+        foreign = admin.bus("shop", "till").submit_task("mail", 1)
+    with Client(closed.servers, key=create_key(closed, "till", "publisher", "shop.*"), tls=closed.tls) as sender:
+        bus = sender.bus("shop", "till")
+        own = sender.publish("shop.tasks", 2, attributes={"task": "mail"}).message_id
+        assert bus.task_status(own).state == "waiting"
+        assert bus.cancel_task(own)
+        for call in (bus.task_status, bus.cancel_task):
+            with fails("PERMISSION_DENIED"):
+                call(foreign)
+
+
+def test_a_schedule_publishes_as_its_creator_until_a_revocation(closed: DevCluster) -> None:
+    with closed.client() as admin:
+        admin.topics.create("clock.ticks")
+        with Client(closed.servers, key=create_key(closed, "clock", "owner", "clock.*"), tls=closed.tls) as creator:
+            assert creator.schedules.put("clock.tick", "clock.ticks", interval=1).owner == "key:clock"
+        assert next(admin.reader("clock.ticks")).publisher_id == "key:clock"
+        admin.call(v1.RevokeRoleRequest(caller="key:clock", role="owner"), v1.RevokeRoleResponse)
+        assert "topics.publish" in admin.schedules.get("clock.tick").status.problem
+        taken_over = admin.schedules.put("clock.tick", "clock.ticks", interval=1)
+        assert taken_over.owner == "key:admin"
+        until(lambda: not admin.schedules.get("clock.tick").status.problem)
+        admin.topics.delete("clock.ticks")

@@ -26,9 +26,11 @@ from ._blocking import (
     Bus,
     Client,
     Delivery,
+    Messages,
     Publisher,
     Reader,
     Replier,
+    Schedules,
     Schemas,
     Store,
     Streams,
@@ -47,10 +49,12 @@ from ._envelope import Envelope, Opener, Sealer
 from ._errors import PermanentError, QuorateError
 from ._keyring import Keyring, KeyService, SealingKey, Signer
 from ._message import Blob, Message, MessageOptions, Payload, ReceivedMessage, Start
+from ._message_status import AsyncMessages, Cancellation, MessageState, MessageStatus
 from ._publisher import AsyncPublisher, Published
 from ._reader import AsyncReader
 from ._requests import AsyncReplier, Gathered, Request
 from ._saga import Saga, SagaCall, SagaFailure, SagaState, SagaStatus, Step
+from ._schedules import AsyncSchedules, ScheduleSettings, ScheduleTiming
 from ._schemas import AsyncSchemas, SchemaCompatibility, SchemaType
 from ._store import AsyncStore
 from ._streams import Aggregate, AsyncStreams
@@ -66,9 +70,11 @@ __all__ = [
     "AsyncBus",
     "AsyncClient",
     "AsyncDelivery",
+    "AsyncMessages",
     "AsyncPublisher",
     "AsyncReader",
     "AsyncReplier",
+    "AsyncSchedules",
     "AsyncSchemas",
     "AsyncStore",
     "AsyncStreams",
@@ -81,6 +87,7 @@ __all__ = [
     "Blobs",
     "Bus",
     "BusCall",
+    "Cancellation",
     "CaughtUp",
     "Change",
     "CircuitBreaker",
@@ -100,6 +107,9 @@ __all__ = [
     "LocalRetention",
     "Message",
     "MessageOptions",
+    "MessageState",
+    "MessageStatus",
+    "Messages",
     "Opener",
     "Payload",
     "PermanentError",
@@ -120,6 +130,9 @@ __all__ = [
     "SagaFailure",
     "SagaState",
     "SagaStatus",
+    "ScheduleSettings",
+    "ScheduleTiming",
+    "Schedules",
     "SchemaCompatibility",
     "SchemaType",
     "Schemas",

@@ -22,9 +22,11 @@ from ._envelope import Opener
 from ._keyring import KeyService
 from ._loop_thread import finish_at_exit, submit
 from ._message import MessageOptions, ReceivedMessage
+from ._message_status import AsyncMessages
 from ._publisher import AsyncPublisher, Published
 from ._reader import AsyncReader
 from ._requests import AsyncReplier, Request
+from ._schedules import AsyncSchedules
 from ._schemas import AsyncSchemas
 from ._signals import stop_on_signal
 from ._store import PAGE_SIZE_MAX, AsyncStore
@@ -158,6 +160,27 @@ class Subscriptions(_Wrapper[AsyncSubscriptions]):
     redrive = _blocking(AsyncSubscriptions.redrive)
     seek = _blocking(AsyncSubscriptions.seek)
     delete = _blocking(AsyncSubscriptions.delete)
+
+
+class Schedules(_Wrapper[AsyncSchedules]):
+    __doc__ = AsyncSchedules.__doc__
+    put = _blocking(AsyncSchedules.put)
+    create = _blocking(AsyncSchedules.create)
+    preview = _blocking(AsyncSchedules.preview)
+    get = _blocking(AsyncSchedules.get)
+    list = _blocking(AsyncSchedules.list)
+    pause = _blocking(AsyncSchedules.pause)
+    resume = _blocking(AsyncSchedules.resume)
+    run = _blocking(AsyncSchedules.run)
+    delete = _blocking(AsyncSchedules.delete)
+
+
+class Messages(_Wrapper[AsyncMessages]):
+    __doc__ = AsyncMessages.__doc__
+    status = _blocking(AsyncMessages.status)
+    wait = _blocking(AsyncMessages.wait)
+    cancel = _blocking(AsyncMessages.cancel)
+    list_by_state = _blocking(AsyncMessages.list_by_state)
 
 
 class Blobs(_Wrapper[AsyncBlobs]):
@@ -357,6 +380,10 @@ class Bus(_Context[AsyncBus]):
     send_request = _blocking(AsyncBus.send_request)
     publish_event = _blocking(AsyncBus.publish_event)
     submit_task = _blocking(AsyncBus.submit_task)
+    schedule_task = _blocking(AsyncBus.schedule_task)
+    task_status = _blocking(AsyncBus.task_status)
+    wait_for_task = _blocking(AsyncBus.wait_for_task)
+    cancel_task = _blocking(AsyncBus.cancel_task)
     start = _blocking(AsyncBus.start)
     stop = _forward(AsyncBus.stop)
     close = _closing(AsyncBus.close)
@@ -388,6 +415,8 @@ class Client(_Context[AsyncClient]):
         self.topics = Topics(self._inner.topics)
         self.subscriptions = Subscriptions(self._inner.subscriptions)
         self.schemas = Schemas(self._inner.schemas)
+        self.schedules = Schedules(self._inner.schedules)
+        self.messages = Messages(self._inner.messages)
         self.blobs = Blobs(self._inner.blobs)
 
     publish = _blocking(AsyncClient.publish)

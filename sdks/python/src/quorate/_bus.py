@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Self, Unpack
+from typing import TYPE_CHECKING, Any, Self, Unpack, cast
 
 from . import v1
 from ._admin import Retry
@@ -16,10 +16,12 @@ from ._bus_resources import BusResources
 from ._credentials import log
 from ._errors import QuorateError, check_range, error_for
 from ._message import Message, Seconds, duration, seconds
+from ._message_status import Cancellation, MessageStatus
 from ._payload import from_json, to_json
 from ._requests import AsyncReplier
 from ._saga import Saga, SagaState, Step, start_request, state_of
 from ._saga_worker import StepWorker
+from ._schedules import ScheduleSettings, ScheduleTiming, definition
 from ._subscriber import AsyncSubscriber
 from ._tracing import call_span, with_trace
 from ._waiting import Backoff, Tasks, is_cancelling, time_limit
@@ -168,6 +170,43 @@ class AsyncBus:
             deduplication_id=deduplication_id,
         )
         return await self._publish("task", name, message, timeout)
+
+    async def schedule_task(
+        self,
+        schedule: str,
+        name: str,
+        data: object = None,
+        *,
+        priority: int = 0,
+        key: str = "",
+        **timing: Unpack[ScheduleTiming],
+    ) -> v1.Schedule:
+        """Has the broker submit a task at each occurrence of a schedule. `priority` and `key` are as in `submit_task`.
+
+        This puts `BUS.schedule.SCHEDULE` into `client.schedules`, so every instance of a service can call it at its
+        start. The schedule stays until it is deleted there.
+        """
+        if unknown := timing.keys() - ScheduleTiming.__optional_keys__:
+            raise TypeError(f"unknown schedule setting {min(unknown)!r}")
+        settings = ScheduleSettings(attributes={"task": _checked(name)}, priority=priority, ordering_key=key)
+        settings.update(cast(ScheduleSettings, timing))
+        topic = f"{self._name}.tasks"
+        wire = definition(f"{self._name}.schedule.{_checked(schedule)}", topic, to_json(data), settings)
+        async with time_limit(self._cluster.timeout, f"preparing {topic}"):
+            await self._resources.ensure_subscription("task", name)
+        return await self._client.schedules._put(v1.PutScheduleRequest(schedule=wire))
+
+    async def task_status(self, id: str) -> MessageStatus:
+        """Returns the state of a task, by the id from `submit_task`."""
+        return await self._client.messages.status("", id)
+
+    async def wait_for_task(self, id: str, *, timeout: float | None = None) -> MessageStatus:
+        """Returns the state of a task once it has ended. After `TimeoutError`, the task continues."""
+        return await self._client.messages.wait("", id, timeout=timeout)
+
+    async def cancel_task(self, id: str) -> Cancellation:
+        """Cancels a task, unless a worker has it or it has ended. The result is true if that was in time."""
+        return await self._client.messages.cancel("", id)
 
     def create_saga(self, name: str, steps: Iterable[Step], *, deadline: Seconds | None = None) -> Saga:
         """Defines a saga. If a step fails for good, it and the earlier steps are compensated in reverse order.

@@ -22,10 +22,12 @@ from ._envelope import Opener, Sealer, as_opener, as_sealer
 from ._errors import check_range
 from ._keyring import KeyService
 from ._message import MessageOptions, Payload, Start, duration
+from ._message_status import AsyncMessages
 from ._payload import to_bytes
 from ._publisher import AsyncPublisher, Published
 from ._reader import AsyncReader, Fetcher
 from ._requests import AsyncReplier, Gathered
+from ._schedules import AsyncSchedules
 from ._schemas import AsyncSchemas
 from ._store import AsyncStore
 from ._streams import AsyncStreams
@@ -97,6 +99,8 @@ class AsyncClient:
         self.topics = AsyncTopics(self._cluster)
         self.subscriptions = AsyncSubscriptions(self._cluster)
         self.schemas = AsyncSchemas(self._cluster)
+        self.schedules = AsyncSchedules(self._cluster)
+        self.messages = AsyncMessages(self._cluster)
         self.blobs = AsyncBlobs(self._cluster)
 
     async def publish(

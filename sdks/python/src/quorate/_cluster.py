@@ -85,6 +85,16 @@ class Cluster:
                 prefer = None
                 await backoff.wait(error)
 
+    async def call_recent(self, request: Message, response_type: type[M]) -> M:
+        """Like `call`, for an idempotent RPC that older nodes lack. They give `NOT_YET_SUPPORTED`."""
+        try:
+            return await self.call(request, response_type)
+        except QuorateError as error:
+            if error.reason != "UNIMPLEMENTED":
+                raise
+            text = "the node runs an older version, which doesn't know this request"
+            raise replace(error_for("NOT_YET_SUPPORTED", text), maybe_executed=error.maybe_executed) from None
+
     async def topic(self, name: str) -> v1.TopicPlacement:
         if name not in self.topics:
             await self.refresh()

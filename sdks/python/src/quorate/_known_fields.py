@@ -25,6 +25,7 @@ REQUESTS_WITH_SETTINGS = (
     v1.UpdateSubscriptionRequest,
     v1.SetQuotaRequest,
     v1.PutSchemaRequest,
+    v1.ListMessagesRequest,
 )
 
 _METHOD = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
@@ -49,6 +50,8 @@ async def check_fields(
 
 def _required(request: Message) -> Message:
     """Returns the part of a request that its node must know."""
+    if isinstance(request, v1.ListMessagesRequest):
+        return v1.ListMessagesRequest(subscription=request.subscription, states=request.states)
     if not isinstance(request, v1.PutSchemaRequest):
         return request
     required = v1.PutSchemaRequest(descriptor_set=request.descriptor_set, message_name=request.message_name)

@@ -1,0 +1,155 @@
+"""The state of a message in a subscription, and its cancellation."""
+
+import asyncio
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Literal
+
+from . import v1
+from ._cluster import Cluster
+from ._credentials import log
+from ._errors import QuorateError, check_range
+from ._message import ReceivedMessage, Start, duration, position
+
+MessageState = Literal["scheduled", "waiting", "running", "retrying", "done", "dead", "cancelled", "expired", "unknown"]
+"""The states from "done" on are ends. "unknown": the message is gone, or the subscription doesn't take it."""
+
+_WIRE_STATES: dict[MessageState, v1.MessageState.ValueType] = {
+    "scheduled": v1.MessageState.MESSAGE_STATE_SCHEDULED,
+    "waiting": v1.MessageState.MESSAGE_STATE_WAITING,
+    "running": v1.MessageState.MESSAGE_STATE_RUNNING,
+    "retrying": v1.MessageState.MESSAGE_STATE_RETRYING,
+    "done": v1.MessageState.MESSAGE_STATE_DONE,
+    "dead": v1.MessageState.MESSAGE_STATE_DEAD,
+    "cancelled": v1.MessageState.MESSAGE_STATE_CANCELLED,
+    "expired": v1.MessageState.MESSAGE_STATE_EXPIRED,
+    "unknown": v1.MessageState.MESSAGE_STATE_UNKNOWN,
+}
+_STATES = {wire: state for state, wire in _WIRE_STATES.items()}
+_PAGE_SIZE_MAX = 1_000
+# Calls of `wait` that wait at the broker. Further ones take turns, so that they don't crowd out the client's others.
+_WAITING_MAX = 100
+_WAIT_SECONDS = 2
+_RETRY_SECONDS = 1
+
+
+@dataclass(frozen=True)
+class MessageStatus:
+    """What has become of a message in a subscription.
+
+    Attributes:
+        state: A message is "running" as soon as a subscriber has prefetched it.
+        attempts: The attempts so far, while it is running, retrying or dead.
+        next_time: When it is due, while it is scheduled or retrying.
+        last_error: The error of the last failed attempt, while it is running, retrying or dead. Empty: none is known.
+    """
+
+    state: MessageState
+    attempts: int = 0
+    next_time: datetime | None = None
+    last_error: str = ""
+
+    @property
+    def has_ended(self) -> bool:
+        """True if no attempt runs or follows."""
+        return self.state not in ("scheduled", "waiting", "running", "retrying")
+
+
+@dataclass(frozen=True)
+class Cancellation:
+    """The result of a cancellation. Its truth value is `cancelled`.
+
+    Attributes:
+        cancelled: It was in time, so no further attempt begins.
+        status: The status afterwards, which says why it wasn't.
+    """
+
+    cancelled: bool
+    status: MessageStatus
+
+    def __bool__(self) -> bool:
+        return self.cancelled
+
+
+class AsyncMessages:
+    """Looks up and cancels the messages of a subscription. This is `client.messages`.
+
+    `NOT_YET_SUPPORTED`: the node or its cluster is too old.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._waiting = asyncio.Semaphore(_WAITING_MAX)
+
+    async def status(self, subscription: str, message_id: str) -> MessageStatus:
+        """Returns the state of a message in a subscription. For a task of a bus, `subscription` may be empty."""
+        request = v1.GetMessageStatusRequest(subscription=subscription, message_id=message_id)
+        return _status_of((await self._cluster.call_recent(request, v1.GetMessageStatusResponse)).status)
+
+    async def wait(self, subscription: str, message_id: str, *, timeout: float | None = None) -> MessageStatus:
+        """Like `status`, once the message has ended. Raises `TimeoutError` after `timeout`, which changes nothing."""
+        request = v1.GetMessageStatusRequest(
+            subscription=subscription, message_id=message_id, wait=duration(_WAIT_SECONDS)
+        )
+        async with asyncio.timeout(timeout):
+            # A message that has ended needs no turn. Only after this first answer is an outage waited out.
+            status = await self.status(subscription, message_id)
+            while not status.has_ended:
+                try:
+                    async with self._waiting:
+                        response = await self._cluster.call_recent(request, v1.GetMessageStatusResponse)
+                    status = _status_of(response.status)
+                except QuorateError as error:
+                    if not error.retryable:
+                        raise
+                    log.warning("still waiting for message %s after %s", message_id, error)
+                    await asyncio.sleep(_RETRY_SECONDS)
+        return status
+
+    async def cancel(self, subscription: str, message_id: str) -> Cancellation:
+        """Keeps a subscription from delivering a message that is scheduled, waiting or retrying, even after a seek.
+
+        The message stays in its topic. Repeating the call is safe. `subscription` is as in `status`.
+        """
+        request = v1.CancelMessageRequest(subscription=subscription, message_id=message_id)
+        response = await self._cluster.call_recent(request, v1.CancelMessageResponse)
+        return Cancellation(response.cancelled, _status_of(response.status))
+
+    async def list_by_state(
+        self, subscription: str, *states: MessageState, start: Start = "earliest", filter: str = "", limit: int = 100
+    ) -> Sequence[tuple[ReceivedMessage, MessageStatus]]:
+        """Returns up to `limit` messages of a subscription that are in one of the states, or in any, by partition.
+
+        This reads the topic from `start` on, so it takes longer the more messages that has. A CEL `filter` selects
+        messages.
+        """
+        check_range("limit", limit, 1, math.inf)
+        request = v1.ListMessagesRequest(
+            subscription=subscription,
+            states=_wire_states(states),
+            start=position(start),
+            filter=filter,
+            # The broker fills a page before it selects by state.
+            page_size=_PAGE_SIZE_MAX if states else min(limit, _PAGE_SIZE_MAX),
+        )
+        found: list[tuple[ReceivedMessage, MessageStatus]] = []
+        while True:
+            page = await self._cluster.call(request, v1.ListMessagesResponse)
+            found += zip(map(ReceivedMessage, page.messages), map(_status_of, page.statuses), strict=True)
+            if len(found) >= limit or not page.next_page_token:
+                return found[:limit]
+            request.page_token = page.next_page_token
+
+
+def _wire_states(states: Sequence[MessageState]) -> Iterable[v1.MessageState.ValueType]:
+    for state in states:
+        if not isinstance(state, str) or state not in _WIRE_STATES:
+            raise ValueError(f"a state is {state!r}; it must be one of {', '.join(_WIRE_STATES)}")
+    return [_WIRE_STATES[state] for state in states]
+
+
+def _status_of(wire: v1.MessageStatus) -> MessageStatus:
+    next_time = wire.next_time.ToDatetime(UTC) if wire.HasField("next_time") else None
+    return MessageStatus(_STATES.get(wire.state, "unknown"), wire.attempts, next_time, wire.last_error)

@@ -1,0 +1,157 @@
+"""Schedules: messages that the broker publishes by a cron expression, or at an interval."""
+
+from collections.abc import Mapping, Sequence
+from typing import Literal, TypedDict, Unpack
+
+from . import v1
+from ._admin import request_id
+from ._cluster import Cluster
+from ._errors import QuorateError, check_range
+from ._message import Message, Seconds, duration, seconds, to_wire
+
+_INTERVAL_SECONDS_MAX = 366 * 24 * 3600
+_MISSED_LIMIT_MAX = 100
+_POLICIES = {
+    "latest": v1.MissedPolicy.MISSED_POLICY_LATEST,
+    "skip": v1.MissedPolicy.MISSED_POLICY_SKIP,
+    "all": v1.MissedPolicy.MISSED_POLICY_ALL,
+}
+
+
+class ScheduleTiming(TypedDict, total=False):
+    """When a schedule publishes. It needs either `cron` or `interval`.
+
+    Attributes:
+        cron: Five fields, as in "30 2 * * *", or a name such as "@daily".
+        time_zone: For `cron`: a name of the IANA database, such as "Europe/Berlin". Default "UTC".
+        interval: Whole seconds, from 1 s to 366 days. The occurrences are its multiples since 1970.
+        missed: What is published after downtime, which is when an occurrence is more than a minute late. "latest", the
+            default, is the newest occurrence, "skip" that one unless it is late too, and "all" the newest
+            `missed_limit`.
+        missed_limit: For "all": 1 to 100. Default 100.
+    """
+
+    cron: str
+    time_zone: str
+    interval: Seconds | None
+    missed: Literal["latest", "skip", "all"]
+    missed_limit: int | None
+
+
+class ScheduleSettings(ScheduleTiming, total=False):
+    """The timing of a schedule, and the options of its message, which has at most 64 KiB with them.
+
+    Attributes:
+        attributes: Each occurrence also gets `quorate.schedule` and `quorate.planned_time`.
+        ordering_key: It can't change.
+        priority: 0 to 9.
+        paused: Counts only for a new schedule.
+    """
+
+    attributes: Mapping[str, str]
+    ordering_key: str
+    priority: int
+    paused: bool
+
+
+class AsyncSchedules:
+    """Administers schedules, which publish each occurrence exactly once. This is `client.schedules`.
+
+    Results are the messages of `quorate.v1`. `RESOURCE_NOT_FOUND`: there is no such schedule. `NOT_YET_SUPPORTED`: the
+    node or its cluster is too old.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    async def put(self, name: str, topic: str, data: object = b"", **settings: Unpack[ScheduleSettings]) -> v1.Schedule:
+        """Creates a schedule, or replaces its whole definition. The topic can't change. `data` is as in `Message`.
+
+        A service can call this at each start: that changes nothing, and ends no pause. The schedule publishes with the
+        permissions of the caller who has last changed it.
+        """
+        return await self._put(v1.PutScheduleRequest(schedule=definition(name, topic, data, settings)))
+
+    async def create(
+        self, name: str, topic: str, data: object = b"", **settings: Unpack[ScheduleSettings]
+    ) -> v1.Schedule:
+        """Like `put`, but fails with `RESOURCE_EXISTS` if a schedule of this name has another definition."""
+        schedule = definition(name, topic, data, settings)
+        return await self._put(v1.PutScheduleRequest(schedule=schedule, create_only=True))
+
+    async def preview(
+        self, name: str, topic: str, data: object = b"", **settings: Unpack[ScheduleSettings]
+    ) -> v1.Schedule:
+        """Returns the schedule as `put` would leave it, with its `next_times`. Changes nothing."""
+        schedule = definition(name, topic, data, settings)
+        return await self._put(v1.PutScheduleRequest(schedule=schedule, validate_only=True))
+
+    async def get(self, name: str) -> v1.Schedule:
+        """Returns a schedule with its `next_times`, and with its `status` if the partition's leader answers."""
+        return (await self._cluster.call_recent(v1.GetScheduleRequest(name=name), v1.GetScheduleResponse)).schedule
+
+    async def list(self, topic: str = "") -> Sequence[v1.Schedule]:
+        """Returns the schedules that the caller may see, by name: those of a topic, or all."""
+        schedules: list[v1.Schedule] = []
+        request = v1.ListSchedulesRequest(topic=topic, page_size=1_000)
+        while True:
+            page = await self._cluster.call_recent(request, v1.ListSchedulesResponse)
+            schedules += page.schedules
+            if not page.next_page_token:
+                return schedules
+            request.page_token = page.next_page_token
+
+    async def pause(self, name: str) -> v1.Schedule:
+        """Stops publishing until `resume`. The occurrences during a pause are neither published nor counted."""
+        request = v1.PauseScheduleRequest(name=name)
+        return (await self._cluster.call_recent(request, v1.PauseScheduleResponse)).schedule
+
+    async def resume(self, name: str) -> v1.Schedule:
+        """Ends a pause."""
+        request = v1.ResumeScheduleRequest(name=name)
+        return (await self._cluster.call_recent(request, v1.ResumeScheduleResponse)).schedule
+
+    async def run(self, name: str) -> str:
+        """Publishes the message once more, now, with the caller's permissions. Returns its message id."""
+        request = v1.RunScheduleRequest(name=name, request_id=request_id())
+        return (await self._cluster.call_recent(request, v1.RunScheduleResponse)).message_id
+
+    async def delete(self, name: str) -> None:
+        """Deletes a schedule. Its published messages stay."""
+        try:
+            await self._cluster.call_recent(v1.DeleteScheduleRequest(name=name), v1.DeleteScheduleResponse)
+        except QuorateError as error:
+            # An attempt whose answer was lost may have deleted it.
+            if error.reason != "RESOURCE_NOT_FOUND" or not error.maybe_executed:
+                raise
+
+    async def _put(self, request: v1.PutScheduleRequest) -> v1.Schedule:
+        return (await self._cluster.call_recent(request, v1.PutScheduleResponse)).schedule
+
+
+def definition(name: str, topic: str, data: object, settings: ScheduleSettings) -> v1.Schedule:
+    if unknown := settings.keys() - ScheduleSettings.__optional_keys__:
+        raise TypeError(f"unknown schedule setting {min(unknown)!r}")
+    if (missed := settings.get("missed", "latest")) not in _POLICIES:
+        raise ValueError(f"missed is {missed!r}; it must be 'latest', 'skip' or 'all'")
+    if (missed_limit := settings.get("missed_limit")) is not None:
+        check_range("missed_limit", missed_limit, 1, _MISSED_LIMIT_MAX)
+    if (interval := settings.get("interval")) is not None:
+        check_range("interval", seconds(interval), 1, _INTERVAL_SECONDS_MAX)
+    attributes = settings.get("attributes", {})
+    message = Message(
+        data, attributes=attributes, ordering_key=settings.get("ordering_key", ""), priority=settings.get("priority", 0)
+    )
+    # With the caller's trace, each put would change the definition, and all occurrences would join that trace.
+    message.attributes = dict(attributes)
+    return v1.Schedule(
+        name=name,
+        topic=topic,
+        cron=settings.get("cron", ""),
+        time_zone=settings.get("time_zone", ""),
+        interval=duration(interval),
+        message=to_wire(message),
+        missed=_POLICIES[missed],
+        missed_limit=missed_limit or 0,
+        paused=settings.get("paused", False),
+    )

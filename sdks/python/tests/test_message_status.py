@@ -1,0 +1,145 @@
+"""The state of a message or a task, waiting for its end, and cancelling it."""
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from waiting import TIMEOUT, fails, on_event_loop, publish, status, texts, until
+
+from quorate import AsyncClient, Cancellation, Client, DeadLetter, MessageStatus, PermanentError
+
+pytestmark = pytest.mark.usefixtures("jobs")
+
+CANCELLED = Cancellation(True, MessageStatus("cancelled"))
+
+
+def test_a_message_waits_runs_and_is_done_and_then_a_cancel_is_too_late(client: Client) -> None:
+    id = client.publish("jobs", "resize").message_id
+    assert client.messages.status("workers", id) == MessageStatus("waiting")
+    with client.subscriber("workers") as deliveries:
+        delivery = next(deliveries)
+        late = client.messages.cancel("workers", id)
+        assert (bool(late), late.status, late.status.has_ended) == (False, MessageStatus("running", 1), False)
+        delivery.ack()
+    assert client.messages.wait("workers", id) == MessageStatus("done")
+    assert client.messages.cancel("workers", id) == Cancellation(False, MessageStatus("done"))
+    assert status(client, "workers", "cancelled_total") == 0
+
+
+def test_a_failed_message_is_retrying_or_dead_with_its_error(client: Client) -> None:
+    client.topics.create("failed")
+    client.subscriptions.update("workers", retry=600, dead_letter=DeadLetter("failed"))
+    retried, dead = (client.publish("jobs", number).message_id for number in range(2))
+    with client.subscriber("workers") as deliveries:
+        next(deliveries).nack(error="no disk")
+        next(deliveries).dead_letter(error="no image")
+    retrying = client.messages.status("workers", retried)
+    assert (retrying.state, retrying.attempts, retrying.last_error) == ("retrying", 1, "no disk")
+    assert retrying.next_time and retrying.next_time > datetime.now(UTC) + timedelta(minutes=5)
+    assert client.messages.cancel("workers", retried) == CANCELLED
+    assert client.messages.wait("workers", dead) == MessageStatus("dead", 1, None, "no image")
+    assert client.subscriptions.redrive("workers").redriven == 1
+    assert client.messages.status("workers", dead).state == "waiting"
+
+
+def test_a_message_is_scheduled_expired_or_unknown(client: Client) -> None:
+    client.subscriptions.create("nobody", "jobs", filter='attributes.kind == "none"')
+    due = datetime.now(UTC).replace(microsecond=0) + timedelta(hours=1)
+    later = client.publish("jobs", "later", delay=due).message_id
+    assert client.messages.status("workers", later) == MessageStatus("scheduled", next_time=due)
+    assert client.messages.wait("workers", client.publish("jobs", "brief", expire=0.5).message_id).state == "expired"
+    assert client.messages.wait("nobody", later) == MessageStatus("unknown")
+    assert client.messages.cancel("nobody", later) == Cancellation(False, MessageStatus("unknown"))
+
+
+def test_a_cancel_is_for_one_subscription_keeps_the_message_and_outlasts_a_seek(client: Client) -> None:
+    client.subscriptions.create("auditors", "jobs")
+    id = client.publish("jobs", "cancelled").message_id
+    client.publish("jobs", "kept")
+    assert [client.messages.cancel("workers", id) for _ in range(2)] == [CANCELLED] * 2
+    assert status(client, "workers", "cancelled_total") == 1
+    for _ in range(2):
+        with client.subscriber("workers") as deliveries:
+            delivery = next(deliveries)
+            assert delivery.text == "kept"
+            delivery.ack()
+        client.subscriptions.seek("workers", "earliest")
+    assert [client.messages.status(it, id).state for it in ("workers", "auditors")] == ["cancelled", "waiting"]
+    assert texts(client, "jobs") == ["cancelled", "kept"]
+
+
+def test_a_list_selects_by_state_across_pages(client: Client) -> None:
+    publish(client, 1_001)
+    later = client.publish("jobs", "later", delay=3_600, attributes={"kind": "mail"}).message_id
+    first, second = client.messages.list_by_state("workers", limit=2)
+    assert (first[0].json(), second[0].json(), second[1]) == (0, 1, MessageStatus("waiting"))
+    assert client.messages.cancel("workers", second[0].message_id)
+    found = client.messages.list_by_state("workers", "scheduled", "cancelled")
+    assert [(message.text, it.state) for message, it in found] == [("1", "cancelled"), ("later", "scheduled")]
+    assert len(client.messages.list_by_state("workers", "waiting", limit=5_000)) == 1_000
+    assert len(client.messages.list_by_state("workers", "waiting")) == 100
+    for found in (
+        client.messages.list_by_state("workers", start=1_001),
+        client.messages.list_by_state("workers", filter='attributes.kind == "mail"'),
+    ):
+        assert [message.message_id for message, _ in found] == [later]
+
+
+def test_wrong_input_names_its_field(client: Client) -> None:
+    client.topics.create("other")
+    id, foreign = (client.publish(topic, 1).message_id for topic in ("jobs", "other"))
+    for call in (client.messages.status, client.messages.wait, client.messages.cancel):
+        for field, subscription, message_id in (
+            ("message_id", "workers", "17"),
+            ("subscription", "workers", foreign),
+            ("subscription", "", id),
+        ):
+            with fails("INVALID_ARGUMENT") as raised:
+                call(subscription, message_id)
+            assert raised.value.metadata["field"] == field
+        with fails("SUBSCRIPTION_NOT_FOUND"):
+            call("nobody", id)
+    with pytest.raises(ValueError, match="a state is 'failed'; it must be one of scheduled, "):
+        client.messages.list_by_state("workers", "failed")  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match="limit is 0"):
+        client.messages.list_by_state("workers", limit=0)
+
+
+def test_a_tasks_id_is_enough_to_ask_wait_and_cancel(client: Client) -> None:
+    def send(address: str) -> None:
+        handled.append(address)
+        if "@" not in address:
+            raise PermanentError("no address")
+
+    bus, handled = client.bus("shop", "mailer", concurrency=1), list[str]()
+    cancelled, sent, wrong = (bus.submit_task("mail", it) for it in ("ann@example.com", "bob@example.com", "eve"))
+    with pytest.raises(TimeoutError):
+        bus.wait_for_task(sent, timeout=0.2)
+    assert (bus.task_status(sent).state, bus.cancel_task(cancelled)) == ("waiting", CANCELLED)
+    bus.register_task_handler("mail", send)
+    with bus:
+        assert bus.wait_for_task(sent, timeout=TIMEOUT).state == "done"
+        assert bus.wait_for_task(wrong) == MessageStatus("dead", 1, None, "PermanentError: no address")
+    assert not bus.cancel_task(sent)
+    assert handled == ["bob@example.com", "eve"]
+
+
+def test_a_prefetched_task_is_running(client: Client) -> None:
+    bus = client.bus("shop", "till")
+    id = bus.submit_task("mail", 1)
+    with client.subscriber("shop.task.mail"):
+        until(lambda: bus.task_status(id).state == "running")
+        assert not bus.cancel_task(id)
+
+
+@on_event_loop
+async def test_many_callers_wait_longer_than_the_clients_timeout(client: Client) -> None:
+    async def nothing(_: int) -> None:
+        pass
+
+    async with AsyncClient(timeout=3) as aio, aio.bus("shop", "mailer") as bus:
+        bus.register_task_handler("mail", nothing)
+        await bus.start()
+        id = await bus.submit_task("mail", 1, delay=4)
+        ends = await asyncio.gather(*(bus.wait_for_task(id) for _ in range(110)))
+    assert set(ends) == {MessageStatus("done")}
