@@ -17,6 +17,7 @@ mod groups;
 mod messages;
 mod payloads;
 mod remedies;
+mod schedules;
 mod schemas;
 mod stores;
 mod subscriptions;
@@ -182,6 +183,8 @@ fn the_demo_has_traffic_dead_letters_and_a_stuck_saga_that_can_be_skipped() {
     browser.wait_for_column(3, &["shop.stock"]);
     browser.press("shop.stock");
     browser.wait_for_column(1, &["espresso beans", "filter paper", "green tea", "grinder", "teapot"]);
+    browser.visit("schedules");
+    browser.wait_for_column(4, &["30 2 * * * in Europe/Berlin", "every 30s"]);
     browser.visit("flow?q=reviews");
     browser.wait_for("route · backlog");
     browser.wait_until("document.querySelector('.edge.active') && document.querySelector('.edge.dead')");

@@ -17,6 +17,8 @@ import { NodePage, NodesPage } from "./pages/nodes.js";
 import { OverviewPage } from "./pages/overview.js";
 import { SagaPage } from "./pages/saga.js";
 import { SagasPage } from "./pages/sagas.js";
+import { SchedulePage } from "./pages/schedule.js";
+import { SchedulesPage } from "./pages/schedules.js";
 import { SchemaPage, SchemasPage } from "./pages/schemas.js";
 import { SignInPage } from "./pages/sign-in.js";
 import { SubscriptionPage } from "./pages/subscription.js";
@@ -38,6 +40,7 @@ const PAGES = new Map(
     topics: [TopicsPage, TopicPage],
     subscriptions: [SubscriptionsPage, SubscriptionPage],
     groups: [GroupsPage, GroupPage],
+    schedules: [SchedulesPage, SchedulePage],
     schemas: [SchemasPage, SchemaPage],
     messages: [UnknownPage, MessagePage],
     flow: [FlowPage],

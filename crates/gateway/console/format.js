@@ -162,6 +162,21 @@ export function time(when, withMs = false) {
     .slice(0, withMs ? -1 : -5);
 }
 
+/**
+ * Formats a time as `time` does, but in a named time zone.
+ * @param {string} when
+ * @param {string} timeZone
+ * @returns {string | undefined} undefined if the browser doesn't know the zone
+ */
+export function timeIn(when, timeZone) {
+  try {
+    // Swedish dates have the order of ISO 8601.
+    return new Date(when).toLocaleString("sv-SE", { timeZone });
+  } catch {
+    return undefined;
+  }
+}
+
 /** @param {string} text */
 export const capitalised = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 

@@ -9,6 +9,18 @@ export function bytesOf(message) {
   return Uint8Array.from(atob(message.data_base64), (character) => character.charCodeAt(0));
 }
 
+/**
+ * A message's data for a text area. That turns carriage returns into line feeds, and hides control characters, so such
+ * data is edited as Base64.
+ * @param {Json} message
+ * @returns {{text: string, isBase64: boolean}}
+ */
+export function editable(message) {
+  const { data } = message;
+  if (data !== undefined && !/[^\P{Cc}\t\n]/u.test(data)) return { text: data, isBase64: false };
+  return { text: btoa(Array.from(bytesOf(message), (it) => String.fromCharCode(it)).join("")), isBase64: true };
+}
+
 /** @param {Uint8Array} bytes */
 export const hex = (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join(" ");
 

@@ -8,6 +8,7 @@ import { Notice } from "../ui/parts.js";
 import { redrivable, redriveAll } from "./dead-letters.js";
 import { deleteGroup } from "./group-forms.js";
 import { drain } from "./node-forms.js";
+import { mayPut, pauseOrResumeSchedule, takeOverSchedule } from "./schedule-forms.js";
 import { attachSchema, detachSchema } from "./schema-forms.js";
 import { createSubscription, deleteSubscription, editSubscription, pauseOrResume } from "./subscription-forms.js";
 import { compactTopic, editTopic, keepUnhandled } from "./topic-forms.js";
@@ -106,6 +107,19 @@ function topicRemedies(finding) {
  * @param {Finding} finding
  * @returns {Remedy[]}
  */
+function scheduleRemedies(finding) {
+  const { schedule: name, topic = "" } = finding.subject ?? {};
+  if (!name) return [];
+  return [
+    [advises(finding, /schedule update/) && mayPut(name, topic), "Take over", () => takeOverSchedule(name)],
+    [can("subscriptions.update", name), "Pause schedule", () => pauseOrResumeSchedule(name, false)],
+  ];
+}
+
+/**
+ * @param {Finding} finding
+ * @returns {Remedy[]}
+ */
 function groupRemedies({ kind, subject: { group = "" } = {} }) {
   const applies = kind === "group_without_members" && can("subscriptions.delete", group);
   return [[applies, "Delete group", () => deleteGroup(group)]];
@@ -122,7 +136,8 @@ function nodeRemedies({ kind, subject }) {
 
 /** @param {Finding} finding */
 function buttonsOf(finding) {
-  const buttons = [subscriptionRemedies, retentionRemedies, topicRemedies, groupRemedies, nodeRemedies]
+  const all = [subscriptionRemedies, retentionRemedies, topicRemedies, scheduleRemedies, groupRemedies, nodeRemedies];
+  const buttons = all
     .flatMap((remedies) => remedies(finding))
     .filter(([applies]) => applies)
     .map(([, label, form]) => html`<${Action} key=${label} style="small" form=${form}>${label}<//>`);

@@ -2,7 +2,7 @@
 
 import { hasReason } from "../api/client.js";
 import { deleteValue, putValue } from "../api/stores.js";
-import { bytesOf } from "../messages/binary.js";
+import { editable } from "../messages/binary.js";
 import { announceChange } from "../messages/results.js";
 import { html } from "../preact.js";
 import { code } from "../ui/parts.js";
@@ -11,19 +11,17 @@ import { code } from "../ui/parts.js";
 /** @typedef {import("../ui/dialog.js").Field} Field */
 
 /**
- * A text area turns carriage returns into line feeds, and hides control characters. Such values are edited as Base64.
  * @param {Json} message
  * @returns {Field[]}
  */
 function valueFields(message) {
-  const isText = message.data !== undefined && !/[^\P{Cc}\t\n]/u.test(message.data);
-  const base64 = () => btoa(Array.from(bytesOf(message), (it) => String.fromCharCode(it)).join(""));
+  const { text, isBase64 } = editable(message);
   return [
-    { name: "value", label: "Value", type: "textarea", rows: 8, value: isText ? message.data : base64() },
+    { name: "value", label: "Value", type: "textarea", rows: 8, value: text },
     {
       name: "encoding",
       label: "Encoding",
-      value: isText ? "value" : "value_base64",
+      value: isBase64 ? "value_base64" : "value",
       options: [
         ["value", "Text"],
         ["value_base64", "Base64"],

@@ -239,7 +239,7 @@ export function deleteTopic({ name, messages, subscriptions, groups }) {
   const readers = groups.length > 0 ? ` Consumer groups that read it: ${some(groups.map((it) => it.name))}.` : "";
   return {
     title: `Delete ${name}`,
-    text: `This deletes the topic and ${stored}.${dependents} It can't be undone.${readers}`,
+    text: `This deletes the topic, ${stored} and any schedules.${dependents} It can't be undone.${readers}`,
     warning: () => unreadWarning(name, "Unread messages"),
     confirm: name,
     submit: "Delete",

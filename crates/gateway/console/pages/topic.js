@@ -1,4 +1,4 @@
-// A topic: its messages, traffic, subscriptions, consumer groups, partitions and settings.
+// A topic: its messages, traffic, subscriptions, consumer groups, schedules, partitions and settings.
 
 import { path, request } from "../api/client.js";
 import {
@@ -18,6 +18,7 @@ import { Listing, numeric, select } from "../ui/table.js";
 import { TopicGroups } from "./groups.js";
 import { MissingPage } from "./missing.js";
 import { FindingNotice } from "./remedies.js";
+import { TopicSchedules } from "./schedules.js";
 import { TopicSchema } from "./schemas.js";
 import { putForm } from "./store-forms.js";
 import { StoreValues } from "./store-values.js";
@@ -40,11 +41,16 @@ export function TopicPage({ name, tab = "" }) {
     traffic: Traffic,
     subscriptions: Subscriptions,
     groups: TopicGroups,
+    schedules: TopicSchedules,
     partitions: Partitions,
     settings: Settings,
   };
   /** @type {Record<string, boolean>} */
-  const isShown = { values: isStore(topic), messages: can("topics.read", name) };
+  const isShown = {
+    values: isStore(topic),
+    messages: can("topics.read", name),
+    schedules: canAny("subscriptions.get"),
+  };
   const tabs = Object.keys(views).filter((it) => isShown[it] ?? true);
   const current = /** @type {keyof typeof views} */ (tabs.includes(tab) ? tab : tabs[0]);
   const { partitions, replication_factor } = topic.settings;

@@ -13,13 +13,25 @@ import { cluster, workingSubscriptions } from "./cluster.js";
  * @property {string} text
  * @property {string} remedy
  * @property {string} [link]
- * @property {{node_id?: number, topic?: string, subscription?: string, group?: string}} [subject]
+ * @property {{node_id?: number, topic?: string, subscription?: string, group?: string, schedule?: string}} [subject]
  * @property {Finding[]} [similar] further findings of the same kind
  * @property {number} [omitted] the number of those that the broker left out
  */
 
+/**
+ * The subject of `schedule_failing` is the topic. The command in its remedy names the schedule; unlike the cause, the
+ * remedy holds no text that a client chose.
+ * @param {Json} finding
+ * @returns {string | undefined}
+ */
+const scheduleOf = ({ kind, remedy }) =>
+  kind === "schedule_failing" ? remedy.match(/`quorate schedule \w+ ([^\s`]+)`/)?.[1] : undefined;
+
 /** @param {Json} finding */
-function linkOf({ symptom, kind, node_id, topic, subscription, group }) {
+function linkOf(finding) {
+  const { symptom, kind, node_id, topic, subscription, group } = finding;
+  const schedule = scheduleOf(finding);
+  if (schedule) return href("schedules", schedule);
   if (subscription) return href("subscriptions", subscription);
   if (group) return href("groups", group);
   if (topic && kind === "dead_letters") return href("dead-letters", topic);
@@ -48,7 +60,13 @@ export function useDiagnosis(subscription = "") {
     text: /^\w+:\S/.test(it.cause) ? it.cause : capitalised(it.cause),
     remedy: capitalised(it.remedy),
     link: linkOf(it),
-    subject: { node_id: it.node_id, topic: it.topic, subscription: it.subscription, group: it.group },
+    subject: {
+      node_id: it.node_id,
+      topic: it.topic,
+      subscription: it.subscription,
+      group: it.group,
+      schedule: scheduleOf(it),
+    },
     omitted: data?.omitted[it.kind],
   });
   const findings = [

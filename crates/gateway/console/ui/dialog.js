@@ -26,11 +26,14 @@ import { ErrorBox, withCode } from "./parts.js";
  * @property {string} [text]
  * @property {Field[]} [fields]
  * @property {string} submit the button's label
+ * @property {string} [dismiss] the label of the button that closes the form. Default: Cancel
  * @property {boolean} [danger] the change can't be undone
  * @property {string} [confirm] a name that the user must type
  * @property {(values: Record<string, string>) => View} [warning] what the change would destroy
  * @property {boolean} [confirmsOnlyWarning] `confirm` applies only while there is a warning
  * @property {(values: Record<string, string>) => Promise<View>} [check] a dry run, after which the form stays open
+ * @property {string} [checkLabel] default: Check
+ * @property {(error: Error) => string | undefined} [fieldOf] the name of the field beneath which an error is shown
  * @property {(values: Record<string, string>, task: Task) => Promise<View | void>} run its result stays on the screen
  */
 
@@ -54,11 +57,11 @@ export function Dialogs() {
   return form && html`<${Dialog} key=${form} form=${form} />`;
 }
 
-/** @param {{field: Field, value: string, onInput: (value: string) => void}} props */
-function Input({ field, value, onInput }) {
+/** @param {{field: Field, value: string, error?: Error, onInput: (value: string) => void}} props */
+function Input({ field, value, error, onInput }) {
   const { name, label, type = "text", rows = 3, options, suggestions, hint, required, half } = field;
   const handle = (/** @type {{currentTarget: HTMLInputElement}} */ event) => onInput(event.currentTarget.value);
-  const shared = { name, required, value, onInput: handle, spellcheck: false };
+  const shared = { name, required, value, onInput: handle, spellcheck: false, "aria-invalid": error && "true" };
   // Browsers ignore `off` for passwords, and would fill in the saved API key.
   const autocomplete = type === "password" ? "new-password" : "off";
   let control = html`<input type=${type} autocomplete=${autocomplete} list=${suggestions && `${name}-list`}
@@ -69,7 +72,9 @@ function Input({ field, value, onInput }) {
       html`<option value=${it}>${text}</option>`)}</select>`;
   return html`
     <label class=${half ? "half" : ""}>
-      <span>${label}</span>${control}${hint && html`<small class="quiet">${withCode(hint)}</small>`}
+      <span>${label}</span>${control}
+      ${error && html`<small class="urgent" role="alert">${error.message}</small>`}
+      ${hint && html`<small class="quiet">${withCode(hint)}</small>`}
       ${suggestions &&
         html`<datalist id="${name}-list">${suggestions.map((it) => html`<option value=${it} />`)}</datalist>`}
     </label>`;
@@ -128,19 +133,30 @@ function Dialog({ form }) {
       setState(({ output }) => ({ output, error }));
     }
   };
+  const latest = useRef(values);
+  latest.current = values;
   const onCheck = async () => {
     if (state.isBusy || !dialog.current?.querySelector("form")?.reportValidity()) return;
     setState({ isBusy: true });
     try {
-      setState({ output: await form.check?.(values) });
+      const output = await form.check?.(values);
+      setState(latest.current === values ? { output } : {});
     } catch (error) {
       setState({ error });
     }
   };
   // The result of a check is about the earlier values.
   useLayoutEffect(() => form.check && setState(({ isBusy, error }) => ({ isBusy, error })), [values]);
+  const shown = fields.filter((it) => it.when?.(values) ?? true);
+  const wrong = shown.find((it) => state.error instanceof Error && it.name === form.fieldOf?.(state.error));
+  // In a long form, the wrong field or the result may be off the screen.
+  useLayoutEffect(() => {
+    /** @type {HTMLElement | null | undefined} */ (dialog.current?.querySelector("[aria-invalid]"))?.focus();
+    if (!wrong && !state.isBusy && (state.error || state.output))
+      dialog.current?.querySelector("footer")?.scrollIntoView({ block: "nearest" });
+  }, [state.error, state.output]);
   const input = (/** @type {Field} */ it) => html`
-    <${Input} key=${it.name} field=${it} value=${values[it.name] ?? ""}
+    <${Input} key=${it.name} field=${it} value=${values[it.name] ?? ""} error=${it === wrong ? state.error : undefined}
       onInput=${(/** @type {string} */ value) => setValues((all) => ({ ...all, [it.name]: value }))} />`;
   return html`
     <dialog ref=${dialog} onClose=${onClose} aria-labelledby="dialog-title">
@@ -150,15 +166,16 @@ function Dialog({ form }) {
           !state.isDone &&
           html`
           ${form.text && html`<p>${withCode(form.text)}</p>`}
-          <div class="fields">${fields.filter((it) => it.when?.(values) ?? true).map(input)}</div>
+          <div class="fields">${shown.map(input)}</div>
           ${warning && html`<div class="notice warn" role="status">${warning}</div>`}
           ${asksName && input({ name: "confirm", label: `Type ${confirm} to confirm` })}`
         }
         <div role="status">${state.output}</div>
-        <${ErrorBox} error=${state.error} />
+        <${ErrorBox} error=${!wrong && state.error} />
         <footer>
-          <button type="button" onClick=${close}>${state.isDone ? "Close" : "Cancel"}</button>
-          ${!state.isDone && form.check && html`<button type="button" onClick=${onCheck}>Check</button>`}
+          <button type="button" onClick=${close}>${state.isDone ? "Close" : (form.dismiss ?? "Cancel")}</button>
+          ${!state.isDone && form.check &&
+            html`<button type="button" onClick=${onCheck}>${form.checkLabel ?? "Check"}</button>`}
           ${
             !state.isDone &&
             html`

@@ -24,6 +24,7 @@ const sections = () => [
   ["topics", "Topics", "M2 3.5h12M2 8h12M2 12.5h8", canAny("topics.get")],
   ["subscriptions", "Subscriptions", "M8 2v7M5 6l3 3 3-3M2 10v4h12v-4", canAny("subscriptions.get")],
   ["groups", "Consumer groups", "M2 3h5v4H2zM9 3h5v4H9zM4.5 7v3h7V7M8 10v4", canAny("subscriptions.get")],
+  ["schedules", "Schedules", "M8 2a6 6 0 1 0 0 12A6 6 0 0 0 8 2zM8 5v3l2 2", canAny("subscriptions.get")],
   ["schemas", "Schemas", "M6 2H4v5L2 8l2 1v5h2M10 2h2v5l2 1-2 1v5h-2", canAny("topics.get")],
   ["flow", "Flow", "M1 8h4c3 0 2-5 5-5h5M5 8c3 0 2 5 5 5h5", canAny("subscriptions.get")],
   ["dead-letters", "Dead letters", "M2 3h12v10H2zM6 6l4 4M10 6l-4 4", canAny("topics.read")],

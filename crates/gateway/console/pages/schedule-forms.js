@@ -1,0 +1,317 @@
+// The forms that create, change and run schedules.
+
+import { RequestError, path, request } from "../api/client.js";
+import { checkUnchanged, definitionOf, getSchedule, putSchedule } from "../api/schedules.js";
+import { exactDuration, pairLines, parsePairs, time, timeIn } from "../format.js";
+import { editable } from "../messages/binary.js";
+import { html } from "../preact.js";
+import { navigate } from "../router.js";
+import { can } from "../state/caller.js";
+import { cluster } from "../state/cluster.js";
+import { link } from "../ui/parts.js";
+
+/** @typedef {import("../ui/dialog.js").Form} Form */
+/** @typedef {import("../ui/dialog.js").Field} Field */
+
+const MISSED_ALL = "MISSED_POLICY_ALL";
+
+/** @type {[string, string][]} What a schedule publishes after downtime. */
+export const MISSED_POLICIES = [
+  ["MISSED_POLICY_LATEST", "Publish the newest"],
+  ["MISSED_POLICY_SKIP", "Skip them"],
+  [MISSED_ALL, "Publish all, up to a limit"],
+];
+
+/** The forms' fields that are named differently in a request. */
+const FIELDS = new Map([
+  ["time_zone", "zone"],
+  ["missed_limit", "limit"],
+  ["message", "data"],
+  ["data_base64", "data"],
+  ["ordering_key", "key"],
+]);
+
+/**
+ * The field that an error is about. The broker names a path, such as `cron` or `schedule.message.attributes.task`.
+ * @param {Error} error
+ */
+function fieldOf(error) {
+  if (!(error instanceof RequestError)) return error.message.startsWith("Attributes: ") ? "attributes" : undefined;
+  // The path of any invalid name is `name`.
+  if (error.reason === "TOPIC_NOT_FOUND" || error.message.startsWith("topic name ")) return "topic";
+  const [first] = (error.metadata.field ?? "").replace(/^(schedule\.)?(message\.)?/, "").split(/[.[]/);
+  return FIELDS.get(first) ?? first;
+}
+
+/**
+ * Whether the caller may replace a schedule's definition.
+ * @param {string} name
+ * @param {string} topic
+ */
+export const mayPut = (name, topic) => can("subscriptions.create", name) && can("topics.publish", topic);
+
+/**
+ * The coming occurrences, also in the schedule's time zone where its clock differs from the browser's.
+ * @param {{schedule: Json}} props
+ */
+export function NextTimes({ schedule: { next_times: times, time_zone: zone } }) {
+  const item = (/** @type {string} */ when) => {
+    const there = zone && timeIn(when, zone);
+    return html`<li>${time(when)}${there && there !== time(when) &&
+      html`<div class="quiet">${there} in ${zone}</div>`}</li>`;
+  };
+  return html`<ol class="timeline">${times.map(item)}</ol>`;
+}
+
+/**
+ * @param {Json} schedule
+ * @returns {Field[]}
+ */
+function timingFields({ cron, time_zone, interval, missed, missed_limit }) {
+  const isCron = (/** @type {Record<string, string>} */ values) => values.timing === "cron";
+  return [
+    {
+      name: "timing",
+      label: "Timing",
+      value: interval ? "interval" : "cron",
+      options: [
+        ["cron", "By a cron expression"],
+        ["interval", "At an interval"],
+      ],
+    },
+    {
+      name: "cron",
+      label: "Cron expression",
+      value: cron,
+      required: true,
+      half: true,
+      hint: "Minute, hour, day, month, weekday: `30 2 * * *`. Or `@daily`.",
+      when: isCron,
+    },
+    {
+      name: "zone",
+      label: "Time zone",
+      value: time_zone || Intl.DateTimeFormat().resolvedOptions().timeZone,
+      half: true,
+      suggestions: /** @type {Json} */ (Intl).supportedValuesOf?.("timeZone"),
+      hint: "Such as `Europe/Berlin`. Empty: UTC.",
+      when: isCron,
+    },
+    {
+      name: "interval",
+      label: "Interval",
+      value: exactDuration(interval),
+      required: true,
+      hint: "Such as `30s` or `2h`. The occurrences are its multiples since 1970, in UTC.",
+      when: (values) => !isCron(values),
+    },
+    { name: "missed", label: "Missed occurrences", value: missed, options: MISSED_POLICIES },
+    {
+      name: "limit",
+      label: "Limit",
+      type: "number",
+      value: missed_limit || 100,
+      hint: "1 to 100, the newest ones.",
+      when: (values) => values.missed === MISSED_ALL,
+    },
+  ];
+}
+
+/**
+ * Whether `key=value` lines would give these attributes back.
+ * @param {Record<string, string>} attributes
+ */
+const fitLines = (attributes) =>
+  Object.entries(attributes).every(
+    ([key, value]) => key === key.trim() && !key.includes("=") && !/\p{Cc}/u.test(key + value),
+  );
+
+/**
+ * @param {Json} message
+ * @returns {Field[]}
+ */
+function messageFields(message) {
+  const { text, isBase64 } = editable(message);
+  const { attributes, priority } = message;
+  return [
+    { name: "data", label: "Data", type: "textarea", value: text },
+    {
+      name: "encoding",
+      label: "Encoding",
+      value: isBase64 ? "data_base64" : "data",
+      half: true,
+      options: [
+        ["data", "Text"],
+        ["data_base64", "Base64"],
+      ],
+    },
+    {
+      name: "priority",
+      label: "Priority",
+      type: "number",
+      value: priority,
+      half: true,
+      hint: "0 to 9. Higher is delivered first.",
+    },
+    {
+      name: "attributes",
+      label: "Attributes",
+      type: "textarea",
+      ...(fitLines(attributes)
+        ? { value: pairLines(attributes), hint: "One `key=value` a line. A bus's task needs `task=NAME`." }
+        : { value: JSON.stringify(attributes, null, 2), hint: "A JSON object, because these don't fit on lines." }),
+    },
+  ];
+}
+
+/** @param {string} text */
+function parseJsonAttributes(text) {
+  try {
+    return JSON.parse(text.trim() || "{}");
+  } catch {
+    throw new Error('Attributes: write a JSON object, such as {"task": "report"}.');
+  }
+}
+
+/**
+ * The part of a definition that can change.
+ * @param {Record<string, string>} values
+ * @param {Json} known the message that the form began with
+ */
+function settingsOf(values, known) {
+  const { timing, cron, zone, interval, missed, limit, data, encoding, priority, attributes } = values;
+  return {
+    ...(timing === "cron" ? { cron, time_zone: zone.trim() } : { interval: interval.trim() }),
+    missed,
+    missed_limit: missed === MISSED_ALL ? Number(limit) : 0,
+    message: {
+      [encoding]: data,
+      attributes: fitLines(known.attributes) ? parsePairs("Attributes", attributes) : parseJsonAttributes(attributes),
+      ordering_key: values.key ?? known.ordering_key,
+      priority: Number(priority),
+    },
+  };
+}
+
+/** @param {Json} schedule as it would be */
+const previewOf = (schedule) =>
+  schedule.next_times.length > 0
+    ? html`<h3>Next times</h3><${NextTimes} schedule=${schedule} />`
+    : "The definition is valid. A paused schedule has no next times.";
+
+/**
+ * @param {string} topic the initial one, or empty
+ * @returns {Form}
+ */
+export function createSchedule(topic) {
+  const message = { data: "", attributes: {}, priority: 0 };
+  const put = (/** @type {Record<string, string>} */ values, /** @type {boolean} */ isPreview) => {
+    const schedule = { name: values.name.trim(), topic: values.topic.trim(), ...settingsOf(values, message) };
+    return putSchedule(schedule, { create_only: true, validate_only: isPreview });
+  };
+  const topics = [...cluster.topics.keys()].filter((it) => can("topics.publish", it));
+  return {
+    title: "Create a schedule",
+    text: "It publishes the message at each occurrence, with your permissions.",
+    fields: [
+      { name: "name", label: "Name", required: true, half: true },
+      { name: "topic", label: "Topic", value: topic, required: true, half: true, suggestions: topics },
+      ...timingFields({}),
+      ...messageFields(message),
+      { name: "key", label: "Ordering key", hint: "Can't change later." },
+    ],
+    fieldOf,
+    checkLabel: "Preview",
+    check: async (values) => previewOf(await put(values, true)),
+    submit: "Create",
+    run: async (values) => navigate("schedules", (await put(values, false)).name),
+  };
+}
+
+/**
+ * @param {Json} schedule with its message
+ * @returns {Form}
+ */
+export function editSchedule(schedule) {
+  const { name, topic, message } = schedule;
+  const put = async (/** @type {Record<string, string>} */ values, /** @type {boolean} */ isPreview) => {
+    await checkUnchanged(schedule);
+    return putSchedule({ name, topic, ...settingsOf(values, message) }, { validate_only: isPreview });
+  };
+  return {
+    title: `Edit ${name}`,
+    text: "After a change, it publishes with your permissions. Its topic and its ordering key can't change.",
+    fields: [...timingFields(schedule), ...messageFields(message)],
+    fieldOf,
+    checkLabel: "Preview",
+    check: async (values) => previewOf(await put(values, true)),
+    submit: "Save",
+    async run(values) {
+      await put(values, false);
+    },
+  };
+}
+
+/**
+ * Makes the caller the owner of a schedule that a revocation has stopped.
+ * @param {string} name
+ * @returns {Form}
+ */
+export const takeOverSchedule = (name) => ({
+  title: `Take over ${name}`,
+  text: "You become its owner, and it publishes its message with your permissions.",
+  submit: "Take over",
+  async run() {
+    await putSchedule(definitionOf(await getSchedule(name)));
+  },
+});
+
+/**
+ * @param {string} name
+ * @param {boolean} isPaused
+ * @returns {Form}
+ */
+export const pauseOrResumeSchedule = (name, isPaused) => ({
+  title: `${isPaused ? "Resume" : "Pause"} ${name}`,
+  text: isPaused
+    ? "It continues with its next occurrence."
+    : "The occurrences until you resume it are neither published nor counted.",
+  submit: isPaused ? "Resume" : "Pause",
+  async run() {
+    await request(path`schedules/${name}:${isPaused ? "resume" : "pause"}`, { body: {} });
+  },
+});
+
+/**
+ * @param {Json} schedule
+ * @returns {Form}
+ */
+export function runSchedule({ name, topic }) {
+  // With the same id, another press after a timeout publishes no second message.
+  const body = { request_id: crypto.getRandomValues(new Uint32Array(4)).join("-") };
+  return {
+    title: `Run ${name} now`,
+    text: `This publishes its message to ${topic} once more, with your permissions. The next times stay.`,
+    submit: "Run",
+    async run() {
+      const { message_id: id } = await request(path`schedules/${name}:run`, { body });
+      return html`Published as ${link("messages", id)}.`;
+    },
+  };
+}
+
+/**
+ * @param {string} name
+ * @returns {Form}
+ */
+export const deleteSchedule = (name) => ({
+  title: `Delete ${name}`,
+  text: "This deletes the schedule. The messages that it has published stay. It can't be undone.",
+  confirm: name,
+  submit: "Delete",
+  danger: true,
+  async run() {
+    await request(path`schedules/${name}`, { method: "DELETE" });
+    navigate("schedules");
+  },
+});
