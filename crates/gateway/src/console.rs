@@ -17,6 +17,7 @@ macro_rules! embedded {
 const FILES: &[(&str, &str)] = embedded![
     "api/client.js",
     "api/groups.js",
+    "api/message-states.js",
     "api/redrive.js",
     "api/sagas.js",
     "api/schedules.js",
@@ -58,6 +59,7 @@ const FILES: &[(&str, &str)] = embedded![
     "pages/store-forms.js",
     "pages/store-values.js",
     "pages/subscription-forms.js",
+    "pages/subscription-messages.js",
     "pages/subscription-status.js",
     "pages/subscription.js",
     "pages/subscriptions.js",

@@ -10,8 +10,12 @@ import { cluster } from "../state/cluster.js";
 import { Action } from "../ui/dialog.js";
 import { Card, ErrorBox, Facts, Header, Loading, badge, code, link } from "../ui/parts.js";
 import { usePolled } from "../ui/polling.js";
+import { cancelMessage } from "./subscription-messages.js";
 import { deleteMessage } from "./topic-forms.js";
 import { isStore } from "./topics.js";
+
+/** The states of a trace in which a message can be cancelled. */
+const CANCELLABLE = ["waiting", "delayed", "retrying"];
 
 /** @param {{events: {kind: string, time?: string, detail: string}[]}} props the oldest event first */
 export function Timeline({ events }) {
@@ -36,7 +40,9 @@ function Trace({ id, trace }) {
   const subscription = (/** @type {Json} */ it) => html`
     <div key=${it.subscription} class="trace">
       <h3>${link("subscriptions", it.subscription)}${badge(it.state.replaceAll("_", " "), it.state === "retrying"
-        ? "warn" : "")}</h3>
+        ? "warn" : "")}
+        ${CANCELLABLE.includes(it.state) && can("subscriptions.consume", it.subscription) &&
+          html`<${Action} style="small danger" form=${() => cancelMessage(it.subscription, id)}>Cancel<//>`}</h3>
       <div class="quiet">${it.detail}</div>
       <${Timeline} events=${it.events} />
       ${it.copies.map(copy)}

@@ -3,6 +3,7 @@
 import { path, request } from "../api/client.js";
 import { NONE, capitalised, count, counted, duration, rate, some, sum, time } from "../format.js";
 import { html } from "../preact.js";
+import { href } from "../router.js";
 import { describe, figure } from "../state/figures.js";
 import { useHistory } from "../state/history.js";
 import { oldestOf } from "../state/resources.js";
@@ -71,6 +72,7 @@ const PARTITION_COLUMNS = [
   numeric("Acknowledged", field("acknowledged_total")),
   numeric("Redelivered", field("redelivered_total")),
   numeric("Dead-lettered", field("dead_lettered_total")),
+  numeric("Cancelled", field("cancelled_total")),
 ];
 
 /** @param {{subscription: Subscription}} props */
@@ -79,9 +81,12 @@ export function Status({ subscription }) {
   const { data: partitions = [], error } = usePartitions(subscription.name);
   const failing = partitions.find((it) => it.last_error && (it.breaker_open_time || it.attempts.length > 0));
   const rates = { acknowledged_per_second: "Acknowledged", dead_lettered_per_second: "Dead" };
+  const cancelled = figure(sum(partitions, field("cancelled_total")), partitions.some((it) => it.unavailable));
   return html`
     <${ErrorBox} error=${error} />
-    <p>${summary(subscription)}</p>
+    <p>${summary(subscription)}${Boolean(cancelled.value) && html`${" "}
+      <a href="${href("subscriptions", subscription.name, "messages")}?state=cancelled">
+        ${capitalised(describe(cancelled))} cancelled</a> in all.`}</p>
     ${failing && html`<p class="notice warn"><strong>Last error:</strong> ${failing.last_error}</p>`}
     <${Charts} history=${history} rates=${rates} />
     <${Card}>

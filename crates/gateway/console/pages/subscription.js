@@ -1,4 +1,4 @@
-// A subscription or route: its backlog, consumers, partitions and settings.
+// A subscription or route: its backlog, messages, consumers, partitions and settings.
 
 import { NONE, count, counted, duration, exactDuration, pairLines, rate, time } from "../format.js";
 import { html } from "../preact.js";
@@ -20,6 +20,7 @@ import {
   pauseOrResume,
   seekSubscription,
 } from "./subscription-forms.js";
+import { SubscriptionMessages } from "./subscription-messages.js";
 import { Consumers, Status } from "./subscription-status.js";
 import { consumersBadge, troubleBadges } from "./subscriptions.js";
 
@@ -65,7 +66,7 @@ export function SubscriptionPage({ name, tab = "" }) {
     ],
     ["Lost", shown("lost_total"), recent ? `to retention, ${count(recent)} recently` : "to retention"],
   ];
-  const views = { status: Status, consumers: Consumers, settings: Settings };
+  const views = { status: Status, messages: SubscriptionMessages, consumers: Consumers, settings: Settings };
   const tabs = Object.keys(views);
   const current = /** @type {keyof typeof views} */ (tabs.includes(tab) ? tab : tabs[0]);
   return html`
