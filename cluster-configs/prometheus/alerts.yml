@@ -341,6 +341,17 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quorateschemadeleted{{ end }}
 
+      - alert: QuorateScheduleFailing
+        expr: max(quorate_schedules_failing{job="quorate"}) > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: A schedule can't publish
+          action: Run `quorate diagnose`, which names the schedule and the cause.
+          runbook: docs/operating/alerts.md#quorateschedulefailing
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quorateschedulefailing{{ end }}
+
       - alert: QuorateTaskFailing
         expr: max by (instance, task) (quorate_task_failing_seconds{job="quorate"}) > 300
         labels: { severity: ticket }

@@ -1241,6 +1241,34 @@ tests:
       - alertname: QuorateSchemaDeleted
         eval_time: 6m
 
+  - name: QuorateScheduleFailing fires, also across a change of leader
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - series: 'quorate_schedules_failing{job="quorate", instance="b1"}'
+        values: '1x11 0x18'
+      - series: 'quorate_schedules_failing{job="quorate", instance="b2"}'
+        values: '0x11 1x18'
+    alert_rule_test:
+      - alertname: QuorateScheduleFailing
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: A schedule can't publish
+              action: Run `quorate diagnose`, which names the schedule and the cause.
+              runbook: docs/operating/alerts.md#quorateschedulefailing
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quorateschedulefailing
+
+  - name: QuorateScheduleFailing is silent if the cause ends soon
+    interval: 15s
+    input_series:
+      - series: 'quorate_schedules_failing{job="quorate", instance="b1"}'
+        values: '1x10 0x20'
+    alert_rule_test:
+      - alertname: QuorateScheduleFailing
+        eval_time: 6m
+
   - name: QuorateTaskFailing fires
     external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
     interval: 15s
