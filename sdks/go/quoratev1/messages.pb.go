@@ -24,6 +24,370 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// The state of a message in a subscription. Those from DONE on are ends.
+type MessageState int32
+
+const (
+	MessageState_MESSAGE_STATE_UNSPECIFIED MessageState = 0
+	// Its `deliver_at` is in the future.
+	MessageState_MESSAGE_STATE_SCHEDULED MessageState = 1
+	// It is due, and no attempt has failed. A message that was in flight when its leader crashed is waiting again.
+	MessageState_MESSAGE_STATE_WAITING MessageState = 2
+	// A subscriber has it, perhaps only prefetched.
+	MessageState_MESSAGE_STATE_RUNNING MessageState = 3
+	// An attempt has failed, and another follows.
+	MessageState_MESSAGE_STATE_RETRYING MessageState = 4
+	// It was acknowledged.
+	MessageState_MESSAGE_STATE_DONE MessageState = 5
+	// It became a dead letter. A redrive makes it wait again.
+	MessageState_MESSAGE_STATE_DEAD      MessageState = 6
+	MessageState_MESSAGE_STATE_CANCELLED MessageState = 7
+	// Its `expire_at` passed before it was acknowledged.
+	MessageState_MESSAGE_STATE_EXPIRED MessageState = 8
+	// The message was removed or never existed, the subscription doesn't take it, or its end wasn't recorded.
+	MessageState_MESSAGE_STATE_UNKNOWN MessageState = 9
+)
+
+// Enum value maps for MessageState.
+var (
+	MessageState_name = map[int32]string{
+		0: "MESSAGE_STATE_UNSPECIFIED",
+		1: "MESSAGE_STATE_SCHEDULED",
+		2: "MESSAGE_STATE_WAITING",
+		3: "MESSAGE_STATE_RUNNING",
+		4: "MESSAGE_STATE_RETRYING",
+		5: "MESSAGE_STATE_DONE",
+		6: "MESSAGE_STATE_DEAD",
+		7: "MESSAGE_STATE_CANCELLED",
+		8: "MESSAGE_STATE_EXPIRED",
+		9: "MESSAGE_STATE_UNKNOWN",
+	}
+	MessageState_value = map[string]int32{
+		"MESSAGE_STATE_UNSPECIFIED": 0,
+		"MESSAGE_STATE_SCHEDULED":   1,
+		"MESSAGE_STATE_WAITING":     2,
+		"MESSAGE_STATE_RUNNING":     3,
+		"MESSAGE_STATE_RETRYING":    4,
+		"MESSAGE_STATE_DONE":        5,
+		"MESSAGE_STATE_DEAD":        6,
+		"MESSAGE_STATE_CANCELLED":   7,
+		"MESSAGE_STATE_EXPIRED":     8,
+		"MESSAGE_STATE_UNKNOWN":     9,
+	}
+)
+
+func (x MessageState) Enum() *MessageState {
+	p := new(MessageState)
+	*p = x
+	return p
+}
+
+func (x MessageState) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (MessageState) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorate_v1_messages_proto_enumTypes[0].Descriptor()
+}
+
+func (MessageState) Type() protoreflect.EnumType {
+	return &file_quorate_v1_messages_proto_enumTypes[0]
+}
+
+func (x MessageState) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use MessageState.Descriptor instead.
+func (MessageState) EnumDescriptor() ([]byte, []int) {
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{0}
+}
+
+type MessageStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	State MessageState           `protobuf:"varint,1,opt,name=state,proto3,enum=quorate.v1.MessageState" json:"state,omitempty"`
+	// While RUNNING or RETRYING: the attempts so far, with the running one. While DEAD: as `last_error`.
+	Attempts uint32 `protobuf:"varint,2,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	// While SCHEDULED or RETRYING: when it is due.
+	NextTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=next_time,json=nextTime,proto3" json:"next_time,omitempty"`
+	// The error text of the last failed attempt, while RUNNING, RETRYING or DEAD. A partition keeps it for a
+	// subscription's newest 100 dead letters.
+	LastError     string `protobuf:"bytes,4,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MessageStatus) Reset() {
+	*x = MessageStatus{}
+	mi := &file_quorate_v1_messages_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MessageStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MessageStatus) ProtoMessage() {}
+
+func (x *MessageStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_messages_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MessageStatus.ProtoReflect.Descriptor instead.
+func (*MessageStatus) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *MessageStatus) GetState() MessageState {
+	if x != nil {
+		return x.State
+	}
+	return MessageState_MESSAGE_STATE_UNSPECIFIED
+}
+
+func (x *MessageStatus) GetAttempts() uint32 {
+	if x != nil {
+		return x.Attempts
+	}
+	return 0
+}
+
+func (x *MessageStatus) GetNextTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.NextTime
+	}
+	return nil
+}
+
+func (x *MessageStatus) GetLastError() string {
+	if x != nil {
+		return x.LastError
+	}
+	return ""
+}
+
+type GetMessageStatusRequest struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	MessageId string                 `protobuf:"bytes,1,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
+	// Empty: the message is a task of a bus, and its attribute `task` names the subscription. The caller then needs
+	// `topics.publish` on the topic too.
+	Subscription string `protobuf:"bytes,2,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	// Waits up to this long for an end: at most 25 s, and less than the request's deadline. Absent: doesn't wait.
+	Wait          *durationpb.Duration `protobuf:"bytes,3,opt,name=wait,proto3" json:"wait,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetMessageStatusRequest) Reset() {
+	*x = GetMessageStatusRequest{}
+	mi := &file_quorate_v1_messages_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetMessageStatusRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetMessageStatusRequest) ProtoMessage() {}
+
+func (x *GetMessageStatusRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_messages_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetMessageStatusRequest.ProtoReflect.Descriptor instead.
+func (*GetMessageStatusRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *GetMessageStatusRequest) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
+}
+
+func (x *GetMessageStatusRequest) GetSubscription() string {
+	if x != nil {
+		return x.Subscription
+	}
+	return ""
+}
+
+func (x *GetMessageStatusRequest) GetWait() *durationpb.Duration {
+	if x != nil {
+		return x.Wait
+	}
+	return nil
+}
+
+type GetMessageStatusResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Status        *MessageStatus         `protobuf:"bytes,1,opt,name=status,proto3" json:"status,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetMessageStatusResponse) Reset() {
+	*x = GetMessageStatusResponse{}
+	mi := &file_quorate_v1_messages_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetMessageStatusResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetMessageStatusResponse) ProtoMessage() {}
+
+func (x *GetMessageStatusResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_messages_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetMessageStatusResponse.ProtoReflect.Descriptor instead.
+func (*GetMessageStatusResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *GetMessageStatusResponse) GetStatus() *MessageStatus {
+	if x != nil {
+		return x.Status
+	}
+	return nil
+}
+
+type CancelMessageRequest struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	MessageId string                 `protobuf:"bytes,1,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
+	// As in GetMessageStatusRequest.
+	Subscription  string `protobuf:"bytes,2,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CancelMessageRequest) Reset() {
+	*x = CancelMessageRequest{}
+	mi := &file_quorate_v1_messages_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CancelMessageRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CancelMessageRequest) ProtoMessage() {}
+
+func (x *CancelMessageRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_messages_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CancelMessageRequest.ProtoReflect.Descriptor instead.
+func (*CancelMessageRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *CancelMessageRequest) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
+}
+
+func (x *CancelMessageRequest) GetSubscription() string {
+	if x != nil {
+		return x.Subscription
+	}
+	return ""
+}
+
+type CancelMessageResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// True: it was in time, and no further attempt begins. Otherwise `status` says why it wasn't.
+	Cancelled     bool           `protobuf:"varint,1,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
+	Status        *MessageStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CancelMessageResponse) Reset() {
+	*x = CancelMessageResponse{}
+	mi := &file_quorate_v1_messages_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CancelMessageResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CancelMessageResponse) ProtoMessage() {}
+
+func (x *CancelMessageResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_messages_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CancelMessageResponse.ProtoReflect.Descriptor instead.
+func (*CancelMessageResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *CancelMessageResponse) GetCancelled() bool {
+	if x != nil {
+		return x.Cancelled
+	}
+	return false
+}
+
+func (x *CancelMessageResponse) GetStatus() *MessageStatus {
+	if x != nil {
+		return x.Status
+	}
+	return nil
+}
+
 type GetMessageRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	MessageId     string                 `protobuf:"bytes,1,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
@@ -33,7 +397,7 @@ type GetMessageRequest struct {
 
 func (x *GetMessageRequest) Reset() {
 	*x = GetMessageRequest{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[0]
+	mi := &file_quorate_v1_messages_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -45,7 +409,7 @@ func (x *GetMessageRequest) String() string {
 func (*GetMessageRequest) ProtoMessage() {}
 
 func (x *GetMessageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[0]
+	mi := &file_quorate_v1_messages_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -58,7 +422,7 @@ func (x *GetMessageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMessageRequest.ProtoReflect.Descriptor instead.
 func (*GetMessageRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{0}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *GetMessageRequest) GetMessageId() string {
@@ -77,7 +441,7 @@ type GetMessageResponse struct {
 
 func (x *GetMessageResponse) Reset() {
 	*x = GetMessageResponse{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[1]
+	mi := &file_quorate_v1_messages_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -89,7 +453,7 @@ func (x *GetMessageResponse) String() string {
 func (*GetMessageResponse) ProtoMessage() {}
 
 func (x *GetMessageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[1]
+	mi := &file_quorate_v1_messages_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -102,7 +466,7 @@ func (x *GetMessageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMessageResponse.ProtoReflect.Descriptor instead.
 func (*GetMessageResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{1}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *GetMessageResponse) GetMessage() *ReceivedMessage {
@@ -123,7 +487,7 @@ type TraceMessageRequest struct {
 
 func (x *TraceMessageRequest) Reset() {
 	*x = TraceMessageRequest{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[2]
+	mi := &file_quorate_v1_messages_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -135,7 +499,7 @@ func (x *TraceMessageRequest) String() string {
 func (*TraceMessageRequest) ProtoMessage() {}
 
 func (x *TraceMessageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[2]
+	mi := &file_quorate_v1_messages_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -148,7 +512,7 @@ func (x *TraceMessageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceMessageRequest.ProtoReflect.Descriptor instead.
 func (*TraceMessageRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{2}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *TraceMessageRequest) GetMessageId() string {
@@ -186,7 +550,7 @@ type TraceMessageResponse struct {
 
 func (x *TraceMessageResponse) Reset() {
 	*x = TraceMessageResponse{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[3]
+	mi := &file_quorate_v1_messages_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -198,7 +562,7 @@ func (x *TraceMessageResponse) String() string {
 func (*TraceMessageResponse) ProtoMessage() {}
 
 func (x *TraceMessageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[3]
+	mi := &file_quorate_v1_messages_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -211,7 +575,7 @@ func (x *TraceMessageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceMessageResponse.ProtoReflect.Descriptor instead.
 func (*TraceMessageResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{3}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *TraceMessageResponse) GetTopic() string {
@@ -277,8 +641,8 @@ type SubscriptionTrace struct {
 	State string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	// A human-readable description of the state.
 	Detail string `protobuf:"bytes,3,opt,name=detail,proto3" json:"detail,omitempty"`
-	// `delivered`, `returned`, `acknowledged`, `dead_lettered`, `expired`, `skipped`, `failed`, `seeked`, or `settled`
-	// where the log doesn't say how. The newest 100 at most.
+	// `delivered`, `returned`, `acknowledged`, `dead_lettered`, `expired`, `cancelled`, `skipped`, `failed`, `seeked`,
+	// or `settled` where the log doesn't say how. The newest 100 at most.
 	Events []*TraceEvent `protobuf:"bytes,4,rep,name=events,proto3" json:"events,omitempty"`
 	// The messages that were made of this one, in topics that the caller may read. At most 20. Trace their ids to follow
 	// the message further.
@@ -291,7 +655,7 @@ type SubscriptionTrace struct {
 
 func (x *SubscriptionTrace) Reset() {
 	*x = SubscriptionTrace{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[4]
+	mi := &file_quorate_v1_messages_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -303,7 +667,7 @@ func (x *SubscriptionTrace) String() string {
 func (*SubscriptionTrace) ProtoMessage() {}
 
 func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[4]
+	mi := &file_quorate_v1_messages_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -316,7 +680,7 @@ func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionTrace.ProtoReflect.Descriptor instead.
 func (*SubscriptionTrace) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{4}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SubscriptionTrace) GetSubscription() string {
@@ -375,7 +739,7 @@ type TraceCopy struct {
 
 func (x *TraceCopy) Reset() {
 	*x = TraceCopy{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[5]
+	mi := &file_quorate_v1_messages_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -387,7 +751,7 @@ func (x *TraceCopy) String() string {
 func (*TraceCopy) ProtoMessage() {}
 
 func (x *TraceCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[5]
+	mi := &file_quorate_v1_messages_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -400,7 +764,7 @@ func (x *TraceCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceCopy.ProtoReflect.Descriptor instead.
 func (*TraceCopy) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{5}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *TraceCopy) GetKind() string {
@@ -444,7 +808,7 @@ type TraceEvent struct {
 
 func (x *TraceEvent) Reset() {
 	*x = TraceEvent{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[6]
+	mi := &file_quorate_v1_messages_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -456,7 +820,7 @@ func (x *TraceEvent) String() string {
 func (*TraceEvent) ProtoMessage() {}
 
 func (x *TraceEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[6]
+	mi := &file_quorate_v1_messages_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -469,7 +833,7 @@ func (x *TraceEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceEvent.ProtoReflect.Descriptor instead.
 func (*TraceEvent) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{6}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *TraceEvent) GetKind() string {
@@ -513,14 +877,19 @@ type ListMessagesRequest struct {
 	// So an empty page isn't necessarily the last.
 	PageSize uint32 `protobuf:"varint,8,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// The previous page's `next_page_token`. The other fields must stay the same.
-	PageToken     string `protobuf:"bytes,9,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	PageToken string `protobuf:"bytes,9,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Only the messages that match this subscription's filter, each with its status. `topic` may then be empty. Needs
+	// `subscriptions.get` too, and feature level 5.
+	Subscription string `protobuf:"bytes,10,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	// With `subscription`: only messages in one of these states. Empty: all.
+	States        []MessageState `protobuf:"varint,11,rep,packed,name=states,proto3,enum=quorate.v1.MessageState" json:"states,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListMessagesRequest) Reset() {
 	*x = ListMessagesRequest{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[7]
+	mi := &file_quorate_v1_messages_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -532,7 +901,7 @@ func (x *ListMessagesRequest) String() string {
 func (*ListMessagesRequest) ProtoMessage() {}
 
 func (x *ListMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[7]
+	mi := &file_quorate_v1_messages_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -545,7 +914,7 @@ func (x *ListMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMessagesRequest.ProtoReflect.Descriptor instead.
 func (*ListMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{7}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListMessagesRequest) GetTopic() string {
@@ -611,18 +980,34 @@ func (x *ListMessagesRequest) GetPageToken() string {
 	return ""
 }
 
+func (x *ListMessagesRequest) GetSubscription() string {
+	if x != nil {
+		return x.Subscription
+	}
+	return ""
+}
+
+func (x *ListMessagesRequest) GetStates() []MessageState {
+	if x != nil {
+		return x.States
+	}
+	return nil
+}
+
 type ListMessagesResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Messages []*ReceivedMessage     `protobuf:"bytes,1,rep,name=messages,proto3" json:"messages,omitempty"`
 	// Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// With `subscription`: the status of each of `messages`.
+	Statuses      []*MessageStatus `protobuf:"bytes,3,rep,name=statuses,proto3" json:"statuses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListMessagesResponse) Reset() {
 	*x = ListMessagesResponse{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[8]
+	mi := &file_quorate_v1_messages_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -634,7 +1019,7 @@ func (x *ListMessagesResponse) String() string {
 func (*ListMessagesResponse) ProtoMessage() {}
 
 func (x *ListMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[8]
+	mi := &file_quorate_v1_messages_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -647,7 +1032,7 @@ func (x *ListMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMessagesResponse.ProtoReflect.Descriptor instead.
 func (*ListMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{8}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListMessagesResponse) GetMessages() []*ReceivedMessage {
@@ -664,6 +1049,13 @@ func (x *ListMessagesResponse) GetNextPageToken() string {
 	return ""
 }
 
+func (x *ListMessagesResponse) GetStatuses() []*MessageStatus {
+	if x != nil {
+		return x.Statuses
+	}
+	return nil
+}
+
 type DeleteMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 1,000 ids. The request is idempotent. TOO_MANY_DELETED: a partition tracks at most 10,000 ranges of deleted
@@ -675,7 +1067,7 @@ type DeleteMessagesRequest struct {
 
 func (x *DeleteMessagesRequest) Reset() {
 	*x = DeleteMessagesRequest{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[9]
+	mi := &file_quorate_v1_messages_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -687,7 +1079,7 @@ func (x *DeleteMessagesRequest) String() string {
 func (*DeleteMessagesRequest) ProtoMessage() {}
 
 func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[9]
+	mi := &file_quorate_v1_messages_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -700,7 +1092,7 @@ func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{9}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DeleteMessagesRequest) GetMessageIds() []string {
@@ -722,7 +1114,7 @@ type DeleteMessagesResponse struct {
 
 func (x *DeleteMessagesResponse) Reset() {
 	*x = DeleteMessagesResponse{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[10]
+	mi := &file_quorate_v1_messages_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -734,7 +1126,7 @@ func (x *DeleteMessagesResponse) String() string {
 func (*DeleteMessagesResponse) ProtoMessage() {}
 
 func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[10]
+	mi := &file_quorate_v1_messages_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -747,7 +1139,7 @@ func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{10}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DeleteMessagesResponse) GetDeleted() uint64 {
@@ -777,7 +1169,7 @@ type PurgeMessagesRequest struct {
 
 func (x *PurgeMessagesRequest) Reset() {
 	*x = PurgeMessagesRequest{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[11]
+	mi := &file_quorate_v1_messages_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -789,7 +1181,7 @@ func (x *PurgeMessagesRequest) String() string {
 func (*PurgeMessagesRequest) ProtoMessage() {}
 
 func (x *PurgeMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[11]
+	mi := &file_quorate_v1_messages_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -802,7 +1194,7 @@ func (x *PurgeMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PurgeMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{11}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PurgeMessagesRequest) GetTopic() string {
@@ -836,7 +1228,7 @@ type PurgeMessagesResponse struct {
 
 func (x *PurgeMessagesResponse) Reset() {
 	*x = PurgeMessagesResponse{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[12]
+	mi := &file_quorate_v1_messages_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -848,7 +1240,7 @@ func (x *PurgeMessagesResponse) String() string {
 func (*PurgeMessagesResponse) ProtoMessage() {}
 
 func (x *PurgeMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[12]
+	mi := &file_quorate_v1_messages_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -861,7 +1253,7 @@ func (x *PurgeMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PurgeMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{12}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PurgeMessagesResponse) GetDeleted() uint64 {
@@ -876,7 +1268,27 @@ var File_quorate_v1_messages_proto protoreflect.FileDescriptor
 const file_quorate_v1_messages_proto_rawDesc = "" +
 	"\n" +
 	"\x19quorate/v1/messages.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\x1a\x17quorate/v1/reader.proto\"2\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\x1a\x17quorate/v1/reader.proto\"\xb3\x01\n" +
+	"\rMessageStatus\x12.\n" +
+	"\x05state\x18\x01 \x01(\x0e2\x18.quorate.v1.MessageStateR\x05state\x12\x1a\n" +
+	"\battempts\x18\x02 \x01(\rR\battempts\x127\n" +
+	"\tnext_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\bnextTime\x12\x1d\n" +
+	"\n" +
+	"last_error\x18\x04 \x01(\tR\tlastError\"\x8b\x01\n" +
+	"\x17GetMessageStatusRequest\x12\x1d\n" +
+	"\n" +
+	"message_id\x18\x01 \x01(\tR\tmessageId\x12\"\n" +
+	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12-\n" +
+	"\x04wait\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x04wait\"M\n" +
+	"\x18GetMessageStatusResponse\x121\n" +
+	"\x06status\x18\x01 \x01(\v2\x19.quorate.v1.MessageStatusR\x06status\"Y\n" +
+	"\x14CancelMessageRequest\x12\x1d\n" +
+	"\n" +
+	"message_id\x18\x01 \x01(\tR\tmessageId\x12\"\n" +
+	"\fsubscription\x18\x02 \x01(\tR\fsubscription\"h\n" +
+	"\x15CancelMessageResponse\x12\x1c\n" +
+	"\tcancelled\x18\x01 \x01(\bR\tcancelled\x121\n" +
+	"\x06status\x18\x02 \x01(\v2\x19.quorate.v1.MessageStatusR\x06status\"2\n" +
 	"\x11GetMessageRequest\x12\x1d\n" +
 	"\n" +
 	"message_id\x18\x01 \x01(\tR\tmessageId\"K\n" +
@@ -912,7 +1324,7 @@ const file_quorate_v1_messages_proto_rawDesc = "" +
 	"TraceEvent\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12.\n" +
 	"\x04time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x12\x16\n" +
-	"\x06detail\x18\x03 \x01(\tR\x06detail\"\xc8\x02\n" +
+	"\x06detail\x18\x03 \x01(\tR\x06detail\"\x9e\x03\n" +
 	"\x13ListMessagesRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n" +
 	"\n" +
@@ -925,10 +1337,14 @@ const file_quorate_v1_messages_proto_rawDesc = "" +
 	"\fwithout_data\x18\a \x01(\bR\vwithoutData\x12\x1b\n" +
 	"\tpage_size\x18\b \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\t \x01(\tR\tpageToken\"w\n" +
+	"page_token\x18\t \x01(\tR\tpageToken\x12\"\n" +
+	"\fsubscription\x18\n" +
+	" \x01(\tR\fsubscription\x120\n" +
+	"\x06states\x18\v \x03(\x0e2\x18.quorate.v1.MessageStateR\x06states\"\xae\x01\n" +
 	"\x14ListMessagesResponse\x127\n" +
 	"\bmessages\x18\x01 \x03(\v2\x1b.quorate.v1.ReceivedMessageR\bmessages\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"8\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x125\n" +
+	"\bstatuses\x18\x03 \x03(\v2\x19.quorate.v1.MessageStatusR\bstatuses\"8\n" +
 	"\x15DeleteMessagesRequest\x12\x1f\n" +
 	"\vmessage_ids\x18\x01 \x03(\tR\n" +
 	"messageIds\"J\n" +
@@ -942,14 +1358,27 @@ const file_quorate_v1_messages_proto_rawDesc = "" +
 	"partitions\x18\x03 \x03(\v2\x1d.quorate.v1.PartitionPositionR\n" +
 	"partitions\"1\n" +
 	"\x15PurgeMessagesResponse\x12\x18\n" +
-	"\adeleted\x18\x01 \x01(\x04R\adeleted2\xe8\x04\n" +
+	"\adeleted\x18\x01 \x01(\x04R\adeleted*\x9f\x02\n" +
+	"\fMessageState\x12\x1d\n" +
+	"\x19MESSAGE_STATE_UNSPECIFIED\x10\x00\x12\x1b\n" +
+	"\x17MESSAGE_STATE_SCHEDULED\x10\x01\x12\x19\n" +
+	"\x15MESSAGE_STATE_WAITING\x10\x02\x12\x19\n" +
+	"\x15MESSAGE_STATE_RUNNING\x10\x03\x12\x1a\n" +
+	"\x16MESSAGE_STATE_RETRYING\x10\x04\x12\x16\n" +
+	"\x12MESSAGE_STATE_DONE\x10\x05\x12\x16\n" +
+	"\x12MESSAGE_STATE_DEAD\x10\x06\x12\x1b\n" +
+	"\x17MESSAGE_STATE_CANCELLED\x10\a\x12\x19\n" +
+	"\x15MESSAGE_STATE_EXPIRED\x10\b\x12\x19\n" +
+	"\x15MESSAGE_STATE_UNKNOWN\x10\t2\xf6\x06\n" +
 	"\x0eMessageService\x12n\n" +
 	"\n" +
 	"GetMessage\x12\x1d.quorate.v1.GetMessageRequest\x1a\x1e.quorate.v1.GetMessageResponse\"!\x82\xd3\xe4\x93\x02\x1b\x12\x19/v1/messages/{message_id}\x12z\n" +
 	"\fTraceMessage\x12\x1f.quorate.v1.TraceMessageRequest\x1a .quorate.v1.TraceMessageResponse\"'\x82\xd3\xe4\x93\x02!\x12\x1f/v1/messages/{message_id}:trace\x12v\n" +
 	"\fListMessages\x12\x1f.quorate.v1.ListMessagesRequest\x1a .quorate.v1.ListMessagesResponse\"#\x82\xd3\xe4\x93\x02\x1d\x12\x1b/v1/topics/{topic}/messages\x12w\n" +
 	"\x0eDeleteMessages\x12!.quorate.v1.DeleteMessagesRequest\x1a\".quorate.v1.DeleteMessagesResponse\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/v1/messages:delete\x12y\n" +
-	"\rPurgeMessages\x12 .quorate.v1.PurgeMessagesRequest\x1a!.quorate.v1.PurgeMessagesResponse\"#\x82\xd3\xe4\x93\x02\x1d:\x01*\"\x18/v1/topics/{topic}:purgeBK\n" +
+	"\rPurgeMessages\x12 .quorate.v1.PurgeMessagesRequest\x1a!.quorate.v1.PurgeMessagesResponse\"#\x82\xd3\xe4\x93\x02\x1d:\x01*\"\x18/v1/topics/{topic}:purge\x12\x87\x01\n" +
+	"\x10GetMessageStatus\x12#.quorate.v1.GetMessageStatusRequest\x1a$.quorate.v1.GetMessageStatusResponse\"(\x82\xd3\xe4\x93\x02\"\x12 /v1/messages/{message_id}:status\x12\x81\x01\n" +
+	"\rCancelMessage\x12 .quorate.v1.CancelMessageRequest\x1a!.quorate.v1.CancelMessageResponse\"+\x82\xd3\xe4\x93\x02%:\x01*\" /v1/messages/{message_id}:cancelBK\n" +
 	"\x16com.example.quorate.v1P\x01Z/example.com/quorate/sdks/go/quoratev1;quoratev1b\x06proto3"
 
 var (
@@ -964,55 +1393,73 @@ func file_quorate_v1_messages_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_messages_proto_rawDescData
 }
 
-var file_quorate_v1_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_quorate_v1_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_quorate_v1_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_quorate_v1_messages_proto_goTypes = []any{
-	(*GetMessageRequest)(nil),      // 0: quorate.v1.GetMessageRequest
-	(*GetMessageResponse)(nil),     // 1: quorate.v1.GetMessageResponse
-	(*TraceMessageRequest)(nil),    // 2: quorate.v1.TraceMessageRequest
-	(*TraceMessageResponse)(nil),   // 3: quorate.v1.TraceMessageResponse
-	(*SubscriptionTrace)(nil),      // 4: quorate.v1.SubscriptionTrace
-	(*TraceCopy)(nil),              // 5: quorate.v1.TraceCopy
-	(*TraceEvent)(nil),             // 6: quorate.v1.TraceEvent
-	(*ListMessagesRequest)(nil),    // 7: quorate.v1.ListMessagesRequest
-	(*ListMessagesResponse)(nil),   // 8: quorate.v1.ListMessagesResponse
-	(*DeleteMessagesRequest)(nil),  // 9: quorate.v1.DeleteMessagesRequest
-	(*DeleteMessagesResponse)(nil), // 10: quorate.v1.DeleteMessagesResponse
-	(*PurgeMessagesRequest)(nil),   // 11: quorate.v1.PurgeMessagesRequest
-	(*PurgeMessagesResponse)(nil),  // 12: quorate.v1.PurgeMessagesResponse
-	(*ReceivedMessage)(nil),        // 13: quorate.v1.ReceivedMessage
-	(*durationpb.Duration)(nil),    // 14: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),  // 15: google.protobuf.Timestamp
-	(*Position)(nil),               // 16: quorate.v1.Position
-	(*PartitionPosition)(nil),      // 17: quorate.v1.PartitionPosition
+	(MessageState)(0),                // 0: quorate.v1.MessageState
+	(*MessageStatus)(nil),            // 1: quorate.v1.MessageStatus
+	(*GetMessageStatusRequest)(nil),  // 2: quorate.v1.GetMessageStatusRequest
+	(*GetMessageStatusResponse)(nil), // 3: quorate.v1.GetMessageStatusResponse
+	(*CancelMessageRequest)(nil),     // 4: quorate.v1.CancelMessageRequest
+	(*CancelMessageResponse)(nil),    // 5: quorate.v1.CancelMessageResponse
+	(*GetMessageRequest)(nil),        // 6: quorate.v1.GetMessageRequest
+	(*GetMessageResponse)(nil),       // 7: quorate.v1.GetMessageResponse
+	(*TraceMessageRequest)(nil),      // 8: quorate.v1.TraceMessageRequest
+	(*TraceMessageResponse)(nil),     // 9: quorate.v1.TraceMessageResponse
+	(*SubscriptionTrace)(nil),        // 10: quorate.v1.SubscriptionTrace
+	(*TraceCopy)(nil),                // 11: quorate.v1.TraceCopy
+	(*TraceEvent)(nil),               // 12: quorate.v1.TraceEvent
+	(*ListMessagesRequest)(nil),      // 13: quorate.v1.ListMessagesRequest
+	(*ListMessagesResponse)(nil),     // 14: quorate.v1.ListMessagesResponse
+	(*DeleteMessagesRequest)(nil),    // 15: quorate.v1.DeleteMessagesRequest
+	(*DeleteMessagesResponse)(nil),   // 16: quorate.v1.DeleteMessagesResponse
+	(*PurgeMessagesRequest)(nil),     // 17: quorate.v1.PurgeMessagesRequest
+	(*PurgeMessagesResponse)(nil),    // 18: quorate.v1.PurgeMessagesResponse
+	(*timestamppb.Timestamp)(nil),    // 19: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),      // 20: google.protobuf.Duration
+	(*ReceivedMessage)(nil),          // 21: quorate.v1.ReceivedMessage
+	(*Position)(nil),                 // 22: quorate.v1.Position
+	(*PartitionPosition)(nil),        // 23: quorate.v1.PartitionPosition
 }
 var file_quorate_v1_messages_proto_depIdxs = []int32{
-	13, // 0: quorate.v1.GetMessageResponse.message:type_name -> quorate.v1.ReceivedMessage
-	14, // 1: quorate.v1.TraceMessageRequest.search:type_name -> google.protobuf.Duration
-	6,  // 2: quorate.v1.TraceMessageResponse.events:type_name -> quorate.v1.TraceEvent
-	4,  // 3: quorate.v1.TraceMessageResponse.subscriptions:type_name -> quorate.v1.SubscriptionTrace
-	6,  // 4: quorate.v1.SubscriptionTrace.events:type_name -> quorate.v1.TraceEvent
-	5,  // 5: quorate.v1.SubscriptionTrace.copies:type_name -> quorate.v1.TraceCopy
-	15, // 6: quorate.v1.TraceEvent.time:type_name -> google.protobuf.Timestamp
-	16, // 7: quorate.v1.ListMessagesRequest.start:type_name -> quorate.v1.Position
-	15, // 8: quorate.v1.ListMessagesRequest.end_time:type_name -> google.protobuf.Timestamp
-	13, // 9: quorate.v1.ListMessagesResponse.messages:type_name -> quorate.v1.ReceivedMessage
-	16, // 10: quorate.v1.PurgeMessagesRequest.before:type_name -> quorate.v1.Position
-	17, // 11: quorate.v1.PurgeMessagesRequest.partitions:type_name -> quorate.v1.PartitionPosition
-	0,  // 12: quorate.v1.MessageService.GetMessage:input_type -> quorate.v1.GetMessageRequest
-	2,  // 13: quorate.v1.MessageService.TraceMessage:input_type -> quorate.v1.TraceMessageRequest
-	7,  // 14: quorate.v1.MessageService.ListMessages:input_type -> quorate.v1.ListMessagesRequest
-	9,  // 15: quorate.v1.MessageService.DeleteMessages:input_type -> quorate.v1.DeleteMessagesRequest
-	11, // 16: quorate.v1.MessageService.PurgeMessages:input_type -> quorate.v1.PurgeMessagesRequest
-	1,  // 17: quorate.v1.MessageService.GetMessage:output_type -> quorate.v1.GetMessageResponse
-	3,  // 18: quorate.v1.MessageService.TraceMessage:output_type -> quorate.v1.TraceMessageResponse
-	8,  // 19: quorate.v1.MessageService.ListMessages:output_type -> quorate.v1.ListMessagesResponse
-	10, // 20: quorate.v1.MessageService.DeleteMessages:output_type -> quorate.v1.DeleteMessagesResponse
-	12, // 21: quorate.v1.MessageService.PurgeMessages:output_type -> quorate.v1.PurgeMessagesResponse
-	17, // [17:22] is the sub-list for method output_type
-	12, // [12:17] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	0,  // 0: quorate.v1.MessageStatus.state:type_name -> quorate.v1.MessageState
+	19, // 1: quorate.v1.MessageStatus.next_time:type_name -> google.protobuf.Timestamp
+	20, // 2: quorate.v1.GetMessageStatusRequest.wait:type_name -> google.protobuf.Duration
+	1,  // 3: quorate.v1.GetMessageStatusResponse.status:type_name -> quorate.v1.MessageStatus
+	1,  // 4: quorate.v1.CancelMessageResponse.status:type_name -> quorate.v1.MessageStatus
+	21, // 5: quorate.v1.GetMessageResponse.message:type_name -> quorate.v1.ReceivedMessage
+	20, // 6: quorate.v1.TraceMessageRequest.search:type_name -> google.protobuf.Duration
+	12, // 7: quorate.v1.TraceMessageResponse.events:type_name -> quorate.v1.TraceEvent
+	10, // 8: quorate.v1.TraceMessageResponse.subscriptions:type_name -> quorate.v1.SubscriptionTrace
+	12, // 9: quorate.v1.SubscriptionTrace.events:type_name -> quorate.v1.TraceEvent
+	11, // 10: quorate.v1.SubscriptionTrace.copies:type_name -> quorate.v1.TraceCopy
+	19, // 11: quorate.v1.TraceEvent.time:type_name -> google.protobuf.Timestamp
+	22, // 12: quorate.v1.ListMessagesRequest.start:type_name -> quorate.v1.Position
+	19, // 13: quorate.v1.ListMessagesRequest.end_time:type_name -> google.protobuf.Timestamp
+	0,  // 14: quorate.v1.ListMessagesRequest.states:type_name -> quorate.v1.MessageState
+	21, // 15: quorate.v1.ListMessagesResponse.messages:type_name -> quorate.v1.ReceivedMessage
+	1,  // 16: quorate.v1.ListMessagesResponse.statuses:type_name -> quorate.v1.MessageStatus
+	22, // 17: quorate.v1.PurgeMessagesRequest.before:type_name -> quorate.v1.Position
+	23, // 18: quorate.v1.PurgeMessagesRequest.partitions:type_name -> quorate.v1.PartitionPosition
+	6,  // 19: quorate.v1.MessageService.GetMessage:input_type -> quorate.v1.GetMessageRequest
+	8,  // 20: quorate.v1.MessageService.TraceMessage:input_type -> quorate.v1.TraceMessageRequest
+	13, // 21: quorate.v1.MessageService.ListMessages:input_type -> quorate.v1.ListMessagesRequest
+	15, // 22: quorate.v1.MessageService.DeleteMessages:input_type -> quorate.v1.DeleteMessagesRequest
+	17, // 23: quorate.v1.MessageService.PurgeMessages:input_type -> quorate.v1.PurgeMessagesRequest
+	2,  // 24: quorate.v1.MessageService.GetMessageStatus:input_type -> quorate.v1.GetMessageStatusRequest
+	4,  // 25: quorate.v1.MessageService.CancelMessage:input_type -> quorate.v1.CancelMessageRequest
+	7,  // 26: quorate.v1.MessageService.GetMessage:output_type -> quorate.v1.GetMessageResponse
+	9,  // 27: quorate.v1.MessageService.TraceMessage:output_type -> quorate.v1.TraceMessageResponse
+	14, // 28: quorate.v1.MessageService.ListMessages:output_type -> quorate.v1.ListMessagesResponse
+	16, // 29: quorate.v1.MessageService.DeleteMessages:output_type -> quorate.v1.DeleteMessagesResponse
+	18, // 30: quorate.v1.MessageService.PurgeMessages:output_type -> quorate.v1.PurgeMessagesResponse
+	3,  // 31: quorate.v1.MessageService.GetMessageStatus:output_type -> quorate.v1.GetMessageStatusResponse
+	5,  // 32: quorate.v1.MessageService.CancelMessage:output_type -> quorate.v1.CancelMessageResponse
+	26, // [26:33] is the sub-list for method output_type
+	19, // [19:26] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_messages_proto_init() }
@@ -1027,13 +1474,14 @@ func file_quorate_v1_messages_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_messages_proto_rawDesc), len(file_quorate_v1_messages_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   13,
+			NumEnums:      1,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_quorate_v1_messages_proto_goTypes,
 		DependencyIndexes: file_quorate_v1_messages_proto_depIdxs,
+		EnumInfos:         file_quorate_v1_messages_proto_enumTypes,
 		MessageInfos:      file_quorate_v1_messages_proto_msgTypes,
 	}.Build()
 	File_quorate_v1_messages_proto = out.File

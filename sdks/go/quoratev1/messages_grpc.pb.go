@@ -19,11 +19,13 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	MessageService_GetMessage_FullMethodName     = "/quorate.v1.MessageService/GetMessage"
-	MessageService_TraceMessage_FullMethodName   = "/quorate.v1.MessageService/TraceMessage"
-	MessageService_ListMessages_FullMethodName   = "/quorate.v1.MessageService/ListMessages"
-	MessageService_DeleteMessages_FullMethodName = "/quorate.v1.MessageService/DeleteMessages"
-	MessageService_PurgeMessages_FullMethodName  = "/quorate.v1.MessageService/PurgeMessages"
+	MessageService_GetMessage_FullMethodName       = "/quorate.v1.MessageService/GetMessage"
+	MessageService_TraceMessage_FullMethodName     = "/quorate.v1.MessageService/TraceMessage"
+	MessageService_ListMessages_FullMethodName     = "/quorate.v1.MessageService/ListMessages"
+	MessageService_DeleteMessages_FullMethodName   = "/quorate.v1.MessageService/DeleteMessages"
+	MessageService_PurgeMessages_FullMethodName    = "/quorate.v1.MessageService/PurgeMessages"
+	MessageService_GetMessageStatus_FullMethodName = "/quorate.v1.MessageService/GetMessageStatus"
+	MessageService_CancelMessage_FullMethodName    = "/quorate.v1.MessageService/CancelMessage"
 )
 
 // MessageServiceClient is the client API for MessageService service.
@@ -46,6 +48,14 @@ type MessageServiceClient interface {
 	DeleteMessages(ctx context.Context, in *DeleteMessagesRequest, opts ...grpc.CallOption) (*DeleteMessagesResponse, error)
 	// Deletes everything before a position of each partition, as DeleteMessages does.
 	PurgeMessages(ctx context.Context, in *PurgeMessagesRequest, opts ...grpc.CallOption) (*PurgeMessagesResponse, error)
+	// The state of a message in one subscription. Needs feature level 5, and `subscriptions.get`. The sender of a
+	// bus's task needs only `topics.publish` for the task's own subscription.
+	GetMessageStatus(ctx context.Context, in *GetMessageStatusRequest, opts ...grpc.CallOption) (*GetMessageStatusResponse, error)
+	// Settles a message that is scheduled, waiting or retrying, so that one subscription doesn't deliver it, even after a
+	// seek. The message stays in its topic. Needs `subscriptions.consume`, or the sender as above. Repeating the
+	// request gives the same answer. TOO_MANY_DELETED: the partition can't record further cancellations for now. The
+	// step of a saga can't be cancelled.
+	CancelMessage(ctx context.Context, in *CancelMessageRequest, opts ...grpc.CallOption) (*CancelMessageResponse, error)
 }
 
 type messageServiceClient struct {
@@ -106,6 +116,26 @@ func (c *messageServiceClient) PurgeMessages(ctx context.Context, in *PurgeMessa
 	return out, nil
 }
 
+func (c *messageServiceClient) GetMessageStatus(ctx context.Context, in *GetMessageStatusRequest, opts ...grpc.CallOption) (*GetMessageStatusResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetMessageStatusResponse)
+	err := c.cc.Invoke(ctx, MessageService_GetMessageStatus_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *messageServiceClient) CancelMessage(ctx context.Context, in *CancelMessageRequest, opts ...grpc.CallOption) (*CancelMessageResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CancelMessageResponse)
+	err := c.cc.Invoke(ctx, MessageService_CancelMessage_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // MessageServiceServer is the server API for MessageService service.
 // All implementations must embed UnimplementedMessageServiceServer
 // for forward compatibility.
@@ -126,6 +156,14 @@ type MessageServiceServer interface {
 	DeleteMessages(context.Context, *DeleteMessagesRequest) (*DeleteMessagesResponse, error)
 	// Deletes everything before a position of each partition, as DeleteMessages does.
 	PurgeMessages(context.Context, *PurgeMessagesRequest) (*PurgeMessagesResponse, error)
+	// The state of a message in one subscription. Needs feature level 5, and `subscriptions.get`. The sender of a
+	// bus's task needs only `topics.publish` for the task's own subscription.
+	GetMessageStatus(context.Context, *GetMessageStatusRequest) (*GetMessageStatusResponse, error)
+	// Settles a message that is scheduled, waiting or retrying, so that one subscription doesn't deliver it, even after a
+	// seek. The message stays in its topic. Needs `subscriptions.consume`, or the sender as above. Repeating the
+	// request gives the same answer. TOO_MANY_DELETED: the partition can't record further cancellations for now. The
+	// step of a saga can't be cancelled.
+	CancelMessage(context.Context, *CancelMessageRequest) (*CancelMessageResponse, error)
 	mustEmbedUnimplementedMessageServiceServer()
 }
 
@@ -150,6 +188,12 @@ func (UnimplementedMessageServiceServer) DeleteMessages(context.Context, *Delete
 }
 func (UnimplementedMessageServiceServer) PurgeMessages(context.Context, *PurgeMessagesRequest) (*PurgeMessagesResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method PurgeMessages not implemented")
+}
+func (UnimplementedMessageServiceServer) GetMessageStatus(context.Context, *GetMessageStatusRequest) (*GetMessageStatusResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method GetMessageStatus not implemented")
+}
+func (UnimplementedMessageServiceServer) CancelMessage(context.Context, *CancelMessageRequest) (*CancelMessageResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method CancelMessage not implemented")
 }
 func (UnimplementedMessageServiceServer) mustEmbedUnimplementedMessageServiceServer() {}
 func (UnimplementedMessageServiceServer) testEmbeddedByValue()                        {}
@@ -262,6 +306,42 @@ func _MessageService_PurgeMessages_Handler(srv interface{}, ctx context.Context,
 	return interceptor(ctx, in, info, handler)
 }
 
+func _MessageService_GetMessageStatus_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetMessageStatusRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MessageServiceServer).GetMessageStatus(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: MessageService_GetMessageStatus_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MessageServiceServer).GetMessageStatus(ctx, req.(*GetMessageStatusRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _MessageService_CancelMessage_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CancelMessageRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MessageServiceServer).CancelMessage(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: MessageService_CancelMessage_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MessageServiceServer).CancelMessage(ctx, req.(*CancelMessageRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // MessageService_ServiceDesc is the grpc.ServiceDesc for MessageService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -288,6 +368,14 @@ var MessageService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "PurgeMessages",
 			Handler:    _MessageService_PurgeMessages_Handler,
+		},
+		{
+			MethodName: "GetMessageStatus",
+			Handler:    _MessageService_GetMessageStatus_Handler,
+		},
+		{
+			MethodName: "CancelMessage",
+			Handler:    _MessageService_CancelMessage_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -1182,8 +1182,10 @@ type SubscriptionPartitionStatus struct {
 	CaughtUpIn *Forecast `protobuf:"bytes,56,opt,name=caught_up_in,json=caughtUpIn,proto3" json:"caught_up_in,omitempty"`
 	// When retention removes an unsettled message.
 	LosesMessagesIn *Forecast `protobuf:"bytes,57,opt,name=loses_messages_in,json=losesMessagesIn,proto3" json:"loses_messages_in,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Messages that were cancelled.
+	CancelledTotal uint64 `protobuf:"varint,58,opt,name=cancelled_total,json=cancelledTotal,proto3" json:"cancelled_total,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SubscriptionPartitionStatus) Reset() {
@@ -1424,6 +1426,13 @@ func (x *SubscriptionPartitionStatus) GetLosesMessagesIn() *Forecast {
 		return x.LosesMessagesIn
 	}
 	return nil
+}
+
+func (x *SubscriptionPartitionStatus) GetCancelledTotal() uint64 {
+	if x != nil {
+		return x.CancelledTotal
+	}
+	return 0
 }
 
 // A consumer of one partition. Pulls with the same caller, name, IP address and node count as one consumer.
@@ -3619,7 +3628,7 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x10DeadLetterPolicy\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x127\n" +
 	"\x15max_delivery_attempts\x18\x02 \x01(\rH\x00R\x13maxDeliveryAttempts\x88\x01\x01B\x18\n" +
-	"\x16_max_delivery_attempts\"\xbb\v\n" +
+	"\x16_max_delivery_attempts\"\xe4\v\n" +
 	"\x1bSubscriptionPartitionStatus\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12)\n" +
 	"\x10backlog_messages\x18\x02 \x01(\x04R\x0fbacklogMessages\x12U\n" +
@@ -3655,7 +3664,8 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x16recently_lost_messages\x187 \x01(\x04R\x14recentlyLostMessages\x126\n" +
 	"\fcaught_up_in\x188 \x01(\v2\x14.quorate.v1.ForecastR\n" +
 	"caughtUpIn\x12@\n" +
-	"\x11loses_messages_in\x189 \x01(\v2\x14.quorate.v1.ForecastR\x0flosesMessagesInB\x12\n" +
+	"\x11loses_messages_in\x189 \x01(\v2\x14.quorate.v1.ForecastR\x0flosesMessagesIn\x12'\n" +
+	"\x0fcancelled_total\x18: \x01(\x04R\x0ecancelledTotalB\x12\n" +
 	"\x10_position_offset\"\xbf\x03\n" +
 	"\bConsumer\x12,\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x18.quorate.v1.ConsumerKindR\x04kind\x12\x16\n" +
