@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"io"
 	mathrand "math/rand/v2"
 	"path"
@@ -13,8 +14,10 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
@@ -37,12 +40,13 @@ type retryingConn struct {
 	client       *Client
 	leaderOf     *partitionRef // The first attempt goes to this partition's leader, which saves a hop.
 	isIdempotent bool
-	inDoubt      *bool // If not nil, records across calls that a failed attempt may have been executed.
+	inDoubt      *bool         // If not nil, records across calls that a failed attempt may have been executed.
+	wait         time.Duration // How long the request asks the node to wait. It extends the timeouts.
 }
 
 func (r retryingConn) Invoke(ctx context.Context, method string, in, out any, options ...grpc.CallOption) error {
 	c, target := r.client, r.leaderOf
-	ctx, cancel := withTimeout(ctx, c.requestTimeout)
+	ctx, cancel := withTimeout(ctx, max(c.requestTimeout, c.requestTimeout+r.wait)) // The sum can overflow.
 	defer cancel()
 	in, hasID := withRequestID(in)
 	isIdempotent := r.isIdempotent || hasID || readOnlyMethod.MatchString(path.Base(method))
@@ -59,7 +63,7 @@ func (r retryingConn) Invoke(ctx context.Context, method string, in, out any, op
 		target, to.direct = nil, false
 		attempt, cancel := ctx, func() {}
 		if isIdempotent {
-			attempt, cancel = context.WithTimeout(ctx, attemptTimeout)
+			attempt, cancel = context.WithTimeout(ctx, attemptTimeout+r.wait)
 		}
 		err = c.invoke(attempt, to, method, in, out, options...)
 		cancel()
@@ -95,6 +99,19 @@ func (r retryingConn) NewStream(
 		return nil, err
 	}
 	return to.node.conn.NewStream(call.ctx, desc, method, options...)
+}
+
+// recentConn is a retryingConn for RPCs that older nodes don't have. There, they fail with [ErrNotYetSupported].
+type recentConn struct{ retryingConn }
+
+func (r recentConn) Invoke(ctx context.Context, method string, in, out any, options ...grpc.CallOption) error {
+	err := r.retryingConn.Invoke(ctx, method, in, out, options...)
+	var failure *Error
+	if errors.As(err, &failure) && failure.Reason == ErrUnrecognised && status.Code(err) == codes.Unimplemented {
+		return newError(ErrNotYetSupported, "the node runs an older version, which doesn't know %s", path.Base(method)).
+			withExecuted(failure.Executed == MaybeExecuted)
+	}
+	return err
 }
 
 // withRequestID reports whether a request has the field request_id. If that is empty, it returns a copy with an id.

@@ -27,6 +27,8 @@ func (c call) checkSettings(request any) *Error {
 			required.Compatibility = put.GetCompatibility()
 		}
 		request = required
+	case *pb.ListMessagesRequest:
+		request = &pb.ListMessagesRequest{Subscription: put.GetSubscription()}
 	default:
 		return nil
 	}

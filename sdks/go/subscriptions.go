@@ -144,7 +144,8 @@ func (c *Client) EnsureSubscription(ctx context.Context, name, topic string, opt
 	return nil
 }
 
-// Subscription returns a subscription with the backlog, the consumers and the breaker state of its partitions.
+// Subscription returns a subscription with the status of each partition: its backlog, consumers and breaker state, and
+// totals such as CancelledTotal.
 func (c *Client) Subscription(ctx context.Context, name string) (*pb.Subscription, error) {
 	return c.subscription(ctx, name, false)
 }

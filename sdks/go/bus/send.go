@@ -78,21 +78,31 @@ func (b *Bus) SubmitTask(ctx context.Context, name string, payload any, options 
 }
 
 // Submit is [Bus.SubmitTask], and also returns the task's message id, which its handler gets from [DeliveryOf].
+// [Bus.TaskStatus], [Bus.WaitForTask] and [Bus.CancelTask] take this id.
 func (b *Bus) Submit(ctx context.Context, name string, payload any, options ...TaskOption) (id string, _ error) {
 	published, err := b.publish(ctx, task, name, payload, options)
 	return published.ID, err
 }
 
-func (b *Bus) publish(
-	ctx context.Context, k kind, name string, payload any, options []TaskOption,
-) (published quorate.Published, _ error) {
+// messageOf returns the message of an event or task.
+func messageOf(k kind, name string, payload any, options []TaskOption) (quorate.Message, error) {
 	message, err := quorate.JSON(payload)
 	if err := cmp.Or(checkName(name), err); err != nil {
-		return published, err
+		return message, err
 	}
 	message.Attributes = map[string]string{string(k): name}
 	for _, option := range options {
 		option(&message)
+	}
+	return message, nil
+}
+
+func (b *Bus) publish(
+	ctx context.Context, k kind, name string, payload any, options []TaskOption,
+) (published quorate.Published, _ error) {
+	message, err := messageOf(k, name, payload, options)
+	if err != nil {
+		return published, err
 	}
 	publisher, err := b.publisher(ctx, k)
 	if err == nil && k == task {

@@ -1,0 +1,45 @@
+package bus
+
+import (
+	"cmp"
+	"context"
+
+	quorate "example.com/quorate/sdks/go"
+	pb "example.com/quorate/sdks/go/quoratev1"
+)
+
+// ScheduleTask makes the broker submit a task at each occurrence of a schedule. It puts the schedule
+// BUS.schedule.SCHEDULE with [quorate.Client.PutSchedule], so every instance of a service can call it at its start. To
+// pause, run or delete the schedule, pass the result's Name to the client.
+//
+// Of the options, a schedule can have [WithPriority] and [WithKey]. The others fail with [quorate.ErrInvalidArgument].
+func (b *Bus) ScheduleTask(
+	ctx context.Context, schedule, name string, payload any, timing quorate.Timing, options ...TaskOption,
+) (*pb.Schedule, error) {
+	message, err := messageOf(task, name, payload, options)
+	if err := cmp.Or(checkName(schedule), err); err != nil {
+		return nil, err
+	}
+	if _, err := b.ensureSubscription(ctx, task, name); err != nil {
+		return nil, err
+	}
+	return b.client.PutSchedule(ctx, quorate.ScheduleSpec{
+		Name: b.name + ".schedule." + schedule, Topic: b.topic(task), Timing: timing, Message: message,
+	})
+}
+
+// TaskStatus returns the status of a task, by the id from [Bus.Submit]. See [quorate.Client.MessageStatus].
+func (b *Bus) TaskStatus(ctx context.Context, id string) (quorate.MessageStatus, error) {
+	return b.client.MessageStatus(ctx, "", id)
+}
+
+// WaitForTask returns the status of a task once it has ended, which includes its failure. If ctx ends first, the task
+// continues, and the results are those of [quorate.Client.WaitForMessage].
+func (b *Bus) WaitForTask(ctx context.Context, id string) (quorate.MessageStatus, error) {
+	return b.client.WaitForMessage(ctx, "", id)
+}
+
+// CancelTask cancels a task, unless a worker has it or it has ended. See [quorate.Client.CancelMessage].
+func (b *Bus) CancelTask(ctx context.Context, id string) (quorate.Cancellation, error) {
+	return b.client.CancelMessage(ctx, "", id)
+}
