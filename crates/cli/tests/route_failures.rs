@@ -44,6 +44,18 @@ fn outcome(cluster: &Cluster, message: &Value, subscription: &str) -> String {
 }
 
 #[test]
+fn a_redrive_applies_the_condition_of_its_route() {
+    let cluster = cluster_with(1, &["orders", "large", "odd"]);
+    cluster.line("route create r --from orders --to large --when json.total>100 --dead-letters odd").ok();
+    publish(&cluster, "orders", &[r#"{"sum":5}"#, "no JSON", r#"{"sum":500}"#]);
+    read(&cluster, "odd", 3);
+    cluster.line("route update r --when json.sum>100").ok();
+    cluster.line("subscription redrive r").fails(1, &["1 dead letter not redriven", "condition"]);
+    totals(&cluster, "r", 4);
+    assert_eq!(read(&cluster, "large", 1)[0]["data"], r#"{"sum":500}"#);
+}
+
+#[test]
 fn a_failed_message_is_a_dead_letter_or_shows_as_failed_also_after_a_failover() {
     let cluster = cluster_with(3, &["orders", "large", "odd"]);
     let rule = "--from orders --to large --when json.total>100 --key json.customer";

@@ -12,6 +12,7 @@ use super::Dispatch;
 use super::records::Records;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
+use crate::filter::Filter;
 use crate::partition::Partition;
 use crate::routing::router::Routing;
 
@@ -30,7 +31,7 @@ pub(crate) struct Letter {
 #[derive(Debug, Default)]
 pub(crate) struct Redriven {
     pub(crate) redriven: BTreeSet<u64>,
-    /// The message is gone, has expired, or is before the subscription's start.
+    /// The message is gone, has expired, is before the subscription's start, or still fails its route's condition.
     pub(crate) unavailable: BTreeSet<u64>,
 }
 
@@ -62,18 +63,24 @@ impl Dispatch {
         let (kept, skipped, subscriptions) = state.ok_or_else(|| ApiError::no_leader(&label))?;
         let mut records = Records::new(group.clone(), partition.id, label.clone(), (&self.decoded, false));
         let (mut outcome, mut messages) = (Redriven::default(), Vec::new());
+        // The dispatcher doesn't filter a retry, and a route's dead letter may be one for which its condition failed.
+        let is_route = self.cluster.map.current().routes.contains_key(&id);
+        let condition = Filter::optional(if is_route { &subscription.filter } else { "" })?;
         for letter in letters {
-            let found =
-                if kept.contains(&letter.offset) && !skipped.skips(letter.offset) && !group.is_deleted(letter.offset) {
-                    let record = records.record(letter.offset).await?;
-                    self.redrivable(group, &label, letter, &record).await?
-                } else {
-                    None
-                };
-            match found {
-                Some((position, Candidate { meta, key, .. })) => {
+            if !kept.contains(&letter.offset) || skipped.skips(letter.offset) || group.is_deleted(letter.offset) {
+                outcome.unavailable.insert(letter.id);
+                continue;
+            }
+            let record = records.record(letter.offset).await?;
+            let matches = match &condition {
+                Some(condition) => condition.evaluate(partition, letter.offset, &record).await.ok(),
+                None => Some(true),
+            };
+            match self.redrivable(group, &label, letter, &record).await?.zip(matches) {
+                Some(((position, Candidate { meta, key, .. }), true)) => {
                     messages.push(RedriveMessage::new(letter.id, position, meta, key.filter(|_| subscription.ordered)));
                 }
+                Some((_, false)) => _ = outcome.redriven.insert(letter.id),
                 None => _ = outcome.unavailable.insert(letter.id),
             }
         }
@@ -90,7 +97,7 @@ impl Dispatch {
             return Err(ApiError::subscription_not_found(&subscription.name));
         }
         let taken = group.look(|machine| machine.subscriptions().redrives().letters(id)).unwrap_or_default();
-        outcome.redriven = &asked & &taken;
+        outcome.redriven.extend(&asked & &taken);
         Ok(outcome)
     }
 

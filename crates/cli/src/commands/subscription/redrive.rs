@@ -79,7 +79,8 @@ impl Redrive {
         }
         let letters = counted(summary.unavailable, "dead letter");
         Err(Failure::new(format!(
-            "{letters} not redriven: the message was removed, has expired, or was skipped by a seek"
+            "{letters} not redriven: the message was removed, has expired, or was skipped by a seek, or its route's \
+             condition still fails"
         ))
         .advise("`quorate dlq redrive` publishes copies, which every subscription of the topic receives"))
     }
