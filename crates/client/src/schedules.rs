@@ -43,7 +43,7 @@ pub enum Timing {
     Every(Duration),
 }
 
-/// What a schedule publishes after downtime, which is when an occurrence is more than a minute late.
+/// The catch-up policy of a schedule. It applies when an occurrence is more than a minute late.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Missed {
@@ -67,7 +67,7 @@ pub struct ScheduleSpec {
     pub topic: String,
     /// When it publishes.
     pub timing: Timing,
-    /// What it publishes after downtime.
+    /// The catch-up policy after downtime.
     pub missed: Missed,
     /// The payload. With the attributes and the key, at most 64 KiB.
     pub data: Bytes,
@@ -101,7 +101,7 @@ pub struct Schedule {
     pub status: Option<ScheduleStatus>,
 }
 
-/// What a schedule has done.
+/// The counters, the last occurrence and the current error of a schedule.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScheduleStatus {

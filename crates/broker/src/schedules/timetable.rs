@@ -47,7 +47,7 @@ pub(crate) struct Visit {
     pub(crate) schedules: Vec<Named>,
 }
 
-/// What a visit has found for a schedule.
+/// The result of a [`Visit`] for one schedule: the time of its next check, and its error.
 pub(crate) struct Visited {
     pub(crate) named: Named,
     pub(crate) wake_ms: u64,

@@ -17,7 +17,7 @@ use crate::wire::wire_duration;
 /// The longest wait of one request.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// What has become of a message in a subscription.
+/// The state of a message in a subscription, with its attempts and its last error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MessageStatus {

@@ -40,7 +40,7 @@ struct Page {
     scanned: usize,
     bytes: usize,
     messages: Vec<v1::ReceivedMessage>,
-    /// What a leader needs to know of each of them, with the index of its partition.
+    /// The partition index of each message, and the fields from which the leader derives its state.
     described: Vec<(u32, Message)>,
 }
 

@@ -32,7 +32,7 @@ pub(super) struct Asked {
     pub(super) messages: Vec<Message>,
 }
 
-/// What the leader does before it looks the messages up.
+/// The leader's action on the first message, before it returns the states.
 #[derive(Clone, Copy)]
 pub(super) enum First {
     Nothing,

@@ -36,7 +36,7 @@ pub(crate) struct Settings {
     /// Priority of the message, from 0 to 9 [default: 0]
     #[arg(long, value_parser = value_parser!(u8).range(..=9))]
     pub(crate) priority: Option<u8>,
-    /// What to publish after downtime, when an occurrence is more than a minute late [default: latest]
+    /// Catch-up policy after downtime, when an occurrence is more than a minute late [default: latest]
     #[arg(long, value_enum)]
     pub(crate) missed: Option<Policy>,
     /// With `--missed all`: the most occurrences to publish, up to 100 [default: 100]
