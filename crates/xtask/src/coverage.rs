@@ -89,7 +89,7 @@ fn report(workspace: &Workspace, tests: &[TestProgram], directory: &Path) -> Res
 }
 
 /// The directory with the tools of the compiler's own LLVM. Other versions may not read its counters.
-pub(crate) fn llvm_tools(workspace: &Workspace) -> Result<PathBuf, Failure> {
+fn llvm_tools(workspace: &Workspace) -> Result<PathBuf, Failure> {
     let libraries = output(workspace.command("rustc").args(["--print", "target-libdir"]))?;
     Ok(Path::new(libraries.trim()).with_file_name("bin"))
 }

@@ -43,6 +43,7 @@ mod steps;
 mod suites;
 mod tasks;
 mod tidy;
+mod toolchain;
 mod tools;
 mod upgrade;
 mod versions;

@@ -5,7 +5,7 @@
 //! fifth of the processor time, and tells cargo where the library is. Without the library cargo compiles RocksDB
 //! itself, as it always could.
 
-use crate::steps::{Done, Failure, run, seconds};
+use crate::steps::{Done, Failure, output, run, seconds};
 use crate::workspace::Workspace;
 use serde_json::Value;
 use std::fmt::Write as _;
@@ -72,16 +72,30 @@ pub(crate) fn provide(workspace: &mut Workspace) -> Result<Done, Failure> {
     if let Some(reason) = packages.unknown() {
         return Ok(Done::Skipped(format!("{reason}; cargo compiles RocksDB itself, which takes much longer")));
     }
-    let (compiler, version) = compiler(workspace)?;
-    let directory = workspace.cache.join("rocksdb").join(format!("{}-{version}", packages.release));
-    if directory.join(LIBRARY).is_file() {
-        println!("  compiled before: {}", directory.display());
-    } else {
-        compile(workspace, &packages, compiler, &directory)?;
-    }
+    let installed = COMPILERS.map(Path::new).into_iter().find(|compiler| version(workspace, compiler).is_ok());
+    let missing = || Failure::new(format!("None of {} is installed.", COMPILERS.join(" and ")), COMPILER_ADVICE);
+    let directory = library(workspace, &packages, installed.ok_or_else(missing)?)?;
     link_settings(&workspace.root, &directory).map_err(|error| io_failure(&workspace.root.join(LINK), &error))?;
     workspace.rocksdb = Some(directory);
     Ok(Done::Passed)
+}
+
+/// Returns the directory of a library that `compiler` has compiled. Other builds don't use it.
+pub(crate) fn compiled_with(workspace: &Workspace, compiler: &Path) -> Result<PathBuf, Failure> {
+    check(workspace)?;
+    library(workspace, &Packages::fetch(workspace)?, compiler)
+}
+
+/// Compiles the library unless it is there, and returns its directory.
+fn library(workspace: &Workspace, packages: &Packages, compiler: &Path) -> Result<PathBuf, Failure> {
+    let name = format!("{}-{}", packages.release, version(workspace, compiler)?);
+    let directory = workspace.cache.join("rocksdb").join(name);
+    if directory.join(LIBRARY).is_file() {
+        println!("  compiled before: {}", directory.display());
+    } else {
+        compile(workspace, packages, compiler, &directory)?;
+    }
+    Ok(directory)
 }
 
 /// Fails if the flags in this file were taken from another release than the one in Cargo.lock.
@@ -175,7 +189,7 @@ impl Packages {
         })
     }
 
-    fn compile(&self, workspace: &Workspace, compiler: &str, directory: &Path, unit: &str) -> Command {
+    fn compile(&self, workspace: &Workspace, compiler: &Path, directory: &Path, unit: &str) -> Command {
         let mut command = workspace.command(compiler);
         command.args(FLAGS).args(DEFINITIONS).current_dir(directory);
         for headers in [
@@ -194,7 +208,7 @@ impl Packages {
 
 /// Compiles in a scratch directory and renames it, so that `directory` is complete as soon as it exists, even with
 /// concurrent builds.
-fn compile(workspace: &Workspace, packages: &Packages, compiler: &str, directory: &Path) -> Result<(), Failure> {
+fn compile(workspace: &Workspace, packages: &Packages, compiler: &Path, directory: &Path) -> Result<(), Failure> {
     let scratch = directory.with_extension(format!("building-{}", process::id()));
     let failed = |error: io::Error| io_failure(&scratch, &error);
     fs::create_dir_all(&scratch).map_err(failed)?;
@@ -252,15 +266,9 @@ fn compile_all(units: &[&str], at_a_time: usize, command: impl Fn(&str) -> Comma
     failure.into_inner().expect("nobody panics while holding it").map_or(Ok(()), Err)
 }
 
-/// The compiler, and its name and version as a part of a file name, such as `g++-12.2.0`.
-fn compiler(workspace: &Workspace) -> Result<(&'static str, String), Failure> {
-    let version = |compiler: &'static str| {
-        let output = workspace.command(compiler).arg("--version").output().ok()?;
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        output.status.success().then(|| (compiler, file_name(text.lines().next().unwrap_or_default())))
-    };
-    let found = COMPILERS.into_iter().find_map(version);
-    found.ok_or_else(|| Failure::new(format!("None of {} is installed.", COMPILERS.join(" and ")), COMPILER_ADVICE))
+/// The name and version of a compiler as a part of a file name, such as `g++-12.2.0`.
+fn version(workspace: &Workspace, compiler: &Path) -> Result<String, Failure> {
+    Ok(file_name(output(workspace.command(compiler).arg("--version"))?.lines().next().unwrap_or_default()))
 }
 
 fn file_name(words: &str) -> String {

@@ -1,0 +1,103 @@
+//! The C and C++ compilers of a release, from conda-forge. They link against an old glibc, and put the C++ library into
+//! the binary (ADR 0118).
+
+use std::env::consts::ARCH;
+use std::fs;
+use std::io;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::steps::{Failure, output, run};
+use crate::workspace::Workspace;
+
+/// The oldest glibc on which a released binary runs. RHEL 8 has it.
+const GLIBC: &str = "2.28";
+const GCC: u32 = 12;
+
+/// A subdirectory that has only the static C++ library. The linker searches it first.
+const STATIC_LIBRARIES: &str = "static";
+
+/// A file with GCC's built-in rules for linking. conda-forge's rules add the toolchain's directory as an rpath.
+const SPECS: &str = "built-in.specs";
+
+pub(crate) struct Toolchain {
+    directory: PathBuf,
+}
+
+impl Toolchain {
+    /// Installs the toolchain into the cache, unless it is there.
+    pub(crate) fn provide(workspace: &Workspace) -> Result<Toolchain, Failure> {
+        let rustc = output(workspace.command("rustc").arg("-vV"))?;
+        let llvm = llvm_major(&rustc)
+            .ok_or_else(|| Failure::new("`rustc -vV` names no version of LLVM.", "Use a compiler from rustup."))?;
+        let directory = workspace.cache.join("toolchain").join(format!("glibc-{GLIBC}-gcc-{GCC}-llvm-{llvm}"));
+        let toolchain = Toolchain { directory };
+        if !toolchain.directory.join(SPECS).is_file() {
+            toolchain.install(workspace, llvm)?;
+        }
+        Ok(toolchain)
+    }
+
+    fn install(&self, workspace: &Workspace, llvm: u32) -> Result<(), Failure> {
+        let platform = if ARCH == "x86_64" { "64" } else { ARCH };
+        let mut create = workspace.command("micromamba");
+        create.args(["create", "--quiet", "--yes", "--channel", "conda-forge", "--prefix"]).arg(&self.directory);
+        create.arg(format!("gxx_impl_linux-{platform}={GCC}")).arg(format!("sysroot_linux-{platform}={GLIBC}"));
+        run(create.arg(format!("llvm-tools={llvm}")), "The compilers of a release are installed with micromamba.")?;
+
+        let library = output(workspace.command(self.cxx()).arg("-print-file-name=libstdc++.a"))?;
+        let specs = output(workspace.command(self.cxx()).arg("-dumpspecs"))?;
+        self.add_files(Path::new(library.trim()), &specs).map_err(|error| {
+            Failure::new(format!("{}: {error}.", self.directory.display()), "Delete it, and run this again.")
+        })
+    }
+
+    /// Writes [`SPECS`] last, because it marks a complete installation.
+    fn add_files(&self, library: &Path, specs: &str) -> io::Result<()> {
+        let libraries = self.directory.join(STATIC_LIBRARIES);
+        fs::create_dir_all(&libraries)?;
+        symlink(library, libraries.join("libstdc++.a"))?;
+        fs::write(self.directory.join(SPECS), specs)
+    }
+
+    fn program(&self, name: &str) -> PathBuf {
+        self.directory.join(format!("bin/{ARCH}-conda-linux-gnu-{name}"))
+    }
+
+    pub(crate) fn cxx(&self) -> PathBuf {
+        self.program("g++")
+    }
+
+    /// Only `llvm-profdata` of rustc's own version of LLVM is sure to read its counters.
+    pub(crate) fn profdata(&self) -> PathBuf {
+        self.directory.join("bin/llvm-profdata")
+    }
+
+    /// Makes `cargo` compile and link for `target` with this toolchain, and pass `flag` to rustc.
+    pub(crate) fn configure(&self, cargo: &mut Command, target: &str, flag: String) {
+        let flags = [
+            format!("-Clinker={}", self.program("gcc").display()),
+            format!("-Clink-arg=-specs={}", self.directory.join(SPECS).display()),
+            format!("-Lnative={}", self.directory.join(STATIC_LIBRARIES).display()),
+            flag,
+        ];
+        // With `--target`, build scripts and macros don't get the flags.
+        cargo.args(["--target", target, "--config", &format!("target.{target}.rustflags={flags:?}")]);
+        cargo.env("CC", self.program("gcc")).env("CXX", self.cxx());
+    }
+}
+
+fn llvm_major(text: &str) -> Option<u32> {
+    text.split_once("LLVM version: ")?.1.split('.').next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_version_of_llvm_is_read_from_the_compiler() {
+        assert_eq!(["release: 1.95.0\nLLVM version: 22.1.2\n", "release: 1.95.0\n"].map(llvm_major), [Some(22), None]);
+    }
+}
