@@ -192,7 +192,7 @@ fn delete(db: &DB, files: &JournalFiles, emptied: &[Usage], collector: &impl Col
     stall::write_without_wal(db, batch)?;
     flush(db)?;
     for usage in emptied {
-        if let Err(error) = files.remove(usage.file) {
+        if let Err(error) = files.remove_in_steps(usage.file, || collector.step().is_ok()) {
             warn!(%error, "an unused journal file is kept until the next start");
         }
         files.total_bytes.fetch_sub(usage.bytes, Ordering::Relaxed);

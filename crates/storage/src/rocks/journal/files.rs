@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -24,6 +24,9 @@ use crate::error::StorageError;
 const SUFFIX: &str = ".journal";
 /// Alignment of the offset, length and buffer of a direct read.
 const PAGE_BYTES: usize = 4096;
+/// The bytes of a deleted file that are freed at once. A file system that discards freed blocks delays all syncs
+/// meanwhile, by about half a millisecond per MiB.
+const FREED_AT_ONCE: u64 = 2 << 20;
 
 pub(in crate::rocks) struct JournalFiles {
     directory: PathBuf,
@@ -93,6 +96,20 @@ impl JournalFiles {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.failure(file, &error)),
             _ => Ok(()),
         }
+    }
+
+    /// Like [`JournalFiles::remove`], but frees the space in steps. The rest is freed at once if `step` returns false.
+    pub(super) fn remove_in_steps(&self, file: u64, mut step: impl FnMut() -> bool) -> Result<(), StorageError> {
+        let open = File::options().write(true).open(self.path(file));
+        // The name goes first, so that a crash leaves no truncated file. The space stays until `open` is closed.
+        self.remove(file)?;
+        let Ok(open) = open else { return Ok(()) };
+        // Another link belongs to a copy of the directory, which must stay whole.
+        let mut len = open.metadata().ok().filter(|it| it.nlink() == 0).map_or(0, |it| it.len());
+        while len > FREED_AT_ONCE && open.set_len(len - FREED_AT_ONCE).is_ok() && step() {
+            len -= FREED_AT_ONCE;
+        }
+        Ok(())
     }
 
     /// Excludes other writers of log rows, so that the collector never restores an entry that was just deleted or
@@ -216,5 +233,41 @@ impl ReadOnlyFile {
         let pages = &mut buffer[aligned..aligned + pages_len];
         let read = self.file.read_at(pages, offset - skipped as u64)?;
         Ok(pages[..read].get(skipped..skipped + len).ok_or(io::ErrorKind::UnexpectedEof)?.to_vec())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_file(directory: &Path) -> JournalFiles {
+        let files = JournalFiles::open(directory, 1 << 20).expect("a directory");
+        File::create(files.path(1)).and_then(|file| file.set_len(3 * FREED_AT_ONCE + 1)).expect("a file");
+        files
+    }
+
+    #[test]
+    fn a_file_loses_its_name_first_and_its_space_in_steps() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let files = with_file(directory.path());
+        let watched = File::open(files.path(1)).expect("it exists");
+        let mut lengths = Vec::new();
+        let step = || {
+            assert!(!files.path(1).exists());
+            lengths.push(watched.metadata().expect("it is open").len());
+            true
+        };
+        files.remove_in_steps(1, step).expect("removed");
+        assert_eq!(lengths, [2 * FREED_AT_ONCE + 1, FREED_AT_ONCE + 1, 1]);
+    }
+
+    #[test]
+    fn a_hard_link_to_a_removed_file_stays_whole() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (files, link) = (with_file(directory.path()), directory.path().join("link"));
+        fs::hard_link(files.path(1), &link).expect("a link");
+        files.remove_in_steps(1, || true).expect("removed");
+        assert!(!files.path(1).exists());
+        assert_eq!(fs::metadata(link).expect("it exists").len(), 3 * FREED_AT_ONCE + 1);
     }
 }
