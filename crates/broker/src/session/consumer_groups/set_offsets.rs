@@ -35,7 +35,7 @@ impl Session {
         let targets = self.targets(positions).await?;
         let group = self.find_group(&name, deadline).await?;
         group.as_ref().map_or(Ok(()), check_empty)?;
-        self.check_coordinator_share(&name, group.unwrap_or_default(), &targets, deadline).await?;
+        self.report_coordinator_share(&name, group.unwrap_or_default(), &targets, deadline).await?;
         let resolve = |(partition, start, field): Target| async move {
             let offset = self.cluster.offset_in(&partition, start, &field, deadline).await?;
             Ok::<_, ApiError>((partition, offset.get()))
@@ -61,9 +61,10 @@ impl Session {
         Ok(v1::SetConsumerGroupOffsetsResponse { offsets: offsets.collect() })
     }
 
-    /// Refuses new offsets that would take the caller beyond its share of the coordinator, as Kafka's commits are. The
-    /// coordinator may be another node, which doesn't know the caller.
-    async fn check_coordinator_share(
+    /// Reports to `diagnose` if new offsets take the caller beyond its share of the coordinator. Unlike Kafka's
+    /// commits they aren't refused, because 0.3.0 accepts them. The coordinator may be another node, which doesn't know
+    /// the caller.
+    async fn report_coordinator_share(
         &self,
         name: &str,
         group: v1::ConsumerGroup,
@@ -89,9 +90,7 @@ impl Session {
             if exceeds_share(own, all, STATE_BYTES_MAX as u64) {
                 let caller = self.caller.identity(&self.cluster.map.current()).map(|it| it.to_string());
                 self.cluster.shares.note_reached(&caller.unwrap_or_default(), "a coordinator's bytes of groups");
-                let text =
-                    format!("group {name:?}: your groups have {own} bytes, which is your share of their coordinator");
-                return Err(ApiError::new(Reason::CatalogFull, format!("{text}; delete unused groups")));
+                return Ok(());
             }
             if !page.more || !exceeds_share(all, all, STATE_BYTES_MAX as u64) {
                 return Ok(());

@@ -119,10 +119,8 @@ async fn one_team_cannot_fill_a_coordinator() {
     create(&address, "b.orders", 100).await;
     create(&address, "a.orders", 1).await;
     let (admin, mut clients) = (close(&address).await, Vec::new());
-    let mut secrets = Vec::new();
     for team in ["a", "b"] {
         let secret = key(&address, &admin, team).await;
-        secrets.push(secret.clone());
         grant(&address, &admin, &format!("key:{team}"), "owner", &format!("{team}.*")).await.unwrap();
         clients.push(connect_with_key(&address, &secret).await);
     }
@@ -147,7 +145,7 @@ async fn one_team_cannot_fill_a_coordinator() {
     let commit = Member::outsider("a.billing").commit(&[("a.orders", 0, 1)]);
     assert_eq!(codes(&mut clients[0], 8, &commit).await, [ErrorCode::NONE]);
 
-    // A native seek has the same share.
+    // A native seek beyond the share is reported, but not refused.
     let groups = v1::consumer_group_service_client::ConsumerGroupServiceClient::new(nodes::channel(&address).await);
     let seek = async |secret: &str, name: String, topic: &str| {
         let position = nodes::position(v1::position::Position::Offset(0));
@@ -155,15 +153,14 @@ async fn one_team_cannot_fill_a_coordinator() {
         let request = with_key(secret, v1::SetConsumerGroupOffsetsRequest { name, positions, dry_run: false });
         groups.clone().set_consumer_group_offsets(request).await
     };
-    let mut refusal = None;
+    let operator = key(&address, &admin, "operator").await;
+    grant(&address, &admin, "key:operator", "owner", "b.*").await.unwrap();
     for name in names.take(200) {
-        refusal = seek(&secrets[1], name, "b.orders").await.err();
-        if refusal.is_some() {
-            break;
-        }
+        seek(&operator, name, "b.orders").await.unwrap();
     }
-    assert!(refusal.as_ref().is_some_and(|it| it.message().contains("your share")), "{refusal:?}");
-    seek(&secrets[1], first, "b.orders").await.unwrap();
-    seek(&secrets[0], "a.billing".to_owned(), "a.orders").await.unwrap();
+    let mut diagnostics = v1::diagnostics_service_client::DiagnosticsServiceClient::new(nodes::channel(&address).await);
+    let notices = diagnostics.diagnose(with_key(&admin, v1::DiagnoseRequest::default())).await.unwrap();
+    let notices = notices.into_inner().notices;
+    assert!(notices.iter().any(|it| it.kind == "share_reached" && it.cause.contains("key:operator")), "{notices:?}");
     cluster.stop().await;
 }
