@@ -80,6 +80,13 @@ impl ApiError {
         Self { message: format!("{}; {note}", self.message), received: None, ..self }
     }
 
+    /// Gives another name to the field with which the message begins. Any other error stays as it is.
+    pub(crate) fn with_field_renamed(self, field: &str) -> Self {
+        let rest = self.fact("field").and_then(|old| self.message.strip_prefix(old));
+        let Some(message) = rest.map(|rest| format!("{field}{rest}")) else { return self };
+        Self { message, received: None, ..self }.with("field", &field)
+    }
+
     /// Sets the retry delay.
     pub(crate) fn after(mut self, delay: Duration) -> Self {
         self.delay = Some(delay);

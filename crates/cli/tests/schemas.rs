@@ -65,6 +65,26 @@ fn every_kind_of_publisher_is_refused_with_the_field_also_after_a_failover() {
     run(&cluster, "quorate schema detach orders; quorate pub orders anything").ok();
 }
 
+#[test]
+fn a_refusal_by_a_store_or_a_stream_names_the_field_of_its_request() {
+    let cluster = with_orders(1);
+    run(&cluster, "quorate kv create prices; quorate schema attach order prices").ok();
+    run(&cluster, "quorate topic create accounts --keyed; quorate schema attach order accounts").ok();
+    for (path, body, field) in [
+        ("stores/prices/values/tea", json!({"value": BAD}), "value"),
+        (
+            "topics/accounts/streams/a",
+            json!({"expected_version": "any", "events": [{"data": GOOD}, {"data": BAD}]}),
+            "events[1]",
+        ),
+    ] {
+        let answer = curl(&cluster.node(1).client, path, &["-d", &body.to_string()]);
+        let start = format!("{field} failed schema validation: /total");
+        assert!(answer["error"]["message"].as_str().is_some_and(|it| it.starts_with(&start)), "{answer}");
+        assert_eq!(answer["error"]["metadata"]["field"], field);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_invalid_messages_of_a_batch_fail() {
     let cluster = with_orders(1);

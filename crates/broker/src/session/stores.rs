@@ -112,6 +112,7 @@ impl Session {
                 let text = format!("{subject} has the revision {revision}, not {expected}");
                 Err(ApiError::new(Reason::VersionMismatch, text).with("version", &revision))
             }
+            Err(error) if error.reason() == Reason::SchemaViolation => Err(error.with_field_renamed("value")),
             appended => Ok(appended?.version),
         }
     }

@@ -70,9 +70,9 @@ impl Session {
             self.check_provenance(&mut new.record);
             Ok(new)
         });
+        let acks = request.ack_ids.len();
         let TopicBatches { batches, positions } =
-            validated_shares(&self.cluster, placement, messages, request.ack_ids.len(), request.refuse_long_delays)
-                .await?;
+            validated_shares(&self.cluster, placement, "messages", messages, acks, request.refuse_long_delays).await?;
         // A retry gets the same primary partition, which deduplicates it.
         let home = match (home, batches.first()) {
             (Some(home), _) => home,

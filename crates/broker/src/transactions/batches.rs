@@ -30,10 +30,11 @@ pub(crate) struct TopicBatches {
 }
 
 /// Builds the batches of a client's transaction, which also acknowledges `acks` deliveries. `refuses_long_delays` is
-/// the field of its request.
+/// the field of its request, and `list` the name of the field with its messages.
 pub(crate) async fn validated_shares(
     cluster: &Cluster,
     id: u128,
+    list: &'static str,
     messages: impl IntoIterator<Item = Result<New, ApiError>>,
     acks: usize,
     refuses_long_delays: bool,
@@ -51,7 +52,7 @@ pub(crate) async fn validated_shares(
         let records = payload.batch()?.records()?;
         let records = positions.iter().copied().zip(&records).collect();
         if let Some((position, why)) = rules.violations(cluster, records, 1).await?.first() {
-            return Err(violation(&format!("messages[{position}]"), why).with("position", position));
+            return Err(violation(&format!("{list}[{position}]"), why).with("position", position));
         }
     }
     delays.count(cluster);
