@@ -39,7 +39,7 @@ pub(crate) struct Attempt {
     pub(crate) caller: String,
     /// The permission that the caller lacks; empty if unknown.
     pub(crate) permission: String,
-    /// Name of the topic, subscription or key that was to be changed.
+    /// Name of the topic, subscription or key that was to be changed, or of the user whose password was wrong.
     pub(crate) name: String,
 }
 
@@ -52,6 +52,9 @@ impl Refusals {
         let mut noted = self.0.lock();
         let attempt = match refusal {
             Refusal::Unknown(Credential::None, _) => None,
+            Refusal::Unknown(Credential::WrongPassword(Some(user)), _) => {
+                Some(Attempt { address: address.clone(), name: user.to_string(), ..Attempt::default() })
+            }
             Refusal::Unknown(..) => Some(Attempt { address: address.clone(), ..Attempt::default() }),
             Refusal::Denied(_, need) => {
                 let is_of_access = matches!(need.permission, Permission::AccessGrant | Permission::AccessChange);
@@ -131,6 +134,16 @@ mod tests {
         let of = |address: &str| failed[&Attempt { address: address.to_owned(), ..Attempt::default() }];
         assert_eq!((failed.len(), of("10.0.0.7"), of("")), (ATTEMPTS + 1, 1, 100));
         assert!(refusals.take_attempts().is_empty());
+    }
+
+    #[test]
+    fn wrong_passwords_are_counted_by_known_user() {
+        let refusals = Refusals::default();
+        for user in [Some("billing"), Some("billing"), Some("shop"), None] {
+            refusals.note(&Refusal::Unknown(Credential::WrongPassword(user.map(Into::into)), None), None, 1);
+        }
+        let of = |name: &str, count: u64| (Attempt { name: name.to_owned(), ..Attempt::default() }, count);
+        assert_eq!(refusals.take_attempts(), BTreeMap::from([of("", 1), of("billing", 2), of("shop", 1)]));
     }
 
     #[test]
