@@ -240,3 +240,20 @@ fn a_backward_compatible_schema_grows_and_a_stored_definition_uses_no_revision()
     put(&flag, " --force --compatibility full").ok();
     put(&flag.replace(r#""total":{"#, r#""note":{},"total":{"#), "").ok();
 }
+
+#[test]
+fn only_a_backward_compatible_protobuf_schema_refuses_bad_bytes_in_a_new_field() {
+    let cluster = Cluster::start(1);
+    let put = |fields: &str, flags: &str| {
+        let file = save(&cluster, "order.proto", &format!("syntax = 'proto3'; message Order {{ {fields} }}"));
+        cluster.line(&format!("schema put order {file}{flags}")).ok();
+    };
+    put("int32 total = 1;", "");
+    run(&cluster, "quorate topic create orders; quorate schema attach order orders").ok();
+    let (noted, number_in_field_2) = ("int32 total = 1; string note = 2;", "\u{10}\u{1}");
+    put(noted, "");
+    cluster.run(&["pub", "orders", number_in_field_2]).ok();
+    put(noted, " --compatibility backward");
+    cluster.run(&["pub", "orders", number_in_field_2]).fails(1, &["SCHEMA_VIOLATION", "note: the wire type"]);
+    cluster.run(&["pub", "orders", "\u{8}\u{1}"]).ok();
+}
