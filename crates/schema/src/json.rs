@@ -6,6 +6,7 @@ mod looser;
 mod patterns;
 #[cfg(test)]
 mod tests;
+mod unions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +16,7 @@ use serde_json::Value;
 
 pub(super) use self::comparison::compare;
 use self::patterns::{BACKTRACKS_MAX, Pattern};
+use self::unions::Tags;
 use crate::in_field;
 
 /// The most memory of one compiled pattern, and of all patterns of a definition.
@@ -32,6 +34,7 @@ struct Document {
     patterns: BTreeMap<String, Pattern>,
     /// Whether any pattern has lookaround, so that all are compiled by an engine that can backtrack.
     has_lookaround: bool,
+    tags: Tags,
 }
 
 /// The values to which the schemas under a keyword apply.
@@ -187,7 +190,7 @@ fn located(pointer: &str, why: &str) -> String {
 impl Document {
     /// Visits each schema of a definition. Refuses references whose target `cost` couldn't know.
     fn new(root: Value) -> Result<Self, String> {
-        let document = Self { root, patterns: BTreeMap::new(), has_lookaround: false };
+        let document = Self { root, patterns: BTreeMap::new(), has_lookaround: false, tags: Tags::default() };
         let (mut pending, mut seen, mut all) = (vec![&document.root], BTreeSet::new(), Vec::new());
         let mut patterns = BTreeSet::new();
         while let Some(schema) = pending.pop() {
@@ -217,7 +220,8 @@ impl Document {
         }
         cost::check_definition(&document, &all)?;
         let patterns = BTreeMap::from_iter(patterns.into_iter().map(|it| (it.clone(), Pattern::of(it))));
-        Ok(Self { has_lookaround: patterns.values().any(|it| it.has_lookaround), patterns, root: document.root })
+        let (has_lookaround, tags) = (patterns.values().any(|it| it.has_lookaround), Tags::of(&document, &all));
+        Ok(Self { root: document.root, patterns, has_lookaround, tags })
     }
 
     fn resolve(&self, reference: &Value) -> Result<&Value, String> {

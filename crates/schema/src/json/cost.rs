@@ -103,6 +103,14 @@ impl Count<'_> {
             };
             self.assertion(steps, if keyword == "not" { argument } else { &Value::Null }, value, place)?;
             let is_in_branch = place.is_in_branch || keyword == "anyOf" || keyword == "oneOf";
+            // An explanation visits all branches.
+            if self.copies.is_none()
+                && let Some(branches) = self.document.tags.candidates(self.document, argument, value)
+            {
+                self.steps.take(argument.as_array().map_or(0, Vec::len).saturating_mul(place.repeats))?;
+                branches.into_iter().try_for_each(|it| self.apply(it, value, Place { is_in_branch, ..place }))?;
+                continue;
+            }
             let mut apply = |schema, value: &Value| self.apply(schema, value, Place { is_in_branch, ..place });
             let mut apply_all = |value: &Value| subschemas(argument, by_name).try_for_each(|it| apply(it, value));
             match (target, value, argument) {

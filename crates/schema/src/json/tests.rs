@@ -69,6 +69,51 @@ fn the_work_and_depth_of_a_message_are_limited() {
     assert_eq!(numbers.check(Encoding::Json, json!(vec![1; 100_000]).to_string().as_bytes()), Ok(()));
 }
 
+/// An expression of numbers and four operators. `left` is checked before `op`, so only the tag saves work.
+fn expressions(union: &str, change: impl Fn(&mut Value)) -> Validator {
+    let mut schema = json!({"$defs": {}, union: [{"type": "number"}]});
+    for op in ["add", "divide", "multiply", "subtract"] {
+        let properties = json!({"left": {"$ref": "#"}, "op": {"const": op}, "right": {"$ref": "#"}});
+        let mut branch = json!({"type": "object", "required": ["left", "op", "right"], "properties": properties});
+        change(&mut branch);
+        schema["$defs"][op] = branch;
+        schema[union].as_array_mut().unwrap().push(json!({"$ref": format!("#/$defs/{op}")}));
+    }
+    compile(&schema).unwrap()
+}
+
+fn check_expression(schema: &Validator, innermost: Value) -> Result<(), String> {
+    let value = (0..40).fold(innermost, |left, _| json!({"kind": "node", "left": left, "op": "subtract", "right": 1}));
+    schema.check(Encoding::Json, value.to_string().as_bytes())
+}
+
+/// This never ends if the library stops using the tag.
+#[test]
+fn a_deep_message_of_a_tagged_union_is_checked_in_linear_time() {
+    for union in ["anyOf", "oneOf"] {
+        let schema = expressions(union, |_| {});
+        assert_eq!(check_expression(&schema, json!(1)), Ok(()));
+        assert!(check_expression(&schema, json!("one")).unwrap_err().contains("it doesn't match"));
+    }
+}
+
+#[test]
+fn a_union_whose_tag_the_library_may_not_use_counts_with_all_branches() {
+    let changes: [fn(&mut Value); 4] = [
+        |branch| {
+            branch["required"].as_array_mut().unwrap().push("kind".into());
+            branch["properties"]["kind"] = json!({"const": "node"});
+        },
+        |branch| branch["allOf"] = json!([{"required": ["kind"], "properties": {"kind": {"const": "node"}}}]),
+        |branch| branch["unevaluatedProperties"] = json!({"type": "string"}),
+        |branch| branch["required"] = json!(["left"]),
+    ];
+    for change in changes {
+        let error = check_expression(&expressions("oneOf", change), json!(1)).unwrap_err();
+        assert!(error.contains("steps"), "{error}");
+    }
+}
+
 #[test]
 fn mutated_definitions_and_messages_never_panic() {
     let message: &[u8] = br#"{"id":"o-1","counts":[1],"next":null}"#;
