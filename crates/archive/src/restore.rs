@@ -136,7 +136,6 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     // A subscription without its secrets is paused, so `strict` doesn't object to it.
     warnings.extend(restorer.missing_push_secrets(&originals));
     let mut not_restored = if options.topics.0.is_empty() { restorer.access_left_out() } else { Vec::new() };
-    not_restored.extend(originals.iter().filter_map(risks::dropped_schema));
     if options.with_access && !run.access.as_ref().is_some_and(|it| it.is_included) {
         return Err(Error::Refused("--with-access: that run of the backup was created without it".to_owned()));
     }
@@ -185,6 +184,7 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     let (consumer_groups, notes) = restorer.consumer_groups(complete().collect()).await?;
     not_restored.extend(notes);
     let (newest, now_ms) = target.map().await?;
+    not_restored.extend(originals.iter().filter_map(|it| risks::dropped_schema(it, &newest)));
     each(complete().map(|(_, copy)| catalog::restart_clocks(target, &newest, copy, now_ms))).await?;
     each(complete().map(|(_, copy)| target.fence(copy))).await?;
     each(complete().map(|(_, copy)| target.open(copy))).await?;

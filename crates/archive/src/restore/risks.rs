@@ -1,6 +1,7 @@
 //! The ways in which a restored cluster is less safe or less complete than the original.
 
 use quorate_model::ClusterMap;
+use quorate_model::meta::catalog::Kind;
 
 use super::Restorer;
 use crate::access::AccessSummary;
@@ -108,9 +109,14 @@ impl Restorer<'_> {
 }
 
 /// Describes the schema that a renamed copy doesn't get. Attaching it would refuse messages that such a copy accepts.
-pub(super) fn dropped_schema(original: &Original) -> Option<String> {
+pub(super) fn dropped_schema(original: &Original, target: &ClusterMap) -> Option<String> {
     let schema = binding(&original.map, original.topic.name.as_str()).filter(|_| original.is_renamed())?;
-    Some(format!("the schema {} of the original; `quorate schema attach` gives it to {}", schema.name, original.name))
+    let remedy = if target.catalog.get(Kind::Schema, &schema.name).is_some() {
+        "`quorate schema attach` gives it to"
+    } else {
+        "this cluster lacks it, so create it with `quorate schema put` before you attach it to"
+    };
+    Some(format!("the schema {} of the original; {remedy} {}", schema.name, original.name))
 }
 
 pub(super) fn listed(names: &[String], kind: &str) -> String {

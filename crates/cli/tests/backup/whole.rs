@@ -79,3 +79,22 @@ fn the_check_topic_of_a_half_message_is_mirrored_and_promoted_with_its_topic() {
     target.line(&format!("transaction publish {}", handle.trim())).ok();
     assert_eq!(target.line("read invoices --from earliest --count 1 -o raw").ok().text(), "milk\n");
 }
+
+#[test]
+fn a_restore_under_another_name_says_how_the_copy_gets_its_schema() {
+    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let home = source.user().home();
+    let advice = |cluster: &Cluster| {
+        let restore = format!("restore {}/b --topic orders --as before", home.display());
+        cluster.line(&restore).ok().err
+    };
+    std::fs::write(home.join("order.json"), r#"{"type": "object"}"#).unwrap();
+    let (put, attach) = ("quorate schema put order order.json", "quorate schema attach order");
+    shell(&source, home, &format!("quorate topic create orders; {put}; {attach} orders; quorate backup create b"));
+
+    assert!(advice(&source).contains("`quorate schema attach` gives it to before"));
+    shell(&source, home, &format!("{attach} before"));
+    assert!(advice(&target).contains("create it with `quorate schema put`"));
+    shell(&target, home, &format!("{put}; {attach} before"));
+    target.line("pub before text").fails(1, &["schema"]);
+}
