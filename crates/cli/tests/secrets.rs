@@ -64,3 +64,17 @@ fn a_password_belongs_to_one_key_is_never_stored_and_is_restored() {
     shell(&copy, home, "quorate --key-file admin.key restore backup --with-access");
     assert!(shell(&copy, home, "quorate --key-file admin.key access key ls").contains("billing@shop"));
 }
+
+#[test]
+fn salvage_has_passwords_only_with_access() {
+    let (teams, copy) = (Teams::start(1), Cluster::start(1));
+    let (file, home) = (teams.file("password"), teams.0.user().home());
+    std::fs::write(&file, "t0ps3cret").unwrap();
+    teams.by("admin", &format!("access password a.app --user billing@shop --file {file}")).ok();
+    teams.by("a.lead", "topic create a.orders").ok();
+    let salvage = format!("quorate backup salvage --from {}", teams.0.data_dir(1).display());
+    shell(&teams.0, home, &format!("quorate dev kill all; {salvage} without; {salvage} with --with-access"));
+    assert_eq!(shell(&teams.0, home, "grep -rl billing@shop with without | cut -d / -f 1 | uniq"), "with\n");
+    shell(&copy, home, "quorate --key-file admin.key restore with --with-access");
+    assert!(shell(&copy, home, "quorate --key-file admin.key access key ls").contains("billing@shop"));
+}
