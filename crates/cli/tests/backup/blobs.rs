@@ -64,6 +64,35 @@ fn a_promoted_mirror_keeps_its_copy_for_as_long_as_a_message_names_it() {
 }
 
 #[test]
+fn a_mirror_that_waits_for_one_blob_keeps_the_earlier_ones_through_a_clean_up() {
+    let (source, copy) = (Cluster::start(1), Cluster::start(1));
+    copy.reconfigure(1, &[("blobs", "grace_ms", Some("2s"))]);
+    let home = source.user().home();
+    let publish = "for it in one two; do echo $it > $it; quorate pub scans --blob $it; done";
+    shell(&source, home, &format!("quorate topic create scans --partitions 1; {publish}"));
+    shell(&copy, home, "quorate topic create other; quorate pub other --blob one");
+    let second = source.line("read scans --from 1 --count 1 -o json").ok().object();
+
+    // A file takes the place of the second blob's directory, `files/TOPIC/TOKEN`, so its import fails.
+    let id = Vec::from_iter(second["attributes"]["quorate.blob.id"].as_str().unwrap().split('-'));
+    let part = files(&store(&copy)).into_iter().find(|it| it.to_string_lossy().contains("/files/")).unwrap();
+    let obstacle = part.ancestors().nth(3).unwrap().join(id[1]).join(id[2]);
+    fs::create_dir_all(obstacle.parent().unwrap()).unwrap();
+    fs::write(&obstacle, "").unwrap();
+    let _running = copy.background(&mirror(&source), "log");
+    let copied = || copy.line("read scans --exit -o json").text().matches("quorate.blob.id").count();
+    eventually("the first message is copied", || (copied() > 0).then_some(()));
+    copy.line("topic delete other").ok();
+    eventually("a clean-up", || (copy.metric("quorate_blobs_deleted_total") > 0).then_some(()));
+    assert_eq!(copied(), 1, "the mirror hasn't waited");
+    assert_eq!(download(&copy, "scans").ok().text(), "one\n");
+
+    fs::remove_file(obstacle).unwrap();
+    wait_for_sync(&copy, "scans");
+    assert_eq!(copy.line(&format!("blob get {}", second["message_id"].as_str().unwrap())).ok().text(), "two\n");
+}
+
+#[test]
 fn a_restore_takes_blobs_that_its_backup_lacks_from_the_store_or_says_that_they_are_missing() {
     let [source, sharing, other] = [(); 3].map(|()| Cluster::start(1));
     let home = source.user().home();
