@@ -8,6 +8,7 @@ mod blobs;
 mod by_host_name;
 mod exact;
 mod gaps;
+mod google;
 mod ids;
 mod inventory;
 mod owners;

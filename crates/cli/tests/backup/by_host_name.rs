@@ -17,7 +17,7 @@ use crate::support::{Cluster, CommandOutput, Running, eventually, typed};
 /// Objects by `BUCKET/KEY`.
 type Objects = Arc<Mutex<BTreeMap<String, Bytes>>>;
 
-fn decoded(text: &str) -> String {
+pub(super) fn decoded(text: &str) -> String {
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap().as_bytes().to_vec();
     for part in parts {
