@@ -199,3 +199,21 @@ fn the_records_of_an_aborted_transaction_are_not_missed_messages() {
     let audit = setup.run("audit -o json").ok().object();
     assert_eq!([&audit["intact"], &audit["aborted"]["count"], &audit["missed"]["count"]], [1, 1, 0], "{audit}");
 }
+
+#[test]
+fn a_signer_without_a_lock_warns_and_counts_its_checkpoints() {
+    let setup = Setup::new(Cluster::start(1));
+    let sign = "quorate pub t a; sign --metrics-file ledger.prom";
+    let count = || {
+        let metrics = setup.read("ledger.prom");
+        metrics.lines().find_map(|line| {
+            line.strip_prefix("quorate_ledger_unlocked_writes")?.rsplit(' ').next()?.parse::<u64>().ok()
+        })
+    };
+    assert!(!setup.run(sign).ok().err.contains("neither a lock"));
+    assert_eq!(count(), Some(0));
+    // A link into a missing directory can be neither created nor opened.
+    setup.run("ln -sf missing/lock store/t/0/checkpoint.lock").ok();
+    assert!(setup.run(sign).ok().err.contains("neither a lock"));
+    assert_eq!(count(), Some(1));
+}
