@@ -1,5 +1,7 @@
 //! The tier with a bucket that fails, objects that are damaged, and leaders that are lost during uploads.
 
+use std::collections::BTreeMap;
+
 use futures::TryStreamExt;
 use quorate_client::{Message, Reason, Start};
 use tokio::time::{Instant, sleep, timeout};
@@ -209,6 +211,37 @@ fn damage_before_the_purge(damage: fn(&Tiered, &str, usize)) {
         damage(&tiered, &name, position);
         sleep(40 * SECOND).await;
         tiered.until(|it| it.local_bytes == 0 && it.damage.is_empty()).await;
+        tiered.assert_holds(&expected).await;
+    });
+}
+
+#[test]
+fn a_late_purge_reads_no_intact_object_again_after_a_failed_read() {
+    simulate(LONG_GRACE_MS, async |tiered| {
+        let mut expected = tiered.fill(1).await;
+        // Without a listing of the partition's directory, objects are uploaded, but nothing is purged.
+        let directory = tiered.names()[0].rsplit_once('/').unwrap().0.to_owned();
+        tiered.bucket.state().unreadable = Some(directory);
+        for last in [209, 219] {
+            tiered.add(&mut expected, 10).await;
+            while tiered.find(&expected[last].1).is_none() {
+                sleep(SECOND).await;
+            }
+            // The upload is read back and committed.
+            sleep(5 * SECOND).await;
+        }
+        let [first, second] = [200, 219].map(|at| tiered.find(&expected[at].1).unwrap().0);
+        assert_ne!(first, second);
+        tiered.bucket.state().reads = Some(BTreeMap::new());
+        tiered.bucket.state().unreadable = Some(second.clone());
+        sleep(60 * SECOND).await;
+        assert_eq!(tiered.until(|_| true).await.local_start_offset, 200);
+
+        tiered.bucket.state().unreadable = None;
+        tiered.moved().await;
+        let reads = tiered.bucket.state().reads.take().unwrap();
+        assert!(reads[&second] > 2, "the purge wasn't repeated: {reads:?}");
+        assert_eq!(reads[&first], 1, "{reads:?}");
         tiered.assert_holds(&expected).await;
     });
 }

@@ -30,6 +30,10 @@ pub struct BucketState {
     pub hangs: bool,
     /// The time that a request takes in addition, and its answer too.
     pub delay: Duration,
+    /// Reads of the object with this name fail, or listings of the directory.
+    pub unreadable: Option<String>,
+    /// If set, counts the attempts to read or list each name.
+    pub reads: Option<BTreeMap<String, u32>>,
 }
 
 impl Bucket {
@@ -55,6 +59,22 @@ impl Bucket {
             self.transmit().await.map(|()| result)
         })
     }
+
+    /// Like [`Bucket::call`], for a request that reads an object or lists a directory.
+    fn read<'a, T: Send + 'a>(
+        &'a self,
+        name: &str,
+        operation: impl FnOnce(&mut BTreeMap<String, (Bytes, u64)>) -> T + Send + 'a,
+    ) -> BoxFuture<'a, io::Result<T>> {
+        let mut state = self.state();
+        if let Some(reads) = &mut state.reads {
+            *reads.entry(name.to_owned()).or_default() += 1;
+        }
+        if state.unreadable.as_deref() == Some(name) {
+            return Box::pin(std::future::ready(Err(io::ErrorKind::TimedOut.into())));
+        }
+        self.call(operation)
+    }
 }
 
 fn is_in(name: &str, directory: &str) -> bool {
@@ -67,11 +87,11 @@ impl BlobStore for Bucket {
     }
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Option<Bytes>>> {
-        self.call(move |all| all.get(name).map(|(content, _)| content.clone()))
+        self.read(name, move |all| all.get(name).map(|(content, _)| content.clone()))
     }
 
     fn list<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, io::Result<Vec<StoredObject>>> {
-        self.call(move |all| {
+        self.read(directory, move |all| {
             let listed = all.iter().filter(|(name, _)| is_in(name, directory));
             listed
                 .map(|(name, it)| StoredObject { name: name.clone(), bytes: it.0.len() as u64, modified_ms: it.1 })
