@@ -60,7 +60,7 @@ fn the_workload_continues_on_a_backup_a_mirror_and_a_salvaged_cluster() {
             format!("context set source {} --key-file {}", source.0.servers().join(","), source.file("admin"));
         mirror.0.line(&context).ok();
         let run = format!("--key-file {} mirror run --from source --sync-every 1s", mirror.file("admin"));
-        // Each sync would wait 30 s for the open transaction in `b.open`.
+        // `b.open` would never be synced, because its transaction stays open.
         let run = format!("{run} --topic a.*");
         let _running = mirror.0.background(&run, "mirror.log");
         let create = || drop(site.admin(&format!("backup create {backup} --with-access")));
