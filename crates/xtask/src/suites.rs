@@ -122,14 +122,17 @@ impl Selection {
             }
         }
         if jobs.is_empty() && skipped.is_empty() {
-            return Err(Failure::new(
-                format!("No test's name contains {:?}.", self.filter),
-                self.other_suites(workspace, programs)?,
-            ));
+            return Err(self.no_match(workspace, programs)?);
         }
         let outputs = workspace.built("tests", "");
         println!("  {} jobs; their output is in {}", jobs.len(), outputs.display());
         let outcomes = queue::run(jobs, &outputs);
+        if let [outcome] = &outcomes[..]
+            && outcome.passed
+            && report::ran_no_test(outcome.job.suite, &outcome.output)
+        {
+            return Err(self.no_match(workspace, programs)?);
+        }
         println!("{}", report::summary(&outcomes, skipped).join("\n"));
         if outcomes.is_empty() {
             return Err(Failure::new("All selected tests were skipped.", "Install the tools named above."));
@@ -150,15 +153,16 @@ impl Selection {
         Ok(tests)
     }
 
-    /// Advice that names the suites in which the filter does match a test of these programs.
-    fn other_suites(&self, workspace: &Workspace, programs: &[TestProgram]) -> Result<String, Failure> {
+    /// The failure of a filter that matches no test. It names the suites in which it matches a test of these programs.
+    fn no_match(&self, workspace: &Workspace, programs: &[TestProgram]) -> Result<Failure, Failure> {
         let mut advice = BTreeSet::new();
         for program in programs {
             let tests = program.tests(workspace)?.into_iter().filter(|test| test.contains(&self.filter));
             let suites = tests.filter_map(|test| table::owner(&program.name, &test));
             advice.extend(suites.map(|(suite, _)| format!("The suite `{}` has such a test. ", suite.name)));
         }
-        Ok(String::from_iter(advice) + "`cargo xtask test --help` lists the suites.")
+        let advice = String::from_iter(advice) + "`cargo xtask test --help` lists the suites.";
+        Ok(Failure::new(format!("No test's name contains {:?}.", self.filter), advice))
     }
 }
 

@@ -26,6 +26,16 @@ pub(super) fn summary(outcomes: &[Outcome], mut skipped: Vec<String>) -> Vec<Str
     lines
 }
 
+/// Whether the output of a suite shows that no test has run. `go test` and rustdoc succeed nevertheless.
+pub(super) fn ran_no_test(suite: &str, output: &str) -> bool {
+    let (result, without_tests) = match suite {
+        "go" => ("ok  \t", "[no tests to run]"),
+        "docs" => ("test result: ", "ok. 0 passed;"),
+        _ => return false,
+    };
+    output.lines().filter(|line| line.starts_with(result)).all(|line| line.contains(without_tests))
+}
+
 /// Fails with the commands that repeat the failed jobs.
 pub(super) fn verdict(outcomes: &[Outcome]) -> Result<(), Failure> {
     let command = |Outcome { job, .. }: &Outcome| {
@@ -47,6 +57,17 @@ pub(super) fn verdict(outcomes: &[Outcome]) -> Result<(), Failure> {
 mod tests {
     use super::*;
     use crate::suites::queue::{Sharing, tests::run_scripts};
+
+    #[test]
+    fn a_filter_must_match_a_test_in_one_go_package_or_one_crate() {
+        let packages = "?   \tsdk/api\t[no test files]\nok  \tsdk\t0.4s [no tests to run]\n";
+        assert!(ran_no_test("go", packages));
+        assert!(!ran_no_test("go", &format!("{packages}ok  \tsdk/bus\t0.4s\n")));
+        let crates = "test result: ok. 0 passed; 0 failed; 0 ignored; 0 measured; 7 filtered out\n";
+        assert!(ran_no_test("docs", crates));
+        assert!(!ran_no_test("docs", &format!("{crates}test result: ok. 10 passed; 0 failed\n")));
+        assert!(!ran_no_test("released", packages), "its Python tests may have run");
+    }
 
     #[test]
     fn a_failure_stops_no_other_job_and_is_reported_with_its_command_and_all_skips() {
