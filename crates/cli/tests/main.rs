@@ -15,6 +15,7 @@ mod console;
 mod consumer_groups;
 mod continued;
 mod controls;
+mod dead_letters;
 mod deduplication_window;
 mod delivery;
 mod diagnose;

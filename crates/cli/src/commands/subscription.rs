@@ -214,6 +214,9 @@ impl SubscriptionCommand {
                 };
                 let subscriptions = update.with_controls(subscriptions).await?;
                 let changed = subscriptions.update(&update.name, update.change(present.as_ref())?).await?;
+                if update.settings.dead_letter_topic.is_some() {
+                    dead_letters::warn_of_policy(&client, &changed).await;
+                }
                 report(&changed, "changed", output)
             }
             SubscriptionCommand::Adopt { name } => owners::adopt(&subscriptions, name, output).await,
@@ -265,11 +268,14 @@ impl Create {
         }
         let subscriptions = controls::changing(client.subscriptions(), &none, &wanted).starting_paused(self.paused);
         if !self.if_missing {
-            return report(&subscriptions.create(spec).await?, "created", output);
+            let subscription = subscriptions.create(spec).await?;
+            dead_letters::warn_of_policy(client, &subscription).await;
+            return report(&subscription, "created", output);
         }
         let existing = missing_is_none(subscriptions.get(&self.name).await, Reason::SubscriptionNotFound)?;
         // Fails if the existing subscription belongs to another topic.
         let subscription = subscriptions.create_if_missing(spec).await?;
+        dead_letters::warn_of_policy(client, &subscription).await;
         report(&subscription, if existing.is_some() { "exists already" } else { "created" }, output)
     }
 

@@ -212,6 +212,9 @@ impl Update {
             let age = duration_text(age);
             notice!("warning: a key's last message is still deleted after {age}; `--retention forever` keeps it");
         }
+        if self.settings.compact == Some(true) {
+            super::subscription::dead_letters::warn_of_compacted_topic(client, &self.name).await;
+        }
         report(&topic, "changed", output)?;
         let mut new = if changes_details { topics.describe(&self.name).await? } else { old.clone() };
         new.topic = topic;

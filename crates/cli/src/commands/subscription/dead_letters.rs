@@ -1,6 +1,11 @@
-//! Changes parts of a dead-letter policy, for `create`, `update` and `quorate apply`.
+//! Changes parts of a dead-letter policy, for `create`, `update` and `quorate apply`, and warns of risky policies.
+//!
+//! A warning follows a change that has succeeded, so a failed look-up only omits it. The look-ups are lists, because a
+//! closed cluster leaves out of them what the caller may not see, instead of recording a refusal.
 
-use quorate_client::DeadLetterPolicy;
+use quorate_client::{Client, DeadLetterPolicy, Subscription};
+
+use crate::terminal::notice;
 
 /// Merges the given parts into the present policy. `None` if neither has a topic.
 pub(crate) fn merged(
@@ -12,4 +17,26 @@ pub(crate) fn merged(
         topic: topic.or(present.map(|policy| policy.topic.as_str()))?.to_owned(),
         max_delivery_attempts: max_attempts.or(present.and_then(|policy| policy.max_delivery_attempts)),
     })
+}
+
+/// Warns if a subscription's dead letters go to a compacted topic.
+pub(super) async fn warn_of_policy(client: &Client, subscription: &Subscription) {
+    let Some(policy) = &subscription.dead_letter_policy else { return };
+    let topics = client.topics().describe_all().await.unwrap_or_default();
+    if topics.iter().any(|it| it.topic.name == policy.topic && it.compaction.is_some()) {
+        warn_of_compaction(&subscription.name, &policy.topic);
+    }
+}
+
+/// Warns of each subscription whose dead letters go to this compacted topic.
+pub(crate) async fn warn_of_compacted_topic(client: &Client, topic: &str) {
+    for subscription in client.subscriptions().list().await.unwrap_or_default() {
+        if subscription.dead_letter_policy.as_ref().is_some_and(|policy| policy.topic == topic) {
+            warn_of_compaction(&subscription.name, topic);
+        }
+    }
+}
+
+fn warn_of_compaction(subscription: &str, topic: &str) {
+    notice!("warning: topic {topic} is compacted, so it keeps only the last dead letter of {subscription} per key");
 }

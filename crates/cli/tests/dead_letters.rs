@@ -1,0 +1,19 @@
+//! Dead-letter policies that are accepted with a warning.
+
+use crate::support::Cluster;
+
+#[test]
+fn a_compacted_dead_letter_topic_is_accepted_with_a_warning() {
+    let cluster = Cluster::start(1);
+    let warnings = |line: &str| cluster.line(line).ok().err;
+    for topic in ["jobs", "plain", "table --compact"] {
+        cluster.line(&format!("topic create {topic}")).ok();
+    }
+    let of_first = "topic table is compacted, so it keeps only the last dead letter of first per key";
+    assert!(warnings("subscription create first --topic jobs --dead-letter-topic table").contains(of_first));
+    assert!(!warnings("subscription create second --topic jobs --dead-letter-topic plain").contains("compacted"));
+
+    let printed = warnings("topic update plain --compact");
+    assert!(printed.contains("dead letter of second") && !printed.contains("of first"), "{printed}");
+    assert!(warnings("subscription update second --dead-letter-topic table").contains("topic table is compacted"));
+}
