@@ -17,3 +17,19 @@ fn a_compacted_dead_letter_topic_is_accepted_with_a_warning() {
     assert!(printed.contains("dead letter of second") && !printed.contains("of first"), "{printed}");
     assert!(warnings("subscription update second --dead-letter-topic table").contains("topic table is compacted"));
 }
+
+#[test]
+fn a_cycle_of_dead_letter_policies_is_accepted_with_a_warning() {
+    let cluster = Cluster::start(1);
+    for topic in ["a", "b", "c", "outside"] {
+        cluster.line(&format!("topic create {topic}")).ok();
+    }
+    let warnings = |from: &str, to: &str| {
+        cluster.line(&format!("subscription create of-{from} --topic {from} --dead-letter-topic {to}")).ok().err
+    };
+    assert!(!warnings("a", "b").contains("circulate"));
+    assert!(!warnings("b", "c").contains("circulate"));
+    let printed = warnings("c", "a");
+    assert!(printed.contains("subscription of-b sends dead letters back to topic c"), "{printed}");
+    assert!(!warnings("outside", "a").contains("circulate"), "this policy is no part of the cycle");
+}

@@ -3,6 +3,8 @@
 //! A warning follows a change that has succeeded, so a failed look-up only omits it. The look-ups are lists, because a
 //! closed cluster leaves out of them what the caller may not see, instead of recording a refusal.
 
+use std::collections::BTreeSet;
+
 use quorate_client::{Client, DeadLetterPolicy, Subscription};
 
 use crate::terminal::notice;
@@ -19,13 +21,35 @@ pub(crate) fn merged(
     })
 }
 
-/// Warns if a subscription's dead letters go to a compacted topic.
+/// Warns if a subscription's dead letters go to a compacted topic, or can return to its own.
 pub(super) async fn warn_of_policy(client: &Client, subscription: &Subscription) {
     let Some(policy) = &subscription.dead_letter_policy else { return };
     let topics = client.topics().describe_all().await.unwrap_or_default();
     if topics.iter().any(|it| it.topic.name == policy.topic && it.compaction.is_some()) {
         warn_of_compaction(&subscription.name, &policy.topic);
     }
+    let all = client.subscriptions().list().await.unwrap_or_default();
+    if let Some(last) = last_on_path(&all, &policy.topic, &subscription.topic) {
+        let (name, topic) = (&last.name, &subscription.topic);
+        notice!("warning: subscription {name} sends dead letters back to topic {topic}, so they can circulate forever");
+    }
+}
+
+/// The last subscription on a path of dead-letter policies from one topic to another; `None` if there is no path.
+fn last_on_path<'a>(all: &'a [Subscription], from: &'a str, to: &str) -> Option<&'a Subscription> {
+    let (mut seen, mut rest) = (BTreeSet::from([from]), vec![from]);
+    while let Some(topic) = rest.pop() {
+        for subscription in all.iter().filter(|it| it.topic == topic) {
+            let Some(policy) = &subscription.dead_letter_policy else { continue };
+            if policy.topic == to {
+                return Some(subscription);
+            }
+            if seen.insert(policy.topic.as_str()) {
+                rest.push(policy.topic.as_str());
+            }
+        }
+    }
+    None
 }
 
 /// Warns of each subscription whose dead letters go to this compacted topic.
