@@ -310,9 +310,10 @@ groups:
           max by (reason) (
             quorate_rewrite_blocked_seconds{job="quorate", reason=~"subscription|snapshot|transaction|disk|paused"}
           ) > 3600
+            or max by (reason) (quorate_queue_blocked_seconds{job="quorate"}) > 3600
         labels: { severity: ticket }
         annotations:
-          summary: "A compaction or an erasure has waited for {{ $value | humanizeDuration }}; the reason is {{ $labels.reason }}"
+          summary: "A queue, a compaction or an erasure has waited for {{ $value | humanizeDuration }}; the reason is {{ $labels.reason }}"
           action: Run `quorate diagnose backlog`, or `quorate topic get` for each compacted topic.
           runbook: docs/operating/alerts.md#quoraterewriteblocked
           runbook_url: >-

@@ -1161,7 +1161,26 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, reason: subscription }
             exp_annotations:
-              summary: A compaction or an erasure has waited for 1h 1m 0s; the reason is subscription
+              summary: A queue, a compaction or an erasure has waited for 1h 1m 0s; the reason is subscription
+              action: Run `quorate diagnose backlog`, or `quorate topic get` for each compacted topic.
+              runbook: docs/operating/alerts.md#quoraterewriteblocked
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoraterewriteblocked
+
+  - name: QuorateRewriteBlocked fires for a queue that frees nothing
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - series: 'quorate_queue_blocked_seconds{job="quorate", instance="b1", reason="snapshot"}'
+        values: '3600+15x8'
+      - series: 'quorate_rewrite_blocked_seconds{job="quorate", instance="b1", reason="snapshot"}'
+        values: '0x8'
+    alert_rule_test:
+      - alertname: QuorateRewriteBlocked
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: ticket, reason: snapshot }
+            exp_annotations:
+              summary: A queue, a compaction or an erasure has waited for 1h 1m 0s; the reason is snapshot
               action: Run `quorate diagnose backlog`, or `quorate topic get` for each compacted topic.
               runbook: docs/operating/alerts.md#quoraterewriteblocked
               runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoraterewriteblocked
@@ -1169,6 +1188,8 @@ tests:
   - name: QuorateRewriteBlocked is silent for a short wait, and for one that ends by itself
     interval: 15s
     input_series:
+      - series: 'quorate_queue_blocked_seconds{job="quorate", instance="b1", reason="no_subscription"}'
+        values: '600+15x8'
       - series: 'quorate_rewrite_blocked_seconds{job="quorate", instance="b1", reason="subscription"}'
         values: '600+15x8'
       - series: 'quorate_rewrite_blocked_seconds{job="quorate", instance="b1", reason="lag"}'

@@ -120,16 +120,18 @@ impl Broker {
         let now_ms = self.cluster.env.wall_clock_ms();
         let named = led.filter_map(|group| {
             let topic = map.topic_by_id(map.partition(group.id())?.0.topic)?;
-            Some((topic.name.as_str(), self.cluster.cleanup.of(&group, map, now_ms)?))
+            let status = self.cluster.cleanup.of(&group, map, now_ms)?;
+            let bytes = group.progress().borrow().bytes;
+            Some((topic.name.as_str(), (status, if map.cleanup(topic.id).is_queue { bytes } else { 0 })))
         });
-        let (topics, led): (Vec<_>, Vec<_>) = named.unzip();
+        let (topics, (led, queue_bytes)): (Vec<_>, (Vec<_>, Vec<_>)) = named.unzip();
         let erasure = self.cluster.cleanup.erasure(map);
         let erasure = crate::metrics::cleanup::ErasureFigures {
             is_pending: erasure.erased < map.erasure().number,
             uncompacted_replicas: self.cluster.cleanup.uncompacted_replicas.load(std::sync::atomic::Ordering::Relaxed),
             unused_blobs: erasure.unused_blobs,
         };
-        text(crate::metrics::cleanup::render(&led, &topics, erasure))
+        text(crate::metrics::cleanup::render(&led, &topics, &queue_bytes, erasure))
     }
 
     fn render_forecasts(&self) -> String {

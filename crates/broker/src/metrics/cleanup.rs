@@ -21,6 +21,12 @@ const REASONS: [&str; 12] = [
     "failure",
 ];
 
+/// The values of the label `reason` for queues.
+const QUEUE_REASONS: [&str; 3] = ["no_subscription", "snapshot", "subscription"];
+
+/// The fewest bytes that a partition of a queue must keep to count as blocked, as in `quorate diagnose`.
+const BLOCKED_BYTES_MIN: u64 = 64 << 20;
+
 pub(crate) struct CleanupMetrics {
     pub(crate) copied_bytes: IntCounter,
     pub(crate) finished: IntCounter,
@@ -52,10 +58,19 @@ pub(crate) struct ErasureFigures {
     pub(crate) unused_blobs: u64,
 }
 
-/// `led` are the partitions that this node leads, and `topics` their topics.
+/// Whether a partition of a queue keeps enough of its `bytes` to count as blocked. The jobs that a subscription needs
+/// don't count, because they are its backlog.
+fn is_blocked_queue(status: &CleanupStatus, bytes: u64) -> bool {
+    let kept_bytes = if status.blocked_by == "subscription" { status.held_bytes } else { bytes };
+    kept_bytes >= BLOCKED_BYTES_MIN
+}
+
+/// `led` are the partitions that this node leads, and `topics` their topics. `queue_bytes` has the size of each that
+/// belongs to a queue, and 0 for the others.
 pub(crate) fn render(
     led: &[CleanupStatus],
     topics: &[&str],
+    queue_bytes: &[u64],
     erasure: ErasureFigures,
 ) -> Result<String, prometheus::Error> {
     let registry = Registry::new();
@@ -73,6 +88,15 @@ pub(crate) fn render(
     let blocked = make.gauges("rewrite_blocked_seconds", help, &["reason"])?;
     for reason in REASONS {
         let waiting = led.iter().filter(|it| it.activity == "waiting" && it.blocked_by == reason);
+        blocked
+            .with_label_values(&[reason])
+            .set(waiting.filter_map(|it| Some(it.blocked_for?.seconds)).max().unwrap_or(0));
+    }
+    let help = "The longest time for which a queue's partition led by this node couldn't free 64 MiB or more.";
+    let blocked = make.gauges("queue_blocked_seconds", help, &["reason"])?;
+    for reason in QUEUE_REASONS {
+        let queues = led.iter().zip(queue_bytes).filter(|(it, bytes)| is_blocked_queue(it, **bytes));
+        let waiting = queues.map(|(it, _)| it).filter(|it| it.blocked_by == reason);
         blocked
             .with_label_values(&[reason])
             .set(waiting.filter_map(|it| Some(it.blocked_for?.seconds)).max().unwrap_or(0));
@@ -99,4 +123,28 @@ pub(crate) fn render(
     }
     super::tier::of_led(&make, &Vec::from_iter(led.iter().filter_map(|it| it.tier.as_ref())))?;
     encode(&registry)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the metric shows a partition of a queue that has waited for two hours.
+    fn is_shown(reason: &str, bytes: u64, held_bytes: u64) -> bool {
+        let blocked_for = Some(prost_types::Duration { seconds: 7_200, nanos: 0 });
+        let status = CleanupStatus { blocked_by: reason.to_owned(), blocked_for, held_bytes, ..Default::default() };
+        let erasure = ErasureFigures { is_pending: false, uncompacted_replicas: 0, unused_blobs: 0 };
+        let text = render(&[status], &["jobs"], &[bytes], erasure).expect("the metrics are valid");
+        text.contains(&format!("queue_blocked_seconds{{reason=\"{reason}\"}} 7200"))
+    }
+
+    #[test]
+    fn a_queue_is_blocked_once_it_keeps_many_bytes_that_are_no_backlog() {
+        for reason in ["no_subscription", "snapshot"] {
+            assert!(is_shown(reason, BLOCKED_BYTES_MIN, 0), "{reason}");
+            assert!(!is_shown(reason, BLOCKED_BYTES_MIN - 1, 0), "{reason}");
+        }
+        assert!(is_shown("subscription", 2 * BLOCKED_BYTES_MIN, BLOCKED_BYTES_MIN));
+        assert!(!is_shown("subscription", 2 * BLOCKED_BYTES_MIN, BLOCKED_BYTES_MIN - 1));
+    }
 }
