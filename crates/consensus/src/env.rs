@@ -205,11 +205,23 @@ impl Dialer {
             let detail = format!("{} could not be reached a moment ago", self.address);
             return Err(io::Error::new(io::ErrorKind::ConnectionRefused, detail));
         }
-        // Set in advance, so that a dial that is cancelled by a timeout also counts as failed.
-        *self.failed_at.lock() = Some(Instant::now());
+        let mut dial = Dial { dialer: self, has_connected: false };
         let connection = self.env.connect_to_node(&self.address, self.node).await;
-        *self.failed_at.lock() = connection.is_err().then(Instant::now);
+        dial.has_connected = connection.is_ok();
         connection
+    }
+}
+
+/// Records the outcome of a dial when it is dropped. The pause thus also follows a dial that a timeout has cancelled,
+/// and the calls that waited behind it don't each wait for a timeout of their own.
+struct Dial<'a> {
+    dialer: &'a Dialer,
+    has_connected: bool,
+}
+
+impl Drop for Dial<'_> {
+    fn drop(&mut self) {
+        *self.dialer.failed_at.lock() = (!self.has_connected).then(Instant::now);
     }
 }
 
@@ -268,10 +280,11 @@ mod tests {
 
     use super::*;
 
-    /// Refuses every connection, and counts the attempts.
+    /// Refuses every connection, or never answers. It counts the attempts.
     #[derive(Default)]
     struct RefusingEnv {
         dialed: AtomicUsize,
+        is_silent: bool,
     }
 
     impl Env for RefusingEnv {
@@ -281,6 +294,9 @@ mod tests {
 
         fn connect(&self, _: &str) -> BoxFuture<'static, io::Result<BoxIo>> {
             self.dialed.fetch_add(1, Ordering::Relaxed);
+            if self.is_silent {
+                return std::future::pending().boxed();
+            }
             std::future::ready(Err(io::ErrorKind::ConnectionRefused.into())).boxed()
         }
 
@@ -305,5 +321,20 @@ mod tests {
         }
         let dialed = refusing.dialed.load(Ordering::Relaxed);
         assert!((5..=10).contains(&dialed), "{dialed} times within a second");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_that_wait_for_a_silent_node_share_one_timeout() {
+        let silent = Arc::new(RefusingEnv { is_silent: true, ..RefusingEnv::default() });
+        let env: Arc<dyn Env> = Arc::clone(&silent) as _;
+        let channel = channel(&env, "nowhere:1", None, ChannelSettings::default()).unwrap();
+        let call = async |mut channel: Channel| {
+            futures::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
+            channel.call(http::Request::new(tonic::body::Body::empty())).await.unwrap_err();
+        };
+        let began = Instant::now();
+        futures::future::join_all((0..40).map(|_| call(channel.clone()))).await;
+        assert_eq!(silent.dialed.load(Ordering::Relaxed), 1);
+        assert!(began.elapsed() < 2 * ChannelSettings::default().connect_timeout);
     }
 }

@@ -98,8 +98,9 @@ fn idle_subscriptions_miss_nothing_with_priorities_delays_and_a_failover() {
         let leader = scenario.leader("events").await;
         scenario.world(move |world| world.kill(leader)).await;
         publish(&scenario, 55..120, change).await;
-        // Subscribers that were connected to the dead node return one after another.
+        let published = tokio::time::Instant::now();
         while received.lock().len() < 120 {
+            assert!(published.elapsed() < 10 * SECOND, "the subscribers of the dead node return together");
             sleep(SECOND).await;
         }
         assert_counted(&scenario, 120).await;
