@@ -121,6 +121,8 @@ pub(crate) enum DispatchCommand {
     Join(ConsumerSession),
     /// A session has more credit.
     Granted,
+    /// Settles the expired messages, also without a subscriber.
+    Expire,
     /// Drops the sender, which shows that all earlier commands are handled.
     Barrier(oneshot::Sender<()>),
     /// Ends the actor before a transfer of leadership. It answers with its command queue.
@@ -347,6 +349,11 @@ impl Handle {
     /// Wakes the actor to check its sessions' credit. Does nothing if its queue is full: it is about to run anyway.
     pub(crate) fn wake(&self) {
         let _ = self.orders.try_send(DispatchCommand::Granted);
+    }
+
+    /// Makes the actor settle expired messages. Does nothing if its queue is full.
+    pub(crate) fn expire(&self) {
+        let _ = self.orders.try_send(DispatchCommand::Expire);
     }
 
     /// Returns when the actor has handled all earlier commands, or has ended.

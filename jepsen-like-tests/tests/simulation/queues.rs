@@ -107,6 +107,25 @@ fn a_full_queue_refuses_publishers_until_messages_are_acknowledged() {
 }
 
 #[test]
+fn expired_jobs_leave_a_full_queue_without_a_subscriber() {
+    simulate(10, async |scenario| {
+        create(&scenario, Some(3_000), &["first", "second"]).await;
+        let expiring = jobs(3_000).into_iter().map(|job| job.expire_after(60 * SECOND));
+        scenario.publish("jobs", expiring.collect()).await;
+        assert_eq!(log_start(&scenario).await, 0);
+        sleep(40 * SECOND).await;
+        assert_eq!(log_start(&scenario).await, 3_000);
+        for name in ["first", "second"] {
+            let details = scenario.client.subscriptions().describe(name).await.unwrap();
+            let counts = (details.skipped_totals().expired, details.subscription.numbers().lost_total);
+            assert_eq!(counts, (3_000, 0), "{name}");
+        }
+        scenario.publish("jobs", jobs(1)).await;
+        assert_eq!(scenario.consume("first", 1).await, [3_000]);
+    });
+}
+
+#[test]
 fn a_filtered_subscription_without_a_subscriber_holds_only_its_own_messages() {
     simulate(10, async |scenario| {
         create(&scenario, None, &["all"]).await;

@@ -317,6 +317,7 @@ impl DispatchLoop {
         let waits = more && self.dispatcher.wants_higher() && self.higher_reads < DISPATCH_READS_AT_ONCE;
         self.higher_reads = if waits { self.higher_reads + 1 } else { 0 };
         self.report_ended_leases();
+        more |= self.dispatcher.expire_ready(now_ms, self.clock.time_of_day_ms()) > 0;
         if !waits {
             // Delivering frees buffer space for more reads.
             more |= self.deliver().await?;
@@ -324,6 +325,9 @@ impl DispatchLoop {
         self.report_ended_leases();
         self.answer();
         self.settle();
+        if !more && self.proposed.is_none() {
+            self.dispatcher.set_expiring(false);
+        }
         self.publish_dead_letters().await?;
         self.report_gauges();
         self.report_consumers();

@@ -64,7 +64,7 @@ pub(super) fn start(
     outbox::resume(&tasks, &broker.transactions);
 
     let tasks = cluster.background.on(&runtimes.cleanup);
-    cleanup::start(&tasks, cluster, config.limits.rewrite_bytes_per_second);
+    cleanup::start(&tasks, &broker.dispatch, config.limits.rewrite_bytes_per_second);
     tiering::start(&tasks, cluster);
 
     // These tasks evaluate expressions or read logs, which must not delay heartbeats.

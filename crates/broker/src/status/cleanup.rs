@@ -63,6 +63,8 @@ pub(crate) struct Work {
 pub(crate) struct OldestJob {
     /// The message's delivery time, or 0 if it has no delay. `None`: the message hasn't been read yet.
     pub(crate) due_ms: Option<u64>,
+    /// The message's expiry time, or 0.
+    pub(crate) expires_ms: u64,
     pub(crate) attempts: u32,
 }
 

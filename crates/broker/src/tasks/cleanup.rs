@@ -36,6 +36,7 @@ use self::needed::Needed;
 use self::usage::LaneSearch;
 use super::led_partition::LedPartition;
 use crate::background::{Background, attempt, is_failure, report_cause};
+use crate::dispatch::Dispatch;
 use crate::error::ApiError;
 use crate::limits::{GROUPS_AT_ONCE, RETENTION_PERIOD};
 use crate::routing::cluster::Cluster;
@@ -47,6 +48,7 @@ const PARTITION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The state of one node's cleanup.
 struct Cleaner {
     cluster: Arc<Cluster>,
+    dispatch: Arc<Dispatch>,
     bytes_per_second: u64,
     /// The partitions that are ready to be copied. The first is being copied.
     ready: Mutex<VecDeque<RaftGroup>>,
@@ -82,10 +84,11 @@ struct CleanupState {
     lacks_bytes: Option<u64>,
 }
 
-pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>, bytes_per_second: u64) {
+pub(crate) fn start(tasks: &Background, dispatch: &Arc<Dispatch>, bytes_per_second: u64) {
     let (ready, has_ready, has_waiting_queue, states) = Default::default();
     let cleaner = Arc::new(Cleaner {
-        cluster: Arc::clone(cluster),
+        cluster: Arc::clone(&dispatch.cluster),
+        dispatch: Arc::clone(dispatch),
         bytes_per_second,
         ready,
         has_ready,
@@ -132,6 +135,7 @@ impl Cleaner {
                 led.review_dead_letters(&mut state).await?;
             }
             let of_queue = led.free_settled(&mut state).await?;
+            led.expire_oldest(&self.dispatch, of_queue.as_ref())?;
             let blocker = self.advance_rewrite(&led, &mut state).await?.or(of_queue);
             self.cluster.cleanup.update(group.id(), |work| work.block(blocker));
             Ok(())

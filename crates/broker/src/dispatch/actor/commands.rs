@@ -18,6 +18,7 @@ impl DispatchLoop {
                 self.sessions.insert(session.id, session);
             }
             DispatchCommand::Granted => {}
+            DispatchCommand::Expire => self.dispatcher.set_expiring(true),
             DispatchCommand::Barrier(reached) => drop(reached),
             DispatchCommand::Transfer(ended) => self.transfer = Some(ended),
             DispatchCommand::Inspect(positions, answer) => {

@@ -16,8 +16,10 @@ use super::needed::Settled;
 use super::unhandled::Kept;
 use super::{CleanupState, LedPartition};
 use crate::deadline::Deadline;
+use crate::dispatch::Dispatch;
 use crate::error::ApiError;
 use crate::limits::PEER_CALL_TIMEOUT;
+use crate::partition::Partition;
 use crate::routing::fetch::records;
 use crate::status::cleanup::{Blocker, OldestJob, queue_limits};
 
@@ -156,22 +158,44 @@ impl LedPartition<'_> {
         let Some(mut oldest) = known.filter(|_| matches!(settled.blocker, Some(Blocker::Subscription(_)))) else {
             return;
         };
-        if oldest.due_ms.is_none() {
-            oldest.due_ms = self.delivery_time_ms(settled.offset).await;
+        if oldest.due_ms.is_none()
+            && let Some((due_ms, expires_ms)) = self.delivery_and_expiry_ms(settled.offset).await
+        {
+            (oldest.due_ms, oldest.expires_ms) = (Some(due_ms), expires_ms);
         }
         let attempts = settled.holders.iter().filter_map(|it| it.failed.get(&settled.offset)).max();
         oldest.attempts = attempts.copied().unwrap_or(0);
         self.cluster.cleanup.update(self.group.id(), |work| work.oldest = oldest);
     }
 
-    /// The delivery time of a message, or 0. `None` if the message can't be read now.
-    async fn delivery_time_ms(&self, offset: Offset) -> Option<u64> {
-        if self.look(|machine| machine.lanes().delayed().next().is_none()) {
-            return Some(0);
+    /// The delivery time and the expiry time of a message, each or 0. `None` if the message can't be read now.
+    async fn delivery_and_expiry_ms(&self, offset: Offset) -> Option<(u64, u64)> {
+        // A read from the tier may take longer than a period.
+        let has_moved = offset < self.group.records().local_start();
+        if has_moved && self.look(|machine| machine.lanes().delayed().next().is_none()) {
+            return Some((0, 0));
         }
         let stored = self.group.read(offset, 1).await.ok()?.into_iter().next()?;
         let found = records(&stored, self.id).ok()?.find(|(at, _)| *at == offset);
-        Some(found.map_or(0, |(_, record)| record.options.deliver_at_ms))
+        Some(found.map_or((0, 0), |(_, record)| (record.options.deliver_at_ms, record.options.expire_at_ms)))
+    }
+
+    /// Has the subscription that keeps the oldest message settle it, if it has expired. Otherwise only a subscriber's
+    /// request for messages would.
+    pub(super) fn expire_oldest(&self, dispatch: &Dispatch, blocker: Option<&Blocker>) -> Result<(), ApiError> {
+        let Some(Blocker::Subscription(name)) = blocker else { return Ok(()) };
+        // A copy gets its positions from its source.
+        if self.map.imports.get(&self.id.topic).is_some_and(|import| !import.is_finished) {
+            return Ok(());
+        }
+        let mut expires_ms = 0;
+        self.cluster.cleanup.update(self.group.id(), |work| expires_ms = work.oldest.expires_ms);
+        if (1..=self.now_ms().unwrap_or(0)).contains(&expires_ms)
+            && let Some(info) = self.map.subscriptions_of(self.id.topic).iter().find(|it| it.name.as_str() == name)
+        {
+            dispatch.of(self.group, &Partition::of(&self.topic, self.id.index)?, info).expire();
+        }
+        Ok(())
     }
 
     /// Like [`LedPartition::settled`], but `None` in a partial copy, and in a topic without a subscription: nothing is

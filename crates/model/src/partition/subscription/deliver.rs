@@ -264,6 +264,8 @@ pub struct Dispatcher {
     is_catching_up: bool,
     /// The messages before this offset aren't delivered for now.
     unreadable_before: Offset,
+    /// Whether expired messages are settled although no session asks for messages.
+    is_expiring: bool,
     /// Number of dead letters that are committed but not yet published.
     dead_letters: usize,
     /// How many more dead letters the state machine can number. At zero, messages are retried instead.
@@ -328,6 +330,7 @@ impl Dispatcher {
             exclusions: Exclusions::default(),
             is_catching_up: false,
             unreadable_before: Offset::ZERO,
+            is_expiring: false,
             dead_letters: state.outbox().len(),
             dead_letter_numbers_left: u32::MAX - state.outbox().next_number(),
             time_of_day_ms: None,

@@ -146,6 +146,36 @@ impl Dispatcher {
         deliveries
     }
 
+    /// Sets whether expired messages are read and settled although no session asks for messages.
+    pub fn set_expiring(&mut self, is_expiring: bool) {
+        self.is_expiring = is_expiring;
+    }
+
+    /// Settles the ready messages that have expired, if [`Dispatcher::set_expiring`] asks for it. Returns their number.
+    pub fn expire_ready(&mut self, now_ms: u64, time_of_day_ms: u64) -> usize {
+        if !self.is_expiring {
+            return 0;
+        }
+        self.make_due(now_ms);
+        let mut count = 0;
+        while self.pending.observed.len() < NOTES_MAX / 2 {
+            // At the limit of settled intervals, a message behind an unexpired one would add another.
+            let only = self.ready.first().filter(|_| self.is_scattered());
+            let is_expired = |position, ready: &Ready| {
+                ready.meta.has_expired(time_of_day_ms) && only.is_none_or(|first| first == position)
+            };
+            let Some((position, _)) = self.ready.take_first(is_expired) else { return count };
+            if self.is_settled(position) {
+                self.forget_message(position);
+            } else {
+                self.settle_expired(position);
+            }
+            count += 1;
+        }
+        self.pending.urgent = true;
+        count
+    }
+
     /// Picks the next message to deliver. At the limit of unsettled messages, only redeliveries and earlier messages of
     /// their keys qualify, unless one of them waits for messages that aren't read yet. At the limit of settled
     /// intervals, only redeliveries and messages that close a gap do, such as the first one of a priority lane.

@@ -14,7 +14,7 @@ impl Dispatcher {
 
     /// The next log read, if any. Higher priority lanes are read first, even if lower ones have ready messages.
     pub fn wants(&self) -> Option<NextRead> {
-        if self.sessions.len() == 0 {
+        if self.sessions.len() == 0 && !self.is_expiring {
             return None;
         }
         let factor = self.breaker.as_ref().map_or(1, super::Breaker::read_ahead_factor);
