@@ -160,6 +160,9 @@ pub const SCHEDULES_LEVEL: u32 = 5;
 /// From this feature level on, messages can be cancelled, and a subscription records which have died or expired.
 pub const OUTCOMES_LEVEL: u32 = 5;
 
+/// From this feature level on, cancelling a move lets the balancer move the partition again.
+pub const UNPINNING_LEVEL: u32 = 5;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {

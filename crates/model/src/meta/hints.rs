@@ -85,9 +85,7 @@ impl MetaMachine {
             HintCommand::PinnedMove { group, join, leave } => {
                 let before = self.version;
                 let reply = self.apply_to_replicas(ReplicaCommand::Move { group, join, leave })?;
-                let mut partitions = self.topics.values().flat_map(|topic| topic.partition_ids());
-                let moved = partitions.find(|(_, state)| state.group == group).map(|(id, _)| id);
-                if let Some(partition) = moved.filter(|_| self.version > before && join != leave) {
+                if let Some(partition) = self.partition_of(group).filter(|_| self.version > before && join != leave) {
                     Arc::make_mut(&mut self.parts).pins.insert(partition);
                 }
                 Ok(reply)
@@ -102,6 +100,18 @@ impl MetaMachine {
                 }
                 Ok(self.reply_with_version(exists))
             }
+        }
+    }
+
+    fn partition_of(&self, group: GroupId) -> Option<PartitionId> {
+        let mut partitions = self.topics.values().flat_map(|topic| topic.partition_ids());
+        partitions.find(|(_, state)| state.group == group).map(|(id, _)| id)
+    }
+
+    /// Lets the balancer move a group's partition again.
+    pub(super) fn unpin(&mut self, group: GroupId) {
+        if let Some(partition) = self.partition_of(group).filter(|it| self.parts.pins.contains(it)) {
+            Arc::make_mut(&mut self.parts).pins.remove(&partition);
         }
     }
 

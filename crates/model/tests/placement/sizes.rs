@@ -1,8 +1,8 @@
 //! Balancing by bytes and free space, and the moves of an operator.
 
 use proptest::prelude::{prop_assert, proptest};
-use quorate_model::meta::Disk;
 use quorate_model::meta::hints::HintCommand;
+use quorate_model::meta::{Disk, ReplicaCommand};
 use quorate_model::{BalanceTolerance, GroupId, MetaCommand, NodeId};
 
 use super::Cluster;
@@ -76,6 +76,17 @@ fn the_balancer_leaves_an_operators_moves_until_a_node_joins() {
     assert_eq!(pinned(&cluster), 6);
     cluster.join(0);
     assert_eq!(pinned(&cluster), 0);
+}
+
+#[test]
+fn a_cancelled_move_leaves_no_pin() {
+    let mut cluster = balanced();
+    let (group, join, leave) = (cluster.groups_on(1)[0], Some(NodeId::new(2)), Some(NodeId::new(1)));
+    let partition = cluster.map().partition(group).unwrap().0;
+    cluster.apply(&MetaCommand::Hint(HintCommand::PinnedMove { group, join, leave })).unwrap();
+    assert!(cluster.map().is_pinned(partition));
+    cluster.replicas(ReplicaCommand::CancelMove { group }).unwrap();
+    assert!(!cluster.map().is_pinned(partition));
 }
 
 proptest! {

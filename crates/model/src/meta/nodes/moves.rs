@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::ids::{GroupId, NodeId, ReplicaId};
+use crate::level::UNPINNING_LEVEL;
 use crate::limits::MOVES_MAX;
 use crate::meta::{ClusterRejected, MetaMachine, MetaReply, Move, PartitionState, Replica, ReplicaCommand};
 use crate::sabotage::{Bug, is_planted};
@@ -20,7 +21,11 @@ impl MetaMachine {
             ReplicaCommand::Move { group, join, leave } => self.begin_move(group, join, leave)?,
             ReplicaCommand::CancelMove { group } => {
                 let moving = self.group_mut(group)?.moving.as_mut().ok_or(ClusterRejected::NoSuchMove { group })?;
-                !std::mem::replace(&mut moving.turned_back, true)
+                let is_new = !std::mem::replace(&mut moving.turned_back, true);
+                if is_new && self.nodes.level >= UNPINNING_LEVEL {
+                    self.unpin(group);
+                }
+                is_new
             }
             ReplicaCommand::Moved { group, voters } => self.end_move(group, &voters)?,
             ReplicaCommand::Prefer { group, node } => {
