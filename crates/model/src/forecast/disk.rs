@@ -20,6 +20,10 @@ const RECLAIM_SECONDS: f64 = 120.0;
 /// Growth that the logs don't explain is a warning only after this time: other programs write in bursts.
 const UNEXPLAINED_WINDOW_MIN: Duration = Duration::from_secs(600);
 
+/// With less free space, single flushes and deleted files hide the trend. A warning then stays for [`WARNING_KEPT`].
+const LITTLE_FREE_BYTES: f64 = 512.0 * 1024.0 * 1024.0;
+const WARNING_KEPT: Duration = Duration::from_secs(600);
+
 /// The log of a replica at one time.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplicaSample {
@@ -41,6 +45,8 @@ pub struct DiskTrend {
     /// The last sample of each replica, and the bytes that it accepts per second.
     replicas: BTreeMap<GroupId, (ReplicaSample, f64)>,
     time_ms: u64,
+    /// The last forecast that warned, and its time.
+    warned: Option<(Forecast, u64)>,
 }
 
 impl DiskTrend {
@@ -55,10 +61,22 @@ impl DiskTrend {
         self.replicas = replicas.into_iter().map(with_rate).collect();
         self.free.add(time_ms, free_bytes as f64);
         self.log_bytes.add(time_ms, self.replicas.values().map(|(it, _)| it.bytes as f64).sum());
+        self.warned = self.forecast_of_samples().filter(|it| it.warning).map(|it| (it, time_ms)).or(self.warned);
     }
 
     /// When the disk is full.
     pub fn forecast(&self) -> Option<Forecast> {
+        let kept = self.warned.and_then(|(forecast, at_ms)| {
+            let is_recent = Duration::from_millis(self.time_ms.saturating_sub(at_ms)) < WARNING_KEPT;
+            // The warning of a full disk ends as soon as it has space.
+            (is_recent && self.free.last() < LITTLE_FREE_BYTES && forecast.time != Some(Duration::ZERO))
+                .then_some(forecast)
+        });
+        let now = self.forecast_of_samples();
+        now.filter(|it| it.warning).or(kept).or(now)
+    }
+
+    fn forecast_of_samples(&self) -> Option<Forecast> {
         if self.time_ms > 0 && self.free.last() == 0.0 {
             return Some(Forecast { warning: true, ..Forecast::NOW });
         }

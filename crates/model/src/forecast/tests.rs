@@ -70,6 +70,24 @@ fn warns(forecast: Option<Forecast>) -> bool {
 }
 
 #[test]
+fn the_warning_of_a_nearly_full_disk_outlasts_a_deleted_file_but_not_a_cleanup() {
+    const MIB: u64 = 1 << 20;
+    let warnings = |freed: u64, end: u64| {
+        let mut trend = DiskTrend::default();
+        let step = |second: u64| {
+            let bytes = second.min(200) * MIB;
+            let log = ReplicaSample { bytes, messages: 1, appended_bytes: bytes, retention: Retention::UNLIMITED };
+            trend.add(second * 1_000, 300 * MIB - bytes + u64::from(second > 100) * freed, [(GroupId::new(1), log)]);
+            (second, warns(trend.forecast()))
+        };
+        Vec::from_iter(seconds_until(end).map(step).filter(|(second, _)| *second >= 100).map(|(_, warns)| warns))
+    };
+    assert!(!warnings(64 * MIB, 200).contains(&false));
+    assert_eq!(warnings(64 * MIB, 4_000).last(), Some(&false), "the disk has stopped filling");
+    assert_eq!(warnings(100 * GIB, 200).last(), Some(&false));
+}
+
+#[test]
 fn a_draining_backlog_is_unknown_at_first_and_then_forecast() {
     for (second, forecast) in backlog(8_000, |second| 900_000 - 100 * second + noise(second, 300)) {
         if second < 40 {
