@@ -16,6 +16,7 @@ fn a_compacted_dead_letter_topic_is_accepted_with_a_warning() {
     let printed = warnings("topic update plain --compact");
     assert!(printed.contains("dead letter of second") && !printed.contains("of first"), "{printed}");
     assert!(warnings("subscription update second --dead-letter-topic table").contains("topic table is compacted"));
+    assert!(cluster.line("diagnose").ok().err.contains(of_first));
 }
 
 #[test]
@@ -32,4 +33,6 @@ fn a_cycle_of_dead_letter_policies_is_accepted_with_a_warning() {
     let printed = warnings("c", "a");
     assert!(printed.contains("subscription of-b sends dead letters back to topic c"), "{printed}");
     assert!(!warnings("outside", "a").contains("circulate"), "this policy is no part of the cycle");
+    let found = cluster.line("diagnose").ok().err;
+    assert!(found.contains("dead letters of of-a can return") && !found.contains("of of-outside can"), "{found}");
 }

@@ -137,6 +137,7 @@ impl Symptom {
                 tier::blocked(facts),
                 tasks::faults(facts),
                 settings::unusable(facts),
+                settings::risky_dead_letters(facts),
                 nodes::omitted_series(facts),
                 consumers::dead_letters(facts),
             ]

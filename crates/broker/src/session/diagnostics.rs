@@ -1,5 +1,6 @@
 //! `DiagnosticsService`: the metrics of any node, and summaries, history and findings from all nodes.
 
+mod dead_letters;
 pub(crate) mod destinations;
 mod findings;
 mod history;

@@ -27,6 +27,10 @@ pub struct Facts {
     pub groups: Vec<GroupFacts>,
     /// The dead letters that weren't redriven, by dead-letter topic.
     pub dead_letters: BTreeMap<String, u64>,
+    /// The subscriptions whose dead-letter topic is compacted, each with that topic.
+    pub compacted_dead_letters: Vec<(String, String)>,
+    /// The subscriptions whose dead letters can return to their topic, through other dead-letter policies.
+    pub circulating_dead_letters: Vec<String>,
     /// The number of stuck sagas, by their topic.
     pub stuck_sagas: BTreeMap<String, u64>,
     /// When each node's disk is full.

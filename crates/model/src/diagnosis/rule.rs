@@ -71,6 +71,8 @@ rules! {
     TwoReplicas = "two_replicas", Warning, None;
     /// A topic has one replica, although the cluster has at least three nodes.
     OneReplica = "one_replica", Notice, None;
+    /// A subscription's dead letters go to a compacted topic, or can return to its own topic.
+    DeadLettersAtRisk = "dead_letters_at_risk", Notice, None;
     /// A closed cluster has refused a caller at least 10 times, the last time within 5 minutes.
     CallerRefused = "caller_refused", Notice, None;
     /// A caller has reached its share of a limit within the last 5 minutes.

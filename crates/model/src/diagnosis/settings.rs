@@ -1,4 +1,4 @@
-//! Settings of topics that don't do what their owner may expect.
+//! Settings of topics and subscriptions that don't do what their owner may expect.
 
 use super::{Facts, Finding, Rule, Subject};
 
@@ -21,4 +21,18 @@ pub(super) fn unusable(facts: &Facts) -> Vec<Finding> {
         )
     });
     deleted.chain(ineffective).collect()
+}
+
+pub(super) fn risky_dead_letters(facts: &Facts) -> Vec<Finding> {
+    let finding = |name: &String, cause: String| {
+        let remedy = format!("name another topic with `quorate subscription update {name} --dead-letter-topic TOPIC`");
+        Subject::Subscription(name.clone()).found(Rule::DeadLettersAtRisk, cause, remedy)
+    };
+    let compacted = facts.compacted_dead_letters.iter().map(|(name, topic)| {
+        finding(name, format!("topic {topic} is compacted, so it keeps only the last dead letter of {name} per key"))
+    });
+    let circulating = facts.circulating_dead_letters.iter().map(|name| {
+        finding(name, format!("the dead letters of {name} can return to its topic, and so circulate forever"))
+    });
+    compacted.chain(circulating).collect()
 }

@@ -108,6 +108,7 @@ impl Session {
             facts.push_secret_exporters = map.push_secret_exporters().iter().map(ToString::to_string).collect();
         }
         facts.dead_letters = dead_letters(&map, &topics, &reports);
+        super::dead_letters::add_risks(&mut facts, &map, &subscriptions);
         facts.stuck_sagas = topics.iter().map(|it| (it.name.to_string(), reports.stuck_sagas(it.id))).collect();
         let nodes = reports.answers.by_node.iter().filter(|_| with_metrics);
         facts.omitted_series = nodes.map(|(node, answer)| (*node, answer.omitted_series)).collect();

@@ -157,6 +157,7 @@ fn provoke(rule: Rule) -> Option<Facts> {
             });
         }),
         Rule::OneReplica => with(|it| it.one_replica.push("jobs".to_owned())),
+        Rule::DeadLettersAtRisk => with(|it| it.circulating_dead_letters.push("workers".to_owned())),
         Rule::ShareReached => with(|it| it.reached_shares.insert(("key:a".into(), "limits.readers".into()))),
         Rule::CallerRefused => with(|it| it.refused_callers.push(Default::default())),
         Rule::UpgradeHeld => with(|it| it.held_level = Some(4)),
