@@ -16,7 +16,7 @@ version="$2"
 output="$(realpath --canonicalize-missing "$3")"
 cd "$(dirname "$(realpath "$0")")/.."
 
-for tool in dpkg-shlibdeps helm python3 strip; do
+for tool in cargo dpkg-shlibdeps helm python3 strip; do
     command -v "$tool" >/dev/null || fail "$tool isn't installed; see docs/getting-started/install.md"
 done
 reported="$("$binary" --version)"
@@ -39,6 +39,8 @@ helm package cluster-configs/helm/quorate --destination "$files" >/dev/null
 strip --strip-debug -o "$program" "$binary"
 chmod 755 "$program"
 install -m 644 LICENSE "$scratch/$name"
+cluster-configs/notices/generate.py "$scratch/$name/THIRD-PARTY-NOTICES.txt"
+export QUORATE_NOTICES="$scratch/$name/THIRD-PARTY-NOTICES.txt"
 tar -czf "$files/$name.tar.gz" --sort=name --owner=0 --group=0 --numeric-owner -C "$scratch" "$name"
 
 cluster-configs/debian/build.sh "$program" "$version" "$files/quorate_${version}_$(dpkg --print-architecture).deb"

@@ -10,6 +10,7 @@ chmod 755 "$root"
 install -D "$1" "$root/usr/bin/quorate"
 strip --strip-debug "$root/usr/bin/quorate"
 install -D -m 644 ../../LICENSE "$root/usr/share/doc/quorate/copyright"
+../notices/generate.py "$root/usr/share/doc/quorate/THIRD-PARTY-NOTICES.txt"
 install -D -m 644 -t "$root/etc/quorate" node.toml
 install -D -m 644 -t "$root/lib/systemd/system" quorate.service
 install -D -m 644 -t "$root/DEBIAN" control conffiles
@@ -19,10 +20,16 @@ install -t "$root/DEBIAN" postinst prerm
 install -D /dev/null "$root/debian/control"
 libraries=$(cd "$root" && dpkg-shlibdeps -O "$root/usr/bin/quorate")
 rm -r "$root/debian"
+# glibc 2.34 took over the symbols of libpthread, so dpkg-shlibdeps asks for it even for a release's binary (ADR 0118).
+newest=$(readelf --version-info "$root/usr/bin/quorate" | grep -oE 'GLIBC_2\.[0-9]+' | sort -V | tail -n 1)
+if [ "${newest#GLIBC_2.}" -le 28 ]; then
+    libraries=$(echo "$libraries" | sed 's/libc6 ([^)]*)/libc6 (>= 2.28)/')
+fi
 cat >>"$root/DEBIAN/control" <<END
 Version: $2
 Architecture: $(dpkg --print-architecture)
 Depends: passwd, ${libraries#shlibs:Depends=}
 END
 mkdir -p "$(dirname "$3")"
-dpkg-deb --root-owner-group -Zzstd -z9 --build "$root" "$3"
+# The dpkg of Debian 11 can't unpack zstd.
+dpkg-deb --root-owner-group -Zgzip -z6 --build "$root" "$3"

@@ -16,6 +16,7 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/* \
     && install -d -o 10001 -g 10001 /data
 COPY --from=unpacked /files/usr/bin/quorate /usr/bin/
+COPY --from=unpacked /files/usr/share/doc/quorate /usr/share/doc/quorate
 USER 10001:10001
 ENV QUORATE_NODE_DATA_DIR=/data/node QUORATE_LISTEN_CLIENT=0.0.0.0:50051 QUORATE_LISTEN_METRICS=0.0.0.0:9090
 VOLUME /data

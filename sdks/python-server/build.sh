@@ -14,9 +14,15 @@ trap 'rm -rf "$scratch"' EXIT
 
 # As in the Debian package, the symbols stay for backtraces.
 strip --strip-debug -o "$scratch/quorate" "$QUORATE_BIN"
-for project in "$sdk" "$server"; do
+# A wheel's licence files must lie in its project, so a copy of that is built. It takes its version from Cargo.toml.
+copy="$scratch/sdks/python-server"
+install -D -m 644 -t "$copy" "$server"/{LICENSE,README.md,hatch_build.py,pyproject.toml}
+cp "$server/../../Cargo.toml" "$scratch"
+"$server/../../cluster-configs/notices/generate.py" "$copy/THIRD-PARTY-NOTICES.txt"
+for project in "$sdk" "$copy"; do
     cd "$project"
     QUORATE_BIN="$scratch/quorate" python -m hatchling build --target wheel --directory "$scratch/wheels"
 done
+cd "$server"
 QUORATE_WHEELS="$scratch/wheels" pytest -rfEs -p no:cacheprovider --timeout 600 --basetemp "$scratch/tests" "$server"
 install --verbose -D -m 644 -t "$output" "$scratch"/wheels/*.whl
