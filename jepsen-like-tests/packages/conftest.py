@@ -1,14 +1,54 @@
-"""A fresh Debian and the image on top of it, built without a daemon or an image registry. QUORATE_DEB names the package."""
+"""The unpacked files of QUORATE_RELEASE, a fresh Debian, and the image with the package that QUORATE_DEB names.
+
+The image is built without a daemon or an image registry.
+"""
 
 import json
 import os
 import platform
 import shutil
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from containers import CONFIGS, Network, run
+
+NOTICES = "THIRD-PARTY-NOTICES.txt"
+
+# A development build needs the libraries of its machine.
+collect_ignore = [] if "QUORATE_RELEASE_COMPILER" in os.environ else ["test_portable.py"]
+
+
+def released(pattern):
+    (file,) = Path(os.environ["QUORATE_RELEASE"]).glob(pattern)
+    return file
+
+
+@pytest.fixture(scope="session")
+def archive(tmp_path_factory):
+    root = tmp_path_factory.mktemp("archive")
+    run("tar", "-xf", released("*.tar.gz"), "-C", root)
+    (directory,) = root.iterdir()
+    yield SimpleNamespace(program=directory / "quorate", notices=directory / NOTICES)
+    shutil.rmtree(root)
+
+
+@pytest.fixture(scope="session")
+def package(tmp_path_factory):
+    root, file = tmp_path_factory.mktemp("deb"), released("*.deb")
+    run("dpkg-deb", "--extract", file, root)
+    yield SimpleNamespace(file=file, program=root / "usr/bin/quorate", notices=root / "usr/share/doc/quorate" / NOTICES)
+    shutil.rmtree(root)
+
+
+@pytest.fixture(scope="session")
+def wheels(tmp_path_factory):
+    root, files = tmp_path_factory.mktemp("wheels"), [released("quorate-*.whl"), released("quorate_server-*.whl")]
+    run(sys.executable, "-m", "pip", "install", "--no-compile", "--no-index", "--no-deps", "--target", root, *files)
+    (metadata,) = root.glob("quorate_server-*.dist-info")
+    yield SimpleNamespace(files=files, root=root, program=root / "bin/quorate", notices=metadata / "licenses" / NOTICES)
+    shutil.rmtree(root)
 
 
 @pytest.fixture(scope="session")

@@ -4,7 +4,9 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
 from containers import CONFIGS, Network, eventually, run
+from tutorial import follow_tutorial
 
 UNIT = CONFIGS / "debian/quorate.service"
 
@@ -13,11 +15,25 @@ def test_the_unit_is_hardened():
     run("systemd-analyze", "security", "--offline=yes", "--threshold=20", UNIT)
 
 
-def test_an_upgrade_keeps_settings_and_a_purge_keeps_messages(buildah, tmp_path, request):
+@pytest.fixture
+def root(buildah):
+    """A fresh Debian on which the package is installed."""
     root = Path(buildah("mount", buildah("from", "--pull-never", "localhost/base")))
     shutil.copy(os.environ["QUORATE_DEB"], root / "quorate.deb")
+    run("chroot", root, "dpkg", "--install", "quorate.deb")
+    return root
+
+
+def test_an_ordinary_user_runs_the_tutorial(root, tmp_path, request):
+    run("install", "-d", "-o", "1000", "-g", "1000", root / "data")
+    config = {"User": "1000:1000", "Env": ["HOME=/data", "PATH=/usr/bin:/bin"]}
+    network = Network(SimpleNamespace(root=root, config=config), tmp_path)
+    request.addfinalizer(network.close)
+    follow_tutorial(network.host("machine").run)
+
+
+def test_an_upgrade_keeps_settings_and_a_purge_keeps_messages(root, tmp_path, request):
     install, settings = ["chroot", root, "dpkg", "--install", "quorate.deb"], root / "etc/quorate/node.toml"
-    run(*install)
     settings.write_text(settings.read_text() + "# mine\n")
     run(*install)
     assert "# mine" in settings.read_text()

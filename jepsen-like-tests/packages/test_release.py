@@ -1,5 +1,6 @@
 """The files that cluster-configs/release.sh has put into QUORATE_RELEASE."""
 
+import json
 import os
 import platform
 import re
@@ -9,10 +10,10 @@ from importlib.metadata import distributions
 
 import pytest
 from containers import CONFIGS, ROOT, require, run
+from tutorial import follow_tutorial, new_user
 
 VERSION = re.search(r'^version = "(.+)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
 ARCHIVE = f"quorate-{VERSION}-linux-{platform.machine()}"
-WHEELS = [f"quorate-{VERSION}-py3-none-any.whl", f"quorate_server-{VERSION}-py3-none-linux_{platform.machine()}.whl"]
 CHART = f"quorate-{VERSION}.tgz"
 
 
@@ -21,8 +22,7 @@ def in_release(monkeypatch):
     monkeypatch.chdir(os.environ["QUORATE_RELEASE"])
 
 
-@pytest.fixture
-def package():
+def package_name():
     return f"quorate_{VERSION}_{run('dpkg', '--print-architecture').strip()}.deb"
 
 
@@ -34,29 +34,42 @@ def check_program(program):
     run(program, "server", "check", "--help")
 
 
-def test_every_file_has_its_checksum(package):
+def test_every_file_has_its_checksum(wheels):
     checked = run("sha256sum", "--check", "--strict", "SHA256SUMS").splitlines()
-    assert {line.split(":")[0] for line in checked} == {f"{ARCHIVE}.tar.gz", package, *WHEELS, CHART}
+    expected = {f"{ARCHIVE}.tar.gz", package_name(), *(it.name for it in wheels.files), CHART}
+    assert {line.split(":")[0] for line in checked} == expected
 
 
-def test_the_archive_has_the_program_and_the_licence(tmp_path):
-    names = run("tar", "-xvf", f"{ARCHIVE}.tar.gz", "-C", tmp_path).split()
-    assert names == [f"{ARCHIVE}/{name}" for name in ["", "LICENSE", "quorate"]]
-    assert (tmp_path / ARCHIVE / "LICENSE").read_text() == (ROOT / "LICENSE").read_text()
-    check_program(tmp_path / ARCHIVE / "quorate")
+def test_the_archive_has_the_program_and_the_licence(archive):
+    names = run("tar", "-tf", f"{ARCHIVE}.tar.gz").split()
+    assert names == [f"{ARCHIVE}/{name}" for name in ["", "LICENSE", archive.notices.name, "quorate"]]
+    assert archive.program.with_name("LICENSE").read_text() == (ROOT / "LICENSE").read_text()
+    check_program(archive.program)
 
 
-def test_the_debian_package_has_the_version_and_the_program(package, tmp_path):
-    assert run("dpkg-deb", "--field", package, "Version").strip() == VERSION
-    run("dpkg-deb", "--extract", package, tmp_path)
-    check_program(tmp_path / "usr/bin/quorate")
+def test_the_debian_package_has_the_version_and_the_program(package):
+    assert run("dpkg-deb", "--field", package_name(), "Version").strip() == VERSION
+    check_program(package.program)
 
 
-def test_the_wheels_have_the_version_and_the_program(tmp_path):
-    run(sys.executable, "-m", "pip", "install", "--no-index", "--no-deps", "--target", tmp_path, *WHEELS)
-    installed = {it.name: it.version for it in distributions(path=[str(tmp_path)])}
+def test_the_wheels_have_the_version_and_the_program(wheels):
+    installed = {it.name: it.version for it in distributions(path=[str(wheels.root)])}
     assert installed == {"quorate": VERSION, "quorate-server": VERSION}
-    check_program(tmp_path / "bin/quorate")
+    check_program(wheels.program)
+
+
+def test_the_wheels_can_be_published(wheels):
+    assert run(sys.executable, "-m", "twine", "check", "--strict", *wheels.files).count("PASSED") == 2
+    client, server = wheels.files
+    assert client.name.endswith("-py3-none-any.whl")
+    confirmed = json.loads(run(sys.executable, "-m", "auditwheel", "show", "--json", server))["overall_tag"]
+    tag = rf"manylinux_2_(\d+)_{platform.machine()}"
+    assert int(re.search(tag, server.name)[1]) >= int(re.fullmatch(tag, confirmed)[1])
+
+
+@pytest.mark.parametrize("file", ["archive", "wheels"])
+def test_the_program_runs_the_tutorial(request, file, tmp_path):
+    follow_tutorial(new_user(tmp_path / "home", request.getfixturevalue(file).program.parent))
 
 
 def test_the_chart_has_the_version_and_renders_like_its_source():

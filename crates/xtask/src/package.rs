@@ -7,6 +7,7 @@ use clap::Args;
 
 use crate::steps::{Done, Failure, Steps, run};
 use crate::tasks::BUILD_ADVICE;
+use crate::toolchain::Toolchain;
 use crate::workspace::Workspace;
 use crate::{optimise, pytest, rocksdb, setup, tools};
 
@@ -17,6 +18,9 @@ pub(crate) struct Package {
     /// Pack this `quorate` binary instead of building one with `cargo xtask optimise`
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
+    /// Require that FILE runs with the oldest supported glibc, as a binary that this command builds must
+    #[arg(long, requires = "binary", conflicts_with = "no_tests")]
+    portable: bool,
     /// Only build the Debian package, from a plain release build
     #[arg(long)]
     no_tests: bool,
@@ -31,7 +35,7 @@ impl Package {
             None => optimise::STEPS,
         };
         let mut steps = Steps::new(building + if self.no_tests { 2 } else { 3 });
-        let mut wanted = vec![tools::DPKG_DEV];
+        let mut wanted = vec![tools::DPKG_DEV, tools::PYTHON];
         wanted.extend(tools::FOR_PACKAGE_TESTS.into_iter().filter(|_| !self.no_tests));
         steps.run("tools", || {
             if !self.no_tests {
@@ -73,10 +77,12 @@ impl Package {
             let files = fs::read_dir(&release).into_iter().flatten().flatten().map(|entry| entry.path());
             let package =
                 files.filter(|path| path.extension().is_some_and(|it| it == "deb")).map(|it| ("QUORATE_DEB", it));
-            run(
-                pytest::command(&workspace, TESTS).env("QUORATE_RELEASE", &release).envs(package),
-                "Read the first failure above.",
-            )
+            let mut tests = pytest::command(&workspace, TESTS);
+            if self.portable || self.binary.is_none() {
+                // This turns on `test_portable.py`, which runs the binary with the compiler's glibc.
+                tests.env("QUORATE_RELEASE_COMPILER", Toolchain::provide(&workspace)?.cxx());
+            }
+            run(tests.env("QUORATE_RELEASE", &release).envs(package), "Read the first failure above.")
         })?;
         steps.finish("package", "")
     }
