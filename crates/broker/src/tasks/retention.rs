@@ -67,6 +67,10 @@ async fn propose(partition: &LedPartition<'_>, command: PartitionCommand) -> Res
     match partition.commit(counted.as_ref().unwrap_or(&command), RETENTION_PROPOSAL_TIME).await? {
         Reply::LogStart(offset) if matches!(command, PartitionCommand::TrimTo { .. }) => {
             info!(group = %partition.group.id(), log_start = %offset, "retention moved the log start");
+            // Under a high load a trim is due in every period, and the open segment would grow to the whole limit.
+            if let Some(closing @ PartitionCommand::CloseSegment) = due(partition) {
+                partition.commit(&closing, RETENTION_PROPOSAL_TIME).await?;
+            }
         }
         Reply::LogStart(_) => {}
         other => return Err(ApiError::internal(format!("unexpected answer to a command of retention: {other:?}"))),
