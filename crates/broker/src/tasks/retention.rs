@@ -9,6 +9,7 @@ use tracing::{info, warn};
 
 use super::led_partition::{LedPartition, PartitionTask, for_led_partitions};
 use super::lost_messages::counted_trim;
+use super::tiering::closing_for_size;
 use crate::background::Background;
 use crate::error::ApiError;
 use crate::limits::{RETENTION_PERIOD, RETENTION_PROPOSAL_TIME};
@@ -44,7 +45,7 @@ fn due(partition: &LedPartition<'_>) -> Option<PartitionCommand> {
         // A queue's limits refuse publishers. `cleanup` frees what is settled.
         retention = Retention::UNLIMITED;
     }
-    partition.group.retention_due(&retention, env.wall_clock_ms())
+    partition.group.retention_due(&retention, env.wall_clock_ms()).or_else(|| closing_for_size(partition))
 }
 
 async fn propose(partition: &LedPartition<'_>, command: PartitionCommand) -> Result<(), ApiError> {

@@ -26,6 +26,7 @@ use tokio::time::MissedTickBehavior;
 
 use self::check_budget::CheckBudget;
 use self::checking::Checks;
+pub(super) use self::moving::closing_for_size;
 use super::led_partition::LedPartition;
 use super::throttle::Throttle;
 use crate::background::{Background, attempt, report};

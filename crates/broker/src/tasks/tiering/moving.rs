@@ -7,6 +7,7 @@ use quorate_model::{Offset, PartitionCommand, Retention};
 use super::objects::OBJECT_BYTES;
 use super::{TierPass, Unfinished, WorkerState, deleted};
 use crate::status::tier::TierBlocker;
+use crate::tasks::led_partition::LedPartition;
 
 /// Segments close as if the local limits were so many times larger. That gives eight segments per limit.
 const SEGMENT_FACTOR: u64 = 4;
@@ -89,4 +90,16 @@ impl TierPass<'_> {
         }
         outcome.map(|()| start)
     }
+}
+
+/// The command that closes a segment that is large for the local retention. The task for retention proposes it, because
+/// a pass of the tier may upload for minutes, and only whole segments move.
+pub(in crate::tasks) fn closing_for_size(led: &LedPartition<'_>) -> Option<PartitionCommand> {
+    let bytes = Some(led.map.local_retention(led.id.topic)?.bytes?.saturating_mul(SEGMENT_FACTOR));
+    led.look(|machine| {
+        let retained = machine.retained();
+        let closing =
+            retained.closing_due(&Retention { bytes, ..Retention::UNLIMITED }, led.cluster.env.wall_clock_ms());
+        closing.filter(|_| retained.has_spare_segments())
+    })
 }
