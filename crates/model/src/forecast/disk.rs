@@ -20,7 +20,7 @@ const RECLAIM_SECONDS: f64 = 120.0;
 /// Growth that the logs don't explain is a warning only after this time: other programs write in bursts.
 const UNEXPLAINED_WINDOW_MIN: Duration = Duration::from_secs(600);
 
-/// With less free space, single flushes and deleted files hide the trend. A warning then stays for [`WARNING_KEPT`].
+/// Below this much free space, single flushes and deleted files hide the trend, so a warning is kept.
 const LITTLE_FREE_BYTES: f64 = 512.0 * 1024.0 * 1024.0;
 const WARNING_KEPT: Duration = Duration::from_secs(600);
 

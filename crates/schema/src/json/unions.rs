@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::Document;
 
-/// The validator looks for a tag only in a union with so many branches.
+/// The validator looks for a tag only in a union with at least this many branches.
 const BRANCHES_MIN: usize = 3;
 /// The most values of a tag in one branch.
 const TAG_VALUES_MAX: usize = 64;
@@ -82,7 +82,7 @@ fn tag(document: &Document, branches: &[Value]) -> Option<String> {
     objects.iter().all(|it| tag_values(&it["properties"][name]).is_some()).then(|| name.to_owned())
 }
 
-/// Follows schemas that are only a reference. `None` if a reference has neighbours, or leads too far.
+/// Follows schemas that are only a reference. `None` if `$ref` has other keywords beside it, or the chain is long.
 fn referenced<'a>(document: &'a Document, mut schema: &'a Value) -> Option<&'a Value> {
     for _ in 0..=REFERENCES_MAX {
         let Some(reference) = schema.get("$ref") else { return Some(schema) };

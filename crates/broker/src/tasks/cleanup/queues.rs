@@ -168,7 +168,7 @@ impl LedPartition<'_> {
         self.cluster.cleanup.update(self.group.id(), |work| work.oldest = oldest);
     }
 
-    /// The delivery time and the expiry time of a message, each or 0. `None` if the message can't be read now.
+    /// The delivery time and the expiry time of a message; 0 for one that isn't set. `None` if it can't be read.
     async fn delivery_and_expiry_ms(&self, offset: Offset) -> Option<(u64, u64)> {
         // A read from the tier may take longer than a period.
         let has_moved = offset < self.group.records().local_start();
@@ -180,8 +180,8 @@ impl LedPartition<'_> {
         Some(found.map_or((0, 0), |(_, record)| (record.options.deliver_at_ms, record.options.expire_at_ms)))
     }
 
-    /// Has the subscription that keeps the oldest message settle it, if it has expired. Otherwise only a subscriber's
-    /// request for messages would.
+    /// If the oldest needed message has expired, asks its subscription's actor to settle expired messages. The actor
+    /// otherwise does that only while it delivers.
     pub(super) fn expire_oldest(&self, dispatch: &Dispatch, blocker: Option<&Blocker>) -> Result<(), ApiError> {
         let Some(Blocker::Subscription(name)) = blocker else { return Ok(()) };
         // A copy gets its positions from its source.

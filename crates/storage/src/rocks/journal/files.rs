@@ -101,7 +101,7 @@ impl JournalFiles {
     /// Like [`JournalFiles::remove`], but frees the space in steps. The rest is freed at once if `step` returns false.
     pub(super) fn remove_in_steps(&self, file: u64, mut step: impl FnMut() -> bool) -> Result<(), StorageError> {
         let open = File::options().write(true).open(self.path(file));
-        // The name goes first, so that a crash leaves no truncated file. The space stays until `open` is closed.
+        // The file is unlinked first, so that a crash leaves no truncated file. `open` keeps its space allocated.
         self.remove(file)?;
         let Ok(open) = open else { return Ok(()) };
         // Another link belongs to a copy of the directory, which must stay whole.
