@@ -83,6 +83,20 @@ async fn a_new_cluster_has_no_upgrade_to_hold() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_has_the_level_of_its_oldest_founder() {
+    for older in 1..=3 {
+        let mut cluster = Cluster::prepare(3);
+        for id in 1..=3 {
+            cluster.start_node_of_level(id, if id == older { OLDER } else { FEATURE_LEVEL }).await;
+        }
+        let address = cluster.place(1).client;
+        nodes::watch_until(&address, |map| map.nodes.len() == 3 && !map.cluster_id.is_empty()).await;
+        assert_eq!(level(&address).await, (OLDER, false), "node {older} is older");
+        cluster.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_joined_holds_an_upgrade_alone() {
     let mut cluster = Cluster::prepare(1);
     cluster.start_node_of_level(1, OLDER).await;

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::join_all;
@@ -13,6 +14,7 @@ use quorate_model::{
     NodeInfo, Reason,
 };
 use quorate_proto::internal::RegisterRequest;
+use tokio::time::Instant;
 use tracing::{debug, info};
 
 use crate::deadline::Deadline;
@@ -22,6 +24,9 @@ use crate::limits::{PEER_CALL_TIMEOUT, REQUEST_TIME_MAX, RETRY_PAUSE};
 use crate::routing::cluster::{Cluster, METADATA_GROUP};
 use crate::routing::map::{ask, jittered};
 use crate::routing::peers::Traffic;
+
+/// How long a new cluster waits for the registration of an older founder, once its metadata has a leader.
+const OLDER_FOUNDER_WAIT: Duration = Duration::from_secs(10);
 
 /// The id and details with which a node registers.
 #[derive(Clone)]
@@ -50,16 +55,17 @@ pub(crate) async fn register(cluster: Arc<Cluster>, node: Registrant) -> Result<
 }
 
 async fn register_until_answered(cluster: &Cluster, node: &Registrant) -> Result<u64, NodeFailure> {
-    let mut pause = RETRY_PAUSE.start;
+    let (mut pause, mut led_since, mut has_level) = (RETRY_PAUSE.start, None, false);
     loop {
-        let mut attempt = Err(ApiError::no_leader(METADATA_GROUP));
-        if cluster.router.groups().get(GroupId::METADATA).is_some() {
-            attempt = propose(cluster, node.clone()).await;
+        if cluster.router.leader(GroupId::METADATA).is_some() {
+            led_since.get_or_insert_with(Instant::now);
         }
-        // After an address change the leader can't reach this replica, which then never learns of it. Ask the voters.
-        if attempt.as_ref().is_err_and(|error| !is_final(error.reason())) {
-            attempt = ask_voters(cluster, node).await;
-        }
+        let may_wait = !has_level && led_since.is_none_or(|since| since.elapsed() < OLDER_FOUNDER_WAIT);
+        let attempt = tokio::select! {
+            biased;
+            () = older_founder_found(cluster), if may_wait => Err(ApiError::no_leader(METADATA_GROUP)),
+            attempt = register_once(cluster, node) => attempt,
+        };
         match attempt {
             Ok(version) => {
                 info!("node registered");
@@ -72,12 +78,31 @@ async fn register_until_answered(cluster: &Cluster, node: &Registrant) -> Result
         }
         // Peers refuse Raft traffic from an unknown disk, so a node whose disk was replaced would wait for ever. Their
         // maps show the reason.
-        if let Some(rejected) = rejected_elsewhere(cluster, node).await {
-            return Err(rejected);
-        }
+        has_level |= ask_maps(cluster, node).await?;
         tokio::time::sleep(jittered(pause)).await;
         pause = (pause * 2).min(RETRY_PAUSE.end);
     }
+}
+
+/// Returns if an older founder has to register first. The first registration sets a new cluster's feature level, and
+/// the cluster then refuses older nodes.
+async fn older_founder_found(cluster: &Cluster) {
+    cluster.router.groups().older_peer_connected().await;
+    if !cluster.map.current().nodes.is_empty() {
+        std::future::pending::<()>().await;
+    }
+}
+
+async fn register_once(cluster: &Cluster, node: &Registrant) -> Result<u64, ApiError> {
+    let mut attempt = Err(ApiError::no_leader(METADATA_GROUP));
+    if cluster.router.groups().get(GroupId::METADATA).is_some() {
+        attempt = propose(cluster, node.clone()).await;
+    }
+    // After an address change the leader can't reach this replica, which then never learns of it. Ask the voters.
+    if attempt.as_ref().is_err_and(|error| !is_final(error.reason())) {
+        attempt = ask_voters(cluster, node).await;
+    }
+    attempt
 }
 
 /// Announces a new address to all nodes: the majority that has to record it may need this node, and a voter that the
@@ -182,14 +207,19 @@ fn is_transient(cluster: &Cluster, reason: Reason) -> bool {
     reason == Reason::CertificateRequired && cluster.node_tls.has_certificate()
 }
 
-/// Asks the other voters whether the cluster rejects this node, and returns the reason.
-async fn rejected_elsewhere(cluster: &Cluster, node: &Registrant) -> Option<NodeFailure> {
+/// Asks the other voters for their maps. Returns whether one has a registered node.
+///
+/// # Errors
+/// If an answer shows that the cluster rejects this node.
+async fn ask_maps(cluster: &Cluster, node: &Registrant) -> Result<bool, NodeFailure> {
+    let mut has_nodes = false;
     let others = cluster.map.metadata_replicas().into_iter().filter(|replica| replica.node != node.id);
     let mut requests: FuturesUnordered<_> =
         others.map(|replica| tokio::time::timeout(PEER_CALL_TIMEOUT, ask(replica.node, &cluster.peers))).collect();
     while let Some(answer) = requests.next().await {
         let rejected = match answer {
             Ok(Ok(Some(map))) => {
+                has_nodes |= !map.nodes.is_empty();
                 store_mismatch(&map, node).map(|rejected| NodeFailure::new(rejected.reason(), rejected.to_string()))
             }
             Ok(Err(status)) => reason_of(&status)
@@ -198,11 +228,9 @@ async fn rejected_elsewhere(cluster: &Cluster, node: &Registrant) -> Option<Node
                 .map(|reason| NodeFailure::new(reason, status.message())),
             _ => None,
         };
-        if rejected.is_some() {
-            return rejected;
-        }
+        rejected.map_or(Ok(()), Err)?;
     }
-    None
+    Ok(has_nodes)
 }
 
 fn store_mismatch(map: &ClusterMap, node: &Registrant) -> Option<MetaRejected> {

@@ -14,6 +14,7 @@ use quorate_proto::internal::{Envelope, Hello};
 use quorate_storage::StoreHistory;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::link::Link;
 use super::repeats::Repeats;
@@ -47,6 +48,8 @@ struct Shared {
     level: AtomicU32,
     /// The cluster's id; 0 until it is known.
     cluster_id: AtomicU64,
+    /// Set by the first handshake with a peer of a lower feature level.
+    older_peer: CancellationToken,
     /// Rate limit for logging refused connections, both incoming and outgoing.
     refusals: Repeats,
     state: Mutex<State>,
@@ -83,7 +86,7 @@ impl Peers {
         history: StoreHistory,
     ) -> Self {
         let (level, refusals) = (AtomicU32::new(FIRST_LEVEL), Repeats::default());
-        let (cluster_id, state, before_transfer) = Default::default();
+        let (cluster_id, older_peer, state, before_transfer) = Default::default();
         let shared = Shared {
             me,
             env,
@@ -93,6 +96,7 @@ impl Peers {
             history,
             level,
             cluster_id,
+            older_peer,
             refusals,
             state,
             before_transfer,
@@ -163,7 +167,14 @@ impl Peers {
         if let Some(seen) = seen {
             self.history().check(identity.node, codec::wire_to_position(seen));
         }
+        if identity.feature_level < self.shared.me.feature_level {
+            self.shared.older_peer.cancel();
+        }
         self.rejection_reason(&identity).map_or(Ok(identity), Err)
+    }
+
+    pub(crate) async fn older_peer_connected(&self) {
+        self.shared.older_peer.cancelled().await;
     }
 
     pub(crate) fn identify(&self, cluster: ClusterId) {
