@@ -32,6 +32,8 @@ pub struct Settings {
     pub push: std::sync::Arc<crate::push_policy::PushPolicy>,
     /// Section `retention`: the limits of a new topic that sets none.
     pub retention: quorate_model::Retention,
+    /// `retention.expire_without_subscriber`.
+    pub expire_without_subscriber: bool,
     /// The limits in section `kafka`.
     pub kafka: KafkaLimits,
     /// Section `detection`.

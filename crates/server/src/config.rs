@@ -52,6 +52,8 @@ pub struct Config {
     pub push: std::sync::Arc<quorate_broker::push_policy::PushPolicy>,
     /// The retention of a new topic that sets none.
     pub retention: quorate_model::Retention,
+    /// `retention.expire_without_subscriber`.
+    pub expire_without_subscriber: bool,
     /// The database.
     pub storage: StorageConfig,
     /// Section `detection`: when another node counts as down.
@@ -171,6 +173,7 @@ impl Config {
             tier: None,
             push: self.push.clone(),
             retention: self.retention,
+            expire_without_subscriber: self.expire_without_subscriber,
             kafka: self.kafka.limits,
             detection: self.detection,
             limits: self.limits,

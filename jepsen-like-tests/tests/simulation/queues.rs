@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use quorate_client::{Delivery, Message, Retention, Start, SubscriptionSpec, TopicSpec};
+use quorate_jepsen::world::sim::Scale;
 use tokio::time::sleep;
 
-use crate::scenario::{SECOND, Scenario, jobs, simulate};
+use crate::scenario::{SECOND, Scenario, jobs, simulate, simulate_at};
 
 async fn create(scenario: &Scenario, messages: Option<u64>, subscriptions: &[&str]) {
     let topics = scenario.client.topics().with_queue(true).with_acknowledged_retention(Some(Duration::ZERO));
@@ -107,8 +108,21 @@ fn a_full_queue_refuses_publishers_until_messages_are_acknowledged() {
 }
 
 #[test]
-fn expired_jobs_leave_a_full_queue_without_a_subscriber() {
+fn by_default_expired_jobs_stay_until_a_subscriber_connects() {
     simulate(10, async |scenario| {
+        create(&scenario, Some(100), &["workers"]).await;
+        scenario.publish("jobs", jobs(100).into_iter().map(|job| job.expire_after(5 * SECOND)).collect()).await;
+        sleep(40 * SECOND).await;
+        assert_eq!(scenario.offsets("jobs").await.len(), 100);
+        let status = scenario.cleanup_until("jobs", |it| it.full).await;
+        assert!(status.why.contains("retention.expire_without_subscriber"), "{status:?}");
+    });
+}
+
+#[test]
+fn expired_jobs_leave_a_full_queue_without_a_subscriber() {
+    let with_expiry = |scale| Scale { tick_ms: 10, expires_without_subscriber: true, ..scale };
+    simulate_at(with_expiry, async |scenario| {
         create(&scenario, Some(3_000), &["first", "second"]).await;
         let expiring = jobs(3_000).into_iter().map(|job| job.expire_after(60 * SECOND));
         scenario.publish("jobs", expiring.collect()).await;

@@ -131,6 +131,7 @@ pub(super) async fn start(
         is_restored: config.cluster.accept_older_data,
         info,
         may_hold_upgrade: config.cluster.hold_upgrade,
+        expires_without_subscriber: config.expire_without_subscriber,
         reads: Reads::new(config.limits.readers, config.limits.read_ahead_bytes),
         shares: crate::routing::shares::Shares::new(config.limits.unshared),
         metrics,

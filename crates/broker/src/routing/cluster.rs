@@ -61,6 +61,8 @@ pub(crate) struct Cluster {
     pub(crate) info: NodeInfo,
     /// Whether the node runs with `cluster.hold_upgrade`.
     pub(crate) may_hold_upgrade: bool,
+    /// Whether the node runs with `retention.expire_without_subscriber`.
+    pub(crate) expires_without_subscriber: bool,
     pub(crate) appends: AppendMerger,
     pub(crate) schemas: crate::schemas::Validators,
     pub(crate) kafka_limits: crate::settings::KafkaLimits,

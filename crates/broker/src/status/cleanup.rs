@@ -204,7 +204,10 @@ impl CleanupStatus {
         let is_rewriting = group.look(|machine| machine.rewrites().running.is_some())?;
         let failure = failure.filter(|_| is_rewriting).map(|(error, since)| (Blocker::Failure(error), since));
         let blocked = failure.or(blocked);
-        let (blocked_by, blocker, why) = blocked.as_ref().map(|(it, _)| it.described()).unwrap_or_default();
+        let (blocked_by, blocker, mut why) = blocked.as_ref().map(|(it, _)| it.described()).unwrap_or_default();
+        if matches!(blocked, Some((Blocker::Subscription(_), _))) && (1..=now_ms).contains(&oldest.expires_ms) {
+            why += " that has expired: without retention.expire_without_subscriber, only a subscriber skips it";
+        }
         let tier = self.tiers.of(group, map.local_retention(topic.id).is_some());
         let status = group.look(|machine: &PartitionMachine| {
             let rewrites = machine.rewrites();

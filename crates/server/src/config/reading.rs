@@ -90,6 +90,7 @@ impl Reading {
         let http = self.http();
         let kafka = self.kafka(&node, &listen);
         let (push, retention) = (self.push().into(), self.retention());
+        let expire_without_subscriber = self.choice("retention.expire_without_subscriber") == "true";
         let (blobs, tier) = (self.blobs(), self.tier());
         let unshared = self.unshared_limits();
         self.share_memory();
@@ -151,6 +152,7 @@ impl Reading {
             kafka,
             push,
             retention,
+            expire_without_subscriber,
             blobs,
             tier,
             storage,

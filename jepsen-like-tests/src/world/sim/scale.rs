@@ -34,6 +34,8 @@ pub struct Scale {
     pub rewrites: bool,
     /// The nodes' setting of this name, unless it has its default.
     pub rewrite_bytes_per_second: Option<u64>,
+    /// The nodes have `retention.expire_without_subscriber`.
+    pub expires_without_subscriber: bool,
     /// The nodes' `tier.store`, and their `tier.grace_ms`.
     pub tier: Option<(Arc<Bucket>, u64)>,
     /// All topics get a local retention.
@@ -67,6 +69,7 @@ impl Scale {
             rereads_disks: false,
             rewrites: seed >= REWRITES_FROM && !seed.is_multiple_of(5),
             rewrite_bytes_per_second: None,
+            expires_without_subscriber: seed >= EXPIRY_FROM && seed % 7 < 4,
             tier: None,
             tiers_topics: false,
             zone_packet_ms: None,
@@ -89,3 +92,6 @@ const MISBEHAVING_FROM: u64 = 2_000_000_000;
 
 /// From this seed on, four fifths of the runs have rewrites at random.
 const REWRITES_FROM: u64 = 6_000_000_000;
+
+/// From this seed on, in four sevenths of the runs, expired jobs leave a queue without a subscriber.
+const EXPIRY_FROM: u64 = 20_000_000_000;

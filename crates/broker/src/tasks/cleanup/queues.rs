@@ -23,6 +23,9 @@ use crate::partition::Partition;
 use crate::routing::fetch::records;
 use crate::status::cleanup::{Blocker, OldestJob, queue_limits};
 
+/// The longest wait for the oldest needed message, so that a slow tier doesn't use up the time of the cleanup.
+const OLDEST_READ_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A segment with settled messages is closed at most this often, unless space is short.
 const CLOSING_PAUSE: Duration = Duration::from_secs(10);
 
@@ -172,20 +175,23 @@ impl LedPartition<'_> {
     async fn delivery_and_expiry_ms(&self, offset: Offset) -> Option<(u64, u64)> {
         // A read from the tier may take longer than a period.
         let has_moved = offset < self.group.records().local_start();
-        if has_moved && self.look(|machine| machine.lanes().delayed().next().is_none()) {
+        let has_delays = self.look(|machine| machine.lanes().delayed().next().is_some());
+        if has_moved && !has_delays && !self.cluster.expires_without_subscriber {
             return Some((0, 0));
         }
-        let stored = self.group.read(offset, 1).await.ok()?.into_iter().next()?;
+        let read = tokio::time::timeout(OLDEST_READ_TIMEOUT, self.group.read(offset, 1)).await;
+        let stored = read.ok()?.ok()?.into_iter().next()?;
         let found = records(&stored, self.id).ok()?.find(|(at, _)| *at == offset);
         Some(found.map_or((0, 0), |(_, record)| (record.options.deliver_at_ms, record.options.expire_at_ms)))
     }
 
-    /// If the oldest needed message has expired, asks its subscription's actor to settle expired messages. The actor
-    /// otherwise does that only while it delivers.
+    /// If the oldest needed message has expired, asks its subscription's actor to settle expired messages. Without
+    /// `retention.expire_without_subscriber`, the actor does that only while it delivers.
     pub(super) fn expire_oldest(&self, dispatch: &Dispatch, blocker: Option<&Blocker>) -> Result<(), ApiError> {
         let Some(Blocker::Subscription(name)) = blocker else { return Ok(()) };
         // A copy gets its positions from its source.
-        if self.map.imports.get(&self.id.topic).is_some_and(|import| !import.is_finished) {
+        let is_copy = self.map.imports.get(&self.id.topic).is_some_and(|import| !import.is_finished);
+        if is_copy || !self.cluster.expires_without_subscriber {
             return Ok(());
         }
         let mut expires_ms = 0;

@@ -230,6 +230,14 @@ pub(super) const KEYS: &[Key] = &[
         about: "Default retention time of new topics, except keyed ones. 0: no limit. Give all nodes the same value.",
     },
     Key {
+        name: "retention.expire_without_subscriber",
+        kind: Kind::Choice(&["false", "true"]),
+        default: Some("false"),
+        about: "When the oldest needed job of a queue has expired, skip expired jobs although the subscription has no \
+                subscriber. Otherwise they stay until one connects, and can keep the queue full. Give all nodes the \
+                same value.",
+    },
+    Key {
         name: "retention.partition_bytes",
         kind: Kind::Integer { min: 0, max: 1 << 50 },
         default: Some("0"),
