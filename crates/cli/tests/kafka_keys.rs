@@ -39,3 +39,17 @@ fn binary_keys_keep_their_partition_between_murmur2_topics() {
 fn keys_keep_the_partition_that_their_producer_chose() {
     check("--kafka-setting keep.source.partition=true");
 }
+
+#[test]
+fn a_redrive_after_an_update_without_growth_keeps_the_partition_that_the_producer_chose() {
+    let cluster = Cluster::start(1);
+    let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
+    run("quorate topic create source --partitions 2; quorate topic update source --partitions 4
+        quorate topic create dead; quorate subscription create worker --topic source --dead-letter-topic dead");
+    let record = |number| KafkaRecord { key: Some(format!("key-{number}").into()), ..KafkaRecord::of("v") };
+    Kafka::new(&cluster, None).produce_all("source", (0..16).map(record).collect(), None).unwrap();
+    run("quorate sub worker --count 16 --nack down --dead-letter; quorate read dead --from earliest --count 16
+        quorate topic update source --retention 30d; quorate dlq redrive dead");
+    let messages = cluster.line("read source --from earliest --count 32 -o json").ok().objects();
+    assert_eq!(Vec::from_iter(messages.iter().map(|it| it["partition"].clone())), vec![0; 32]);
+}

@@ -138,6 +138,8 @@ pub struct TopicDetails {
     pub create_time: Option<SystemTime>,
     /// When its settings were last changed; `None` from an older node.
     pub update_time: Option<SystemTime>,
+    /// It has had its number of partitions since this time, or longer; `None` from an older node.
+    pub partitions_time: Option<SystemTime>,
     /// The settings that Kafka clients have given the topic, except those that [`Topic`] shows.
     pub kafka_settings: BTreeMap<String, String>,
     /// By partition, the offset before which Kafka's `DeleteRecords` has removed all messages.

@@ -163,6 +163,9 @@ pub const OUTCOMES_LEVEL: u32 = 5;
 /// From this feature level on, cancelling a move lets the balancer move the partition again.
 pub const UNPINNING_LEVEL: u32 = 5;
 
+/// From this feature level on, a topic records since when it has had its number of partitions.
+pub const PARTITIONS_TIME_LEVEL: u32 = 5;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {

@@ -138,6 +138,27 @@ fn the_parts_of_a_topic_end_with_it() {
 }
 
 #[test]
+fn only_growth_moves_the_time_of_a_topics_partitions_from_level_5_on() {
+    use quorate_model::{Attribution, AuditedCommand};
+
+    let mut machine = cluster_with_parts();
+    let update = |machine: &mut MetaMachine, time_ms: u64, partitions: u32| {
+        let (partitions, max_message_bytes) = (Some(partitions), Some(time_ms));
+        let change = TopicChange { partitions, max_message_bytes, ..TopicChange::new("jobs".parse().unwrap()) };
+        let command = TopicCommand::Update(change).with_options(TopicOptions::default());
+        let audited = AuditedCommand::new(String::new(), String::new(), time_ms, &command);
+        apply(machine, MetaCommand::Attributed(audited, Attribution::default()));
+        let map = machine.cluster_map();
+        map.partitions_since_ms(map.topic_by_id(JOBS).unwrap())
+    };
+    assert_eq!((update(&mut machine, 10, 1), format_of(&machine)), (10, 11));
+    register_both(&mut machine, 5);
+    assert_eq!([(20, 1), (30, 2), (40, 2)].map(|(ms, count)| update(&mut machine, ms, count)), [10, 30, 30]);
+    // The part's length and tag, and one topic with its time.
+    assert!(format_of(&machine) == 12 && machine.checkpoint().ends_with(&[4, 16, 1, 1, 30]));
+}
+
+#[test]
 fn the_formats_about_push_secrets_never_change() {
     use quorate_model::controls::DeliveryControls;
 

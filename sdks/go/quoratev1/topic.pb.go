@@ -89,9 +89,11 @@ type Topic struct {
 	// `keep`: it is reported, stays, and counts towards the limits. `drop`: it is removed like an acknowledged one; in a
 	// dead-letter topic, that ends the reports. Empty: `report`, which a queue shows from feature level 5 on. The other
 	// values need that level.
-	Unhandled     string `protobuf:"bytes,23,opt,name=unhandled,proto3" json:"unhandled,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Unhandled string `protobuf:"bytes,23,opt,name=unhandled,proto3" json:"unhandled,omitempty"`
+	// Output only. The topic has had its number of partitions since this time, or longer. Absent from nodes before 0.4.0.
+	PartitionsTime *timestamppb.Timestamp `protobuf:"bytes,24,opt,name=partitions_time,json=partitionsTime,proto3" json:"partitions_time,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Topic) Reset() {
@@ -290,6 +292,13 @@ func (x *Topic) GetUnhandled() string {
 		return x.Unhandled
 	}
 	return ""
+}
+
+func (x *Topic) GetPartitionsTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.PartitionsTime
+	}
+	return nil
 }
 
 // Limits beyond which a partition's oldest messages move to the tier. At least one is needed. They are stored as the
@@ -1590,7 +1599,7 @@ var File_quorate_v1_topic_proto protoreflect.FileDescriptor
 const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorate/v1/topic.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorate/v1/schema.proto\"\xa6\f\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorate/v1/schema.proto\"\xeb\f\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\x04R\atopicId\x12#\n" +
@@ -1622,7 +1631,8 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x12set_kafka_settings\x18\x14 \x03(\v2'.quorate.v1.Topic.SetKafkaSettingsEntryR\x10setKafkaSettings\x12m\n" +
 	"\x1aineffective_kafka_settings\x18\x15 \x03(\v2/.quorate.v1.Topic.IneffectiveKafkaSettingsEntryR\x18ineffectiveKafkaSettings\x12C\n" +
 	"\x0flocal_retention\x18\x16 \x01(\v2\x1a.quorate.v1.LocalRetentionR\x0elocalRetention\x12\x1c\n" +
-	"\tunhandled\x18\x17 \x01(\tR\tunhandled\x1a9\n" +
+	"\tunhandled\x18\x17 \x01(\tR\tunhandled\x12C\n" +
+	"\x0fpartitions_time\x18\x18 \x01(\v2\x1a.google.protobuf.TimestampR\x0epartitionsTime\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a@\n" +
@@ -1814,42 +1824,43 @@ var file_quorate_v1_topic_proto_depIdxs = []int32{
 	22, // 10: quorate.v1.Topic.set_kafka_settings:type_name -> quorate.v1.Topic.SetKafkaSettingsEntry
 	23, // 11: quorate.v1.Topic.ineffective_kafka_settings:type_name -> quorate.v1.Topic.IneffectiveKafkaSettingsEntry
 	1,  // 12: quorate.v1.Topic.local_retention:type_name -> quorate.v1.LocalRetention
-	25, // 13: quorate.v1.LocalRetention.age:type_name -> google.protobuf.Duration
-	25, // 14: quorate.v1.TierStatus.blocked_for:type_name -> google.protobuf.Duration
-	25, // 15: quorate.v1.Compaction.tombstone_retention:type_name -> google.protobuf.Duration
-	25, // 16: quorate.v1.Compaction.min_lag:type_name -> google.protobuf.Duration
-	25, // 17: quorate.v1.Compaction.max_lag:type_name -> google.protobuf.Duration
-	25, // 18: quorate.v1.CleanupStatus.blocked_for:type_name -> google.protobuf.Duration
-	2,  // 19: quorate.v1.CleanupStatus.tier:type_name -> quorate.v1.TierStatus
-	5,  // 20: quorate.v1.CleanupStatus.unhandled:type_name -> quorate.v1.UnhandledStatus
-	24, // 21: quorate.v1.CleanupStatus.oldest_due_time:type_name -> google.protobuf.Timestamp
-	24, // 22: quorate.v1.UnhandledStatus.removal_time:type_name -> google.protobuf.Timestamp
-	25, // 23: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
-	4,  // 24: quorate.v1.PartitionStatus.cleanup:type_name -> quorate.v1.CleanupStatus
-	0,  // 25: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
-	0,  // 26: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 27: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 28: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
-	0,  // 29: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
-	27, // 30: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
-	0,  // 31: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
-	8,  // 32: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
-	10, // 33: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
-	12, // 34: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
-	14, // 35: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
-	16, // 36: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
-	18, // 37: quorate.v1.TopicService.CompactTopic:input_type -> quorate.v1.CompactTopicRequest
-	9,  // 38: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
-	11, // 39: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
-	13, // 40: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
-	15, // 41: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
-	17, // 42: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
-	19, // 43: quorate.v1.TopicService.CompactTopic:output_type -> quorate.v1.CompactTopicResponse
-	38, // [38:44] is the sub-list for method output_type
-	32, // [32:38] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	24, // 13: quorate.v1.Topic.partitions_time:type_name -> google.protobuf.Timestamp
+	25, // 14: quorate.v1.LocalRetention.age:type_name -> google.protobuf.Duration
+	25, // 15: quorate.v1.TierStatus.blocked_for:type_name -> google.protobuf.Duration
+	25, // 16: quorate.v1.Compaction.tombstone_retention:type_name -> google.protobuf.Duration
+	25, // 17: quorate.v1.Compaction.min_lag:type_name -> google.protobuf.Duration
+	25, // 18: quorate.v1.Compaction.max_lag:type_name -> google.protobuf.Duration
+	25, // 19: quorate.v1.CleanupStatus.blocked_for:type_name -> google.protobuf.Duration
+	2,  // 20: quorate.v1.CleanupStatus.tier:type_name -> quorate.v1.TierStatus
+	5,  // 21: quorate.v1.CleanupStatus.unhandled:type_name -> quorate.v1.UnhandledStatus
+	24, // 22: quorate.v1.CleanupStatus.oldest_due_time:type_name -> google.protobuf.Timestamp
+	24, // 23: quorate.v1.UnhandledStatus.removal_time:type_name -> google.protobuf.Timestamp
+	25, // 24: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
+	4,  // 25: quorate.v1.PartitionStatus.cleanup:type_name -> quorate.v1.CleanupStatus
+	0,  // 26: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
+	0,  // 27: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 28: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 29: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
+	0,  // 30: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
+	27, // 31: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	0,  // 32: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
+	8,  // 33: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
+	10, // 34: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
+	12, // 35: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
+	14, // 36: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
+	16, // 37: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
+	18, // 38: quorate.v1.TopicService.CompactTopic:input_type -> quorate.v1.CompactTopicRequest
+	9,  // 39: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
+	11, // 40: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
+	13, // 41: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
+	15, // 42: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
+	17, // 43: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
+	19, // 44: quorate.v1.TopicService.CompactTopic:output_type -> quorate.v1.CompactTopicResponse
+	39, // [39:45] is the sub-list for method output_type
+	33, // [33:39] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_topic_proto_init() }

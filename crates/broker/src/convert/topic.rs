@@ -41,6 +41,7 @@ pub(crate) fn to_wire(state: &TopicState, settings: TopicSettings, map: &Cluster
         etag: state.etag.to_string(),
         create_time: Some(timestamp(state.created_ms)),
         update_time: Some(timestamp(map.topic_updated_ms(state))),
+        partitions_time: Some(timestamp(map.partitions_since_ms(state))),
         keyed: is_keyed,
         partitioner: partitioner.to_string(),
         partitions: Some(partitions),

@@ -14,8 +14,8 @@ impl From<pb::Topic> for TopicDetails {
         // Older nodes report no window, and always use the default.
         let window = topic.deduplication_window.and_then(|window| Duration::try_from(window).ok());
         let deduplication_window = window.unwrap_or(Duration::from_millis(DEDUPLICATION_MS));
-        let times = [topic.create_time, topic.update_time];
-        let [create_time, update_time] = times.map(|time| SystemTime::try_from(time?).ok());
+        let times = [topic.create_time, topic.update_time, topic.partitions_time];
+        let [create_time, update_time, partitions_time] = times.map(|time| SystemTime::try_from(time?).ok());
         let kafka_settings = std::mem::take(&mut topic.kafka_settings);
         let removed_before_offsets = topic.partition_status.iter().map(|it| it.removed_before_offset).collect();
         let cleanup =
@@ -33,6 +33,7 @@ impl From<pb::Topic> for TopicDetails {
             deduplication_window,
             create_time,
             update_time,
+            partitions_time,
             kafka_settings,
             removed_before_offsets,
         }

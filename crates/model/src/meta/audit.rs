@@ -171,9 +171,9 @@ impl MetaMachine {
         };
         let mut applied = match attribution {
             Some(attribution) => {
-                let etags = self.etags(&name);
+                let (etags, partitions) = (self.etags(&name), self.partition_count(&name));
                 let applied = self.apply_attributed(command, attribution, &name, &mut detail);
-                self.record_update(&name, etags, asked.time_ms);
+                self.record_update(&name, etags, partitions, asked.time_ms);
                 applied
             }
             None => self.apply(command),

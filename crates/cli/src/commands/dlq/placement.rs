@@ -22,7 +22,9 @@ pub(super) fn partition(letter: &ReceivedMessage, to: &TopicDetails) -> Option<u
     let is_set = |name: &str, value: &str| to.kafka_settings.get(name).is_some_and(|it| it == value);
     let has_kafka_key = letter.attribute("quorate.key_form").is_some();
     let has_moved = |source: u32| {
-        to.update_time.is_some_and(|time| Some(time) != to.create_time && time > letter.publish_time())
+        to.partitions_time
+            .or(to.update_time)
+            .is_some_and(|time| Some(time) != to.create_time && time > letter.publish_time())
             && !is_set(RECORD_LIMITS, "kafka")
             && !is_set(KEEP_SOURCE_PARTITION, "true")
             && Partitioner::Murmur2.partition(key, count) != source

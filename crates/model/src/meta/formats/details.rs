@@ -11,6 +11,7 @@ use crate::codec::{self, CodecError};
 use crate::command::MetaCommand;
 use crate::controls::{ControlsChange, DeliveryControls};
 use crate::ids::{NodeId, SubscriptionId, TopicId};
+use crate::level::PARTITIONS_TIME_LEVEL;
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::meta::catalog::{CatalogCommand, ResourceChange};
 use crate::meta::formats::parts::Parts;
@@ -114,6 +115,11 @@ impl ClusterMap {
     /// When a topic's settings were last changed, or else when it was created.
     pub fn topic_updated_ms(&self, topic: &TopicState) -> u64 {
         self.details.topics_updated_ms.get(&topic.id).copied().unwrap_or_default().max(topic.created_ms)
+    }
+
+    /// A time since which a topic has had its number of partitions. It may have had it before.
+    pub fn partitions_since_ms(&self, topic: &TopicState) -> u64 {
+        self.parts.partitions_since_ms.get(&topic.id).copied().unwrap_or_else(|| self.topic_updated_ms(topic))
     }
 
     /// When a subscription's settings were last changed, or else when it was created.
@@ -272,14 +278,28 @@ impl MetaMachine {
         (self.topics.get(name).map(|it| (it.id, it.etag)), subscription)
     }
 
+    pub(in crate::meta) fn partition_count(&self, name: &str) -> Option<u32> {
+        self.topics.get(name).map(|topic| topic.partition_count())
+    }
+
     /// Records the update time of the topic or subscription with this name, if a command has changed its etag.
-    pub(in crate::meta) fn record_update(&mut self, name: &str, before: Etags, time_ms: u64) {
+    /// `partitions` is the topic's number before the command.
+    pub(in crate::meta) fn record_update(&mut self, name: &str, before: Etags, partitions: Option<u32>, time_ms: u64) {
         fn updated<Id: PartialEq>(before: Option<(Id, u64)>, now: Option<(Id, u64)>) -> Option<Id> {
             before.zip(now).filter(|(before, now)| before.0 == now.0 && before.1 != now.1).map(|(_, now)| now.0)
         }
         let (topic, subscription) = self.etags(name);
         if let Some(id) = updated(before.0, topic) {
-            Arc::make_mut(&mut self.details).topics_updated_ms.insert(id, time_ms);
+            let earlier_ms = Arc::make_mut(&mut self.details).topics_updated_ms.insert(id, time_ms);
+            if self.nodes.level >= PARTITIONS_TIME_LEVEL {
+                let has_grown = self.partition_count(name) != partitions;
+                let created_ms = self.topics.get(name).map_or(0, |topic| topic.created_ms);
+                let since = &mut Arc::make_mut(&mut self.parts).partitions_since_ms;
+                let since_ms = since.entry(id).or_insert(earlier_ms.unwrap_or(0).max(created_ms));
+                if has_grown {
+                    *since_ms = time_ms;
+                }
+            }
         }
         if let Some(id) = updated(before.1, subscription) {
             Arc::make_mut(&mut self.details).subscriptions_updated_ms.insert(id, time_ms);

@@ -90,6 +90,8 @@ parts! {
     14 => share_groups: ShareGroups, Subscriptions;
     /// The definitions of schedules.
     15 => schedules: crate::meta::schedules::Schedules, Schedules;
+    /// For each updated topic, a time since which it has had its number of partitions.
+    16 => partitions_since_ms: BTreeMap<TopicId, u64>, Statistics;
 }
 
 impl Parts {
@@ -101,6 +103,7 @@ impl Parts {
     ) -> bool {
         let described = self.cleanup.keys().chain(self.compaction_requests.keys()).chain(self.unhandled.keys());
         let described = described.chain(self.leader_epoch_bases.keys()).chain(self.saga_steps.keys());
+        let described = described.chain(self.partitions_since_ms.keys());
         let linked = self.share_groups.values().flat_map(|group| group.subscriptions.values());
         let named = self.subscription_settings.keys().chain(&self.unseen_push_secrets);
         described.chain(self.pins.iter().map(|pin| &pin.topic)).any(|id| !topics.contains(id))
@@ -114,6 +117,7 @@ impl Parts {
         self.compaction_requests.retain(|id, _| topics.contains(id));
         self.leader_epoch_bases.retain(|id, _| topics.contains(id));
         self.saga_steps.retain(|id, _| topics.contains(id));
+        self.partitions_since_ms.retain(|id, _| topics.contains(id));
         self.pins.retain(|pin| topics.contains(&pin.topic));
         self.subscription_settings.retain(|id, _| subscriptions.contains(id));
         self.unseen_push_secrets.retain(|id| subscriptions.contains(id));

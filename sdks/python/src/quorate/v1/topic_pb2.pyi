@@ -108,6 +108,7 @@ class Topic(google.protobuf.message.Message):
     INEFFECTIVE_KAFKA_SETTINGS_FIELD_NUMBER: builtins.int
     LOCAL_RETENTION_FIELD_NUMBER: builtins.int
     UNHANDLED_FIELD_NUMBER: builtins.int
+    PARTITIONS_TIME_FIELD_NUMBER: builtins.int
     name: builtins.str
     topic_id: builtins.int
     partitions: builtins.int
@@ -146,6 +147,8 @@ class Topic(google.protobuf.message.Message):
     def ineffective_kafka_settings(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
     @property
     def local_retention(self) -> global___LocalRetention: ...
+    @property
+    def partitions_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
@@ -173,9 +176,10 @@ class Topic(google.protobuf.message.Message):
         ineffective_kafka_settings: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         local_retention: global___LocalRetention | None = ...,
         unhandled: builtins.str = ...,
+        partitions_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "local_retention", b"local_retention", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "update_time", b"update_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "ineffective_kafka_settings", b"ineffective_kafka_settings", "kafka_settings", b"kafka_settings", "keyed", b"keyed", "labels", b"labels", "local_retention", b"local_retention", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitioner", b"partitioner", "partitions", b"partitions", "queue", b"queue", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "set_kafka_settings", b"set_kafka_settings", "topic_id", b"topic_id", "unhandled", b"unhandled", "update_time", b"update_time"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "local_retention", b"local_retention", "partitions", b"partitions", "partitions_time", b"partitions_time", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "update_time", b"update_time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "ineffective_kafka_settings", b"ineffective_kafka_settings", "kafka_settings", b"kafka_settings", "keyed", b"keyed", "labels", b"labels", "local_retention", b"local_retention", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitioner", b"partitioner", "partitions", b"partitions", "partitions_time", b"partitions_time", "queue", b"queue", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "set_kafka_settings", b"set_kafka_settings", "topic_id", b"topic_id", "unhandled", b"unhandled", "update_time", b"update_time"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_partitions", b"_partitions"]) -> typing.Literal["partitions"] | None: ...
     @typing.overload
