@@ -50,6 +50,7 @@ pub struct Metrics {
     pub(crate) deleted_schemas: IntGauge,
     published: IntCounterVec,
     pub(crate) delays_beyond_retention: IntCounter,
+    pub(crate) binary_keys_misplaced: IntCounter,
     topics: Topics,
     pub(crate) transactions: Transactions,
     pub(crate) cleanup: cleanup::CleanupMetrics,
@@ -154,6 +155,10 @@ impl Metrics {
                 "delays_beyond_retention_total",
                 "Messages that were accepted although retention removes them before they are due, because refusing \
                  them would have lost the valid messages of an older client.",
+            )?,
+            binary_keys_misplaced: make.counter(
+                "binary_keys_misplaced_total",
+                "Messages with a binary key that a native publisher placed by the key's Base64, unlike Kafka's.",
             )?,
             topics: Topics::default(),
             transactions: Transactions::new(&make)?,

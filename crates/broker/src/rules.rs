@@ -6,14 +6,16 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use quorate_consensus::Repeats;
 use quorate_model::batch::kafka::partition_for_record;
 use quorate_model::period::duration_text;
 use quorate_model::{
     ClusterMap, DeliveryOptions, Partitioner, Reason, Record, RecordBatch, TopicId, TopicName, TopicState,
 };
+use tracing::warn;
 
 pub(crate) use self::table::Origin;
 use self::table::{Effect, Rule};
@@ -181,12 +183,31 @@ impl<'a> TopicRules<'a> {
                 Some((_, error)) => return Err(error),
                 None => {}
             }
+            self.report_misplaced_keys(cluster, &records, partition.id.index, partition.count);
         }
         if self.refuses(Rule::Schema) {
             cluster.schemas.check_batch(&self.map, self.name.as_str(), batch).await?;
         }
         delays.count(cluster);
         Ok(())
+    }
+
+    /// Counts and logs the messages for partition `index` of `count` that were placed by the Base64 of a binary key.
+    /// They are accepted, because released SDKs place them so.
+    pub(crate) fn report_misplaced_keys(&self, cluster: &Cluster, records: &[Record], index: u32, count: u32) {
+        static LOGGED: LazyLock<Repeats> = LazyLock::new(Repeats::default);
+        if !self.refuses(Rule::KeyPlacement) {
+            return;
+        }
+        let keyed = records.iter().filter(|record| !record.ordering_key.is_empty());
+        let misplaced = keyed.filter(|it| partition_for_record(self.topic, it, count).is_some_and(|own| own != index));
+        let (messages, topic) = (misplaced.count() as u64, self.name.as_str());
+        if messages > 0 {
+            cluster.metrics.binary_keys_misplaced.inc_by(messages);
+            if let Some(times) = LOGGED.note(0, topic) {
+                warn!(topic, times, "a publisher placed a binary key by its Base64, unlike Kafka; name the partition");
+            }
+        }
     }
 
     /// Whether a parser must refuse a record without a key.

@@ -53,3 +53,17 @@ fn a_redrive_after_an_update_without_growth_keeps_the_partition_that_the_produce
     let messages = cluster.line("read source --from earliest --count 32 -o json").ok().objects();
     assert_eq!(Vec::from_iter(messages.iter().map(|it| it["partition"].clone())), vec![0; 32]);
 }
+
+#[test]
+fn a_binary_key_that_an_sdk_places_by_its_base64_is_counted() {
+    let cluster = Cluster::start(1);
+    let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
+    run("quorate topic create copy --partitions 4 --partitioner murmur2");
+    // The Base64 of the first four of `KEYS`.
+    run("for key in AAAAAAAAAIE= AAAAAAAAAI0= AAAAAAAAAI8= AAAAAAAAAJQ=; do
+        quorate pub copy v --key $key -H quorate.key_form=base64; done");
+    let messages = cluster.line("read copy --from earliest --count 4 -o json").ok().objects();
+    let misplaced = messages.iter().filter(|it| it["partition"] != 0).count();
+    assert!(misplaced > 0);
+    assert_eq!(cluster.metric("quorate_binary_keys_misplaced_total"), misplaced as u64);
+}

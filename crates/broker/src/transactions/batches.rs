@@ -91,6 +91,7 @@ async fn build(
         let mut rules = TopicRules::of_topic(cluster, &topic, origin);
         let record = rules.adapted(record);
         rules.check(&record, named.as_ref()).map_err(place)?;
+        rules.report_misplaced_keys(cluster, std::slice::from_ref(&record), index, count);
         // After one long delay, this node's map is as fresh as it gets.
         if delays.has_any() {
             rules.limit_delays_without_refresh(cluster);
