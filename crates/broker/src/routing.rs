@@ -7,6 +7,7 @@ mod errors;
 pub(crate) mod fetch;
 pub(crate) mod leaders;
 pub(crate) mod led_groups;
+pub(crate) mod losses;
 pub(crate) mod map;
 pub(crate) mod merged_appends;
 pub(crate) mod merger;

@@ -112,7 +112,7 @@ fn a_backlog_that_rises_and_falls_is_no_warning() {
 }
 
 #[test]
-fn a_loss_is_reported_only_if_the_filter_matches() {
+fn each_leader_reports_a_loss_only_if_the_filter_matches() {
     simulate(10, |it| async move {
         it.queue("jobs", Retention { age: Some(20 * SECOND), ..Retention::default() }).await;
         for (name, filter) in [("small", "size < 100"), ("large", "size > 100")] {
@@ -121,8 +121,11 @@ fn a_loss_is_reported_only_if_the_filter_matches() {
         }
         it.publish("jobs", jobs(100)).await;
         sleep(60 * SECOND).await;
-        assert_eq!(it.findings("small has lost 100").await.len(), 1);
-        assert_eq!(it.findings("large").await, []);
+        for node in 1..=3 {
+            it.lead_by("jobs", node).await;
+            assert_eq!(it.findings("small has lost 100").await.len(), 1, "node {node} leads");
+            assert_eq!(it.findings("large").await, []);
+        }
     });
 }
 

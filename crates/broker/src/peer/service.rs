@@ -25,6 +25,7 @@ use crate::metrics::calls::{Call, CallKind, CallOrigin};
 use crate::routing::cluster::{Cluster, METADATA_GROUP};
 use crate::routing::leaders::known;
 use crate::routing::led_groups::LedGroups;
+use crate::routing::losses;
 use crate::routing::map::{closed, own_maps};
 use crate::routing::router::Routing;
 use crate::routing::status::offsets_and_cleanup;
@@ -250,6 +251,13 @@ service!(
             request: Request<wire::GetLogRangesRequest>,
         ) -> Result<Response<wire::GetLogRangesResponse>, Status> {
             self.unary("GetLogRanges", async { Ok(led_ranges(&self.cluster, request.get_ref()).await) }).await
+        }
+
+        async fn record_losses(
+            &self,
+            request: Request<wire::RecordLossesRequest>,
+        ) -> Result<Response<wire::RecordLossesResponse>, Status> {
+            self.unary("RecordLosses", async { Ok(losses::record(&self.cluster, request.get_ref())) }).await
         }
 
         async fn fetch_metrics(

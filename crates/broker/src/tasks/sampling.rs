@@ -21,6 +21,7 @@ use crate::broker::Broker;
 use crate::coordinator::consumer_groups;
 use crate::forecasts::Pair;
 use crate::routing::cluster::Cluster;
+use crate::routing::losses;
 use crate::routing::status::offsets;
 
 /// The time between baselines.
@@ -80,11 +81,12 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             activity.add_baseline(Baseline { metrics, end_offsets: now.end_offsets.clone() });
         }
         sample_disk(&broker, time_ms);
-        now.add_losses(previous.as_ref(), &broker.cluster, &backlogs);
+        let filtered = now.add_losses(previous.as_ref(), &broker.cluster, &backlogs);
         if let Some(previous) = &previous {
             backlogs.count(&broker, &now).await;
             activity.add(time_ms, now.since(previous, &broker.cluster, &backlogs));
         }
+        losses::send(&broker.cluster, &filtered).await;
         // A node without a map would take all topics for new ones.
         previous = Some(now).filter(|now| now.map.version > 0);
     }
@@ -138,9 +140,9 @@ impl Counters {
         Self { read_at: Instant::now(), map, end_offsets, settled, lost, routed, appends }
     }
 
-    /// Records what retention has removed since the previous sample.
-    fn add_losses(&self, earlier: Option<&Self>, cluster: &Cluster, backlogs: &Backlogs) {
-        let losses = &cluster.forecasts.losses;
+    /// Records what retention has removed since the previous sample. Returns the losing pairs that have a filter.
+    fn add_losses(&self, earlier: Option<&Self>, cluster: &Cluster, backlogs: &Backlogs) -> Vec<Pair> {
+        let (losses, mut filtered) = (&cluster.forecasts.losses, Vec::new());
         for (pair, lost) in self.lost.iter().filter(|(_, lost)| **lost > 0) {
             let subscription = self.map.subscription_by_id(pair.1);
             let is_new = subscription.is_some_and(|it| it.created_ms + 3 * SAMPLE_MS > cluster.env.wall_clock_ms());
@@ -152,9 +154,11 @@ impl Counters {
                 let topic = earlier.zip(subscription).and_then(|(earlier, it)| earlier.map.topic_by_id(it.topic));
                 let retention = topic.map(|it| it.retention).filter(|it| !now.is_stricter_than(it)).unwrap_or(now);
                 losses.set(*pair, losses.recent(pair).saturating_add(lost - before), retention);
+                filtered.extend(has_filter.then_some(*pair));
             }
         }
         losses.expire(|(group, _)| cluster.retention_of(*group));
+        filtered
     }
 
     fn since(&self, earlier: &Self, cluster: &Cluster, backlogs: &Backlogs) -> Measurement {
