@@ -1,6 +1,7 @@
 //! [`Forecasts`]: the trends of the backlogs that this node leads or coordinates, and of its disk. They are kept in
 //! memory only.
 
+mod uncommitted;
 pub(crate) mod wire;
 
 use std::collections::BTreeMap;
@@ -36,6 +37,7 @@ pub(crate) struct Forecasts {
     pub(crate) group_losses: Losses<(String, PartitionId)>,
     /// The aborted or deleted offsets that follow a group's committed one. Removing them is no loss.
     unreadable: Mutex<BTreeMap<(String, PartitionId), Range<u64>>>,
+    pub(crate) uncommitted: uncommitted::Uncommitted,
 }
 
 /// The messages that retention has lately removed unread.

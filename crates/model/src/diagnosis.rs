@@ -27,6 +27,7 @@ use crate::ids::NodeId;
 pub use self::compaction::{CleanupFacts, UnhandledFacts};
 pub use self::consumers::stopped;
 pub use self::facts::{Facts, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, SubscriptionFacts};
+pub use self::groups::UncommittedFacts;
 pub use self::refusals::RefusalFacts;
 pub use self::replicas::TWO_REPLICAS_WARNING;
 pub use self::rule::{Rule, RuleInfo, Severity};
@@ -133,6 +134,7 @@ impl Symptom {
                 open_transactions::faults(facts),
                 consumers::backlog(facts),
                 groups::lag(facts),
+                groups::without_commit(facts),
                 compaction::growing(facts),
                 tier::blocked(facts),
                 tasks::faults(facts),

@@ -57,10 +57,14 @@ impl Caller {
     }
 }
 
-/// Waits until a kind of finding is reported, or is not.
+/// Waits until a kind of finding or notice is reported, or is not.
 pub(crate) async fn wait_for_finding(address: &str, kind: &str, is_wanted: bool) {
     let caller = Caller::new(address, "").await;
-    let is_found = async || caller.findings("").await.unwrap().iter().any(|it| it.kind == kind);
+    let is_found = async || {
+        let request = v1::DiagnoseRequest { stuck_after: Some(Default::default()), ..Default::default() };
+        let found = caller.client.clone().diagnose(request).await.unwrap().into_inner();
+        found.findings.iter().chain(&found.notices).any(|it| it.kind == kind)
+    };
     eventually(&format!("{kind}: {is_wanted}"), async || (is_found().await == is_wanted).then_some(())).await;
 }
 

@@ -10,6 +10,7 @@ pub(crate) mod logs;
 pub(crate) mod metrics;
 mod snapshot;
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -110,6 +111,11 @@ pub(crate) async fn sample(cluster: &Cluster, coordinated: Vec<Arc<Led>>) {
         }
         tokio::task::consume_budget().await;
     }
+    let uncommitted = snapshots.iter().flat_map(|snapshot| {
+        let partitions = snapshot.partitions().filter(|(_, committed)| committed.is_none());
+        partitions.map(|(id, _)| ((snapshot.group.name.clone(), id), logs.get(&id).map(|log| log.end_offset)))
+    });
+    cluster.forecasts.uncommitted.set(uncommitted);
     let is_known = |(name, id): &(String, PartitionId)| known.contains(&(name.as_str(), *id));
     cluster.forecasts.groups.retain(is_known);
     cluster.forecasts.unreadable().retain(|key, _| is_known(key));
@@ -131,6 +137,20 @@ pub(crate) async fn behind(cluster: &Cluster, coordinated: Vec<Arc<Led>>) -> (Ve
         ..v1::ConsumerGroup::default()
     });
     (groups.collect(), omitted)
+}
+
+/// The groups whose members have got records of a partition, and have never committed there. A group is listed once for
+/// each such topic, with the partition that has waited longest.
+pub(crate) fn without_commit(cluster: &Cluster) -> Vec<v1::ConsumerGroup> {
+    let (map, mut waiting) = (cluster.map.current(), cluster.forecasts.uncommitted.waiting());
+    waiting.sort_by_cached_key(|((name, id), time)| (name.clone(), id.topic, Reverse(*time)));
+    waiting.dedup_by_key(|((name, id), _)| (name.clone(), id.topic));
+    let groups = waiting.into_iter().filter_map(|((name, id), time)| {
+        let (topic, stalled_for) = (map.topic_by_id(id.topic)?.name.to_string(), time.try_into().ok());
+        let partition = v1::ConsumerGroupPartition { topic, partition: id.index, stalled_for, ..Default::default() };
+        Some(v1::ConsumerGroup { name, partitions: vec![partition], ..Default::default() })
+    });
+    groups.take(metrics::SERIES_MAX).collect()
 }
 
 fn names_after(state: &quorate_model::coordinator::Coordinator, name: &str) -> QueryGroupsResponse {

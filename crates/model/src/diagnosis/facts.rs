@@ -25,6 +25,8 @@ pub struct Facts {
     pub subscriptions: Vec<SubscriptionFacts>,
     /// The consumer groups, once for each topic in which they have lag or lost offsets.
     pub groups: Vec<GroupFacts>,
+    /// The partitions that have got records, and in which their consumer group has never committed.
+    pub uncommitted: Vec<super::UncommittedFacts>,
     /// The dead letters that weren't redriven, by dead-letter topic.
     pub dead_letters: BTreeMap<String, u64>,
     /// The subscriptions whose dead-letter topic is compacted, each with that topic.

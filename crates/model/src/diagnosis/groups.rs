@@ -1,4 +1,4 @@
-//! Kafka's consumer groups that have an old lag.
+//! Kafka's consumer groups that have an old lag, or don't commit.
 
 use std::time::Duration;
 
@@ -7,6 +7,19 @@ use super::{Facts, Finding, GroupFacts, Rule, Subject};
 
 /// Working consumers commit within this time.
 const COMMIT_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// A partition that a member of a consumer group owns, and in which the group has never committed.
+#[derive(Clone, Debug, Default)]
+pub struct UncommittedFacts {
+    /// The name of the group, which can be any text.
+    pub group: String,
+    /// The name of the topic.
+    pub topic: String,
+    /// The number of the partition.
+    pub partition: u32,
+    /// The time since the first record arrived for the member.
+    pub age: Duration,
+}
 
 pub(super) fn lag(facts: &Facts) -> Vec<Finding> {
     let finding = |group: &GroupFacts| {
@@ -34,6 +47,20 @@ pub(super) fn lag(facts: &Facts) -> Vec<Finding> {
         Some(Subject::Group(name.clone()).found(rule, cause, remedy))
     };
     facts.consumed_groups().filter_map(finding).collect()
+}
+
+/// Only a notice, because some consumers keep their offsets elsewhere.
+pub(super) fn without_commit(facts: &Facts) -> Vec<Finding> {
+    let finding = |UncommittedFacts { group, topic, partition, age }: &UncommittedFacts| {
+        let (seconds, argument) = (age.as_secs(), argument(group));
+        let cause = format!(
+            "consumer group {group:?} has never committed in {topic}/{partition}, which got a record {seconds} s ago"
+        );
+        let remedy =
+            format!("if it should commit, read the log of the member that `quorate group get {argument}` names");
+        Subject::Group(group.clone()).found(Rule::GroupWithoutCommit, cause, remedy)
+    };
+    facts.uncommitted.iter().filter(|it| it.age >= facts.stuck_after).map(finding).collect()
 }
 
 /// The name for a command that the operator may paste into a shell. Clients choose the names of groups.

@@ -129,6 +129,8 @@ rules! {
     GroupBehind = "group_behind", Warning, Some("QuorateConsumerGroupBehind");
     /// A consumer group has an old lag and no members. Its losses are findings of their own.
     GroupWithoutMembers = "group_without_members", Notice, None;
+    /// A consumer group has never committed in a partition that has got records since a member owns it.
+    GroupWithoutCommit = "group_without_commit", Notice, None;
     /// A mirror hasn't been synced lately.
     MirrorBehind = "mirror_behind", Warning, Some("QuorateMirrorBehind");
     /// A large topic keeps every record, because nobody has started its compaction.

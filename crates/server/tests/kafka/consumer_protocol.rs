@@ -267,3 +267,25 @@ async fn a_stalled_group_is_reported_until_its_member_commits() {
     }
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_gets_records_is_reported_until_its_first_commit() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "orders", 1).await;
+    connect_as_consumer(&cluster).await;
+    assert_eq!(assigned(&send_to_any(&cluster, &join("g", "a")).await.1), (1, Some(vec![0])));
+    // Only records that arrive after the coordinator's first sample count.
+    let publishing = async {
+        loop {
+            publish(&address, "orders", Some(0), &["a"]).await;
+        }
+    };
+    tokio::select! {
+        () = publishing => {}
+        () = wait_for_finding(&address, "group_without_commit", true) => {}
+    }
+    assert_eq!(commit(&mut connect(&address).await, ("g", "a"), 1, 1).await, ErrorCode::NONE);
+    wait_for_finding(&address, "group_without_commit", false).await;
+    cluster.stop().await;
+}

@@ -8,7 +8,7 @@ use futures::future::{FutureExt, OptionFuture};
 use quorate_model::access::{AccessMode, Permission};
 use quorate_model::diagnosis::{
     self, Facts, Finding, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, RuleInfo, Severity, Subject,
-    SubscriptionFacts, Symptom,
+    SubscriptionFacts, Symptom, UncommittedFacts,
 };
 use quorate_model::names::REDRIVE_PREFIX;
 use quorate_model::partition::subscription::deliver::DeliveryLimit;
@@ -104,6 +104,7 @@ impl Session {
         facts.reached_shares = shares.map(|it| (it.caller.clone(), it.limit.clone())).collect();
         facts.subscriptions = subscriptions.iter().map(|it| subscription_facts(&map, it, &reports)).collect();
         facts.groups = self.group_facts(&reports);
+        facts.uncommitted = self.uncommitted_facts(&reports);
         if is_whole && self.may(Permission::AccessGet, "") {
             facts.push_secret_exporters = map.push_secret_exporters().iter().map(ToString::to_string).collect();
         }
@@ -207,6 +208,17 @@ impl Session {
                 forecast: sum.forecast(),
                 topic: sum.topic,
             })
+        });
+        facts.collect()
+    }
+
+    /// The partitions in which a group has never committed, as far as the caller may see them.
+    fn uncommitted_facts(&self, reports: &Reports) -> Vec<UncommittedFacts> {
+        let groups = reports.answers.by_node.values().flat_map(|answer| &answer.groups_without_commit);
+        let facts = groups.filter(|group| self.may(Permission::SubscriptionsGet, &group.name)).filter_map(|group| {
+            let it = self.as_seen(group.clone()).partitions.pop()?;
+            let age = convert::non_negative(it.stalled_for?)?;
+            Some(UncommittedFacts { group: group.name.clone(), topic: it.topic, partition: it.partition, age })
         });
         facts.collect()
     }

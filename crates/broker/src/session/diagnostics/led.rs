@@ -54,6 +54,7 @@ pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> 
     if request.with_groups {
         let (groups, omitted) = Box::pin(consumer_groups::behind(&broker.cluster, broker.coordinators.led())).await;
         report.groups = groups;
+        report.groups_without_commit = consumer_groups::without_commit(&broker.cluster);
         let reached = broker.cluster.shares.reached().into_iter();
         report.reached_shares = reached.map(|(caller, limit)| ReachedShare { caller, limit }).collect();
         report.omitted_series = (omitted + crate::dispatch::metrics::omitted(&broker.cluster)) as u64;

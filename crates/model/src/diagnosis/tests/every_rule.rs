@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::diagnosis::{
     Facts, Finding, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, Rule, SubscriptionFacts, Symptom,
-    TierFacts, stopped,
+    TierFacts, UncommittedFacts, stopped,
 };
 use crate::forecast::Forecast;
 use crate::ids::NodeId;
@@ -90,6 +90,7 @@ fn provoke(rule: Rule) -> Option<Facts> {
         Rule::GroupStalled => group(1, OLD),
         Rule::GroupBehind => group(1, Duration::ZERO),
         Rule::GroupWithoutMembers => group(0, OLD),
+        Rule::GroupWithoutCommit => with(|it| it.uncommitted.push(UncommittedFacts { age: OLD, ..Default::default() })),
         Rule::MirrorBehind => with(|it| it.copies.insert(name(), Some(OLD))),
         Rule::QueueFull => {
             with(|it| it.cleanups.push(crate::diagnosis::CleanupFacts { is_full: true, ..Default::default() }))
