@@ -6,6 +6,7 @@ mod backups;
 mod certificates;
 mod compaction;
 mod consumers;
+pub mod dead_letter_paths;
 mod facts;
 mod groups;
 mod hardware;

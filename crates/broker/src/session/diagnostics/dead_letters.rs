@@ -4,16 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_model::diagnosis::Facts;
+use quorate_model::diagnosis::dead_letter_paths::last_before;
 use quorate_model::{ClusterMap, SubscriptionInfo, TopicId};
 
-/// The most policies that the search for one subscription's cycle follows.
-const POLICIES_MAX: usize = 64;
-
-/// For each topic, the dead-letter topics of its subscriptions.
-type Policies = BTreeMap<TopicId, BTreeSet<TopicId>>;
-
 pub(super) fn add_risks(facts: &mut Facts, map: &ClusterMap, subscriptions: &[&Arc<SubscriptionInfo>]) {
-    let mut policies = Policies::new();
+    let mut policies = BTreeMap::<TopicId, BTreeSet<TopicId>>::new();
     for subscription in map.subscriptions.values() {
         policies.entry(subscription.topic).or_default().extend(subscription.dead_letter.as_ref().map(|it| it.topic));
     }
@@ -22,21 +17,8 @@ pub(super) fn add_risks(facts: &mut Facts, map: &ClusterMap, subscriptions: &[&A
         if map.cleanup(topic.id).compacts {
             facts.compacted_dead_letters.push((subscription.name.to_string(), topic.name.to_string()));
         }
-        if leads_to(&policies, topic.id, subscription.topic) {
+        if last_before(&policies, topic.id, subscription.topic).is_some() {
             facts.circulating_dead_letters.push(subscription.name.to_string());
         }
     }
-}
-
-fn leads_to(policies: &Policies, from: TopicId, to: TopicId) -> bool {
-    let mut reached = vec![from];
-    for searched in 0..POLICIES_MAX {
-        let Some(topic) = reached.get(searched) else { break };
-        let Some(next) = policies.get(topic) else { continue };
-        if next.contains(&to) {
-            return true;
-        }
-        reached.extend(next.iter().take(POLICIES_MAX.saturating_sub(reached.len())));
-    }
-    false
 }

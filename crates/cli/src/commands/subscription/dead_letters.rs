@@ -3,9 +3,10 @@
 //! A warning follows a change that has succeeded, so a failed look-up only omits it. The look-ups are lists, because a
 //! closed cluster leaves out of them what the caller may not see, instead of recording a refusal.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_client::{Client, DeadLetterPolicy, Subscription};
+use quorate_model::diagnosis::dead_letter_paths::last_before;
 
 use crate::terminal::notice;
 
@@ -37,19 +38,13 @@ pub(super) async fn warn_of_policy(client: &Client, subscription: &Subscription)
 
 /// The last subscription on a path of dead-letter policies from one topic to another; `None` if there is no path.
 fn last_on_path<'a>(all: &'a [Subscription], from: &'a str, to: &str) -> Option<&'a Subscription> {
-    let (mut seen, mut rest) = (BTreeSet::from([from]), vec![from]);
-    while let Some(topic) = rest.pop() {
-        for subscription in all.iter().filter(|it| it.topic == topic) {
-            let Some(policy) = &subscription.dead_letter_policy else { continue };
-            if policy.topic == to {
-                return Some(subscription);
-            }
-            if seen.insert(policy.topic.as_str()) {
-                rest.push(policy.topic.as_str());
-            }
-        }
+    let target = |subscription: &'a Subscription| subscription.dead_letter_policy.as_ref().map(|it| it.topic.as_str());
+    let mut policies = BTreeMap::<&str, BTreeSet<&str>>::new();
+    for subscription in all {
+        policies.entry(&subscription.topic).or_default().extend(target(subscription));
     }
-    None
+    let last = last_before(&policies, from, to)?;
+    all.iter().find(|it| it.topic == last && target(it) == Some(to))
 }
 
 /// Warns of each subscription whose dead letters go to this compacted topic.
