@@ -23,7 +23,12 @@ pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
         name: "retention",
         period: RETENTION_PERIOD,
         level: 0,
-        due: |partition| Vec::from_iter(due(partition)),
+        due: |partition| {
+            // A trim that keeps failing must not stop the closing.
+            let mut commands = Vec::from_iter(closing_for_size(partition).into_iter().chain(due(partition)));
+            commands.dedup();
+            commands
+        },
         run: |partition, command| Box::pin(propose(partition, command)),
     };
     for_led_partitions(tasks, cluster, task);
@@ -45,7 +50,7 @@ fn due(partition: &LedPartition<'_>) -> Option<PartitionCommand> {
         // A queue's limits refuse publishers. `cleanup` frees what is settled.
         retention = Retention::UNLIMITED;
     }
-    partition.group.retention_due(&retention, env.wall_clock_ms()).or_else(|| closing_for_size(partition))
+    partition.group.retention_due(&retention, env.wall_clock_ms())
 }
 
 async fn propose(partition: &LedPartition<'_>, command: PartitionCommand) -> Result<(), ApiError> {

@@ -21,7 +21,7 @@ impl TierPass<'_> {
         // Imported messages count as new, and a whole history may not fit on the disks.
         limits.age_ms = if led.is_partial_copy() { Some(0) } else { limits.age_ms.filter(|_| led.now_ms().is_some()) };
         let now_ms = led.cluster.env.wall_clock_ms();
-        self.close_segment_if_due(limits, now_ms).await?;
+        self.close_segment_if_old(limits.age_ms, now_ms).await?;
         let purgeable_ms = led.purgeable_until_ms();
         let ends = led.look(|machine| {
             let retained = machine.retained();
@@ -52,12 +52,12 @@ impl TierPass<'_> {
         }
     }
 
-    async fn close_segment_if_due(&self, limits: Retention, now_ms: u64) -> Result<(), Unfinished> {
-        let [age_ms, bytes] = [limits.age_ms, limits.bytes].map(|limit| Some(limit?.saturating_mul(SEGMENT_FACTOR)));
+    async fn close_segment_if_old(&self, age_ms: Option<u64>, now_ms: u64) -> Result<(), Unfinished> {
+        let age_ms = age_ms.map(|limit| limit.saturating_mul(SEGMENT_FACTOR));
         let is_due = self.led.look(|machine| {
             let retained = machine.retained();
             retained.has_spare_segments()
-                && retained.closing_due(&Retention { age_ms, bytes, messages: None }, now_ms).is_some()
+                && retained.closing_due(&Retention { age_ms, ..Retention::UNLIMITED }, now_ms).is_some()
         });
         if is_due { self.propose_retention(PartitionCommand::CloseSegment).await } else { Ok(()) }
     }
