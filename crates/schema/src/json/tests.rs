@@ -87,13 +87,18 @@ fn check_expression(schema: &Validator, innermost: Value) -> Result<(), String> 
     schema.check(Encoding::Json, value.to_string().as_bytes())
 }
 
-/// This never ends if the library stops using the tag.
 #[test]
 fn a_deep_message_of_a_tagged_union_is_checked_in_linear_time() {
     for union in ["anyOf", "oneOf"] {
-        let schema = expressions(union, |_| {});
-        assert_eq!(check_expression(&schema, json!(1)), Ok(()));
-        assert!(check_expression(&schema, json!("one")).unwrap_err().contains("it doesn't match"));
+        let (sender, checked) = std::sync::mpsc::channel();
+        // In a thread, because the check never ends if the library stops using the tag.
+        std::thread::spawn(move || {
+            let schema = expressions(union, |_| {});
+            sender.send([json!(1), json!("one")].map(|innermost| check_expression(&schema, innermost)))
+        });
+        let [valid, invalid] = checked.recv_timeout(std::time::Duration::from_mins(1)).expect("the tag is used");
+        assert_eq!(valid, Ok(()));
+        assert!(invalid.unwrap_err().contains("it doesn't match"));
     }
 }
 
