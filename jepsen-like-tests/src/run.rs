@@ -142,7 +142,10 @@ fn rest(world: &mut impl World, pace: &Pace) -> Result<(), String> {
     let mut rested_at = world.now_ms() + pace.rest_ms;
     while world.now_ms() < rested_at {
         world.step()?;
-        if !world.is_at_rest() && world.now_ms() < latest {
+        if !world.is_at_rest() {
+            if world.now_ms() > latest {
+                return Err(format!("the replicas have not caught up after {} ms", pace.final_ms));
+            }
             rested_at = world.now_ms() + pace.rest_ms;
         }
     }
