@@ -22,7 +22,7 @@ impl MetaMachine {
             ReplicaCommand::CancelMove { group } => {
                 let moving = self.group_mut(group)?.moving.as_mut().ok_or(ClusterRejected::NoSuchMove { group })?;
                 let is_new = !std::mem::replace(&mut moving.turned_back, true);
-                if is_new && self.nodes.level >= UNPINNING_LEVEL {
+                if is_new && !moving.is_rebuild() && self.nodes.level >= UNPINNING_LEVEL {
                     self.unpin(group);
                 }
                 is_new
