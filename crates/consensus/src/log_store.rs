@@ -79,23 +79,40 @@ impl LogStore {
         stored.into_iter().map(codec::stored_to_entry).collect()
     }
 
-    /// The id of an unreadable entry that the checkpoint covers, if the entries on both sides have the same term.
+    /// The id of an unreadable entry that the checkpoint covers, if the entries on both sides prove its term. A wrong
+    /// term could make a follower delete committed entries.
     async fn infer_applied_id(&self, index: u64) -> Option<EntryId> {
         let applied = self.store.load_checkpoint().await.ok()??.last_applied.filter(|id| id.index >= index)?;
         let known = [applied, self.log.bounds().purged.unwrap_or(EntryId { term: 0, index: 0 })];
-        let before = self.first_term((0..=index).rev(), known).await?;
-        let after = self.first_term(index..=applied.index, known).await?;
-        (before == after).then_some(EntryId { term: before, index })
+        if let Some(id) = known.into_iter().find(|id| id.index == index) {
+            return Some(id);
+        }
+        let (before, _) = self.first_known((0..index).rev(), known).await.unwrap_or((known[1], None));
+        let (after, kind) = self.first_known(index + 1..=applied.index, known).await.unwrap_or((applied, None));
+        // The first entry of each term is blank, and no other is.
+        let term = match kind {
+            _ if before.term == after.term => before.term,
+            Some(EntryKind::Blank) if after.term == before.term + 1 => before.term,
+            Some(EntryKind::Command | EntryKind::Membership) if after.index == index + 1 => after.term,
+            _ => return None,
+        };
+        Some(EntryId { term, index })
     }
 
-    /// The term of the first of these entries that is `known` or readable.
-    async fn first_term(&self, indices: impl Iterator<Item = u64>, known: [EntryId; 2]) -> Option<u64> {
+    /// The first of these entries that is readable or `known`, with its kind if it is readable.
+    async fn first_known(
+        &self,
+        indices: impl Iterator<Item = u64>,
+        known: [EntryId; 2],
+    ) -> Option<(EntryId, Option<EntryKind>)> {
         for index in indices.take(NEIGHBOURS_MAX) {
-            if let Some(id) = known.iter().find(|id| id.index == index) {
-                return Some(id.term);
+            if let Ok([entry]) = self.log.read(index..index + 1, 1).await.as_deref()
+                && entry.id.index == index
+            {
+                return Some((entry.id, Some(entry.kind)));
             }
-            if let Ok([entry]) = self.log.read(index..index + 1, 1).await.as_deref() {
-                return Some(entry.id.term);
+            if let Some(id) = known.iter().find(|id| id.index == index) {
+                return Some((*id, None));
             }
         }
         None

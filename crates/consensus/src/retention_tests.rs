@@ -410,3 +410,32 @@ async fn replicas_start_without_any_copy_of_their_first_entries_and_retention_en
     assert_eq!(cluster.trim(leader, 8).await, 8);
     assert_eq!(contents(&cluster.group(leader)).await, ["r8", "r9", "r10"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_start_without_any_copy_of_the_last_or_first_entry_of_a_term() {
+    for after_last in 0..=1 {
+        let cluster = Cluster::start().await;
+        let first = cluster.leader().await;
+        cluster.publish_many(first, 0..4).await;
+        cluster.mark(first).await;
+        cluster.publish_many(first, 4..6).await;
+        let last = cluster.group(first).marks().last_index.unwrap();
+        cluster.group(first).transfer_leader(None).await.unwrap();
+        let second = cluster.leader().await;
+        cluster.publish_many(second, 6..8).await;
+        // The purge saves a checkpoint, which covers the change of term.
+        cluster.trim(second, 4).await;
+        for node in NODES {
+            cluster.wait_until_purged_beyond(node, None).await;
+        }
+        for (node, running) in &cluster.nodes {
+            running.groups.close(GROUP).await;
+            cluster.disks[node].damage_entry(replica_of(*node).id, last + after_last);
+        }
+        cluster.wait_for_links().await;
+        for (node, running) in &cluster.nodes {
+            running.groups.open(cluster.spec(*node)).await.unwrap();
+        }
+        cluster.publish_many(cluster.leader().await, 8..9).await;
+    }
+}

@@ -50,8 +50,12 @@ async fn group(
         let Some(storage) = storages.get(&replica.node) else { continue };
         let broken = |error: String| format!("{label} on node {}: {error}", replica.node);
         let mut machine = restored(storage, replica.id, kind).await.map_err(broken)?;
-        let mut lines = BTreeMap::new();
+        let (mut lines, mut last_term) = (BTreeMap::new(), None);
         let each = |entry: &LogEntry| {
+            // A replica relies on this to find the term of a damaged entry.
+            let is_blank = entry.kind == EntryKind::Blank;
+            let begins_term = last_term.replace(entry.id.term).map(|term| term != entry.id.term);
+            assert!(begins_term.is_none_or(|it| it == is_blank), "{label}: {:?} is {:?}", entry.id, entry.kind);
             machine.advance(entry);
             lines.insert(entry.id.index, line(entry));
         };
