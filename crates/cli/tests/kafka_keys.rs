@@ -46,7 +46,8 @@ fn a_redrive_after_an_update_without_growth_keeps_the_partition_that_the_produce
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
     run("quorate topic create source --partitions 2; quorate topic update source --partitions 4
         quorate topic create dead; quorate subscription create worker --topic source --dead-letter-topic dead");
-    let record = |number| KafkaRecord { key: Some(format!("key-{number}").into()), ..KafkaRecord::of("v") };
+    let timestamp_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap();
+    let record = |number| KafkaRecord { timestamp_ms, ..KafkaRecord::of("v").keyed(format!("key-{number}")) };
     Kafka::new(&cluster, None).produce_all("source", (0..16).map(record).collect(), None).unwrap();
     run("quorate sub worker --count 16 --nack down --dead-letter; quorate read dead --from earliest --count 16
         quorate topic update source --retention 30d; quorate dlq redrive dead");
