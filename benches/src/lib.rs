@@ -7,6 +7,7 @@
 //! - `engine`: rows of the database below it
 //!
 //! Clusters of processes; run `cargo xtask bench`:
+//! - [`availability`]: the share of publishes and retries that succeed while nodes are killed
 //! - [`compaction`]: the time and memory of a rewrite, and the latency beside it
 //! - [`compare`]: an older version against this one, or an open cluster against a closed one
 //! - [`failover`]: how long publishing stops when nodes die, freeze, or are restarted
@@ -28,6 +29,7 @@
 //!
 //! The same load on other brokers is in `peers/`, a workspace of its own.
 
+pub mod availability;
 pub mod cluster;
 pub mod compaction;
 pub mod compare;

@@ -1,6 +1,7 @@
 //! Cluster benchmarks with several loads each. `cargo xtask bench` runs them.
 
 use clap::{Parser, Subcommand};
+use quorate_benches::availability::Availability;
 use quorate_benches::compaction::Compaction;
 use quorate_benches::compare::Compare;
 use quorate_benches::failover::Failover;
@@ -33,6 +34,8 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Measurement {
+    /// The share of publishes and retries that succeed while nodes are killed
+    Availability(Availability),
     /// Time and memory of a compaction, and the latency of publishes beside it
     Compaction(Compaction),
     /// Run the same loads alternately on an older version and this one, or on an open and a closed cluster
@@ -91,6 +94,7 @@ async fn stoppable(measurement: impl Future<Output = Result<(), Failure>>) -> Re
 
 async fn run(arguments: &Arguments) -> Result<(), Failure> {
     match &arguments.measurement {
+        Measurement::Availability(availability) => availability.run(&arguments.quorate).await,
         Measurement::Compaction(compaction) => compaction.run(&arguments.quorate).await,
         Measurement::Compare(compare) => compare.run(&arguments.quorate).await,
         Measurement::Failover(failover) => failover.run(&arguments.quorate).await,

@@ -34,6 +34,8 @@ enum Measurement {
     Compare(Compare),
     /// How long publishing stops when nodes are killed, frozen, restarted
     Failover(Rest),
+    /// The share of publishes and retries that succeed while nodes are killed
+    Availability(Rest),
     /// CPU and memory of an idle cluster
     Idle(Rest),
     /// Peak memory of a node under load and overload, and the time of a restart after a crash
@@ -142,6 +144,7 @@ impl Bench {
             Measurement::Kafka(tools) => ("measure", Some("kafka"), &tools.arguments),
             Measurement::Sweep(rest) => ("measure", Some("sweep"), &rest.arguments),
             Measurement::Failover(rest) => ("measure", Some("failover"), &rest.arguments),
+            Measurement::Availability(rest) => ("measure", Some("availability"), &rest.arguments),
             Measurement::Neighbours(rest) => ("measure", Some("neighbours"), &rest.arguments),
             Measurement::Steady(rest) => ("measure", Some("steady"), &rest.arguments),
             Measurement::Removal(rest) => ("measure", Some("removal"), &rest.arguments),
