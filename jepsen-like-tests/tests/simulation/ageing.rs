@@ -60,6 +60,7 @@ fn state_memory_and_work_after_twelve_months_are_those_after_two() {
         bus.stop().await;
         println!("state, disk, heap and disk operations by month: {months:?}");
         // The disk also has that list, and the metadata's log, which is still too short for its first trim.
+        // The heap has the nodes' history of activity, which grows during the first hour of simulated time.
         let limits = [("state", 120), ("disk", 200), ("heap", 120), ("work", 120)];
         for (at, (what, percent)) in limits.into_iter().enumerate() {
             // Trims and checkpoints follow a cycle of two months.
