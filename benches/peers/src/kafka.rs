@@ -66,8 +66,13 @@ impl Kafka {
         let admin = knows_all_brokers(admin).await?;
         let partitions = i32::try_from(workload.logs).unwrap_or(i32::MAX);
         let names = [name.to_owned(), format!("{name}-second")];
+        // Kafka removes only whole segments, of at least 1 MiB.
+        let limits = workload.retention_bytes.map(|bytes| [bytes, (bytes / 8).max(1 << 20)].map(|it| it.to_string()));
         let topics = names.each_ref().map(|name| {
-            let topic = NewTopic::new(name, partitions, TopicReplication::Fixed(3));
+            let mut topic = NewTopic::new(name, partitions, TopicReplication::Fixed(3));
+            if let Some([bytes, segment_bytes]) = &limits {
+                topic = topic.set("retention.bytes", bytes).set("segment.bytes", segment_bytes);
+            }
             if fsync { topic.set("flush.messages", "1") } else { topic }
         });
         let needed = if matches!(workload.kind, Kind::Transaction(_)) { 2 } else { 1 };

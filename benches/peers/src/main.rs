@@ -68,6 +68,9 @@ struct Arguments {
     /// Partitions or streams with one message in flight each; Quorate and NATS only. 0: leave it out
     #[arg(long, value_name = "COUNT", default_value_t = 500, value_parser = clap::value_parser!(u32).range(0..=1000))]
     sparse: u32,
+    /// MiB that each partition, stream or queue keeps, except in loads with many of them or a route. 0: no limit
+    #[arg(long, value_name = "MIB", default_value_t = 32, value_parser = clap::value_parser!(u32).range(0..=2047))]
+    retention: u32,
     /// Measure transactions and routes instead; Quorate and Kafka only
     #[arg(long)]
     transactions: bool,
@@ -227,6 +230,7 @@ impl Arguments {
             kind: Kind::Publish,
             payload: Payload::Random,
             message_bytes: self.size as usize,
+            retention_bytes: Some(self.retention << 20).filter(|bytes| *bytes > 0),
             warm_up_max: Duration::from_secs(self.warm_up),
             duration: Duration::from_secs(self.duration),
         };
@@ -253,11 +257,12 @@ impl Arguments {
                     ..many
                 },
                 full,
-                Workload { title: "a route carries a backlog", kind: Kind::Routed, ..full },
+                Workload { title: "a route carries a backlog", kind: Kind::Routed, retention_bytes: None, ..full },
             ];
         }
         let single = Workload { title: "4 publishers × 1 in flight", in_flight: 1, ..full };
-        let sparse = Workload { title: "one in flight on each of many logs", logs: self.sparse as usize, ..single };
+        let title = "one in flight on each of many logs";
+        let sparse = Workload { title, logs: self.sparse as usize, retention_bytes: None, ..single };
         let title = "4 publishers × 256 in flight, taken and acknowledged one by one";
         let consumed = Workload { title, consumed: true, ..full };
         let title = "4 publishers × 1 in flight, taken and acknowledged one by one";
@@ -267,7 +272,7 @@ impl Arguments {
         let grpc = Workload { title: "256 single calls in flight, gRPC", in_flight: 64, kind: Kind::GrpcCall, ..full };
         let http = Workload { title: "256 single calls in flight, HTTP", kind: Kind::HttpCall, ..grpc };
         let title = "100,000 keys over 1,000 partitions, 4 publishers × 4,096 in flight";
-        let keyed = Workload { title, logs: 1000, kind: Kind::Keyed, ..large };
+        let keyed = Workload { title, logs: 1000, kind: Kind::Keyed, retention_bytes: None, ..large };
         // The loads with many logs come last, because their heartbeats would slow later loads.
         [full, large, json, grpc, http, single, consumed, consumed_single, sparse, keyed]
             .into_iter()

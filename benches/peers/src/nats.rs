@@ -78,7 +78,7 @@ impl Nats {
             eprintln!("NATS before 2.14 has no fast batch publishing, so this isn't its fastest mode");
             is_batched = false;
         }
-        let create = |name: &String| create(context.clone(), name.clone(), is_batched);
+        let create = |name: &String| create(context.clone(), name.clone(), is_batched, workload.retention_bytes);
         stream::iter(names.iter().map(create)).buffer_unordered(CREATED_AT_ONCE).try_collect::<Vec<()>>().await?;
         let lane = |(log, subject): (usize, String)| -> Publish {
             let context = contexts[log % contexts.len()].clone();
@@ -174,7 +174,7 @@ fn streams(name: &str, workload: &Workload) -> Vec<String> {
     (0..workload.logs).map(|log| format!("{name}-{log}")).collect()
 }
 
-async fn create(context: Context, name: String, allow_batch_publish: bool) -> Result<(), Failure> {
+async fn create(context: Context, name: String, allow_batch_publish: bool, limit: Option<u32>) -> Result<(), Failure> {
     let begun = Instant::now();
     loop {
         let config = Config {
@@ -182,6 +182,7 @@ async fn create(context: Context, name: String, allow_batch_publish: bool) -> Re
             subjects: vec![name.clone()],
             num_replicas: 3,
             storage: StorageType::File,
+            max_bytes: limit.map_or(-1, i64::from),
             allow_batch_publish,
             ..Config::default()
         };

@@ -8,7 +8,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use quorate_benches::cluster::{Cluster, build_of, wait_for_leaders};
 use quorate_benches::failure::Failure;
-use quorate_client::{Client, Message, Publisher, Request, Route, Start, SubscriptionSpec, TopicSpec};
+use quorate_client::{Client, Message, Publisher, Request, Retention, Route, Start, SubscriptionSpec, TopicSpec};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,7 +37,8 @@ impl Quorate {
         let client = self.cluster.client()?;
         let partitions = u32::try_from(workload.logs).unwrap_or(u32::MAX);
         let spec = TopicSpec { partitions: Some(partitions), replication_factor: Some(3), ..TopicSpec::named(name) };
-        client.topics().create(spec).await?;
+        let retention = Retention { bytes: workload.retention_bytes.map(u64::from), ..Retention::default() };
+        client.topics().create(TopicSpec { retention: Some(retention), ..spec }).await?;
         wait_for_leaders(&client, name).await?;
         Ok(partitions)
     }

@@ -108,6 +108,9 @@ impl RabbitMq {
             let mut arguments = FieldTable::default();
             arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
             arguments.insert("x-quorum-initial-group-size".into(), AMQPValue::LongInt(3));
+            if let Some(bytes) = workload.retention_bytes {
+                arguments.insert("x-max-length-bytes".into(), AMQPValue::LongLongInt(bytes.into()));
+            }
             let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
             channel.queue_declare(queue.as_str().into(), options, arguments).await.map_err(failed)?;
             let lane: Publish = Arc::new(move |payload| {

@@ -42,6 +42,8 @@ pub(crate) struct Workload {
     pub(crate) kind: Kind,
     pub(crate) payload: Payload,
     pub(crate) message_bytes: usize,
+    /// The size from which the broker removes the oldest messages of a log. `None`: it keeps all.
+    pub(crate) retention_bytes: Option<u32>,
     /// The longest warm-up. It ends earlier once the rate is steady.
     pub(crate) warm_up_max: Duration,
     pub(crate) duration: Duration,

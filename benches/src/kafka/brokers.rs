@@ -39,7 +39,8 @@ impl Brokers {
                  advertised.listeners=PLAINTEXT://127.0.0.1:{client}\ncontroller.listener.names=CONTROLLER\n\
                  listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT\nlog.dirs={}\n\
                  default.replication.factor=3\nmin.insync.replicas=2\noffsets.topic.replication.factor=3\n\
-                 group.initial.rebalance.delay.ms=0\n",
+                 group.initial.rebalance.delay.ms=0\nlog.retention.check.interval.ms=1000\n\
+                 log.segment.delete.delay.ms=1000\n",
                 voters.join(","),
                 data.display()
             );
