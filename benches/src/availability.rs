@@ -20,7 +20,7 @@ use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{Instant, sleep, sleep_until};
 
 const NAME: &str = "bench-availability";
-/// A publish counts as available if it is acknowledged so long after it was due.
+/// A publish counts as available if it is acknowledged within this time after it was due.
 const IN_TIME: Duration = Duration::from_secs(1);
 /// The longest wait for the last deliveries.
 const DRAIN_TIME: Duration = Duration::from_secs(90);

@@ -36,7 +36,7 @@ impl Uncommitted {
         }
     }
 
-    /// Those that have got records, each with the time since the first.
+    /// The partitions that have grown since their first sample, each with the time since that growth.
     pub(crate) fn waiting(&self) -> Vec<((String, PartitionId), Duration)> {
         self.0.lock().iter().filter_map(|(key, it)| Some((key.clone(), it.grown_at?.elapsed()))).collect()
     }

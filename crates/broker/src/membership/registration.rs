@@ -84,8 +84,8 @@ async fn register_until_answered(cluster: &Cluster, node: &Registrant) -> Result
     }
 }
 
-/// Returns if an older founder has to register first. The first registration sets a new cluster's feature level, and
-/// the cluster then refuses older nodes.
+/// Completes only if an older founder has to register first. The first registration sets a new cluster's feature level,
+/// and the cluster then refuses older nodes.
 async fn older_founder_found(cluster: &Cluster) {
     cluster.router.groups().older_peer_connected().await;
     if !cluster.map.current().nodes.is_empty() {

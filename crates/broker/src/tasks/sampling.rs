@@ -140,7 +140,7 @@ impl Counters {
         Self { read_at: Instant::now(), map, end_offsets, settled, lost, routed, appends }
     }
 
-    /// Records what retention has removed since the previous sample. Returns the losing pairs that have a filter.
+    /// Records what retention has removed since the previous sample. Returns the filtered pairs with a new loss.
     fn add_losses(&self, earlier: Option<&Self>, cluster: &Cluster, backlogs: &Backlogs) -> Vec<Pair> {
         let (losses, mut filtered) = (&cluster.forecasts.losses, Vec::new());
         for (pair, lost) in self.lost.iter().filter(|(_, lost)| **lost > 0) {
