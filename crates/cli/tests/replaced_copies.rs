@@ -5,7 +5,7 @@
 use serde_json::{Value, json};
 
 use crate::disasters::wait_for_sync;
-use crate::support::{Cluster, shell, typed};
+use crate::support::{Cluster, eventually, shell, typed};
 
 fn data(cluster: &Cluster, topic: &str) -> String {
     cluster.line(&format!("read {topic} --exit -o raw")).ok().text().replace('\n', " ")
@@ -76,6 +76,57 @@ quorate kv put s eve f; quorate topic compact s --wait; quorate backup create b"
     shell(&target, home, "quorate restore b --strict");
     target.line("kv get s ann").fails(1, &["has no value"]);
     assert_eq!(target.line("kv ls s").ok().text(), source.line("kv ls s").ok().text());
+}
+
+/// Deletes the message of `ann` in the topic `t`, and lets retention remove all messages of that topic once.
+fn delete_and_trim(source: &Cluster) {
+    delete_last(source, "t", "ann");
+    source.line("topic update t --retention 1s").ok();
+    eventually("a trim", || data(source, "t").is_empty().then_some(()));
+    source.line("topic update t --retention 7d").ok();
+}
+
+#[test]
+fn a_mirror_drops_a_deleted_message_that_its_source_has_trimmed_before_the_next_sync() {
+    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    source.line("topic create t --partitions 1").ok();
+    source.line("pub t --key-separator = ann=secret bob=b").ok();
+    let run = format!("mirror run --sync-every 1s --from {}", source.servers()[0]);
+    let mirror = target.background(&run, "first.log");
+    wait_for_sync(&target, "t");
+    drop(mirror);
+    assert_eq!(data(&target, "t"), "secret b ");
+
+    delete_and_trim(&source);
+    source.line("pub t new").ok();
+    let _mirror = target.background(&run, "second.log");
+    wait_for_sync(&target, "t");
+    assert_eq!(data(&target, "t"), "new ");
+}
+
+#[test]
+fn a_restore_that_continues_with_a_newer_run_drops_the_messages_before_that_run() {
+    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let home = source.user().home();
+    shell(
+        &source,
+        home,
+        "quorate topic create t --partitions 2; quorate pub t --partition 0 --key-separator = ann=secret bob=b
+quorate backup create b",
+    );
+    let files = || std::fs::read_dir(home.join("b/data")).unwrap().flat_map(|it| std::fs::read_dir(it.unwrap().path()));
+    let segments = || Vec::from_iter(files().flatten().map(|it| it.unwrap().path()));
+    let first = segments();
+    shell(&source, home, "quorate pub t --partition 1 other; quorate backup create b");
+    let is_second = |path: &std::path::PathBuf| !first.contains(path) && !path.to_str().unwrap().contains("positions");
+    segments().into_iter().filter(is_second).for_each(|path| std::fs::remove_file(path).unwrap());
+    typed(&target, home, "quorate restore b").fails(1, &["it is missing"]);
+    assert_eq!(target.metric("quorate_topic_messages_imported_total{topic=\"t\"}"), 2);
+
+    delete_and_trim(&source);
+    shell(&source, home, "quorate pub t --partition 0 new; quorate backup create b");
+    shell(&target, home, "quorate restore b --strict");
+    assert_eq!(data(&target, "t"), "new ");
 }
 
 #[test]
