@@ -231,6 +231,8 @@ async fn all_done<T, W: Future<Output = Result<(), ReconcileError>>>(
 
 /// The addresses of the other nodes. Those of voters come from the configuration: if all voters moved at once, the
 /// map's stale addresses would keep them from ever committing a new map. The others come from the map.
+///
+/// A voter that the cluster has removed stays in the configuration, and is left out.
 pub(crate) fn peers(this: NodeId, voters: &[Voter], map: &ClusterMap) -> BTreeMap<NodeId, Peer> {
     let store_id = |node: NodeId| map.nodes.get(&node).map(|info| info.store_id);
     let peer = |node: NodeId, address: &String| {
@@ -238,13 +240,16 @@ pub(crate) fn peers(this: NodeId, voters: &[Voter], map: &ClusterMap) -> BTreeMa
         (node, Peer { address: address.clone(), store_id: store_id(node), is_encrypted })
     };
     let registered = map.nodes.iter().map(|(node, info)| peer(*node, &info.peer_address));
-    let configured = voters.iter().map(|voter| peer(voter.node, &voter.peer_address));
+    let is_member = |node: NodeId| {
+        map.metadata.replicas.is_empty() || map.metadata.replica_on(node).is_some() || map.nodes.contains_key(&node)
+    };
+    let configured = voters.iter().filter(|it| is_member(it.node)).map(|it| peer(it.node, &it.peer_address));
     registered.chain(configured).filter(|(node, _)| *node != this).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_model::NodeInfo;
+    use quorate_model::{NodeInfo, Replica};
 
     use super::*;
 
@@ -267,5 +272,14 @@ mod tests {
             (NodeId::new(node), Peer { address: address.to_owned(), store_id, is_encrypted: false })
         });
         assert_eq!(peers, BTreeMap::from(expected));
+    }
+
+    #[test]
+    fn a_removed_voter_is_no_peer_but_one_that_has_yet_to_register_is() {
+        let replica = |node| Replica { id: ReplicaId::of_metadata_voter(node), node };
+        let mut map = ClusterMap::default();
+        map.metadata.replicas = [1, 3].map(NodeId::new).map(replica).into();
+        let voters = [1, 2, 3].map(|node| Voter { node: NodeId::new(node), peer_address: format!("new:{node}") });
+        assert_eq!(Vec::from_iter(peers(NodeId::new(1), &voters, &map).into_keys()), [NodeId::new(3)]);
     }
 }
