@@ -137,6 +137,7 @@ impl SourcePartition {
             partition,
             group,
             rule,
+            warnings: Repeats::default(),
             stopping: stopping.clone(),
         };
         let task = broker.cluster.until_draining().spawn_worker("route", Box::pin(worker.run()));
@@ -151,6 +152,7 @@ struct RouteWorker {
     partition: Partition,
     group: RaftGroup,
     rule: Rule,
+    warnings: Repeats,
     stopping: CancellationToken,
 }
 
@@ -233,9 +235,11 @@ impl RouteWorker {
                     continue;
                 }
                 Err(why) => {
-                    let (route, partition) = (&self.subscription.name, self.partition.label());
-                    let offset = ack.position.offset();
-                    warn!(%route, partition, %offset, why = why.without_data(), "a route skips a message");
+                    let route = &self.subscription.name;
+                    if let Some(times) = self.warnings.note(0, "skipped") {
+                        let (partition, offset) = (self.partition.label(), ack.position.offset());
+                        warn!(%route, partition, %offset, why = why.without_data(), times, "a route skips a message");
+                    }
                     self.broker.cluster.metrics.filtered(route.as_str()).failed.inc();
                     (Vec::new(), Some(why))
                 }
@@ -286,8 +290,10 @@ impl RouteWorker {
         let chosen = self.rule.partitions(&self.broker.cluster, source, &record)?;
         let chosen = chosen.validated(&self.broker.cluster, &record).await?;
         for (topic, why) in &chosen.left_out {
-            let (route, partition) = (&self.subscription.name, self.partition.label());
-            warn!(%route, partition, %offset, why = why.without_data(), "a topic of a route is left out");
+            if let Some(times) = self.warnings.note(topic.get(), "left out") {
+                let (route, partition) = (&self.subscription.name, self.partition.label());
+                warn!(%route, partition, %offset, why = why.without_data(), times, "a topic of a route is left out");
+            }
             self.broker.cluster.metrics.transactions.count_left_out(self.subscription.id, *topic);
         }
         let new = |partition: Partition| New {

@@ -56,6 +56,17 @@ fn a_redrive_applies_the_condition_of_its_route() {
 }
 
 #[test]
+fn skipped_messages_are_all_counted_but_share_their_warnings() {
+    let cluster = cluster_with(1, &["orders", "large"]);
+    publish(&cluster, "orders", &[r#"{"total":500}"#; 1_000]);
+    cluster.line("route create r --from orders --to large --start earliest --key json.customer").ok();
+    assert_eq!(totals(&cluster, "r", 1_000), [0, 0, 1_000, 0]);
+    let log = || std::fs::read_to_string(&cluster.node(1).log).unwrap();
+    let warnings = eventually("a warning", || Some(log().matches("a route skips").count()).filter(|it| *it > 0));
+    assert!(warnings < 10, "{warnings} warnings");
+}
+
+#[test]
 fn a_failed_message_is_a_dead_letter_or_shows_as_failed_also_after_a_failover() {
     let cluster = cluster_with(3, &["orders", "large", "odd"]);
     let rule = "--from orders --to large --when json.total>100 --key json.customer";
