@@ -32,6 +32,11 @@ pub const GROUPS: usize = 9;
 const STRATEGIES: [RouteStrategy; 4] =
     [RouteStrategy::First, RouteStrategy::Turns, RouteStrategy::Weight, RouteStrategy::Key];
 
+/// A publisher's allowance of messages that become dead letters: at the start, and for each second. A partition
+/// publishes its dead letters one at a time, so it would never finish those of a heavy load.
+const FAILING_AT_FIRST: u64 = 1_000;
+const FAILING_PER_SECOND: u64 = 10;
+
 /// Pause after a failure.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -85,11 +90,14 @@ async fn publish(course: RunState, process: &'static str, load: Load) {
         }
     };
     let action = |message: &String, why| Action::Input { message: message.clone(), why };
-    let mut numbers = 1_u64..;
+    let (mut numbers, mut failing, began) = (1_u64.., 0, Instant::now());
     while course.stage() <= Stage::Calm {
         let (mut begun, mut messages) = (Vec::new(), Vec::new());
         for number in numbers.by_ref().take(fastrand::usize(load.burst.clone())) {
             let (text, key) = (format!("{process}-{number}"), ["", "", "a", "b", "c"][fastrand::usize(..5)]);
+            let may_fail = failing < FAILING_AT_FIRST + FAILING_PER_SECOND * began.elapsed().as_secs();
+            let key = if may_fail || key.is_empty() { key } else { "a" };
+            failing += u64::from(matches!(key, "b" | "c"));
             messages.push(Message::new(text.clone()).ordering_key(key));
             begun.push((course.recorder().invoke(process, action(&text, String::new())), text));
         }
