@@ -47,6 +47,10 @@ mod lane_tests;
 #[cfg(test)]
 mod level_tests;
 mod log_store;
+#[cfg(test)]
+#[allow(dead_code, reason = "only bytes are mutated here")]
+#[path = "../../schema/src/mutation.rs"]
+mod mutation;
 mod network;
 #[cfg(test)]
 mod older_copy_tests;

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use proptest::prelude::*;
 use prost::Message as _;
 use prost_types::{DescriptorProto, FileDescriptorProto, FileDescriptorSet};
 
@@ -196,4 +197,53 @@ fn a_tagged_union_can_get_a_branch_if_only_new_readers_must_fit() {
     let [old, new] = [PYDANTIC, &grown].map(|text| Validator::compile(SchemaType::JsonSchema, text).unwrap());
     assert_eq!(new.check_compatible(&old, Compatibility::Backward), Ok(()));
     assert_eq!(new.check_compatible(&old, Compatibility::Full), Err("method: oneOf changes".to_owned()));
+}
+
+/// Checks messages against a mutated definition, and compares it with its original. `Full` must mean both directions.
+fn exercise(mutated: Result<Validator, String>, original: &Validator, data: &[u8]) -> Result<(), TestCaseError> {
+    let Ok(mutated) = mutated else {
+        prop_assert_ne!(mutated.err().unwrap(), PARSER_PANICKED);
+        return Ok(());
+    };
+    for encoding in [Encoding::Binary, Encoding::Json] {
+        prop_assert!(mutated.check(encoding, data).err().is_none_or(|error| !error.is_empty()));
+    }
+    let fits = |new: &Validator, old, mode| new.check_compatible(old, mode).is_ok();
+    let [full, backward, forward] = [Compatibility::Full, Compatibility::Backward, Compatibility::Forward]
+        .map(|mode| fits(&mutated, original, mode));
+    prop_assert!(!full || (backward && forward));
+    prop_assert_eq!(backward, fits(original, &mutated, Compatibility::Forward));
+    prop_assert_eq!(mutated.check_compatible(&mutated, Compatibility::Full), Ok(()));
+    Ok(())
+}
+
+#[test]
+fn mutated_revisions_never_panic_and_compare_alike_from_both_sides() {
+    let messages: [&[u8]; 3] = [
+        br#"{"amount":"12.50","method":{"kind":"cash"}}"#,
+        br#"{"host":"broker-1.example.com","wait":"P1DT2H"}"#,
+        b"\x00\x02\x02\x02\x04\x04\xe2\x00\x02c\x00",
+    ];
+    for (kind, text) in
+        [(SchemaType::JsonSchema, PYDANTIC), (SchemaType::JsonSchema, ZOD), (SchemaType::Avro, ENVELOPE)]
+    {
+        let original = Validator::compile(kind, text).unwrap();
+        proptest!(mutation::config(100), |(text in mutation::text(&[text]), data in mutation::bytes(&messages))| {
+            exercise(Validator::compile(kind, &text), &original, &data)?;
+        });
+    }
+}
+
+#[test]
+fn mutated_imports_and_descriptor_sets_never_panic() {
+    let imports = descriptor_set(&[("shop/v1/customer.proto", CUSTOMER)]);
+    let whole = descriptor_set(&[("shop/v1/customer.proto", CUSTOMER), ("shop/v1/order.proto", ORDER)]);
+    let original = protobuf(ORDER, &imports, "").unwrap();
+    let messages: [&[u8]; 2] =
+        [br#"{"orderId":"a","items":[{"price":{"units":"3"}}],"customer":{"name":"b"}}"#, b"\x1a\x03\x0a\x01b"];
+    let inputs = (mutation::text(&[ORDER]), mutation::bytes(&[&whole]), mutation::bytes(&messages));
+    proptest!(mutation::config(100), |((text, set, data) in inputs)| {
+        exercise(protobuf(&text, &imports, ""), &original, &data)?;
+        exercise(protobuf("", &set, ""), &original, &data)?;
+    });
 }

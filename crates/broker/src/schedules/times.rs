@@ -147,9 +147,11 @@ fn time_zone(name: &str) -> Result<TimeZone, ApiError> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use proptest::prelude::{prop_assert, prop_assert_eq, proptest};
+    use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
+    use proptest::sample::{Index, select};
 
     use super::*;
+    use crate::mutation;
     use crate::schedules::time_text;
 
     const MINUTE: u64 = 60_000;
@@ -247,12 +249,27 @@ mod tests {
             prop_assert_eq!(all.published.len() as u64 + all.missed, minutes);
             prop_assert_eq!(Some(all), Times::Interval(MINUTE).due(0, now_ms, policy));
         }
+    }
 
-        #[test]
-        fn no_expression_panics(expression in "([-0-9*/,LW#?+@a-z]{1,6} ){4}[-0-9*/,LW#?+a-z]{1,6}") {
-            if let Ok(times) = parsed(&expression, "Pacific/Apia") {
-                prop_assert!(times.after(u64::MAX).is_none() && times.after(1 << 40).is_none_or(|next| next > 1 << 40));
+    #[test]
+    fn mutated_expressions_never_panic_and_have_the_same_occurrences_from_any_start() {
+        let valid =
+            ["30 2 * * *", "*/20 * * * *", "5/15 0-3 1,15 * MON-FRI", "0 0 L JAN-DEC ?", "0 2 15W * 0#2", "@daily"];
+        let zones = select(vec!["UTC", "Europe/Berlin", "America/Santiago", "Australia/Lord_Howe", "Pacific/Apia"]);
+        // Shortly before the clocks change in one of these zones. Apia skipped a day.
+        let days = select(vec!["2027-03-27", "2027-10-30", "2027-09-04", "2027-04-03", "2027-10-02", "2011-12-29"]);
+        let inputs = (mutation::text(&valid), zones, days, 0..36 * 60 * MINUTE, any::<Index>());
+        proptest!(mutation::config(200), |((expression, zone, day, offset_ms, later) in inputs)| {
+            let Some(times) = parsed(&expression, zone).ok().filter(Times::recurs) else { return Ok(()) };
+            prop_assert_eq!(times.after(u64::MAX), None);
+            let day_ms = format!("{day}T00:00Z").parse::<Timestamp>().unwrap().as_millisecond().unsigned_abs();
+            let mut last_ms = day_ms + offset_ms;
+            for _ in 0..4 {
+                let next_ms = times.after(last_ms).unwrap();
+                let between_ms = last_ms + later.index(usize::try_from(next_ms - last_ms).unwrap()) as u64;
+                prop_assert_eq!([between_ms, next_ms - 1].map(|it| times.after(it)), [Some(next_ms); 2]);
+                last_ms = next_ms;
             }
-        }
+        });
     }
 }

@@ -197,9 +197,11 @@ impl Buf for Decoder {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use proptest::prelude::{prop_assert_eq, proptest};
     use quorate_proto::internal::{Append, Entry, LogId, Propose, SessionEnd};
 
     use super::*;
+    use crate::mutation;
     use crate::network::address;
 
     fn frame(sizes: &[usize]) -> Frame {
@@ -239,6 +241,25 @@ mod tests {
             }
             assert_eq!(received, [sent.clone(), sent]);
         }
+    }
+
+    #[test]
+    fn mutated_frames_never_panic_and_decode_as_with_prost() {
+        fastrand::seed(94);
+        let valid = [frame(&[]), frame(&[0, 1, 20])].map(|frame| frame.encode_to_vec());
+        proptest!(mutation::config(500), |(message in mutation::bytes(&[&valid[0], &valid[1]]), size in 1..200_usize)| {
+            let length = u32::try_from(message.len()).unwrap().to_be_bytes();
+            let mut decoder = Decoder::default();
+            // The next message must not be read as a part of this one.
+            for chunk in [&[0][..], &length, &message, &[0; PREFIX_BYTES]].concat().chunks(size) {
+                decoder.push(Bytes::copy_from_slice(chunk));
+            }
+            let expected = Frame::decode(&message[..]).ok();
+            prop_assert_eq!(&decoder.next_frame().ok().flatten(), &expected);
+            if expected.is_some() {
+                prop_assert_eq!(decoder.next_frame().unwrap(), Some(Frame::default()));
+            }
+        });
     }
 
     #[test]
