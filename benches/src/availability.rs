@@ -109,7 +109,10 @@ async fn publish(publisher: Publisher, rate: u32, until: Instant, tally: Arc<Mut
 
 async fn consume(mut subscriber: Subscriber, tally: Arc<Mutex<Tally>>) {
     let mut settling = JoinSet::new();
-    while let Some(Ok(delivery)) = subscriber.next().await {
+    while let Some(delivery) = subscriber.next().await {
+        let Ok(delivery) = delivery.inspect_err(|error| eprintln!("the subscriber has stopped: {error}")) else {
+            break;
+        };
         let (id, tally) = ((delivery.message.partition, delivery.message.offset), Arc::clone(&tally));
         tally.lock().add_delivery(id);
         if id.1 % 100 != 0 {
