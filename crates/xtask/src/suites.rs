@@ -27,6 +27,9 @@ pub(crate) struct Test {
     /// Leave this suite out of the set
     #[arg(long, value_name = "SUITE", value_parser = PossibleValuesParser::new(table::suites().map(|it| it.name)))]
     without: Vec<String>,
+    /// Only install the tools, and build the tests
+    #[arg(long)]
+    no_run: bool,
 }
 
 fn suite_names() -> PossibleValuesParser {
@@ -47,9 +50,12 @@ impl Test {
         };
         suites.retain(|suite| !self.without.iter().any(|name| name == suite.name));
         let selection = Selection { suites, filter: self.filter.unwrap_or_default() };
-        let (mut workspace, mut steps) = (Workspace::find()?, Steps::new(5));
+        let (mut workspace, mut steps) = (Workspace::find()?, Steps::new(if self.no_run { 4 } else { 5 }));
         setup::prepare_build(&mut workspace, &mut steps)?;
         let programs = selection.prepare(&workspace, &mut steps)?;
+        if self.no_run {
+            return steps.finish("test", "");
+        }
         steps.run("tests", || selection.run(&workspace, &programs))?;
         if self.suite == "basic" {
             let others = Vec::from_iter(EXTENDED.iter().map(|suite| suite.name)).join(", ");
