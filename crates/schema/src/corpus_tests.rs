@@ -176,6 +176,15 @@ fn a_damaged_descriptor_set_is_refused_or_checks_messages_without_a_panic() {
 }
 
 #[test]
+fn an_unknown_syntax_in_a_descriptor_set_is_named() {
+    for syntax in ["proto4", ""] {
+        let file = FileDescriptorProto { syntax: Some(syntax.to_owned()), ..Default::default() };
+        let refusal = protobuf("", &FileDescriptorSet { file: vec![file] }.encode_to_vec(), "").err().unwrap();
+        assert!(refusal.contains(&format!("syntax {syntax:?}")), "{refusal}");
+    }
+}
+
+#[test]
 fn lookaround_in_generated_patterns_is_checked() {
     let [pydantic, zod] = [PYDANTIC, ZOD].map(|text| Validator::compile(SchemaType::JsonSchema, text).unwrap());
     let pays = |amount| {

@@ -123,8 +123,11 @@ impl Linker {
         if self.pool.files().len() + self.importing.len() >= FILES_MAX || file.dependency.len() > FILES_MAX {
             return Err(format!("it needs more than {FILES_MAX} files, the limit; import fewer"));
         }
-        if file.syntax() == "editions" {
-            return Err(unsupported_edition(file.name()));
+        match file.syntax.as_deref() {
+            None | Some("proto2" | "proto3") => {}
+            Some("editions") => return Err(unsupported_edition(file.name())),
+            // The pool would panic.
+            Some(other) => return Err(format!("{} has the syntax {other:?}; use proto3 or proto2", file.name())),
         }
         strip_file(&mut file);
         self.cost.add_descriptor(&file)?;
