@@ -20,7 +20,7 @@ const SETTLE_MS: u64 = 4_000;
 const AFTERWARDS_MS: u64 = 10_000;
 
 /// The errors with which the older version refuses newer data or a newer cluster.
-const REFUSALS: [&str; 2] = ["has layout version", "NODE_OUTDATED"];
+const REFUSALS: [&str; 3] = ["has layout version", "cluster map has format version", "NODE_OUTDATED"];
 
 /// The log line of a refused connection between an upgraded node and an older one. There must be none until all nodes
 /// are upgraded.
