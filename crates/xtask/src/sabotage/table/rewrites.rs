@@ -53,7 +53,7 @@ pub(super) const ROWS: &[Row] = &[
         (
             5,
             "server",
-            "kafka::transactions::compaction::an_aborted_record_replaces_nothing_and_a_released_exporter_is_refused",
+            "kafka::transactions::compaction::an_aborted_record_replaces_nothing_and_old_exporters_get_placeholders",
         ),
         "the compaction is wrong",
         60,
