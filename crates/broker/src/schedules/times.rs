@@ -249,6 +249,13 @@ mod tests {
             prop_assert_eq!(all.published.len() as u64 + all.missed, minutes);
             prop_assert_eq!(Some(all), Times::Interval(MINUTE).due(0, now_ms, policy));
         }
+
+        #[test]
+        fn no_expression_panics(expression in "([-0-9*/,LW#?+@a-z]{1,6} ){4}[-0-9*/,LW#?+a-z]{1,6}") {
+            if let Ok(times) = parsed(&expression, "Pacific/Apia") {
+                prop_assert!(times.after(u64::MAX).is_none() && times.after(1 << 40).is_none_or(|next| next > 1 << 40));
+            }
+        }
     }
 
     #[test]
