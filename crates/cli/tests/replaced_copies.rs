@@ -45,12 +45,21 @@ fn a_mirror_has_the_keys_of_its_source_whichever_has_compacted_before_a_deletion
     assert!(source.metric("quorate_topic_messages_exported_total{topic=\"here\"}") >= 4);
 }
 
+/// Runs `commands`, and removes the segments that they add to the backup `b`.
+fn remove_segments_of(source: &Cluster, commands: &str) {
+    let home = source.user().home();
+    let files = || std::fs::read_dir(home.join("b/data")).unwrap().flat_map(|it| std::fs::read_dir(it.unwrap().path()));
+    let segments = || Vec::from_iter(files().flatten().map(|it| it.unwrap().path()));
+    let first = segments();
+    shell(source, home, commands);
+    let is_second = |path: &std::path::PathBuf| !first.contains(path) && !path.to_str().unwrap().contains("positions");
+    segments().into_iter().filter(is_second).for_each(|path| std::fs::remove_file(path).unwrap());
+}
+
 #[test]
 fn a_restore_that_continues_with_a_newer_run_revives_no_key() {
     let (source, target) = (Cluster::start(1), Cluster::start(1));
     let home = source.user().home();
-    let files = || std::fs::read_dir(home.join("b/data")).unwrap().flat_map(|it| std::fs::read_dir(it.unwrap().path()));
-    let segments = || Vec::from_iter(files().flatten().map(|it| it.unwrap().path()));
     // The first file is too large to be written again with the second.
     shell(
         &source,
@@ -60,10 +69,7 @@ quorate kv put s large \"$(head -c 90000 /dev/urandom | base64 -w0)\"
 for key in a b c; do quorate kv put s $key \"$(head -c 90000 /dev/urandom | base64 -w0)\"; done
 quorate backup create b",
     );
-    let first = segments();
-    shell(&source, home, "quorate kv put s bob b; quorate backup create b");
-    let is_second = |path: &std::path::PathBuf| !first.contains(path) && !path.to_str().unwrap().contains("positions");
-    segments().into_iter().filter(is_second).for_each(|path| std::fs::remove_file(path).unwrap());
+    remove_segments_of(&source, "quorate kv put s bob b; quorate backup create b");
     typed(&target, home, "quorate restore b").fails(1, &["it is missing"]);
 
     shell(
@@ -114,12 +120,7 @@ fn a_restore_that_continues_with_a_newer_run_drops_the_messages_before_that_run(
         "quorate topic create t --partitions 2; quorate pub t --partition 0 --key-separator = ann=secret bob=b
 quorate backup create b",
     );
-    let files = || std::fs::read_dir(home.join("b/data")).unwrap().flat_map(|it| std::fs::read_dir(it.unwrap().path()));
-    let segments = || Vec::from_iter(files().flatten().map(|it| it.unwrap().path()));
-    let first = segments();
-    shell(&source, home, "quorate pub t --partition 1 other; quorate backup create b");
-    let is_second = |path: &std::path::PathBuf| !first.contains(path) && !path.to_str().unwrap().contains("positions");
-    segments().into_iter().filter(is_second).for_each(|path| std::fs::remove_file(path).unwrap());
+    remove_segments_of(&source, "quorate pub t --partition 1 other; quorate backup create b");
     typed(&target, home, "quorate restore b").fails(1, &["it is missing"]);
     assert_eq!(target.metric("quorate_topic_messages_imported_total{topic=\"t\"}"), 2);
 
