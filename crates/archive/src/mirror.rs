@@ -360,7 +360,7 @@ impl Mirror {
             let marks = original.redrive_marks().and_then(|it| Some((it.id, map.subscriptions.get(&it.name)?.id)));
             for (from, to) in pairs(original, &map) {
                 let mut positions = Positions::decode(&cut[&from].positions)?;
-                // Older marks may need messages before the source's log start.
+                // A copy that keeps its older redrive marks may need dead letters before the source's log start.
                 if !keep_marks.contains(&original.topic.id) {
                     positions.deleted.extend(self.seen_deletions.forgotten(to, &cut[&from], &positions));
                     followed.push((from, to));

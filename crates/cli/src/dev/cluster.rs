@@ -255,7 +255,7 @@ impl DevNode {
             // `QUORATE_*` variables are meant for the command line or for one node, and must not reach all nodes.
             let ours =
                 env::vars_os().map(|(name, _)| name).filter(|name| name.to_string_lossy().starts_with("QUORATE_"));
-            // The planted bug of a test build is meant for them.
+            // Only `QUORATE_SABOTAGE` must, because it selects the planted bug of a test build.
             ours.filter(|name| name != "QUORATE_SABOTAGE").for_each(|name| _ = command.env_remove(name));
             command.env("NO_COLOR", "1");
             // A separate process group: Ctrl-C reaches only the foreground command, which then stops the nodes cleanly.
