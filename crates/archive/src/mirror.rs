@@ -10,7 +10,6 @@ mod pending;
 mod promotion;
 mod replacing;
 mod status;
-mod trimmed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -34,7 +33,6 @@ use self::pending::{Followers, PendingSync};
 pub use self::promotion::{Promoted, promote, promotions};
 use self::replacing::Written;
 pub use self::status::{Status, copies, status};
-use self::trimmed::SeenDeletions;
 use crate::blobs::Named;
 use crate::cluster::{Cluster, groups, secret_warnings};
 use crate::cut::{Cut, Failures, TransactionWait, replace_state};
@@ -100,7 +98,6 @@ pub async fn run(
         pending: Vec::new(),
         written: BTreeMap::new(),
         freeing_rounds: BTreeMap::new(),
-        seen_deletions: SeenDeletions::default(),
         written_offsets: WrittenOffsets::default(),
         sent_owners: SentOwners::default(),
         check_topics: BTreeSet::new(),
@@ -124,7 +121,6 @@ struct Mirror {
     written: BTreeMap<GroupId, Bytes>,
     /// The [`SourceMarks::freeing_rounds`] of target groups.
     freeing_rounds: BTreeMap<GroupId, u64>,
-    seen_deletions: SeenDeletions,
     written_offsets: WrittenOffsets,
     sent_owners: SentOwners,
     /// The topics in which half messages of the selected topics have asked for their decisions. They are mirrored too.
@@ -281,7 +277,6 @@ impl Mirror {
         for (_, to) in running.keys() {
             self.written.remove(to);
             self.freeing_rounds.remove(to);
-            self.seen_deletions.remove(*to);
         }
     }
 
@@ -355,16 +350,11 @@ impl Mirror {
         let unsynced =
             map.subscriptions.values().filter(|it| map.is_importing(it.topic) && !synced.contains(&it.topic));
         let keep_marks: BTreeSet<_> = unsynced.filter_map(|it| Some(it.dead_letter.as_ref()?.topic)).collect();
-        let (mut changed, mut marked, mut followed) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut changed, mut marked) = (Vec::new(), Vec::new());
         for original in &originals {
             let marks = original.redrive_marks().and_then(|it| Some((it.id, map.subscriptions.get(&it.name)?.id)));
             for (from, to) in pairs(original, &map) {
                 let mut positions = Positions::decode(&cut[&from].positions)?;
-                // A copy that keeps its older redrive marks may need dead letters before the source's log start.
-                if !keep_marks.contains(&original.topic.id) {
-                    positions.deleted.extend(self.seen_deletions.forgotten(to, &cut[&from], &positions));
-                    followed.push((from, to));
-                }
                 if let Some((id, copy)) = marks.filter(|_| keep_marks.contains(&original.topic.id)) {
                     replace_state(&mut positions, id, target.state_of(to, copy).await?);
                 }
@@ -383,9 +373,6 @@ impl Mirror {
         for changed in [changed, marked] {
             each(changed.iter().map(|(to, positions)| target.set_positions(*to, positions.clone()))).await?;
             self.written.extend(changed);
-        }
-        for (from, to) in followed {
-            self.seen_deletions.record(to, &cut[&from]);
         }
         for (to, marks) in marks.into_iter().filter(|(to, _)| self.written.contains_key(to)) {
             target.set_source_marks(to, marks).await?;

@@ -93,7 +93,7 @@ fn delete_and_trim(source: &Cluster) {
 }
 
 #[test]
-fn a_mirror_drops_a_deleted_message_that_its_source_has_trimmed_before_the_next_sync() {
+fn a_mirror_drops_only_the_deleted_message_among_those_that_its_source_has_trimmed() {
     let (source, target) = (Cluster::start(1), Cluster::start(1));
     source.line("topic create t --partitions 1").ok();
     source.line("pub t --key-separator = ann=secret bob=b").ok();
@@ -107,11 +107,11 @@ fn a_mirror_drops_a_deleted_message_that_its_source_has_trimmed_before_the_next_
     source.line("pub t new").ok();
     let _mirror = target.background(&run, "second.log");
     wait_for_sync(&target, "t");
-    assert_eq!(data(&target, "t"), "new ");
+    assert_eq!(data(&target, "t"), "b new ", "the copy has other messages");
 }
 
 #[test]
-fn a_restore_that_continues_with_a_newer_run_drops_the_messages_before_that_run() {
+fn a_restore_that_continues_with_a_newer_run_drops_only_the_deleted_message_before_that_run() {
     let (source, target) = (Cluster::start(1), Cluster::start(1));
     let home = source.user().home();
     shell(
@@ -127,7 +127,7 @@ quorate backup create b",
     delete_and_trim(&source);
     shell(&source, home, "quorate pub t --partition 0 new; quorate backup create b");
     shell(&target, home, "quorate restore b --strict");
-    assert_eq!(data(&target, "t"), "new ");
+    assert_eq!(data(&target, "t"), "b new ");
 }
 
 #[test]

@@ -33,6 +33,7 @@ const TAG_DEAD_LETTERS_SENT: u8 = Tag::DeadLettersSent as u8;
 const TAG_SEEK: u8 = Tag::Seek as u8;
 const TAG_RELEASE: u8 = Tag::Release as u8;
 const TAG_DELETE: u8 = Tag::Delete as u8;
+const TAG_DELETE_TRACKED: u8 = Tag::DeleteTracked as u8;
 const TAG_RESTORE: u8 = Tag::Restore as u8;
 const TAG_TRANSACT: u8 = Tag::Transact as u8;
 const TAG_OUTBOX_ENTRIES_SENT: u8 = Tag::OutboxEntriesSent as u8;
@@ -178,6 +179,12 @@ pub enum PartitionCommand {
     /// Delete messages, which hides them from all readers. Offsets outside the log are ignored.
     Delete {
         /// The offsets to delete.
+        ranges: Vec<Range<Offset>>,
+    },
+    /// Like [`PartitionCommand::Delete`]. From then on, the partition remembers the deletions that its log start
+    /// passes. Needs [`TRIMMED_DELETIONS_LEVEL`](crate::level::TRIMMED_DELETIONS_LEVEL).
+    DeleteTracked {
+        /// The offsets to delete. A copy accepts the command only without any.
         ranges: Vec<Range<Offset>>,
     },
     /// Commit a transaction of a route. Needs [`TRANSACTIONS_LEVEL`](crate::level::TRANSACTIONS_LEVEL).

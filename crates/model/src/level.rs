@@ -131,6 +131,9 @@ pub const JOBS_LEVEL: u32 = 5;
 /// tracks the messages that it stages for others.
 pub const REWRITE_KINDS_LEVEL: u32 = 5;
 
+/// From this feature level on, a partition remembers the deletions that its log start has passed.
+pub const TRIMMED_DELETIONS_LEVEL: u32 = 5;
+
 /// From this feature level on, a store is listed in the order of its index, and a watch names its log.
 pub const STORE_TOKENS_LEVEL: u32 = 5;
 
@@ -290,6 +293,8 @@ tags! {
     AccountOutcomes = 66 since OUTCOMES_LEVEL;
     /// Occurrences of schedules with their progress, in the first version of their encoding.
     Schedules = 67 since SCHEDULES_LEVEL;
+    /// A deletion that the partition remembers after a trim, encoded like [`Tag::Delete`].
+    DeleteTracked = 68 since TRIMMED_DELETIONS_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that sets the cluster id, encoded like [`Tag::Meta`].

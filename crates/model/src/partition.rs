@@ -35,6 +35,7 @@ pub mod streams;
 pub mod subscription;
 pub mod tier;
 pub mod trace;
+mod trimmed_deletions;
 
 use serde::{Deserialize, Serialize};
 
@@ -309,8 +310,11 @@ impl PartitionMachine {
             }
             PartitionCommand::Delete { ranges } => {
                 let changes = self.skip(index);
-                let outcome = self.deleted.delete(ranges, self.log_start()..self.next_offset);
-                Applied { reply: Reply::Deleted(outcome), changes, effects: Vec::new() }
+                Applied { reply: Reply::Deleted(self.delete(ranges)), changes, effects: Vec::new() }
+            }
+            PartitionCommand::DeleteTracked { ranges } => {
+                let changes = self.skip(index);
+                Applied { reply: Reply::Deleted(self.delete_tracked(ranges)), changes, effects: Vec::new() }
             }
             PartitionCommand::Transact(transaction) => {
                 let changes = self.skip(index);
@@ -350,10 +354,8 @@ impl PartitionMachine {
         let mut changes = Vec::new();
         self.subscriptions.trim_to(self.log_start());
         self.trim_jobs();
-        self.deleted.trim_to(self.log_start());
+        self.trim_deletions();
         self.parts.gaps.trim_to(self.log_start());
-        let log_start = self.log_start();
-        self.parts.rewrites.freed.retain(|range| range.end > log_start);
         let trimmed = self.lanes.trimmed(self.log_start(), self.log_segments.released_ms());
         changes.extend((!trimmed.is_empty()).then_some(Change::LanesTrimmed(trimmed)));
         if self.partition.topic.is_keyed()

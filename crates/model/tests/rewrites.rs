@@ -8,6 +8,8 @@ mod kinds;
 mod schedules;
 #[path = "rewrites/tier.rs"]
 mod tier;
+#[path = "rewrites/trimmed_deletions.rs"]
+mod trimmed_deletions;
 
 use std::ops::Range;
 

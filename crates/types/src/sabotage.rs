@@ -184,6 +184,8 @@ pub enum Bug {
     MirrorDropsCopy,
     /// A mirror applies a deletion to its own log, although it or its source has compacted the deleted record's key.
     MirrorKeepsOwnLog,
+    /// A partition exports no deletion that its log start has passed.
+    TrimForgetsDeletions,
     /// A backup reuses its files after an erasure that needed no rewrite.
     ErasureKeepsGeneration,
     /// An erasure leaves the messages that a partition has staged for others.
@@ -214,7 +216,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug.
-    pub const ALL: [Bug; 99] = [
+    pub const ALL: [Bug; 100] = [
         Bug::AckBeforeFsync,
         Bug::VoteNotSynced,
         Bug::FsyncErrorIgnored,
@@ -301,6 +303,7 @@ impl Bug {
         Bug::OutrunCutAccepted,
         Bug::MirrorDropsCopy,
         Bug::MirrorKeepsOwnLog,
+        Bug::TrimForgetsDeletions,
         Bug::ErasureKeepsGeneration,
         Bug::ErasureSkipsStaged,
         Bug::PurgeWithinDeduplicationWindow,

@@ -171,10 +171,6 @@ impl Restorer<'_> {
             positions = Positions { deleted: positions.deleted, ..Positions::default() };
         }
         positions.deleted.extend(gaps);
-        // An earlier attempt may have imported messages before this run's start. The run lacks their deletions.
-        if present.log_start_offset < first.start && first.start <= present.end_offset {
-            positions.deleted.push(Offset::ZERO..Offset::new(first.start));
-        }
         let pending_end = before.filter(|_| !original.is_renamed()).map_or(0, Partition::used_end);
         let needed = needed.max(next).max(pending_end);
         let mut next_offset = needed;

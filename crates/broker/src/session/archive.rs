@@ -186,6 +186,7 @@ impl Session {
             for (reply, count) in pending.into_iter().zip(counts) {
                 match cluster.router.outcome(partition.group, reply).await.map_err(failed)? {
                     Reply::CleanedUp(is_accepted) => refused = !is_accepted,
+                    Reply::Deleted(Ok(_)) => {}
                     reply => {
                         let count = if append_reply(reply)??.duplicate { 0 } else { count };
                         cluster.metrics.topic_imported(partition.topic.as_str(), count);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
-use quorate_model::level::CLEANUP_LEVEL;
+use quorate_model::level::{CLEANUP_LEVEL, TRIMMED_DELETIONS_LEVEL};
 use quorate_model::limits::DELETIONS_MAX;
 use quorate_model::{Executed, MessageId, Offset, PartitionCommand, PartitionId, Reason, Record, Reply, TopicName};
 use quorate_proto::v1;
@@ -149,9 +149,14 @@ impl Session {
     ) -> Result<u64, ApiError> {
         self.cluster.check_open(partition.id.topic).await?;
         self.check_no_store(partition)?;
-        let (command, label) = (PartitionCommand::Delete { ranges }.encode(), partition.label());
+        let (level, label) = (self.cluster.router.groups().level(), partition.label());
+        let command = if level >= TRIMMED_DELETIONS_LEVEL {
+            PartitionCommand::DeleteTracked { ranges }.encode()
+        } else {
+            PartitionCommand::Delete { ranges }.encode()
+        };
         // A rewrite frees the ranges. In a small partition that takes about a second.
-        let is_freed = self.cluster.router.groups().level() >= CLEANUP_LEVEL;
+        let is_freed = level >= CLEANUP_LEVEL;
         let wait_end = deadline.within(deadline.remaining() / 2);
         loop {
             let executed =

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use quorate_model::level::EXCLUSIONS_LEVEL;
-use quorate_model::{PartitionCommand, Reply, Retention};
+use quorate_model::level::{EXCLUSIONS_LEVEL, TRIMMED_DELETIONS_LEVEL};
+use quorate_model::{PartitionCommand, PartitionMachine, Reply, Retention};
 use tracing::{info, warn};
 
 use super::led_partition::{LedPartition, PartitionTask, for_led_partitions};
@@ -24,6 +24,12 @@ pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
         period: RETENTION_PERIOD,
         level: 0,
         due: |partition| {
+            // Gaps, DeleteRecords and earlier versions delete without tracking. The trim follows in the next period.
+            if partition.cluster.router.groups().level() >= TRIMMED_DELETIONS_LEVEL
+                && partition.look(PartitionMachine::has_untracked_deletions)
+            {
+                return vec![PartitionCommand::DeleteTracked { ranges: Vec::new() }];
+            }
             // A trim that keeps failing must not stop the closing.
             let mut commands = Vec::from_iter(closing_for_size(partition).into_iter().chain(due(partition)));
             commands.dedup();
@@ -78,7 +84,7 @@ async fn propose(partition: &LedPartition<'_>, command: PartitionCommand) -> Res
                 partition.commit(&closing, RETENTION_PROPOSAL_TIME).await?;
             }
         }
-        Reply::LogStart(_) => {}
+        Reply::LogStart(_) | Reply::Deleted(Ok(_)) => {}
         other => return Err(ApiError::internal(format!("unexpected answer to a command of retention: {other:?}"))),
     }
     Ok(())

@@ -105,6 +105,9 @@ impl PartitionCommand {
                 let ranges = codec::decode("deletion", TAG_DELETE, DELETION_BYTES_MAX, bytes)?;
                 return Ok(PartitionCommand::Delete { ranges });
             }
+            Some(&tag @ super::TAG_DELETE_TRACKED) => {
+                return Ok(Self::DeleteTracked { ranges: codec::decode("deletion", tag, DELETION_BYTES_MAX, bytes)? });
+            }
             Some(&tag @ super::TAG_END_KAFKA_TRANSACTION) => {
                 return codec::decode("end of a transaction", tag, limit, bytes).map(Self::EndKafkaTransaction);
             }

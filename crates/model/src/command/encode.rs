@@ -94,6 +94,7 @@ impl PartitionCommand {
                 out.put_u64_le(*time_ms);
             }
             PartitionCommand::Delete { ranges } => return codec::encode(TAG_DELETE, ranges),
+            PartitionCommand::DeleteTracked { ranges } => return codec::encode(super::TAG_DELETE_TRACKED, ranges),
             PartitionCommand::Transact(transaction) => return codec::encode(TAG_TRANSACT, transaction),
             PartitionCommand::TransactRoute(route) => return codec::encode(TAG_TRANSACT_ROUTE, route),
             PartitionCommand::EndKafkaTransaction(end) => return codec::encode(super::TAG_END_KAFKA_TRANSACTION, end),

@@ -276,6 +276,7 @@ impl PartitionMachine {
             subscriptions: self.subscriptions.states().clone(),
             deleted: freed
                 .into_iter()
+                .chain(self.trimmed_deletions())
                 .chain(self.rewrites().freed.iter().cloned())
                 .chain(self.deleted.ranges())
                 .collect(),
@@ -297,6 +298,7 @@ impl PartitionMachine {
             | C::TrimTo { .. }
             | C::EndSubscription { .. }
             | C::Cleanup(_) => None,
+            C::DeleteTracked { ranges } if ranges.is_empty() => None,
             C::Append { .. }
             | C::AppendScoped { .. }
             | C::AppendMerged(_)
@@ -455,7 +457,7 @@ impl PartitionMachine {
         self.parts.jobs.handled = handled;
         self.lanes.release(released_ms);
         self.subscriptions.import(subscriptions, self.log_start());
-        self.deleted.import(deleted, self.log_start()..self.next_offset);
+        self.import_deletions(deleted);
         self.outgoing = TransactionOutbox::imported(0, staged.into_values());
         *self.commits.half_messages_mut() = held;
         Ok(())

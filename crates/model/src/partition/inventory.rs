@@ -35,4 +35,5 @@ classify!(Parts {
     rewrite_kind: Statistics,
     staged: Statistics,
     schedules: Schedules,
+    trimmed_deletions: Deletions,
 });

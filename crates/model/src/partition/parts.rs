@@ -62,6 +62,8 @@ parts! {
     10 => staged: Option<super::staged::Staged>;
     /// The progress of schedules.
     11 => schedules: super::schedules::ScheduleLog;
+    /// The deletions before the log start. `None`: they aren't tracked.
+    12 => trimmed_deletions: Option<super::trimmed_deletions::TrimmedDeletions>;
 }
 
 impl Parts {
@@ -74,6 +76,7 @@ impl Parts {
         self.jobs != super::jobs::Jobs::default()
             || self.rewrite_kind.is_some()
             || self.staged.is_some()
+            || self.trimmed_deletions.is_some()
             || self.schedules != super::schedules::ScheduleLog::default()
     }
 

@@ -52,6 +52,7 @@ const COMMANDS: &[Make] = &[
         snapshot: g.value(""),
     },
     |g| PartitionCommand::Delete { ranges: g.value("") },
+    |g| PartitionCommand::DeleteTracked { ranges: g.value("") },
     |g| PartitionCommand::Transact(g.value("")),
     |g| PartitionCommand::TransactRoute(g.value("")),
     |g| PartitionCommand::Account(g.value("")),

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use quorate_model::level::{GAPS_LEVEL, JOBS_LEVEL, KAFKA_LEVEL, PUBLISHERS_LEVEL};
+use quorate_model::level::{GAPS_LEVEL, JOBS_LEVEL, KAFKA_LEVEL, PUBLISHERS_LEVEL, TRIMMED_DELETIONS_LEVEL};
 use quorate_model::limits::{IMPORT_BATCHES_MAX, IMPORT_BLOCKS_MAX, MESSAGE_BYTES_CAP};
 use quorate_model::partition::block::Block;
 use quorate_model::partition::import::{ImportStep, ImportedBatch, Positions};
@@ -65,6 +65,9 @@ pub(super) fn of(
     commands.extend(removed_before_offset.map(|offset| step(ImportStep::RemoveBefore(Offset::new(offset)))));
     if !positions.is_empty() {
         let mut positions = checked_positions(&positions, map)?;
+        if !positions.deleted.is_empty() && map.writable_level() >= TRIMMED_DELETIONS_LEVEL {
+            commands.push(PartitionCommand::DeleteTracked { ranges: Vec::new() });
+        }
         commands.push(step(match positions.take_jobs() {
             Some(jobs) => {
                 require_level(JOBS_LEVEL, map).map(|()| ImportStep::PositionsWithJobs(positions, jobs.into()))?

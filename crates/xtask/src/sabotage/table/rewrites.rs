@@ -118,6 +118,12 @@ pub(super) const ROWS: &[Row] = &[
         120,
     ),
     test(
+        "trim-forgets-deletions",
+        (6, "cli", "replaced_copies::a_mirror_drops_only_the_deleted_message_among_those_that_its_source_has_trimmed"),
+        "the copy has other messages",
+        120,
+    ),
+    test(
         "erasure-keeps-generation",
         (6, "cli", "erased_copies::after_a_new_run_and_a_prune_no_file_of_a_backup_has_an_erased_message"),
         "the backup has an erased message",

@@ -1,0 +1,59 @@
+//! Deletions that the log start has passed.
+
+use quorate_model::partition::import::Positions;
+
+use super::*;
+
+fn ranges(offsets: &[u64]) -> Vec<Range<Offset>> {
+    offsets.iter().map(|offset| Offset::new(*offset)..Offset::new(offset + 1)).collect()
+}
+
+fn trim_all(log: &mut Log) {
+    log.apply(&PartitionCommand::CloseSegment);
+    assert_eq!(log.apply(&PartitionCommand::TrimTo { offset: Offset::new(3) }), Reply::LogStart(Offset::new(3)));
+}
+
+#[test]
+fn only_a_partition_that_tracks_its_deletions_exports_them_after_a_trim() {
+    let mut log = Log::new();
+    log.apply(&PartitionCommand::Delete { ranges: ranges(&[0]) });
+    assert!(log.0.has_untracked_deletions());
+    let mut untracked = Log(log.0.clone());
+    trim_all(&mut untracked);
+    assert_eq!(untracked.0.positions().deleted, []);
+
+    assert_eq!(log.apply(&PartitionCommand::DeleteTracked { ranges: ranges(&[2]) }), Reply::Deleted(Ok(1)));
+    assert!(!log.0.has_untracked_deletions());
+    trim_all(&mut log);
+    assert_eq!((log.0.positions().deleted, log.0.deleted().count()), (ranges(&[0, 2]), 0));
+}
+
+#[test]
+fn a_copy_tracks_deletions_but_takes_none() {
+    let mut log = Log(PartitionMachine::new(PARTITION));
+    log.apply(&PartitionCommand::ImportStep(ImportStep::Gap(Offset::ZERO..Offset::new(3))));
+    assert!(matches!(log.apply(&PartitionCommand::DeleteTracked { ranges: ranges(&[1]) }), Reply::Refused(_)));
+    assert!(log.0.has_untracked_deletions());
+    assert_eq!(log.apply(&PartitionCommand::DeleteTracked { ranges: Vec::new() }), Reply::Deleted(Ok(0)));
+    assert!(!log.0.has_untracked_deletions());
+}
+
+#[test]
+fn a_copy_exports_the_imported_deletions_before_its_log_start() {
+    let mut log = Log(PartitionMachine::new(PARTITION));
+    log.apply(&PartitionCommand::ImportStep(ImportStep::StartAt(Offset::new(5))));
+    log.apply(&PartitionCommand::DeleteTracked { ranges: Vec::new() });
+    let positions = Positions { deleted: ranges(&[1, 3]), ..Positions::default() };
+    log.apply(&PartitionCommand::ImportStep(ImportStep::Positions(positions)));
+    assert_eq!(log.0.positions().deleted, ranges(&[1, 3]));
+}
+
+#[test]
+fn the_command_and_the_part_match_golden_bytes_and_need_level_5() {
+    let (mut log, command) = (Log::new(), PartitionCommand::DeleteTracked { ranges: ranges(&[1]) });
+    assert_eq!(command_level(&command.encode()), 5);
+    log.apply(&command);
+    trim_all(&mut log);
+    let hex = |bytes: &[u8]| String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))) + "\n";
+    assert_eq!(hex(&command.encode()) + &hex(&log.0.checkpoint()), include_str!("trimmed_deletions.hex"));
+}
