@@ -11,7 +11,7 @@ use quorate_client::{
 };
 use quorate_jepsen::world::sim::{Bucket, Scale};
 use quorate_model::partition::tier::manifest::ObjectName;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::scenario::{SECOND, Scenario, jobs, noise, simulate_at};
 
@@ -145,11 +145,17 @@ fn a_replica_that_was_away_gets_only_the_local_part_and_serves_everything() {
             sleep(3 * SECOND).await;
         }
         tiered.world(move |world| (world.slow_syncs(absent, 400), world.start(absent)).1).await;
-        for round in 0..6 {
-            let reader = tiered.client.reader("log").from_nth_follower(round % 2);
-            let first = async { reader.build().await?.try_next().await }.await.expect("a follower lacks the tier");
-            assert_eq!(first.map(|it| it.offset), Some(0), "a follower lacks the tier");
-        }
+        // The reads must cover the whole time from the snapshot to that entry.
+        let read_at_follower = async |nth| {
+            let began = Instant::now();
+            while began.elapsed() < 10 * SECOND {
+                let reader = tiered.client.reader("log").from_nth_follower(nth);
+                let first = async { reader.build().await?.try_next().await }.await.expect("a follower lacks the tier");
+                assert_eq!(first.map(|it| it.offset), Some(0), "a follower lacks the tier");
+                sleep(SECOND / 10).await;
+            }
+        };
+        tokio::join!(read_at_follower(0), read_at_follower(1));
         tiered.world(move |world| world.slow_syncs(absent, 0)).await;
         tiered.lead_by("log", absent).await;
         tiered.assert_holds(&expected).await;
