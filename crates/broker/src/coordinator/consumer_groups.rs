@@ -85,7 +85,9 @@ async fn snapshots(cluster: &Cluster, map: &ClusterMap, coordinated: Vec<Arc<Led
             tokio::task::consume_budget().await;
         }
     }
-    let logs = logs::ranges(cluster, map, snapshots.iter().flat_map(Snapshot::partitions).collect()).await;
+    let watched = cluster.forecasts.uncommitted.positions().into_iter().map(|(id, offset)| (id, Some(offset)));
+    let partitions = snapshots.iter().flat_map(Snapshot::partitions).chain(watched).collect();
+    let logs = logs::ranges(cluster, map, partitions).await;
     (snapshots, logs)
 }
 
@@ -111,11 +113,11 @@ pub(crate) async fn sample(cluster: &Cluster, coordinated: Vec<Arc<Led>>) {
         }
         tokio::task::consume_budget().await;
     }
-    let uncommitted = snapshots.iter().flat_map(|snapshot| {
+    let uncommitted = snapshots.iter().map(|snapshot| {
         let partitions = snapshot.partitions().filter(|(_, committed)| committed.is_none());
-        partitions.map(|(id, _)| ((snapshot.group.name.clone(), id), logs.get(&id).map(|log| log.end_offset)))
+        (snapshot.group.name.as_str(), partitions.map(|(id, _)| id).collect::<Vec<_>>())
     });
-    cluster.forecasts.uncommitted.set(uncommitted);
+    cluster.forecasts.uncommitted.set(&uncommitted.collect::<Vec<_>>(), &logs);
     let is_known = |(name, id): &(String, PartitionId)| known.contains(&(name.as_str(), *id));
     cluster.forecasts.groups.retain(is_known);
     cluster.forecasts.unreadable().retain(|key, _| is_known(key));

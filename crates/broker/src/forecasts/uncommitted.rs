@@ -7,37 +7,89 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_model::PartitionId;
+use quorate_proto::internal::LogRange;
 use tokio::time::Instant;
 
 use super::TRENDS_MAX;
 
-/// By the name of the group. Partitions beyond [`TRENDS_MAX`] aren't watched.
+/// By the name of the group. At most [`TRENDS_MAX`] partitions are watched, and each group gets an equal share.
 #[derive(Default)]
 pub(crate) struct Uncommitted(Mutex<BTreeMap<(String, PartitionId), Watched>>);
 
 struct Watched {
     /// The end of the log at the first sample.
     end_offset: u64,
+    /// When a sample first found a readable record after that end.
     grown_at: Option<Instant>,
 }
 
 impl Uncommitted {
-    /// Adds a sample of all such partitions, each with the end of its log if that is known. Forgets the others.
-    pub(crate) fn set(&self, partitions: impl Iterator<Item = ((String, PartitionId), Option<u64>)>) {
+    /// The offsets from which the next sample must look for a readable record.
+    pub(crate) fn positions(&self) -> Vec<(PartitionId, u64)> {
+        let all = self.0.lock();
+        all.iter().filter(|(_, it)| it.grown_at.is_none()).map(|((_, id), it)| (*id, it.end_offset)).collect()
+    }
+
+    /// Adds a sample of all such partitions of each group, and forgets the others.
+    pub(crate) fn set(&self, groups: &[(&str, Vec<PartitionId>)], logs: &BTreeMap<PartitionId, LogRange>) {
+        let ranked = groups.iter().flat_map(|(name, ids)| ids.iter().enumerate().map(|(rank, id)| (rank, *name, *id)));
+        let mut ranked: Vec<_> = ranked.collect();
+        ranked.sort_unstable();
         let mut all = self.0.lock();
         let mut earlier = std::mem::take(&mut *all);
-        for (key, end) in partitions.take(TRENDS_MAX) {
-            let first = end.map(|end_offset| Watched { end_offset, grown_at: None });
+        for (_, name, id) in ranked.into_iter().take(TRENDS_MAX) {
+            let (key, log) = ((name.to_owned(), id), logs.get(&id));
+            let first = log.map(|log| Watched { end_offset: log.end_offset, grown_at: None });
             let Some(mut watched) = earlier.remove(&key).or(first) else { continue };
-            if end.is_some_and(|end| end > watched.end_offset) {
+            if log.and_then(|log| log.unread.get(&watched.end_offset)).is_some_and(|it| it.age_ms.is_some()) {
                 watched.grown_at.get_or_insert_with(Instant::now);
             }
             all.insert(key, watched);
         }
     }
 
-    /// The partitions that have grown since their first sample, each with the time since that growth.
+    /// The partitions that have got a readable record since their first sample, each with the time since then.
     pub(crate) fn waiting(&self) -> Vec<((String, PartitionId), Duration)> {
         self.0.lock().iter().filter_map(|(key, it)| Some((key.clone(), it.grown_at?.elapsed()))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_model::TopicId;
+    use quorate_proto::internal::Unread;
+
+    use super::*;
+
+    fn partition(index: u32) -> PartitionId {
+        PartitionId::new(TopicId::new(1), index)
+    }
+
+    /// A log with a readable record after offset 0 if `age_ms` is present.
+    fn log(end_offset: u64, age_ms: Option<u64>) -> LogRange {
+        let unread = BTreeMap::from([(0, Unread { age_ms, ..Unread::default() })]);
+        LogRange { end_offset, unread, ..LogRange::default() }
+    }
+
+    #[test]
+    fn a_partition_with_only_aborted_records_is_not_reported() {
+        let (uncommitted, id) = (Uncommitted::default(), partition(0));
+        for (log, reported) in [(log(0, None), 0), (log(5, None), 0), (log(6, Some(1)), 1)] {
+            uncommitted.set(&[("g", vec![id])], &BTreeMap::from([(id, log)]));
+            assert_eq!(uncommitted.waiting().len(), reported);
+            assert_eq!(uncommitted.positions().len(), 1 - reported);
+        }
+    }
+
+    #[test]
+    fn a_group_with_many_partitions_does_not_hide_another_group() {
+        let (uncommitted, ids) = (Uncommitted::default(), (0..).map(partition).take(TRENDS_MAX).collect::<Vec<_>>());
+        let groups = [("large", ids.clone()), ("small", vec![partition(7)])];
+        for log in [log(0, None), log(1, Some(1))] {
+            uncommitted.set(&groups, &ids.iter().map(|id| (*id, log.clone())).collect());
+        }
+        let waiting = uncommitted.waiting();
+        assert_eq!(waiting.len(), TRENDS_MAX);
+        assert!(waiting.iter().any(|((name, _), _)| name == "small"));
     }
 }
