@@ -9,8 +9,8 @@ use crate::ids::Offset;
 use crate::limits::DELETED_RANGES_MAX;
 use crate::sabotage::{Bug, is_planted};
 
-/// The most ranges that a partition remembers: as many as one trim can pass. Beyond that, the oldest become one range,
-/// with the offsets between them.
+/// The most ranges that a partition remembers. Beyond that, the oldest become one range, with the offsets between them.
+/// Each sync of a mirror carries all of them.
 const RANGES_MAX: usize = DELETED_RANGES_MAX;
 
 /// Deleted offsets that the log no longer has. In order, and not adjacent.
