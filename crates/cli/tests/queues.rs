@@ -89,9 +89,11 @@ fn a_route_and_dead_letters_wait_for_a_full_queue_and_lose_nothing() {
 #[test]
 fn a_first_subscription_gets_the_waiting_jobs_and_one_slow_job_blocks_no_publisher() {
     let cluster = Cluster::start(1);
-    for (topic, limit) in [("counted", "--retention-messages 100"), ("sized", "--retention-bytes 1000")] {
+    for (topic, limit) in [("counted", "--retention-messages 100"), ("sized", "--retention-bytes 40000")] {
         cluster.line(&format!("topic create {topic} --queue {limit}")).ok();
-        let jobs = Vec::from_iter((0..100).map(|number| format!("job-number-{number}")));
+        // Only the last job reaches a limit, so none is refused, however the publisher divides them into batches.
+        let mut jobs = Vec::from_iter((0..99).map(|number| format!("job-{number:0200}")));
+        jobs.push("x".repeat(30_000));
         cluster.line(&format!("pub {topic} --compression none {}", jobs.join(" "))).ok();
         cluster.line(&format!("subscription create {topic} --topic {topic}")).ok();
         assert_eq!(partition(&cluster, topic)["cleanup"]["full"], true);
