@@ -4,7 +4,7 @@ import http.client
 import json
 import re
 import socket
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -213,6 +213,29 @@ def fork():
 )
 def test_closing_the_last_client_stops_a_shared_grpc(client: Client, jobs: None, steps: str, output: str) -> None:
     assert output_of(SHARED_GRPC + steps) == output
+
+
+# Registered before the SDK's hook, so it runs after that one.
+THREADS_AT_FORK = """
+import contextlib, os, pathlib
+def print_threads():
+    for thread in pathlib.Path("/proc/self/task").iterdir():
+        with contextlib.suppress(OSError):
+            if "grpc" in (name := (thread / "comm").read_text()) or "event_engine" in name:
+                print(name)
+os.register_at_fork(before=print_threads)
+"""
+
+
+def test_a_fork_waits_until_a_shared_grpc_has_stopped(client: Client, jobs: None) -> None:
+    code = f"{THREADS_AT_FORK}{SHARED_GRPC}print('ready'); input(); fail(); fork()"
+    # The processes compete for the processors, which delays gRPC's shutdown in some of them.
+    with ExitStack() as stack:
+        programs = [stack.enter_context(python("-c", code)) for _ in range(12)]
+        assert [it.stdout and it.stdout.readline() for it in programs] == ["ready\n"] * 12
+        for program in programs:
+            print(file=program.stdin, flush=True)
+        assert [it.communicate(timeout=TIMEOUT)[0] for it in programs] == ["jobs\n"] * 12
 
 
 OWN_GRPC = """

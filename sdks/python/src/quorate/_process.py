@@ -15,6 +15,7 @@ import socket
 import sys
 import tempfile
 import threading
+import time
 import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -28,6 +29,10 @@ import grpc
 KEEPALIVE_TIMEOUT_MS = 5_000
 # How long closing waits for cancelled calls to end, which needs no answer from a node.
 _RELEASE_SECONDS = 1
+# How long a fork waits for gRPC's threads to end after the last client. They stay if the program uses gRPC itself.
+_SHUTDOWN_SECONDS = 5
+# The first characters of those threads' names.
+_NATIVE_THREADS = (b"event_engine", b"lifeguard", b"grpc_", b"default-exec", b"resolver-exec")
 _EXTENSION = "grpc._cython.cygrpc"
 _FORK_SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
 
@@ -48,6 +53,8 @@ _runtime_pid: int | None = None
 _configured_pid: int | None = None
 # Whether gRPC's poller was running at the last fork.
 _had_poller = False
+# Whether a channel was opened since a fork last waited for gRPC's threads.
+_may_be_stopping = False
 _pinning_threads: set[int] = set()
 _owners: weakref.WeakSet[ChannelOwner] = weakref.WeakSet()
 # Collecting an inherited channel would call into the inherited copy.
@@ -60,7 +67,7 @@ def grpc_runtime(owner: ChannelOwner) -> Any:
 
     Use only those of `aio`: the blocking ones import their modules late, and would get the inherited copy.
     """
-    global runtime, _runtime_pid
+    global runtime, _runtime_pid, _may_be_stopping
     check_process()
     with _lock:
         if _runtime_pid not in (None, pid):
@@ -76,7 +83,7 @@ def grpc_runtime(owner: ChannelOwner) -> Any:
             # They may need the fork handlers, which an open client can't have.
             with suppress(ImportError, OSError):
                 runtime = _load_copy()
-        _runtime_pid = pid
+        _runtime_pid, _may_be_stopping = pid, True
         _owners.add(owner)
         return runtime
 
@@ -123,6 +130,30 @@ def collect_channels() -> None:
     """Stops the poller of a shared libgrpc after the last client. Calls are in reference cycles, and hold channels."""
     if _poller_runs() and not _is_self_contained() and not _has_open_channels():
         gc.collect()
+
+
+def _await_shutdown() -> None:
+    """Waits for gRPC to stop. It does so in the background, and its fork handlers can hang either process meanwhile."""
+    global _may_be_stopping
+    if not _may_be_stopping or not _has_fork_handlers():
+        return
+    deadline = time.monotonic() + _SHUTDOWN_SECONDS
+    while _native_threads_run() and time.monotonic() < deadline:
+        time.sleep(0.005)
+    _may_be_stopping = False
+
+
+def _has_fork_handlers() -> bool:
+    return os.environ.get(_FORK_SUPPORT) == "1" or not _is_self_contained()
+
+
+def _native_threads_run() -> bool:
+    with suppress(OSError):
+        for thread in Path("/proc/self/task").iterdir():
+            with suppress(OSError):
+                if (thread / "comm").read_bytes().startswith(_NATIVE_THREADS):
+                    return True
+    return False
 
 
 def _has_open_channels() -> bool:
@@ -245,11 +276,12 @@ def _pin_poller() -> None:
     _had_poller = _poller_runs()
     # A poller that has stopped must stay so, or the child couldn't use the inherited copy for its own calls.
     if not _had_poller:
+        _await_shutdown()
         return
     # The poller may be another library's. The child needs a new copy then too.
     _runtime_pid = pid
     # With its fork handlers, gRPC must be able to stop.
-    if os.environ.get(_FORK_SUPPORT) == "1" or not _is_self_contained():
+    if _has_fork_handlers():
         return
     running = asyncio._get_running_loop()
     asyncio._set_running_loop(_UNUSED_LOOP)
