@@ -16,8 +16,9 @@ from nodes import PATIENCE_SECONDS, Cluster, Failure, require
 TUTORIAL = Path(__file__).resolve().parents[2] / "docs/getting-started/tutorial.md"
 HOLD = "cluster.hold_upgrade=true"
 FINISH = "quorate cluster finish-upgrade"
-# A command that needs the newest feature level.
+# A command of the newest feature level that has one, and that level.
 NEW_FEATURE = "access restrict-push-secrets"
+NEW_FEATURE_LEVEL = 5
 
 
 class Run:
@@ -61,9 +62,10 @@ class Run:
         require(health["upgrade_held"], f"the upgrade isn't held: {health}")
         text = self.cluster.run(self.new, "cluster health")
         require(FINISH in text, f"`cluster health` doesn't say how to finish: {text}")
-        refused = self.cluster.attempt(self.new, NEW_FEATURE)
-        is_explained = "NOT_YET_SUPPORTED" in refused.stderr and FINISH in " ".join(refused.stderr.split())
-        require(refused.returncode != 0 and is_explained, f"a new feature doesn't say what enables it: {refused}")
+        if health["feature_level"] < NEW_FEATURE_LEVEL:
+            refused = self.cluster.attempt(self.new, NEW_FEATURE)
+            is_explained = "NOT_YET_SUPPORTED" in refused.stderr and FINISH in " ".join(refused.stderr.split())
+            require(refused.returncode != 0 and is_explained, f"a new feature doesn't say what enables it: {refused}")
         self.settle(f"the upgrade is held at level {health['feature_level']}")
         return int(health["feature_level"])
 

@@ -4,9 +4,9 @@
 //! these, and never decreases. A command above it is not proposed, because an older replica could not apply it. A
 //! replica that finds an unknown command in its log stops, because skipping it would make its state diverge.
 
-/// The highest feature level that this build supports. Levels 1 to 4 are released: new commands and formats take
-/// level 5.
-pub const FEATURE_LEVEL: u32 = 5;
+/// The highest feature level that this build supports. Levels 1 to 5 are released: new commands and formats take
+/// level 6.
+pub const FEATURE_LEVEL: u32 = 6;
 
 /// The feature level of the first release.
 pub const FIRST_LEVEL: u32 = 1;

@@ -10,7 +10,8 @@ use quorate_proto::v1::schema_service_client::SchemaServiceClient;
 use crate::access::access;
 use crate::nodes::{self, Cluster, clusters, refusal};
 
-const OLDER: u32 = FEATURE_LEVEL - 1;
+/// The level of 0.3.0. It lacks the features that these tests expect a held upgrade to refuse.
+const OLDER: u32 = 4;
 const HOLD: &[&str] = &["cluster.hold_upgrade=true"];
 
 async fn restart(cluster: &mut Cluster, id: u64, level: u32) {

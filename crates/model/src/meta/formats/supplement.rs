@@ -37,6 +37,9 @@ pub struct MapSupplement {
 }
 
 /// The settings of feature level 5. Backups contain them.
+///
+/// This format is closed. Export a later setting as a tagged part, as `parts.rs` stores it, and not in a struct for
+/// each level.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Level5Settings {
     subscriptions: SettingsBySubscription,
