@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 /// With these packages selected, cargo chooses the features that it chooses for the whole workspace. Neither has a
 /// library or an example.
-pub(crate) const SHARED: [&str; 2] = ["--package=quorate-features", "--package=quorate-cli"];
+pub(crate) const SHARED: [&str; 2] = ["--package=quorate-workspace-hack", "--package=quorate-cli"];
 
 /// Builds the programs that further arguments name. `--examples` only turns on the features of dev-dependencies.
 pub(crate) const BUILD_LIKE_TESTS: [&str; 6] =
@@ -23,5 +23,5 @@ pub(crate) fn check(workspace: &Workspace) -> Result<Done, Failure> {
         Ok(BTreeSet::from_iter(lines.map(|line| line.trim_end_matches("(*)").trim().to_owned())))
     };
     let lacking = Vec::from_iter(&crates(&["--workspace"])? - &crates(&SHARED)?);
-    tidy::conclude(&lacking, "Add the new dev-dependency, or its feature, to crates/features/Cargo.toml.")
+    tidy::conclude(&lacking, "Add the new dev-dependency, or its feature, to crates/workspace-hack/Cargo.toml.")
 }

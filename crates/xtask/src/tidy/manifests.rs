@@ -68,7 +68,7 @@ const ARROWS: [(&str, &[&str]); 24] = [
     ("quorate-peers", &["quorate-benches", "quorate-client"]),
     ("quorate-kafka-fuzz", &[]),
     ("quorate-model-fuzz", &["quorate-model"]),
-    ("quorate-features", &["quorate-benches", "quorate-jepsen"]),
+    ("quorate-workspace-hack", &["quorate-benches", "quorate-jepsen"]),
     ("xtask", &[]),
 ];
 
