@@ -367,3 +367,22 @@ async fn a_new_step_starts_after_the_history_and_misses_no_saga_that_waits() {
     assert_eq!(shop.get("waits").await.unwrap().status(), Completed);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_action_in_a_saga_with_a_deadline_gets_one_further_attempt_from_level_5_on() {
+    for (level, attempts) in [(4, 2), (5, 3)] {
+        let mut cluster = Cluster::prepare(1);
+        cluster.start_node_of_level(1, level).await;
+        let shop = Shop::at(&cluster.place(1).client, "").await;
+        let deadline = Duration::from_secs(3_600).try_into().ok();
+        shop.start(v1::StartSagaRequest { deadline, ..saga("a", &[step("charge", "", 2, 30_000)]) }).await;
+
+        for number in 1..=attempts {
+            let (token, attempt) = shop.attempt("do:charge").await;
+            assert_eq!(attempt.attempt, number);
+            assert!(shop.report(&token, Outcome::Error("down".to_owned())).await.unwrap());
+        }
+        assert_eq!(shop.get("a").await.unwrap().status(), Compensated, "level {level}");
+        cluster.stop().await;
+    }
+}

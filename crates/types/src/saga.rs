@@ -16,7 +16,7 @@ pub use self::names::{
     DEADLINE, NEXT, bus_of, deadlines_subscription, failed_topic, filter, sagas_topic, step_subscription,
 };
 pub use self::state::{SagaFailure, SagaIntervention, SagaState, SagaStatus};
-pub use self::transition::{SagaEvent, Transition, transition};
+pub use self::transition::{SagaEvent, Transition, doubling_pause, transition, transition_with_further_attempts};
 
 /// Longest id of a saga.
 pub const ID_BYTES_MAX: usize = 100;

@@ -32,7 +32,8 @@ type Step struct {
 	Undo   string // The name of its compensate handler. Empty: there is nothing to undo.
 	// Attempts is how often the action is tried, and after how many failures of the compensation the saga is stuck. The
 	// default is 3. Unless the handler has a [Backoff] or [Pauses], the pause doubles from 0.1 s, and an action's last
-	// attempt starts at least 4 s after its first failure.
+	// attempt starts at least 4 s after its first failure. In a saga with a deadline, that late attempt is
+	// a further one.
 	Attempts uint32
 	// Timeout limits an attempt, 1 ms to 12 h. If a worker dies during one, the saga waits this long. The default is
 	// 30 s.

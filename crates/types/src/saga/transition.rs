@@ -53,28 +53,42 @@ pub struct Transition {
 /// Returns the state that follows an event. The caller must make sure that no attempt of another worker is running, and
 /// append the result only if `state` is still the last one.
 pub fn transition(state: SagaState, event: SagaEvent) -> Result<Transition, SagaError> {
+    transition_with_further_attempts(state, event, 0)
+}
+
+/// Like [`transition`], but the current action may fail `further_attempts` more times than its step allows.
+pub fn transition_with_further_attempts(
+    state: SagaState,
+    event: SagaEvent,
+    further_attempts: u32,
+) -> Result<Transition, SagaError> {
     if state.status.is_over() {
         return Err(SagaError::Ended(state.status));
     }
+    let attempts = state.step().map_or(0, |step| step.attempts.saturating_add(further_attempts));
     let backs_off = !matches!(event, SagaEvent::Released | SagaEvent::Intervened { .. });
     let state = match event {
         SagaEvent::Claimed => return Ok(Transition { state: SagaState { claimed: true, ..state }, pause: None }),
         SagaEvent::Released => state,
-        SagaEvent::Succeeded(result) => state.succeeded(result),
-        SagaEvent::Failed(error) => state.failed(&error, false),
-        SagaEvent::FailedPermanently(error) => state.failed(&error, true),
-        SagaEvent::Abandoned => state.failed("the worker reported no outcome within the step's timeout", false),
+        SagaEvent::Succeeded(result) => state.succeeded(result, attempts),
+        SagaEvent::Failed(error) => state.failed(&error, attempts),
+        SagaEvent::FailedPermanently(error) => state.failed(&error, 1),
+        SagaEvent::Abandoned => state.failed("the worker reported no outcome within the step's timeout", attempts),
         SagaEvent::DeadlinePassed if state.status != SagaStatus::Running => return Err(SagaError::NotRunning),
         SagaEvent::DeadlinePassed => state.give_up("the saga's deadline has passed"),
         SagaEvent::Intervened { skipped, reason, time_ms } => state.intervened(skipped, reason, time_ms)?,
     };
-    let doublings = state.failed_attempts.checked_sub(1).filter(|_| backs_off);
-    let pause = doublings.map(|times| RETRY_PAUSE.saturating_mul(2_u32.saturating_pow(times)).min(RETRY_PAUSE_MAX));
+    let pause = (backs_off && state.failed_attempts > 0).then(|| doubling_pause(state.failed_attempts));
     Ok(Transition { state: SagaState { turn: state.turn.wrapping_add(1), claimed: false, ..state }, pause })
 }
 
+/// The pause of the state machine after a step has failed `failed_attempts` times: 0.1 s, 0.2 s, 0.4 s and so on.
+pub fn doubling_pause(failed_attempts: u32) -> Duration {
+    RETRY_PAUSE.saturating_mul(2_u32.saturating_pow(failed_attempts.saturating_sub(1))).min(RETRY_PAUSE_MAX)
+}
+
 impl SagaState {
-    fn succeeded(mut self, result: Value) -> Self {
+    fn succeeded(mut self, result: Value, attempts: u32) -> Self {
         if self.status == SagaStatus::Compensating {
             self.compensations = self.compensations.saturating_add(1);
             return self.step_back();
@@ -82,19 +96,19 @@ impl SagaState {
         self.results.insert(self.action(), result);
         if let Err(error) = self.check_size() {
             self.results.remove(&self.action());
-            return self.failed(&error.to_string(), false);
+            return self.failed(&error.to_string(), attempts);
         }
         self.position = self.position.saturating_add(1);
         self.enter_step()
     }
 
-    fn failed(mut self, error: &str, is_permanent: bool) -> Self {
+    /// Counts a failure. An action is given up once it has failed `attempts` times.
+    fn failed(mut self, error: &str, attempts: u32) -> Self {
         let failures = self.failures.entry(self.next()).or_default();
         *failures = failures.saturating_add(1);
         self.failed_attempts = self.failed_attempts.saturating_add(1);
         let error = &error[..error.floor_char_boundary(TEXT_BYTES_MAX)];
-        let is_last = is_permanent || self.step().is_none_or(|step| self.failed_attempts >= step.attempts);
-        if self.status == SagaStatus::Running && is_last {
+        if self.status == SagaStatus::Running && self.failed_attempts >= attempts {
             return self.give_up(error);
         }
         Self { last_error: error.to_owned(), ..self }

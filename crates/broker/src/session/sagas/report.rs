@@ -53,9 +53,7 @@ impl Session {
                 break self.was_reported(&topic, &token, &meters, deadline).await?;
             }
             let counts = match &event {
-                SagaEvent::Failed(error) => {
-                    self.counts_failure((&request.bus, &token), &stored.state, error, deadline).await
-                }
+                SagaEvent::Failed(error) => self.counts_failure((&request.bus, &token), &stored, error, deadline).await,
                 _ => true,
             };
             let stored_event = if counts { event.clone() } else { SagaEvent::Released };

@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use quorate_model::partition::streams::NO_VERSION;
 use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::saga::{SagaEvent, SagaState, Transition, transition};
+use quorate_model::saga::{SagaEvent, SagaState, Transition};
 use quorate_model::{AckId, Executed, MessageId, Reason};
 use quorate_proto::internal::GetClaimTimeRequest;
 use quorate_proto::v1;
 use tonic::Response;
 
+use super::millis;
+use super::retries::Retries;
 use super::token::CLAIMED;
-use super::{millis, retries};
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
@@ -105,8 +106,9 @@ impl Session {
         event: SagaEvent,
         note: Option<(&str, &str)>,
     ) -> Result<Change, ApiError> {
-        let (Transition { state, pause }, now_ms) = (transition(stored.state, event)?, self.now_ms());
-        let pause = pause.map(|it| retries::pause(&self.cluster.map.current(), &stored.topic, &state, it, now_ms));
+        let map = self.cluster.map.current();
+        let now_ms = self.now_ms();
+        let Transition { state, pause } = Retries::of(&map, &stored, now_ms).transition(stored.state, event)?;
         let mut message = message(&state, &stored.trace);
         message.attributes.extend(note.map(|(name, value)| (name.to_owned(), value.to_owned())));
         let request = append_request(&stored.topic, &state.id, &stored.version, vec![message]);
