@@ -117,3 +117,18 @@ fn a_listing_of_many_pages_has_each_key_once() {
         cluster.line("topic compact s --wait").ok();
     }
 }
+
+#[test]
+fn a_listing_by_revision_keeps_its_order_across_pages_at_every_node() {
+    let cluster = Cluster::start(3);
+    cluster.line("kv create s").ok();
+    let lines: String = (0..3_000).map(|number| format!("k{}:v\n", number % 2_500)).collect();
+    cluster.user().run_with_input(&["pub", "s", "--key-separator", ":"], lines.as_bytes()).ok();
+
+    let oldest_first = Vec::from_iter((500..3_000).map(|number| format!("k{}", number % 2_500)));
+    for server in cluster.servers() {
+        let listed = cluster.line(&format!("kv ls s --by-revision --keys-only --server {server}")).ok().text();
+        assert_eq!(Vec::from_iter(listed.lines()), oldest_first);
+        cluster.line("topic compact s --wait").ok();
+    }
+}

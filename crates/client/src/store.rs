@@ -166,17 +166,28 @@ impl Store {
     /// Lists the entries whose keys begin with `prefix`, a page at a time and in no particular order. A key that is put
     /// meanwhile isn't listed again. The stream ends after an error.
     pub fn list(&self, prefix: &str) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
-        self.pages(prefix, false)
+        self.pages(self.list_request(prefix))
     }
 
     /// Like [`list`](Self::list), with empty values.
     pub fn list_keys(&self, prefix: &str) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
-        self.pages(prefix, true)
+        self.pages(pb::ListValuesRequest { keys_only: true, ..self.list_request(prefix) })
     }
 
-    fn pages(&self, prefix: &str, keys_only: bool) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
-        let (store, prefix) = (self.name.to_string(), prefix.to_owned());
-        let first = pb::ListValuesRequest { store, prefix, page_size: 1_000, page_token: String::new(), keys_only };
+    /// Like [`list`](Self::list), by partition and then by revision, the oldest first. This list reads the store's
+    /// whole log, and a key that is put meanwhile may be listed again.
+    ///
+    /// At a node of 0.4.0, it fails with `NOT_YET_SUPPORTED` if a partition has more than one page.
+    pub fn list_by_revision(&self, prefix: &str) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
+        self.pages(pb::ListValuesRequest { by_revision: true, ..self.list_request(prefix) })
+    }
+
+    fn list_request(&self, prefix: &str) -> pb::ListValuesRequest {
+        let store = self.name.to_string();
+        pb::ListValuesRequest { store, prefix: prefix.to_owned(), page_size: 1_000, ..Default::default() }
+    }
+
+    fn pages(&self, first: pb::ListValuesRequest) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
         let pages = stream::try_unfold((self.client.clone(), Some(first)), async |(client, request)| {
             let Some(request) = request else { return Ok::<_, ClientError>(None) };
             let answered = call(client.router(), "ListValues", |channel| {
@@ -184,6 +195,11 @@ impl Store {
                 Box::pin(async move { client.max_decoding_message_size(ANSWER_BYTES_MAX).list_values(request).await })
             });
             let pb::ListValuesResponse { entries, next_page_token: page_token } = answered.await.into_result()?;
+            // A node of 0.4.0 ignores `by_revision`. Its token has a `~` if its pages are in another order.
+            if request.by_revision && page_token.contains('~') {
+                let text = "the node runs 0.4.0, which can't list by revision; upgrade it";
+                return Err(ClientError::known(Reason::NotYetSupported, text).with_fact("field", "by_revision"));
+            }
             let next = (!page_token.is_empty()).then_some(pb::ListValuesRequest { page_token, ..request });
             Ok(Some((stream::iter(entries.into_iter().map(Entry::try_from)), (client, next))))
         });

@@ -3,7 +3,6 @@
 use std::ffi::OsString;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::ffi::OsStringExt as _;
-use std::pin::pin;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -69,7 +68,7 @@ pub(crate) enum KvCommand {
         #[arg(long, value_name = "REVISION", default_value = "any")]
         expect: Expected,
     },
-    /// List the keys and values of a store, in no particular order
+    /// List the keys and values of a store, by default in no particular order
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
@@ -77,6 +76,9 @@ pub(crate) enum KvCommand {
         /// Leave out the values
         #[arg(long)]
         keys_only: bool,
+        /// List each partition in the order of revisions, the oldest first. A key that is put meanwhile may repeat
+        #[arg(long)]
+        by_revision: bool,
     },
     /// Print the stored changes, and then every new one
     Watch {
@@ -150,11 +152,15 @@ impl KvCommand {
                 client.store(store).delete_if(key, expect).await?;
                 output.result(&json!({ "key": key, "deleted": true }), || format!("key {key:?} deleted"))
             }
-            Self::Ls { keys: Keys { ref store, ref prefix }, keys_only } => {
+            Self::Ls { keys: Keys { ref store, ref prefix }, keys_only, by_revision } => {
                 let store = client.store(store);
-                let entries =
-                    if keys_only { store.list_keys(prefix).left_stream() } else { store.list(prefix).right_stream() };
-                let mut entries = pin!(entries);
+                let mut entries = if by_revision {
+                    store.list_by_revision(prefix).boxed()
+                } else if keys_only {
+                    store.list_keys(prefix).boxed()
+                } else {
+                    store.list(prefix).boxed()
+                };
                 while let Some(entry) = entries.try_next().await? {
                     let text = || if keys_only { entry.key.clone() } else { entry_text(&entry) };
                     output.result(&object(&entry, !keys_only), text)?;

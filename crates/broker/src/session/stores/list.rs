@@ -34,7 +34,7 @@ const PLACE_DIGITS: usize = 32;
 enum Token {
     /// After a key of the partition, or at its beginning.
     ByKey(PartitionId, Option<KeyPlace>),
-    /// At a message, in a list that began below feature level 5.
+    /// At a message, in a list by revision, or in one that began below feature level 5.
     ByOffset(MessageId),
 }
 
@@ -56,6 +56,11 @@ impl Token {
         let (order, place) = key.split_once('~').filter(|(_, place)| place.len() == PLACE_DIGITS)?;
         let (order, place) = (u32::from_str_radix(order, 16).ok()?, u128::from_str_radix(place, 16).ok()?);
         Some(Self::ByKey(MessageId::parse(id).ok()?.partition_id(), Some(KeyPlace { order, place })))
+    }
+
+    /// Whether the token continues a partition in the order of its index, and so not in that of revisions.
+    fn follows_key(self) -> bool {
+        matches!(self, Self::ByKey(_, Some(_)))
     }
 
     fn partition(self) -> PartitionId {
@@ -86,7 +91,12 @@ impl Session {
         let mut skipped = 1..PARTITIONS_PER_PAGE;
         loop {
             let page = list_in_partition(self, request.clone(), Routing::Forward, deadline).await?;
-            let starts_partition = matches!(Token::parse(&page.next_page_token), Some(Token::ByKey(_, None)));
+            let next = Token::parse(&page.next_page_token);
+            if request.by_revision && next.is_some_and(Token::follows_key) {
+                let text = "the partition's leader runs 0.4.0, which can't list by revision; upgrade that node";
+                return Err(ApiError::new(Reason::NotYetSupported, text).with("field", &"by_revision"));
+            }
+            let starts_partition = matches!(next, Some(Token::ByKey(_, None)));
             if !page.entries.is_empty() || !starts_partition || skipped.next().is_none() {
                 return Ok(page);
             }
@@ -114,6 +124,10 @@ pub(crate) async fn list_in_partition(
     let expected = "the `next_page_token` of this store";
     let from =
         from.ok_or_else(|| ApiError::invalid(Reason::InvalidArgument, "page_token", &request.page_token, expected))?;
+    if request.by_revision && from.follows_key() {
+        let expected = "the `next_page_token` of a request that had `by_revision` too";
+        return Err(ApiError::invalid(Reason::InvalidArgument, "page_token", &request.page_token, expected));
+    }
     let partition = Partition::of(&topic, from.partition().index)?;
     let ask = |leader| async {
         match leader {
@@ -136,9 +150,10 @@ async fn page(
 ) -> Result<v1::ListValuesResponse, ApiError> {
     let _place = session.reads().enter()?;
     group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &partition.label()))?;
+    let by_revision = request.by_revision || session.cluster.router.groups().level() < STORE_TOKENS_LEVEL;
     let offset = match from {
         Token::ByOffset(id) => id.offset,
-        Token::ByKey(_, None) if session.cluster.router.groups().level() < STORE_TOKENS_LEVEL => Offset::ZERO,
+        Token::ByKey(_, None) if by_revision => Offset::ZERO,
         Token::ByKey(_, after) => return Box::pin(by_key::page(session, group, partition, after, request)).await,
     };
     Box::pin(by_offset::page(session, group, partition, offset, request)).await

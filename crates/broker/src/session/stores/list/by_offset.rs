@@ -1,6 +1,7 @@
-//! Lists a partition below feature level 5: reads its log, and keeps the records that are the last of their key.
+//! Lists a partition in the order of revisions: reads its log, and keeps the records that are the last of their key.
 //!
-//! Older nodes know only page tokens that name an offset. A key that is put during the list is listed again.
+//! A key that is put during the list is listed again. Below feature level 5 every list has this order, because older
+//! nodes know only page tokens that name an offset.
 
 use futures::future::try_join_all;
 use prost::Message as _;
