@@ -156,8 +156,9 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     let unowned: Vec<_> = owners::without_owner(&originals, &map).iter().map(ToString::to_string).collect();
     if !unowned.is_empty() {
         let names = risks::listed(&unowned, "subscriptions");
-        not_restored
-            .push(format!("the owners of {names}: they lack their grants in this cluster, or it has older nodes"));
+        not_restored.push(format!(
+            "the owners of {names}: they lack their grants in this cluster, or its upgrade is unfinished"
+        ));
     }
     let copies = || originals.iter().filter_map(|original| Some((original, original.importing_in(&map)?)));
     if let Some((_, copy)) = copies().next().filter(|_| options.topics.0.is_empty()) {

@@ -17,7 +17,7 @@ use quorate_proto::catalog::{self, SchemaBinding, TopicSettings};
 
 use crate::cluster::Cluster;
 use crate::original::Original;
-use crate::{Error, Result, owners};
+use crate::{Error, Result, UPGRADE_TARGET, owners};
 
 /// The limit of reconciliation rounds. Replacing a subscription takes four: deletion, creation, controls, Pub/Sub
 /// document. The rest allow for lost responses and concurrent mirrors.
@@ -78,9 +78,9 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
         if (name.is_extended() || id.partitioner() != Partitioner::default())
             && target.writable_level() < TOPIC_OPTIONS_LEVEL
         {
-            return Err(Error::Refused(
-                "its name or partitioner needs an upgrade of all nodes of the target".to_owned(),
-            ));
+            return Err(Error::Refused(format!(
+                "its name or partitioner needs a higher feature level; {UPGRADE_TARGET}"
+            )));
         }
         let topic = NewTopic {
             time_ms,
@@ -100,7 +100,7 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
     let mut wanted = original.map.topic_settings(&original.topic);
     if target.writable_level() < JOBS_LEVEL {
         if wanted.cleanup.unhandled == Unhandled::Keep {
-            return Err(Error::Refused("it keeps unhandled jobs; upgrade all nodes of the target".to_owned()));
+            return Err(Error::Refused(format!("it keeps unhandled jobs; {UPGRADE_TARGET}")));
         }
         wanted.cleanup.unhandled = Unhandled::default();
     }
@@ -159,8 +159,8 @@ fn numbered_settings(original: &Original, target: &ClusterMap) -> Result<Vec<Imp
     });
     let changes: Vec<_> = differing.collect();
     if !changes.is_empty() && target.writable_level() < quorate_model::level::SETTINGS_LEVEL {
-        let why = "a subscription has a rate limit, or a route skips unhealthy topics; upgrade all nodes of the target";
-        return Err(Error::Refused(why.to_owned()));
+        let why = "a subscription has a rate limit, or a route skips unhealthy topics";
+        return Err(Error::Refused(format!("{why}; {UPGRADE_TARGET}")));
     }
     Ok(changes)
 }
@@ -205,7 +205,7 @@ fn schedules(original: &Original, target: &ClusterMap, copy: TopicId) -> Result<
         commands.last_mut().into_iter().zip([(name, schedule)]).for_each(|(command, change)| command.push(change));
     }
     if !commands.is_empty() && target.writable_level() < SCHEDULES_LEVEL {
-        return Err(Error::Refused("it has schedules; upgrade all nodes of the target".to_owned()));
+        return Err(Error::Refused(format!("it has schedules; {UPGRADE_TARGET}")));
     }
     Ok(commands.into_iter().map(ImportChange::Schedules).collect())
 }
@@ -223,8 +223,8 @@ fn controls(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange
     });
     let changes: Vec<_> = differing.collect();
     if !changes.is_empty() && target.writable_level() < CONTROLS_LEVEL {
-        let why = "a subscription is paused, has a circuit breaker or pushes; upgrade all nodes of the target";
-        return Err(Error::Refused(why.to_owned()));
+        let why = "a subscription is paused, has a circuit breaker or pushes";
+        return Err(Error::Refused(format!("{why}; {UPGRADE_TARGET}")));
     }
     Ok(changes)
 }
@@ -348,12 +348,12 @@ fn documents(original: &Original, target: &ClusterMap) -> Result<Vec<CatalogComm
     }
     let schema = binding(&original.map, name);
     if schema.as_ref().is_some_and(|it| it.enforced) && target.writable_level() < quorate_model::level::SCHEMAS_LEVEL {
-        return Err(Error::Refused(format!("topic {name} enforces a schema; upgrade all nodes of the target")));
+        return Err(Error::Refused(format!("topic {name} enforces a schema; {UPGRADE_TARGET}")));
     }
     if schema.as_ref().and_then(|it| source.get(Kind::Schema, &it.name)).is_some_and(|it| is_too_new(target, &it.bytes))
     {
         return Err(Error::Refused(format!(
-            "the schema of topic {name} needs a newer version; upgrade all nodes of the target"
+            "the schema of topic {name} needs a higher feature level; {UPGRADE_TARGET}"
         )));
     }
     owners.extend(

@@ -257,7 +257,8 @@ impl ApiError {
         Self::new(Reason::NoLeader, format!("{what} has no leader at the moment; an election may be under way"))
     }
 
-    /// The command needs a feature level that older nodes don't support.
+    /// The command needs a higher feature level than the cluster has. A node that holds the upgrade registers the
+    /// lower level, so the map can't tell it from an older node.
     pub fn not_yet_supported(level: u32, map: &ClusterMap) -> Self {
         let older = map.nodes.iter().filter(|(_, info)| info.level < level);
         let older = older.map(|(node, _)| node.to_string()).collect::<Vec<_>>().join(",");
@@ -266,8 +267,9 @@ impl ApiError {
                 .to_owned()
         } else {
             format!(
-                "the cluster is still being upgraded: nodes {older} don't know this request yet. If they already run \
-                 the new version, `quorate cluster finish-upgrade` enables it"
+                "the cluster is still being upgraded: the request needs feature level {level}, and nodes {older} hold \
+                 the upgrade or run an older version. Once all nodes run the new version, \
+                 `quorate cluster finish-upgrade` finishes a held upgrade"
             )
         };
         Self::new(Reason::NotYetSupported, text).with("older_node_ids", &older).with("level", &level)

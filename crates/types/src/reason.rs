@@ -348,7 +348,7 @@ reasons! {
         "The node's version is too old: the cluster uses features that it doesn't know."
         "Start the node with the version that the other nodes run."
     NotYetSupported "NOT_YET_SUPPORTED" FAILED_PRECONDITION No Surface
-        "The cluster is still being upgraded: some of its nodes run a version that doesn't know the request."
+        "The cluster is still being upgraded: some of its nodes run a version that doesn't know the request, or the upgrade is held."
         "Upgrade the nodes that the error names, run `quorate cluster finish-upgrade` if the upgrade is held, then send it again."
     MoveUnderWay "MOVE_UNDER_WAY" FAILED_PRECONDITION No Surface
         "A replica of the partition is moving already; one moves at a time."

@@ -116,7 +116,8 @@ func (b *Bus) applyRetries(ctx context.Context, h *handler, subscription string)
 	// For a step, the mask names only the retry policy. That makes it apply even if it doesn't change.
 	updated, err := b.client.UpdateSubscription(ctx, subscription, options...)
 	if err == nil && h.step != nil && !updated.GetRetriesSteps() {
-		b.log.Warn("quorate: the cluster has older nodes, which ignore a step's retry policy", string(h.kind), h.name)
+		b.log.Warn("quorate: the cluster ignores a step's retry policy until all nodes are upgraded, "+
+			"and `quorate cluster finish-upgrade` has finished a held upgrade", string(h.kind), h.name)
 	}
 	return err
 }

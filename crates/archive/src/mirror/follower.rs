@@ -17,7 +17,7 @@ use crate::cluster::{Cluster, Cursor, Exported};
 use crate::cut::{is_outrun, is_overtaken, may_revive};
 use crate::import::Importer;
 use crate::placeholders::last_gap;
-use crate::{Error, Result};
+use crate::{Error, Result, UPGRADE_TARGET};
 
 /// The range of the polling interval at the end of a log. It doubles while the partition is idle.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -185,7 +185,7 @@ impl Link {
             };
             let page = match self.source.archive().export_partition(request).await {
                 Err(error) if error.is(Reason::CompactedPast) => {
-                    let remedy = if abilities.has_gaps { COPY_AGAIN } else { "upgrade the target's nodes" };
+                    let remedy = if abilities.has_gaps { COPY_AGAIN } else { UPGRADE_TARGET };
                     (self.report)(format!("{label}: stopped: {error}; {remedy}"));
                     return Ok(());
                 }

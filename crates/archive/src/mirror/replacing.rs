@@ -25,7 +25,7 @@ use crate::cut::{Cut, is_outrun, is_overtaken, may_revive};
 use crate::deletions::Deletions;
 use crate::original::Original;
 use crate::replacement::Replacement;
-use crate::{Error, Result};
+use crate::{Error, Result, UPGRADE_TARGET};
 
 /// After this time without progress, a mirror takes over the replacement of another.
 const IDLE_MAX: Duration = Duration::from_secs(15);
@@ -115,8 +115,8 @@ async fn needed(
     }
     if !can_replace {
         return Err(Error::Source(format!(
-            "a deletion in partition {} may uncover an older value in the copy of {}; upgrade all nodes of the \
-             target, or {COPY_AGAIN}",
+            "a deletion in partition {} may uncover an older value in the copy of {}; {COPY_AGAIN}, or \
+             {UPGRADE_TARGET}",
             id.index, original.name
         )));
     }

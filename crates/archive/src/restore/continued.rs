@@ -15,7 +15,7 @@ use crate::deletions::Deletions;
 use crate::original::Original;
 use crate::replacement::Replacement;
 use crate::run::Partition;
-use crate::{Error, Result};
+use crate::{Error, Result, UPGRADE_TARGET};
 
 impl Restorer<'_> {
     /// Makes the messages that are `present` those of the run, and stores which rewrites the run has seen.
@@ -41,7 +41,7 @@ impl Restorer<'_> {
         if map.writable_level() < REWRITE_KINDS_LEVEL {
             return Err(Error::Refused(format!(
                 "{}/{}: an earlier attempt may have imported messages that this run has removed; delete the topic and \
-                 restore again, or upgrade all nodes",
+                 restore again, or {UPGRADE_TARGET}",
                 original.name, id.index
             )));
         }

@@ -15,7 +15,7 @@ use crate::original::Original;
 use crate::placeholders::{self, Placeholders, SKIP_OFFSETS_MAX};
 use crate::run::{Partition, Segment};
 use crate::skipping::{self, Sample, Skip, Times};
-use crate::{Error, Result, blocks};
+use crate::{Error, Result, UPGRADE_TARGET, blocks};
 
 /// What the restore of a partition imported and found.
 #[derive(Default)]
@@ -98,9 +98,9 @@ impl Restorer<'_> {
         }
         let has_gaps = before.iter().chain(&after).flat_map(|it| &it.segments).any(Segment::is_sparse);
         if has_gaps && !skipping::is_possible(&original.topic.retention, map) {
-            return refused(
-                "older nodes would count its skipped offsets towards its limit on size; upgrade all nodes first",
-            );
+            return refused(&format!(
+                "below feature level 3, its skipped offsets would count towards its limit on size; {UPGRADE_TARGET}"
+            ));
         }
         if let Some(gap) = interrupted.clone() {
             filler.extend(gap, 0).await?;

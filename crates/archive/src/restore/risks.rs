@@ -4,6 +4,7 @@ use quorate_model::ClusterMap;
 use quorate_model::meta::catalog::Kind;
 
 use super::Restorer;
+use crate::UPGRADE_TARGET;
 use crate::access::AccessSummary;
 use crate::cluster::groups;
 use crate::original::Original;
@@ -49,8 +50,8 @@ impl Restorer<'_> {
         let unskipped: Vec<_> = unskipped.map(|it| it.name.to_string()).collect();
         if !unskipped.is_empty() && self.options.skip_offsets != Some(0) {
             risks.push(format!(
-                "this cluster is below feature level 3, so topics with a limit on size skip no offsets: {}; upgrade \
-                 all nodes first",
+                "this cluster is below feature level 3, so topics with a limit on size skip no offsets: {}; \
+                 {UPGRADE_TARGET}",
                 listed(&unskipped, "topics")
             ));
         }

@@ -26,7 +26,7 @@ fn unsupported_feature_error_names_the_older_nodes() {
     let mut upgraded_in_part = ClusterMap::default();
     upgraded_in_part.nodes.extend(nodes);
     let refused = ApiError::not_yet_supported(2, &upgraded_in_part);
-    assert!(refused.message().contains("nodes 2,3 don't know"), "{}", refused.message());
+    assert!(refused.message().contains("nodes 2,3 hold the upgrade or run an older"), "{}", refused.message());
     // No node has registered, so the error names none.
     let refused = ApiError::not_yet_supported(2, &ClusterMap::default());
     assert!(refused.message().contains("have registered yet"), "{}", refused.message());

@@ -252,10 +252,15 @@ impl Create {
         let wanted = self.controls.over(&none).map_err(Failure::usage)?;
         if self.from == Some(FirstMessage::Unhandled) {
             let topic = client.topics().describe(&self.topic).await?;
-            if !topic.queue || topic.unhandled.is_none() {
-                let text =
-                    format!("--from unhandled needs a queue and feature level 5, which topic {} lacks", self.topic);
+            if !topic.queue {
+                let text = format!("--from unhandled needs a queue, and topic {} isn't one", self.topic);
                 return Err(Failure::new(text).advise("use --from earliest"));
+            }
+            if topic.unhandled.is_none() {
+                return Err(Failure::new("--from unhandled needs feature level 5, which the cluster lacks").advise(
+                    "use --from earliest, or upgrade all nodes, and run `quorate cluster finish-upgrade` if the \
+                     upgrade is held",
+                ));
             }
         }
         if self.from.is_none() {

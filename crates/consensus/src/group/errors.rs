@@ -27,9 +27,7 @@ pub enum ProposeError {
     #[error("too much waits on the node that leads: {0}")]
     Overloaded(Overload),
     /// Not appended: some nodes of the cluster don't know the command yet.
-    #[error(
-        "the command needs feature level {level}, and the cluster is at {cluster} until all of its nodes are upgraded"
-    )]
+    #[error("the command needs feature level {level}, and the cluster is at {cluster} until its upgrade is finished")]
     NotYetSupported {
         /// The level that introduced the command.
         level: u32,
