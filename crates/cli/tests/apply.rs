@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::support::{Cluster, CommandOutput, User, shell};
 
 /// Sets every key.
-const SHOP: &str = r#"
+pub(crate) const SHOP: &str = r#"
 [[topic]]
 name = "shop.orders"
 partitions = 2
@@ -55,11 +55,11 @@ data = '"hidden"'
 dead_letters = "shop.dead"
 "#;
 
-fn apply(cluster: &Cluster, file: &str, options: &[&str]) -> CommandOutput {
+pub(crate) fn apply(cluster: &Cluster, file: &str, options: &[&str]) -> CommandOutput {
     cluster.user().run_with_input(&[&["apply", "-f", "-"], options].concat(), file.as_bytes())
 }
 
-fn names(cluster: &Cluster, kind: &str) -> Vec<String> {
+pub(crate) fn names(cluster: &Cluster, kind: &str) -> Vec<String> {
     let listed = cluster.line(&format!("{kind} ls -o json")).ok().objects();
     listed.iter().map(|it| it["name"].as_str().unwrap().to_owned()).filter(|name| !name.starts_with('_')).collect()
 }

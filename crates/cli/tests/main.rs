@@ -48,6 +48,7 @@ mod mirrored_features;
 mod mistakes;
 mod monitoring;
 mod neighbours;
+mod older_nodes;
 mod open_files;
 mod operations;
 mod operators;

@@ -1,10 +1,12 @@
 //! Test fixtures: real clusters, started and stopped through `quorate dev`.
 
 mod kafka;
+mod older_node;
 mod ports;
 mod waiting;
 
 pub(crate) use kafka::Kafka;
+pub(crate) use older_node::OlderNode;
 pub(crate) use waiting::{at_least, eventually, reaches};
 
 use nix::sys::signal::{Signal, kill};

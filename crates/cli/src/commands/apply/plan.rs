@@ -97,7 +97,8 @@ impl Existing {
             definitions.push(checked.map_err(|error| Failure::from(error).during(format!("schema {}", schema.name)))?);
         }
         let schedules = match client.schedules().list(None).await {
-            Err(error) if error.is(Reason::Unsupported) && declared.schedules.is_empty() => BTreeMap::new(),
+            // Nodes before 0.4.0 have no schedules.
+            Err(error) if error.is(Reason::NotYetSupported) && declared.schedules.is_empty() => BTreeMap::new(),
             listed => listed?.into_iter().map(|it| (it.spec.name.clone(), it.spec)).collect(),
         };
         let mut wanted_schedules = Vec::new();
