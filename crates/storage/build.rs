@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
+    refuse_prebuilt_library_in_release();
     let architecture = env::var("CARGO_CFG_TARGET_ARCH").unwrap_or_default();
     let (instructions, files): (&[&str], &[&str]) = match architecture.as_str() {
         // Every x86-64 processor since 2010 has these instructions.
@@ -36,4 +37,18 @@ fn main() {
         .warnings(false)
         .link_lib_modifier("+whole-archive")
         .compile("quorate_crc32c");
+}
+
+/// `cargo xtask` may have chosen a prebuilt RocksDB for this clone, and cargo can't limit that choice to one profile.
+/// A release must contain only what the sources in `Cargo.lock` give, because its licence notices are made from them.
+fn refuse_prebuilt_library_in_release() {
+    println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
+    let directory = env::var_os("ROCKSDB_LIB_DIR").map(PathBuf::from);
+    let is_prebuilt = directory.is_some_and(|directory| directory.join("development-only").exists());
+    if is_prebuilt && env::var("PROFILE").is_ok_and(|profile| profile == "release") {
+        println!(
+            "cargo::error=this clone uses a prebuilt RocksDB, which is only for development builds. \
+             Run `cargo xtask setup` to compile RocksDB, and then repeat this command."
+        );
+    }
 }

@@ -105,7 +105,7 @@ impl Bench {
             _ => (None, false),
         };
         let mut steps = Steps::new(if older.is_some() { 4 } else { 3 });
-        steps.run("RocksDB", || rocksdb::provide(&mut workspace))?;
+        steps.run("RocksDB", || rocksdb::provide_compiled(&mut workspace))?;
         let mut sides: Vec<String> = secure.then(|| "--secure".to_owned()).into_iter().collect();
         if let Some(revision) = older {
             steps.run(&format!("build {revision}"), || {

@@ -51,7 +51,7 @@ impl Package {
             None if self.no_tests => {
                 steps.run("release build", || {
                     setup::require(&workspace, &tools::FOR_BUILDING)?;
-                    rocksdb::provide(&mut workspace)?;
+                    rocksdb::provide_compiled(&mut workspace)?;
                     let build = ["build", "--locked", "--workspace", "--bin", "quorate", "--release"];
                     run(&mut workspace.cargo(&build), BUILD_ADVICE)
                 })?;

@@ -3,7 +3,9 @@
 //! `librocksdb-sys` compiles each of RocksDB's 343 source files by itself, and most of that time goes into parsing the
 //! same headers again. This module compiles the same sources with the same flags in a few large units, which takes a
 //! fifth of the processor time, and tells cargo where the library is. Without the library cargo compiles RocksDB
-//! itself, as it always could.
+//! itself. Development builds can use a [`prebuilt`] library instead.
+
+mod prebuilt;
 
 use crate::steps::{Done, Failure, output, run, seconds};
 use crate::workspace::Workspace;
@@ -66,15 +68,38 @@ const LIBRARY: &str = "librocksdb.a";
 const SETTINGS: &str = "cargo.toml";
 const LINK: &str = ".cargo/rocksdb.toml";
 
-/// Compiles the library unless it is there, and has cargo use it.
+/// Has cargo use a library that is good for development builds: the compiled one if it is there, or else the prebuilt
+/// one. Compiles the library if the prebuilt one isn't available.
 pub(crate) fn provide(workspace: &mut Workspace) -> Result<Done, Failure> {
+    select(workspace, |workspace, packages, compiler| {
+        let is_compiled = compiled_directory(workspace, packages, compiler)?.join(LIBRARY).is_file();
+        if !is_compiled {
+            match prebuilt::library(workspace, packages, compiler) {
+                Ok(directory) => return Ok(directory),
+                Err(failure) => println!("  no prebuilt RocksDB, so it is compiled instead: {failure}"),
+            }
+        }
+        library(workspace, packages, compiler)
+    })
+}
+
+/// Compiles the library unless it is there, and has cargo use it. Optimised builds and packages need this library.
+pub(crate) fn provide_compiled(workspace: &mut Workspace) -> Result<Done, Failure> {
+    select(workspace, library)
+}
+
+/// Has cargo use the library whose directory `find` returns. `find` gets the installed compiler.
+fn select(
+    workspace: &mut Workspace,
+    find: fn(&Workspace, &Packages, &Path) -> Result<PathBuf, Failure>,
+) -> Result<Done, Failure> {
     let packages = Packages::fetch(workspace)?;
     if let Some(reason) = packages.unknown() {
         return Ok(Done::Skipped(format!("{reason}; cargo compiles RocksDB itself, which takes much longer")));
     }
     let installed = COMPILERS.map(Path::new).into_iter().find(|compiler| version(workspace, compiler).is_ok());
     let missing = || Failure::new(format!("None of {} is installed.", COMPILERS.join(" and ")), COMPILER_ADVICE);
-    let directory = library(workspace, &packages, installed.ok_or_else(missing)?)?;
+    let directory = find(workspace, &packages, installed.ok_or_else(missing)?)?;
     link_settings(&workspace.root, &directory).map_err(|error| io_failure(&workspace.root.join(LINK), &error))?;
     workspace.rocksdb = Some(directory);
     Ok(Done::Passed)
@@ -88,14 +113,18 @@ pub(crate) fn compiled_with(workspace: &Workspace, compiler: &Path) -> Result<Pa
 
 /// Compiles the library unless it is there, and returns its directory.
 fn library(workspace: &Workspace, packages: &Packages, compiler: &Path) -> Result<PathBuf, Failure> {
-    let name = format!("{}-{}", packages.release, version(workspace, compiler)?);
-    let directory = workspace.cache.join("rocksdb").join(name);
+    let directory = compiled_directory(workspace, packages, compiler)?;
     if directory.join(LIBRARY).is_file() {
         println!("  compiled before: {}", directory.display());
     } else {
-        compile(workspace, packages, compiler, &directory)?;
+        create_directory(&directory, |scratch| compile(workspace, packages, compiler, scratch))?;
     }
     Ok(directory)
+}
+
+fn compiled_directory(workspace: &Workspace, packages: &Packages, compiler: &Path) -> Result<PathBuf, Failure> {
+    let name = format!("{}-{}", packages.release, version(workspace, compiler)?);
+    Ok(workspace.cache.join("rocksdb").join(name))
 }
 
 /// Fails if the flags in this file were taken from another release than the one in Cargo.lock.
@@ -206,12 +235,27 @@ impl Packages {
     }
 }
 
-/// Compiles in a scratch directory and renames it, so that `directory` is complete as soon as it exists, even with
-/// concurrent builds.
-fn compile(workspace: &Workspace, packages: &Packages, compiler: &Path, directory: &Path) -> Result<(), Failure> {
+/// Lets `fill` put a library into a scratch directory, and renames that directory. So `directory` is complete as soon
+/// as it exists, even with concurrent builds.
+fn create_directory(directory: &Path, fill: impl FnOnce(&Path) -> Result<(), Failure>) -> Result<(), Failure> {
     let scratch = directory.with_extension(format!("building-{}", process::id()));
     let failed = |error: io::Error| io_failure(&scratch, &error);
     fs::create_dir_all(&scratch).map_err(failed)?;
+    if let Err(failure) = fill(&scratch) {
+        fs::remove_dir_all(&scratch).map_err(failed)?;
+        return Err(failure);
+    }
+
+    fs::write(scratch.join(SETTINGS), settings(directory)).map_err(failed)?;
+    match fs::rename(&scratch, directory) {
+        // Another process was faster: its library is as good.
+        Err(_) if directory.join(LIBRARY).is_file() => fs::remove_dir_all(&scratch).map_err(failed),
+        renamed => renamed.map_err(failed),
+    }
+}
+
+fn compile(workspace: &Workspace, packages: &Packages, compiler: &Path, scratch: &Path) -> Result<(), Failure> {
+    let failed = |error: io::Error| io_failure(scratch, &error);
     let processors = thread::available_parallelism().map_or(1, usize::from);
     let units = packages.units(processors.max(FEWEST_UNITS)).map_err(failed)?;
     for (unit, text) in &units {
@@ -219,21 +263,16 @@ fn compile(workspace: &Workspace, packages: &Packages, compiler: &Path, director
     }
     println!("  compiling RocksDB in {} parts, {processors} at a time; needed once on this machine", units.len());
     let names: Vec<&str> = units.iter().map(|(name, _)| name.as_str()).collect();
-    compile_all(&names, processors, |unit| packages.compile(workspace, compiler, &scratch, unit))?;
+    compile_all(&names, processors, |unit| packages.compile(workspace, compiler, scratch, unit))?;
 
     let mut archive = workspace.command("ar");
-    archive.args(["crs", LIBRARY]).args(names.iter().map(|name| format!("{name}.o"))).current_dir(&scratch);
+    archive.args(["crs", LIBRARY]).args(names.iter().map(|name| format!("{name}.o"))).current_dir(scratch);
     run(&mut archive, COMPILER_ADVICE)?;
     for unit in &names {
         fs::remove_file(scratch.join(format!("{unit}.cc"))).map_err(failed)?;
         fs::remove_file(scratch.join(format!("{unit}.o"))).map_err(failed)?;
     }
-    fs::write(scratch.join(SETTINGS), settings(directory)).map_err(failed)?;
-    match fs::rename(&scratch, directory) {
-        // Another process was faster: its library is as good.
-        Err(_) if directory.join(LIBRARY).is_file() => fs::remove_dir_all(&scratch).map_err(failed),
-        renamed => renamed.map_err(failed),
-    }
+    Ok(())
 }
 
 const COMPILER_ADVICE: &str = "Run `cargo xtask setup` if a tool is missing; RocksDB needs a C++20 compiler and 2 GiB of memory for each part that is compiled at a time.";

@@ -12,14 +12,24 @@ use std::process::Command;
 const UNPACK: &str = r#"d=$(mktemp -d) && trap 'rm -rf "$d"' EXIT && cd "$d" && apt-get download "$0" &&
     dpkg-deb --extract ./*.deb . && mkdir -p "$1" && cp usr/bin/* "$1""#;
 
-/// Provides the compilers and RocksDB, in two steps.
+/// Provides the compilers and RocksDB for a development build, in two steps.
 pub(crate) fn prepare_build(workspace: &mut Workspace, steps: &mut Steps) -> Result<(), Failure> {
+    prepare_compilers(workspace, steps)?;
+    steps.run("RocksDB", || rocksdb::provide(workspace))
+}
+
+/// Provides the compilers and RocksDB for a build of any profile, in two steps.
+pub(crate) fn prepare_release_build(workspace: &mut Workspace, steps: &mut Steps) -> Result<(), Failure> {
+    prepare_compilers(workspace, steps)?;
+    steps.run("RocksDB", || rocksdb::provide_compiled(workspace))
+}
+
+fn prepare_compilers(workspace: &Workspace, steps: &mut Steps) -> Result<(), Failure> {
     if !cfg!(target_os = "linux") {
         let advice = "docs/getting-started/install.md says how to build only the client commands.";
         return Err(Failure::new("The server needs Linux.", advice));
     }
-    steps.run("tools of the build", || require(workspace, &tools::FOR_BUILDING))?;
-    steps.run("RocksDB", || rocksdb::provide(workspace))
+    steps.run("tools of the build", || require(workspace, &tools::FOR_BUILDING))
 }
 
 /// Installs tools, and fails with a list of those that are still missing.

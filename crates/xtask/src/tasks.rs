@@ -29,11 +29,13 @@ const PEERS: [&str; 2] = ["--manifest-path", "benches/peers/Cargo.toml"];
 pub(crate) fn set_up(with_tests: bool) -> Result<(), Failure> {
     let mut workspace = Workspace::find()?;
     let mut steps = Steps::new(2 + usize::from(with_tests));
-    setup::prepare_build(&mut workspace, &mut steps)?;
     if with_tests {
+        setup::prepare_build(&mut workspace, &mut steps)?;
         let mut wanted = Selection { suites: table::suites().collect(), filter: String::new() }.tools();
         wanted.extend([tools::MYPY, tools::SHELLCHECK, tools::TSC]);
         steps.run("tools of the tests and linters", || setup::try_install(&workspace, &wanted))?;
+    } else {
+        setup::prepare_release_build(&mut workspace, &mut steps)?;
     }
     steps.finish("setup", "")
 }

@@ -1,6 +1,7 @@
 //! `cargo xtask upgrade`: builds an older version, and has a cluster of it upgraded under load.
 
 use crate::jepsen::{self, Rest};
+use crate::rocksdb;
 use crate::sabotage::{self, process};
 use crate::steps::{Done, Failure, run};
 use crate::tasks::BUILD_ADVICE;
@@ -28,9 +29,10 @@ pub(crate) struct Upgrade {
 
 impl Upgrade {
     pub(crate) fn run(self) -> Result<(), Failure> {
-        let (workspace, mut steps) = jepsen::prepare(if self.sabotage { 2 } else { 1 })?;
+        let (mut workspace, mut steps) = jepsen::prepare(if self.sabotage { 2 } else { 1 })?;
         let mut older = None;
         steps.run(&format!("build {}", self.from), || {
+            rocksdb::provide_compiled(&mut workspace)?;
             older = Some(versions::build(&workspace, &self.from)?);
             Ok(Done::Passed)
         })?;
