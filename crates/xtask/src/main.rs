@@ -60,7 +60,7 @@ struct Arguments {
 enum Task {
     /// Install a C++ compiler and libclang if they are missing, and compile RocksDB for all builds in this clone
     Setup {
-        /// Also install the tools of all tests, and of `verify`. No service is started
+        /// Also install the tools of all tests and of `verify`, and accept a prebuilt RocksDB. No service is started
         #[arg(long)]
         tests: bool,
     },
@@ -96,6 +96,11 @@ enum Task {
     Zones(jepsen::Rest),
     /// Build an older version, run a cluster of it under load, and upgrade it node by node
     Upgrade(upgrade::Upgrade),
+    /// Build the `quorate` of an older version, unless it was built before, and print its path
+    BuildVersion {
+        /// Any commit that git knows
+        revision: String,
+    },
     /// Run many seeds of the simulation, and shrink what fails
     Sim(jepsen::Sweep),
     /// Plant bugs one at a time, and check that a test catches each
@@ -125,6 +130,7 @@ fn main() -> ExitCode {
         Task::Zones(rest) => jepsen::run_harness("zones", &rest),
         Task::Failover(rest) => jepsen::run_harness("failover", &rest),
         Task::Upgrade(upgrade) => upgrade.run(),
+        Task::BuildVersion { revision } => versions::build_and_print(&revision),
         Task::Sim(sweep) => jepsen::sweep(&sweep),
         Task::Sabotage(sabotage) => sabotage.run(),
         Task::Verify => tasks::verify(),

@@ -1,6 +1,7 @@
 //! Builds of older versions, for upgrades and comparisons.
 
-use crate::steps::{Failure, run};
+use crate::setup;
+use crate::steps::{Failure, Steps, run};
 use crate::workspace::Workspace;
 use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -9,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The latest release. Every later version must open its data and serve its clients.
-pub(crate) const RELEASED: &str = "a5b0f98";
+pub(crate) const RELEASED: &str = "1877a60";
 
 /// Options of `cargo build` that build all versions alike, regardless of their profiles. They use cargo's default
 /// release optimisation, because link-time optimisation across crates takes minutes. `lto = "off"` would also prevent
@@ -27,6 +28,14 @@ pub(crate) const FLAGS: &[&str] = &[
 
 /// Where these builds are in the target directory.
 pub(crate) const DIRECTORY: &str = "compared";
+
+/// `cargo xtask build-version`. Scripts read the program's path from the last line of the output.
+pub(crate) fn build_and_print(revision: &str) -> Result<(), Failure> {
+    let mut workspace = Workspace::find()?;
+    setup::prepare_release_build(&mut workspace, &mut Steps::new(2))?;
+    println!("{}", build(&workspace, revision)?.display());
+    Ok(())
+}
 
 /// The `quorate` of a commit, built once and kept.
 pub(crate) fn build(workspace: &Workspace, revision: &str) -> Result<PathBuf, Failure> {

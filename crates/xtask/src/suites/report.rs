@@ -16,10 +16,10 @@ pub(super) fn summary(outcomes: &[Outcome], mut skipped: Vec<String>) -> Vec<Str
         let own = output.lines().filter(|line| line.contains("skipped: ") || line.starts_with("SKIPPED "));
         skipped.extend(own.map(|line| format!("{} {}: {line}", job.suite, job.name)));
     }
-    lines.push(format!("\n{:<12}{:>8}{:>8}  time, added over its jobs", "suite", "passed", "failed"));
+    lines.push(format!("\n{:<20}{:>8}{:>8}  time, added over its jobs", "suite", "passed", "failed"));
     for (suite, jobs) in suites {
         let (passed, time) = (jobs.iter().filter(|it| it.passed).count(), jobs.iter().map(|it| it.time).sum());
-        lines.push(format!("{suite:<12}{passed:>8}{:>8}  {}", jobs.len() - passed, seconds(time)));
+        lines.push(format!("{suite:<20}{passed:>8}{:>8}  {}", jobs.len() - passed, seconds(time)));
     }
     lines.push(if skipped.is_empty() { "\nNo selected test was skipped." } else { "\nSkipped:" }.to_owned());
     lines.extend(skipped.iter().map(|line| format!("  {line}")));

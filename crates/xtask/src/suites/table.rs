@@ -176,6 +176,19 @@ pub(crate) const EXTENDED: &[Suite] = &[
             ..sdk(&["sdks/released/check.sh", "tests"], "-k").needs(&[PYTHON, GO])
         }],
     },
+    Suite {
+        name: "released-scenarios",
+        about: "the Python and Go cases of the releases' scenarios",
+        parts: &[sdk(&["sdks/released/check.sh", "scenarios"], "-k").needs(&[PYTHON, GO])],
+    },
+    Suite {
+        name: "old-nodes",
+        about: "the tutorial, `apply` and the SDKs at released nodes, which it builds from git",
+        parts: &[Part {
+            programs: &["--bin=quorate", "--bin=harness"],
+            ..sdk(&["sdks/released/check.sh", "old-nodes"], "-k").needs(&[PYTHON, GO, CURL])
+        }],
+    },
     Suite { name: "python", about: "the Python SDK", parts: &[sdk(&["sdks/python/check.sh"], "-k").needs(&[PYTHON])] },
     Suite { name: "go", about: "the Go SDK", parts: &[sdk(&["sdks/go/check.sh"], "-run").needs(&[GO])] },
     Suite {
@@ -191,6 +204,11 @@ pub(crate) const EXTENDED: &[Suite] = &[
         name: "guards",
         about: "the programs that compare with the releases, and planted removals",
         parts: &[part(Tests::Script(&["sdks/released/check.sh", "self"], "-k")).needs(&[PYTHON])],
+    },
+    Suite {
+        name: "stand-ins",
+        about: "commands at proxies that have the API of released nodes",
+        parts: &[some(CLI, &["older_nodes::"])],
     },
     Suite {
         name: "clients",
