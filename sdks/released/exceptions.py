@@ -20,7 +20,13 @@ class Exceptions:
 
     def of_run(self, language: str, version: str, sdk: str) -> list[str]:
         names = [name for *run, name in self.tests if run == [version, sdk]]
-        return [name for name in names if (".py" in name) == (language == "python")]
+        return [name for name in names if language_of(name) == language]
+
+
+def language_of(test: str) -> str:
+    if test.startswith("scenarios/"):
+        return "scenarios"
+    return "python" if ".py" in test else "go"
 
 
 def load() -> Exceptions:

@@ -69,7 +69,7 @@ class Python(Language):
     def pytest(self) -> list[str]:
         return [str(self.tree / "venv/bin/python"), "-m", "pytest", "-p", "no:cacheprovider"]
 
-    def prepare(self) -> list[str]:
+    def install(self) -> None:
         """Installs the SDK's wheel into an environment that shares all other packages with this one."""
         venv, wheels = self.tree / "venv", self.tree / "wheels"
         self.call(sys.executable, "-m", "venv", "--without-pip", venv)
@@ -79,11 +79,19 @@ class Python(Language):
         [wheel] = wheels.iterdir()
         # This wheel has only plain files, so unpacking installs it.
         shutil.unpack_archive(wheel, packages, "zip")
+
+    def prepare(self) -> list[str]:
+        self.install()
         return re.findall(r"^tests/(\S+\.py::.*)", self.call(*self.pytest(), "--collect-only", "-q"), re.MULTILINE)
+
+    @staticmethod
+    def argument_for(test: str) -> str:
+        """The argument that makes pytest run a test."""
+        return f"tests/{test}"
 
     def run(self, tests: list[str], prefix: list[str], log: Path) -> Results:
         selection, report = log.with_suffix(".selection"), log.with_suffix(".xml")
-        selection.write_text("\n".join(f"tests/{test}" for test in tests))
+        selection.write_text("\n".join(map(self.argument_for, tests)))
         options = ["-rfEs", "--durations=10", f"--junitxml={report}", f"--basetemp={self.tree / 'tmp'}"]
         self.call_logged([*prefix, *self.pytest(), *options, f"@{selection}"], log)
         return self.results(report.read_text() if report.exists() else "<none/>", log.read_text(errors="replace"))
@@ -92,7 +100,7 @@ class Python(Language):
     def results(report: str, output: str) -> Results:
         results = Results(output=output)
         for case in ElementTree.fromstring(report).iter("testcase"):
-            _, module, *classes = case.get("classname", "").split(".") + [""] * (not case.get("classname"))
+            module, *classes = case.get("classname", "").removeprefix("tests.").split(".")
             test, outcomes = "::".join((f"{module}.py", *classes, case.get("name", ""))), {it.tag for it in case}
             if outcomes & {"failure", "error"}:
                 results.failed.add(test)
@@ -108,6 +116,9 @@ class Go(Language):
     @staticmethod
     def is_test(path: Path) -> bool:
         return path.name.endswith("_test.go") or "testdata" in path.parts
+
+    def build_scenario_program(self, output: Path) -> None:
+        self.call("env", "GOWORK=off", "go", "build", "-buildvcs=false", "-o", output, "./internal/scenario")
 
     def prepare(self) -> list[str]:
         """`go test -list` would start the tests' cluster, so the names come from the sources."""

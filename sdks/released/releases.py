@@ -40,7 +40,7 @@ class Release:
         return directory
 
 
-RELEASES = (Release("0.2.0", "e827e83"), Release("0.3.0", "a5b0f98"))
+RELEASES = (Release("0.2.0", "e827e83"), Release("0.3.0", "a5b0f98"), Release("0.4.0", "1877a60"))
 
 
 def current_files(directory: str) -> list[str]:
@@ -53,6 +53,14 @@ def current_files(directory: str) -> list[str]:
 def work_directory() -> Path:
     """The place in the target directory that check.sh has chosen."""
     return Path(os.environ["RELEASED_WORK"])
+
+
+def program_in(variable: str) -> str:
+    """The absolute path of the program `quorate` that an environment variable names."""
+    program = shutil.which(os.environ.get(variable, ""))
+    if not program:
+        raise Failure(f"Set {variable} to the path of the program quorate.")
+    return os.path.abspath(program)
 
 
 def exit_with(main: Callable[[], None]) -> NoReturn:

@@ -9,8 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 import exceptions
+import unchanged
 from languages import Go, Language, Python
-from releases import RELEASES, ROOT, Failure, Release, current_files, exit_with, work_directory
+from releases import RELEASES, ROOT, Failure, Release, current_files, exit_with, program_in, work_directory
 
 # The tests mostly wait. With more runs at once, the nodes would miss their heartbeats.
 RUNS_PER_PROCESSOR = 2
@@ -64,6 +65,16 @@ class Run:
         if not tests:
             raise Failure(f"No tests were found in {self.language.sdk}.")
         self.pending = [test for test in dict.fromkeys(tests) if text in f"{self} {test}"]
+        # A test that was asked for by its name runs in any case.
+        if self.sdk == "current" and text in str(self):
+            self.leave_out_unchanged_tests()
+
+    def leave_out_unchanged_tests(self) -> None:
+        """The SDK's own suite already runs these tests with the current SDK and today's node."""
+        same = unchanged.tests(self.language.name, self.language.tree, ROOT)
+        changed = [test for test in self.pending if test.partition("[")[0] not in same]
+        print(f"{self}: {len(changed)} of {len(self.pending)} tests have changed or gone since the release")
+        self.pending = changed
 
     def attempt(self, prefix: list[str]) -> None:
         self.attempts += 1
@@ -91,20 +102,25 @@ def isolation() -> list[str]:
     return prefix if works else []
 
 
-def distinct_runs() -> list[Run]:
-    """The longest come first."""
-    excepted, runs = exceptions.load(), list[Run]()
-    for release in reversed(RELEASES):
-        for language in (Python, Go):
-            for sdk in exceptions.SDKS:
-                tree = work_directory() / "runs" / f"{language.name}-{release.version}-{sdk}"
-                run = Run(release, sdk, language(tree), excepted.of_run(language.name, release.version, sdk))
-                run.assemble()
-                if runs and runs[-1].content() == run.content():
-                    print(f"{run}: left out, because it is identical to {runs[-1]}")
-                else:
-                    runs.append(run)
-    return runs
+def new_run(release: Release, language: type[Language], sdk: str) -> Run:
+    tree = work_directory() / "runs" / f"{language.name}-{release.version}-{sdk}"
+    return Run(release, sdk, language(tree), exceptions.load().of_run(language.name, release.version, sdk))
+
+
+def selected(runs: list[Run], text: str) -> list[Run]:
+    """The runs that the first word of `text` names. If it names none, it may name a test of any run."""
+    return [run for run in runs if text.partition(" ")[0] in str(run)] or runs
+
+
+def assemble_distinct(runs: list[Run]) -> list[Run]:
+    distinct: list[Run] = []
+    for run in runs:
+        run.assemble()
+        if distinct and distinct[-1].content() == run.content():
+            print(f"{run}: left out, because it is identical to {distinct[-1]}")
+        else:
+            distinct.append(run)
+    return distinct
 
 
 def repeat_alone(run: Run, prefix: list[str]) -> None:
@@ -122,33 +138,41 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("-k", default="", metavar="TEXT", help="a part of `RUN TEST`, such as `go-0.2.0-own TestSaga`")
     text = parser.parse_args().k
-    program = shutil.which(os.environ.get("QUORATE_BIN", ""))
-    if not program:
-        raise Failure("Set QUORATE_BIN to the path of the program quorate.")
-    os.environ.update(QUORATE_BIN=os.path.abspath(program), GOWORK="off")
+    # The longest runs come first.
+    runs = [
+        new_run(release, language, sdk)
+        for release in reversed(RELEASES)
+        for language in (Python, Go)
+        for sdk in exceptions.SDKS
+    ]
+    execute("released", runs, text, RUNS_PER_PROCESSOR * len(os.sched_getaffinity(0)))
 
-    runs, processors = distinct_runs(), len(os.sched_getaffinity(0))
-    runs = [run for run in runs if str(run).startswith(text.partition(" ")[0])] or runs
-    with ThreadPoolExecutor(processors) as threads:
+
+def execute(suite: str, runs: list[Run], text: str, runs_at_once: int) -> None:
+    """Runs the tests that `text` selects. `suite` is the name under which `cargo xtask test` repeats them."""
+    os.environ.update(QUORATE_BIN=program_in("QUORATE_BIN"), GOWORK="off")
+    runs = assemble_distinct(selected(runs, text))
+    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as threads:
         list(threads.map(lambda run: run.prepare(text), runs))
-    runs = [run for run in runs if run.pending]
-    if not runs:
+    if not any(run.pending or text in str(run) for run in runs):
         raise Failure(f"No test's name contains {text!r}.")
+    runs = [run for run in runs if run.pending]
+
     prefix = isolation()
     if not prefix:
         print("No network namespace can be created, so the runs take turns.")
     print(f"{len(runs)} run(s); their output is in {work_directory() / 'runs'}", flush=True)
-    with ThreadPoolExecutor(RUNS_PER_PROCESSOR * processors if prefix else 1) as threads:
+    with ThreadPoolExecutor(runs_at_once if prefix else 1) as threads:
         list(threads.map(lambda run: run.attempt(prefix), runs))
     for run in runs:
         repeat_alone(run, prefix)
-    conclude([run for run in runs if run.pending])
+    conclude(suite, [run for run in runs if run.pending])
 
 
-def conclude(failed: list[Run]) -> None:
+def conclude(suite: str, failed: list[Run]) -> None:
     for run in failed:
         print(f"\n--- {run}\n{run.output}", flush=True)
-    lines = [f"  cargo xtask test released '{run} {test}'" for run in failed for test in sorted(run.failed) or [""]]
+    lines = [f"  cargo xtask test {suite} '{run} {test}'" for run in failed for test in sorted(run.failed) or [""]]
     if lines:
         advice = f"Mend the break. Only the reasons in {exceptions.FILE} excuse a test."
         raise Failure("\n".join(["Tests of a release failed. To repeat them:", *lines, advice]))

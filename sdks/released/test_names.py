@@ -6,7 +6,7 @@ import pytest
 
 import exceptions
 import names
-from releases import Failure, Release
+from releases import RELEASES, Failure, Release
 from shapes import Names, breaks
 
 RELEASE = Release("0.3.0", "a5b0f98")
@@ -106,6 +106,8 @@ def test_a_complaint_names_the_releases_and_needs_an_exact_exception(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     changes: list[str] = []
+    # The copy lacks the names that later releases have added.
+    monkeypatch.setattr(names, "RELEASES", RELEASES[: RELEASES.index(RELEASE) + 1])
     monkeypatch.setattr(exceptions, "load", lambda: exceptions.Exceptions([], changes))
     page = RELEASE.extract(tmp_path, names.SOURCES) / SETTINGS
     page.write_text(page.read_text().replace("## node.host\n", "## node.name\n"))

@@ -9,6 +9,7 @@ import exceptions
 import runs
 from languages import Go, Python, Results
 from releases import RELEASES, Failure
+from scenarios import Scenarios
 
 ENTRY = '[[test]]\nname = "a.py::test_a"\nreleases = ["0.2.0"]\nsdks = ["current"]\nprivate = "sets `_a`"\n'
 
@@ -69,3 +70,16 @@ def test_failed_and_unreached_tests_are_repeated_once(
     run.attempt([])
     runs.repeat_alone(run, [])
     assert (run.pending, results) == (pending, [])
+
+
+def test_a_version_selects_only_its_runs_and_the_name_of_a_test_all_runs() -> None:
+    all_runs = [runs.new_run(release, Go, "own") for release in RELEASES]
+    assert [str(run) for run in runs.selected(all_runs, "0.4.0")] == ["go-0.4.0-own"]
+    assert runs.selected(all_runs, "TestTheGuide") == all_runs
+
+
+def test_a_scenario_has_the_same_name_in_exceptions_and_results() -> None:
+    parsed = exceptions.parse(ENTRY.replace("a.py", "scenarios/a.py").replace("current", "own"))
+    results = Scenarios.results('<testcase classname="a" name="test_a"><failure/></testcase>', "")
+    assert parsed.of_run("scenarios", "0.2.0", "own") == list(results.failed) == ["scenarios/a.py::test_a"]
+    assert parsed.of_run("python", "0.2.0", "own") == []
