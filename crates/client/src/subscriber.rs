@@ -103,6 +103,9 @@ impl SubscriberBuilder {
     /// The time counts from when the application gets the message. One ack deadline later, [`Subscriber::run`] logs a
     /// handler that still has an unsettled message, and frees its slot, unless this is zero or [`Delivery::extend`] has
     /// allowed more. The handler continues, and a redelivery to this subscriber waits as long again for its result.
+    ///
+    /// In an ordered subscription, such a handler blocks its key. So its future is dropped once the message has had its
+    /// last attempt, or after one further attempt if the subscription doesn't limit them.
     pub fn extend_for(mut self, time: Duration) -> Self {
         self.extend_for = time.min(FOREVER);
         self
@@ -151,6 +154,7 @@ impl SubscriberBuilder {
         let ((topic, view), subscription) = wait_out(self.waits_at_start, &self.subscription, look_up).await?;
         let (output, deliveries) = mpsc::unbounded_channel();
         let (sender, commands) = mpsc::unbounded_channel();
+        let crash_guard = CrashGuard::new(self.client.clone(), &subscription, self.isolation_timeout);
         let settings = WorkerSettings {
             subscription: self.subscription,
             consumer_name: self.consumer_name,
@@ -161,6 +165,7 @@ impl SubscriberBuilder {
             outstanding_bytes: self.outstanding_bytes,
             extend_for: self.handler_timeout.unwrap_or(self.extend_for),
             cancels_handlers: self.handler_timeout.is_some(),
+            attempts_max: Arc::clone(&crash_guard.attempts_max),
             leader_timeout: self.leader_timeout,
         };
         let control = SubscriberControl::new(sender, Arc::default());
@@ -170,7 +175,6 @@ impl SubscriberBuilder {
         tokio::spawn(worker.run(commands));
         let outstanding_messages = usize::try_from(self.outstanding_messages).unwrap_or(usize::MAX);
         let spans = self.client.router().spans;
-        let crash_guard = CrashGuard::new(self.client, &subscription, self.isolation_timeout);
         Ok(Subscriber {
             deliveries,
             control,

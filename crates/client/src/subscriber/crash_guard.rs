@@ -24,7 +24,7 @@ pub(super) struct CrashGuard {
     client: Client,
     subscription: String,
     /// 0 without a dead-letter policy.
-    attempts_max: Arc<AtomicU32>,
+    pub(super) attempts_max: Arc<AtomicU32>,
     isolation_timeout: Duration,
     /// Whether a last retry runs alone without a sign of a crash.
     isolates_last_retries: bool,

@@ -91,6 +91,8 @@ pub(super) struct InFlightDelivery {
     pub(super) ack_id: DeliveryId,
     pub(super) stream: StreamId,
     pub(super) bytes: u64,
+    /// Whether the delivery counts against its stream's credit. Those of a hung handler's key free theirs early.
+    pub(super) holds_credit: bool,
     pub(super) batch: Option<Arc<Batch>>,
     pub(super) partition: u32,
     pub(super) since: Instant,
@@ -128,6 +130,7 @@ impl InFlightDelivery {
             ack_id,
             stream,
             bytes,
+            holds_credit: true,
             batch,
             partition,
             since,

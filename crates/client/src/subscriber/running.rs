@@ -19,6 +19,9 @@ use super::{Delivery, SubscriberControl};
 /// The most handlers that continue without a slot. Further ones keep theirs.
 const OVERDUE_RUNS_MAX: usize = 1_000;
 
+/// The error of an attempt whose redelivery has waited in vain for the handler that has its message.
+pub(super) const STILL_RUNNING: &str = "the handler of an earlier attempt is still running";
+
 /// Shared by a subscriber, its worker and its handlers' tasks.
 #[derive(Debug, Default)]
 pub(super) struct Running {
@@ -60,6 +63,7 @@ struct RunState {
     transacted: Option<DeliveryNumber>,
     /// The delivery that got the ack or nack.
     settled: Option<DeliveryNumber>,
+    is_cancelled: bool,
 }
 
 impl Running {
@@ -166,6 +170,26 @@ impl HandlerRun {
         state.redelivery.as_ref().filter(|it| it.generation == self.generation).map_or(self.number, |it| it.number)
     }
 
+    /// The attempt of the delivery that [`HandlerRun::newest`] returns.
+    pub(super) fn newest_attempt(&self) -> u32 {
+        let state = lock(&self.state);
+        state.redelivery.as_ref().filter(|it| it.generation == self.generation).map_or(self.attempt, |it| it.attempt)
+    }
+
+    /// Has the handler's future dropped at its next `.await`, which ends the run. A handler that blocks its thread
+    /// keeps its key until then, and may still succeed. Returns false if the run is already cancelled or settled.
+    pub(super) fn cancel(&self) -> bool {
+        let Some((task, _)) = self.task.get() else { return false };
+        let mut state = lock(&self.state);
+        if state.is_cancelled || state.settled.is_some() {
+            return false;
+        }
+        state.is_cancelled = true;
+        drop(state);
+        task.abort();
+        true
+    }
+
     /// Like [`HandlerRun::newest`], for a transaction that acknowledges the message.
     pub(super) fn transact(&self) -> DeliveryNumber {
         let newest = self.newest();
@@ -212,7 +236,7 @@ impl HandlerRun {
     /// Nacks the redelivery that waits for this run, if `is_overdue` says so.
     pub(super) fn fail_redelivery(&self, is_overdue: impl Fn(DeliveryNumber) -> bool) {
         let Some(mut redelivery) = lock(&self.state).redelivery.take_if(|it| is_overdue(it.number)) else { return };
-        let error = "the handler of an earlier attempt is still running".to_owned();
+        let error = STILL_RUNNING.to_owned();
         warn!(message_id = %self.message_id, attempt = redelivery.attempt, error, "an attempt failed");
         redelivery.send_command(|number| SubscriberCommand::Nack { number, pause: None, error, answer: None });
     }

@@ -1,12 +1,13 @@
 //! [`Worker`]: the task that owns a subscriber's streams and tracks its in-flight deliveries.
 
 mod endings;
+mod hung_keys;
 mod kept;
 mod leases;
 mod pause;
 mod settlements;
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -50,6 +51,8 @@ pub(super) struct WorkerSettings {
     pub(super) extend_for: Duration,
     /// Whether `extend_for` is a handler's timeout, which cancels it.
     pub(super) cancels_handlers: bool,
+    /// The subscription's limit on attempts, or 0 without one. The crash guard keeps it up to date.
+    pub(super) attempts_max: Arc<AtomicU32>,
     pub(super) leader_timeout: Duration,
 }
 

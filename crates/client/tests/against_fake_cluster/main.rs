@@ -6,6 +6,7 @@ mod bus;
 #[cfg(feature = "tls")]
 mod certificates;
 mod fake_cluster;
+mod hung_keys;
 mod identity;
 mod keys;
 mod older_nodes;

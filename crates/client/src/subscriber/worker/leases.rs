@@ -95,7 +95,8 @@ impl Worker {
                 continue;
             };
             // A redelivery that waits for an overdue handler gets the time that a handler of its own would.
-            let since = if run.holds_slot() || newest == run.number { *start } else { entry.since };
+            let is_overdue = !run.holds_slot() || (run.is_ordered() && entry.since >= *start + limit);
+            let since = if is_overdue && newest != run.number { entry.since } else { *start };
             entry.extend_until = Some(since + limit).max(keep_until).max(entry.keep_until);
             if entry.extend_until > Some(now) {
                 self.lease_check.progress_at = now;
@@ -105,7 +106,9 @@ impl Worker {
             } else if self.running.free_slot(&run) {
                 let (subscription, message_id) = (&self.settings.subscription, run.message_id);
                 warn!(subscription, %message_id, "a handler has outlasted extend_for; another worker may get its message");
-            } else if !run.holds_slot() && newest != run.number && !run.is_ordered() {
+            } else if run.is_ordered() {
+                self.supervise_hung_key(&run, newest, limit);
+            } else if !run.holds_slot() && newest != run.number {
                 // The handler may never end, and a second call may succeed.
                 self.running.forget(&run);
             }

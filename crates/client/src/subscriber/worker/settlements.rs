@@ -68,7 +68,9 @@ impl Worker {
             self.control.prefetch.forget_lost(number);
         }
         self.by_ack_id.remove(&entry.ack_id);
-        if let Some(stream) = self.assignment.stream_mut(entry.stream) {
+        if entry.holds_credit
+            && let Some(stream) = self.assignment.stream_mut(entry.stream)
+        {
             stream.window.free(entry.bytes);
         }
         Some(entry)

@@ -1,6 +1,6 @@
 //! A fake subscriber service: each stream delivers every unacknowledged message.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_model::RecordBatch;
@@ -25,12 +25,19 @@ pub(super) struct Deliveries {
     last_error: String,
     requests: Vec<ClientRequest>,
     is_ordered: bool,
+    /// The offsets of the messages that have ended without an ack from the client under test.
+    ended: BTreeSet<u64>,
 }
 
 impl FakeCluster {
     /// Delivers the message at this offset as `attempt`, without an error text.
     pub(crate) fn set_attempt(&self, offset: u64, attempt: u32) {
         self.state().deliveries.attempts.insert(offset, attempt);
+    }
+
+    /// Stops delivering the message at this offset, as if it were a dead letter or another worker had handled it.
+    pub(crate) fn end_elsewhere(&self, offset: u64) {
+        self.state().deliveries.ended.insert(offset);
     }
 
     pub(crate) fn set_last_error(&self, error: &str) {
@@ -128,7 +135,8 @@ impl Node {
             for (offset, record) in (*base_offset..).zip(records) {
                 let message = received(partition, offset, record);
                 let ack_id = format!("{}/{}", message.message_id, state.deliveries.rounds);
-                if offset >= from && !state.acknowledged.contains(&message.message_id) {
+                let has_ended = state.deliveries.ended.contains(&offset);
+                if offset >= from && !has_ended && !state.acknowledged.contains(&message.message_id) {
                     let delivery_attempt = state.deliveries.attempts.get(&offset).copied().unwrap_or(1);
                     let (message, last_error) = (Some(message), state.deliveries.last_error.clone());
                     deliveries.push(pb::Delivery {

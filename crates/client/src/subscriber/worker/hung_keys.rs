@@ -1,0 +1,78 @@
+//! Keeps a handler that never ends from blocking its ordering key for good.
+//!
+//! A handler that has outlasted `extend_for` may still finish, and no other call of its key may run beside it. So the
+//! worker cancels it once there is no attempt left to wait for. The key goes on when the future has been dropped.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quorate_proto::v1 as pb;
+use quorate_proto::v1::subscribe_request::Request;
+use tracing::warn;
+
+use super::Worker;
+use crate::subscriber::batch::Batch;
+use crate::subscriber::in_flight::DeliveryNumber;
+use crate::subscriber::running::{HandlerRun, STILL_RUNNING};
+
+impl Worker {
+    /// Supervises a run with an ordering key whose `newest` delivery has used up its time, `attempt_time`. Every check
+    /// of the leases calls this again, until the run ends or adopts another redelivery.
+    pub(super) fn supervise_hung_key(&mut self, run: &HandlerRun, newest: DeliveryNumber, attempt_time: Duration) {
+        let Some((_, start)) = run.task.get() else { return };
+        let Some(batch) = self.in_flight.get(&newest).and_then(|entry| entry.batch.clone()) else { return };
+        let attempts_max = self.settings.attempts_max.load(Ordering::Relaxed);
+        let is_redelivery = newest != run.number;
+
+        self.free_credit_of(&batch);
+        if is_redelivery && attempts_max > 0 {
+            self.charge_attempt(newest);
+        }
+
+        let is_out_of_attempts = if attempts_max > 0 {
+            run.newest_attempt() >= attempts_max
+        } else {
+            // A leader's crash can bring a redelivery early in the first attempt, which must not shorten the wait.
+            is_redelivery && start.elapsed() >= attempt_time * 2
+        };
+        if (is_out_of_attempts || self.has_later_batch(&batch, newest)) && run.cancel() {
+            let subscription = &self.settings.subscription;
+            warn!(subscription, message_id = %run.message_id, "a hung handler is cancelled to free its ordering key");
+        }
+    }
+
+    /// Frees the credit of a batch that waits for a hung handler. With little credit, the node could otherwise send
+    /// neither the next attempt nor the key's next message.
+    fn free_credit_of(&mut self, batch: &Arc<Batch>) {
+        for entry in self.in_flight.values_mut() {
+            if entry.holds_credit && entry.batch.as_ref().is_some_and(|other| Arc::ptr_eq(other, batch)) {
+                entry.holds_credit = false;
+                if let Some(stream) = self.assignment.stream_mut(entry.stream) {
+                    stream.window.free(entry.bytes);
+                }
+            }
+        }
+    }
+
+    /// Fails the attempt of a redelivery that has waited for a handler in vain. The application never took it, so the
+    /// expiry of its lease might cost no attempt. It stays in flight here, because the handler may yet acknowledge it.
+    fn charge_attempt(&mut self, number: DeliveryNumber) {
+        let Some(entry) = self.in_flight.get_mut(&number).filter(|entry| !entry.is_lost) else { return };
+        entry.revoke(number, &self.control.prefetch);
+        let stream = entry.stream;
+        let ack_ids = vec![entry.ack_id.to_string()];
+        let nack = pb::Nack { ack_ids, error: STILL_RUNNING.to_owned(), ..pb::Nack::default() };
+        self.send_for(stream, Request::Nack(nack));
+    }
+
+    /// Returns true if the node has gone on with the key after the delivery `newest`, which belongs to `batch`. That
+    /// happens when the hung handler's message has had its last attempt at another worker, or after a seek.
+    fn has_later_batch(&self, batch: &Arc<Batch>, newest: DeliveryNumber) -> bool {
+        self.in_flight.iter().any(|(number, entry)| {
+            let Some(other) = &entry.batch else { return false };
+            let is_waiting = !entry.is_lost && entry.sent_action.is_none();
+            is_waiting && *number > newest && other.key_id == batch.key_id && !Arc::ptr_eq(other, batch)
+        })
+    }
+}
