@@ -14,7 +14,7 @@ _SILENT_NACKS_MAX = 10_000
 class CrashGuard:
     def __init__(self, outstanding_messages: int) -> None:
         self._window = outstanding_messages
-        self._max_attempts = 0
+        self.max_attempts = 0
         # The number of further handlers that start only once the node has all earlier reports.
         self.announcements = 0
         # The attempts that this subscriber has nacked without an error text, by message id.
@@ -22,10 +22,10 @@ class CrashGuard:
 
     def set_max_attempts(self, max_attempts: int) -> None:
         """Takes the limit of the dead-letter policy, or 0 without one."""
-        if max_attempts == 1 and self._max_attempts != 1:
+        if max_attempts == 1 and self.max_attempts != 1:
             # No redelivery will show that this worker's predecessor has crashed.
             self.announcements = self._window
-        self._max_attempts = max_attempts
+        self.max_attempts = max_attempts
 
     def note_silent_nack(self, lease: Lease) -> None:
         self._silent_nacks[lease.wire.message.message_id] = lease.wire.delivery_attempt
@@ -38,6 +38,6 @@ class CrashGuard:
         follows_crash = not lease.wire.last_error and not was_nacked
         if follows_crash:
             self.announcements = self._window
-        if self._max_attempts:
+        if self.max_attempts:
             lease.may_crash = follows_crash
-            lease.is_last_retry = lease.wire.delivery_attempt >= self._max_attempts
+            lease.is_last_retry = lease.wire.delivery_attempt >= self.max_attempts

@@ -47,7 +47,9 @@ class AsyncSubscriber:
         Args:
             timeout: After this time, a call counts as failed, and a coroutine is cancelled. A thread can't be
                 cancelled: it should check `lease_lost`. Without a timeout, a call that outlasts `extend_for` costs an
-                attempt and is logged as hung, but it may finish. If it is a coroutine, it frees its slot.
+                attempt and is logged as hung, but it may finish. If it is a coroutine, it frees its slot. A
+                coroutine that blocks an ordering key is cancelled once its message has had its last attempt, or after
+                one further attempt if the subscription doesn't limit them.
             spare_slots: How many of the other hung handlers don't count towards `concurrency`.
             isolation_timeout: With a dead-letter policy, a message runs alone after a sign of a crash. One handler
                 delays others for at most this long, by default 30 s. If you set it, every last retry runs alone too.

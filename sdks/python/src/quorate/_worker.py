@@ -71,6 +71,9 @@ class _Run:
     is_hung: bool = False
     has_freed_slot: bool = False
 
+    def is_ordered_coroutine(self) -> bool:
+        return self.delivery._lease.key is not None and not waits_for_thread(self.task)
+
 
 class Worker:
     def __init__(
@@ -133,6 +136,11 @@ class Worker:
                 failure = v1.Nack(error="TimeoutError: the handler of an earlier attempt still hangs")
                 consumer.settle(run.redelivery, failure if run.cancelled_at else v1.Nack(untouched=True))
                 run.redelivery = None
+                # A call that can't adopt its redeliveries, as after a seek, would never reach its last attempt.
+                if now - lease.started >= 2 * (consumer.extend_for + consumer.ack_deadline):
+                    self._free_key(run)
+            if lease.is_returned and self._has_later_batch(lease):
+                self._free_key(run)
             if run.cancelled_at:
                 if not run.is_hung and now - run.cancelled_at >= _HUNG_SECONDS:
                     self._report_hung(run)
@@ -285,24 +293,52 @@ class Worker:
                 self._consumer.release(old)
 
     def _end_extension(self, run: _Run, now: float) -> None:
-        """Returns the message of a handler that has outlasted `extend_for`. Only a `timeout` cancels the handler."""
+        """Returns the message of a handler that has outlasted `extend_for`.
+
+        Without a `timeout` the handler may finish, unless it blocks an ordering key and has no attempt left.
+        """
         delivery, lease = run.delivery, run.delivery._lease
         if self._limits.timeout:
             self._cancel(run, now - lease.started)
             return
         # The handler keeps an unsettled copy, so that it can still acknowledge the message.
         returned = replace(lease, lost=True, is_returned=True)
+        max_attempts = self._consumer.guard.max_attempts
+        # Without a limit on attempts, a handler gets one further attempt after the one that made it overdue.
+        is_out_of_attempts = lease.wire.delivery_attempt >= max_attempts if max_attempts else delivery._is_overdue
         if run.has_freed_slot and lease.key is None:
             # A whole further attempt has passed. The coroutine may never end, and another call may succeed.
             self._consumer.release(lease)
             self._detach(run)
+        elif is_out_of_attempts and not max_attempts and run.is_ordered_coroutine():
+            # As above, but the next call has to wait until this one has ended.
+            self._consumer.release(lease)
         else:
             self._give_up(run, f"not done within {round(now - lease.started, 3):g} s")
         delivery._lease, delivery._is_overdue = returned, True
         if not run.is_hung:
             run.has_freed_slot = self._freed < _FREED_SLOTS_MAX and not waits_for_thread(run.task)
             self._report_hung(run)
+        if is_out_of_attempts:
+            self._free_key(run)
         self._offer_redelivery(run)
+
+    def _has_later_batch(self, lease: Lease) -> bool:
+        """Returns true if the node has gone on with the lease's key, as after a last attempt at another worker."""
+        waiting = self._key_queues.get(lease.key, ()) if lease.key else ()
+        return any(it.wire.key_order == v1.KeyOrder.KEY_ORDER_FIRST and it.is_valid() for it in waiting)
+
+    def _free_key(self, run: _Run) -> None:
+        """Cancels a coroutine that blocks its ordering key beyond `extend_for`. The key goes on once it has ended."""
+        lease = run.delivery._lease
+        if not run.task or not run.is_ordered_coroutine() or not lease.is_returned or lease.action is not None:
+            return
+        text = "handler of %s is cancelled in message %s to free its ordering key"
+        log.warning(text, self._consumer.name, run.delivery.message_id)
+        # A coroutine that catches its cancellation and returns must not acknowledge the message.
+        self._consumer.release(lease)
+        run.cancelled_at = time.monotonic()
+        run.task.cancel(TIME_LIMIT)
 
     def _cancel(self, run: _Run, seconds: float) -> None:
         if run.task and not run.cancelled_at:
