@@ -6,6 +6,7 @@ import (
 	"errors"
 	"iter"
 	"slices"
+	"strings"
 	"time"
 
 	pb "example.com/quorate/sdks/go/quoratev1"
@@ -109,22 +110,46 @@ func emptyRevision() *Error {
 // List iterates over the entries whose keys begin with prefix, unsorted. It fetches a page at a time. Each key appears
 // once, unless a leader changes in a cluster with encrypted directories. An error is the last item.
 func (s *Store) List(ctx context.Context, prefix string) iter.Seq2[Entry, error] {
-	return s.list(ctx, prefix, false)
+	return s.list(ctx, prefix, listOptions{})
 }
 
 // ListKeys is [Store.List] without the values.
 func (s *Store) ListKeys(ctx context.Context, prefix string) iter.Seq2[Entry, error] {
-	return s.list(ctx, prefix, true)
+	return s.list(ctx, prefix, listOptions{keysOnly: true})
 }
 
-func (s *Store) list(ctx context.Context, prefix string, keysOnly bool) iter.Seq2[Entry, error] {
+// ListByRevision is like [Store.List], but the entries come by partition, and in each the oldest revision comes first.
+// It reads the store's whole log, and a key that is put meanwhile may appear again. It fails with [ErrNotYetSupported]
+// if a node of 0.4.0 answers in another order.
+func (s *Store) ListByRevision(ctx context.Context, prefix string) iter.Seq2[Entry, error] {
+	return s.list(ctx, prefix, listOptions{byRevision: true})
+}
+
+type listOptions struct {
+	keysOnly   bool
+	byRevision bool
+}
+
+func (s *Store) list(ctx context.Context, prefix string, options listOptions) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		service := pb.NewKeyValueServiceClient(s.client.Conn())
-		request := &pb.ListValuesRequest{Store: s.name, Prefix: prefix, PageSize: listPageEntries, KeysOnly: keysOnly}
+		request := &pb.ListValuesRequest{
+			Store:      s.name,
+			Prefix:     prefix,
+			PageSize:   listPageEntries,
+			KeysOnly:   options.keysOnly,
+			ByRevision: options.byRevision,
+		}
 		for {
 			page, err := service.ListValues(ctx, request)
 			if err != nil {
 				yield(Entry{}, err)
+				return
+			}
+			// A node of 0.4.0 ignores the field. Its order differs exactly when its token names a key, which "~" marks.
+			if options.byRevision && strings.Contains(page.NextPageToken, "~") {
+				const text = "a node runs version 0.4.0, which can't list this store by revision; upgrade the cluster"
+				yield(Entry{}, newError(ErrNotYetSupported, text).with("field", "by_revision"))
 				return
 			}
 			for _, wire := range page.Entries {

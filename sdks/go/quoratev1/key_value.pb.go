@@ -433,7 +433,11 @@ type ListValuesRequest struct {
 	PageSize  uint32 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	PageToken string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// Leaves out the values.
-	KeysOnly      bool `protobuf:"varint,5,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
+	KeysOnly bool `protobuf:"varint,5,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
+	// Lists each partition in the order of revisions, the oldest first. Set it for every page. Such a list reads the
+	// whole log, and a key that is put meanwhile may be listed again. Nodes of 0.4.0 ignore this field: their list has
+	// another order if a `next_page_token` contains `~`.
+	ByRevision    bool `protobuf:"varint,6,opt,name=by_revision,json=byRevision,proto3" json:"by_revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -499,6 +503,13 @@ func (x *ListValuesRequest) GetPageToken() string {
 func (x *ListValuesRequest) GetKeysOnly() bool {
 	if x != nil {
 		return x.KeysOnly
+	}
+	return false
+}
+
+func (x *ListValuesRequest) GetByRevision() bool {
+	if x != nil {
+		return x.ByRevision
 	}
 	return false
 }
@@ -803,14 +814,16 @@ const file_quorate_v1_key_value_proto_rawDesc = "" +
 	"\x11expected_revision\x18\x03 \x01(\tR\x10expectedRevision\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x04 \x01(\tR\trequestId\"\x15\n" +
-	"\x13DeleteValueResponse\"\x9a\x01\n" +
+	"\x13DeleteValueResponse\"\xbb\x01\n" +
 	"\x11ListValuesRequest\x12\x14\n" +
 	"\x05store\x18\x01 \x01(\tR\x05store\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\x12\x1b\n" +
 	"\tpage_size\x18\x03 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x04 \x01(\tR\tpageToken\x12\x1b\n" +
-	"\tkeys_only\x18\x05 \x01(\bR\bkeysOnly\"l\n" +
+	"\tkeys_only\x18\x05 \x01(\bR\bkeysOnly\x12\x1f\n" +
+	"\vby_revision\x18\x06 \x01(\bR\n" +
+	"byRevision\"l\n" +
 	"\x12ListValuesResponse\x12.\n" +
 	"\aentries\x18\x01 \x03(\v2\x14.quorate.v1.KeyValueR\aentries\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x96\x01\n" +

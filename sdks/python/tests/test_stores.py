@@ -152,6 +152,32 @@ async def test_a_list_has_the_current_values_of_all_pages(store: Store) -> None:
         assert sorted([(it.key, it.json()) async for it in aio.store("settings").list("a/", page_size=2)]) == expected
 
 
+@on_event_loop
+async def test_a_list_by_revision_has_the_oldest_entries_of_each_partition_first(client: Client, store: Store) -> None:
+    revisions = {f"k{number % 20}": store.put(f"k{number % 20}", number) for number in range(25)}
+    log = sorted(client.reader("settings", stop_at_end=True), key=lambda it: (it.partition, it.offset))
+    expected = [it.ordering_key for it in log if it.message_id in revisions.values()]
+    assert len(expected) == 20
+    for size in (1_000, 2):
+        assert [it.key for it in store.list(page_size=size, by_revision=True)] == expected
+    async with AsyncClient() as aio:
+        assert [it.key async for it in aio.store("settings").list(page_size=2, by_revision=True)] == expected
+
+
+@on_event_loop
+async def test_a_list_by_revision_fails_before_a_page_in_another_order() -> None:
+    pages = [
+        v1.ListValuesResponse(entries=[v1.KeyValue(key="a")], next_page_token="partition"),
+        v1.ListValuesResponse(entries=[v1.KeyValue(key="b")], next_page_token="partition~0~key"),
+    ]
+    call = AsyncMock(side_effect=pages)
+    entries = AsyncStore(Mock(call=call), "settings", Mock()).list(by_revision=True)
+    assert (await anext(entries)).key == "a"
+    with fails("NOT_YET_SUPPORTED"):
+        await anext(entries)
+    assert [it.args[0].by_revision for it in call.call_args_list] == [True, True]
+
+
 def test_wrong_input_is_refused(client: Client, store: Store) -> None:
     store.put("k" * 1024, "longest")
     for key, reason in (("", "INVALID_ARGUMENT"), ("k" * 1025, "INVALID_ORDERING_KEY")):

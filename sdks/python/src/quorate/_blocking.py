@@ -355,11 +355,13 @@ class Store(_Wrapper[AsyncStore]):
     delete = _blocking(AsyncStore.delete)
     watch = _factory(AsyncStore.watch, Watch)
 
-    def list(self, prefix: str = "", *, keys_only: bool = False, page_size: int = PAGE_SIZE_MAX) -> Iterator[Entry]:
+    def list(
+        self, prefix: str = "", *, keys_only: bool = False, page_size: int = PAGE_SIZE_MAX, by_revision: bool = False
+    ) -> Iterator[Entry]:
         """Iterates over the entries whose keys begin with `prefix`, a page at a time; see `AsyncStore.list`."""
         token: str | None = ""
         while token is not None:
-            entries, token = _wait(self._inner._page(prefix, keys_only, page_size, token))
+            entries, token = _wait(self._inner._page(prefix, keys_only, page_size, by_revision, token))
             yield from entries
 
 

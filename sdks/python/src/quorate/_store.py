@@ -1,11 +1,12 @@
 """Key-value stores: the last message of each key, in a topic that is keyed and compacted."""
 
 from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import replace
 
 from . import v1
 from ._admin import request_id
 from ._cluster import Cluster, M
-from ._errors import QuorateError, check_range
+from ._errors import QuorateError, check_range, error_for
 from ._payload import to_bytes
 from ._watch import AsyncWatch, Entry, Follower
 
@@ -57,16 +58,20 @@ class AsyncStore:
         await self._write(request, v1.DeleteValueResponse)
 
     async def list(
-        self, prefix: str = "", *, keys_only: bool = False, page_size: int = PAGE_SIZE_MAX
+        self, prefix: str = "", *, keys_only: bool = False, page_size: int = PAGE_SIZE_MAX, by_revision: bool = False
     ) -> AsyncIterator[Entry]:
-        """Iterates over the entries whose keys begin with `prefix`, unsorted.
+        """Iterates over the entries whose keys begin with `prefix`, by default unsorted.
 
         It fetches up to `page_size` entries at a time, 1 to 1,000. With `keys_only`, their data is empty. Each key
         appears once, unless a leader changes in a cluster with encrypted directories.
+
+        With `by_revision`, the entries come by partition, and in each the oldest revision comes first. Such a list
+        reads the store's whole log, and a key that is put meanwhile may appear again. `NOT_YET_SUPPORTED`: a node of
+        0.4.0 has answered in another order.
         """
         token: str | None = ""
         while token is not None:
-            entries, token = await self._page(prefix, keys_only, page_size, token)
+            entries, token = await self._page(prefix, keys_only, page_size, by_revision, token)
             for entry in entries:
                 yield entry
 
@@ -82,14 +87,23 @@ class AsyncStore:
         return self._adopt(AsyncWatch(Follower(self._cluster, request, reconnect_timeout)))
 
     async def _page(
-        self, prefix: str, keys_only: bool, page_size: int, token: str
+        self, prefix: str, keys_only: bool, page_size: int, by_revision: bool, token: str
     ) -> tuple[Sequence[Entry], str | None]:
         """Returns a page, which may be empty, and the token of the next one if there is one."""
         check_range("page_size", page_size, 1, PAGE_SIZE_MAX)
         request = v1.ListValuesRequest(
-            store=self._name, prefix=prefix, page_size=page_size, page_token=token, keys_only=keys_only
+            store=self._name,
+            prefix=prefix,
+            page_size=page_size,
+            page_token=token,
+            keys_only=keys_only,
+            by_revision=by_revision,
         )
         page = await self._cluster.call(request, v1.ListValuesResponse)
+        # A node of 0.4.0 ignores the field. Its order differs exactly when its token names a key, which "~" marks.
+        if by_revision and "~" in page.next_page_token:
+            text = "a node runs version 0.4.0, which can't list this store by revision; upgrade the cluster"
+            raise replace(error_for("NOT_YET_SUPPORTED", text), metadata={"field": "by_revision"})
         return [Entry(wire) for wire in page.entries], page.next_page_token or None
 
     async def _write(self, request: v1.PutValueRequest | v1.DeleteValueRequest, response_type: type[M]) -> M:

@@ -162,11 +162,13 @@ class ListValuesRequest(google.protobuf.message.Message):
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     KEYS_ONLY_FIELD_NUMBER: builtins.int
+    BY_REVISION_FIELD_NUMBER: builtins.int
     store: builtins.str
     prefix: builtins.str
     page_size: builtins.int
     page_token: builtins.str
     keys_only: builtins.bool
+    by_revision: builtins.bool
     def __init__(
         self,
         *,
@@ -175,8 +177,9 @@ class ListValuesRequest(google.protobuf.message.Message):
         page_size: builtins.int = ...,
         page_token: builtins.str = ...,
         keys_only: builtins.bool = ...,
+        by_revision: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["keys_only", b"keys_only", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "store", b"store"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["by_revision", b"by_revision", "keys_only", b"keys_only", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "store", b"store"]) -> None: ...
 
 global___ListValuesRequest = ListValuesRequest
 
