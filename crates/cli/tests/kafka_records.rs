@@ -2,11 +2,11 @@
 
 #![allow(clippy::unwrap_used)]
 
-use quorate_kafka::client::Client;
-use quorate_kafka::wire::messages::fetch_request::{FetchPartition, FetchTopic};
-use quorate_kafka::wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use quorate_kafka::wire::messages::{FetchRequest, ProduceRequest};
-use quorate_kafka::wire::{ErrorCode, Records, Request};
+use quorate_kafka_wire::client::Client;
+use quorate_kafka_wire::messages::fetch_request::{FetchPartition, FetchTopic};
+use quorate_kafka_wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use quorate_kafka_wire::messages::{FetchRequest, ProduceRequest};
+use quorate_kafka_wire::{ErrorCode, Records, Request};
 use quorate_model::batch::kafka::{Compression, KafkaBatch, KafkaRecord};
 use serde_json::json;
 use tokio::net::TcpStream;

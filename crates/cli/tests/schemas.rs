@@ -6,7 +6,7 @@ use std::fs;
 
 use futures::future::join_all;
 use quorate_client::{Message, PublishError};
-use quorate_kafka::wire::ErrorCode;
+use quorate_kafka_wire::ErrorCode;
 use quorate_model::batch::kafka::KafkaRecord;
 use serde_json::json;
 

@@ -6,10 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use quorate_kafka_wire::{
+    Api, DecodeError, ErrorCode, Field, Frame, Request, Response, decode_request, encode_response,
+};
 
 use crate::call::Call;
 use crate::handlers;
-use crate::wire::{Api, DecodeError, ErrorCode, Field, Frame, Request, Response, decode_request, encode_response};
 
 /// A response of any API.
 pub(crate) struct Answer {

@@ -4,10 +4,9 @@
 //! for reads and one for coordinators.
 
 use quorate_broker::ApiError;
+use quorate_kafka_wire::ErrorCode;
 use quorate_model::Reason as R;
 use tracing::{debug, error};
-
-use crate::wire::ErrorCode;
 
 /// The longest message in a response, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1_024;

@@ -5,13 +5,11 @@
 #![recursion_limit = "256"]
 
 mod call;
-pub mod client;
 mod connection;
 mod dispatch;
 mod errors;
 mod handlers;
 mod topics;
-pub mod wire;
 
 pub use call::Listener;
 pub use connection::{FrontEnd, Options, begins_frame};

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use quorate_broker::Session;
+use quorate_kafka_wire::{ErrorCode, Uuid};
 use quorate_model::{AUDIT_TOPIC, ClusterMap, NodeId, PartitionState, TopicId, TopicState};
 
 use crate::call::{Call, Listener};
-use crate::wire::{ErrorCode, Uuid};
 
 /// Looks up the topics of one request. It refreshes the cluster map at most once, when a topic is missing.
 pub(crate) struct Topics<'a> {

@@ -15,13 +15,13 @@ mod share;
 mod transactions;
 
 use bytes::Bytes;
-use quorate_kafka::client::Client;
-use quorate_kafka::wire::messages::metadata_request::MetadataRequestTopic;
-use quorate_kafka::wire::messages::metadata_response::MetadataResponseTopic;
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::client::Client;
+use quorate_kafka_wire::messages::metadata_request::MetadataRequestTopic;
+use quorate_kafka_wire::messages::metadata_response::MetadataResponseTopic;
+use quorate_kafka_wire::messages::{
     MetadataRequest, MetadataResponse, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest,
 };
-use quorate_kafka::wire::{ErrorCode, Uuid};
+use quorate_kafka_wire::{ErrorCode, Uuid};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 

@@ -1,6 +1,6 @@
 //! Skipped offsets are invisible: to readers of both protocols, and in further copies.
 
-use quorate_kafka::wire::ErrorCode;
+use quorate_kafka_wire::ErrorCode;
 use quorate_model::RecordBatch;
 use quorate_model::partition::gaps::placeholder;
 

@@ -266,7 +266,7 @@ fn produce_in_transaction(site: &Site, history: &History, value: &str) -> Option
 pub(super) fn consume(site: &Site, history: &History, _: &str) -> Option<()> {
     let position = history.lock().position;
     let fetched = site.kafka.fetch("a.events", position)?;
-    assert_eq!(fetched.error, quorate_kafka::wire::ErrorCode::NONE, "the consumer at offset {position}");
+    assert_eq!(fetched.error, quorate_kafka_wire::ErrorCode::NONE, "the consumer at offset {position}");
     history.lock().position = fetched.next;
     history.lock().consumed.extend(fetched.records.into_iter().map(|(_, value)| value));
     site.kafka.commit("a.reports", "a.events", fetched.next)

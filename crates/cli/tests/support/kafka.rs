@@ -2,21 +2,21 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_kafka::client::Client;
-use quorate_kafka::wire::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
-use quorate_kafka::wire::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
-use quorate_kafka::wire::messages::fetch_request::{FetchPartition, FetchTopic};
-use quorate_kafka::wire::messages::metadata_request::MetadataRequestTopic;
-use quorate_kafka::wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
-use quorate_kafka::wire::messages::offset_fetch_request::OffsetFetchRequestTopic;
-use quorate_kafka::wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use quorate_kafka::wire::messages::produce_response::PartitionProduceResponse;
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::client::Client;
+use quorate_kafka_wire::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
+use quorate_kafka_wire::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
+use quorate_kafka_wire::messages::fetch_request::{FetchPartition, FetchTopic};
+use quorate_kafka_wire::messages::metadata_request::MetadataRequestTopic;
+use quorate_kafka_wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
+use quorate_kafka_wire::messages::offset_fetch_request::OffsetFetchRequestTopic;
+use quorate_kafka_wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use quorate_kafka_wire::messages::produce_response::PartitionProduceResponse;
+use quorate_kafka_wire::messages::{
     DeleteRecordsRequest, DescribeShareGroupOffsetsRequest, EndTxnRequest, FetchRequest, FindCoordinatorRequest,
     InitProducerIdRequest, MetadataRequest, OffsetCommitRequest, OffsetFetchRequest, ProduceRequest,
     SaslAuthenticateRequest, SaslHandshakeRequest, ShareGroupHeartbeatRequest,
 };
-use quorate_kafka::wire::{ErrorCode, Request};
+use quorate_kafka_wire::{ErrorCode, Request};
 use quorate_model::batch::kafka::{KafkaBatch, KafkaProducer, KafkaRecord};
 use tokio::net::TcpStream;
 
@@ -213,8 +213,8 @@ impl Kafka {
     }
 
     pub(crate) fn start_share_group_at_earliest(&self, group: &str) -> Option<()> {
-        use quorate_kafka::wire::messages::IncrementalAlterConfigsRequest;
-        use quorate_kafka::wire::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
+        use quorate_kafka_wire::messages::IncrementalAlterConfigsRequest;
+        use quorate_kafka_wire::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
         let (name, value) = ("share.auto.offset.reset".to_owned(), Some("earliest".to_owned()));
         let configs = vec![AlterableConfig { name, config_operation: 0, value }];
         let resources = vec![AlterConfigsResource { resource_type: 32, resource_name: group.to_owned(), configs }];

@@ -1,8 +1,7 @@
 //! [`Closing`]: why a connection ends.
 
 use quorate_broker::ApiError;
-
-use crate::wire::DecodeError;
+use quorate_kafka_wire::DecodeError;
 
 /// Why a connection ends. The protocol has no way to report it to the client, so it is counted and logged.
 #[derive(Debug, thiserror::Error)]

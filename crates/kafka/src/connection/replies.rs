@@ -7,13 +7,13 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
 use quorate_broker::limits::{REQUEST_RATE_MIN, STREAM_STALL};
+use quorate_kafka_wire::Frame;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, timeout_at};
 
 use super::closing::Closing;
 use crate::call::Guards;
-use crate::wire::Frame;
 
 /// The outcome of a request that has begun.
 pub(super) type PendingReply = BoxFuture<'static, Reply>;
@@ -98,9 +98,9 @@ mod tests {
     use tokio::sync::mpsc::unbounded_channel;
 
     use super::*;
-    use crate::client::Client;
-    use crate::wire::encode_response;
-    use crate::wire::messages::{ProduceRequest, ProduceResponse};
+    use quorate_kafka_wire::client::Client;
+    use quorate_kafka_wire::encode_response;
+    use quorate_kafka_wire::messages::{ProduceRequest, ProduceResponse};
 
     fn after(seconds: u64, content: Content) -> PendingReply {
         let reply = Reply { content, guards: Vec::new() };

@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 use quorate_broker::Principal;
 use quorate_broker::kafka_share::ShareSessionOwner;
 use quorate_broker::metrics::Metrics;
+use quorate_kafka_wire::messages::{ApiVersionsRequest, ProduceRequest, SaslAuthenticateRequest, SaslHandshakeRequest};
+use quorate_kafka_wire::{Api, RequestHeader, decode_request};
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -27,8 +29,6 @@ use super::{PIPELINE, Shared};
 use crate::call::{Call, Guards, Listener, ShareSessions};
 use crate::dispatch::{self, Answer};
 use crate::handlers::{self, ProduceState};
-use crate::wire::messages::{ApiVersionsRequest, ProduceRequest, SaslAuthenticateRequest, SaslHandshakeRequest};
-use crate::wire::{Api, RequestHeader, decode_request};
 
 /// How long a connection may be without a request. Kafka has the same limit, and Java closes after nine minutes.
 const IDLE_TIME: Duration = Duration::from_secs(600);

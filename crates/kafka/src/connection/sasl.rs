@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use quorate_broker::{ApiError, Principal, scram};
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
 use quorate_model::Reason;
 
 use crate::errors;
-use crate::wire::ErrorCode;
-use crate::wire::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
 
 const MECHANISMS: [(&str, Mechanism); 4] = [
     ("PLAIN", Mechanism::Plain),

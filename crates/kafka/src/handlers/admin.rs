@@ -18,8 +18,13 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
+use quorate_kafka_wire::ErrorCode;
 use quorate_model::meta::assigned::Assignment;
 use quorate_model::{NodeId, TopicChange, TopicName, TopicState};
+
+use self::refusal::Refusal;
+use crate::call::Call;
+use crate::topics::is_hidden;
 
 pub(crate) use self::alter::{alter_configs, incremental_alter_configs};
 pub(crate) use self::create::{create_missing_topic, create_topics};
@@ -27,12 +32,8 @@ pub(crate) use self::delete::delete_topics;
 pub(crate) use self::describe::describe_configs;
 pub(crate) use self::elect::elect_leaders;
 pub(crate) use self::partitions::create_partitions;
-use self::refusal::Refusal;
 pub(crate) use self::replicas::{describe_acls, describe_log_dirs, list_partition_reassignments};
 pub(crate) use self::unsupported::{alter_partition_reassignments, create_acls, delete_acls};
-use crate::call::Call;
-use crate::topics::is_hidden;
-use crate::wire::ErrorCode;
 
 /// The resource type of a topic.
 const TOPIC: i8 = 2;

@@ -1,10 +1,9 @@
 //! ApiVersions: the offered APIs, and the features from which clients choose their protocols.
 
+use quorate_kafka_wire::messages::ApiVersionsResponse;
+use quorate_kafka_wire::messages::api_versions_response::{ApiVersion, FinalizedFeatureKey, SupportedFeatureKey};
+use quorate_kafka_wire::{Api, ErrorCode};
 use quorate_model::level::{KAFKA_LEVEL, SHARE_GROUPS_LEVEL};
-
-use crate::wire::messages::ApiVersionsResponse;
-use crate::wire::messages::api_versions_response::{ApiVersion, FinalizedFeatureKey, SupportedFeatureKey};
-use crate::wire::{Api, ErrorCode};
 
 /// KIP-848's consumer groups, and KIP-890's transactions.
 const FEATURES: [(&str, i16); 2] = [("group.version", 1), ("transaction.version", 2)];

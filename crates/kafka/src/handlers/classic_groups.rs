@@ -3,19 +3,19 @@
 use bytes::Bytes;
 use quorate_broker::ApiError;
 use quorate_broker::groups::{GroupError, JoinOutcome};
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::join_group_response::JoinGroupResponseMember;
+use quorate_kafka_wire::messages::leave_group_response::MemberResponse;
+use quorate_kafka_wire::messages::{
+    HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse,
+    SyncGroupRequest, SyncGroupResponse,
+};
 use quorate_model::coordinator::rebalance::{Join, JoinedMember, Leaving, SyncRequest};
 use quorate_model::coordinator::{ClassicMember, Committer, Protocol};
 use quorate_model::partition::Payload;
 
 use super::group_errors::{group_code, outcome_code, rejected_code};
 use crate::call::Call;
-use crate::wire::ErrorCode;
-use crate::wire::messages::join_group_response::JoinGroupResponseMember;
-use crate::wire::messages::leave_group_response::MemberResponse;
-use crate::wire::messages::{
-    HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse,
-    SyncGroupRequest, SyncGroupResponse,
-};
 
 /// The first version of JoinGroup that knows `MEMBER_ID_REQUIRED`.
 const JOIN_WITH_REQUIRED_ID: i16 = 4;

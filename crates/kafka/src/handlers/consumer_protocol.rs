@@ -3,6 +3,12 @@
 use std::collections::BTreeSet;
 
 use quorate_broker::HeartbeatError;
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::{
+    ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
+    ConsumerGroupHeartbeatResponse, consumer_group_describe_response as described,
+    consumer_group_heartbeat_response as answered,
+};
 use quorate_model::coordinator::GroupRejected;
 use quorate_model::coordinator::consumer::{
     Assignor, ConsumerGroup, Heartbeat, HeartbeatRefused, Partitions, RESTART_EPOCH,
@@ -13,12 +19,6 @@ use super::group_admin::authorized_operations;
 use crate::call::Call;
 use crate::errors;
 use crate::topics::{topic_id, uuid};
-use crate::wire::ErrorCode;
-use crate::wire::messages::{
-    ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
-    ConsumerGroupHeartbeatResponse, consumer_group_describe_response as described,
-    consumer_group_heartbeat_response as answered,
-};
 
 /// The time between the heartbeats of a member that has its partitions. A rebalance may wait this long for it.
 const HEARTBEAT_MS: u32 = 3_000;

@@ -1,14 +1,14 @@
 //! DescribeCluster, and the parts of the cluster that Metadata reports too.
 
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::describe_cluster_response::DescribeClusterBroker;
+use quorate_kafka_wire::messages::{DescribeClusterRequest, DescribeClusterResponse};
 use quorate_model::access::Permission;
 use quorate_model::{ClusterMap, GroupId};
 
 use crate::call::Call;
 use crate::errors;
 use crate::topics::{self, Endpoint};
-use crate::wire::ErrorCode;
-use crate::wire::messages::describe_cluster_response::DescribeClusterBroker;
-use crate::wire::messages::{DescribeClusterRequest, DescribeClusterResponse};
 
 /// The `endpoint_type` of brokers. The other one is that of Kafka's controllers.
 const BROKERS: i8 = 1;

@@ -3,6 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_broker::kafka_transactions::{ActiveProducer, ListedTransaction};
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::describe_producers_response::{PartitionResponse, ProducerState, TopicResponse};
+use quorate_kafka_wire::messages::describe_transactions_response::{TopicData, TransactionState};
+use quorate_kafka_wire::messages::{
+    DescribeProducersRequest, DescribeProducersResponse, DescribeTransactionsRequest, DescribeTransactionsResponse,
+    ListTransactionsRequest, ListTransactionsResponse, list_transactions_response,
+};
 use quorate_model::coordinator::transactions::{Phase, TransactionalId};
 use quorate_model::{ClusterMap, TopicState};
 
@@ -10,13 +17,6 @@ use super::transaction_errors::coordinator_code;
 use crate::call::Call;
 use crate::errors;
 use crate::topics::{Topics, is_hidden};
-use crate::wire::ErrorCode;
-use crate::wire::messages::describe_producers_response::{PartitionResponse, ProducerState, TopicResponse};
-use crate::wire::messages::describe_transactions_response::{TopicData, TransactionState};
-use crate::wire::messages::{
-    DescribeProducersRequest, DescribeProducersResponse, DescribeTransactionsRequest, DescribeTransactionsResponse,
-    ListTransactionsRequest, ListTransactionsResponse, list_transactions_response,
-};
 
 /// The most producers in one response to DescribeProducers. Further partitions fail, and the client asks again.
 const PRODUCERS_MAX: usize = 200_000;

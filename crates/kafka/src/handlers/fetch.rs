@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use quorate_broker::kafka_log::{FetchLimits, FetchedLog};
 use quorate_broker::limits::REQUEST_TIME_MAX;
+use quorate_kafka_wire::messages::fetch_response::{
+    FetchableTopicResponse, LeaderIdAndEpoch, NodeEndpoint, PartitionData,
+};
+use quorate_kafka_wire::messages::{FetchRequest, FetchResponse};
+use quorate_kafka_wire::{ErrorCode, Records};
 
 use super::logs::{LeaderHints, isolation, named_log, read_offset, signed};
 use crate::call::Call;
 use crate::errors;
 use crate::topics::{Endpoint, Topics, broker_id};
-use crate::wire::messages::fetch_response::{FetchableTopicResponse, LeaderIdAndEpoch, NodeEndpoint, PartitionData};
-use crate::wire::messages::{FetchRequest, FetchResponse};
-use crate::wire::{ErrorCode, Records};
 
 /// The first version whose clients can decompress zstd.
 const ZSTD_VERSION: i16 = 10;

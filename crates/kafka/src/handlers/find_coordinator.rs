@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use quorate_broker::groups::CoordinatorKind;
 use quorate_broker::{Deadline, Session};
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::find_coordinator_response::Coordinator;
+use quorate_kafka_wire::messages::{FindCoordinatorRequest, FindCoordinatorResponse};
 
 use crate::call::Call;
-use crate::wire::ErrorCode;
-use crate::wire::messages::find_coordinator_response::Coordinator;
-use crate::wire::messages::{FindCoordinatorRequest, FindCoordinatorResponse};
 use crate::{errors, topics};
 
 /// The first version that asks for several keys.

@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 
 use quorate_broker::groups;
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::delete_groups_response::DeletableGroupResult;
+use quorate_kafka_wire::messages::describe_groups_response::{DescribedGroup, DescribedGroupMember};
+use quorate_kafka_wire::messages::list_groups_response::ListedGroup;
+use quorate_kafka_wire::messages::{
+    DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, ListGroupsRequest,
+    ListGroupsResponse,
+};
 use quorate_model::access::Permission;
 
 use super::group_errors::{coordinator_code, group_code, outcome_code};
 use crate::call::Call;
-use crate::wire::ErrorCode;
-use crate::wire::messages::delete_groups_response::DeletableGroupResult;
-use crate::wire::messages::describe_groups_response::{DescribedGroup, DescribedGroupMember};
-use crate::wire::messages::list_groups_response::ListedGroup;
-use crate::wire::messages::{
-    DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, ListGroupsRequest,
-    ListGroupsResponse,
-};
 
 /// Once a response has this size, its remaining groups get an error on which clients ask again.
 pub(super) const RESPONSE_BYTES: usize = 16 << 20;

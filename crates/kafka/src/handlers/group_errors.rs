@@ -2,10 +2,10 @@
 
 use quorate_broker::ApiError;
 use quorate_broker::groups::GroupError;
+use quorate_kafka_wire::ErrorCode;
 use quorate_model::coordinator::GroupRejected;
 
 use crate::errors;
-use crate::wire::ErrorCode;
 
 /// The code for an error of a group's coordinator.
 pub(crate) fn coordinator_code(error: &ApiError) -> ErrorCode {

@@ -3,23 +3,23 @@
 use std::collections::BTreeSet;
 
 use quorate_broker::groups::{FetchedOffset, GroupError, OffsetQuery, TopicOffset};
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic};
+use quorate_kafka_wire::messages::offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic};
+use quorate_kafka_wire::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use quorate_kafka_wire::messages::offset_fetch_response::{
+    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions, OffsetFetchResponseTopic,
+    OffsetFetchResponseTopics,
+};
+use quorate_kafka_wire::messages::{
+    OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest,
+    OffsetFetchResponse,
+};
 use quorate_model::coordinator::Committer;
 
 use super::group_admin::RESPONSE_BYTES;
 use super::group_errors::{commit_code, group_code, outcome_code};
 use crate::call::Call;
-use crate::wire::ErrorCode;
-use crate::wire::messages::offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic};
-use crate::wire::messages::offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic};
-use crate::wire::messages::offset_fetch_request::OffsetFetchRequestGroup;
-use crate::wire::messages::offset_fetch_response::{
-    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions, OffsetFetchResponseTopic,
-    OffsetFetchResponseTopics,
-};
-use crate::wire::messages::{
-    OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest,
-    OffsetFetchResponse,
-};
 
 /// The first version of OffsetCommit that knows `GROUP_ID_NOT_FOUND`.
 const COMMIT_WITH_MISSING_GROUP: i16 = 9;

@@ -1,8 +1,9 @@
 //! InitProducerId.
 
+use quorate_kafka_wire::messages::{InitProducerIdRequest, InitProducerIdResponse};
+
 use crate::call::Call;
 use crate::errors;
-use crate::wire::messages::{InitProducerIdRequest, InitProducerIdResponse};
 
 /// A producer without a transactional id gets a new random id with every call, and nothing is stored.
 pub(crate) async fn init_producer_id(call: &Call, request: InitProducerIdRequest) -> InitProducerIdResponse {

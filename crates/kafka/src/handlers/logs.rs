@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_broker::kafka_log::{Isolation, NamedLog};
+use quorate_kafka_wire::ErrorCode;
 use quorate_model::{NodeId, Offset, TopicState};
 
 use crate::call::Call;
 use crate::topics::{self, Endpoint};
-use crate::wire::ErrorCode;
 
 /// The result of looking up a request's topic.
 pub(super) type FoundTopic = Result<Arc<TopicState>, ErrorCode>;

@@ -6,6 +6,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_broker::Deadline;
+use quorate_kafka_wire::messages::metadata_request::MetadataRequestTopic;
+use quorate_kafka_wire::messages::metadata_response::{
+    MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
+};
+use quorate_kafka_wire::messages::{MetadataRequest, MetadataResponse};
+use quorate_kafka_wire::{ErrorCode, Uuid};
 use quorate_model::access::Permission;
 use quorate_model::{ClusterMap, PartitionState, TopicId, TopicName, TopicState};
 
@@ -13,12 +19,6 @@ use super::create_missing_topic;
 use super::describe_cluster::{Operation, brokers, cluster_operations, controller, operations};
 use crate::call::Call;
 use crate::topics::{self, Endpoint, Topics};
-use crate::wire::messages::metadata_request::MetadataRequestTopic;
-use crate::wire::messages::metadata_response::{
-    MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
-};
-use crate::wire::messages::{MetadataRequest, MetadataResponse};
-use crate::wire::{ErrorCode, Uuid};
 
 /// How many missing topics a request creates at once.
 const CREATED_AT_ONCE: usize = 8;

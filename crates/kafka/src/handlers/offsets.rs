@@ -3,19 +3,19 @@
 
 use quorate_broker::ApiError;
 use quorate_broker::kafka_log::{FoundOffset, Isolation, NamedLog, OffsetQuery};
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::delete_records_response::{DeleteRecordsPartitionResult, DeleteRecordsTopicResult};
+use quorate_kafka_wire::messages::list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse};
+use quorate_kafka_wire::messages::offset_for_leader_epoch_response::{EpochEndOffset, OffsetForLeaderTopicResult};
+use quorate_kafka_wire::messages::{
+    DeleteRecordsRequest, DeleteRecordsResponse, ListOffsetsRequest, ListOffsetsResponse, OffsetForLeaderEpochRequest,
+    OffsetForLeaderEpochResponse,
+};
 
 use super::logs::{isolation, named_log, read_offset, signed};
 use crate::call::Call;
 use crate::errors;
 use crate::topics::Topics;
-use crate::wire::ErrorCode;
-use crate::wire::messages::delete_records_response::{DeleteRecordsPartitionResult, DeleteRecordsTopicResult};
-use crate::wire::messages::list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse};
-use crate::wire::messages::offset_for_leader_epoch_response::{EpochEndOffset, OffsetForLeaderTopicResult};
-use crate::wire::messages::{
-    DeleteRecordsRequest, DeleteRecordsResponse, ListOffsetsRequest, ListOffsetsResponse, OffsetForLeaderEpochRequest,
-    OffsetForLeaderEpochResponse,
-};
 
 /// The first version of ListOffsets that can ask for the greatest timestamp.
 const NEWEST_TIME_VERSION: i16 = 7;

@@ -10,6 +10,11 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use quorate_broker::kafka_log::{CheckedBatch, NamedLog, Produced};
 use quorate_broker::{ApiError, Deadline};
+use quorate_kafka_wire::messages::produce_response::{
+    BatchIndexAndErrorMessage, LeaderIdAndEpoch, NodeEndpoint, PartitionProduceResponse, TopicProduceResponse,
+};
+use quorate_kafka_wire::messages::{ProduceRequest, ProduceResponse};
+use quorate_kafka_wire::{ErrorCode, Records};
 use quorate_model::Reason;
 use quorate_model::batch::kafka::{KafkaHeader, KafkaProducer};
 use quorate_model::batch::listed_positions;
@@ -22,11 +27,6 @@ use super::transaction_errors::produce_code;
 use crate::call::Call;
 use crate::errors;
 use crate::topics::{Endpoint, Topics};
-use crate::wire::messages::produce_response::{
-    BatchIndexAndErrorMessage, LeaderIdAndEpoch, NodeEndpoint, PartitionProduceResponse, TopicProduceResponse,
-};
-use crate::wire::messages::{ProduceRequest, ProduceResponse};
-use crate::wire::{ErrorCode, Records};
 
 /// Earlier versions carry the message formats 0 and 1. They are offered only because librdkafka stops compressing
 /// otherwise.

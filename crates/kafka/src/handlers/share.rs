@@ -5,12 +5,13 @@ mod offsets;
 mod records;
 
 use quorate_broker::kafka_share::ShareError;
+use quorate_kafka_wire::ErrorCode;
+
+use crate::errors;
 
 pub(crate) use self::members::{share_group_describe, share_group_heartbeat};
 pub(crate) use self::offsets::{alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets};
 pub(crate) use self::records::{share_acknowledge, share_fetch};
-use crate::errors;
-use crate::wire::ErrorCode;
 
 /// The `error_code` and `error_message` of a whole request, or of one group in it.
 fn failure(error: &ShareError) -> (ErrorCode, Option<String>) {

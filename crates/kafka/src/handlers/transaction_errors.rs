@@ -3,6 +3,7 @@
 
 use quorate_broker::groups::GroupError;
 use quorate_broker::kafka_transactions::TransactionError;
+use quorate_kafka_wire::ErrorCode;
 use quorate_model::coordinator::GroupRejected;
 use quorate_model::coordinator::transactions::Refusal;
 use quorate_model::{AppendRejected, Reason};
@@ -10,7 +11,6 @@ use tracing::debug;
 
 use super::group_errors::{commit_code, group_code};
 use crate::errors;
-use crate::wire::ErrorCode;
 
 /// The code of the transaction's coordinator. Versions before `PRODUCER_FENCED` have `INVALID_PRODUCER_EPOCH`.
 pub(super) fn coordinator_code(error: &TransactionError, knows_fenced: bool) -> ErrorCode {

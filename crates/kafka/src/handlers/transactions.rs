@@ -2,6 +2,18 @@
 
 use quorate_broker::groups::TopicOffset;
 use quorate_broker::kafka_transactions::TransactionalOffsets;
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::add_partitions_to_txn_response::{
+    AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
+};
+use quorate_kafka_wire::messages::txn_offset_commit_response::{
+    TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
+};
+use quorate_kafka_wire::messages::{
+    AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse,
+    EndTxnRequest, EndTxnResponse, InitProducerIdRequest, InitProducerIdResponse, TxnOffsetCommitRequest,
+    TxnOffsetCommitResponse,
+};
 use quorate_model::access::Permission;
 use quorate_model::coordinator::Committer;
 use quorate_model::partition::kafka_transactions::Producer;
@@ -11,18 +23,6 @@ use super::group_errors::group_code;
 use super::transaction_errors::{coordinator_code, offsets_code};
 use crate::call::Call;
 use crate::topics::Topics;
-use crate::wire::ErrorCode;
-use crate::wire::messages::add_partitions_to_txn_response::{
-    AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
-};
-use crate::wire::messages::txn_offset_commit_response::{
-    TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
-};
-use crate::wire::messages::{
-    AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse,
-    EndTxnRequest, EndTxnResponse, InitProducerIdRequest, InitProducerIdResponse, TxnOffsetCommitRequest,
-    TxnOffsetCommitResponse,
-};
 
 /// The first version of InitProducerId that knows `PRODUCER_FENCED`.
 const INIT_FENCED_VERSION: i16 = 4;

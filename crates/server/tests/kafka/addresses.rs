@@ -1,6 +1,6 @@
 //! `listen.kafka`, `node.kafka_address` and `kafka.enabled`.
 
-use quorate_kafka::wire::messages::ApiVersionsRequest;
+use quorate_kafka_wire::messages::ApiVersionsRequest;
 use tokio::io::AsyncWriteExt;
 
 use super::connections::assert_closed;

@@ -4,19 +4,19 @@ mod access;
 mod assignments;
 pub(super) mod settings;
 
-use quorate_kafka::wire::messages::create_partitions_request::CreatePartitionsTopic;
-use quorate_kafka::wire::messages::create_topics_request::{
+use quorate_kafka_wire::messages::create_partitions_request::CreatePartitionsTopic;
+use quorate_kafka_wire::messages::create_topics_request::{
     CreatableReplicaAssignment, CreatableTopic, CreatableTopicConfig,
 };
-use quorate_kafka::wire::messages::create_topics_response::CreatableTopicResult;
-use quorate_kafka::wire::messages::delete_topics_request::DeleteTopicState;
-use quorate_kafka::wire::messages::elect_leaders_request::TopicPartitions;
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::messages::create_topics_response::CreatableTopicResult;
+use quorate_kafka_wire::messages::delete_topics_request::DeleteTopicState;
+use quorate_kafka_wire::messages::elect_leaders_request::TopicPartitions;
+use quorate_kafka_wire::messages::{
     AlterPartitionReassignmentsRequest, CreateAclsRequest, CreatePartitionsRequest, CreateTopicsRequest,
     DeleteAclsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeLogDirsRequest, ElectLeadersRequest,
     ListPartitionReassignmentsRequest,
 };
-use quorate_kafka::wire::{ErrorCode, Uuid};
+use quorate_kafka_wire::{ErrorCode, Uuid};
 use quorate_proto::v1;
 
 use super::{Kafka, connect, metadata};

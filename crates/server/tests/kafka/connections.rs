@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use quorate_kafka::wire::messages::fetch_request::{FetchPartition, FetchTopic};
-use quorate_kafka::wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use quorate_kafka::wire::messages::{ApiVersionsRequest, FetchRequest, ProduceRequest};
-use quorate_kafka::wire::{Api, ErrorCode, Field, Records};
+use quorate_kafka_wire::messages::fetch_request::{FetchPartition, FetchTopic};
+use quorate_kafka_wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use quorate_kafka_wire::messages::{ApiVersionsRequest, FetchRequest, ProduceRequest};
+use quorate_kafka_wire::{Api, ErrorCode, Field, Records};
 use quorate_model::batch::kafka::{Compression, KafkaBatch, KafkaRecord};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::consumer_group_heartbeat_request::TopicPartitions;
-use quorate_kafka::wire::messages::join_group_request::JoinGroupRequestProtocol;
-use quorate_kafka::wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::consumer_group_heartbeat_request::TopicPartitions;
+use quorate_kafka_wire::messages::join_group_request::JoinGroupRequestProtocol;
+use quorate_kafka_wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
+use quorate_kafka_wire::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest as Heartbeat, ConsumerGroupHeartbeatResponse,
     FindCoordinatorRequest, JoinGroupRequest, OffsetCommitRequest,
 };

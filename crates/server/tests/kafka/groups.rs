@@ -6,15 +6,15 @@ mod offsets;
 mod old_clients;
 
 use bytes::Bytes;
-use quorate_kafka::wire::messages::join_group_request::JoinGroupRequestProtocol;
-use quorate_kafka::wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
-use quorate_kafka::wire::messages::offset_fetch_request::OffsetFetchRequestTopic;
-use quorate_kafka::wire::messages::sync_group_request::SyncGroupRequestAssignment;
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::messages::join_group_request::JoinGroupRequestProtocol;
+use quorate_kafka_wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
+use quorate_kafka_wire::messages::offset_fetch_request::OffsetFetchRequestTopic;
+use quorate_kafka_wire::messages::sync_group_request::SyncGroupRequestAssignment;
+use quorate_kafka_wire::messages::{
     DescribeGroupsRequest, FindCoordinatorRequest, HeartbeatRequest, JoinGroupRequest, JoinGroupResponse,
     OffsetCommitRequest, OffsetFetchRequest, SyncGroupRequest,
 };
-use quorate_kafka::wire::{ErrorCode, Field, Request};
+use quorate_kafka_wire::{ErrorCode, Field, Request};
 
 use super::{Kafka, connect};
 use crate::nodes::{Cluster, eventually};

@@ -7,15 +7,15 @@ mod offsets;
 mod produce;
 
 use bytes::Bytes;
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
-use quorate_kafka::wire::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
-use quorate_kafka::wire::messages::fetch_request::{FetchPartition, FetchTopic};
-use quorate_kafka::wire::messages::fetch_response::PartitionData;
-use quorate_kafka::wire::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
-use quorate_kafka::wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use quorate_kafka::wire::messages::produce_response::PartitionProduceResponse;
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
+use quorate_kafka_wire::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
+use quorate_kafka_wire::messages::fetch_request::{FetchPartition, FetchTopic};
+use quorate_kafka_wire::messages::fetch_response::PartitionData;
+use quorate_kafka_wire::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
+use quorate_kafka_wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use quorate_kafka_wire::messages::produce_response::PartitionProduceResponse;
+use quorate_kafka_wire::messages::{
     CreateTopicsRequest, DeleteRecordsRequest, FetchRequest, ListOffsetsRequest, ProduceRequest,
 };
 use quorate_model::batch::kafka::{KafkaBatch, KafkaProducer, KafkaRecord};

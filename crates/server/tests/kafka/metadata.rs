@@ -1,8 +1,8 @@
 //! Metadata and DescribeCluster.
 
-use quorate_kafka::wire::messages::metadata_request::MetadataRequestTopic;
-use quorate_kafka::wire::messages::{DescribeClusterRequest, MetadataRequest, MetadataResponse};
-use quorate_kafka::wire::{Api, ErrorCode, Uuid};
+use quorate_kafka_wire::messages::metadata_request::MetadataRequestTopic;
+use quorate_kafka_wire::messages::{DescribeClusterRequest, MetadataRequest, MetadataResponse};
+use quorate_kafka_wire::{Api, ErrorCode, Uuid};
 
 use super::{connect, led_topic, metadata, metadata_request};
 use crate::nodes::{self, Cluster, create, eventually};

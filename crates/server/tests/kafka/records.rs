@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use quorate_kafka::wire::messages::fetch_request::{FetchPartition, FetchTopic};
-use quorate_kafka::wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use quorate_kafka::wire::messages::{FetchRequest, ProduceRequest};
-use quorate_kafka::wire::{ErrorCode, Records};
+use quorate_kafka_wire::messages::fetch_request::{FetchPartition, FetchTopic};
+use quorate_kafka_wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use quorate_kafka_wire::messages::{FetchRequest, ProduceRequest};
+use quorate_kafka_wire::{ErrorCode, Records};
 use quorate_model::batch::kafka::{Compression, KafkaBatch, KafkaRecord};
 use quorate_model::{PartitionId, RecordBatch, TopicId, partition_for_key};
 use quorate_proto::v1;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use quorate_kafka::client::Client;
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::client::Client;
+use quorate_kafka_wire::messages::{
     ApiVersionsRequest, MetadataRequest, SaslAuthenticateRequest, SaslHandshakeRequest,
 };
-use quorate_kafka::wire::{Api, ErrorCode, Field};
+use quorate_kafka_wire::{Api, ErrorCode, Field};
 use quorate_proto::v1;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -4,13 +4,13 @@ mod administration;
 mod records;
 mod sessions;
 
-use quorate_kafka::wire::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
-use quorate_kafka::wire::messages::share_fetch_request::{AcknowledgementBatch, FetchPartition, FetchTopic};
-use quorate_kafka::wire::messages::share_fetch_response::PartitionData;
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
+use quorate_kafka_wire::messages::share_fetch_request::{AcknowledgementBatch, FetchPartition, FetchTopic};
+use quorate_kafka_wire::messages::share_fetch_response::PartitionData;
+use quorate_kafka_wire::messages::{
     IncrementalAlterConfigsRequest, ShareFetchRequest, ShareFetchResponse, ShareGroupHeartbeatRequest,
 };
-use quorate_kafka::wire::{ErrorCode, Uuid};
+use quorate_kafka_wire::{ErrorCode, Uuid};
 use quorate_model::batch::kafka::KafkaBatch;
 use quorate_proto::v1;
 

@@ -6,11 +6,11 @@ mod limits;
 mod protocol;
 mod readers;
 
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
-use quorate_kafka::wire::messages::fetch_request::{FetchPartition, FetchTopic};
-use quorate_kafka::wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use quorate_kafka_wire::messages::fetch_request::{FetchPartition, FetchTopic};
+use quorate_kafka_wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use quorate_kafka_wire::messages::{
     AddPartitionsToTxnRequest, EndTxnRequest, FetchRequest, FindCoordinatorRequest, InitProducerIdRequest,
     ProduceRequest,
 };

@@ -148,6 +148,7 @@ pub(crate) const BASIC: &[Suite] = &[
             all(Lib("quorate-api")),
             all(Lib("quorate-gateway")),
             all(Lib("quorate-kafka")),
+            all(Lib("quorate-kafka-wire")),
             all(Lib("quorate-objects")),
             all(Lib("quorate-pubsub")),
             all(Lib("quorate-schema")),

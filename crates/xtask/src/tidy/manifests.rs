@@ -5,12 +5,13 @@ use toml::{Table, Value};
 
 /// A crate and the crates of this workspace that it may depend on. What is not listed is forbidden;
 /// a new crate needs a row.
-const ARROWS: [(&str, &[&str]); 24] = [
+const ARROWS: [(&str, &[&str]); 25] = [
     ("quorate-types", &[]),
     ("quorate-model", &["quorate-types"]),
     ("quorate-proto", &[]),
     ("quorate-encryption", &[]),
     ("quorate-objects", &[]),
+    ("quorate-kafka-wire", &[]),
     ("quorate-schema", &["quorate-proto"]),
     ("quorate-storage", &["quorate-encryption", "quorate-model"]),
     ("quorate-consensus", &["quorate-storage", "quorate-model", "quorate-proto"]),
@@ -30,7 +31,7 @@ const ARROWS: [(&str, &[&str]); 24] = [
     ),
     // No front end depends on another, or on anything below the broker that holds state.
     ("quorate-api", &["quorate-broker", "quorate-model", "quorate-proto"]),
-    ("quorate-kafka", &["quorate-broker", "quorate-model", "quorate-proto"]),
+    ("quorate-kafka", &["quorate-broker", "quorate-kafka-wire", "quorate-model", "quorate-proto"]),
     ("quorate-pubsub", &["quorate-broker", "quorate-model", "quorate-proto"]),
     (
         "quorate-server",
@@ -56,7 +57,7 @@ const ARROWS: [(&str, &[&str]); 24] = [
         &[
             "quorate-archive",
             "quorate-client",
-            "quorate-kafka",
+            "quorate-kafka-wire",
             "quorate-server",
             "quorate-model",
             "quorate-proto",
@@ -66,15 +67,19 @@ const ARROWS: [(&str, &[&str]); 24] = [
     ),
     ("quorate-benches", &["quorate-client", "quorate-server", "quorate-model", "quorate-consensus", "quorate-storage"]),
     ("quorate-peers", &["quorate-benches", "quorate-client"]),
-    ("quorate-kafka-fuzz", &[]),
+    ("quorate-kafka-fuzz", &["quorate-kafka-wire"]),
     ("quorate-model-fuzz", &["quorate-model"]),
     ("quorate-workspace-hack", &["quorate-benches", "quorate-jepsen"]),
     ("xtask", &[]),
 ];
 
 /// Further crates that a crate may name only as dev-dependencies.
-const FOR_TESTS: [(&str, &str); 3] =
-    [("quorate-client", "quorate-model"), ("quorate-cli", "quorate-kafka"), ("quorate-cli", "quorate-proto")];
+const FOR_TESTS: [(&str, &str); 4] = [
+    ("quorate-client", "quorate-model"),
+    ("quorate-server", "quorate-kafka-wire"),
+    ("quorate-cli", "quorate-kafka-wire"),
+    ("quorate-cli", "quorate-proto"),
+];
 
 /// Crates from outside that only one crate may name, by prefix, and why.
 const CONFINED: [(&str, &str, &str); 3] = [

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join;
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::join_group_request::JoinGroupRequestProtocol;
-use quorate_kafka::wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
-use quorate_kafka::wire::messages::offset_fetch_request::OffsetFetchRequestTopic;
-use quorate_kafka::wire::messages::sync_group_request::SyncGroupRequestAssignment;
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::join_group_request::JoinGroupRequestProtocol;
+use quorate_kafka_wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
+use quorate_kafka_wire::messages::offset_fetch_request::OffsetFetchRequestTopic;
+use quorate_kafka_wire::messages::sync_group_request::SyncGroupRequestAssignment;
+use quorate_kafka_wire::messages::{
     HeartbeatRequest, JoinGroupRequest, OffsetCommitRequest, OffsetFetchRequest, SyncGroupRequest,
 };
 use tokio::time::{Instant, sleep};

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_client::BoxIo;
-use quorate_kafka::client::Client;
-use quorate_kafka::wire::messages::metadata_request::MetadataRequestTopic;
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::client::Client;
+use quorate_kafka_wire::messages::metadata_request::MetadataRequestTopic;
+use quorate_kafka_wire::messages::{
     FindCoordinatorRequest, MetadataRequest, SaslAuthenticateRequest, SaslHandshakeRequest,
 };
-use quorate_kafka::wire::{ErrorCode, Field, Request};
+use quorate_kafka_wire::{ErrorCode, Field, Request};
 use tokio::time::{Instant, timeout};
 
 use super::pause;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU32, Ordering};
 
 use futures::future::join_all;
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use quorate_kafka::wire::messages::{InitProducerIdRequest, ProduceRequest, ProduceResponse};
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use quorate_kafka_wire::messages::{InitProducerIdRequest, ProduceRequest, ProduceResponse};
 use quorate_model::batch::kafka::{Compression, KafkaBatch, KafkaProducer, KafkaRecord};
 use tokio::time::{Instant, sleep, timeout_at};
 

@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::fetch_request::{FetchPartition, FetchTopic};
-use quorate_kafka::wire::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
-use quorate_kafka::wire::messages::{FetchRequest, ListOffsetsRequest};
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::fetch_request::{FetchPartition, FetchTopic};
+use quorate_kafka_wire::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
+use quorate_kafka_wire::messages::{FetchRequest, ListOffsetsRequest};
 use quorate_model::batch::kafka::KafkaBatch;
 use tokio::time::{Instant, timeout};
 

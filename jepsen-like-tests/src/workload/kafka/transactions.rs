@@ -1,12 +1,12 @@
 //! Transactional producers. A transaction writes to both partitions and commits an offset. It is then committed,
 //! aborted, fenced by the producer's next instance, or left to time out. Aborts and fences race with further batches.
 
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
-use quorate_kafka::wire::messages::txn_offset_commit_request::{
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use quorate_kafka_wire::messages::txn_offset_commit_request::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::messages::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest, TxnOffsetCommitRequest,
 };
 use quorate_model::batch::kafka::KafkaProducer;

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_client::BoxIo;
-use quorate_kafka::client::Client;
-use quorate_kafka::wire::messages::share_fetch_request::{
+use quorate_kafka_wire::client::Client;
+use quorate_kafka_wire::messages::share_fetch_request::{
     AcknowledgementBatch, FetchPartition, FetchTopic, ForgottenTopic,
 };
-use quorate_kafka::wire::messages::share_fetch_response::PartitionData;
-use quorate_kafka::wire::messages::{ShareFetchRequest, ShareGroupHeartbeatRequest};
-use quorate_kafka::wire::{ErrorCode, Uuid};
+use quorate_kafka_wire::messages::share_fetch_response::PartitionData;
+use quorate_kafka_wire::messages::{ShareFetchRequest, ShareGroupHeartbeatRequest};
+use quorate_kafka_wire::{ErrorCode, Uuid};
 use quorate_model::batch::kafka::KafkaBatch;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};

@@ -1,5 +1,10 @@
 //! `AlterConfigs`, which replaces all settings of a topic or group, and `IncrementalAlterConfigs`, which changes some.
 
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::{
+    AlterConfigsRequest, AlterConfigsResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
+    alter_configs_response, incremental_alter_configs_response,
+};
 use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::{Reason, TopicChange, TopicState};
 
@@ -7,11 +12,6 @@ use super::refusal::{Refusal, fields};
 use super::values::{Change, SET, Values};
 use super::{BROKER, GROUP, TOPIC, find, for_each_distinct, group_settings, no_change, refresh};
 use crate::call::Call;
-use crate::wire::ErrorCode;
-use crate::wire::messages::{
-    AlterConfigsRequest, AlterConfigsResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
-    alter_configs_response, incremental_alter_configs_response,
-};
 
 /// A request's changes of one resource.
 struct Alteration<'a> {

@@ -3,6 +3,10 @@
 use std::sync::Arc;
 
 use quorate_broker::TopicPlan;
+use quorate_kafka_wire::messages::create_topics_request::CreatableTopic;
+use quorate_kafka_wire::messages::create_topics_response::{CreatableTopicConfigs, CreatableTopicResult};
+use quorate_kafka_wire::messages::{CreateTopicsRequest, CreateTopicsResponse};
+use quorate_kafka_wire::{ErrorCode, Uuid};
 use quorate_model::access::Permission;
 use quorate_model::limits::{MESSAGE_BYTES_DEFAULT, PARTITIONS_MAX, REPLICATION_FACTOR_MAX};
 use quorate_model::meta::kafka_settings::KafkaSettings;
@@ -15,10 +19,6 @@ use super::values::{SET, Values};
 use super::{assignment, for_each_distinct};
 use crate::call::Call;
 use crate::topics::uuid;
-use crate::wire::messages::create_topics_request::CreatableTopic;
-use crate::wire::messages::create_topics_response::{CreatableTopicConfigs, CreatableTopicResult};
-use crate::wire::messages::{CreateTopicsRequest, CreateTopicsResponse};
-use crate::wire::{ErrorCode, Uuid};
 
 /// A number of partitions or replicas that asks for the default.
 const DEFAULT: i32 = -1;

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use quorate_kafka_wire::messages::delete_topics_request::DeleteTopicState;
+use quorate_kafka_wire::messages::delete_topics_response::DeletableTopicResult;
+use quorate_kafka_wire::messages::{DeleteTopicsRequest, DeleteTopicsResponse};
+use quorate_kafka_wire::{ErrorCode, Uuid};
 use quorate_model::TopicState;
 
 use super::refusal::{Refusal, fields};
 use super::{find, for_each_distinct, refresh};
 use crate::call::Call;
 use crate::topics::{is_hidden, topic_id, uuid};
-use crate::wire::messages::delete_topics_request::DeleteTopicState;
-use crate::wire::messages::delete_topics_response::DeletableTopicResult;
-use crate::wire::messages::{DeleteTopicsRequest, DeleteTopicsResponse};
-use crate::wire::{ErrorCode, Uuid};
 
 pub(crate) async fn delete_topics(call: &Call, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let named = request.topic_names.into_iter().map(|name| DeleteTopicState { name: Some(name), topic_id: Uuid::ZERO });

@@ -2,6 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::describe_configs_request::DescribeConfigsResource;
+use quorate_kafka_wire::messages::describe_configs_response::{
+    DescribeConfigsResourceResult as Entry, DescribeConfigsResult, DescribeConfigsSynonym,
+};
+use quorate_kafka_wire::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use quorate_model::NodeId;
 use quorate_model::access::Permission;
 use quorate_model::limits::REPLICATION_FACTOR_DEFAULT;
@@ -12,12 +18,6 @@ use super::values::{SOURCE_DEFAULT, SOURCE_NODE, SOURCE_TOPIC, Values};
 use super::{BROKER, GROUP, TOPIC, find, group_settings, refresh};
 use crate::call::Call;
 use crate::topics::endpoint;
-use crate::wire::ErrorCode;
-use crate::wire::messages::describe_configs_request::DescribeConfigsResource;
-use crate::wire::messages::describe_configs_response::{
-    DescribeConfigsResourceResult as Entry, DescribeConfigsResult, DescribeConfigsSynonym,
-};
-use crate::wire::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 
 /// The approximate memory of one setting in a response, until that is written.
 const ENTRY_BYTES: usize = 200;

@@ -3,6 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::stream::{self, StreamExt};
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::elect_leaders_response::{PartitionResult, ReplicaElectionResult};
+use quorate_kafka_wire::messages::{ElectLeadersRequest, ElectLeadersResponse};
 use quorate_model::PartitionState;
 use quorate_model::access::Permission;
 use quorate_proto::v1::TransferLeaderRequest;
@@ -11,9 +14,6 @@ use super::refusal::{Refusal, fields};
 use super::{CHANGES_AT_ONCE, find, refresh};
 use crate::call::Call;
 use crate::topics::is_hidden;
-use crate::wire::ErrorCode;
-use crate::wire::messages::elect_leaders_response::{PartitionResult, ReplicaElectionResult};
-use crate::wire::messages::{ElectLeadersRequest, ElectLeadersResponse};
 
 /// The type of an election that makes the preferred replica lead. The other one, an unclean election, may lose records.
 const PREFERRED: i8 = 0;

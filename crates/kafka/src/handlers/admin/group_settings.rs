@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use quorate_broker::ApiError;
 use quorate_broker::kafka_share::SHARE_SETTINGS;
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::describe_configs_response::DescribeConfigsResourceResult as Entry;
 
 use super::describe::entry;
 use super::refusal::{Refusal, quoted};
 use super::values::{Change, DELETE, SET, SOURCE_DEFAULT};
 use crate::call::Call;
-use crate::wire::ErrorCode;
-use crate::wire::messages::describe_configs_response::DescribeConfigsResourceResult as Entry;
 
 /// The source of a setting that is set for the group.
 const SOURCE_GROUP: i8 = 8;

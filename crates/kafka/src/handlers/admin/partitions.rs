@@ -1,15 +1,15 @@
 //! `CreatePartitions`.
 
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::create_partitions_request::CreatePartitionsTopic;
+use quorate_kafka_wire::messages::create_partitions_response::CreatePartitionsTopicResult;
+use quorate_kafka_wire::messages::{CreatePartitionsRequest, CreatePartitionsResponse};
 use quorate_model::TopicChange;
 use quorate_model::meta::topic_options::TopicOptions;
 
 use super::refusal::{Refusal, fields};
 use super::{assignment, find, for_each_distinct, no_change, refresh};
 use crate::call::Call;
-use crate::wire::ErrorCode;
-use crate::wire::messages::create_partitions_request::CreatePartitionsTopic;
-use crate::wire::messages::create_partitions_response::CreatePartitionsTopicResult;
-use crate::wire::messages::{CreatePartitionsRequest, CreatePartitionsResponse};
 
 pub(crate) async fn create_partitions(call: &Call, request: CreatePartitionsRequest) -> CreatePartitionsResponse {
     let (is_newest, validate_only) = (refresh(call).await, request.validate_only);

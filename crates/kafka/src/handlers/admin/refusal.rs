@@ -1,11 +1,11 @@
 //! [`Refusal`]: the error of one resource in a request.
 
 use quorate_broker::ApiError;
-pub(super) use quorate_model::meta::kafka_settings::table::quoted;
+use quorate_kafka_wire::ErrorCode;
 use quorate_model::{NameError, Reason};
 
 use crate::errors;
-use crate::wire::ErrorCode;
+pub(super) use quorate_model::meta::kafka_settings::table::quoted;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {

@@ -2,22 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::describe_log_dirs_response::{
+    DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
+};
+use quorate_kafka_wire::messages::list_partition_reassignments_response::{
+    OngoingPartitionReassignment, OngoingTopicReassignment,
+};
+use quorate_kafka_wire::messages::{
+    DescribeAclsRequest, DescribeAclsResponse, DescribeLogDirsRequest, DescribeLogDirsResponse,
+    ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
+};
 use quorate_model::{PartitionState, Replica, TopicState};
 
 use super::refusal::Refusal;
 use crate::call::Call;
 use crate::topics::{broker_id, is_hidden};
-use crate::wire::ErrorCode;
-use crate::wire::messages::describe_log_dirs_response::{
-    DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
-};
-use crate::wire::messages::list_partition_reassignments_response::{
-    OngoingPartitionReassignment, OngoingTopicReassignment,
-};
-use crate::wire::messages::{
-    DescribeAclsRequest, DescribeAclsResponse, DescribeLogDirsRequest, DescribeLogDirsResponse,
-    ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
-};
 
 /// The partitions that a request names; `None`: all.
 struct Selection<'a>(Option<BTreeMap<&'a str, BTreeSet<i32>>>);

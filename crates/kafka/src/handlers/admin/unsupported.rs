@@ -3,14 +3,15 @@
 
 use std::future::ready;
 
-use crate::call::Call;
-use crate::wire::ErrorCode;
-use crate::wire::messages::create_acls_response::AclCreationResult;
-use crate::wire::messages::delete_acls_response::DeleteAclsFilterResult;
-use crate::wire::messages::{
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::create_acls_response::AclCreationResult;
+use quorate_kafka_wire::messages::delete_acls_response::DeleteAclsFilterResult;
+use quorate_kafka_wire::messages::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, CreateAclsRequest, CreateAclsResponse,
     DeleteAclsRequest, DeleteAclsResponse,
 };
+
+use crate::call::Call;
 
 const REFUSED: ErrorCode = ErrorCode::UNSUPPORTED_VERSION;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_broker::Session;
+use quorate_kafka_wire::ErrorCode;
 use quorate_model::limits::{MESSAGE_BYTES_CAP, MESSAGE_BYTES_DEFAULT};
 use quorate_model::meta::kafka_settings::table::{Kind, MIN_INSYNC_REPLICAS, PARTITIONER, SETTINGS, Setting, items};
 use quorate_model::meta::kafka_settings::{
@@ -11,7 +12,6 @@ use quorate_model::meta::kafka_settings::{
 use quorate_model::{Partitioner, Retention, TopicState};
 
 use super::refusal::Refusal;
-use crate::wire::ErrorCode;
 
 /// The `config_source` of a value that was set on the topic.
 pub(super) const SOURCE_TOPIC: i8 = 1;

@@ -89,7 +89,7 @@ mod tests {
 
     use super::super::Failure;
     use super::*;
-    use crate::wire::ErrorCode;
+    use quorate_kafka_wire::ErrorCode;
 
     const APPENDED: Produced = Produced { base_offset: Offset::ZERO, append_time_ms: None, log_start: Offset::ZERO };
 

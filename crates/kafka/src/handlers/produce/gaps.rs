@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use quorate_kafka_wire::ErrorCode;
 use quorate_model::Reason;
 use quorate_model::batch::kafka::KafkaProducer;
 
 use super::Failure;
-use crate::wire::ErrorCode;
 
 /// Gaps that one failure explains. A producer that has given up the failed batch must learn of the gap.
 const GAPS_MAX: u32 = 5;

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use quorate_broker::kafka_share::{ShareHeartbeat, ShareMember, ShareMembers};
 use quorate_broker::limits::SHARE_HEARTBEAT;
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::{
+    ShareGroupDescribeRequest, ShareGroupDescribeResponse, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
+    share_group_describe_response as described, share_group_heartbeat_response as answered,
+};
 
 use super::failure;
 use crate::call::Call;
 use crate::handlers::group_admin::{RESPONSE_BYTES, authorized_operations, distinct};
 use crate::topics::uuid;
-use crate::wire::ErrorCode;
-use crate::wire::messages::{
-    ShareGroupDescribeRequest, ShareGroupDescribeResponse, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
-    share_group_describe_response as described, share_group_heartbeat_response as answered,
-};
 
 /// The time between the heartbeats of a member that waits for the subscription of a topic.
 const INCOMPLETE_HEARTBEAT: Duration = Duration::from_secs(1);

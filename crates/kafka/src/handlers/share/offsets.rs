@@ -4,6 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_broker::ApiError;
 use quorate_broker::kafka_share::{ShareError, SharePosition};
+use quorate_kafka_wire::messages::alter_share_group_offsets_response::{
+    AlterShareGroupOffsetsResponsePartition as AlteredPartition, AlterShareGroupOffsetsResponseTopic as AlteredTopic,
+};
+use quorate_kafka_wire::messages::delete_share_group_offsets_response::DeleteShareGroupOffsetsResponseTopic as DeletedTopic;
+use quorate_kafka_wire::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup as AskedGroup;
+use quorate_kafka_wire::messages::describe_share_group_offsets_response::{
+    DescribeShareGroupOffsetsResponseGroup as DescribedGroup,
+    DescribeShareGroupOffsetsResponsePartition as DescribedPartition,
+    DescribeShareGroupOffsetsResponseTopic as DescribedTopic,
+};
+use quorate_kafka_wire::messages::{
+    AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, DeleteShareGroupOffsetsRequest,
+    DeleteShareGroupOffsetsResponse, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse,
+};
+use quorate_kafka_wire::{ErrorCode, Uuid};
 use quorate_model::TopicState;
 
 use super::failure;
@@ -11,21 +26,6 @@ use crate::call::Call;
 use crate::errors;
 use crate::handlers::logs::{FoundTopic, named_log, signed};
 use crate::topics::{self, Topics, uuid};
-use crate::wire::messages::alter_share_group_offsets_response::{
-    AlterShareGroupOffsetsResponsePartition as AlteredPartition, AlterShareGroupOffsetsResponseTopic as AlteredTopic,
-};
-use crate::wire::messages::delete_share_group_offsets_response::DeleteShareGroupOffsetsResponseTopic as DeletedTopic;
-use crate::wire::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup as AskedGroup;
-use crate::wire::messages::describe_share_group_offsets_response::{
-    DescribeShareGroupOffsetsResponseGroup as DescribedGroup,
-    DescribeShareGroupOffsetsResponsePartition as DescribedPartition,
-    DescribeShareGroupOffsetsResponseTopic as DescribedTopic,
-};
-use crate::wire::messages::{
-    AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, DeleteShareGroupOffsetsRequest,
-    DeleteShareGroupOffsetsResponse, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse,
-};
-use crate::wire::{ErrorCode, Uuid};
 
 /// The number of partitions after which a response describes no further group. The client asks for those again.
 const DESCRIBED_PARTITIONS_MAX: usize = 200_000;

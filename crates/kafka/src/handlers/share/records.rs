@@ -11,6 +11,12 @@ use quorate_broker::kafka_share::{
     ShareRequest,
 };
 use quorate_broker::limits::REQUEST_TIME_MAX;
+use quorate_kafka_wire::messages::share_fetch_response::{AcquiredRecords, LeaderIdAndEpoch, PartitionData};
+use quorate_kafka_wire::messages::{
+    ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareFetchRequest, ShareFetchResponse,
+    share_acknowledge_response as acknowledged, share_fetch_response as fetched,
+};
+use quorate_kafka_wire::{ErrorCode, Records, Uuid};
 use quorate_model::{ClusterMap, Offset, PartitionId, Reason};
 
 use super::failure;
@@ -18,12 +24,6 @@ use crate::call::Call;
 use crate::errors;
 use crate::handlers::logs::{LeaderHints, signed};
 use crate::topics::{Endpoint, topic_id, uuid};
-use crate::wire::messages::share_fetch_response::{AcquiredRecords, LeaderIdAndEpoch, PartitionData};
-use crate::wire::messages::{
-    ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareFetchRequest, ShareFetchResponse,
-    share_acknowledge_response as acknowledged, share_fetch_response as fetched,
-};
-use crate::wire::{ErrorCode, Records, Uuid};
 
 /// The types of acknowledgements, by their numbers.
 const ACK_TYPES: [AckType; 5] = [AckType::Gap, AckType::Accept, AckType::Release, AckType::Reject, AckType::Renew];

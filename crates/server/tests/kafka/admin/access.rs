@@ -1,7 +1,7 @@
 //! Administration in a closed cluster.
 
-use quorate_kafka::wire::messages::DescribeLogDirsRequest;
-use quorate_kafka::wire::{ErrorCode, Uuid};
+use quorate_kafka_wire::messages::DescribeLogDirsRequest;
+use quorate_kafka_wire::{ErrorCode, Uuid};
 use quorate_proto::v1;
 
 use super::settings::{BROKER, SET, TOPIC, alter, describe};

@@ -1,9 +1,9 @@
 //! Replica assignments for new partitions.
 
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::CreatePartitionsRequest;
-use quorate_kafka::wire::messages::create_partitions_request::{CreatePartitionsAssignment, CreatePartitionsTopic};
-use quorate_kafka::wire::messages::create_topics_request::{CreatableReplicaAssignment, CreatableTopic};
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::CreatePartitionsRequest;
+use quorate_kafka_wire::messages::create_partitions_request::{CreatePartitionsAssignment, CreatePartitionsTopic};
+use quorate_kafka_wire::messages::create_topics_request::{CreatableReplicaAssignment, CreatableTopic};
 
 use super::{create, topic};
 use crate::access::{close, grant, key};

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use futures::future::join_all;
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::describe_configs_request::DescribeConfigsResource;
-use quorate_kafka::wire::messages::describe_configs_response::DescribeConfigsResult;
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::describe_configs_request::DescribeConfigsResource;
+use quorate_kafka_wire::messages::describe_configs_response::DescribeConfigsResult;
+use quorate_kafka_wire::messages::{
     AlterConfigsRequest, DescribeConfigsRequest, IncrementalAlterConfigsRequest, alter_configs_request,
     incremental_alter_configs_request as incremental,
 };

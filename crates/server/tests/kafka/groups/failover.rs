@@ -1,7 +1,7 @@
 //! Groups outlast their coordinator.
 
-use quorate_kafka::wire::messages::OffsetCommitRequest;
-use quorate_kafka::wire::{ErrorCode, Field};
+use quorate_kafka_wire::messages::OffsetCommitRequest;
+use quorate_kafka_wire::{ErrorCode, Field};
 use quorate_model::coordinator::GROUPS_TOPIC;
 use quorate_proto::v1;
 

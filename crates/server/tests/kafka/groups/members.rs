@@ -1,11 +1,11 @@
 //! Joining, rebalancing and leaving, and the tools' view of a group.
 
-use quorate_kafka::wire::messages::leave_group_request::MemberIdentity;
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::messages::leave_group_request::MemberIdentity;
+use quorate_kafka_wire::messages::{
     DeleteGroupsRequest, FindCoordinatorRequest, HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest,
     ListGroupsRequest, SyncGroupRequest,
 };
-use quorate_kafka::wire::{Api, ErrorCode, Field};
+use quorate_kafka_wire::{Api, ErrorCode, Field};
 use quorate_proto::v1;
 
 use super::{Member, SUBSCRIPTION, committed, describe, join_alone, single_node};

@@ -1,11 +1,11 @@
 //! Committed offsets, the permissions on them, and the log that holds them.
 
-use quorate_kafka::wire::messages::offset_delete_request::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic};
-use quorate_kafka::wire::messages::offset_fetch_request::OffsetFetchRequestGroup;
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::messages::offset_delete_request::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic};
+use quorate_kafka_wire::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use quorate_kafka_wire::messages::{
     DeleteGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest,
 };
-use quorate_kafka::wire::{ErrorCode, Field};
+use quorate_kafka_wire::{ErrorCode, Field};
 use quorate_proto::v1;
 
 use super::{Member, committed, describe, fetch_offsets, find, join_alone, single_node};

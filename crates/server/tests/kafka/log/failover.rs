@@ -3,9 +3,9 @@
 use std::io;
 use std::time::Duration;
 
-use quorate_kafka::client::Client;
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::ProduceRequest;
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::client::Client;
+use quorate_kafka_wire::messages::ProduceRequest;
 use tokio::net::TcpStream;
 
 use super::{batch, fetch_as, fetch_request, list_offset, produce_request, sequenced, shown};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures::future::select;
-use quorate_kafka::wire::messages::FetchRequest;
-use quorate_kafka::wire::{ErrorCode, Uuid};
+use quorate_kafka_wire::messages::FetchRequest;
+use quorate_kafka_wire::{ErrorCode, Uuid};
 use quorate_model::batch::kafka::{Compression, KafkaBatch, KafkaRecord};
 use quorate_proto::v1;
 

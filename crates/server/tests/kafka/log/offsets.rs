@@ -1,8 +1,8 @@
 //! ListOffsets, OffsetForLeaderEpoch and DeleteRecords.
 
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::OffsetForLeaderEpochRequest;
-use quorate_kafka::wire::messages::offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic};
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::OffsetForLeaderEpochRequest;
+use quorate_kafka_wire::messages::offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic};
 use quorate_model::batch::kafka::{Compression, KafkaBatch, KafkaRecord};
 use quorate_proto::v1;
 use quorate_proto::v1::position::{Earliest, Position};

@@ -1,8 +1,8 @@
 //! Produce and InitProducerId.
 
 use bytes::Bytes;
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::{InitProducerIdRequest, ProduceRequest};
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::{InitProducerIdRequest, ProduceRequest};
 use quorate_model::batch::kafka::{Compression, KafkaBatch, KafkaRecord};
 use quorate_proto::v1;
 

@@ -1,17 +1,17 @@
 //! The requests of `kafka-share-groups.sh`, and group settings.
 
-use quorate_kafka::wire::messages::alter_share_group_offsets_request::{
+use quorate_kafka_wire::messages::alter_share_group_offsets_request::{
     AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
 };
-use quorate_kafka::wire::messages::delete_share_group_offsets_request::DeleteShareGroupOffsetsRequestTopic;
-use quorate_kafka::wire::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
-use quorate_kafka::wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::messages::delete_share_group_offsets_request::DeleteShareGroupOffsetsRequestTopic;
+use quorate_kafka_wire::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
+use quorate_kafka_wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
+use quorate_kafka_wire::messages::{
     AlterShareGroupOffsetsRequest, ApiVersionsRequest, DeleteGroupsRequest, DeleteShareGroupOffsetsRequest,
     DescribeShareGroupOffsetsRequest, JoinGroupRequest, ListGroupsRequest, OffsetCommitRequest,
     ShareGroupDescribeRequest,
 };
-use quorate_kafka::wire::{Api, ErrorCode, Field};
+use quorate_kafka_wire::{Api, ErrorCode, Field};
 
 use super::{ACCEPT, GROUP, Member, TOPIC, configure, heartbeat, subscription};
 use crate::kafka::groups::at_coordinator;

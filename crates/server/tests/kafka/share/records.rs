@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::ShareFetchRequest;
-use quorate_kafka::wire::messages::share_fetch_request::FetchPartition;
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::ShareFetchRequest;
+use quorate_kafka_wire::messages::share_fetch_request::FetchPartition;
 use quorate_model::batch::kafka::{KafkaBatch, KafkaRecord};
 use quorate_proto::v1;
 

@@ -1,7 +1,7 @@
 //! Sessions, members, failover and permissions.
 
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::{FindCoordinatorRequest, ShareAcknowledgeRequest, ShareGroupHeartbeatRequest};
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::{FindCoordinatorRequest, ShareAcknowledgeRequest, ShareGroupHeartbeatRequest};
 
 use super::{ACCEPT, GROUP, Member, RELEASE, TOPIC, configure, heartbeat};
 use crate::access::{close, grant, key};

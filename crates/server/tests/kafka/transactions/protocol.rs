@@ -1,12 +1,12 @@
 //! Both versions of the protocol: outcomes, fencing, timeouts, offsets, descriptions and permissions.
 
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::describe_producers_request::TopicRequest;
-use quorate_kafka::wire::messages::offset_fetch_request::OffsetFetchRequestTopic;
-use quorate_kafka::wire::messages::txn_offset_commit_request::{
+use quorate_kafka_wire::ErrorCode;
+use quorate_kafka_wire::messages::describe_producers_request::TopicRequest;
+use quorate_kafka_wire::messages::offset_fetch_request::OffsetFetchRequestTopic;
+use quorate_kafka_wire::messages::txn_offset_commit_request::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
-use quorate_kafka::wire::messages::{
+use quorate_kafka_wire::messages::{
     AddOffsetsToTxnRequest, DescribeProducersRequest, DescribeTransactionsRequest, InitProducerIdRequest,
     ListTransactionsRequest, OffsetFetchRequest, TxnOffsetCommitRequest,
 };
@@ -96,7 +96,7 @@ async fn records_and_offsets_of_a_transaction_count_together_or_not_at_all() {
         client.send(12, &new.request("orders", value)).await.unwrap();
     }
     for offset in 1..=3 {
-        let response = client.receive::<quorate_kafka::wire::messages::ProduceRequest>(12).await.unwrap();
+        let response = client.receive::<quorate_kafka_wire::messages::ProduceRequest>(12).await.unwrap();
         assert_eq!(response.responses[0].partition_responses[0].base_offset, offset, "{response:?}");
     }
     assert_eq!(commit_offset(client, &new, 9).await, ErrorCode::NONE);

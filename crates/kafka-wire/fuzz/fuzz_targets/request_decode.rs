@@ -2,14 +2,8 @@
 
 #![no_main]
 
-#[allow(dead_code, unused_imports, reason = "the target uses only the requests")]
-#[path = "../../src"]
-mod source {
-    pub mod wire;
-}
-
 use bytes::Bytes;
-use source::wire::{RequestHeader, reencode};
+use quorate_kafka_wire::{RequestHeader, reencode};
 
 fn round_trip(frame: Bytes) -> Option<Bytes> {
     let (header, body) = RequestHeader::decode(frame).ok()?;

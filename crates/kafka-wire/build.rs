@@ -6,7 +6,7 @@ mod definition;
 mod generate;
 
 use std::error::Error;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::{env, fs};
 
 use definition::{Message, Versions};
@@ -69,12 +69,10 @@ const OFFERED: &[(&str, i16, i16)] = &[
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    // The fuzz target's package shares this script.
-    let definitions = if Path::new("messages").exists() { "messages" } else { "../messages" };
-    println!("cargo::rerun-if-changed={definitions}");
+    println!("cargo::rerun-if-changed=messages");
     let mut apis = Vec::new();
     for &(name, first, last) in OFFERED {
-        let load = |side: &str| Message::load(&format!("{definitions}/{name}{side}.json"));
+        let load = |side: &str| Message::load(&format!("messages/{name}{side}.json"));
         let (request, response) = (load("Request")?, load("Response")?);
         apis.push(generate::Api { name, offered: Versions { first, last }, request, response });
     }

@@ -5,7 +5,7 @@ use std::io;
 use bytes::{BufMut, Bytes};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::wire::{Request, decode_response, encode_request};
+use crate::{Request, decode_response, encode_request};
 
 /// A connection to a node.
 #[derive(Debug)]

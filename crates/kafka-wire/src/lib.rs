@@ -4,6 +4,7 @@
 //! Records and other bytes are slices of the frame. Encoding doesn't copy large record batches.
 
 mod api;
+pub mod client;
 mod error_code;
 mod field;
 mod frame;
