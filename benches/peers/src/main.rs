@@ -12,7 +12,7 @@
 mod followed;
 mod kafka;
 mod nats;
-#[path = "../../../crates/cli/src/commands/bench/payload.rs"]
+#[path = "../../../crates/commands/src/commands/bench/payload.rs"]
 mod payload;
 mod quorate;
 mod rabbitmq;

@@ -103,7 +103,7 @@ pub(crate) const BASIC: &[Suite] = &[
     Suite {
         name: "cli",
         about: "the command line, with clusters of processes",
-        parts: &[some(CLI, WITH_CURL).needs(&[CURL]), all(CLI), all(Bin("quorate-cli", "quorate"))],
+        parts: &[some(CLI, WITH_CURL).needs(&[CURL]), all(CLI), all(Lib("quorate-commands"))],
     },
     Suite {
         name: "simulation",

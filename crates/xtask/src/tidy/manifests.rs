@@ -5,7 +5,7 @@ use toml::{Table, Value};
 
 /// A crate and the crates of this workspace that it may depend on. What is not listed is forbidden;
 /// a new crate needs a row.
-const ARROWS: [(&str, &[&str]); 25] = [
+const ARROWS: [(&str, &[&str]); 26] = [
     ("quorate-types", &[]),
     ("quorate-model", &["quorate-types"]),
     ("quorate-proto", &[]),
@@ -49,7 +49,18 @@ const ARROWS: [(&str, &[&str]); 25] = [
             "quorate-proto",
         ],
     ),
-    ("quorate-cli", &["quorate-archive", "quorate-client", "quorate-encryption", "quorate-server", "quorate-model"]),
+    ("quorate-commands", &["quorate-archive", "quorate-client", "quorate-encryption", "quorate-model"]),
+    (
+        "quorate-cli",
+        &[
+            "quorate-archive",
+            "quorate-client",
+            "quorate-commands",
+            "quorate-encryption",
+            "quorate-server",
+            "quorate-model",
+        ],
+    ),
     // The harness and the benchmarks build the simulated outside world, which lives below the server.
     // Its misbehaving client sends requests that the SDK can't build.
     (

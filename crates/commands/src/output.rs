@@ -21,13 +21,13 @@ pub(crate) enum Format {
 
 /// Standard output in the format that was asked for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Output {
+pub struct Output {
     pub(crate) format: Format,
 }
 
 impl Output {
     /// Prints one result: an object in JSON, one line of text otherwise.
-    pub(crate) fn result(self, object: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {
+    pub fn result(self, object: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {
         match self.format {
             Format::Json => self.object(object),
             Format::Text | Format::Raw => print_line(&text()),
@@ -87,7 +87,7 @@ pub(crate) fn print_line(line: &str) -> Result<(), Failure> {
 }
 
 /// Prints a document, such as a configuration file, and a newline. Escapes it only for a terminal.
-pub(crate) fn print_document(text: &str) -> Result<(), Failure> {
+pub fn print_document(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     write_raw(&mut out, text.as_bytes())?;
     Ok(writeln!(out)?)

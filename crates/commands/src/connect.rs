@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// Options of every command that talks to a cluster.
 #[derive(Debug, Args)]
-pub(crate) struct Connect {
+pub struct Connect {
     /// Address of one or more nodes, separated by commas; one that is reachable is enough. Used instead of the selected
     /// context and its TLS settings
     #[arg(long, global = true, help_heading = COMMON, env = "QUORATE_SERVER", value_name = "HOST:PORT", value_delimiter = ',')]
@@ -76,8 +76,7 @@ impl Connect {
     }
 
     /// A proxy for requests of others, without this user's credentials.
-    #[cfg(feature = "server")]
-    pub(crate) fn proxy(&self) -> Result<quorate_client::Proxy, Failure> {
+    pub fn proxy(&self) -> Result<quorate_client::Proxy, Failure> {
         let target = context::target(&self.server)?;
         let builder = Client::builder().servers(target.servers);
         let builder = match self.tls(target.tls)? {

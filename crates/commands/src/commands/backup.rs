@@ -1,11 +1,9 @@
 //! `quorate backup`.
 
-#[cfg(feature = "server")]
-mod salvage;
-
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::server_side::ServerSide;
 use crate::terminal::notice;
 use crate::values::{counted, exact_time};
 use bytesize::ByteSize;
@@ -67,42 +65,42 @@ pub(crate) enum BackupCommand {
 ///
 /// Changes nothing in the directories, and connects to no node. Exit code 3 if they lack a partition.
 #[derive(Debug, Args)]
-pub(crate) struct Salvage {
+pub struct Salvage {
     #[command(flatten)]
-    to: Location,
+    pub to: Location,
     /// The data directory of a stopped node; repeat it for every node that is left
     #[arg(long, value_name = "DIRECTORY", required = true)]
-    from: Vec<PathBuf>,
+    pub from: Vec<PathBuf>,
     /// The storage.key_file of encrypted data directories; repeat it if the nodes had different ones
     #[arg(long, value_name = "FILE")]
-    from_key_file: Vec<PathBuf>,
+    pub from_key_file: Vec<PathBuf>,
     /// The nodes' tier.store, if topics have older messages there. It is only read
     #[arg(long, value_name = "LOCATION")]
-    tier_store: Option<String>,
+    pub tier_store: Option<String>,
     /// The nodes' tier.key_file
     #[arg(long, value_name = "FILE", requires = "tier_store")]
-    tier_key_file: Option<PathBuf>,
+    pub tier_key_file: Option<PathBuf>,
     /// Read the diverged copies that one node keeps, in place of their replicas. 2 selects the second newest copy of
     /// each partition, and so on [default: 1]
     #[arg(long, value_name = "N", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
-    diverged: Option<std::num::NonZeroUsize>,
+    pub diverged: Option<std::num::NonZeroUsize>,
     /// Where temporary copies of the directories go [default: the system's temporary directory]
     #[arg(long, value_name = "DIRECTORY")]
-    scratch: Option<PathBuf>,
+    pub scratch: Option<PathBuf>,
     /// Include the access mode, grants, quotas and the hashes of keys
     #[arg(long)]
-    with_access: bool,
+    pub with_access: bool,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Location {
+pub struct Location {
     /// A directory, or s3://BUCKET/PREFIX with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and
     /// AWS_ENDPOINT_URL from the environment; or gs://BUCKET/PREFIX with GOOGLE_…, or az://CONTAINER/PREFIX with
     /// AZURE_…
-    location: String,
+    pub location: String,
     /// File with the master key that encrypts the backup; `quorate master-key create` makes one
     #[arg(long, value_name = "FILE")]
-    master_key_file: Option<PathBuf>,
+    pub master_key_file: Option<PathBuf>,
 }
 
 impl Location {
@@ -124,7 +122,7 @@ impl Location {
     }
 
     /// Opens or creates the store for a new run.
-    async fn create(&self) -> Result<Store, Failure> {
+    pub async fn create(&self) -> Result<Store, Failure> {
         let mut store = self.open(Store::create).await?;
         store.update_keys().await?;
         Ok(store)
@@ -132,7 +130,12 @@ impl Location {
 }
 
 impl BackupCommand {
-    pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        connect: &Connect,
+        output: Output,
+        server_side: Option<&dyn ServerSide>,
+    ) -> Result<(), Failure> {
         match self {
             Self::Create { at, with_access, with_ca, alert_after } => {
                 let options = Options { with_access: *with_access, with_ca: *with_ca, alert_after: *alert_after };
@@ -225,7 +228,7 @@ impl BackupCommand {
                     format!("{} needs only master key {id} now", at.location)
                 })
             }
-            Self::Salvage(salvage) => salvage.run(output).await,
+            Self::Salvage(salvage) => server_side.ok_or_else(Failure::client_only)?.salvage(salvage, output).await,
             Self::Prune { at, keep } => {
                 let pruned = backup::prune(&at.open(Store::open).await?, *keep).await?;
                 output.result(&pruned, || {
@@ -255,7 +258,7 @@ fn describe_erasures(runs: &[Summary]) -> Vec<String> {
 }
 
 /// Describes a partition that a run lacks in part.
-pub(super) fn describe(Incomplete { topic, partition, as_of_ms, why }: &Incomplete) -> String {
+pub fn describe(Incomplete { topic, partition, as_of_ms, why }: &Incomplete) -> String {
     match as_of_ms {
         Some(ms) => format!("{topic}/{partition} is only as of {}: {why}", exact_time(*ms)),
         None => format!("{topic}/{partition} is missing: {why}"),
@@ -263,7 +266,7 @@ pub(super) fn describe(Incomplete { topic, partition, as_of_ms, why }: &Incomple
 }
 
 /// Names the kinds of state that a copy doesn't have.
-pub(super) fn report_left_out(kinds: &[&str]) {
+pub fn report_left_out(kinds: &[&str]) {
     notice!("not copied: {}", kinds.join("; "));
 }
 

@@ -28,7 +28,7 @@ pub(crate) fn requested_or_hung_up() -> io::Result<impl Future<Output = ()>> {
 }
 
 /// Like [`requested`], for a command that handles SIGHUP itself.
-pub(crate) fn requested_despite_hangup() -> io::Result<impl Future<Output = ()>> {
+pub fn requested_despite_hangup() -> io::Result<impl Future<Output = ()>> {
     let (mut interrupted, mut terminated) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     Ok(async move {
         tokio::select! {

@@ -1,19 +1,16 @@
 //! `quorate gateway`: a stateless front end for a cluster.
 
-#[cfg(feature = "server")]
-mod serve;
-
 use clap::Args;
 
 /// Serve HTTP/JSON, the console, Pub/Sub and gRPC at one address, and forward to the nodes in --server
 ///
 /// The gateway has no state and no rights of its own: each request brings its caller's key. It listens without TLS.
 #[derive(Debug, Args)]
-pub(crate) struct Gateway {
+pub struct Gateway {
     /// Address to listen at
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8080")]
-    listen: String,
+    pub listen: String,
     /// Set one of a node's settings in `http` or `limits`, such as http.origins=https://shop.example; repeatable
     #[arg(long, value_name = "SECTION.KEY=VALUE")]
-    set: Vec<String>,
+    pub set: Vec<String>,
 }

@@ -11,13 +11,14 @@ use std::sync::LazyLock;
 const SECRET_CHARACTERS_MIN: usize = 16;
 
 /// Prints one line on standard error, escaped and without secrets. Takes the arguments of `format!`.
+#[macro_export]
 macro_rules! notice {
-    ($($argument:tt)*) => { $crate::terminal::print_error_line(&format!($($argument)*)) };
+    ($($argument:tt)*) => { $crate::print_error_line(&format!($($argument)*)) };
 }
 pub(crate) use notice;
 
 /// Implements [`notice`].
-pub(crate) fn print_error_line(line: &str) {
+pub fn print_error_line(line: &str) {
     // There is nowhere to report that standard error is closed.
     _ = writeln!(io::stderr(), "{}", escape(&redact(line)));
 }

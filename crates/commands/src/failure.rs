@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 /// The error of a command: `what` went wrong, and `advice` on what to do.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub struct Failure {
     kind: Kind,
     what: String,
     advice: Option<String>,
@@ -27,17 +27,17 @@ enum Kind {
 }
 
 impl Failure {
-    pub(crate) fn new(what: impl Into<String>) -> Failure {
+    pub fn new(what: impl Into<String>) -> Failure {
         Failure { kind: Kind::Failed, what: what.into(), advice: None }
     }
 
     /// Creates an error for wrong usage: exit code 2.
-    pub(crate) fn usage(what: impl Into<String>) -> Failure {
+    pub fn usage(what: impl Into<String>) -> Failure {
         Failure { kind: Kind::Usage, ..Failure::new(what) }
     }
 
     /// Creates an error for a command that did only a part of its work: exit code 3.
-    pub(crate) fn partial(what: impl Into<String>) -> Failure {
+    pub fn partial(what: impl Into<String>) -> Failure {
         Failure { kind: Kind::Partial, ..Failure::new(what) }
     }
 
@@ -52,7 +52,7 @@ impl Failure {
             .advise("install it without --no-default-features")
     }
 
-    pub(crate) fn advise(self, advice: impl Into<String>) -> Failure {
+    pub fn advise(self, advice: impl Into<String>) -> Failure {
         Failure { advice: Some(advice.into()), ..self }
     }
 
@@ -62,13 +62,12 @@ impl Failure {
     }
 
     /// Returns the message and the advice.
-    #[cfg(feature = "server")]
-    pub(crate) fn into_parts(self) -> (String, String) {
+    pub fn into_parts(self) -> (String, String) {
         (self.what, self.advice.unwrap_or_default())
     }
 
     /// Prints the error on standard error, and returns the exit code.
-    pub(crate) fn report(&self) -> ExitCode {
+    pub fn report(&self) -> ExitCode {
         if self.kind != Kind::ReaderLeft {
             self.to_string().lines().for_each(print_error_line);
         }

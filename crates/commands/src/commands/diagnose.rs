@@ -11,6 +11,7 @@ use super::server::Settings;
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, print_line};
+use crate::server_side::ServerSide;
 use crate::terminal::{marked_lines, notice};
 use crate::values::counted;
 use clap::{Args, ValueEnum};
@@ -109,10 +110,16 @@ impl Symptom {
 }
 
 impl Diagnose {
-    pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        connect: &Connect,
+        output: Output,
+        server_side: Option<&dyn ServerSide>,
+    ) -> Result<(), Failure> {
         let (findings, mut bundle, unknown) = if self.symptom == Some(Symptom::Start) {
             let finding = |(cause, remedy)| Finding { symptom: Symptom::Start, kind: None, cause, remedy };
-            (self.node.obstacles()?.into_iter().map(finding).collect(), serde_json::json!({}), Vec::new())
+            let obstacles = server_side.ok_or_else(Failure::client_only)?.obstacles(&self.node);
+            (obstacles.into_iter().map(finding).collect(), serde_json::json!({}), Vec::new())
         } else {
             let client = connect.client()?;
             let mut seen = Observation::collect(&client, self.watch, self.stuck_after).await?;

@@ -5,8 +5,6 @@ pub(crate) mod apply;
 pub(crate) mod backup;
 pub(crate) mod bench;
 pub(crate) mod blob;
-#[cfg(not(feature = "server"))]
-mod client_only;
 pub(crate) mod cluster;
 pub(crate) mod completion;
 pub(crate) mod context;

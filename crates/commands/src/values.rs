@@ -104,7 +104,7 @@ pub(crate) fn shown_time(since_epoch_ms: u64) -> String {
 }
 
 /// Formats a time with milliseconds, as `--until` accepts it.
-pub(crate) fn exact_time(ms: u64) -> String {
+pub fn exact_time(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     time.map_or_else(|| ms.to_string(), |time| format!("{time:.3}"))
 }
@@ -140,7 +140,7 @@ pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
 }
 
 /// Formats a count with its noun, in the plural unless the count is 1.
-pub(crate) fn counted(count: impl Into<u64> + Display + Copy, noun: &str) -> String {
+pub fn counted(count: impl Into<u64> + Display + Copy, noun: &str) -> String {
     format!("{count} {noun}{}", if count.into() == 1 { "" } else { "s" })
 }
 

@@ -1,0 +1,59 @@
+//! Runs the gateway.
+
+use parking_lot::Mutex;
+use quorate_client::{ClientError, Reason};
+use quorate_commands::{Connect, Failure, Gateway, Output, notice, stop_requested_despite_hangup};
+use quorate_server::env::accepting;
+use quorate_server::{Config, Upstream, serve_gateway};
+use serde_json::json;
+use std::sync::Arc;
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+
+pub(super) async fn run(command: &Gateway, connect: &Connect, output: Output) -> Result<(), Failure> {
+    if let Some(other) = command.set.iter().find(|it| !it.starts_with("http.") && !it.starts_with("limits.")) {
+        return Err(Failure::usage(format!("--set {other}: a gateway has only the sections http and limits")));
+    }
+    // `Config::load` requires these; the gateway never reads them.
+    let unused = ["node.id=1", "node.data_dir=unused", "cluster.voters=1=127.0.0.1:50052"].map(String::from);
+    let config = Config::load(None, [], &[&unused, &command.set[..]].concat())
+        .map_err(|error| Failure::usage(error.to_string()))?;
+    let current = Arc::new(Mutex::new(connect.proxy()?));
+    let proxies = Arc::clone(&current);
+    let upstream: Upstream = Arc::new(move |request, is_stream| {
+        let proxy = proxies.lock().clone();
+        let failed = |error: ClientError| {
+            (Reason::parse(error.reason()).unwrap_or(Reason::Internal), error.message().to_owned())
+        };
+        Box::pin(async move {
+            let response = if is_stream { proxy.forward(request).await } else { proxy.forward_call(request).await };
+            response.map_err(failed)
+        })
+    });
+    let socket = TcpListener::bind(&command.listen).await.and_then(accepting);
+    let socket = socket.map_err(|error| Failure::new(format!("--listen {}: {error}", command.listen)))?;
+    let (stopped, draining) = (stop_requested_despite_hangup()?, CancellationToken::new());
+    let mut hangup = signal(SignalKind::hangup())?;
+    let address = &socket.local_address;
+    output.result(&json!({ "address": address }), || format!("listening at http://{address}/"))?;
+    let stopping = async {
+        let reloading = async {
+            while hangup.recv().await.is_some() {
+                // Requests in flight keep the earlier connections.
+                match connect.proxy().map(|proxy| *current.lock() = proxy) {
+                    Ok(()) => notice!("SIGHUP: reloaded the certificates for the nodes"),
+                    Err(failure) => notice!("SIGHUP: the earlier certificates stay in use: {failure}"),
+                }
+            }
+        };
+        tokio::select! {
+            () = stopped => {}
+            () = reloading => {}
+        }
+        draining.cancel();
+        Ok(())
+    };
+    tokio::try_join!(serve_gateway(socket, &config, upstream, draining.clone()), stopping)?;
+    Ok(())
+}

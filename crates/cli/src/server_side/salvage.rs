@@ -1,0 +1,117 @@
+//! `quorate backup salvage`.
+
+use quorate_archive::salvage::{self, Log, LogState, Uncertain};
+use quorate_commands::{Failure, Output, Salvage, counted, describe_incomplete, exact_time, notice, report_left_out};
+use quorate_model::coordinator::Groups;
+use quorate_model::partition::import::LogPart;
+use quorate_server::salvage::{Replay, SurvivingTier, Survivors};
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+struct SurvivingLog(Replay);
+
+impl Log for SurvivingLog {
+    async fn next_batches(&mut self) -> Option<Vec<LogPart>> {
+        self.0.next_batches().await
+    }
+
+    fn groups(&self) -> &Groups {
+        self.0.partition().coordinator().groups()
+    }
+
+    fn start(&self) -> u64 {
+        self.0.log_start().get()
+    }
+
+    fn state(&self) -> LogState {
+        let open = self.0.partition().kafka_transactions().open();
+        LogState {
+            append_offset: self.0.partition().append_offset().get(),
+            removed_before: self.0.partition().removed_before().get(),
+            committed_end: self.0.committed_end().get(),
+            positions: self.0.positions(),
+            open_transactions: open
+                .filter_map(|(_, it)| Some(it.offsets.first()?.start.get()..it.offsets.last()?.end.get()))
+                .collect(),
+            damage: self.0.damage(),
+        }
+    }
+}
+
+/// Refuses to write to a path inside a data directory. The path need not exist yet.
+fn check_outside(command: &Salvage, what: &str, path: &Path) -> Result<(), Failure> {
+    let existing = std::path::absolute(path)?.ancestors().find_map(|it| it.canonicalize().ok()).unwrap_or_default();
+    let contains = |from: &&PathBuf| from.canonicalize().is_ok_and(|from| existing.starts_with(from));
+    command.from.iter().find(contains).map_or(Ok(()), |from| {
+        Err(Failure::new(format!("{what} {} is inside the data directory {}", path.display(), from.display()))
+            .advise("choose another directory, so that the data directory stays unchanged"))
+    })
+}
+
+pub(super) async fn run(command: &Salvage, output: Output) -> Result<(), Failure> {
+    if command.diverged.is_some() && command.from.len() > 1 {
+        return Err(Failure::usage("--diverged takes one --from: each node's copies are a history of their own"));
+    }
+    let parent = command.scratch.clone().unwrap_or_else(std::env::temp_dir);
+    check_outside(command, "--scratch", &parent)?;
+    if !command.to.location.contains("://") {
+        check_outside(command, "the location", Path::new(&command.to.location))?;
+    }
+    let tier = command.tier_store.as_ref().map(|store| SurvivingTier::open(store, command.tier_key_file.as_deref()));
+    let tier = tier.transpose().map_err(Failure::new)?;
+    let store = command.to.create().await?;
+    if !command.from_key_file.is_empty() && command.to.master_key_file.is_none() {
+        notice!("warning: without --master-key-file, the backup is not encrypted");
+    }
+    let scratch = tempfile::Builder::new()
+        .prefix("quorate-salvage")
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir_in(&parent)
+        .map_err(|error| Failure::new(format!("--scratch {}: {error}", parent.display())))?;
+    let diverged = command.diverged.map(|number| number.get() - 1);
+    let survivors = Survivors::open(&command.from, &command.from_key_file, scratch.path(), diverged);
+    let survivors = survivors.await.map_err(Failure::new)?;
+    let open =
+        async |partition, group| survivors.replay_with_tier(partition, group, tier.as_ref()).await.map(SurvivingLog);
+    let salvaged = salvage::create(&store, survivors.map(), command.with_access, open).await;
+    let unknown = survivors.unknown_groups() as u64;
+    survivors.close().await;
+    let salvaged = salvaged?;
+    output.result(&salvaged, || {
+        let (messages, topics) = (counted(salvaged.run.messages, "message"), counted(salvaged.run.topics, "topic"));
+        format!("salvaged {messages} of {topics} as of {}", exact_time(salvaged.run.time_ms))
+    })?;
+    for Uncertain { topic, partition, offsets } in &salvaged.uncertain {
+        let (first, last) = (offsets.start, offsets.end - 1);
+        notice!(
+            "uncertain: {topic}/{partition}: offsets {first} to {last} are included, but may never have been \
+             acknowledged"
+        );
+    }
+    for Uncertain { topic, partition, offsets } in &salvaged.open_transactions {
+        let (first, last) = (offsets.start, offsets.end - 1);
+        notice!(
+            "left out: {topic}/{partition}: the records of an open Kafka transaction at offsets {first} to {last}, \
+             which may have been committed"
+        );
+    }
+    report_left_out(&salvaged.left_out);
+    notice!("warning: the lost nodes may have acknowledged messages and changes that never reached these directories");
+    let mut unknown = (unknown > 0).then(|| {
+        format!("{} left out: their topics are newer than the saved cluster map", counted(unknown, "partition"))
+    });
+    // A diverged map lacks the topics that the cluster has created since.
+    if let Some(left_out) = unknown.take_if(|_| diverged.is_some()) {
+        notice!("{left_out}");
+    }
+    let lines: Vec<_> = salvaged.incomplete.iter().map(describe_incomplete).chain(unknown).collect();
+    if lines.is_empty() {
+        return Ok(());
+    }
+    let lacks_tier = lines.iter().any(|line| line.contains("are in the tier"));
+    let remedy =
+        if lacks_tier { "check --tier-store and --tier-key-file" } else { "add the directories of other nodes" };
+    Err(Failure::partial(lines.join("\n"))
+        .advise(format!("{remedy}, or restore these topics from an earlier backup with --topic")))
+}
