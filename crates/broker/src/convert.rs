@@ -12,11 +12,11 @@ mod values;
 
 use bytes::Bytes;
 use prost_types::Timestamp;
+use quorate_filter::FilterError;
 use quorate_model::{DeliveryOptions, MessageId, Offset, PartitionId, Reason, Record};
 use quorate_proto::v1;
 
 use crate::error::ApiError;
-use crate::filter::FilterError;
 use crate::routing::fetch::Consistency;
 
 pub use self::values::duration_ms;

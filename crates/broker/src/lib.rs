@@ -38,7 +38,6 @@
 //! | `net`, `framing` | connections and TLS; the bodies of streams |
 //! | `background` | runs background tasks, and records their failures |
 //! | `metrics` | metrics, spans and the access log |
-//! | `filter` | compiles and evaluates the expressions of filters and routes |
 //! | `partition`, `last_backup` | parts of the cluster map: one partition, and the record of the last backup |
 //! | `error`, `failure` | errors for callers, and faults that stop the node |
 //! | `deadline`, `settings` | the time that a request has, and configured limits |
@@ -62,7 +61,6 @@ mod deadline;
 mod dispatch;
 pub mod error;
 mod failure;
-mod filter;
 mod forecasts;
 pub mod framing;
 pub mod grpc;

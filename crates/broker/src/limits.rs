@@ -325,12 +325,6 @@ pub(crate) const DISPATCH_RECENT_BYTES: usize = 2 << 20;
 /// Messages that a dispatcher filters before it turns to its other work.
 pub(crate) const DISPATCH_FILTERED: usize = 1_000;
 
-/// Maximum nesting depth of a filter expression. Limits its stack use.
-pub(crate) const FILTER_NESTING_MAX: u16 = 32;
-
-/// Maximum size of message data that an expression can parse as JSON.
-pub(crate) const FILTER_JSON_BYTES_MAX: usize = 64 << 10;
-
 /// Minimum interval between log lines about the failures of one filter in one partition.
 pub(crate) const FILTER_LOG_PAUSE: Duration = Duration::from_secs(60);
 

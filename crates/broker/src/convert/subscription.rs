@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_filter::{Filter, Template};
 use quorate_model::level::LOOPS_LEVEL;
 use quorate_model::limits::{ACK_DEADLINE_MS_DEFAULT, ATTRIBUTES_MAX};
 use quorate_model::meta::numbered::Setting;
@@ -13,7 +14,6 @@ use quorate_proto::v1::retry_policy::{Backoff, Explicit, Exponential, Fixed, Imm
 
 use super::{controls, duration_ms, timestamp};
 use crate::error::ApiError;
-use crate::filter::{Filter, Template};
 use crate::routing::fetch::Start;
 
 /// Jitter of a retry policy that doesn't set one.

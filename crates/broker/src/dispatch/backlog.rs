@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::RaftGroup;
+use quorate_filter::Filter;
 use quorate_model::partition::subscription::SubscriptionState;
 use quorate_model::{GroupId, Offset, PartitionMachine, SubscriptionId};
 use roaring::RoaringTreemap;
@@ -21,9 +22,9 @@ use tracing::debug;
 
 use crate::background::spawn_scoped_on;
 use crate::error::ApiError;
-use crate::filter::Filter;
 use crate::limits::{DISPATCH_READ_BYTES, EVALUATED_MESSAGES, EVALUATIONS_AT_ONCE};
 use crate::partition::Partition;
+use crate::routing::fetch::filtering::PacedFilter as _;
 use crate::routing::fetch::records;
 
 /// This node's cached filter evaluations, by partition and subscription.

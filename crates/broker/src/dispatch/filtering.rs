@@ -3,17 +3,18 @@
 use std::sync::Arc;
 
 use prometheus::IntCounter;
+use quorate_filter::{Filter, FilterError, FilterFailure};
 use quorate_model::partition::subscription::LanePosition;
 use quorate_model::partition::subscription::deliver::Exclusion;
 use quorate_model::{Offset, Record, SubscriptionInfo};
 use tokio::time::Instant;
 use tracing::{error, warn};
 
-use crate::filter::{Filter, FilterError, FilterFailure};
 use crate::limits::{DISPATCH_FILTERED, FILTER_LOG_PAUSE};
 use crate::metrics::{Filtered, Metrics};
 use crate::pacing::COSTLY;
 use crate::partition::Partition;
+use crate::routing::fetch::filtering::PacedFilter as _;
 
 /// A subscription's compiled filter, with its failure counts.
 pub(super) struct Filtering {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_consensus::RaftGroup;
+use quorate_filter::Filter;
 use quorate_model::partition::subscription::deliver::{Candidate, DispatchLimits};
 use quorate_model::partition::subscription::{Lane, LanePosition, Position, Redrive, RedriveMessage};
 use quorate_model::{Offset, PartitionCommand, Record, Reply, SubscriptionInfo};
@@ -12,8 +13,8 @@ use super::Dispatch;
 use super::records::Records;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
-use crate::filter::Filter;
 use crate::partition::Partition;
+use crate::routing::fetch::filtering::PacedFilter as _;
 use crate::routing::router::Routing;
 
 /// A dead letter, as the partition of its message sees it.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::hash::Hasher;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use quorate_filter::{FilterError, FilterFailure, Message, Template};
 use quorate_model::batch::kafka::partition_for_record;
 use quorate_model::level::{EXCLUSIONS_LEVEL, KAFKA_LIMITS_LEVEL};
 use quorate_model::{
@@ -13,7 +14,6 @@ use quorate_model::{
 
 use crate::dispatch::content_bytes;
 use crate::error::ApiError;
-use crate::filter::{FilterError, FilterFailure, Message, Template};
 use crate::limits::TRANSACTION_DATA_BYTES;
 use crate::partition::Partition;
 use crate::routing::cluster::Cluster;

@@ -2,6 +2,7 @@
 //!
 //! The log ends at its stable offset here, and the records of aborted Kafka transactions count as deleted.
 
+pub(crate) mod filtering;
 mod read_ahead;
 
 use std::collections::VecDeque;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use futures::future::{Either, try_join_all};
 use futures::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
-use quorate_model::RecordBatch;
-use quorate_model::{Offset, PartitionId, Reason, Record, TopicName, TopicState};
+use quorate_filter::Filter;
+use quorate_model::{Offset, PartitionId, Reason, Record, RecordBatch, TopicName, TopicState};
 use quorate_proto::v1;
 use quorate_proto::v1::read_response::{Batch, Content, Deleted, EndOfPartition, Messages, Started};
 use quorate_storage::StoredBatch;
@@ -21,7 +21,6 @@ use crate::convert::packing::split;
 use crate::convert::{self, positions};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
-use crate::filter::Filter;
 use crate::limits::{PEER_CALLS_AT_ONCE, READ_BYTES, READ_BYTES_MIN, READ_RESPONSE_BYTES, REQUEST_TIME_MAX};
 use crate::partition::Partition;
 use crate::routing::cluster::Cluster;

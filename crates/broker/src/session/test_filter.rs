@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
+use quorate_filter::{Filter, Message};
 use quorate_model::{Offset, Reason, Record, SubscriptionName, TopicName, TopicState};
 use quorate_proto::v1;
 use quorate_proto::v1::test_filter_request::Source;
@@ -10,7 +11,6 @@ use quorate_proto::v1::test_filter_request::Source;
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
-use crate::filter::{Filter, Message};
 use crate::limits::{PEER_CALLS_AT_ONCE, TEST_FILTER_DEFAULT, TEST_FILTER_MAX, TEST_FILTER_SHOWN};
 use crate::pacing::pace;
 use crate::partition::Partition;

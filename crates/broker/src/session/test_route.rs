@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_filter::{Filter, Message};
 use quorate_model::{Offset, Record, Route, TopicState};
 use quorate_proto::v1;
 
@@ -9,7 +10,6 @@ use super::test_filter::{sample, sample_size};
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
-use crate::filter::{Filter, Message};
 use crate::limits::{TEST_FILTER_SHOWN, TEST_ROUTE_DATA_BYTES};
 use crate::partition::Partition;
 use crate::routes::rule::{Chosen, Rule};

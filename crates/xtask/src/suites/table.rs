@@ -140,6 +140,7 @@ pub(crate) const BASIC: &[Suite] = &[
         about: "state machines, formats and shared types",
         parts: &[all(MODEL), all(Lib("quorate-model")), all(Lib("quorate-types"))],
     },
+    Suite { name: "filter", about: "the expressions of filters and routes", parts: &[all(Lib("quorate-filter"))] },
     Suite { name: "broker", about: "the broker's unit tests", parts: &[all(Lib("quorate-broker"))] },
     Suite {
         name: "protocols",

@@ -5,13 +5,14 @@ use toml::{Table, Value};
 
 /// A crate and the crates of this workspace that it may depend on. What is not listed is forbidden;
 /// a new crate needs a row.
-const ARROWS: [(&str, &[&str]); 26] = [
+const ARROWS: [(&str, &[&str]); 27] = [
     ("quorate-types", &[]),
     ("quorate-model", &["quorate-types"]),
     ("quorate-proto", &[]),
     ("quorate-encryption", &[]),
     ("quorate-objects", &[]),
     ("quorate-kafka-wire", &[]),
+    ("quorate-filter", &["quorate-model"]),
     ("quorate-schema", &["quorate-proto"]),
     ("quorate-storage", &["quorate-encryption", "quorate-model"]),
     ("quorate-consensus", &["quorate-storage", "quorate-model", "quorate-proto"]),
@@ -23,6 +24,7 @@ const ARROWS: [(&str, &[&str]); 26] = [
         &[
             "quorate-consensus",
             "quorate-encryption",
+            "quorate-filter",
             "quorate-schema",
             "quorate-storage",
             "quorate-model",

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use futures::stream::{self, StreamExt};
+use quorate_filter::Filter;
 use quorate_model::blob::{BlobReference, CHUNK_BYTES};
 use quorate_model::{MessageId, Reason, Record, SubscriptionInfo};
 use quorate_proto::v1;
@@ -15,9 +16,9 @@ use crate::blobs::file::{BlobFile, Part};
 use crate::blobs::transfers::Transfer;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
-use crate::filter::Filter;
 use crate::partition::Partition;
 use crate::routing::cluster::Cluster;
+use crate::routing::fetch::filtering::PacedFilter as _;
 use crate::routing::router::Routing;
 use crate::session::consuming::check_not_stopped;
 use crate::session::messages::{message_id, trace};

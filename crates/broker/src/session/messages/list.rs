@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
+use quorate_filter::Filter;
 use quorate_model::{Offset, Reason, Record, SubscriptionInfo, SubscriptionName, TopicName, TopicState};
 use quorate_proto::internal::fetch_statuses_request::Message;
 use quorate_proto::v1;
@@ -14,9 +15,9 @@ use crate::convert::packing::encoded_bytes;
 use crate::convert::{self, paging};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
-use crate::filter::Filter;
 use crate::limits::{LIST_BYTES, LIST_SCANNED_MAX};
 use crate::partition::Partition;
+use crate::routing::fetch::filtering::PacedFilter as _;
 use crate::routing::fetch::{Fetch, Fetched, Start};
 use crate::routing::read_budget::Decoder;
 use crate::routing::router::Routing;

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_filter::Filter;
 use quorate_model::access::Permission;
 use quorate_model::level::OUTCOMES_LEVEL;
 use quorate_model::saga::bus_of;
@@ -17,9 +18,9 @@ use crate::consumers::states::described;
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
-use crate::filter::Filter;
 use crate::partition::Partition;
 use crate::routing::cluster::Leader;
+use crate::routing::fetch::filtering::PacedFilter as _;
 use crate::routing::router::Routing;
 use crate::session::Session;
 

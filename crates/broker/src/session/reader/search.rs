@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
+use quorate_filter::Filter;
 use quorate_model::Offset;
 use quorate_proto::v1;
 use quorate_proto::v1::read_response::{Content, LookedThrough};
@@ -13,9 +14,9 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::{Reads, deleted, end_of, messages, response};
 use crate::error::ApiError;
-use crate::filter::Filter;
 use crate::limits::READ_PROGRESS_PAUSE;
 use crate::partition::Partition;
+use crate::routing::fetch::filtering::PacedFilter as _;
 use crate::routing::fetch::{Fetch, Fetched};
 use crate::routing::read_budget::Decoder;
 

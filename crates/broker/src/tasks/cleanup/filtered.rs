@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_filter::Filter;
 use quorate_model::partition::OffsetFilter;
 use quorate_model::{Offset, SubscriptionId};
 use tokio::time::Instant;
 
 use super::LedPartition;
 use crate::error::ApiError;
-use crate::filter::Filter;
-use crate::limits::DISPATCH_READ_BYTES;
-use crate::limits::RETENTION_PROPOSAL_TIME;
+use crate::limits::{DISPATCH_READ_BYTES, RETENTION_PROPOSAL_TIME};
 use crate::partition::Partition;
+use crate::routing::fetch::filtering::PacedFilter as _;
 use crate::routing::fetch::records;
 
 /// For how long one search of a partition evaluates filters. The next one continues.

@@ -20,20 +20,20 @@ use quorate_model::limits::{
 use super::check::children;
 use super::loops::LOOP_PREFIX;
 use super::message::{ATTRIBUTES, JSON, VARIABLES};
-use crate::limits::FILTER_JSON_BYTES_MAX;
+use crate::FILTER_JSON_BYTES_MAX;
 
 /// Highest cost of a filter, or of all expressions of a route together, for one message.
-pub(super) const MESSAGE_COST_MAX: usize = 1_500_000;
+pub(crate) const MESSAGE_COST_MAX: usize = 1_500_000;
 
 /// Highest cost that a new expression may have for the worst possible message. It is above [`MESSAGE_COST_MAX`]
 /// because ordinary expressions never meet that message: they expect a number where it has a list of 32,000 items.
-pub(super) const ESTIMATE_MAX: usize = 16_000_000;
+pub(crate) const ESTIMATE_MAX: usize = 16_000_000;
 
 /// Cost of parsing one byte of JSON.
-pub(super) const JSON_BYTE_COST: usize = 4;
+pub(crate) const JSON_BYTE_COST: usize = 4;
 
 /// Cost of one iteration of a loop, apart from its predicate.
-pub(super) const ITERATION_COST: usize = 32;
+pub(crate) const ITERATION_COST: usize = 32;
 
 /// Cost of one operation, apart from the size of its operands.
 const OPERATION_COST: usize = 16;
@@ -53,7 +53,7 @@ const SERIALIZE: Rate = Rate { per_value: 16, per_word: 8 };
 
 /// The cost of one expression.
 #[derive(Debug, Default)]
-pub(super) struct Cost {
+pub(crate) struct Cost {
     /// The part of the cost that is the same for every message.
     constant: usize,
     /// The rate charged on the size of the whole attribute map. Reading a single attribute is counted in `constant`
@@ -114,14 +114,14 @@ enum Origin {
 
 impl Cost {
     /// Analyses a filter. Its nesting must have been checked, because this function is recursive.
-    pub(super) fn of_filter(expression: &Expression) -> Self {
+    pub(crate) fn of_filter(expression: &Expression) -> Self {
         let mut cost = Self::default();
         cost.visit(expression);
         cost
     }
 
     /// Analyses a template: like a filter, but its result is also serialized.
-    pub(super) fn of_template(expression: &Expression) -> Self {
+    pub(crate) fn of_template(expression: &Expression) -> Self {
         let mut cost = Self::default();
         let result = cost.visit(expression);
         cost.charge(&result, SERIALIZE);
@@ -129,7 +129,7 @@ impl Cost {
     }
 
     /// The cost for the worst possible message, without parsing its JSON.
-    pub(super) fn estimate(&self) -> usize {
+    pub(crate) fn estimate(&self) -> usize {
         let attribute = Size::text(ATTRIBUTE_KEY_BYTES_MAX) + Size::text(ATTRIBUTE_VALUE_BYTES_MAX);
         // The worst JSON has all its bytes at one path, either as one string or as a list of digits.
         let worst_at = |path: &Vec<Step>| {
@@ -143,7 +143,7 @@ impl Cost {
     }
 
     /// The part of the cost that doesn't depend on the JSON data.
-    pub(super) fn without_json(&self, attributes: &[(String, String)]) -> usize {
+    pub(crate) fn without_json(&self, attributes: &[(String, String)]) -> usize {
         if self.attributes == Rate::default() {
             return self.constant;
         }
@@ -153,7 +153,7 @@ impl Cost {
 
     /// The costs that depend on the JSON data or on a loop's item, one per path. Measuring a path takes no more work
     /// than its cost, so a caller that stops at the limit has done limited work.
-    pub(super) fn for_variable(&self, variable: &str, root: &dyn Val) -> impl Iterator<Item = usize> {
+    pub(crate) fn for_variable(&self, variable: &str, root: &dyn Val) -> impl Iterator<Item = usize> {
         self.json.iter().filter_map(move |(path, rate)| {
             let (_, steps) =
                 path.split_first().filter(|(first, _)| matches!(first, Step::Field(it) if it == variable))?;

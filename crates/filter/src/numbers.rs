@@ -27,7 +27,7 @@ const ARITHMETIC: [(&str, &str, Function); 5] = [
 ];
 
 /// Adds the functions that a rewritten expression calls.
-pub(super) fn declare(env: &mut Env) -> Result<(), DeclarationError> {
+pub(crate) fn declare(env: &mut Env) -> Result<(), DeclarationError> {
     for (_, name, function) in ARITHMETIC {
         env.add_overload(name, name, vec![DYN_TYPE, DYN_TYPE, DYN_TYPE], function)?;
     }
@@ -37,7 +37,7 @@ pub(super) fn declare(env: &mut Env) -> Result<(), DeclarationError> {
 
 /// Replaces the arithmetic operators, and converts the results of `timestamp` to UTC. `json_variables` are the
 /// variables that hold JSON data. Returns whether the expression's value may be a number from JSON, or contain one.
-pub(super) fn rewrite(node: &mut Expression, json_variables: &[String]) -> bool {
+pub(crate) fn rewrite(node: &mut Expression, json_variables: &[String]) -> bool {
     let operands: Vec<bool> =
         children_mut(&mut node.expr).into_iter().map(|child| rewrite(child, json_variables)).collect();
     let has_json = operands.contains(&true);
@@ -66,7 +66,7 @@ pub(super) fn rewrite(node: &mut Expression, json_variables: &[String]) -> bool 
 
 /// The integer that a double is equal to, if it is within the range of 64-bit integers.
 #[allow(clippy::cast_possible_truncation, reason = "the value is whole and in range")]
-pub(super) fn whole(value: f64) -> Option<i128> {
+pub(crate) fn whole(value: f64) -> Option<i128> {
     (value.fract() == 0.0 && (i64::MIN as f64..u64::MAX as f64).contains(&value)).then_some(value as i128)
 }
 

@@ -10,33 +10,33 @@ use super::{FilterError, FilterFailure, Message, json};
 
 /// A compiled expression for an attribute, an ordering key or the data.
 #[derive(Debug)]
-pub(crate) struct Template(Program);
+pub struct Template(Program);
 
 impl Template {
     /// The feature level from which nodes can evaluate the expression.
-    pub(crate) fn level(&self) -> u32 {
+    pub fn level(&self) -> u32 {
         self.0.level()
     }
 
     /// Compiles a stored template, whatever its cost. It fails for each message that exceeds the cost limit.
-    pub(crate) fn compile(text: &str) -> Result<Self, FilterError> {
+    pub fn compile(text: &str) -> Result<Self, FilterError> {
         Program::parse(text, Cost::of_template).map(|(program, _)| Self(program))
     }
 
     /// Compiles the template of a request. Also rejects one whose estimated cost is too high.
-    pub(crate) fn compile_new(text: &str) -> Result<Self, FilterError> {
+    pub fn compile_new(text: &str) -> Result<Self, FilterError> {
         let template = Self::compile(text)?;
         template.0.check_estimate().map(|()| template)
     }
 
     /// Evaluates the template. A string or bytes are returned unchanged, any other value as JSON.
-    pub(crate) fn apply(&self, message: &Message<'_>) -> Result<Bytes, FilterFailure> {
+    pub fn apply(&self, message: &Message<'_>) -> Result<Bytes, FilterFailure> {
         serialize(self.value(message)?)
     }
 
     /// Like [`apply`](Self::apply), but fails for null and for bytes that aren't UTF-8. A double without a
     /// fraction is written as an integer, so that `7.0` gives the same ordering key as `7`.
-    pub(crate) fn text(&self, message: &Message<'_>) -> Result<String, FilterFailure> {
+    pub fn text(&self, message: &Message<'_>) -> Result<String, FilterFailure> {
         let no_text = |kind: &str| FilterFailure::NoText { kind: kind.to_owned() };
         match self.value(message)? {
             Value::Null => Err(no_text("null")),

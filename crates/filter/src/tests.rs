@@ -7,7 +7,7 @@ use super::check::FUNCTIONS;
 use super::error::Problem;
 use super::message::VARIABLES;
 use super::{Filter, FilterError, FilterFailure, Message, Template};
-use crate::limits::FILTER_NESTING_MAX;
+use crate::FILTER_NESTING_MAX;
 
 /// Half the stack of a runtime thread. The other half is left for the filter's callers.
 const STACK_BYTES: usize = 1 << 20;
@@ -204,7 +204,7 @@ fn every_listed_variable_and_function_exists() {
     assert_eq!(unknown.collect::<Vec<_>>(), Vec::<&&str>::new());
 }
 
-pub(super) fn on_a_small_stack(work: impl FnOnce() + Send + 'static) {
+pub(crate) fn on_a_small_stack(work: impl FnOnce() + Send + 'static) {
     let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(work).expect("a thread");
     thread.join().expect("neither a panic nor an overflow");
 }
@@ -259,7 +259,7 @@ fn deeply_nested_text_does_not_overflow_the_stack() {
 }
 
 /// Asserts that neither compiling a filter nor evaluating it panics.
-pub(super) fn compile_and_evaluate(text: &str) {
+pub(crate) fn compile_and_evaluate(text: &str) {
     let (record, partition) = (order(), PartitionId::new(TopicId::new(1), 3));
     match Filter::compile(text) {
         Ok(filter) => {
@@ -354,7 +354,7 @@ fn pieces() -> impl Strategy<Value = String> {
 }
 
 /// A fixed seed and `cases` cases, unless `PROPTEST_RNG_SEED` or `PROPTEST_CASES` is set.
-pub(super) fn property_config(cases: u32) -> ProptestConfig {
+pub(crate) fn property_config(cases: u32) -> ProptestConfig {
     let config = ProptestConfig::default();
     ProptestConfig {
         cases: if std::env::var_os("PROPTEST_CASES").is_some() { config.cases } else { cases },
@@ -365,7 +365,7 @@ pub(super) fn property_config(cases: u32) -> ProptestConfig {
 }
 
 /// Truncates a text to the length limit of a filter.
-pub(super) fn truncated(mut text: String) -> String {
+pub(crate) fn truncated(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(FILTER_BYTES_MAX));
     text
 }

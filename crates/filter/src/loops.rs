@@ -14,14 +14,14 @@ use super::message::Message;
 use super::program::{Program, to_bool};
 
 /// The variable that stands for an extracted loop is this prefix and the loop's index.
-pub(super) const LOOP_PREFIX: &str = "@loop";
+pub(crate) const LOOP_PREFIX: &str = "@loop";
 
 /// The most loops inside each other. Each takes more stack than another level of nesting.
-pub(super) const NESTED_LOOPS_MAX: usize = 8;
+pub(crate) const NESTED_LOOPS_MAX: usize = 8;
 
 /// One `exists` or `all`.
 #[derive(Debug)]
-pub(super) struct Loop {
+pub(crate) struct Loop {
     items: Program,
     variable: String,
     predicate: Program,
@@ -30,14 +30,14 @@ pub(super) struct Loop {
 }
 
 /// The variable of a running loop, and those of the loops around it.
-pub(super) struct Scope<'a> {
+pub(crate) struct Scope<'a> {
     name: &'a str,
     value: &'a dyn Val,
     outer: Option<&'a Scope<'a>>,
 }
 
 /// Recognises the expansion of `exists` or `all`. Returns the predicate, and its result that decides the loop.
-pub(super) fn predicate_of(expansion: &ComprehensionExpr) -> Option<(&Expression, bool)> {
+pub(crate) fn predicate_of(expansion: &ComprehensionExpr) -> Option<(&Expression, bool)> {
     let Expr::Call(step) = &expansion.loop_step.expr else { return None };
     match (step.func_name.as_str(), step.args.as_slice()) {
         (operators::LOGICAL_OR, [_, predicate]) => Some((predicate, true)),
@@ -47,7 +47,7 @@ pub(super) fn predicate_of(expansion: &ComprehensionExpr) -> Option<(&Expression
 }
 
 /// Moves the outermost loops of a checked expression to `loops`, and puts a variable in the place of each.
-pub(super) fn extract(node: &mut Expression, json_variables: &[String], loops: &mut Vec<Loop>) {
+pub(crate) fn extract(node: &mut Expression, json_variables: &[String], loops: &mut Vec<Loop>) {
     if let Expr::Comprehension(expansion) = &node.expr
         && let Some((predicate, decisive)) = predicate_of(expansion)
     {
@@ -64,12 +64,12 @@ pub(super) fn extract(node: &mut Expression, json_variables: &[String], loops: &
 
 impl Loop {
     /// The cost of one iteration for the worst possible message.
-    pub(super) fn estimate(&self) -> usize {
+    pub(crate) fn estimate(&self) -> usize {
         self.items.estimate() + ITERATION_COST + self.predicate.estimate()
     }
 
     /// Runs the loop. As with `||` and `&&`, an item that decides the result hides the failures of others.
-    pub(super) fn evaluate(&self, message: &Message<'_>, outer: Option<&Scope<'_>>) -> Result<bool, FilterFailure> {
+    pub(crate) fn evaluate(&self, message: &Message<'_>, outer: Option<&Scope<'_>>) -> Result<bool, FilterFailure> {
         self.items.run(message, outer, |items| {
             let unexpected = || ExecutionError::UnexpectedType {
                 got: items.get_type().name().to_owned(),
@@ -102,7 +102,7 @@ impl Loop {
 
 impl<'a> Scope<'a> {
     /// The innermost loop variable with this name: how many loops lie between, and its value.
-    pub(super) fn find(&self, name: &str) -> Option<(usize, &'a dyn Val)> {
+    pub(crate) fn find(&self, name: &str) -> Option<(usize, &'a dyn Val)> {
         let scopes = std::iter::successors(Some(self), |scope| scope.outer);
         scopes.enumerate().find(|(_, scope)| scope.name == name).map(|(distance, scope)| (distance, scope.value))
     }

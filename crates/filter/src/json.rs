@@ -8,10 +8,10 @@ use cel::common::value::Val;
 use cel::objects::Key;
 use serde_json::Value as Json;
 
-use crate::limits::FILTER_JSON_BYTES_MAX;
+use crate::FILTER_JSON_BYTES_MAX;
 
 /// Parses a message's data. `None` if it isn't JSON, or is longer than [`FILTER_JSON_BYTES_MAX`].
-pub(super) fn read(data: &[u8]) -> Option<Box<dyn Val>> {
+pub(crate) fn read(data: &[u8]) -> Option<Box<dyn Val>> {
     if data.len() > FILTER_JSON_BYTES_MAX {
         return None;
     }
@@ -37,7 +37,7 @@ fn value(json: Json) -> Box<dyn Val> {
 }
 
 /// Converts an expression's result to JSON. The error names a type or a number that JSON can't represent.
-pub(super) fn write(value: &Value) -> Result<Json, String> {
+pub(crate) fn write(value: &Value) -> Result<Json, String> {
     Ok(match value {
         Value::Null => Json::Null,
         Value::Bool(flag) => Json::from(*flag),

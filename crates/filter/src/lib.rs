@@ -22,20 +22,22 @@ mod template;
 #[cfg(test)]
 mod tests;
 
-use quorate_model::{Offset, Record};
-
 use self::cost::Cost;
 use self::error::Problem;
-pub(crate) use self::error::{FilterError, FilterFailure};
-pub(crate) use self::message::Message;
+pub use self::error::{FilterError, FilterFailure};
+pub use self::message::Message;
 use self::program::{Program, to_bool};
-pub(crate) use self::template::Template;
-use crate::pacing::pace;
-use crate::partition::Partition;
+pub use self::template::Template;
+
+/// Maximum nesting depth of a filter expression. Limits its stack use.
+const FILTER_NESTING_MAX: u16 = 32;
+
+/// Maximum size of message data that an expression can parse as JSON.
+const FILTER_JSON_BYTES_MAX: usize = 64 << 10;
 
 /// A compiled expression that returns true or false.
 #[derive(Debug)]
-pub(crate) struct Filter {
+pub struct Filter {
     program: Program,
     reads_json: bool,
 }
@@ -43,7 +45,7 @@ pub(crate) struct Filter {
 impl Filter {
     /// Compiles a stored filter. Rejects syntax and type errors, but no cost: earlier versions stored filters of any
     /// cost, and these must load. They fail for each message that exceeds the cost limit.
-    pub(crate) fn compile(text: &str) -> Result<Self, FilterError> {
+    pub fn compile(text: &str) -> Result<Self, FilterError> {
         let (program, check::References { attributes, reads_json, .. }) = Program::parse(text, Cost::of_filter)?;
         let filter = Self { program, reads_json };
         filter.check_types(&Message::sample(&Default::default()))?;
@@ -52,58 +54,28 @@ impl Filter {
     }
 
     /// Compiles the filter of a request. Also rejects one whose estimated cost is too high.
-    pub(crate) fn compile_new(text: &str) -> Result<Self, FilterError> {
+    pub fn compile_new(text: &str) -> Result<Self, FilterError> {
         let filter = Self::compile(text)?;
         filter.program.check_estimate().map(|()| filter)
     }
 
     /// The feature level from which nodes can evaluate the filter.
-    pub(crate) fn level(&self) -> u32 {
+    pub fn level(&self) -> u32 {
         self.program.level()
     }
 
     /// Whether the filter parses the data of messages, which is its most expensive step.
-    pub(crate) fn reads_json(&self) -> bool {
+    pub fn reads_json(&self) -> bool {
         self.reads_json
     }
 
     /// Compiles the optional filter of a request. An empty text means no filter.
-    pub(crate) fn optional(text: &str) -> Result<Option<Self>, FilterError> {
+    pub fn optional(text: &str) -> Result<Option<Self>, FilterError> {
         (!text.is_empty()).then(|| Self::compile_new(text)).transpose()
     }
 
-    /// Whether a record matches. A failed evaluation counts as no match.
-    pub(crate) async fn finds(&self, partition: &Partition, offset: Offset, record: &Record) -> bool {
-        self.evaluate(partition, offset, record).await.unwrap_or_default()
-    }
-
-    /// Like [`Filter::matches`], and lets other tasks run afterwards, according to the cost.
-    pub(crate) async fn evaluate(
-        &self,
-        partition: &Partition,
-        offset: Offset,
-        record: &Record,
-    ) -> Result<bool, FilterFailure> {
-        self.evaluate_with_cost(partition, offset, record).await.0
-    }
-
-    /// Like [`Filter::evaluate`], and returns the cost too.
-    pub(crate) async fn evaluate_with_cost(
-        &self,
-        partition: &Partition,
-        offset: Offset,
-        record: &Record,
-    ) -> (Result<bool, FilterFailure>, usize) {
-        let (result, cost) = {
-            let message = Message::new(partition.topic.as_str(), partition.id, offset, record);
-            (self.matches(&message), message.cost())
-        };
-        pace(cost).await;
-        (result, cost)
-    }
-
     /// Whether a message matches. The caller decides what becomes of a message for which the evaluation fails.
-    pub(crate) fn matches(&self, message: &Message<'_>) -> Result<bool, FilterFailure> {
+    pub fn matches(&self, message: &Message<'_>) -> Result<bool, FilterFailure> {
         self.program.evaluate(message, to_bool)
     }
 

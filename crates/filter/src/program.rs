@@ -20,7 +20,7 @@ use super::error::{FilterError, FilterFailure, Problem};
 use super::loops::{self, LOOP_PREFIX, Loop, NESTED_LOOPS_MAX, Scope};
 use super::message::{ATTRIBUTES, JSON, Message};
 use super::numbers;
-use crate::limits::FILTER_NESTING_MAX;
+use crate::FILTER_NESTING_MAX;
 
 /// CEL's standard functions, and those of [`numbers`]. [`check`] rejects calls of those that it doesn't list.
 static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
@@ -34,7 +34,7 @@ const _: () = assert!(NESTED_LOOPS_MAX < 63);
 
 /// A checked expression and its cost.
 #[derive(Debug)]
-pub(super) struct Program {
+pub(crate) struct Program {
     expression: Expression,
     /// The cost without that of `loops`, which are charged as they run.
     cost: Cost,
@@ -59,7 +59,7 @@ struct Variables<'a, 'm> {
 
 impl Program {
     /// Parses and checks an expression. `analyse` derives its cost.
-    pub(super) fn parse(text: &str, analyse: fn(&Expression) -> Cost) -> Result<(Self, References), FilterError> {
+    pub(crate) fn parse(text: &str, analyse: fn(&Expression) -> Cost) -> Result<(Self, References), FilterError> {
         if text.len() > FILTER_BYTES_MAX {
             return Err(Problem::TooLong { bytes: text.len() }.into());
         }
@@ -74,7 +74,7 @@ impl Program {
     }
 
     /// Prepares a checked expression for evaluation. Also returns whether its value may be JSON data.
-    pub(super) fn build(
+    pub(crate) fn build(
         mut expression: Expression,
         json_variables: &[String],
         analyse: fn(&Expression) -> Cost,
@@ -87,24 +87,24 @@ impl Program {
     }
 
     /// The feature level from which nodes can evaluate the expression.
-    pub(super) fn level(&self) -> u32 {
+    pub(crate) fn level(&self) -> u32 {
         let uses = [(!self.loops.is_empty(), LOOPS_LEVEL), (self.reads_publisher, PUBLISHERS_LEVEL)];
         uses.into_iter().filter_map(|(is_used, level)| is_used.then_some(level)).max().unwrap_or(FIRST_LEVEL)
     }
 
     /// The cost for the worst possible message, with one iteration of each loop.
-    pub(super) fn estimate(&self) -> usize {
+    pub(crate) fn estimate(&self) -> usize {
         self.cost.estimate() + self.loops.iter().map(Loop::estimate).sum::<usize>()
     }
 
     /// Rejects the expression if its estimate is above [`ESTIMATE_MAX`].
-    pub(super) fn check_estimate(&self) -> Result<(), FilterError> {
+    pub(crate) fn check_estimate(&self) -> Result<(), FilterError> {
         let estimate = self.estimate();
         if estimate > ESTIMATE_MAX { Err(Problem::TooCostly { estimate }.into()) } else { Ok(()) }
     }
 
     /// Evaluates the expression and converts its result. The message is charged before the work is done.
-    pub(super) fn evaluate<T>(
+    pub(crate) fn evaluate<T>(
         &self,
         message: &Message<'_>,
         convert: impl FnOnce(&dyn Val) -> Result<T, FilterFailure>,
@@ -118,7 +118,7 @@ impl Program {
     }
 
     /// Evaluates the expression as a part of another, with the variables of the loops around it.
-    pub(super) fn run<T>(
+    pub(crate) fn run<T>(
         &self,
         message: &Message<'_>,
         scope: Option<&Scope<'_>>,
@@ -137,7 +137,7 @@ impl Program {
 }
 
 /// Converts the result of a filter or of a loop's predicate.
-pub(super) fn to_bool(value: &dyn Val) -> Result<bool, FilterFailure> {
+pub(crate) fn to_bool(value: &dyn Val) -> Result<bool, FilterFailure> {
     match value.downcast_ref::<CelBool>() {
         Some(result) => Ok(*result.inner()),
         None => Err(FilterFailure::NotBool { kind: value.get_type().name().to_owned() }),

@@ -7,7 +7,7 @@ use super::error::{FilterError, Position, Problem};
 use super::loops::{NESTED_LOOPS_MAX, predicate_of};
 use super::message::{ATTRIBUTES, JSON, PUBLISHER, VARIABLES};
 use super::pubsub::SOURCE_PREFIX;
-use crate::limits::FILTER_NESTING_MAX;
+use crate::FILTER_NESTING_MAX;
 
 /// The function names that the parser gives to operators.
 const OPERATORS: &[&str] = &[
@@ -33,7 +33,7 @@ const OPERATORS: &[&str] = &[
 
 /// The functions that an expression may call. `has`, `exists` and `all` are macros, which the parser expands.
 /// `matches` is excluded because the cost of a regular expression doesn't follow from its length.
-pub(super) const FUNCTIONS: &[&str] = &[
+pub(crate) const FUNCTIONS: &[&str] = &[
     "size",
     "contains",
     "startsWith",
@@ -59,14 +59,14 @@ pub(super) const FUNCTIONS: &[&str] = &[
 ];
 
 /// The attributes that an expression names, and whether it uses `json`.
-pub(super) struct References {
-    pub(super) attributes: Vec<String>,
-    pub(super) reads_json: bool,
-    pub(super) reads_publisher: bool,
+pub(crate) struct References {
+    pub(crate) attributes: Vec<String>,
+    pub(crate) reads_json: bool,
+    pub(crate) reads_publisher: bool,
 }
 
 /// Checks a whole expression.
-pub(super) fn expression(root: &Expression, source: &SourceInfo) -> Result<References, FilterError> {
+pub(crate) fn expression(root: &Expression, source: &SourceInfo) -> Result<References, FilterError> {
     let (mut attributes, mut reads_json, mut reads_publisher) = (Vec::new(), false, false);
     // Not recursive: the parser doesn't limit the depth of a chain such as 1 + 1 + 1.
     let mut rest = vec![(root, 1, Vec::new())];
@@ -90,7 +90,7 @@ pub(super) fn expression(root: &Expression, source: &SourceInfo) -> Result<Refer
 }
 
 /// Whether an expression without loops names an attribute that Pub/Sub gives to dead letters.
-pub(super) fn names_pubsub_source(node: &Expression) -> bool {
+pub(crate) fn names_pubsub_source(node: &Expression) -> bool {
     let name = match &node.expr {
         Expr::Select(select) => select.field.as_str(),
         Expr::Literal(LiteralValue::String(text)) => text.inner(),
@@ -122,7 +122,7 @@ fn problem_of(expr: &Expr, in_scope: &[&str]) -> Option<Problem> {
 }
 
 /// The direct subexpressions, a call's receiver first. Empty for loops, which are extracted, and for structs.
-pub(super) fn children(expr: &Expr) -> Vec<&Expression> {
+pub(crate) fn children(expr: &Expr) -> Vec<&Expression> {
     match expr {
         Expr::Call(call) => call.target.as_deref().into_iter().chain(&call.args).collect(),
         Expr::List(list) => list.elements.iter().collect(),
@@ -140,7 +140,7 @@ pub(super) fn children(expr: &Expr) -> Vec<&Expression> {
 }
 
 /// Like [`children`], for changing them.
-pub(super) fn children_mut(expr: &mut Expr) -> Vec<&mut Expression> {
+pub(crate) fn children_mut(expr: &mut Expr) -> Vec<&mut Expression> {
     match expr {
         Expr::Call(call) => call.target.as_deref_mut().into_iter().chain(&mut call.args).collect(),
         Expr::List(list) => list.elements.iter_mut().collect(),

@@ -12,18 +12,18 @@ use quorate_model::{Offset, PartitionId, Record, TopicId};
 
 use super::cost::{JSON_BYTE_COST, MESSAGE_COST_MAX};
 use super::{json, pubsub};
-use crate::limits::FILTER_JSON_BYTES_MAX;
+use crate::FILTER_JSON_BYTES_MAX;
 
-pub(super) const ATTRIBUTES: &str = "attributes";
-pub(super) const JSON: &str = "json";
-pub(super) const PUBLISHER: &str = "publisher_id";
+pub(crate) const ATTRIBUTES: &str = "attributes";
+pub(crate) const JSON: &str = "json";
+pub(crate) const PUBLISHER: &str = "publisher_id";
 
 /// The names of all variables.
-pub(super) const VARIABLES: &[&str] =
+pub(crate) const VARIABLES: &[&str] =
     &[ATTRIBUTES, "ordering_key", "topic", "partition", "offset", "publish_time", PUBLISHER, "priority", "size", JSON];
 
 /// The input of expressions. All expressions evaluated on one instance share one cost limit.
-pub(crate) struct Message<'a> {
+pub struct Message<'a> {
     topic: &'a str,
     partition: PartitionId,
     offset: Offset,
@@ -39,7 +39,8 @@ pub(crate) struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    pub(crate) fn new(topic: &'a str, partition: PartitionId, offset: Offset, record: &'a Record) -> Self {
+    /// The input for the record at this offset of a partition.
+    pub fn new(topic: &'a str, partition: PartitionId, offset: Offset, record: &'a Record) -> Self {
         Self {
             topic,
             partition,
@@ -53,27 +54,27 @@ impl<'a> Message<'a> {
     }
 
     /// A message without a topic or position, for type checks.
-    pub(super) fn sample(record: &'a Record) -> Self {
+    pub(crate) fn sample(record: &'a Record) -> Self {
         Self::new("", PartitionId::new(TopicId::new(0), 0), Offset::ZERO, record)
     }
 
     /// The cost charged so far, in units of a few nanoseconds. A loop over messages can use it to decide when to yield.
-    pub(crate) fn cost(&self) -> usize {
+    pub fn cost(&self) -> usize {
         self.cost.load(Ordering::Relaxed)
     }
 
     /// Adds to the cost. Returns whether the total is within [`MESSAGE_COST_MAX`].
-    pub(super) fn charge(&self, cost: usize) -> bool {
+    pub(crate) fn charge(&self, cost: usize) -> bool {
         let total = self.cost().saturating_add(cost);
         self.cost.store(total, Ordering::Relaxed);
         self.is_within_limit()
     }
 
-    pub(super) fn is_within_limit(&self) -> bool {
+    pub(crate) fn is_within_limit(&self) -> bool {
         self.cost() <= MESSAGE_COST_MAX
     }
 
-    pub(super) fn attribute_list(&self) -> &[(String, String)] {
+    pub(crate) fn attribute_list(&self) -> &[(String, String)] {
         &self.record.attributes
     }
 
@@ -94,7 +95,7 @@ impl<'a> Message<'a> {
     }
 
     /// The attributes, and those with which Google's clients see a dead letter.
-    pub(super) fn attributes_with_pubsub_source(&self) -> &CelMap<'a> {
+    pub(crate) fn attributes_with_pubsub_source(&self) -> &CelMap<'a> {
         self.attributes_with_pubsub_source.get_or_init(|| {
             let mut entries = self.attribute_map();
             for (key, value) in pubsub::source_attributes(self.topic, self.record).into_iter().flatten() {
@@ -134,7 +135,7 @@ impl VariableResolver for Message<'_> {
 }
 
 /// A record that has the named attributes, with empty values.
-pub(super) fn record_with(attributes: Vec<String>) -> Record {
+pub(crate) fn record_with(attributes: Vec<String>) -> Record {
     let mut record = Record::new(0, "", attributes.into_iter().map(|name| (name, String::new())), "");
     record.attributes.dedup();
     record

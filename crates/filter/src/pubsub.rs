@@ -4,10 +4,10 @@
 use quorate_model::{Record, pubsub_names};
 
 /// The beginning of the attributes' names.
-pub(super) const SOURCE_PREFIX: &str = "CloudPubSubDeadLetterSource";
+pub(crate) const SOURCE_PREFIX: &str = "CloudPubSubDeadLetterSource";
 
 /// The attributes of a dead letter in `topic`; `None` if the message isn't one.
-pub(super) fn source_attributes(topic: &str, record: &Record) -> Option<impl Iterator<Item = (String, String)>> {
+pub(crate) fn source_attributes(topic: &str, record: &Record) -> Option<impl Iterator<Item = (String, String)>> {
     let get = |name: &str| record.attributes.iter().find(|(key, _)| key == name).map(|(_, value)| value);
     let (source, attempts, _) =
         (get("quorate.subscription")?, get("quorate.attempts")?, get("quorate.last_returned_ms")?);

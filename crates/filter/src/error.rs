@@ -10,7 +10,7 @@ use super::check::FUNCTIONS;
 use super::cost::{ESTIMATE_MAX, MESSAGE_COST_MAX};
 use super::loops::NESTED_LOOPS_MAX;
 use super::message::{JSON, VARIABLES};
-use crate::limits::{FILTER_JSON_BYTES_MAX, FILTER_NESTING_MAX};
+use crate::{FILTER_JSON_BYTES_MAX, FILTER_NESTING_MAX};
 
 /// Longest error text. The library's errors may quote a message's attributes or data.
 const TEXT_CHARS_MAX: usize = 200;
@@ -18,22 +18,22 @@ const TEXT_CHARS_MAX: usize = 200;
 /// Why an expression was rejected at compile time.
 #[derive(Debug, thiserror::Error)]
 #[error("{field}{}: {problem}", .position.map(|position| position.to_string()).unwrap_or_default())]
-pub(crate) struct FilterError {
-    pub(super) field: Cow<'static, str>,
-    pub(super) problem: Problem,
-    pub(super) position: Option<Position>,
+pub struct FilterError {
+    pub(crate) field: Cow<'static, str>,
+    pub(crate) problem: Problem,
+    pub(crate) position: Option<Position>,
 }
 
 /// The position of an error in the expression, counted from 1.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Position {
-    pub(super) line: usize,
-    pub(super) column: usize,
+pub(crate) struct Position {
+    pub(crate) line: usize,
+    pub(crate) column: usize,
 }
 
 /// The cause of a [`FilterError`].
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Problem {
+pub(crate) enum Problem {
     #[error("it has {bytes} bytes, the limit is {FILTER_BYTES_MAX}")]
     TooLong { bytes: usize },
     #[error("it is nested more than {FILTER_NESTING_MAX} deep, which is the limit")]
@@ -65,7 +65,8 @@ pub(super) enum Problem {
 
 /// Why evaluating an expression failed for a message.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum FilterFailure {
+#[allow(missing_docs, reason = "the text of each error describes it")]
+pub enum FilterFailure {
     #[error("{}", shortened(.0))]
     Execution(ExecutionError),
     #[error("the data isn't JSON, or has more than {FILTER_JSON_BYTES_MAX} bytes")]
@@ -82,7 +83,7 @@ pub(crate) enum FilterFailure {
 
 impl FilterFailure {
     /// The text for the node's log. The errors of the evaluator quote values from the message.
-    pub(crate) fn without_data(&self) -> String {
+    pub fn without_data(&self) -> String {
         match self {
             Self::Execution(_) => {
                 "an operation failed for the message's values; a test of the expression shows which".to_owned()
@@ -94,7 +95,7 @@ impl FilterFailure {
 
 impl FilterError {
     /// Converts the parser's first error. Its errors are ordered by position.
-    pub(super) fn syntax(errors: &ParseErrors) -> Self {
+    pub(crate) fn syntax(errors: &ParseErrors) -> Self {
         // The parser wraps this error in another one, and reports its position in a different unit.
         if errors.errors.iter().any(|error| error.msg.contains("Recursion limit")) {
             return Problem::TooDeep.into();
@@ -106,14 +107,14 @@ impl FilterError {
     }
 
     /// Names the field that contains the expression, if it isn't `filter`.
-    pub(crate) fn of(self, field: String) -> Self {
+    pub fn of(self, field: String) -> Self {
         Self { field: field.into(), ..self }
     }
 }
 
 impl FilterError {
     /// The error's metadata for clients: the field and, if known, the position, value and limit.
-    pub(crate) fn metadata(&self) -> Vec<(&'static str, String)> {
+    pub fn metadata(&self) -> Vec<(&'static str, String)> {
         let mut metadata = vec![("field", self.field.to_string())];
         if let Some(Position { line, column }) = self.position {
             metadata.extend([("line", line.to_string()), ("column", column.to_string())]);
@@ -141,7 +142,7 @@ impl From<Problem> for FilterError {
 
 impl FilterFailure {
     /// Whether the types of the operands caused the failure, rather than their values.
-    pub(super) fn is_type_error(&self) -> bool {
+    pub(crate) fn is_type_error(&self) -> bool {
         match self {
             Self::NotBool { .. } => true,
             Self::Execution(error) => matches!(
