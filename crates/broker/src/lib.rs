@@ -115,5 +115,5 @@ pub use access::scram;
 pub use coordinator::consumer::HeartbeatError;
 pub use coordinator::groups;
 pub use session::kafka::{log as kafka_log, share as kafka_share, transactions as kafka_transactions};
-pub use session::{LocalLogs, TopicPlan};
+pub use session::topic_options::{LocalLogs, TopicPlan};
 pub use session::{MetadataChanges, Principal};

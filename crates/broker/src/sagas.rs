@@ -5,6 +5,7 @@
 
 mod claims;
 mod metrics;
+pub(crate) mod token;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -42,13 +42,15 @@ mod grants;
 mod guard;
 pub(crate) mod kafka;
 pub(crate) mod messages;
+mod metadata;
 mod operations;
-mod permissions;
+pub(crate) mod permissions;
 mod placement;
 mod principal;
 mod provenance;
 mod publishing;
 mod reader;
+mod reports;
 pub(crate) mod requests;
 pub(crate) mod sagas;
 mod schedules;
@@ -59,7 +61,7 @@ pub(crate) mod streams;
 mod subscriptions;
 mod test_filter;
 mod test_route;
-mod topic_options;
+pub(crate) mod topic_options;
 mod topics;
 mod topology;
 pub(crate) mod transactions;
@@ -93,12 +95,11 @@ use crate::routing::cluster::Cluster;
 use crate::routing::router::Routing;
 
 pub use self::appender::Appender;
-pub use self::catalog::MetadataChanges;
 pub use self::consumer::{Consumer, ConsumerEvent, SubscribeOptions};
 pub use self::consuming::{PullOptions, Pulled};
+pub use self::metadata::MetadataChanges;
 pub use self::principal::Principal;
 pub use self::publishing::{NewMessage, Publish, Published};
-pub use self::topic_options::{LocalLogs, TopicPlan};
 
 /// The responses of an operation that returns a stream.
 pub type Responses<T> = BoxStream<'static, Result<T, ApiError>>;
@@ -177,6 +178,11 @@ impl Session {
     /// Records whether the request carries the cluster's id.
     pub(crate) fn naming_cluster(self, names_cluster: bool) -> Self {
         Self { names_cluster, ..self }
+    }
+
+    /// Makes the session forward to leaders, even if its client has asked for direct routing.
+    pub(crate) fn forwarding(self) -> Self {
+        Self { routing: Routing::Forward, ..self }
     }
 
     /// A session of the broker itself, or of another node. It needs no permissions.

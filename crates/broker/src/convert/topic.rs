@@ -17,6 +17,7 @@ use quorate_proto::v1;
 
 use super::{duration_ms, mask, timestamp};
 use crate::error::ApiError;
+use crate::session::permissions::removing_fields;
 
 /// The longest time in a setting: a thousand years.
 const LONG_MS: u64 = 1_000 * 365 * 24 * 3_600_000;
@@ -131,18 +132,6 @@ pub(crate) fn change(
     let (kafka, cleanup) =
         (kafka.filter(|it| *it != present.kafka), Some(cleanup).filter(|it| *it != Default::default()));
     Ok(TopicSettingsChange { kafka, cleanup, ..change })
-}
-
-/// The fields whose change may remove messages, and whether each is set.
-pub(crate) fn removing_fields(topic: Option<&v1::Topic>) -> [(&'static str, bool); 5] {
-    let has = |is_set: fn(&v1::Topic) -> bool| topic.is_some_and(is_set);
-    [
-        ("retention", has(|it| it.retention.is_some())),
-        ("queue", has(|it| it.queue)),
-        ("acknowledged_retention", has(|it| it.acknowledged_retention.is_some())),
-        ("compaction", has(|it| it.compaction.is_some())),
-        ("unhandled", has(|it| !it.unhandled.is_empty())),
-    ]
 }
 
 /// The queue and compaction settings of a new topic. `None`: it has none.

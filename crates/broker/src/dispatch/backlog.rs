@@ -24,8 +24,8 @@ use crate::background::spawn_scoped_on;
 use crate::error::ApiError;
 use crate::limits::{DISPATCH_READ_BYTES, EVALUATED_MESSAGES, EVALUATIONS_AT_ONCE};
 use crate::partition::Partition;
+use crate::routing::batch_parts::records;
 use crate::routing::fetch::filtering::PacedFilter as _;
-use crate::routing::fetch::records;
 
 /// This node's cached filter evaluations, by partition and subscription.
 pub(super) struct Evaluations {

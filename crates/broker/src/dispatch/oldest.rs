@@ -11,7 +11,7 @@ use super::Dispatch;
 use super::backlog::Backlog;
 use super::depth::Depth;
 use crate::limits::{DISPATCH_READ_BYTES, OLDEST_CACHE_MAX};
-use crate::routing::fetch::records;
+use crate::routing::batch_parts::records;
 
 /// The reads of the log in one search. The next search continues there.
 const READS_MAX: usize = 16;

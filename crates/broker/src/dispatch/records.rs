@@ -20,7 +20,7 @@ use crate::error::ApiError;
 use crate::limits::{
     DISPATCH_PIECE_BYTES, DISPATCH_READ_BYTES, DISPATCH_READ_ROWS, DISPATCH_RECENT_BYTES, ORDINARY_BATCH_BYTES,
 };
-use crate::routing::fetch::corrupt;
+use crate::routing::batch_parts::corrupt;
 
 /// A caching reader of one partition's messages.
 pub(super) struct Records {

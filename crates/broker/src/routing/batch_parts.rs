@@ -2,10 +2,9 @@
 
 use std::ops::Range;
 
-use quorate_model::{BatchError, Offset, PartitionId, RecordBatch};
+use quorate_model::{BatchError, Offset, PartitionId, Reason, Record, RecordBatch};
 use quorate_storage::StoredBatch;
 
-use super::fetch::corrupt;
 use crate::error::ApiError;
 
 /// A batch for each of the ascending ranges of `offsets`, which lie within `stored`.
@@ -52,4 +51,25 @@ fn derive(
 
 fn part_of(whole: &StoredBatch, base_offset: Offset, part: &RecordBatch) -> StoredBatch {
     StoredBatch { base_offset, count: part.header().count, batch: part.bytes().clone(), appended_ms: whole.appended_ms }
+}
+
+/// Decodes a batch into records with their offsets. Verifies the checksum again, because clients can't verify
+/// individual messages.
+pub(crate) fn records(
+    stored: &StoredBatch,
+    partition: PartitionId,
+) -> Result<impl Iterator<Item = (Offset, Record)> + use<>, ApiError> {
+    let damaged = |error: BatchError| corrupt(stored.base_offset, &error.to_string());
+    let batch = RecordBatch::decode(stored.batch.clone(), partition).map_err(damaged)?;
+    let records = batch.records().map_err(damaged)?;
+    if stored.base_offset.checked_add(records.len() as u64).is_none() {
+        return Err(corrupt(stored.base_offset, "its offsets leave the number line"));
+    }
+    Ok((stored.base_offset.get()..).map(Offset::new).zip(records))
+}
+
+/// The error for a stored batch that is corrupt.
+pub(crate) fn corrupt(base_offset: Offset, why: &str) -> ApiError {
+    ApiError::new(Reason::CorruptLog, format!("the stored batch at offset {base_offset} is damaged: {why}"))
+        .with("offset", &base_offset)
 }

@@ -3,6 +3,7 @@
 //! The log ends at its stable offset here, and the records of aborted Kafka transactions count as deleted.
 
 pub(crate) mod filtering;
+mod opening;
 mod read_ahead;
 
 use std::collections::VecDeque;
@@ -13,9 +14,7 @@ use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use quorate_consensus::{Leadership, Progress, RaftGroup};
 use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::{
-    BatchError, ClusterMap, NodeId, Offset, PartitionId, PartitionMachine, Reason, Record, RecordBatch,
-};
+use quorate_model::{ClusterMap, NodeId, Offset, PartitionMachine, Reason, RecordBatch};
 use quorate_proto::internal::{self, fetch_response, fetch_start};
 use quorate_storage::StoredBatch;
 use tokio::sync::{OwnedSemaphorePermit, watch};
@@ -23,13 +22,15 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use self::read_ahead::Received;
-pub(crate) use self::read_ahead::bytes_to_announce;
+use super::batch_parts::corrupt;
 use super::leaders::known;
 use super::peers::PeerClient;
 use super::read_budget::{Ahead, ReaderSlot, Reads};
 use crate::error::ApiError;
 use crate::framing::{Decoded, for_decoding};
 use crate::limits::READ_QUORUM_AGE_MAX;
+
+pub(crate) use self::read_ahead::bytes_to_announce;
 
 /// Where in a partition to begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -417,12 +418,6 @@ fn stored(received: internal::FetchBatch) -> Result<StoredBatch, ApiError> {
     Ok(StoredBatch { base_offset, count: batch.header().count, batch: batch.bytes().clone(), appended_ms: 0 })
 }
 
-/// The error for a stored batch that is corrupt.
-pub(crate) fn corrupt(base_offset: Offset, why: &str) -> ApiError {
-    ApiError::new(Reason::CorruptLog, format!("the stored batch at offset {base_offset} is damaged: {why}"))
-        .with("offset", &base_offset)
-}
-
 impl Start {
     /// Converts to the peer protocol's type.
     pub(crate) fn to_wire(self) -> internal::FetchStart {
@@ -446,19 +441,4 @@ impl Start {
             Some(fetch_start::Start::Last(count)) => Self::Last(count),
         }
     }
-}
-
-/// Decodes a batch into records with their offsets. Verifies the checksum again, because clients can't verify
-/// individual messages.
-pub(crate) fn records(
-    stored: &StoredBatch,
-    partition: PartitionId,
-) -> Result<impl Iterator<Item = (Offset, Record)> + use<>, ApiError> {
-    let damaged = |error: BatchError| corrupt(stored.base_offset, &error.to_string());
-    let batch = RecordBatch::decode(stored.batch.clone(), partition).map_err(damaged)?;
-    let records = batch.records().map_err(damaged)?;
-    if stored.base_offset.checked_add(records.len() as u64).is_none() {
-        return Err(corrupt(stored.base_offset, "its offsets leave the number line"));
-    }
-    Ok((stored.base_offset.get()..).map(Offset::new).zip(records))
 }

@@ -3,58 +3,18 @@
 use std::sync::Arc;
 
 use quorate_model::partition::{MergedAppend, MergedPart};
-use quorate_model::{
-    AppendRejected, Appended, CodecChoice, Offset, PartitionId, Record, RecordBatch, RecordBatchBuilder, TopicId,
-};
+use quorate_model::{AppendRejected, Appended, CodecChoice, Offset, Record, RecordBatch, RecordBatchBuilder};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::append::{Append, OnElection, commit_unknown};
 use super::cluster::Cluster;
-use super::merger::{Collecting, InFlight, Merger};
+use super::merger::{Collecting, InFlight, MergeKey, Merged, SmallPublish, Waiter};
 use super::router::Routing;
 use crate::background::spawn_scoped;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::partition::Partition;
-
-/// The small publishes that are in flight or waiting at this node.
-pub(crate) type AppendMerger = Merger<MergeKey, Waiter>;
-
-/// Publishes with equal keys can share a log entry.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct MergeKey {
-    pub(crate) topic: TopicId,
-    /// `None`: the messages may go to any partition.
-    pub(crate) partition: Option<u32>,
-    pub(crate) routing: Routing,
-}
-
-/// The records of one call or client batch.
-pub(crate) struct SmallPublish {
-    pub(crate) records: Vec<Record>,
-    /// Their size, uncompressed.
-    pub(crate) bytes: usize,
-    /// Set for a batch with a producer stamp. Its position is filled in when the merged batch is built.
-    pub(crate) producer: Option<MergedPart>,
-    pub(crate) deadline: Deadline,
-}
-
-/// A publish that waits for its result.
-pub(crate) struct Waiter {
-    publish: SmallPublish,
-    result: oneshot::Sender<Merged>,
-}
-
-/// The result of a publish that was to share a log entry.
-pub(crate) enum Merged {
-    /// The records are on disk on a quorum.
-    Stored(PartitionId, Appended),
-    /// The records may have been stored.
-    Unknown(ApiError),
-    /// Nothing was stored. The caller appends the records by themselves, and so gets its own result.
-    Refused(Vec<Record>),
-}
 
 impl Cluster {
     /// Returns a guard if no publish with this key is in flight. Hold it while appending alone.

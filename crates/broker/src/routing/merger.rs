@@ -10,8 +10,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_model::limits::MERGED_PARTS_MAX;
-use tokio::sync::Notify;
+use quorate_model::partition::MergedPart;
+use quorate_model::{Appended, PartitionId, Record, TopicId};
+use tokio::sync::{Notify, oneshot};
 
+use super::router::Routing;
+use crate::deadline::Deadline;
+use crate::error::ApiError;
 use crate::limits::{MERGE_WAIT, MERGE_WAIT_MAX};
 
 /// The destinations `K` with requests in flight, and the requests `T` that wait for them.
@@ -121,6 +126,44 @@ impl<K: Ord, T> Drop for InFlight<K, T> {
             queues.remove(&self.key);
         }
     }
+}
+
+/// The small publishes that are in flight or waiting at this node.
+pub(crate) type AppendMerger = Merger<MergeKey, Waiter>;
+
+/// Publishes with equal keys can share a log entry.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MergeKey {
+    pub(crate) topic: TopicId,
+    /// `None`: the messages may go to any partition.
+    pub(crate) partition: Option<u32>,
+    pub(crate) routing: Routing,
+}
+
+/// The records of one call or client batch.
+pub(crate) struct SmallPublish {
+    pub(crate) records: Vec<Record>,
+    /// Their size, uncompressed.
+    pub(crate) bytes: usize,
+    /// Set for a batch with a producer stamp. Its position is filled in when the merged batch is built.
+    pub(crate) producer: Option<MergedPart>,
+    pub(crate) deadline: Deadline,
+}
+
+/// A publish that waits for its result.
+pub(crate) struct Waiter {
+    pub(crate) publish: SmallPublish,
+    pub(crate) result: oneshot::Sender<Merged>,
+}
+
+/// The result of a publish that was to share a log entry.
+pub(crate) enum Merged {
+    /// The records are on disk on a quorum.
+    Stored(PartitionId, Appended),
+    /// The records may have been stored.
+    Unknown(ApiError),
+    /// Nothing was stored. The caller appends the records by themselves, and so gets its own result.
+    Refused(Vec<Record>),
 }
 
 #[cfg(test)]

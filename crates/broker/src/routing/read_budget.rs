@@ -11,7 +11,7 @@ use quorate_storage::StoredBatch;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use super::fetch::records;
+use super::batch_parts::records;
 use super::peers::Traffic;
 use crate::error::ApiError;
 use crate::limits::{DECODED_BYTES_FREE, ORDINARY_BATCH_BYTES, READ_BYTES_MIN, READ_MEMORY_STALLED_AFTER};

@@ -13,6 +13,7 @@ use quorate_proto::internal::GetRefusalsRequest;
 use quorate_proto::v1;
 
 use super::Session;
+use super::operations::unary_operations;
 use crate::access::caller::{Caller, KEY_PREFIX, hash, hide_keys, new_secret};
 use crate::access::quotas::amounts;
 use crate::access::refusals::merged;
@@ -38,6 +39,35 @@ const PASSWORD_BYTES_MAX: usize = 1_024;
 
 /// Length of the fingerprint of a key.
 const FINGERPRINT_BYTES: usize = 8;
+
+unary_operations! {
+    /// Returns the keys, grants and quotas that the caller may see.
+    get_access(GetAccessRequest) -> GetAccessResponse = handle_get_access;
+    /// Sets the access mode: open, observed or closed.
+    set_access_mode(SetAccessModeRequest) -> SetAccessModeResponse = handle_set_access_mode;
+    /// Creates an API key, and returns its secret.
+    create_key(CreateKeyRequest) -> CreateKeyResponse = handle_create_key;
+    /// Sets a key's user name and password for SCRAM.
+    set_password(SetPasswordRequest) -> SetPasswordResponse = handle_set_password;
+    /// Revokes an API key.
+    revoke_key(RevokeKeyRequest) -> RevokeKeyResponse = handle_revoke_key;
+    /// Grants a role.
+    grant_role(GrantRoleRequest) -> GrantRoleResponse = handle_grant_role;
+    /// Revokes a role.
+    revoke_role(RevokeRoleRequest) -> RevokeRoleResponse = handle_revoke_role;
+    /// Sets or removes the limits of a quota.
+    set_quota(SetQuotaRequest) -> SetQuotaResponse = handle_set_quota;
+    /// Returns the caller's name and grants.
+    who_am_i(WhoAmIRequest) -> WhoAmIResponse = handle_who_am_i;
+    /// Returns the grant that gives a caller a permission, if there is one.
+    test_permission(TestPermissionRequest) -> TestPermissionResponse = handle_test_permission;
+    /// Lists the requests that nodes have recently refused.
+    list_refusals(ListRefusalsRequest) -> ListRefusalsResponse = handle_list_refusals;
+    /// Creates an invitation for a new node.
+    create_invitation(CreateInvitationRequest) -> CreateInvitationResponse = handle_create_invitation;
+    /// Begins or finishes the change of the nodes' certificate authority.
+    rotate_authority(RotateAuthorityRequest) -> RotateAuthorityResponse = handle_rotate_authority;
+}
 
 impl Session {
     /// Commits an access change, and waits until all reachable nodes have it.

@@ -24,12 +24,24 @@ use quorate_model::{
 use quorate_proto::v1;
 
 use super::Session;
+use super::operations::unary_operations;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::partition::Partition;
 use crate::routing::append::append_reply;
 use crate::routing::cluster::Cluster;
 use crate::routing::router::{RouteError, Routing};
+
+unary_operations! {
+    /// Returns the cluster map for a backup or a mirror.
+    export_metadata(ExportMetadataRequest) -> ExportMetadataResponse = handle_export_metadata;
+    /// Returns a page of a partition for a backup or a mirror.
+    export_partition(ExportPartitionRequest) -> ExportPartitionResponse = handle_export_partition;
+    /// Begins, updates or ends the import of a topic.
+    import_metadata(ImportMetadataRequest) -> ImportMetadataResponse = handle_import_metadata;
+    /// Appends exported batches to a partition that is being imported.
+    import_partition(ImportPartitionRequest) -> ImportPartitionResponse = handle_import_partition;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_export_metadata(

@@ -5,18 +5,16 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use quorate_model::access::{Caller as Identity, Permission as P, Role};
-use quorate_model::controls::{ControlsChange, Push};
+use quorate_model::controls::ControlsChange;
 use quorate_model::level::AUDIT_DETAIL_LEVEL;
 use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};
 use quorate_model::meta::details::SubscriptionCommand;
 use quorate_model::{
-    ClusterMap, GroupId, MetaCommand, MetaReply, NewTopic, Offset, Reason, Retention, SubscriptionId, SubscriptionInfo,
-    TopicChange, TopicId, TopicState,
+    ClusterMap, GroupId, MetaCommand, MetaReply, Offset, Reason, SubscriptionId, SubscriptionInfo, TopicId, TopicState,
 };
-use quorate_proto::v1;
-use tokio::sync::watch;
 
 use super::Session;
+use super::topic_options::topic_change_needs;
 use super::transactions::pending::check_deletable;
 use crate::access::needs::Needs;
 use crate::deadline::Deadline;
@@ -24,39 +22,7 @@ use crate::error::ApiError;
 use crate::routing::fetch::Start;
 use crate::schemas::DOCUMENT_BYTES_MAX;
 
-/// Tells a front end when [`Session::metadata`] has changed.
-pub struct MetadataChanges(watch::Receiver<Arc<ClusterMap>>);
-
-impl MetadataChanges {
-    /// Resolves at once the first time, and then after each change. Cancel-safe.
-    pub async fn next(&mut self) {
-        if self.0.changed().await.is_err() {
-            std::future::pending().await
-        }
-    }
-}
-
 impl Session {
-    /// This node's cluster map, without grants, keys and secrets. A front end shows only those parts that
-    /// [`Session::may`] allows.
-    #[must_use]
-    pub fn metadata(&self) -> Arc<ClusterMap> {
-        let mut last = self.broker.map_without_secrets.lock();
-        let map = self.cluster.map.current();
-        if last.0.as_ptr() != Arc::as_ptr(&map) {
-            *last = (Arc::downgrade(&map), Arc::new(map.without_secrets()));
-        }
-        Arc::clone(&last.1)
-    }
-
-    /// Follows the cluster map.
-    #[must_use]
-    pub fn watch_metadata(&self) -> MetadataChanges {
-        let mut maps = self.cluster.map.watch();
-        maps.mark_changed();
-        MetadataChanges(maps)
-    }
-
     /// The roles that are granted on exactly this name, if the caller may change or see them.
     #[must_use]
     pub fn roles_on(&self, name: &str) -> Vec<(Role, Identity)> {
@@ -68,32 +34,6 @@ impl Session {
             }
         }
         roles
-    }
-
-    /// A subscription's push URL. Only a caller who may change it sees its query, which often holds a token.
-    #[must_use]
-    pub fn push_url(&self, subscription: &str, push: &Push) -> String {
-        if push.url == push.url_without_query() || self.may(P::SubscriptionsUpdate, subscription) {
-            return push.url.clone();
-        }
-        format!("{}?hidden", push.url_without_query())
-    }
-
-    /// A cluster map that includes every change acknowledged so far.
-    pub fn newest_metadata(&self, deadline: Deadline) -> BoxFuture<'_, Result<Arc<ClusterMap>, ApiError>> {
-        Box::pin(async move {
-            let map = self.cluster.newest_map(deadline.for_election()).await;
-            map.map(|_| self.metadata()).ok_or_else(|| self.cluster.no_metadata_leader())
-        })
-    }
-
-    /// Returns this node's cluster map if it satisfies `has`, or else the newest map.
-    ///
-    /// # Errors
-    /// If this node's map doesn't satisfy `has`, and the metadata group has no leader.
-    pub async fn metadata_with(&self, has: impl Fn(&ClusterMap) -> bool) -> Result<Arc<ClusterMap>, ApiError> {
-        self.cluster.find(|_| has(&self.metadata()).then_some(())).await?;
-        Ok(self.metadata())
     }
 
     /// Writes or deletes a document together with its topic or subscription, and returns a map that includes the
@@ -158,23 +98,6 @@ impl Session {
                 self.take_unhandled(subscription, deadline).await;
             }
             Ok(self.metadata())
-        })
-    }
-
-    /// Checks a topic that is to be created with [`Session::change_catalog`], and fills in the defaults.
-    pub fn prepare_topic(&self, topic: v1::Topic) -> BoxFuture<'_, Result<NewTopic, ApiError>> {
-        Box::pin(async move {
-            self.require(&|needs| needs.on(P::TopicsCreate, &topic.name)).await?;
-            self.new_topic(topic, String::new(), self.deadline).await
-        })
-    }
-
-    /// Changes a topic without its document.
-    pub fn change_topic(&self, change: TopicChange) -> BoxFuture<'_, Result<(), ApiError>> {
-        Box::pin(async move {
-            let map = self.metadata();
-            self.require(&|needs| topic_change_needs(needs, &map, &change)).await?;
-            self.change(&MetaCommand::UpdateTopic(change), self.deadline).await.map(drop)
         })
     }
 
@@ -262,16 +185,5 @@ fn catalog_needs(needs: &mut Needs<'_>, map: &ClusterMap, command: &CatalogComma
             }
             needs.on(permission, &command.name);
         }
-    }
-}
-
-pub(super) fn topic_change_needs(needs: &mut Needs<'_>, map: &ClusterMap, change: &TopicChange) {
-    needs.on(P::TopicsUpdate, change.name.as_str());
-    let limits = |it: Retention| [it.age_ms, it.bytes, it.messages].map(|limit| limit.unwrap_or(u64::MAX));
-    // A lower retention limit deletes messages.
-    if let (Some(new), Some(topic)) = (change.retention, map.topic(change.name.as_str()))
-        && limits(new).into_iter().zip(limits(topic.retention)).any(|(new, present)| new < present)
-    {
-        needs.on(P::TopicsErase, change.name.as_str());
     }
 }

@@ -14,11 +14,21 @@ use quorate_proto::v1;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Session;
+use super::operations::unary_operations;
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::PEER_CALLS_AT_ONCE;
 use crate::routing::status::status_of;
+
+unary_operations! {
+    /// Asks the partitions of a compacted topic to compact now.
+    compact_topic(CompactTopicRequest) -> CompactTopicResponse = handle_compact_topic;
+    /// Starts an erasure of all deleted messages.
+    erase_cluster(EraseClusterRequest) -> EraseClusterResponse = handle_erase_cluster;
+    /// Returns the last erasure, and how far each node is.
+    get_erasure(GetErasureRequest) -> GetErasureResponse = handle_get_erasure;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_compact_topic(

@@ -1,5 +1,6 @@
 //! [`Consumer`]: a subscriber's stream of deliveries, independent of any protocol.
 
+pub(crate) mod identity;
 mod leaderless;
 
 use std::collections::BTreeMap;

@@ -18,6 +18,7 @@ use quorate_proto::internal::{GroupNames, QueryGroupsResponse};
 use quorate_proto::v1;
 
 use super::Session;
+use super::operations::unary_operations;
 use crate::convert::paging::{self, Paging};
 use crate::coordinator::consumer_groups::{self, is_unreachable};
 use crate::deadline::Deadline;
@@ -31,6 +32,15 @@ const LIST_WAIT: Duration = Duration::from_secs(2);
 
 /// Topics that a group in a list names.
 const LISTED_TOPICS_MAX: usize = 100;
+
+unary_operations! {
+    /// Returns a page of the consumer groups that the caller may see.
+    list_consumer_groups(ListConsumerGroupsRequest) -> ListConsumerGroupsResponse = handle_list_consumer_groups;
+    /// Returns a consumer group with its members, offsets and lag.
+    get_consumer_group(GetConsumerGroupRequest) -> GetConsumerGroupResponse = handle_get_consumer_group;
+    /// Deletes a consumer group that has no members.
+    delete_consumer_group(DeleteConsumerGroupRequest) -> DeleteConsumerGroupResponse = handle_delete_consumer_group;
+}
 
 impl Session {
     /// Collects the names of the page from all coordinators, then asks each for its groups among them.

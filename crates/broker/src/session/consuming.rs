@@ -242,7 +242,7 @@ fn response_bytes(Delivery { record, last_error, .. }: &Delivery, topic: &str) -
 
 /// Fails if the subscription pushes, or its owner may no longer read its topic.
 pub(super) fn check_not_stopped(map: &ClusterMap, subscription: &SubscriptionInfo) -> Result<(), ApiError> {
-    super::subscriptions::check_not_pushed(map, subscription)?;
+    super::consumer::identity::check_not_pushed(map, subscription)?;
     let Some(revoked) = map.delivery_revoked(subscription) else { return Ok(()) };
     let name = &subscription.name;
     let text = format!(

@@ -14,17 +14,30 @@ use quorate_model::{Executed, MessageId, Offset, PartitionCommand, PartitionId, 
 use quorate_proto::v1;
 
 use super::Session;
+use super::operations::unary_operations;
 use crate::convert;
 use crate::convert::positions::targets;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::PEER_CALLS_AT_ONCE;
 use crate::partition::Partition;
-use crate::routing::fetch::{Fetched, Start, records};
+use crate::routing::batch_parts::records;
+use crate::routing::fetch::{Fetched, Start};
 use crate::routing::router::Routing;
 
 /// How often a deletion asks again whether a rewrite has freed the partition's ranges.
 const RANGES_POLL: std::time::Duration = std::time::Duration::from_millis(250);
+
+unary_operations! {
+    /// Returns one message by its id.
+    get_message(GetMessageRequest) -> GetMessageResponse = handle_get_message;
+    /// Reports what has happened to a message, in the subscriptions that the caller may see.
+    trace_message(TraceMessageRequest) -> TraceMessageResponse = handle_trace_message;
+    /// Deletes messages by their ids.
+    delete_messages(DeleteMessagesRequest) -> DeleteMessagesResponse = handle_delete_messages;
+    /// Deletes a topic's messages before a position.
+    purge_messages(PurgeMessagesRequest) -> PurgeMessagesResponse = handle_purge_messages;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_get_message(

@@ -1,14 +1,16 @@
-//! The permissions that each operation of `operations` needs, and how it counts against quotas.
+//! The permissions that each operation needs, and how it counts against quotas.
 
 use quorate_model::access::Permission as P;
 use quorate_model::partition::commit::Handle;
 use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::saga::{sagas_topic, step_subscription};
+use quorate_proto::v1;
 use quorate_proto::v1::test_filter_request::Source;
-use quorate_proto::v1::{self};
 
-use super::{Governed, sagas};
+use super::Governed;
 use crate::access::needs::Needs;
 use crate::convert::mask::is_meant;
+use crate::sagas::token::Token;
 
 macro_rules! governed {
     ($($message:ident $(($flag:ident))* |$request:ident, $needs:ident| $ask:expr;)*) => {
@@ -60,7 +62,7 @@ governed! {
     UpdateTopicRequest |it, needs| {
         needs.on(P::TopicsUpdate, name(&it.topic));
         // A shorter retention deletes messages.
-        let mut fields = crate::convert::topic::removing_fields(it.topic.as_ref()).into_iter();
+        let mut fields = removing_fields(it.topic.as_ref()).into_iter();
         if fields.any(|(field, is_set)| is_meant(it.update_mask.as_ref(), field, is_set)) {
             needs.on(P::TopicsErase, name(&it.topic));
         }
@@ -152,16 +154,16 @@ governed! {
     };
     AppendToStreamRequest (PUBLISHES) |it, needs| needs.on(P::TopicsPublish, &it.topic);
     ReadStreamRequest (READS) |it, needs| needs.on(P::TopicsRead, &it.topic);
-    StartSagaRequest (PUBLISHES) |it, needs| sagas::on_topic(needs, &[P::TopicsPublish], &it.bus);
+    StartSagaRequest (PUBLISHES) |it, needs| on_sagas(needs, &[P::TopicsPublish], &it.bus);
     // The handlers charge the deliveries and the claims.
-    PollSagaStepsRequest |it, needs| sagas::on_step(needs, &it.bus, &it.step);
-    TakeSagaStepRequest |it, needs| sagas::on_token(needs, &it.bus, &it.token);
+    PollSagaStepsRequest |it, needs| on_step(needs, &it.bus, &it.step);
+    TakeSagaStepRequest |it, needs| on_token(needs, &it.bus, &it.token);
     // A refused report would turn a success into a failed attempt.
-    ReportSagaStepRequest (EXEMPT) |it, needs| sagas::on_token(needs, &it.bus, &it.token);
-    GetSagaRequest (READS) |it, needs| sagas::on_topic(needs, &[P::TopicsRead], &it.bus);
-    ListSagasRequest (READS) |it, needs| sagas::on_topic(needs, &[P::TopicsRead], &it.bus);
-    RetrySagaRequest (READS) |it, needs| sagas::on_topic(needs, &[P::TopicsRead, P::TopicsPublish], &it.bus);
-    SkipSagaStepRequest (READS) |it, needs| sagas::on_topic(needs, &[P::TopicsRead, P::TopicsPublish], &it.bus);
+    ReportSagaStepRequest (EXEMPT) |it, needs| on_token(needs, &it.bus, &it.token);
+    GetSagaRequest (READS) |it, needs| on_sagas(needs, &[P::TopicsRead], &it.bus);
+    ListSagasRequest (READS) |it, needs| on_sagas(needs, &[P::TopicsRead], &it.bus);
+    RetrySagaRequest (READS) |it, needs| on_sagas(needs, &[P::TopicsRead, P::TopicsPublish], &it.bus);
+    SkipSagaStepRequest (READS) |it, needs| on_sagas(needs, &[P::TopicsRead, P::TopicsPublish], &it.bus);
     DeleteStreamRequest |it, needs| needs.on(P::TopicsErase, &it.topic);
     ReadBlobRequest (READS) (LASTS) |it, needs| match it.subscription.as_str() {
         "" => needs.on_messages(P::TopicsRead, [&it.message_id]),
@@ -264,4 +266,34 @@ fn dead_letters(needs: &mut Needs<'_>, subscription: &v1::Subscription) {
 fn destinations(needs: &mut Needs<'_>, subscription: &v1::Subscription) {
     let to = subscription.route.iter().flat_map(|route| &route.to);
     to.for_each(|to| needs.on(P::TopicsPublish, &to.topic));
+}
+
+/// Asks for permissions on the sagas of a bus.
+pub(super) fn on_sagas(needs: &mut Needs<'_>, permissions: &[P], bus: &str) {
+    permissions.iter().for_each(|permission| needs.on(*permission, &sagas_topic(bus)));
+}
+
+/// Asks for the permissions of a worker. The handler rejects an invalid step.
+pub(super) fn on_step(needs: &mut Needs<'_>, bus: &str, step: &str) {
+    if let Some(Ok(subscription)) = step_subscription(bus, step) {
+        needs.on(P::SubscriptionsConsume, subscription.as_str());
+    }
+    on_sagas(needs, &[P::TopicsPublish], bus);
+}
+
+/// Asks for the permissions of the worker that takes or reports an attempt.
+pub(super) fn on_token(needs: &mut Needs<'_>, bus: &str, token: &str) {
+    on_step(needs, bus, Token::parse(token).map_or("", |token| token.step));
+}
+
+/// The fields whose change may remove messages, and whether each is set.
+pub(crate) fn removing_fields(topic: Option<&v1::Topic>) -> [(&'static str, bool); 5] {
+    let has = |is_set: fn(&v1::Topic) -> bool| topic.is_some_and(is_set);
+    [
+        ("retention", has(|it| it.retention.is_some())),
+        ("queue", has(|it| it.queue)),
+        ("acknowledged_retention", has(|it| it.acknowledged_retention.is_some())),
+        ("compaction", has(|it| it.compaction.is_some())),
+        ("unhandled", has(|it| !it.unhandled.is_empty())),
+    ]
 }

@@ -15,6 +15,7 @@ use quorate_model::{
 use quorate_proto::{internal, v1};
 
 use super::Session;
+use super::operations::unary_operations;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::routing::status::{status_of, update_sizes};
@@ -22,6 +23,21 @@ use crate::tasks::replica_repair;
 
 /// Maximum number of steps shown of a plan.
 const PLANNED_MAX: usize = 10_000;
+
+unary_operations! {
+    /// Changes how the cluster uses its zones.
+    update_zones(UpdateZonesRequest) -> UpdateZonesResponse = handle_update_zones;
+    /// Reports the health of nodes and partitions.
+    get_status(GetStatusRequest) -> GetStatusResponse = handle_get_status;
+    /// Lists the moves that would balance the cluster.
+    plan_moves(PlanMovesRequest) -> PlanMovesResponse = handle_plan_moves;
+    /// Begins or cancels the move of a replica.
+    move_replica(MoveReplicaRequest) -> MoveReplicaResponse = handle_move_replica;
+    /// Begins or cancels moving all replicas off a node.
+    drain_node(DrainNodeRequest) -> DrainNodeResponse = handle_drain_node;
+    /// Removes a node that holds no replicas.
+    remove_node(RemoveNodeRequest) -> RemoveNodeResponse = handle_remove_node;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_move_replica(

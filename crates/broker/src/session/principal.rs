@@ -169,6 +169,11 @@ impl Session {
         Self { deadline, ..self.clone() }
     }
 
+    /// Returns a session whose quotas don't pause the client's connection.
+    pub(crate) fn without_pauses(&self) -> Self {
+        Self { caller: Caller { throttle: None, ..self.caller.clone() }, ..self.clone() }
+    }
+
     /// Admits a request for the nodes and leaders, and returns a map with all acknowledged changes. If the metadata
     /// group doesn't answer soon, it returns this node's map. Neither draining nor a quota refuses the request.
     ///

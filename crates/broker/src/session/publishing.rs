@@ -25,7 +25,7 @@ use crate::limits::{
 };
 use crate::partition::Partition;
 use crate::routing::append::{Append, OnElection};
-use crate::routing::merged_appends::{MergeKey, Merged, SmallPublish};
+use crate::routing::merger::{MergeKey, Merged, SmallPublish};
 use crate::routing::router::Routing;
 use crate::rules::{Origin, TopicRules};
 use crate::schemas::violation;

@@ -17,6 +17,7 @@ use tokio_stream::wrappers::WatchStream;
 
 use self::search::Search;
 use super::Session;
+use super::operations::streaming_operations;
 use crate::convert::packing::split;
 use crate::convert::{self, positions};
 use crate::deadline::Deadline;
@@ -29,6 +30,11 @@ use crate::routing::read_budget::Decoder;
 use crate::routing::router::Routing;
 
 type Reads = BoxStream<'static, Result<v1::ReadResponse, ApiError>>;
+
+streaming_operations! {
+    /// Reads a topic. The stream ends if the caller loses the permission.
+    read(ReadRequest) -> ReadResponse = handle_read;
+}
 
 impl Session {
     /// Resolves every partition's position before sending the first record, so that an invalid position fails the call

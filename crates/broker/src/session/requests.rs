@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Request;
 
 use super::Session;
+use super::operations::unary_operations;
 use crate::deadline::Deadline;
 use crate::error::{ApiError, reason_of};
 use crate::limits::REQUEST_BYTES_MAX;
@@ -34,6 +35,11 @@ const REPLIER_ID: &str = "replier_id";
 const REPLIERS_TIME: Duration = Duration::from_millis(250);
 /// The longer timeout for a gathered request, which must not miss a replier.
 const ALL_REPLIERS_TIME: Duration = Duration::from_secs(1);
+
+unary_operations! {
+    /// Sends a request to one replier, and returns its reply.
+    send_request(SendRequestRequest) -> SendRequestResponse = handle_send_request;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_send_request(

@@ -27,14 +27,11 @@ mod wire;
 
 use std::time::Duration;
 
-use quorate_model::access::Permission;
 use quorate_model::level::SAGAS_LEVEL;
 use quorate_model::saga::{SagaError, sagas_topic, step_subscription};
 use quorate_model::{Reason, SubscriptionName, TopicName};
 
-use self::token::Token;
 use super::Session;
-use crate::access::needs::Needs;
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
@@ -42,24 +39,6 @@ use crate::limits::PULL_WAIT_MS_MAX;
 
 /// The part of a request's time that a wait leaves for the work after it, at most.
 const WAIT_MARGIN_MAX: Duration = Duration::from_secs(3);
-
-/// Asks for permissions on the sagas of a bus.
-pub(super) fn on_topic(needs: &mut Needs<'_>, permissions: &[Permission], bus: &str) {
-    permissions.iter().for_each(|permission| needs.on(*permission, &sagas_topic(bus)));
-}
-
-/// Asks for the permissions of a worker. The handler rejects an invalid step.
-pub(super) fn on_step(needs: &mut Needs<'_>, bus: &str, step: &str) {
-    if let Some(Ok(subscription)) = step_subscription(bus, step) {
-        needs.on(Permission::SubscriptionsConsume, subscription.as_str());
-    }
-    on_topic(needs, &[Permission::TopicsPublish], bus);
-}
-
-/// Asks for the permissions of the worker that takes or reports an attempt.
-pub(super) fn on_token(needs: &mut Needs<'_>, bus: &str, token: &str) {
-    on_step(needs, bus, Token::parse(token).map_or("", |token| token.step));
-}
 
 impl Session {
     /// Refuses to change sagas while a leader may be too old to time claims and to enforce deadlines.

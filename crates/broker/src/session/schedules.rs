@@ -13,6 +13,7 @@ use quorate_model::meta::schedules::{Definition, Schedule, ScheduleChange, Sched
 use quorate_model::{ClusterMap, MetaCommand, MetaRejected, Reason, ScheduleName, TopicName, TopicState};
 use quorate_proto::v1;
 
+use super::operations::unary_operations;
 use super::{NewMessage, Publish, Session};
 use crate::convert::paging::Paging;
 use crate::deadline::Deadline;
@@ -30,6 +31,23 @@ fn rejected(why: ScheduleRejected) -> ApiError {
 fn find(map: &ClusterMap, name: ScheduleName) -> Result<Named, ApiError> {
     let found = map.schedules().get(&name).cloned();
     found.map(|schedule| (name.clone(), schedule)).ok_or_else(|| rejected(ScheduleRejected::NotFound(name)))
+}
+
+unary_operations! {
+    /// Creates or replaces a schedule.
+    put_schedule(PutScheduleRequest) -> PutScheduleResponse = handle_put_schedule;
+    /// Returns a schedule with its status.
+    get_schedule(GetScheduleRequest) -> GetScheduleResponse = handle_get_schedule;
+    /// Returns a page of the schedules that the caller may see.
+    list_schedules(ListSchedulesRequest) -> ListSchedulesResponse = handle_list_schedules;
+    /// Pauses a schedule.
+    pause_schedule(PauseScheduleRequest) -> PauseScheduleResponse = handle_pause_schedule;
+    /// Ends the pause of a schedule.
+    resume_schedule(ResumeScheduleRequest) -> ResumeScheduleResponse = handle_resume_schedule;
+    /// Publishes the message of a schedule now.
+    run_schedule(RunScheduleRequest) -> RunScheduleResponse = handle_run_schedule;
+    /// Deletes a schedule.
+    delete_schedule(DeleteScheduleRequest) -> DeleteScheduleResponse = handle_delete_schedule;
 }
 
 impl Session {

@@ -11,6 +11,7 @@ use quorate_proto::v1;
 
 use super::Session;
 use super::grants::bound_to;
+use super::operations::unary_operations;
 use crate::convert::paging::Paging;
 use crate::convert::timestamp;
 use crate::deadline::Deadline;
@@ -18,6 +19,19 @@ use crate::error::ApiError;
 use crate::schemas::{
     Compatibility, Encoding, SchemaType, Stored, Validators, add_revision, is_same, make_newest, not_found,
 };
+
+unary_operations! {
+    /// Creates a schema, or adds a revision.
+    put_schema(PutSchemaRequest) -> PutSchemaResponse = handle_put_schema;
+    /// Returns a schema with its revisions.
+    get_schema(GetSchemaRequest) -> GetSchemaResponse = handle_get_schema;
+    /// Returns a page of the schemas that the caller may see.
+    list_schemas(ListSchemasRequest) -> ListSchemasResponse = handle_list_schemas;
+    /// Deletes a schema or a revision.
+    delete_schema(DeleteSchemaRequest) -> DeleteSchemaResponse = handle_delete_schema;
+    /// Sets or removes a topic's schema.
+    set_topic_schema(SetTopicSchemaRequest) -> SetTopicSchemaResponse = handle_set_topic_schema;
+}
 
 impl Session {
     /// This node's compiled schemas.

@@ -12,13 +12,24 @@ use quorate_model::partition::streams::{ANY_VERSION, NO_VERSION};
 use quorate_model::{MessageId, Offset, PartitionId, Reason, Record, TopicName, TopicState};
 use quorate_proto::v1;
 
-pub(crate) use self::list::list_in_partition;
+use super::operations::unary_operations;
 use super::{Admission, Session, streams};
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::TRANSACTION_DATA_BYTES;
 use crate::routing::router::Routing;
+
+pub(crate) use self::list::list_in_partition;
+
+unary_operations! {
+    /// Returns the value of a key.
+    get_value(GetValueRequest) -> GetValueResponse = handle_get_value;
+    /// Sets the value of a key.
+    put_value(PutValueRequest) -> PutValueResponse = handle_put_value;
+    /// Deletes the value of a key.
+    delete_value(DeleteValueRequest) -> DeleteValueResponse = handle_delete_value;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_get_value(

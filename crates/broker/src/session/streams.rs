@@ -11,6 +11,7 @@ use quorate_proto::v1;
 use tonic::Response;
 
 use super::Session;
+use super::operations::unary_operations;
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
@@ -24,6 +25,13 @@ use crate::transactions::batches::{New, validated_shares};
 struct Stream<'a> {
     partition: Partition,
     key: &'a str,
+}
+
+unary_operations! {
+    /// Appends events to a stream, if it has the expected version.
+    append_to_stream(AppendToStreamRequest) -> AppendToStreamResponse = handle_append_to_stream;
+    /// Returns a page of a stream's events.
+    read_stream(ReadStreamRequest) -> ReadStreamResponse = handle_read_stream;
 }
 
 impl Session {

@@ -21,6 +21,7 @@ use quorate_model::{
 use quorate_proto::v1;
 
 use super::Session;
+use super::operations::unary_operations;
 use super::test_filter::test_filter;
 use super::test_route::Trial;
 use crate::convert::paging::Paging;
@@ -31,7 +32,22 @@ use crate::limits::PEER_CALLS_AT_ONCE;
 use crate::partition::Partition;
 use crate::routing::fetch::Start;
 
-pub(super) use self::controls::{check_consumer_name, check_not_pushed};
+unary_operations! {
+    /// Creates a subscription or a route.
+    create_subscription(CreateSubscriptionRequest) -> CreateSubscriptionResponse = handle_create_subscription;
+    /// Returns a subscription with the status of its partitions.
+    get_subscription(GetSubscriptionRequest) -> GetSubscriptionResponse = handle_get_subscription;
+    /// Returns a page of the subscriptions that the caller may see.
+    list_subscriptions(ListSubscriptionsRequest) -> ListSubscriptionsResponse = handle_list_subscriptions;
+    /// Changes a subscription.
+    update_subscription(UpdateSubscriptionRequest) -> UpdateSubscriptionResponse = handle_update_subscription;
+    /// Deletes a subscription.
+    delete_subscription(DeleteSubscriptionRequest) -> DeleteSubscriptionResponse = handle_delete_subscription;
+    /// Tests a filter on a topic's newest messages.
+    test_filter(TestFilterRequest) -> TestFilterResponse = handle_test_filter;
+    /// Tests a route on a topic's newest messages.
+    test_route(TestRouteRequest) -> TestRouteResponse = handle_test_route;
+}
 
 impl Session {
     /// Validates the request before asking any partition for its start offset.

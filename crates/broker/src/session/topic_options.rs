@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_model::access::Permission;
+use quorate_model::access::{Permission, Permission as P};
 use quorate_model::level::{ASSIGNMENTS_LEVEL, CLEANUP_LEVEL, KAFKA_LIMITS_LEVEL, TIER_LEVEL};
 use quorate_model::meta::assigned::Assignment;
 use quorate_model::meta::cleanup::CleanupChange;
@@ -14,11 +14,13 @@ use quorate_model::meta::kafka_settings::KafkaSettings;
 use quorate_model::meta::kafka_settings::tier::{ENABLE, is_beyond_retention};
 use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::period::duration_text;
-use quorate_model::{MetaReply, NewTopic, PartitionId, Reason, Retention, TopicChange, TopicName, TopicState};
+use quorate_model::{
+    ClusterMap, MetaCommand, MetaReply, NewTopic, PartitionId, Reason, Retention, TopicChange, TopicName, TopicState,
+};
 use quorate_proto::v1;
 
 use super::Session;
-use super::catalog::topic_change_needs;
+use crate::access::needs::Needs;
 use crate::error::ApiError;
 
 /// A topic that is to be created.
@@ -227,6 +229,36 @@ impl Session {
                 total_and_free_bytes: cluster.env.disk_space(&cluster.data_dir).map(|disk| (disk.total, disk.free)),
                 replicas: replicas.collect(),
             })
+        })
+    }
+}
+
+pub(super) fn topic_change_needs(needs: &mut Needs<'_>, map: &ClusterMap, change: &TopicChange) {
+    needs.on(P::TopicsUpdate, change.name.as_str());
+    let limits = |it: Retention| [it.age_ms, it.bytes, it.messages].map(|limit| limit.unwrap_or(u64::MAX));
+    // A lower retention limit deletes messages.
+    if let (Some(new), Some(topic)) = (change.retention, map.topic(change.name.as_str()))
+        && limits(new).into_iter().zip(limits(topic.retention)).any(|(new, present)| new < present)
+    {
+        needs.on(P::TopicsErase, change.name.as_str());
+    }
+}
+
+impl Session {
+    /// Checks a topic that is to be created with [`Session::change_catalog`], and fills in the defaults.
+    pub fn prepare_topic(&self, topic: v1::Topic) -> BoxFuture<'_, Result<NewTopic, ApiError>> {
+        Box::pin(async move {
+            self.require(&|needs| needs.on(P::TopicsCreate, &topic.name)).await?;
+            self.new_topic(topic, String::new(), self.deadline).await
+        })
+    }
+
+    /// Changes a topic without its document.
+    pub fn change_topic(&self, change: TopicChange) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            let map = self.metadata();
+            self.require(&|needs| topic_change_needs(needs, &map, &change)).await?;
+            self.change(&MetaCommand::UpdateTopic(change), self.deadline).await.map(drop)
         })
     }
 }

@@ -19,6 +19,7 @@ use quorate_proto::internal::{GetOffsetsRequest, GetOffsetsResponse};
 use quorate_proto::v1;
 
 use super::Session;
+use super::operations::unary_operations;
 use super::transactions::pending::check_deletable;
 use crate::convert;
 use crate::convert::paging::Paging;
@@ -29,6 +30,19 @@ use crate::limits::{CREATE_POLL, CREATE_WAIT_MAX, MAP_CATCH_UP, PEER_CALL_TIMEOU
 use crate::partition::Partition;
 use crate::routing::cluster::Leader;
 use crate::routing::router::Routing;
+
+unary_operations! {
+    /// Creates a topic, and waits for its leaders.
+    create_topic(CreateTopicRequest) -> CreateTopicResponse = handle_create_topic;
+    /// Returns a topic with the status of its partitions.
+    get_topic(GetTopicRequest) -> GetTopicResponse = handle_get_topic;
+    /// Returns a page of the topics that the caller may see.
+    list_topics(ListTopicsRequest) -> ListTopicsResponse = handle_list_topics;
+    /// Changes a topic.
+    update_topic(UpdateTopicRequest) -> UpdateTopicResponse = handle_update_topic;
+    /// Deletes a topic.
+    delete_topic(DeleteTopicRequest) -> DeleteTopicResponse = handle_delete_topic;
+}
 
 impl Session {
     /// The replication factor for a request that doesn't set one. Voters count even before they have registered, so

@@ -6,12 +6,20 @@ use quorate_model::{Executed, MetaCommand, NodeId, Reason, Replica, ReplicaComma
 use quorate_proto::{internal, v1};
 
 use super::Session;
+use super::operations::unary_operations;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::partition::Partition;
 use crate::routing::cluster::Leader;
 use crate::routing::router::Routing;
 use crate::routing::topology::{placement, without_topics};
+
+unary_operations! {
+    /// Returns the nodes, and the leaders of the topics that the caller may see.
+    get_cluster(GetClusterRequest) -> GetClusterResponse = handle_get_cluster;
+    /// Moves the leadership of a partition.
+    transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse = handle_transfer_leader;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_transfer_leader(

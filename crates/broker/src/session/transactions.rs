@@ -14,14 +14,21 @@ use quorate_model::{AckId, Offset, Reason};
 use quorate_proto::v1;
 
 use super::Session;
+use super::operations::unary_operations;
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::{ACK_IDS_MAX, REQUEST_ID_BYTES, TRANSACTION_MESSAGES_MAX};
 use crate::partition::Partition;
 use crate::routing::router::Routing;
-use crate::transactions::batches::TopicBatches;
-use crate::transactions::batches::{New, validated_shares};
+use crate::transactions::batches::{New, TopicBatches, validated_shares};
+
+unary_operations! {
+    /// Commits a transaction, or stores a half message.
+    commit_transaction(CommitTransactionRequest) -> CommitTransactionResponse = handle_commit_transaction;
+    /// Lists half messages, and committed messages that aren't in their topics yet.
+    list_transactions(ListTransactionsRequest) -> ListTransactionsResponse = handle_list_transactions;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_commit_transaction(

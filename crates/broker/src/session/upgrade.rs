@@ -5,10 +5,16 @@ use quorate_model::{NodeId, Reason};
 use quorate_proto::v1;
 
 use super::Session;
+use super::operations::unary_operations;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::membership::upgrade::release;
 use crate::routing::peers::Traffic;
+
+unary_operations! {
+    /// Raises the feature level of a cluster whose upgrade is held.
+    finish_upgrade(FinishUpgradeRequest) -> FinishUpgradeResponse = handle_finish_upgrade;
+}
 
 impl Session {
     pub(super) async fn handle_finish_upgrade(

@@ -7,6 +7,7 @@ use quorate_proto::internal::Comparison;
 use quorate_proto::v1;
 
 use super::Session;
+use super::operations::unary_operations;
 use super::placement::name;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
@@ -17,6 +18,13 @@ use crate::routing::status::delete_diverged_copies;
 const WORK_TIME: Duration = Duration::from_secs(2);
 /// A page token has three numbers, and one per unchecked replica.
 const TOKEN_BYTES_MAX: usize = 256;
+
+unary_operations! {
+    /// Compares the replicas of partitions.
+    verify_cluster(VerifyClusterRequest) -> VerifyClusterResponse = handle_verify_cluster;
+    /// Deletes a node's diverged copies.
+    delete_diverged_copies(DeleteDivergedCopiesRequest) -> DeleteDivergedCopiesResponse = handle_delete_diverged_copies;
+}
 
 impl Session {
     pub(super) async fn handle_verify_cluster(

@@ -10,10 +10,10 @@ use quorate_model::{Offset, PartitionMachine, RecordBatch};
 use quorate_storage::StoredBatch;
 use tokio::time::{Instant, sleep};
 
-use super::{Fetched, LogTail, records};
+use super::{Fetched, LogTail};
 use crate::error::ApiError;
 use crate::limits::{READ_MEMORY_POLL, READ_MEMORY_WAIT_MAX};
-use crate::routing::batch_parts::slices;
+use crate::routing::batch_parts::{records, slices};
 use crate::routing::read_budget::{Ahead, Reads, UNRESERVED_BYTES};
 
 /// The memory of a decoded message besides its content.

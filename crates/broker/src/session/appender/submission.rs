@@ -17,7 +17,7 @@ use crate::limits::{REQUEST_TIME_MAX, SMALL_PUBLISH_BYTES, SMALL_PUBLISH_MESSAGE
 use crate::partition::Partition;
 use crate::routing::append::{Append, OnElection};
 use crate::routing::cluster::Cluster;
-use crate::routing::merged_appends::{MergeKey, Merged, SmallPublish};
+use crate::routing::merger::{MergeKey, Merged, SmallPublish};
 use crate::routing::router::Routing;
 
 /// A fair lock for each partition to which the stream has batches in flight. Each of those batches holds a reference.

@@ -13,6 +13,12 @@ use quorate_proto::v1;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+unary_operations! {
+    /// Hides push secrets in the exports of callers who may not change them.
+    restrict_push_secrets(RestrictPushSecretsRequest) -> RestrictPushSecretsResponse = handle_restrict_push_secrets;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_restrict_push_secrets(

@@ -8,6 +8,12 @@ use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::last_backup::{ALERT_AFTER_MS, DOCUMENT, LastBackup};
 use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+unary_operations! {
+    /// Notes that a backup has added a run.
+    record_backup(RecordBackupRequest) -> RecordBackupResponse = handle_record_backup;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_record_backup(

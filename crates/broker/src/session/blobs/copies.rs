@@ -10,6 +10,14 @@ use crate::blobs::file::{BlobFile, Part};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+unary_operations! {
+    /// Returns the parts of a blob, for a backup or a mirror.
+    export_blob(ExportBlobRequest) -> ExportBlobResponse = handle_export_blob;
+    /// Stores a blob of a topic that is being imported.
+    import_blob(ImportBlobRequest) -> ImportBlobResponse = handle_import_blob;
+}
 
 impl Session {
     /// Finds a blob among this cluster's objects. Without a whole copy there, looks among those of the cluster that it

@@ -22,6 +22,7 @@ use crate::routing::fetch::filtering::PacedFilter as _;
 use crate::routing::router::Routing;
 use crate::session::consuming::check_not_stopped;
 use crate::session::messages::{message_id, trace};
+use crate::session::operations::streaming_operations;
 use crate::session::{Responses, Session};
 
 /// After this time the first response is sent without a chunk: a part may take a slow link longer than a request has.
@@ -39,6 +40,11 @@ struct Download {
     /// The bytes that aren't sent yet.
     range: Range<u64>,
     _transfer: Transfer,
+}
+
+streaming_operations! {
+    /// Reads the blob of a message. The stream ends if the caller loses the permission.
+    read_blob(ReadBlobRequest) -> ReadBlobResponse = handle_read_blob;
 }
 
 impl Session {

@@ -18,7 +18,6 @@ use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::STREAM_STALL;
-use crate::routing::router::Routing;
 use crate::rules::{Origin, TopicRules};
 use crate::session::publishing::check_id;
 use crate::session::{Admission, NewMessage, Publish, Responses, Session};
@@ -156,7 +155,7 @@ impl Upload {
 impl Announcement {
     async fn publish(self, blob: &BlobReference) -> Result<PublishBlobResponse, ApiError> {
         let Self { session, topic, partition, mut message } = self;
-        let session = Session { deadline: Deadline::after(PUBLISH_TIME), routing: Routing::Forward, ..session };
+        let session = session.with_deadline(Deadline::after(PUBLISH_TIME)).forwarding();
         let deduplication_id = message.deduplication_id.take();
         let mut record = convert::record(message, session.now_ms())?;
         blob.attach_to(&mut record);

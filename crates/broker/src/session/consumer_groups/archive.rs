@@ -10,6 +10,14 @@ use super::check_name;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+unary_operations! {
+    /// Returns a page of the committed offsets of consumer groups, for a backup or a mirror.
+    export_group_offsets(ExportGroupOffsetsRequest) -> ExportGroupOffsetsResponse = handle_export_group_offsets;
+    /// Sets a consumer group's offsets in topics that are being imported.
+    import_group_offsets(ImportGroupOffsetsRequest) -> ImportGroupOffsetsResponse = handle_import_group_offsets;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_export_group_offsets(

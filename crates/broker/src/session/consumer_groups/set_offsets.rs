@@ -18,12 +18,19 @@ use crate::limits::PEER_CALLS_AT_ONCE;
 use crate::partition::Partition;
 use crate::routing::fetch::Start;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
 
 /// Partitions in one request.
 const PARTITIONS_MAX: usize = 10_000;
 
 /// A partition, its position, and the name of the position's field.
 type Target = (Partition, Start, String);
+
+unary_operations! {
+    /// Sets the offsets of a consumer group that has no members.
+    set_consumer_group_offsets(SetConsumerGroupOffsetsRequest) -> SetConsumerGroupOffsetsResponse =
+        handle_set_consumer_group_offsets;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_set_consumer_group_offsets(

@@ -7,10 +7,11 @@ use std::time::Duration;
 use quorate_model::meta::numbered::Setting;
 use quorate_proto::internal::FetchSummariesRequest;
 
-use super::{REPORT_TIMEOUT, Session};
+use super::Session;
 use crate::broker::Broker;
 use crate::deadline::Deadline;
 use crate::dispatch::SubscriptionHealth;
+use crate::session::reports::REPORT_TIMEOUT;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

@@ -22,6 +22,7 @@ use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::forecasts::wire::{self, HasForecast};
 use crate::session::Session;
+use crate::session::operations::unary_operations;
 
 const STUCK_AFTER_DEFAULT_MS: u64 = 60_000;
 const STUCK_AFTER_MAX_MS: u64 = 7 * 24 * 3_600_000;
@@ -32,6 +33,11 @@ const REFUSED_WITHIN_MS: u64 = 5 * 60_000;
 
 /// Most findings of one kind in a response.
 const FINDINGS_PER_KIND: usize = 100;
+
+unary_operations! {
+    /// Finds the causes of problems in what the caller may see.
+    diagnose(DiagnoseRequest) -> DiagnoseResponse = handle_diagnose;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_diagnose(

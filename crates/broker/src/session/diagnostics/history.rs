@@ -14,6 +14,7 @@ use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::routing::peers::Traffic;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
 
 /// The sum of the samples of one time.
 #[derive(Default)]
@@ -21,6 +22,11 @@ struct Merged {
     point: v1::HistoryPoint,
     append_micros: BTreeMap<u64, u64>,
     nodes: usize,
+}
+
+unary_operations! {
+    /// Returns rates, backlog and latency for up to the last hour.
+    get_history(GetHistoryRequest) -> GetHistoryResponse = handle_get_history;
 }
 
 impl Session {

@@ -9,13 +9,15 @@ use quorate_model::{ClusterMap, SubscriptionInfo, SubscriptionName, TopicId, Top
 use quorate_proto::internal::{FetchSummariesRequest, FetchSummariesResponse, LedPartition, LedSubscription};
 use quorate_proto::v1;
 
-use super::{Answers, led};
+use super::led;
 use crate::convert::paging::Paging;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::forecasts::wire::{HasForecast, decode_accuracy, encode_accuracy};
 use crate::routing::peers::Traffic;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
+use crate::session::reports::Answers;
 
 /// The reports of all nodes, with one leader for each partition.
 pub(super) struct Reports {
@@ -25,6 +27,14 @@ pub(super) struct Reports {
     partitions: BTreeMap<(u64, u32), LedPartition>,
     /// By subscription id and partition.
     subscriptions: BTreeMap<(u64, u32), LedSubscription>,
+}
+
+unary_operations! {
+    /// Returns a page of the sizes and rates of the topics that the caller may see.
+    list_topic_summaries(ListTopicSummariesRequest) -> ListTopicSummariesResponse = handle_list_topic_summaries;
+    /// Returns a page of the backlogs and rates of the subscriptions that the caller may see.
+    list_subscription_summaries(ListSubscriptionSummariesRequest) -> ListSubscriptionSummariesResponse =
+        handle_list_subscription_summaries;
 }
 
 impl Session {

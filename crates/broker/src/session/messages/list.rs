@@ -22,6 +22,7 @@ use crate::routing::fetch::{Fetch, Fetched, Start};
 use crate::routing::read_budget::Decoder;
 use crate::routing::router::Routing;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
 
 /// Distinguishes page tokens from arbitrary strings.
 const TOKEN_PREFIX: &str = "at:";
@@ -43,6 +44,11 @@ struct Page {
     messages: Vec<v1::ReceivedMessage>,
     /// The partition index of each message, and the fields from which the leader derives its state.
     described: Vec<(u32, Message)>,
+}
+
+unary_operations! {
+    /// Returns a page of a topic's messages.
+    list_messages(ListMessagesRequest) -> ListMessagesResponse = handle_list_messages;
 }
 
 impl Session {

@@ -23,6 +23,7 @@ use crate::routing::cluster::Leader;
 use crate::routing::fetch::filtering::PacedFilter as _;
 use crate::routing::router::Routing;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
 
 const WAIT_MS_MAX: u64 = 25_000;
 
@@ -61,6 +62,13 @@ fn check_no_saga(partition: &Partition, message_id: &str) -> Result<(), ApiError
         return Err(ApiError::invalid(Reason::InvalidArgument, "message_id", message_id, expected));
     }
     Ok(())
+}
+
+unary_operations! {
+    /// Returns the state of a message in a subscription.
+    get_message_status(GetMessageStatusRequest) -> GetMessageStatusResponse = handle_get_message_status;
+    /// Settles a message that isn't in flight, in one subscription.
+    cancel_message(CancelMessageRequest) -> CancelMessageResponse = handle_cancel_message;
 }
 
 impl Session {

@@ -23,8 +23,8 @@ use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::partition::Partition;
+use crate::routing::batch_parts::records;
 use crate::routing::cluster::Leader;
-use crate::routing::fetch::records;
 use crate::routing::router::Routing;
 use crate::session::Session;
 

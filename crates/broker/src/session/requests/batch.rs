@@ -17,6 +17,7 @@ use crate::background::spawn_scoped;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::metrics::calls::CallKind;
+use crate::session::operations::streaming_operations;
 use crate::session::{Responses, Session};
 
 /// A response takes no more results once it has this size. With one more reply it stays below gRPC's usual limit of
@@ -33,6 +34,11 @@ const RESERVE_PAUSE: Duration = Duration::from_millis(20);
 
 /// A result that waits for the client, and the reservation of its memory.
 type Unread = (v1::RequestResult, Option<(InFlight, Permit)>);
+
+streaming_operations! {
+    /// Sends independent requests, and returns each result when it is known.
+    batch_send_requests(BatchSendRequestsRequest) -> BatchSendRequestsResponse = handle_batch_send_requests;
+}
 
 impl Session {
     /// Sends all requests concurrently, and returns each result when it is known. Each is checked and counted like a

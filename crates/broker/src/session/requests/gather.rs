@@ -14,8 +14,14 @@ use crate::error::ApiError;
 use crate::limits::{GATHER_BYTES, GATHER_REPLIERS_MAX, REQUEST_TIME_MAX};
 use crate::repliers::{Replied, Takers, no_replier};
 use crate::session::Session;
+use crate::session::operations::unary_operations;
 
 const WAIT_DEFAULT: Duration = Duration::from_secs(5);
+
+unary_operations! {
+    /// Sends a request to all repliers, and returns their replies.
+    gather_replies(GatherRepliesRequest) -> GatherRepliesResponse = handle_gather_replies;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_gather_replies(

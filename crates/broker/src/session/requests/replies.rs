@@ -18,7 +18,7 @@ use crate::background::spawn_scoped;
 use crate::error::ApiError;
 use crate::limits::{REPLY_ERROR_BYTES_MAX, REQUESTS_AT_ONCE_MAX, STREAM_RESPONSES, STREAM_STALL};
 use crate::repliers::{Asked, Replier};
-use crate::session::subscriptions::check_consumer_name;
+use crate::session::consumer::identity::check_consumer_name;
 use crate::session::{Admission, Responses, Session};
 
 type Outbound = mpsc::Sender<Result<v1::ReplyResponse, ApiError>>;

@@ -10,6 +10,7 @@ use super::{topic_of, wire};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
 
 /// How long a request waits for a running attempt, at most.
 const ATTEMPT_WAIT: Duration = Duration::from_secs(3);
@@ -23,6 +24,13 @@ struct Intervention {
     /// The step and the position that the caller has seen, if it names them.
     step: String,
     position: Option<u32>,
+}
+
+unary_operations! {
+    /// Makes the current step of a saga available now.
+    retry_saga(RetrySagaRequest) -> RetrySagaResponse = handle_retry_saga;
+    /// Skips the current compensation of a saga.
+    skip_saga_step(SkipSagaStepRequest) -> SkipSagaStepResponse = handle_skip_saga_step;
 }
 
 impl Session {

@@ -15,7 +15,6 @@ use quorate_proto::v1;
 
 use super::start::check_keyed;
 use super::store::Stored;
-use super::token::Token;
 use super::{millis, subscription_of, topic_of, wait_until};
 use crate::consumers::settle::settle_at_leaders;
 use crate::convert;
@@ -23,6 +22,8 @@ use crate::deadline::Deadline;
 use crate::dispatch::{AckAction, AckOutcome, Delivery};
 use crate::error::ApiError;
 use crate::limits::PEER_CALL_TIMEOUT;
+use crate::sagas::token::Token;
+use crate::session::operations::unary_operations;
 use crate::session::{PullOptions, Session};
 
 /// Tokens that one request can ask for.
@@ -41,6 +42,11 @@ struct Poll<'a> {
     topic: &'a str,
     step: &'a str,
     subscription: &'a SubscriptionInfo,
+}
+
+unary_operations! {
+    /// Returns tokens of the sagas that wait for an action or compensation.
+    poll_saga_steps(PollSagaStepsRequest) -> PollSagaStepsResponse = handle_poll_saga_steps;
 }
 
 impl Session {

@@ -18,6 +18,7 @@ use crate::error::ApiError;
 use crate::limits::{LIST_BYTES, PEER_CALLS_AT_ONCE};
 use crate::partition::Partition;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
 
 /// How often a request that waits checks this node's replica for a change of its saga. That costs no read.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
@@ -34,6 +35,13 @@ const WARNINGS_MAX: usize = 10;
 
 /// The last state so far of each saga that a list includes.
 type Listed = BTreeMap<String, (MessageId, v1::Saga)>;
+
+unary_operations! {
+    /// Returns the state of a saga.
+    get_saga(GetSagaRequest) -> GetSagaResponse = handle_get_saga;
+    /// Returns a page of the sagas of a bus.
+    list_sagas(ListSagasRequest) -> ListSagasResponse = handle_list_sagas;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_get_saga(

@@ -9,17 +9,25 @@ use quorate_proto::v1::report_saga_step_request::Outcome;
 use serde_json::Value;
 
 use super::retries::UNCOUNTED_PAUSE;
-use super::token::{REPORTED, Token};
-use super::{millis, on_token, topic_of, wire};
+use super::token::REPORTED;
+use super::{millis, topic_of, wire};
 use crate::access::quotas::Meters;
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::dispatch::AckAction;
 use crate::error::ApiError;
+use crate::sagas::token::Token;
+use crate::session::operations::unary_operations;
+use crate::session::permissions::on_token;
 use crate::session::{Admission, Session};
 
 /// Pages of a stream that are searched for an earlier report. A page may hold a single large claim.
 const REPORT_PAGES_MAX: usize = 8;
+
+unary_operations! {
+    /// Stores the outcome of an attempt.
+    report_saga_step(ReportSagaStepRequest) -> ReportSagaStepResponse = handle_report_saga_step;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_report_saga_step(

@@ -3,22 +3,21 @@
 use std::time::Duration;
 
 use quorate_model::level::JOBS_LEVEL;
-use quorate_model::meta::numbered::{Setting, SettingsChange};
+use quorate_model::meta::numbered::Setting;
 use quorate_model::partition::subscription::deliver::StepAttempt;
 use quorate_model::partition::subscription::limited_error;
 use quorate_model::saga::{
     SagaError, SagaEvent, SagaState, SagaStatus, Transition, bus_of, doubling_pause, step_subscription,
     transition_with_further_attempts,
 };
-use quorate_model::{ClusterMap, Reason, RetryPolicy, SubscriptionName};
+use quorate_model::{ClusterMap, Reason, RetryPolicy};
 
 use super::millis;
 use super::store::Stored;
-use super::token::Token;
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::dispatch::{AckAction, AckOutcome};
-use crate::error::ApiError;
+use crate::sagas::token::Token;
 use crate::session::Session;
 
 /// An action's last attempt starts at least so long after its first failure, unless its subscription has a policy.
@@ -45,29 +44,6 @@ impl Session {
         let attempt = if is_last { StepAttempt::Last } else { StepAttempt::Other };
         let judge = AckAction::JudgeStep { attempt, error: limited_error(error.to_owned()) };
         self.settle_token(bus, token, &judge, deadline).await != Some(AckOutcome::Deferred)
-    }
-
-    /// The settings that go with an update of a subscription's retry policy; `policy` is `None` if it is removed.
-    ///
-    /// Released buses store their tasks' policy in the subscriptions of steps, and a client may send it back with other
-    /// settings. So a policy applies to a step's attempts only if it changes, or `is_alone` in the update.
-    pub(in crate::session) async fn step_retries(
-        &self,
-        name: &SubscriptionName,
-        policy: Option<&RetryPolicy>,
-        is_alone: bool,
-    ) -> Result<SettingsChange, ApiError> {
-        let found = self.cluster.find(|map| map.subscription(name.as_str()).cloned()).await?;
-        let map = self.cluster.map.current();
-        let of_step = found.filter(|it| {
-            let bus =
-                map.topic_by_id(it.topic).filter(|topic| topic.id.is_keyed()).and_then(|it| bus_of(it.name.as_str()));
-            let rest = bus.and_then(|bus| name.as_str().strip_prefix(bus));
-            rest.is_some_and(|rest| rest.starts_with(".do.") || rest.starts_with(".undo."))
-        });
-        let is_meant = of_step.is_some_and(|it| is_alone || policy != Some(&it.retry));
-        let change = (Setting::RetriesSteps, policy.map(|_| 1));
-        Ok((is_meant && map.writable_level() >= JOBS_LEVEL).then_some(change).into_iter().collect())
     }
 }
 

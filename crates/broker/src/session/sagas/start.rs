@@ -18,9 +18,15 @@ use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
 
 /// The first and the longest pause before a step is delivered again whose delivery was lost.
 const REDELIVERY_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(60)];
+
+unary_operations! {
+    /// Starts a saga, unless one with its id exists.
+    start_saga(StartSagaRequest) -> StartSagaResponse = handle_start_saga;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_start_saga(

@@ -9,13 +9,20 @@ use quorate_proto::v1;
 
 use super::poll::postpone;
 use super::store::{Stored, TRACE};
-use super::token::{CLAIMED, Token};
+use super::token::CLAIMED;
 use super::{millis, topic_of, wire};
 use crate::deadline::Deadline;
 use crate::dispatch::AckAction;
 use crate::error::ApiError;
 use crate::sagas::CLAIM_GRACE;
+use crate::sagas::token::Token;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+unary_operations! {
+    /// Claims an attempt of an action or compensation.
+    take_saga_step(TakeSagaStepRequest) -> TakeSagaStepResponse = handle_take_saga_step;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_take_saga_step(

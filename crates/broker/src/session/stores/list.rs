@@ -19,6 +19,7 @@ use crate::partition::Partition;
 use crate::routing::cluster::Leader;
 use crate::routing::router::Routing;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
 
 const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: u32 = 1_000;
@@ -80,6 +81,11 @@ impl fmt::Display for Token {
             Self::ByOffset(id) => write!(f, "{id}"),
         }
     }
+}
+
+unary_operations! {
+    /// Returns a page of a store's values.
+    list_values(ListValuesRequest) -> ListValuesResponse = handle_list_values;
 }
 
 impl Session {

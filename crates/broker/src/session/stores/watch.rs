@@ -21,6 +21,7 @@ use crate::routing::fetch::{Fetch, FetchOptions, Fetched, Start};
 use crate::routing::read_budget::{Decoder, Reads};
 use crate::routing::router::Routing;
 use crate::session::Session;
+use crate::session::operations::streaming_operations;
 
 /// A partition without matching changes reports its position at most this often.
 const POSITION_PAUSE: Duration = Duration::from_secs(1);
@@ -37,6 +38,11 @@ struct Watch {
     position: WatchPosition,
     reported: Instant,
     fetch: Fetch,
+}
+
+streaming_operations! {
+    /// Streams the changes of a key-value store. The stream ends if the caller loses the permission.
+    watch_values(WatchValuesRequest) -> WatchValuesResponse = handle_watch_values;
 }
 
 impl Session {

@@ -2,12 +2,11 @@
 
 use std::ops::Range;
 
-use quorate_model::Offset;
 use quorate_model::level::CLEANUP_LEVEL;
 use quorate_model::limits::{DELETED_RANGES_MAX, DELETIONS_MAX};
 use quorate_model::partition::TransactionRejected;
 use quorate_model::partition::streams::ANY_VERSION;
-use quorate_model::{Executed, Reason};
+use quorate_model::{Executed, Offset, Reason};
 use quorate_proto::v1;
 
 use super::{Stream, read};
@@ -15,9 +14,15 @@ use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::routing::router::Routing;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
 
 /// The most separate ranges of one stream that a call collects. They take 16 MB.
 const RANGES_MAX: usize = 1_000_000;
+
+unary_operations! {
+    /// Deletes the events of a stream.
+    delete_stream(DeleteStreamRequest) -> DeleteStreamResponse = handle_delete_stream;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_delete_stream(

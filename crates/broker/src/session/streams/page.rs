@@ -14,7 +14,7 @@ use crate::convert;
 use crate::convert::packing::encoded_bytes;
 use crate::error::ApiError;
 use crate::limits::{LIST_BYTES, STREAM_PAGE_EVENTS, STREAM_PAGE_READ_BYTES};
-use crate::routing::fetch::corrupt;
+use crate::routing::batch_parts::corrupt;
 use crate::session::Session;
 
 impl Stream<'_> {

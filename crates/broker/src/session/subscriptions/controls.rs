@@ -1,23 +1,29 @@
 //! Pauses and resumes subscriptions, and checks changes of their controls and numbered settings.
 
-use std::sync::Arc;
-
 use quorate_model::access::Permission;
 use quorate_model::controls::ControlsChange;
-use quorate_model::level::{CONTROLS_LEVEL, SETTINGS_LEVEL};
+use quorate_model::level::{CONTROLS_LEVEL, JOBS_LEVEL, SETTINGS_LEVEL};
 use quorate_model::meta::details::SubscriptionCommand;
 use quorate_model::meta::numbered::{Setting, SettingsChange};
+use quorate_model::saga::bus_of;
 use quorate_model::{
-    ClusterMap, MetaRejected, MetaReply, Reason, SubscriptionChange, SubscriptionInfo, SubscriptionName, TopicId,
+    ClusterMap, MetaRejected, MetaReply, Reason, RetryPolicy, SubscriptionChange, SubscriptionInfo, SubscriptionName,
+    TopicId,
 };
 use quorate_proto::v1;
 
 use crate::convert;
 use crate::deadline::Deadline;
-use crate::dispatch::{ConsumerIdentity, ConsumerKind};
 use crate::error::ApiError;
-use crate::limits::CONSUMER_NAME_BYTES_MAX;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+unary_operations! {
+    /// Stops the deliveries of a subscription.
+    pause_subscription(PauseSubscriptionRequest) -> PauseSubscriptionResponse = handle_pause_subscription;
+    /// Ends the pause of a subscription.
+    resume_subscription(ResumeSubscriptionRequest) -> ResumeSubscriptionResponse = handle_resume_subscription;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_pause_subscription(
@@ -157,37 +163,6 @@ impl Session {
         }
         Some(subscription)
     }
-
-    /// A valid consumer name for a client that can't choose one: its own id, or else the number of its connection.
-    #[must_use]
-    pub fn consumer_name_from(&self, client_id: &str) -> String {
-        let mut name = client_id[..client_id.floor_char_boundary(CONSUMER_NAME_BYTES_MAX)].to_owned();
-        name.retain(|letter| !letter.is_control());
-        // Each request of an HTTP client may have a connection of its own.
-        let connection = self.connection.as_ref().filter(|_| name.is_empty() && self.origin.http.is_none());
-        connection.map_or(name, |it| format!("connection-{}", it.number()))
-    }
-
-    /// Describes the caller as a consumer.
-    pub(in crate::session) fn consumer_identity(
-        &self,
-        kind: ConsumerKind,
-        name: &str,
-    ) -> Result<Arc<ConsumerIdentity>, ApiError> {
-        check_consumer_name(name)?;
-        let caller = self.caller.identity(&self.cluster.map.current()).map(|name| name.to_string());
-        let address = self.caller.address.map(|address| address.to_string());
-        let (caller, address) = (caller.unwrap_or_default(), address.unwrap_or_default());
-        Ok(Arc::new(ConsumerIdentity { kind, name: name.to_owned(), caller, address, node: self.cluster.node.get() }))
-    }
-}
-
-pub(in crate::session) fn check_consumer_name(name: &str) -> Result<(), ApiError> {
-    if name.len() > CONSUMER_NAME_BYTES_MAX || name.contains(char::is_control) {
-        let expected = format!("at most {CONSUMER_NAME_BYTES_MAX} bytes, without control characters");
-        return Err(ApiError::invalid(Reason::InvalidArgument, "consumer_name", name, &expected));
-    }
-    Ok(())
 }
 
 /// Parses the circuit breaker and the push destination, as far as `is_meant` selects them.
@@ -202,12 +177,27 @@ pub(super) fn change_of(
     Ok(ControlsChange { paused: None, breaker: breaker.transpose()?, push: push.transpose()?, keeps_key })
 }
 
-/// Refuses the consumers of a push subscription.
-pub(in crate::session) fn check_not_pushed(map: &ClusterMap, subscription: &SubscriptionInfo) -> Result<(), ApiError> {
-    if map.controls(subscription.id).push.is_none() {
-        return Ok(());
+impl Session {
+    /// The settings that go with an update of a subscription's retry policy; `policy` is `None` if it is removed.
+    ///
+    /// Released buses store their tasks' policy in the subscriptions of steps, and a client may send it back with other
+    /// settings. So a policy applies to a step's attempts only if it changes, or `is_alone` in the update.
+    pub(in crate::session) async fn step_retries(
+        &self,
+        name: &SubscriptionName,
+        policy: Option<&RetryPolicy>,
+        is_alone: bool,
+    ) -> Result<SettingsChange, ApiError> {
+        let found = self.cluster.find(|map| map.subscription(name.as_str()).cloned()).await?;
+        let map = self.cluster.map.current();
+        let of_step = found.filter(|it| {
+            let bus =
+                map.topic_by_id(it.topic).filter(|topic| topic.id.is_keyed()).and_then(|it| bus_of(it.name.as_str()));
+            let rest = bus.and_then(|bus| name.as_str().strip_prefix(bus));
+            rest.is_some_and(|rest| rest.starts_with(".do.") || rest.starts_with(".undo."))
+        });
+        let is_meant = of_step.is_some_and(|it| is_alone || policy != Some(&it.retry));
+        let change = (Setting::RetriesSteps, policy.map(|_| 1));
+        Ok((is_meant && map.writable_level() >= JOBS_LEVEL).then_some(change).into_iter().collect())
     }
-    let name = &subscription.name;
-    let text = format!("subscription {name} is a push subscription: the broker posts its messages to a URL");
-    Err(ApiError::new(Reason::InvalidArgument, text).with("subscription", name))
 }

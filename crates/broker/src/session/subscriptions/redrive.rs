@@ -31,6 +31,7 @@ use crate::routing::fetch::filtering::PacedFilter as _;
 use crate::routing::fetch::{Fetch, Fetched, Start};
 use crate::routing::router::Routing;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
 
 /// One call.
 struct RedriveCall<'a> {
@@ -59,6 +60,11 @@ struct Found {
     /// The partition of its message.
     source: u32,
     letter: Letter,
+}
+
+unary_operations! {
+    /// Delivers a subscription's dead-lettered messages to it again.
+    redrive_dead_letters(RedriveDeadLettersRequest) -> RedriveDeadLettersResponse = handle_redrive_dead_letters;
 }
 
 impl Session {

@@ -15,6 +15,12 @@ use crate::limits::PEER_CALLS_AT_ONCE;
 use crate::partition::Partition;
 use crate::routing::router::Routing;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+unary_operations! {
+    /// Moves a subscription to a position or a snapshot.
+    seek_subscription(SeekSubscriptionRequest) -> SeekSubscriptionResponse = handle_seek_subscription;
+}
 
 impl Session {
     /// Validates the request before moving any partition.

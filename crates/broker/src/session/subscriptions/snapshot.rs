@@ -15,6 +15,12 @@ use crate::partition::Partition;
 use crate::routing::cluster::Leader;
 use crate::routing::router::Routing;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+unary_operations! {
+    /// Returns which messages a subscription has settled.
+    snapshot_subscription(SnapshotSubscriptionRequest) -> SnapshotSubscriptionResponse = handle_snapshot_subscription;
+}
 
 impl Session {
     pub(in crate::session) async fn handle_snapshot_subscription(

@@ -14,7 +14,13 @@ use crate::error::ApiError;
 use crate::limits::{WATCH_PAUSE, WATCHED_TOPICS_MAX};
 use crate::routing::leaders::KnownLeader;
 use crate::routing::topology::{Placement, Topology, without_topics};
+use crate::session::operations::streaming_operations;
 use crate::session::{Responses, Session};
+
+streaming_operations! {
+    /// Like [`Session::get_cluster`], now and after every change.
+    watch_cluster(WatchClusterRequest) -> WatchClusterResponse = handle_watch_cluster;
+}
 
 impl Session {
     /// Streams the current map, and then its changes, at most one response per [`WATCH_PAUSE`].

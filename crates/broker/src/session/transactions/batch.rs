@@ -9,10 +9,17 @@ use quorate_proto::v1::transaction_result::Outcome;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::metrics::calls::CallKind;
+use crate::session::operations::streaming_operations;
 use crate::session::{Responses, Session};
 
 /// Results in one response: with 1,000 message ids each, they stay below gRPC's usual limit of 4 MiB.
 const RESULTS_MAX: usize = 32;
+
+streaming_operations! {
+    /// Commits independent transactions, and returns each result when it is known.
+    batch_commit_transactions(BatchCommitTransactionsRequest) -> BatchCommitTransactionsResponse =
+        handle_batch_commit_transactions;
+}
 
 impl Session {
     /// Commits all transactions concurrently, and returns each result when it is known. Each is checked and counted

@@ -13,8 +13,14 @@ use crate::limits::CHECK_AFTER_MS_DEFAULT;
 use crate::partition::Partition;
 use crate::routing::router::Routing;
 use crate::session::Session;
+use crate::session::operations::unary_operations;
 
 const CHECK_TOPIC: &str = "hold.check_topic";
+
+unary_operations! {
+    /// Publishes or discards a half message.
+    decide_transaction(DecideTransactionRequest) -> DecideTransactionResponse = handle_decide_transaction;
+}
 
 impl Session {
     /// Validates the options of a half message.

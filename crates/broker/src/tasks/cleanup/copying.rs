@@ -14,7 +14,7 @@ use super::scan::{Attempt, Old};
 use super::verifying::Verdict;
 use super::{Cleaner, LedPartition};
 use crate::error::ApiError;
-use crate::routing::fetch::corrupt;
+use crate::routing::batch_parts::corrupt;
 use crate::tasks::throttle::Throttle;
 
 /// An estimate of the bytes that a survivor takes in addition, if it becomes a batch of its own.

@@ -14,8 +14,8 @@ use super::LedPartition;
 use crate::error::ApiError;
 use crate::limits::{DISPATCH_READ_BYTES, RETENTION_PROPOSAL_TIME};
 use crate::partition::Partition;
+use crate::routing::batch_parts::records;
 use crate::routing::fetch::filtering::PacedFilter as _;
-use crate::routing::fetch::records;
 
 /// For how long one search of a partition evaluates filters. The next one continues.
 const TIME_AT_ONCE: Duration = Duration::from_millis(200);

@@ -20,7 +20,7 @@ use crate::dispatch::Dispatch;
 use crate::error::ApiError;
 use crate::limits::PEER_CALL_TIMEOUT;
 use crate::partition::Partition;
-use crate::routing::fetch::records;
+use crate::routing::batch_parts::records;
 use crate::status::cleanup::{Blocker, OldestJob, queue_limits};
 
 /// The longest wait for the oldest needed message, so that a slow tier doesn't use up the time of the cleanup.

@@ -15,7 +15,7 @@ use quorate_storage::{Pacer, Urgency};
 use super::LedPartition;
 use crate::error::ApiError;
 use crate::pacing::pace_decompression;
-use crate::routing::fetch::corrupt;
+use crate::routing::batch_parts::corrupt;
 use crate::tasks::throttle::Throttle;
 
 /// Bytes per read of the log.

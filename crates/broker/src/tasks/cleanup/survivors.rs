@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::scan::{Attempt, Old};
 use crate::error::ApiError;
-use crate::routing::fetch::corrupt;
+use crate::routing::batch_parts::corrupt;
 
 /// The most keys in memory. Their map takes 50 MiB. With more, the log is read once for each share of the hashes.
 const KEYS_MAX: usize = 1_800_000;

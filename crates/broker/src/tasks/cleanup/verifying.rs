@@ -16,7 +16,7 @@ use quorate_model::{BatchError, Offset, PartitionMachine, RecordBatch};
 use super::scan::{Attempt, Old};
 use super::survivors::KeyShare;
 use crate::error::ApiError;
-use crate::routing::fetch::corrupt;
+use crate::routing::batch_parts::corrupt;
 
 /// The value of a key whose last record is accounted for. Any other value is the offset of a missing record.
 const ACCOUNTED_FOR: u64 = u64::MAX;

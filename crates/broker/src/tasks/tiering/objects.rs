@@ -11,7 +11,7 @@ use quorate_storage::{StoredBatch, Urgency};
 
 use super::{TierPass, Unfinished, deleted};
 use crate::error::ApiError;
-use crate::routing::fetch::corrupt;
+use crate::routing::batch_parts::corrupt;
 use crate::status::tier::TierBlocker;
 use crate::tier::writer::ObjectWriter;
 

@@ -10,7 +10,7 @@ use quorate_model::{BatchError, IndexBlock, Offset, PartitionId, RecordBatch};
 
 use super::Isolation;
 use crate::error::ApiError;
-use crate::routing::fetch::corrupt;
+use crate::routing::batch_parts::corrupt;
 
 /// The log of a partition, as a reader with one isolation level sees it.
 #[derive(Clone, Copy)]

@@ -16,7 +16,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::ShareRequest;
 use super::acknowledge::RELEASED;
 use super::sessions::return_records;
-use crate::access::caller::Caller;
 use crate::access::quotas::Meters;
 use crate::consumers::attach::Attachments;
 use crate::consumers::share_sessions::Held;
@@ -195,7 +194,7 @@ impl Session {
     async fn admit_source(&self, subscription: &Arc<SubscriptionInfo>) -> Result<Source, ApiError> {
         self.cluster.accepting()?;
         // A quota holds back further records. Pausing the connection would also delay the acknowledgements.
-        let unpaused = Session { caller: Caller { throttle: None, ..self.caller.clone() }, ..self.clone() };
+        let unpaused = self.without_pauses();
         let name = subscription.name.as_str();
         let meters =
             unpaused.enter(Admission::default(), &|needs| needs.on(Permission::SubscriptionsConsume, name)).await?;

@@ -17,7 +17,7 @@ use crate::deadline::Deadline;
 use crate::dispatch::AckAction;
 use crate::error::ApiError;
 use crate::limits::{CONSUMER_NAME_BYTES_MAX, DETACH_TIMEOUT};
-use crate::session::subscriptions::check_consumer_name;
+use crate::session::consumer::identity::check_consumer_name;
 use crate::session::{Admission, Session};
 
 /// The epoch of the request that opens a session.

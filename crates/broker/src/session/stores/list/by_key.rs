@@ -16,7 +16,7 @@ use super::{KeyPlace, Token, last_page_of, listed, page_size};
 use crate::error::ApiError;
 use crate::limits::{LIST_BYTES, STREAM_PAGE_READ_BYTES};
 use crate::partition::Partition;
-use crate::routing::fetch::corrupt;
+use crate::routing::batch_parts::corrupt;
 use crate::routing::read_budget::Decoder;
 use crate::session::Session;
 
