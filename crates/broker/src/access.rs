@@ -1,11 +1,13 @@
 //! Authentication, permissions and quotas.
 
 pub(crate) mod activity;
+pub(crate) mod audit;
 pub(crate) mod caller;
 pub(crate) mod control;
 pub(crate) mod fairness;
 pub(crate) mod links;
 pub(crate) mod needs;
+pub(crate) mod openness;
 pub(crate) mod pacing;
 pub(crate) mod quotas;
 pub(crate) mod refusals;

@@ -4,45 +4,38 @@
 //! draining. The server starts a [`node::BrokerNode`]. This crate decides nothing that lasts: every durable change is a
 //! command that a group replicates and the model applies.
 //!
-//! A module imports only modules that stand below it in this table. `cargo xtask verify` reads the order from here.
+//! A module imports only modules that stand below it in this table. A row includes the submodules that have no row of
+//! their own. `cargo xtask verify` reads the order from here.
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `node` | starts and stops a broker |
-//! | `peer` | serves other nodes |
-//! | `grpc` | gives a gRPC call its session, and counts it |
-//! | `session` | the operations of clients |
-//! | `tasks` | background work: opens replicas, moves and balances them, applies retention, publishes the audit log |
-//! | `push` | posts the messages of push subscriptions, through the server's HTTP client |
-//! | `routes` | moves messages between topics |
-//! | `membership` | bootstrap, joining, registration, certificates, readiness |
-//! | `broker` | holds the parts of one node |
-//! | `coordinator` | coordinates Kafka's consumer groups and transactions in led partitions |
-//! | `sagas` | follows the sagas of led partitions, to time their claims and to count them |
-//! | `schedules` | the times and messages of schedules, and which are due in led partitions |
-//! | `activity` | samples of rates and backlogs of the last hour |
-//! | `repliers` | programs that answer requests |
-//! | `consumers` | attaches consumers to leaders, at this node or at others; tells the state of a message |
-//! | `transactions` | commits transactions, and appends their messages to other partitions |
-//! | `convert` | converts between `quorate.v1` and the broker's types |
-//! | `dispatch` | delivers a subscription's messages at a partition's leader |
-//! | `rules` | checks a new message against the rules of its topic |
-//! | `access` | callers, permissions and quotas |
-//! | `routing` | the cluster map, and appends and reads at leaders |
-//! | `status` | what the tasks for cleanup and for the tier are doing |
-//! | `schemas` | compiles schemas, and checks messages against them |
-//! | `forecasts` | the trends of backlogs and of the disk, and recent losses |
-//! | `blobs` | keeps large payloads in a shared store |
-//! | `tier` | writes and reads the objects with older messages |
-//! | `objects` | calls an object store, and encrypts its objects |
-//! | `net`, `framing` | connections and TLS; the bodies of streams |
-//! | `background` | runs background tasks, and records their failures |
-//! | `metrics` | metrics, spans and the access log |
-//! | `partition`, `last_backup` | parts of the cluster map: one partition, and the record of the last backup |
-//! | `error`, `failure` | errors for callers, and faults that stop the node |
-//! | `deadline`, `settings` | the time that a request has, and configured limits |
-//! | `push_policy`, `push_shutdown` | the URLs and addresses to which a node may post; the end of its posts |
-//! | `limits`, `memory`, `pacing` | fixed limits, pools of memory, and yielding after costly work |
+//! | `node` | starts and stops a broker, lists its tasks, and serves other nodes |
+//! | `features` | one folder for each feature, in the order of the next five rows |
+//! | `features::{blobs, diagnostics, schemas}` | |
+//! | `features::{backup, catalog, kafka, kv, sagas}` | |
+//! | `features::{retention, streams, subscriptions, topics}` | |
+//! | `features::{cleanup, messages}` | |
+//! | `features::{iam, push, requests, routes, schedules, tier, transactions}` | |
+//! | `control` | the operators' calls for nodes, replicas and leaders |
+//! | `control::placement` | opens, moves, repairs and balances replicas, and chooses their leaders |
+//! | `control::membership` | bootstrap, joining, registration, certificates, readiness |
+//! | `session` | `Session`, `Broker`, the table of permissions; a client's publishing, reading and consuming |
+//! | `features::{diagnostics::engine, kafka::engine, push::engine, requests::engine}` | state that `Broker` holds |
+//! | `features::{sagas::engine, schedules::engine, transactions::engine}` | state that `Broker` holds |
+//! | `delivery` | attaches consumers to leaders, at this node or at others |
+//! | `delivery::dispatch` | delivers a subscription's messages at a partition's leader |
+//! | `access` | callers, permissions, quotas and the audit log |
+//! | `log` | appends, the rules for new messages, and reads |
+//! | `routing` | `Cluster`: the map, leaders, peers and the node's budgets |
+//! | `features::{blobs::engine, cleanup::engine, schemas::engine}` | state that `Cluster` holds |
+//! | `features::tier::engine` | state that `Cluster` holds |
+//! | `net` | connections, TLS and framing |
+//! | `platform` | the runner of tasks, object stores and forecasts |
+//! | `platform::metrics` | metrics, spans and the access log |
+//! | `platform::{partition, last_backup}` | one partition of the cluster map; the record of the last backup |
+//! | `platform::{error, failure}` | errors for callers, and faults that stop the node |
+//! | `platform::{deadline, settings}` | the time that a request has, and configured limits |
+//! | `platform::{limits, memory, yielding}` | fixed limits, pools of memory, and yielding after costly work |
 //! | `mutation` | generates input for the property tests of parsers |
 
 // The futures of requests are nested more deeply than the compiler's default of 128.
@@ -50,70 +43,52 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests have no runner for background tasks"))]
 
 mod access;
-mod activity;
-pub mod background;
-pub mod blobs;
-mod broker;
-mod consumers;
-pub mod convert;
-mod coordinator;
-mod deadline;
-mod dispatch;
-pub mod error;
-mod failure;
-mod forecasts;
-pub mod framing;
-pub mod grpc;
-mod last_backup;
-pub mod limits;
-mod membership;
-pub mod memory;
-pub mod metrics;
+mod control;
+mod delivery;
+mod features;
+mod log;
 #[cfg(test)]
 #[path = "../../schema/src/mutation.rs"]
 mod mutation;
 mod net;
 pub mod node;
-mod objects;
-mod pacing;
-mod partition;
-mod peer;
-pub mod push;
-pub mod push_policy;
-mod push_shutdown;
-mod repliers;
-mod routes;
+mod platform;
 mod routing;
-mod rules;
-mod sagas;
-mod schedules;
-pub mod schemas;
 mod session;
-pub mod settings;
-mod status;
-mod tasks;
-pub mod tier;
-mod transactions;
 
+pub use access::caller::hide_keys;
 pub use access::needs::Needs;
+pub use access::scram;
 pub use access::tokens;
-pub use broker::Broker;
-pub use consumers::attach::Lost;
-pub use deadline::{Deadline, Expired};
-pub use dispatch::{AckAction, AckKind, AckOutcome, AckResult, Credit, Delivery, DeliveryMemory};
-pub use error::ApiError;
-pub use membership::older_copy::refuse_older_copy;
-pub use membership::{identity, readiness};
+pub use control::membership::older_copy::refuse_older_copy;
+pub use control::membership::{identity, readiness};
+pub use delivery::consumers::attach::Lost;
+pub use delivery::dispatch::{AckAction, AckKind, AckOutcome, AckResult, Credit, Delivery, DeliveryMemory};
+pub use features::blobs::engine as blobs;
+pub use features::kafka::api::{log as kafka_log, share as kafka_share, transactions as kafka_transactions};
+pub use features::kafka::engine::coordinator::consumer::HeartbeatError;
+pub use features::kafka::engine::coordinator::groups;
+pub use features::push::task as push;
+pub use features::schemas::engine as schemas;
+pub use features::tier::engine as tier;
+pub use features::topics::options::{LocalLogs, TopicPlan};
 pub use net::connections;
+pub use net::framing;
+pub use platform::deadline::{Deadline, Expired};
+pub use platform::error::ApiError;
+pub use platform::settings::push_policy;
+pub use platform::{background, error, limits, memory, metrics, settings};
+pub use session::broker::Broker;
+pub use session::grpc;
 pub use session::{
     Appender, Consumer, ConsumerEvent, Governed, NewMessage, Publish, Published, PullOptions, Pulled, Responses,
     Session, SubscribeOptions,
 };
-
-pub use access::caller::hide_keys;
-pub use access::scram;
-pub use coordinator::consumer::HeartbeatError;
-pub use coordinator::groups;
-pub use session::kafka::{log as kafka_log, share as kafka_share, transactions as kafka_transactions};
-pub use session::topic_options::{LocalLogs, TopicPlan};
 pub use session::{MetadataChanges, Principal};
+
+/// Conversions between the messages of `quorate.v1` and the broker's types.
+pub mod convert {
+    pub use crate::delivery::convert as delivery;
+    pub use crate::features::subscriptions::convert as subscription;
+    pub use crate::log::convert::{duration_ms, packing, paging, record, time_ms, timestamp};
+}

@@ -1,5 +1,6 @@
 //! Connections and TLS, of clients and of other nodes.
 
 pub mod connections;
+pub mod framing;
 pub(crate) mod node_tls;
 pub(crate) mod tls;

@@ -1,5 +1,6 @@
 //! [`BrokerNode`]: starts a broker with its background work and its listener for other nodes, and stops it.
 
+pub(crate) mod peer;
 mod quorum;
 mod setup;
 mod tasks;
@@ -18,23 +19,23 @@ use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
 use crate::access::tokens::Tokens;
-use crate::background::Background;
-use crate::broker::Broker;
-use crate::deadline::Deadline;
-use crate::failure::FailureSignal;
-use crate::limits::REQUEST_TIME_MAX;
-use crate::membership::closing::AdminKeyError;
-use crate::membership::identity::IdentityError;
-use crate::membership::readiness::Readiness;
-use crate::metrics::Metrics;
+use crate::control::membership::closing::AdminKeyError;
+use crate::control::membership::identity::IdentityError;
+use crate::control::membership::readiness::Readiness;
 use crate::net::tls::Certificate;
+use crate::platform::background::Background;
+use crate::platform::deadline::Deadline;
+use crate::platform::failure::FailureSignal;
+use crate::platform::limits::REQUEST_TIME_MAX;
+use crate::platform::metrics::Metrics;
+use crate::platform::settings::{Addresses, Settings};
 use crate::session::Session;
-use crate::settings::{Addresses, Settings};
+use crate::session::broker::Broker;
 
-pub use crate::failure::NodeFailure;
+pub use crate::platform::failure::NodeFailure;
 
 pub use crate::access::tokens::JwtKeysError;
-pub use crate::membership::join::JoinError;
+pub use crate::control::membership::join::JoinError;
 pub use crate::net::tls::{CertificateError, reload_certificates};
 
 /// Where a node's work runs. Clients and consensus are kept apart, so that a burst of requests can't delay a
@@ -163,7 +164,7 @@ pub struct BrokerNode {
 /// # Errors
 /// If another process has locked the directory, or it is damaged.
 pub async fn open_storage(env: &Arc<dyn Env>, settings: &Settings) -> Result<Storage, OpenError> {
-    crate::membership::join::damaged_disk::open(env, settings).await
+    crate::control::membership::join::damaged_disk::open(env, settings).await
 }
 
 /// Checks that the configured JWT keys can be used to verify tokens.

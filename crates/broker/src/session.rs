@@ -1,72 +1,39 @@
 //! [`Session`]: all that a front end may do with the broker.
 //!
-//! | module | operations |
+//! This folder admits every operation, and has those that all protocols need. Each feature adds its own operations.
+//!
+//! | module | what it does |
 //! |---|---|
 //! | `publishing`, `appender` | publishes messages, and appends batches that a client has built |
 //! | `consuming`, `consumer` | pulls, subscribes and settles |
-//! | `blobs` | uploads and reads large payloads, and deletes unused ones |
-//! | `catalog` | reads the metadata, and stores what only one protocol knows about a resource |
-//! | `kafka`, `topic_options` | Kafka's logs, groups and transactions; its administration of topics |
-//! | `operations` | admits the operations below, in the messages of `quorate.v1`; `permissions` lists what each needs |
-//! | `topics`, `subscriptions`, `schemas`, `schedules`, `consumer_groups` | creates, describes, changes and deletes these |
-//! | `reader`, `messages` | reads topics; looks up, traces, cancels and deletes single messages |
-//! | `transactions`, `streams`, `sagas`, `requests` | commits; event streams; sagas; request and reply |
-//! | `test_filter`, `test_route` | tries a filter or a route without side effects |
-//! | `access` | keys, grants and quotas |
-//! | `topology`, `placement`, `verify` | the cluster map and leadership transfers; replica moves; comparisons |
-//! | `upgrade` | finishes a held upgrade |
-//! | `archive`, `diagnostics` | exports and imports; metrics and findings |
-//!
-//! | shared module | what it does |
-//! |---|---|
+//! | `reader` | reads topics |
+//! | `metadata`, `changes` | shows the cluster map; commits changes of it, and writes the audit log |
+//! | `operations`, `permissions` | declares an operation; lists the permissions that each needs |
+//! | `grpc` | gives a gRPC call its session, and counts it |
 //! | `principal` | holds the caller of a connection that authenticates once |
 //! | `guard`, `allowance` | rechecks the permissions of open streams, and applies quotas to their credit |
-//! | `shares` | applies the caller's share of the node's limits |
-//! | `grants` | ends what snapshots and schema bindings got by a grant that is revoked |
-//! | `changes` | commits changes of the metadata, and writes the audit log |
+//! | `caller_limits` | keeps one caller from using up a limit of the node |
 //! | `provenance` | records who published a message |
+//! | `reports` | asks all nodes at once |
+//! | `broker` | holds the parts of one node |
 
-mod access;
 mod allowance;
 mod appender;
-pub(crate) mod archive;
-mod blobs;
-mod catalog;
+pub(crate) mod broker;
+pub(crate) mod caller_limits;
 mod changes;
-mod cleanup;
-mod consumer;
-mod consumer_groups;
-mod consuming;
-pub(crate) mod diagnostics;
-mod grants;
+pub(crate) mod consumer;
+pub(crate) mod consuming;
+pub mod grpc;
 mod guard;
-pub(crate) mod kafka;
-pub(crate) mod messages;
 mod metadata;
-mod operations;
+pub(crate) mod operations;
 pub(crate) mod permissions;
-mod placement;
 mod principal;
 mod provenance;
-mod publishing;
+pub(crate) mod publishing;
 mod reader;
-mod reports;
-pub(crate) mod requests;
-pub(crate) mod sagas;
-mod schedules;
-mod schemas;
-mod shares;
-pub(crate) mod stores;
-pub(crate) mod streams;
-mod subscriptions;
-mod test_filter;
-mod test_route;
-pub(crate) mod topic_options;
-mod topics;
-mod topology;
-pub(crate) mod transactions;
-mod upgrade;
-mod verify;
+pub(crate) mod reports;
 
 use std::sync::Arc;
 
@@ -79,18 +46,18 @@ use quorate_model::access::{AccessMode, Permission, Resource};
 use quorate_model::partition::commit;
 use quorate_proto::internal::CommitResponse;
 
+use self::broker::Broker;
 use crate::access::caller::{Caller, FairnessKey};
 use crate::access::control::Ask;
 use crate::access::fairness::InFlight;
 use crate::access::needs::{Need, Needs, judge_auditor};
 use crate::access::pacing::{PacedBatch, Publisher};
 use crate::access::quotas::Meters;
-use crate::broker::Broker;
-use crate::deadline::Deadline;
-use crate::error::ApiError;
-use crate::metrics::calls::{ACCESS_LOG, Call, CallKind, CallOrigin, RequestLine};
 use crate::net::connections::Connection;
-use crate::partition::Partition;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::metrics::calls::{ACCESS_LOG, Call, CallKind, CallOrigin, RequestLine};
+use crate::platform::partition::Partition;
 use crate::routing::cluster::Cluster;
 use crate::routing::router::Routing;
 
@@ -111,16 +78,16 @@ pub type Responses<T> = BoxStream<'static, Result<T, ApiError>>;
 /// Clones are the same session.
 #[derive(Clone)]
 pub struct Session {
-    broker: Arc<Broker>,
-    cluster: Arc<Cluster>,
-    caller: Caller,
-    connection: Option<Connection>,
+    pub(crate) broker: Arc<Broker>,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) caller: Caller,
+    pub(crate) connection: Option<Connection>,
     /// The client, for the access log.
     origin: CallOrigin,
-    deadline: Deadline,
-    routing: Routing,
+    pub(crate) deadline: Deadline,
+    pub(crate) routing: Routing,
     /// Whether the request carries the cluster's id, as those of the SDKs do from 0.3.0 on.
-    names_cluster: bool,
+    pub(crate) names_cluster: bool,
     /// The permissions that were checked so far. `None` until the first operation is admitted.
     checked: Arc<Mutex<Option<Vec<Need>>>>,
 }
@@ -149,12 +116,12 @@ pub trait Governed: Message + Sync {
 
 /// How an operation is admitted. The fields mean what the constants of [`Governed`] do.
 #[derive(Clone, Copy, Default)]
-struct Admission {
-    while_draining: bool,
-    lasts: bool,
-    exempt: bool,
+pub(crate) struct Admission {
+    pub(crate) while_draining: bool,
+    pub(crate) lasts: bool,
+    pub(crate) exempt: bool,
     /// The operation is refused while this quota is used up.
-    spends: Option<Resource>,
+    pub(crate) spends: Option<Resource>,
 }
 
 impl Session {
@@ -223,7 +190,7 @@ impl Session {
     }
 
     /// Admits a request, charges its content, and returns the quotas that apply to it.
-    async fn admit_metered<Q: Governed>(&self, request: &Q) -> Result<Meters, ApiError> {
+    pub(crate) async fn admit_metered<Q: Governed>(&self, request: &Q) -> Result<Meters, ApiError> {
         let spends = if Q::PUBLISHES { Some(Resource::In) } else { Q::READS.then_some(Resource::Out) };
         let admission = Admission { while_draining: Q::WHILE_DRAINING, lasts: Q::LASTS, exempt: Q::EXEMPT, spends };
         let meters = self.enter(admission, &|needs| request.ask(needs)).await?;
@@ -241,7 +208,7 @@ impl Session {
 
     /// Fails if the cluster has closed, or the caller's key was revoked, since its admission. A list has then left out
     /// everything that it may not see.
-    async fn confirm_caller(&self) -> Result<(), ApiError> {
+    pub(crate) async fn confirm_caller(&self) -> Result<(), ApiError> {
         if self.cluster.map.current().access.mode != AccessMode::Closed {
             return Ok(());
         }
@@ -254,12 +221,12 @@ impl Session {
     }
 
     /// Admits an operation that needs permissions, and no quota besides that of requests.
-    async fn require(&self, ask: Ask<'_>) -> Result<(), ApiError> {
+    pub(crate) async fn require(&self, ask: Ask<'_>) -> Result<(), ApiError> {
         self.enter(Admission::default(), ask).await.map(drop)
     }
 
     /// Admits an operation, and returns the quotas that limit it. Every operation begins with this.
-    async fn enter(&self, admission: Admission, ask: Ask<'_>) -> Result<Meters, ApiError> {
+    pub(crate) async fn enter(&self, admission: Admission, ask: Ask<'_>) -> Result<Meters, ApiError> {
         if self.caller.is_system {
             return Ok(Meters::default());
         }
@@ -299,7 +266,7 @@ impl Session {
     }
 
     /// A new session of the same caller, for one request of a batch.
-    fn fork(&self) -> Self {
+    pub(crate) fn fork(&self) -> Self {
         Self { checked: Arc::default(), ..self.clone() }
     }
 
@@ -309,17 +276,17 @@ impl Session {
     }
 
     /// The key under which the caller's load counts towards its fair share.
-    fn fairness_key(&self) -> FairnessKey {
+    pub(crate) fn fairness_key(&self) -> FairnessKey {
         self.caller.fairness_key(&self.cluster.map.current())
     }
 
     /// Reserves memory for bytes in flight, within the caller's fair share.
-    fn reserve(&self, bytes: usize) -> Result<(InFlight, Permit), ApiError> {
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<(InFlight, Permit), ApiError> {
         self.reserve_as(&self.fairness_key(), bytes)
     }
 
     /// Like [`Session::reserve`], for a caller that is already identified.
-    fn reserve_as(&self, key: &FairnessKey, bytes: usize) -> Result<(InFlight, Permit), ApiError> {
+    pub(crate) fn reserve_as(&self, key: &FairnessKey, bytes: usize) -> Result<(InFlight, Permit), ApiError> {
         let (in_flight, permit) = self.broker.access.admit(key, bytes)?;
         Ok((in_flight.paced(self.paced_batch(key, bytes)), permit))
     }
@@ -333,13 +300,13 @@ impl Session {
     }
 
     /// Refuses callers who may not read the audit log, in every mode.
-    fn check_audit(&self, topic: &TopicName) -> Result<(), ApiError> {
+    pub(crate) fn check_audit(&self, topic: &TopicName) -> Result<(), ApiError> {
         let is_audit = topic.as_str() == quorate_model::AUDIT_TOPIC;
         if is_audit { judge_auditor(&self.cluster.map.current(), &self.caller) } else { Ok(()) }
     }
 
     /// Commits a request at the leader of its primary partition, within the caller's fair share.
-    async fn commit(
+    pub(crate) async fn commit(
         &self,
         primary: &Partition,
         request: commit::Request,

@@ -14,9 +14,9 @@ use tonic::Request;
 
 use super::quotas::Throttle;
 use super::tokens::{Token, TokenError, VerifiedToken};
-use crate::error::ApiError;
 use crate::net::connections::Connection;
-use crate::routing::shares::{Share, Shares};
+use crate::platform::error::ApiError;
+use crate::routing::caller_limits::{Share, Shares};
 
 /// Marks a secret as an API key, for people and for secret scanners.
 pub(crate) const KEY_PREFIX: &str = "qk_";

@@ -17,11 +17,11 @@ use super::pacing::Pacing;
 use super::quotas::{Charges, Quotas};
 use super::refusals::Refusals;
 use crate::access::caller::Caller;
-use crate::deadline::Deadline;
-use crate::error::ApiError;
-use crate::limits::{ACCESS_REFRESH_PAUSE, PEER_CALL_TIMEOUT};
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{ACCESS_REFRESH_PAUSE, PEER_CALL_TIMEOUT};
+use crate::platform::settings::LimitsConfig;
 use crate::routing::cluster::Cluster;
-use crate::settings::LimitsConfig;
 
 /// Lists the permissions that an operation needs. It is called again when a newer cluster map arrives.
 pub(crate) type Ask<'a> = &'a (dyn Fn(&mut Needs<'_>) + Sync);

@@ -5,7 +5,7 @@ use quorate_model::meta::catalog::{Kind, Owner};
 use quorate_model::{AUDIT_TOPIC, ClusterMap, MessageId, Reason, TopicId};
 
 use super::caller::{Caller, Credential, hide_keys};
-use crate::error::ApiError;
+use crate::platform::error::ApiError;
 
 /// A required permission and the resource that it applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]

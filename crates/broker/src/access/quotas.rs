@@ -4,8 +4,9 @@
 //! balance is negative, streams are delayed and other requests are refused. [`shares`] divides the quotas among the
 //! nodes.
 
+pub(crate) mod allocator;
+pub(crate) mod exchange;
 mod meter;
-mod shares;
 mod throttle;
 
 use std::collections::BTreeMap;
@@ -18,12 +19,12 @@ use quorate_model::access::{Quota, QuotaScope, Resource};
 use quorate_model::{ClusterMap, NodeId};
 use quorate_proto::{internal, v1};
 
+use self::allocator::Shares;
 use self::meter::{Meter, as_f64, as_u64};
-use self::shares::Shares;
 use self::throttle::THROTTLE_MAX;
 use super::caller::Caller;
-use crate::error::ApiError;
 use crate::net::connections::Connection;
+use crate::platform::error::ApiError;
 
 pub(crate) use self::throttle::Throttle;
 

@@ -10,7 +10,7 @@ use quorate_proto::v1;
 
 use super::caller::Credential;
 use super::needs::Refusal;
-use crate::limits::REFUSALS_REMEMBERED;
+use crate::platform::limits::REFUSALS_REMEMBERED;
 
 /// Identifies a refusal: caller, permission and resource name where known, and the address of an anonymous caller.
 type RefusalKey = (String, String, String, String);

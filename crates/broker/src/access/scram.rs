@@ -10,7 +10,7 @@ use quorate_model::access::{KeyHash, Password, USER_BYTES_MAX};
 use quorate_model::{ClusterMap, KeyName, Reason};
 
 use super::caller::{hash, new_secret};
-use crate::error::ApiError;
+use crate::platform::error::ApiError;
 
 /// Kafka's default. A client computes them for each connection.
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(4_096).expect("not zero");

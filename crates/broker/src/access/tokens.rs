@@ -21,7 +21,7 @@ use tracing::warn;
 use self::keys::Key;
 use self::reload::Reloads;
 use super::caller::hash;
-use crate::settings::{JwtConfig, JwtKeys};
+use crate::platform::settings::{JwtConfig, JwtKeys};
 
 pub use self::keys::JwtKeysError;
 pub use self::reload::PendingToken;

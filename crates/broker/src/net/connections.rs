@@ -32,7 +32,7 @@ use self::address_list::AddressLists;
 use self::http1::HeadLimit;
 use self::slots::Place;
 use super::tls::clients::CertificateHolder;
-use crate::limits::{LINGER_SILENCE, LINGER_TIME, PREFACE_TIME, STREAM_STALL};
+use crate::platform::limits::{LINGER_SILENCE, LINGER_TIME, PREFACE_TIME, STREAM_STALL};
 
 pub use self::protocol::{Acceptor, Unguarded};
 

@@ -34,7 +34,7 @@ use x509_parser::parse_x509_certificate;
 use super::tls::clients::ClientAuthorities;
 use super::tls::read_ahead::READ_AHEAD_BYTES;
 use super::tls::{Secured, acceptor, provider};
-use crate::background::spawn_scoped;
+use crate::platform::background::spawn_scoped;
 
 /// Length of the public key of a node: a point on the curve P-256, uncompressed.
 pub(crate) const PUBLIC_KEY_BYTES: usize = 65;

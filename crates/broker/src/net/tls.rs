@@ -23,7 +23,7 @@ use tracing::debug;
 
 use self::clients::ClientAuthorities;
 use self::read_ahead::ReadAhead;
-use crate::settings::Settings;
+use crate::platform::settings::Settings;
 
 pub(crate) use self::certificate::{Certificate, provider};
 pub use self::certificate::{CertificateError, reload_certificates};

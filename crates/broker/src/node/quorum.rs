@@ -9,7 +9,7 @@ use quorate_model::GroupId;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::membership::readiness::Readiness;
+use crate::control::membership::readiness::Readiness;
 use crate::routing::cluster::Cluster;
 
 /// How often the quorum is checked. Most elections finish within one interval.

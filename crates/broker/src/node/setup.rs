@@ -14,21 +14,26 @@ use tokio_util::task::TaskTracker;
 use tracing::{error, info, warn};
 
 use super::{BrokerNode, ClientListeners, Runtimes, Sockets, StartError};
+use crate::access::openness;
 use crate::access::tokens::Tokens;
-use crate::background::Background;
-use crate::broker::Broker;
-use crate::failure::{FailureSignal, NodeFailure};
-use crate::limits::MERGED_APPEND_BYTES;
-use crate::membership::bootstrap;
-use crate::membership::closing::AdminKey;
-use crate::membership::credentials::{self, Credentials};
-use crate::membership::identity::{self, IdentityError};
-use crate::membership::readiness::Readiness;
-use crate::membership::{authority, join, kafka_address, older_copy, skipped_ids, upgrade};
-use crate::metrics::Metrics;
+use crate::control::membership::closing::AdminKey;
+use crate::control::membership::credentials::{self, Credentials};
+use crate::control::membership::identity::{self, IdentityError};
+use crate::control::membership::readiness::Readiness;
+use crate::control::membership::{authority, bootstrap, join, kafka_address, older_copy, skipped_ids, upgrade};
+use crate::control::placement::reconcile::{self, Reconciler};
+use crate::features::blobs::engine::Blobs;
+use crate::features::schemas::engine::Validators;
+use crate::features::tier::engine::{TierReader, TierStore};
 use crate::net::node_tls::{EncryptedEnv, NodeTls};
 use crate::net::tls::ClientTls;
 use crate::net::tls::clients::ClientAuthorities;
+use crate::platform::background::Background;
+use crate::platform::failure::{FailureSignal, NodeFailure};
+use crate::platform::limits::MERGED_APPEND_BYTES;
+use crate::platform::metrics::Metrics;
+use crate::platform::settings::Settings;
+use crate::routing::caller_limits::Shares;
 use crate::routing::cluster::{Cluster, initial_voters};
 use crate::routing::leaders::LeaderCache;
 use crate::routing::map::MapView;
@@ -36,10 +41,7 @@ use crate::routing::merger::Merger;
 use crate::routing::peers::Peers;
 use crate::routing::read_budget::Reads;
 use crate::routing::router::Router;
-use crate::settings::Settings;
-use crate::tasks::openness;
-use crate::tasks::reconcile::{self, Reconciler};
-use crate::tier::{TierReader, TierStore};
+use crate::session::broker::Broker;
 
 /// Sets up a broker, step by step.
 pub(super) async fn start(
@@ -126,17 +128,17 @@ pub(super) async fn start(
         env,
         data_dir: config.node.data_dir.clone(),
         admission: groups.admission().clone(),
-        blobs: crate::blobs::Blobs::new(config.blobs.clone(), Arc::clone(&metrics)),
+        blobs: Blobs::new(config.blobs.clone(), Arc::clone(&metrics)),
         tier,
         is_restored: config.cluster.accept_older_data,
         info,
         may_hold_upgrade: config.cluster.hold_upgrade,
         expires_without_subscriber: config.expire_without_subscriber,
         reads: Reads::new(config.limits.readers, config.limits.read_ahead_bytes),
-        shares: crate::routing::shares::Shares::new(config.limits.unshared),
+        shares: Shares::new(config.limits.unshared),
         metrics,
         background,
-        schemas: crate::schemas::Validators::new(config.limits.in_flight_bytes),
+        schemas: Validators::new(config.limits.in_flight_bytes),
         kafka_limits: config.kafka,
         appends: Merger::new(MERGED_APPEND_BYTES),
         metadata_lacks_quorum: AtomicBool::new(false),
@@ -315,7 +317,7 @@ impl Parts<'_> {
             }
             None => closed.cancel(),
         }
-        let peers = crate::peer::serve(Arc::clone(broker), listener, self.groups.clone(), self.stopping.clone());
+        let peers = crate::node::peer::serve(Arc::clone(broker), listener, self.groups.clone(), self.stopping.clone());
         let may_serve = closed.clone();
         let peers = async move {
             if peers_wait {

@@ -4,21 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Runtimes, quorum};
-use crate::broker::Broker;
-use crate::coordinator::Coordinators;
-use crate::failure::FailureSignal;
-use crate::membership::join::lost_disk;
-use crate::membership::readiness::Readiness;
-use crate::routing::map;
-use crate::session::{diagnostics, sagas};
-use crate::settings::Settings;
-use crate::tasks::balance::Balancer;
-use crate::tasks::{
-    audit, cleanup, disk_space, erasure, follow_leaders, half_messages, idle_producers, kafka_transactions,
-    preferred_leaders, quotas, replica_moves, replica_repair, retention, sampling, schedules, slow_disk,
-    subscription_cleanup, tiering,
+use crate::access::audit;
+use crate::access::quotas::exchange;
+use crate::control::membership::join::lost_disk;
+use crate::control::membership::readiness::Readiness;
+use crate::control::placement::balance::Balancer;
+use crate::control::placement::{
+    disk_space, follow_leaders, preferred_leaders, replica_moves, replica_repair, slow_disk,
 };
-use crate::transactions::outbox;
+use crate::features::cleanup::{self, erasure};
+use crate::features::kafka::engine::coordinator::Coordinators;
+use crate::features::retention::{self, idle_producers, subscription_cleanup};
+use crate::features::transactions::engine::outbox;
+use crate::features::{diagnostics, kafka, sagas, schedules, tier, transactions};
+use crate::platform::failure::FailureSignal;
+use crate::platform::settings::Settings;
+use crate::routing::map;
+use crate::session::broker::Broker;
 
 pub(super) fn start(
     broker: &Arc<Broker>,
@@ -51,29 +53,29 @@ pub(super) fn start(
     tasks.spawn("scrubber", broker.scrubber.clone(), quorate_consensus::Scrubber::run);
     tasks.spawn("audit_log", Arc::clone(cluster), audit::run);
     tasks.spawn("audit_counts", with_access(), |(cluster, access)| audit::report_attempts(cluster, access));
-    tasks.spawn("quota_shares", with_access(), |(cluster, access)| quotas::run(cluster, access));
-    tasks.spawn("half_messages", Arc::clone(broker), half_messages::run);
+    tasks.spawn("quota_shares", with_access(), |(cluster, access)| exchange::run(cluster, access));
+    tasks.spawn("half_messages", Arc::clone(broker), transactions::task::run);
     if config.cluster.replace_lost_disk {
         tasks.spawn("lost_disk", Arc::clone(cluster), lost_disk::take_over);
     }
-    retention::start(&tasks, cluster);
+    retention::task::start(&tasks, cluster);
     subscription_cleanup::start(&tasks, cluster);
     idle_producers::start(&tasks, cluster);
-    kafka_transactions::start(&tasks, cluster);
+    kafka::task::start(&tasks, cluster);
     erasure::start(&tasks, cluster);
     outbox::resume(&tasks, &broker.transactions);
 
     let tasks = cluster.background.on(&runtimes.cleanup);
-    cleanup::start(&tasks, &broker.dispatch, config.limits.rewrite_bytes_per_second);
-    tiering::start(&tasks, cluster);
+    cleanup::task::start(&tasks, &broker.dispatch, config.limits.rewrite_bytes_per_second);
+    tier::task::start(&tasks, cluster);
 
     // These tasks evaluate expressions or read logs, which must not delay heartbeats.
     let tasks = cluster.background.on(&runtimes.requests);
-    tasks.spawn("sampling", Arc::clone(broker), sampling::run);
-    sampling::start_for_groups(&tasks, broker);
-    tasks.spawn("saga_partitions", Arc::clone(broker), sagas::leader::run);
+    tasks.spawn("sampling", Arc::clone(broker), diagnostics::task::run);
+    diagnostics::task::start_for_groups(&tasks, broker);
+    tasks.spawn("saga_partitions", Arc::clone(broker), sagas::task::run);
     tasks.spawn("coordinators", Arc::clone(&broker.coordinators), Coordinators::run);
     tasks.spawn("route_destinations", Arc::clone(broker), diagnostics::destinations::run);
-    schedules::start(&tasks, broker);
-    tasks.spawn("routes", Arc::clone(broker), crate::routes::run);
+    schedules::task::start(&tasks, broker);
+    tasks.spawn("routes", Arc::clone(broker), crate::features::routes::task::run);
 }

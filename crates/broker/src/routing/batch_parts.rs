@@ -5,7 +5,7 @@ use std::ops::Range;
 use quorate_model::{BatchError, Offset, PartitionId, Reason, Record, RecordBatch};
 use quorate_storage::StoredBatch;
 
-use crate::error::ApiError;
+use crate::platform::error::ApiError;
 
 /// A batch for each of the ascending ranges of `offsets`, which lie within `stored`.
 pub(crate) fn slices(

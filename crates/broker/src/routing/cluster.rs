@@ -21,14 +21,21 @@ use super::merger::AppendMerger;
 use super::peers::{PeerClient, Peers, Traffic};
 use super::read_budget::Reads;
 use super::router::{LEADER_POLL, NextHop, RouteError, Router, Routing, Target};
-use crate::background::Background;
-use crate::deadline::Deadline;
-use crate::error::ApiError;
-use crate::limits::{MAP_CATCH_UP, PEER_CALL_TIMEOUT};
-use crate::metrics::Metrics;
+use crate::features::blobs::engine::Blobs;
+use crate::features::cleanup::engine::CleanupStatus;
+use crate::features::schemas::engine::Validators;
+use crate::features::tier::engine::TierStore;
 use crate::net::node_tls::NodeTls;
-use crate::partition::Partition;
-use crate::settings::Voter;
+use crate::net::tls::Certificate;
+use crate::platform::background::Background;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::forecasts::Forecasts;
+use crate::platform::limits::{MAP_CATCH_UP, PEER_CALL_TIMEOUT};
+use crate::platform::metrics::Metrics;
+use crate::platform::partition::Partition;
+use crate::platform::settings::{KafkaLimits, Voter};
+use crate::routing::caller_limits::Shares;
 
 /// The metadata group's name in errors and logs.
 pub(crate) const METADATA_GROUP: &str = "the metadata group";
@@ -44,16 +51,16 @@ pub(crate) struct Cluster {
     pub(crate) peers: Peers,
     pub(crate) node_tls: Arc<NodeTls>,
     /// The certificate for clients, if it comes from a file.
-    pub(crate) certificate: Option<Arc<crate::net::tls::Certificate>>,
-    pub(crate) forecasts: crate::forecasts::Forecasts,
+    pub(crate) certificate: Option<Arc<Certificate>>,
+    pub(crate) forecasts: Forecasts,
     pub(crate) message_times: super::message_times::MessageTimes,
-    pub(crate) cleanup: crate::status::cleanup::CleanupStatus,
+    pub(crate) cleanup: CleanupStatus,
     pub(crate) admission: Admission,
     pub(crate) reads: Reads,
-    pub(crate) shares: crate::routing::shares::Shares,
-    pub(crate) blobs: crate::blobs::Blobs,
+    pub(crate) shares: Shares,
+    pub(crate) blobs: Blobs,
     /// `None`: the node has no `tier.store`.
-    pub(crate) tier: Option<Arc<crate::tier::TierStore>>,
+    pub(crate) tier: Option<Arc<TierStore>>,
     /// Whether the node runs with `cluster.accept_older_data`.
     pub(crate) is_restored: bool,
     /// The details with which the node registers, with the feature level of its version.
@@ -63,8 +70,8 @@ pub(crate) struct Cluster {
     /// Whether the node runs with `retention.expire_without_subscriber`.
     pub(crate) expires_without_subscriber: bool,
     pub(crate) appends: AppendMerger,
-    pub(crate) schemas: crate::schemas::Validators,
-    pub(crate) kafka_limits: crate::settings::KafkaLimits,
+    pub(crate) schemas: Validators,
+    pub(crate) kafka_limits: KafkaLimits,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) background: Background,
     /// Whether the metadata group has had no leader for a while, and can't elect one.

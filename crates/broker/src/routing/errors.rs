@@ -4,7 +4,7 @@ use quorate_model::{ClusterMap, Reason};
 
 use super::leaders::KnownLeader;
 use super::router::{RouteError, Routing};
-use crate::error::ApiError;
+use crate::platform::error::ApiError;
 
 impl ApiError {
     /// This node does not lead.

@@ -9,8 +9,8 @@ use quorate_proto::internal::{RecordLossesRequest, RecordLossesResponse, Subscri
 
 use super::cluster::Cluster;
 use super::peers::Traffic;
-use crate::forecasts::Pair;
-use crate::limits::PEER_CALL_TIMEOUT;
+use crate::platform::forecasts::Pair;
+use crate::platform::limits::PEER_CALL_TIMEOUT;
 
 /// Sends the recent losses of these pairs to the other replicas. One that is down doesn't get them.
 pub(crate) async fn send(cluster: &Cluster, pairs: &[Pair]) {

@@ -13,8 +13,8 @@ use tracing::{debug, warn};
 
 use super::cluster::Cluster;
 use super::peers::{Peers, Traffic};
-use crate::deadline::Deadline;
-use crate::limits::{MAP_CATCH_UP, RETRY_PAUSE};
+use crate::platform::deadline::Deadline;
+use crate::platform::limits::{MAP_CATCH_UP, RETRY_PAUSE};
 
 /// The newest map that this node has.
 #[derive(Clone)]

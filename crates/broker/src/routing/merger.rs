@@ -15,9 +15,9 @@ use quorate_model::{Appended, PartitionId, Record, TopicId};
 use tokio::sync::{Notify, oneshot};
 
 use super::router::Routing;
-use crate::deadline::Deadline;
-use crate::error::ApiError;
-use crate::limits::{MERGE_WAIT, MERGE_WAIT_MAX};
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{MERGE_WAIT, MERGE_WAIT_MAX};
 
 /// The destinations `K` with requests in flight, and the requests `T` that wait for them.
 pub(crate) struct Merger<K, T> {

@@ -8,7 +8,7 @@ use quorate_model::{GroupId, Offset, Retention};
 
 use super::batch_parts::waiting_since_ms;
 use super::cluster::Cluster;
-use crate::limits::OLDEST_CACHE_MAX;
+use crate::platform::limits::OLDEST_CACHE_MAX;
 
 #[derive(Default)]
 pub(crate) struct MessageTimes(Mutex<BTreeMap<(GroupId, Offset), Times>>);

@@ -19,9 +19,9 @@ use tonic::transport::channel::ResponseFuture;
 use tower::Service;
 
 use super::map::MapView;
-use crate::framing::{DetachBody, detach_body};
-use crate::limits::{FORWARDED_STREAM_WINDOW_BYTES, PEER_MESSAGE_BYTES, PEER_STREAMS, SENT_MESSAGE_BYTES};
-use crate::settings::Voter;
+use crate::net::framing::{DetachBody, detach_body};
+use crate::platform::limits::{FORWARDED_STREAM_WINDOW_BYTES, PEER_MESSAGE_BYTES, PEER_STREAMS, SENT_MESSAGE_BYTES};
+use crate::platform::settings::Voter;
 
 /// The header with the caller's cluster id, in decimal. Older nodes neither send nor check it.
 pub(crate) const CLUSTER_ID_HEADER: &str = "quorate-cluster-id";

@@ -4,7 +4,7 @@ use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{NodeId, Reason, Replica};
 
 use super::cluster::{Cluster, METADATA_GROUP};
-use crate::error::ApiError;
+use crate::platform::error::ApiError;
 
 /// The nodes of one group, as this node sees them.
 pub(crate) struct Quorum {

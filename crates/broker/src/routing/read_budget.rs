@@ -12,17 +12,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::batch_parts::records;
+use super::caller_limits::{Claim, Share};
 use super::peers::Traffic;
-use crate::error::ApiError;
-use crate::limits::{DECODED_BYTES_FREE, ORDINARY_BATCH_BYTES, READ_BYTES_MIN, READ_MEMORY_STALLED_AFTER};
-use crate::memory::{MemoryPool, Reservation};
-use crate::pacing::pace_decompression;
-use crate::routing::shares::{Claim, Share};
+use crate::platform::error::ApiError;
+use crate::platform::limits::{DECODED_BYTES_FREE, ORDINARY_BATCH_BYTES, READ_BYTES_MIN, READ_MEMORY_STALLED_AFTER};
+use crate::platform::memory::{MemoryPool, Reservation};
+use crate::platform::yielding::pace_decompression;
 
 const READERS_SETTING: &str = "limits.readers";
 
 /// The least and the most that a reader may hold without a reservation.
-pub(super) const UNRESERVED_BYTES: Range<usize> = (16 << 10)..(256 << 10);
+pub(crate) const UNRESERVED_BYTES: Range<usize> = (16 << 10)..(256 << 10);
 
 /// The partitions of one stream that hold a reservation at a time, so that a paused reader of many leaves memory.
 const LARGE_READS_PER_STREAM: usize = 4;
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn slow_readers_of_one_caller_leave_memory_for_another() {
-        let (reads, shares) = (Reads::new(100, 64 << 20), crate::routing::shares::Shares::default());
+        let (reads, shares) = (Reads::new(100, 64 << 20), crate::routing::caller_limits::Shares::default());
         let fill = |caller| {
             let held = std::iter::repeat_with(|| reads.of(shares.of(caller)).ahead(0));
             Vec::from_iter(held.take(100).map_while(|mut it| it.covers(1 << 20).then_some(it)))

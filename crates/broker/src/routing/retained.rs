@@ -2,10 +2,10 @@
 
 use quorate_consensus::Overload;
 
+use super::caller_limits::{Claim, Share};
 use super::read_budget::Reads;
-use super::shares::{Claim, Share};
-use crate::error::ApiError;
-use crate::memory::{MemoryPool, Reservation};
+use crate::platform::error::ApiError;
+use crate::platform::memory::{MemoryPool, Reservation};
 
 /// The name under which callers share this memory.
 const SHARED_AS: &str = "the memory of share groups";

@@ -4,16 +4,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::{Overload, PendingReply, ProposeError, RaftGroup, RaftGroups};
-use quorate_model::level::REMOVED_COUNTED_LEVEL;
-use quorate_model::level::command_level;
+use quorate_model::level::{REMOVED_COUNTED_LEVEL, command_level};
 use quorate_model::partition::jobs::BeginRecorded;
 use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionCommand, Replica, Reply, SubscriptionId};
 use tonic::metadata::MetadataMap;
 
 use super::leaders::{KnownLeader, LeaderCache, known};
 use super::map::MapView;
-use crate::deadline::Deadline;
-use crate::partition::Partition;
+use crate::platform::deadline::Deadline;
+use crate::platform::partition::Partition;
 
 /// How long a forwardable request waits for an election. Retrying is safe, as nothing was executed yet, and most
 /// elections are short. It is below the clients' timeout per attempt (5 s), so that they receive the reason.

@@ -8,9 +8,9 @@ use quorate_proto::{internal as wire, v1};
 
 use super::cluster::Cluster;
 use super::peers::Traffic;
-use crate::error::ApiError;
-use crate::limits::{IN_SYNC_ENTRIES, PEER_CALL_TIMEOUT};
 use crate::net::tls::Certificate;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{IN_SYNC_ENTRIES, PEER_CALL_TIMEOUT};
 
 /// This node's status: disk space, lagging followers and unhealthy replicas.
 pub(crate) fn status(cluster: &Cluster, request: wire::GetNodeStatusRequest) -> wire::GetNodeStatusResponse {
@@ -36,7 +36,7 @@ pub(crate) fn status(cluster: &Cluster, request: wire::GetNodeStatusRequest) -> 
     let copies = groups.storage().diverged_copies().into_iter();
     let certificate = cluster.certificate.as_deref();
     wire::GetNodeStatusResponse {
-        disk_full_in: cluster.forecasts.disk().forecast().map(crate::forecasts::wire::encode),
+        disk_full_in: cluster.forecasts.disk().forecast().map(crate::platform::forecasts::wire::encode),
         certificate_expires_ms: certificate.and_then(Certificate::expires_ms).unwrap_or(0),
         certificate_problem: certificate.and_then(Certificate::problem).map(|it| it.to_string()).unwrap_or_default(),
         differing_group_ids: groups.list().iter().filter(|it| it.differs()).map(|it| it.id().get()).collect(),

@@ -6,9 +6,9 @@ use quorate_model::limits::{MESSAGE_BYTES_DEFAULT, REPLICATION_FACTOR_DEFAULT};
 use quorate_model::{ClusterMap, MetaCommand, NewTopic, Reason, Retention, TopicChange, TopicName, TopicState};
 
 use super::cluster::Cluster;
-use crate::deadline::Deadline;
-use crate::error::ApiError;
-use crate::limits::REQUEST_TIME_MAX;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::REQUEST_TIME_MAX;
 
 impl Cluster {
     /// Creates a system topic, unless it exists.

@@ -6,7 +6,7 @@ use quorate_model::access::Resource;
 
 use super::Session;
 use crate::access::quotas::Meters;
-use crate::dispatch::{Credit, CreditWindow};
+use crate::delivery::dispatch::{Credit, CreditWindow};
 
 pub(super) struct Allowance {
     session: Session,
@@ -18,7 +18,7 @@ pub(super) struct Allowance {
 
 impl Allowance {
     /// Starts with an empty credit window.
-    pub(super) fn new(session: &Session, subscription: &SubscriptionName) -> Self {
+    pub(crate) fn new(session: &Session, subscription: &SubscriptionName) -> Self {
         let window = CreditWindow::new(Credit::default());
         Self { session: session.clone(), subscription: subscription.clone(), window, kept: Credit::default() }
     }
@@ -28,19 +28,19 @@ impl Allowance {
     }
 
     /// Adds credit that the client has granted.
-    pub(super) fn put(&mut self, more: Credit) {
+    pub(crate) fn put(&mut self, more: Credit) {
         self.kept.messages = self.kept.messages.saturating_add(more.messages);
         self.kept.bytes = self.kept.bytes.saturating_add(more.bytes);
         self.release_credit();
     }
 
     /// Bytes of credit that this node holds.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.kept.bytes + self.window.bytes()
     }
 
     /// Charges the bytes of deliveries.
-    pub(super) fn charge(&mut self, bytes: usize) {
+    pub(crate) fn charge(&mut self, bytes: usize) {
         self.meters().charge(Resource::Out, bytes);
         if self.kept != Credit::default() {
             self.release_credit();

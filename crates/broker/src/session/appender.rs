@@ -23,10 +23,10 @@ use crate::access::control::Ask;
 use crate::access::fairness::InFlight;
 use crate::access::needs::{Need, Needs};
 use crate::access::quotas::Meters;
-use crate::error::ApiError;
-use crate::pacing::pace_decompression;
-use crate::partition::Partition;
-use crate::rules::{Origin, TopicRules};
+use crate::log::rules::{Origin, TopicRules};
+use crate::platform::error::ApiError;
+use crate::platform::partition::Partition;
+use crate::platform::yielding::pace_decompression;
 
 /// How long after a refusal further batches are refused without refreshing keys and grants.
 const REFUSED_FOR: Duration = Duration::from_secs(1);

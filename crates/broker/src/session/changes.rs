@@ -7,18 +7,18 @@ use quorate_model::{Attribution, AuditNote, AuditedCommand, MetaCommand, MetaRep
 use super::Session;
 use crate::access::activity::Activity;
 use crate::access::caller::Credential;
-use crate::deadline::Deadline;
-use crate::error::ApiError;
-use crate::limits::PEER_CALL_TIMEOUT;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::PEER_CALL_TIMEOUT;
 
 impl Session {
     /// Commits a command in the metadata group, together with its caller.
-    pub(super) async fn change(&self, command: &MetaCommand, deadline: Deadline) -> Result<MetaReply, ApiError> {
+    pub(crate) async fn change(&self, command: &MetaCommand, deadline: Deadline) -> Result<MetaReply, ApiError> {
         self.change_as_owner(command, false, deadline).await
     }
 
     /// Like [`Session::change`]. With `adopts`, the caller replaces the owners of the subscription that it changes.
-    pub(super) async fn change_as_owner(
+    pub(crate) async fn change_as_owner(
         &self,
         command: &MetaCommand,
         adopts: bool,
@@ -50,7 +50,7 @@ impl Session {
 
     /// Refreshes the map if the caller's key is unknown. An open cluster doesn't check keys, so this node may not have
     /// seen a new one yet.
-    pub(super) async fn refresh_unknown_key(&self) {
+    pub(crate) async fn refresh_unknown_key(&self) {
         if self.caller.credential != Credential::None && self.caller.identity(&self.cluster.map.current()).is_none() {
             self.broker.access.refresh().await;
         }
@@ -58,7 +58,7 @@ impl Session {
 
     /// Records in the audit log an operation that changes no metadata, before it is carried out. Fails if that isn't
     /// possible. An open cluster and the broker's own operations record nothing.
-    pub(super) async fn audit(
+    pub(crate) async fn audit(
         &self,
         action: &str,
         name: &str,
@@ -74,7 +74,7 @@ impl Session {
 
     /// Records an operation that programs repeat often, and that must work while the audit log doesn't. The first one
     /// gets an event at once; repeats are counted, and reported once a minute.
-    pub(super) async fn audit_frequent(&self, action: &'static str, name: &str, detail: String) {
+    pub(crate) async fn audit_frequent(&self, action: &'static str, name: &str, detail: String) {
         if !self.is_audited() {
             return;
         }

@@ -21,14 +21,16 @@ use self::leaderless::LeaderWatch;
 use super::allowance::Allowance;
 use super::consuming::check_not_stopped;
 use super::{Admission, Session};
-use crate::consumers::attach::{Attachments, Lost};
-use crate::consumers::settle;
-use crate::deadline::Deadline;
-use crate::dispatch::{AckAction, AckOutcome, AckResult, ConsumerSession, Credit, Delivery, Event, PrefetchProgress};
-use crate::error::ApiError;
-use crate::limits::{CONSUMER_EVENTS_AT_ONCE, DETACH_TIMEOUT, REQUEST_TIME_MAX, TRACKING_BYTES_FREE};
-use crate::memory::Reservation;
-use crate::partition::Partition;
+use crate::delivery::consumers::attach::{Attachments, Lost};
+use crate::delivery::consumers::settle;
+use crate::delivery::dispatch::{
+    AckAction, AckOutcome, AckResult, ConsumerKind, ConsumerSession, Credit, Delivery, Event, PrefetchProgress,
+};
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{CONSUMER_EVENTS_AT_ONCE, DETACH_TIMEOUT, REQUEST_TIME_MAX, TRACKING_BYTES_FREE};
+use crate::platform::memory::Reservation;
+use crate::platform::partition::Partition;
 use crate::routing::router::Routing;
 
 /// How a consumer subscribes.
@@ -109,7 +111,7 @@ impl Session {
             member.follows_leases = options.follows_leases;
             // An older successor would deliver again what the consumer keeps.
             member.keeps_leases = options.keeps_leases && self.cluster.map.current().writable_level() >= SHARES_LEVEL;
-            member.identity = self.consumer_identity(crate::dispatch::ConsumerKind::Stream, &options.consumer_name)?;
+            member.identity = self.consumer_identity(ConsumerKind::Stream, &options.consumer_name)?;
             Ok(Consumer {
                 session: self.clone(),
                 partitions: partitions.iter().map(|partition| (partition.id, partition.clone())).collect(),

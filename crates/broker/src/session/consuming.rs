@@ -10,17 +10,18 @@ use quorate_model::{AckId, ClusterMap, Reason, SubscriptionInfo, TopicName};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Admission, Session};
-use crate::consumers::attach::Attachments;
-use crate::consumers::settle;
-use crate::deadline::Deadline;
-use crate::dispatch::{
-    AckAction, AckOutcome, AckResult, Credit, CreditWindow, Delivery, Event, PrefetchProgress, content_bytes,
+use crate::delivery::consumers::attach::Attachments;
+use crate::delivery::consumers::settle;
+use crate::delivery::dispatch::{
+    AckAction, AckOutcome, AckResult, ConsumerKind, Credit, CreditWindow, Delivery, Event, PrefetchProgress,
+    content_bytes,
 };
-use crate::error::ApiError;
-use crate::limits::{
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{
     ACK_IDS_MAX, DELIVERIES_BYTES, DELIVERY_OVERHEAD_BYTES, DETACH_TIMEOUT, PULL_LINGER, QUOTA_OVERHEAD_BYTES,
 };
-use crate::partition::Partition;
+use crate::platform::partition::Partition;
 
 /// How long before the request's deadline a pull stops waiting, at most. It needs that time to detach and respond.
 const PULL_MARGIN_MAX: Duration = Duration::from_millis(250);
@@ -148,7 +149,7 @@ impl Session {
         let window = CreditWindow::new(Credit { messages: most, bytes: DELIVERIES_BYTES as u64 });
         // No delivery is reported as taken, so those of a cancelled pull don't count as attempts.
         let (mut session, mut events) = self.broker.dispatch.session(window, Some(PrefetchProgress::default()));
-        session.identity = self.consumer_identity(crate::dispatch::ConsumerKind::Pull, consumer_name)?;
+        session.identity = self.consumer_identity(ConsumerKind::Pull, consumer_name)?;
         session.keeps_leases = true;
         session.one_per_key = one_per_key && subscription.ordered;
         let leaderless = partitions.iter().find(|partition| !self.cluster.has_working_leader(partition)).cloned();
@@ -200,7 +201,7 @@ impl Session {
     }
 
     /// Fails unless clients can take a subscription's messages now.
-    pub(super) async fn check_consumable(&self, subscription: &SubscriptionInfo) -> Result<(), ApiError> {
+    pub(crate) async fn check_consumable(&self, subscription: &SubscriptionInfo) -> Result<(), ApiError> {
         self.cluster.check_open(subscription.topic).await?;
         let (map, name) = (self.cluster.map.current(), &subscription.name);
         if map.routes.contains_key(&subscription.id) {
@@ -211,7 +212,7 @@ impl Session {
     }
 
     /// Counts deliveries in the metrics, and returns the bytes that they count against quotas.
-    pub(super) fn count_delivered<'a>(
+    pub(crate) fn count_delivered<'a>(
         &self,
         topic: &TopicName,
         deliveries: impl IntoIterator<Item = &'a Delivery>,
@@ -224,7 +225,7 @@ impl Session {
 }
 
 /// How many deliveries have at most `bytes_max` together; the first always fits.
-pub(super) fn fitting(deliveries: &[Delivery], bytes_max: usize, bytes_of: impl Fn(&Delivery) -> usize) -> usize {
+pub(crate) fn fitting(deliveries: &[Delivery], bytes_max: usize, bytes_of: impl Fn(&Delivery) -> usize) -> usize {
     let totals = deliveries.iter().scan(0, |total, delivery| {
         *total += bytes_of(delivery);
         Some(*total)
@@ -241,7 +242,7 @@ fn response_bytes(Delivery { record, last_error, .. }: &Delivery, topic: &str) -
 }
 
 /// Fails if the subscription pushes, or its owner may no longer read its topic.
-pub(super) fn check_not_stopped(map: &ClusterMap, subscription: &SubscriptionInfo) -> Result<(), ApiError> {
+pub(crate) fn check_not_stopped(map: &ClusterMap, subscription: &SubscriptionInfo) -> Result<(), ApiError> {
     super::consumer::identity::check_not_pushed(map, subscription)?;
     let Some(revoked) = map.delivery_revoked(subscription) else { return Ok(()) };
     let name = &subscription.name;

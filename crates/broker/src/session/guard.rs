@@ -14,7 +14,7 @@ use tokio::time::Sleep;
 use super::{Responses, Session};
 use crate::access::needs::{Need, judge, judge_auditor};
 use crate::access::quotas::Meters;
-use crate::error::ApiError;
+use crate::platform::error::ApiError;
 
 /// How often the token with which a stream was opened is checked.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(10);

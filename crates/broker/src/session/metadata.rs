@@ -9,8 +9,8 @@ use quorate_model::controls::Push;
 use tokio::sync::watch;
 
 use super::Session;
-use crate::deadline::Deadline;
-use crate::error::ApiError;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
 
 /// Tells a front end when [`Session::metadata`] has changed.
 pub struct MetadataChanges(watch::Receiver<Arc<ClusterMap>>);

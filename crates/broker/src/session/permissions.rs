@@ -9,8 +9,8 @@ use quorate_proto::v1::test_filter_request::Source;
 
 use super::Governed;
 use crate::access::needs::Needs;
-use crate::convert::mask::is_meant;
-use crate::sagas::token::Token;
+use crate::features::sagas::engine::token::Token;
+use crate::log::convert::mask::is_meant;
 
 macro_rules! governed {
     ($($message:ident $(($flag:ident))* |$request:ident, $needs:ident| $ask:expr;)*) => {
@@ -269,12 +269,12 @@ fn destinations(needs: &mut Needs<'_>, subscription: &v1::Subscription) {
 }
 
 /// Asks for permissions on the sagas of a bus.
-pub(super) fn on_sagas(needs: &mut Needs<'_>, permissions: &[P], bus: &str) {
+fn on_sagas(needs: &mut Needs<'_>, permissions: &[P], bus: &str) {
     permissions.iter().for_each(|permission| needs.on(*permission, &sagas_topic(bus)));
 }
 
 /// Asks for the permissions of a worker. The handler rejects an invalid step.
-pub(super) fn on_step(needs: &mut Needs<'_>, bus: &str, step: &str) {
+fn on_step(needs: &mut Needs<'_>, bus: &str, step: &str) {
     if let Some(Ok(subscription)) = step_subscription(bus, step) {
         needs.on(P::SubscriptionsConsume, subscription.as_str());
     }
@@ -282,7 +282,7 @@ pub(super) fn on_step(needs: &mut Needs<'_>, bus: &str, step: &str) {
 }
 
 /// Asks for the permissions of the worker that takes or reports an attempt.
-pub(super) fn on_token(needs: &mut Needs<'_>, bus: &str, token: &str) {
+pub(crate) fn on_token(needs: &mut Needs<'_>, bus: &str, token: &str) {
     on_step(needs, bus, Token::parse(token).map_or("", |token| token.step));
 }
 

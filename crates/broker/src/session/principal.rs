@@ -7,17 +7,17 @@ use std::time::Duration;
 use quorate_model::access::{AccessMode, Caller as Identity};
 use quorate_model::{ClusterMap, GroupId, NodeId, Reason, TopicState};
 
+use super::broker::Broker;
 use super::{Admission, Session};
 use crate::access::caller::{Caller, Credential, hash};
 use crate::access::quotas::Throttle;
 use crate::access::scram;
 use crate::access::tokens::{self, TokenError, Tokens};
-use crate::broker::Broker;
-use crate::deadline::Deadline;
-use crate::error::ApiError;
-use crate::limits::REQUEST_TIME_MAX;
-use crate::metrics::calls::ACCESS_LOG;
 use crate::net::connections::Connection;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::REQUEST_TIME_MAX;
+use crate::platform::metrics::calls::ACCESS_LOG;
 use crate::routing::router::Routing;
 
 /// Slows down guessing, as Kafka does.

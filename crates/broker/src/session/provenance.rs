@@ -8,11 +8,11 @@ use quorate_model::level::PUBLISHERS_LEVEL;
 use quorate_model::{Codec, PartitionId, Record, RecordBatch, RecordBatchBuilder};
 
 use super::Session;
-use crate::error::ApiError;
+use crate::platform::error::ApiError;
 
 impl Session {
     /// The `publisher_id` of the caller's messages. `None` in an open cluster, and while a node has an older version.
-    pub(super) fn publisher(&self) -> Option<Arc<str>> {
+    pub(crate) fn publisher(&self) -> Option<Arc<str>> {
         let map = self.cluster.map.current();
         if map.access.mode == AccessMode::Open || map.writable_level() < PUBLISHERS_LEVEL {
             return None;
@@ -22,7 +22,7 @@ impl Session {
 
     /// Sets the caller as the publisher. Renames the attribute to `quorate.claimed_source_topic` if the caller may not
     /// publish to that topic itself.
-    pub(super) fn check_provenance(&self, record: &mut Record) {
+    pub(crate) fn check_provenance(&self, record: &mut Record) {
         record.publisher = self.publisher();
         if self.is_forged(record) {
             record.distrust_source_topic();

@@ -17,18 +17,18 @@ use tokio::time::Instant;
 
 use super::{Admission, Session};
 use crate::access::quotas::Meters;
-use crate::dispatch::content_bytes;
-use crate::error::ApiError;
-use crate::limits::{
+use crate::delivery::dispatch::content_bytes;
+use crate::features::schemas::engine::violation;
+use crate::log::append::{Append, OnElection};
+use crate::log::rules::{Origin, TopicRules};
+use crate::platform::error::ApiError;
+use crate::platform::limits::{
     BUILT_BATCH_BYTES, PUBLISH_MESSAGES_MAX, QUOTA_OVERHEAD_BYTES, REQUEST_ID_BYTES, SMALL_PUBLISH_BYTES,
     SMALL_PUBLISH_MESSAGES,
 };
-use crate::partition::Partition;
-use crate::routing::append::{Append, OnElection};
+use crate::platform::partition::Partition;
 use crate::routing::merger::{MergeKey, Merged, SmallPublish};
 use crate::routing::router::Routing;
-use crate::rules::{Origin, TopicRules};
-use crate::schemas::violation;
 
 /// Messages to publish to one topic.
 pub struct Publish {
@@ -263,7 +263,7 @@ impl Session {
     }
 }
 
-pub(super) fn check_id(id: Option<&str>) -> Result<(), ApiError> {
+pub(crate) fn check_id(id: Option<&str>) -> Result<(), ApiError> {
     let Some(bytes) = id.map(str::len).filter(|bytes| !(1..=REQUEST_ID_BYTES).contains(bytes)) else { return Ok(()) };
     let (value, expected) = (format!("{bytes} bytes"), format!("1 to {REQUEST_ID_BYTES} bytes"));
     Err(ApiError::invalid(Reason::InvalidArgument, "deduplication_id", &value, &expected)

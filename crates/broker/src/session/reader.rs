@@ -18,14 +18,14 @@ use tokio_stream::wrappers::WatchStream;
 use self::search::Search;
 use super::Session;
 use super::operations::streaming_operations;
-use crate::convert::packing::split;
-use crate::convert::{self, positions};
-use crate::deadline::Deadline;
-use crate::error::ApiError;
-use crate::limits::{PEER_CALLS_AT_ONCE, READ_BYTES, READ_BYTES_MIN, READ_RESPONSE_BYTES, REQUEST_TIME_MAX};
-use crate::partition::Partition;
+use crate::log::convert::packing::split;
+use crate::log::convert::{self, positions};
+use crate::log::read::{Fetch, FetchOptions, Fetched, Start};
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{PEER_CALLS_AT_ONCE, READ_BYTES, READ_BYTES_MIN, READ_RESPONSE_BYTES, REQUEST_TIME_MAX};
+use crate::platform::partition::Partition;
 use crate::routing::cluster::Cluster;
-use crate::routing::fetch::{Fetch, FetchOptions, Fetched, Start};
 use crate::routing::read_budget::Decoder;
 use crate::routing::router::Routing;
 
@@ -261,7 +261,7 @@ fn response(content: Content) -> v1::ReadResponse {
 }
 
 impl Session {
-    pub(super) async fn handle_read(&self, request: v1::ReadRequest, deadline: Deadline) -> Result<Reads, ApiError> {
+    async fn handle_read(&self, request: v1::ReadRequest, deadline: Deadline) -> Result<Reads, ApiError> {
         let (topic, metrics) = (request.topic.clone(), Arc::clone(&self.cluster.metrics));
         let responses = self.open_read(request, deadline).await?;
         Ok(responses.inspect_ok(move |response| metrics.read(&topic, response)).boxed())

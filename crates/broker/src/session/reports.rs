@@ -7,21 +7,21 @@ use futures::future::{BoxFuture, join_all};
 use quorate_model::{ClusterMap, NodeId};
 
 use super::Session;
-use crate::deadline::Deadline;
+use crate::platform::deadline::Deadline;
 
 /// How long a node may take to report on all the partitions that it leads.
-pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The answers of all nodes to one request.
-pub(super) struct Answers<T> {
-    pub(super) by_node: BTreeMap<NodeId, T>,
+pub(crate) struct Answers<T> {
+    pub(crate) by_node: BTreeMap<NodeId, T>,
     /// Nodes that are down, slow, or too old to know the request.
-    pub(super) missing: Vec<u64>,
+    pub(crate) missing: Vec<u64>,
 }
 
 impl Session {
     /// Asks all nodes at once. Doesn't wait for nodes that are known to be down.
-    pub(super) async fn ask_all<'a, T: Send>(
+    pub(crate) async fn ask_all<'a, T: Send>(
         &self,
         map: &ClusterMap,
         deadline: Deadline,

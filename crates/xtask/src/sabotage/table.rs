@@ -389,7 +389,7 @@ const ROWS: &[Row] = &[
     ),
     test(
         "responses-unbounded",
-        (5, "quorate_broker", "convert::packing::tests::responses_are_limited_by_their_encoded_size"),
+        (5, "quorate_broker", "log::convert::packing::tests::responses_are_limited_by_their_encoded_size"),
         "assertion `left == right` failed",
         20,
     ),

@@ -9,8 +9,8 @@ use quorate_model::access::{Quota, QuotaScope, Resource};
 use tokio::time::Instant;
 
 use super::DELAY_MAX;
-use crate::error::ApiError;
 use crate::net::connections::Connection;
+use crate::platform::error::ApiError;
 
 /// Tracks this node's use of one quota.
 pub(super) struct Meter {

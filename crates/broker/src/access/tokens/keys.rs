@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::task::spawn_blocking;
 
 use super::fetch::{fetch, system_authorities};
-use crate::settings::JwtKeys;
+use crate::platform::settings::JwtKeys;
 
 const PEM_BEGIN: &str = "-----BEGIN ";
 

@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::{TokenError, Tokens, VerifiedToken, keys};
-use crate::settings::JwtKeys;
+use crate::platform::settings::JwtKeys;
 
 /// How often the key file is read.
 const FILE_INTERVAL: Duration = Duration::from_secs(5);

@@ -3,7 +3,7 @@
 
 use tokio::time::Instant;
 
-use crate::limits::{HTTP1_HEAD_BYTES, HTTP1_HEAD_TIME};
+use crate::platform::limits::{HTTP1_HEAD_BYTES, HTTP1_HEAD_TIME};
 
 /// Every HTTP/2 connection begins with these bytes.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -13,7 +13,7 @@ use tracing::debug;
 
 use super::slots::{Place, Slots};
 use super::{Connection, ConnectionLimits, Guarded};
-use crate::limits::PREFACE_TIME;
+use crate::platform::limits::PREFACE_TIME;
 
 /// How long a connection may wait for its first byte. Kafka closes an idle connection after this time.
 const SILENT_TIME: Duration = Duration::from_secs(600);

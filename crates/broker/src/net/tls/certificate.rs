@@ -17,7 +17,7 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{CertificateError as Fault, CipherSuite, Error, RootCertStore};
 use tracing::{info, warn};
 
-use crate::settings::{Settings, TlsFiles};
+use crate::platform::settings::{Settings, TlsFiles};
 
 /// How often the files are polled for changes. A file watcher would miss the symlink swaps that Kubernetes uses.
 const RELOAD_PERIOD: Duration = Duration::from_secs(5);

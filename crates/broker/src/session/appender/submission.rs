@@ -11,11 +11,11 @@ use tokio::sync::Mutex;
 use tokio::task::unconstrained;
 use tokio::time::Instant;
 
-use crate::deadline::Deadline;
-use crate::error::ApiError;
-use crate::limits::{REQUEST_TIME_MAX, SMALL_PUBLISH_BYTES, SMALL_PUBLISH_MESSAGES};
-use crate::partition::Partition;
-use crate::routing::append::{Append, OnElection};
+use crate::log::append::{Append, OnElection};
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{REQUEST_TIME_MAX, SMALL_PUBLISH_BYTES, SMALL_PUBLISH_MESSAGES};
+use crate::platform::partition::Partition;
 use crate::routing::cluster::Cluster;
 use crate::routing::merger::{MergeKey, Merged, SmallPublish};
 use crate::routing::router::Routing;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use quorate_model::{ClusterMap, Reason, SubscriptionInfo};
 
-use crate::dispatch::{ConsumerIdentity, ConsumerKind};
-use crate::error::ApiError;
-use crate::limits::CONSUMER_NAME_BYTES_MAX;
+use crate::delivery::dispatch::{ConsumerIdentity, ConsumerKind};
+use crate::platform::error::ApiError;
+use crate::platform::limits::CONSUMER_NAME_BYTES_MAX;
 use crate::session::Session;
 
-pub(in crate::session) fn check_consumer_name(name: &str) -> Result<(), ApiError> {
+pub(crate) fn check_consumer_name(name: &str) -> Result<(), ApiError> {
     if name.len() > CONSUMER_NAME_BYTES_MAX || name.contains(char::is_control) {
         let expected = format!("at most {CONSUMER_NAME_BYTES_MAX} bytes, without control characters");
         return Err(ApiError::invalid(Reason::InvalidArgument, "consumer_name", name, &expected));
@@ -39,11 +39,7 @@ impl Session {
     }
 
     /// Describes the caller as a consumer.
-    pub(in crate::session) fn consumer_identity(
-        &self,
-        kind: ConsumerKind,
-        name: &str,
-    ) -> Result<Arc<ConsumerIdentity>, ApiError> {
+    pub(crate) fn consumer_identity(&self, kind: ConsumerKind, name: &str) -> Result<Arc<ConsumerIdentity>, ApiError> {
         check_consumer_name(name)?;
         let caller = self.caller.identity(&self.cluster.map.current()).map(|name| name.to_string());
         let address = self.caller.address.map(|address| address.to_string());

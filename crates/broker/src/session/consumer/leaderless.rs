@@ -8,9 +8,9 @@ use std::time::Duration;
 use quorate_model::PartitionId;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 
-use crate::consumers::attach::Attachments;
-use crate::error::ApiError;
-use crate::partition::Partition;
+use crate::delivery::consumers::attach::Attachments;
+use crate::platform::error::ApiError;
+use crate::platform::partition::Partition;
 use crate::routing::cluster::Cluster;
 use crate::routing::router::LEADER_WAIT;
 

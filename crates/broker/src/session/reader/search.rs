@@ -13,11 +13,11 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::{Reads, deleted, end_of, messages, response};
-use crate::error::ApiError;
-use crate::limits::READ_PROGRESS_PAUSE;
-use crate::partition::Partition;
-use crate::routing::fetch::filtering::PacedFilter as _;
-use crate::routing::fetch::{Fetch, Fetched};
+use crate::log::read::filtering::PacedFilter as _;
+use crate::log::read::{Fetch, Fetched};
+use crate::platform::error::ApiError;
+use crate::platform::limits::READ_PROGRESS_PAUSE;
+use crate::platform::partition::Partition;
 use crate::routing::read_budget::Decoder;
 
 /// Sends matching messages to the reader, and reports its position periodically while nothing matches. Without these

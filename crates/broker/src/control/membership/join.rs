@@ -1,0 +1,284 @@
+//! Joins a cluster: a node with an empty data directory requests a node id, and a node that has joined checks that it
+//! is still a member.
+
+pub(crate) mod damaged_disk;
+pub(crate) mod lost_disk;
+
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_consensus::Env;
+use quorate_consensus::env::{ChannelSettings, channel};
+use quorate_model::access::{NodeCredentials, PrivateKey};
+use quorate_model::{ClusterMap, NodeId, Reason};
+use quorate_proto::internal::node_service_client::NodeServiceClient;
+use quorate_proto::internal::{EnrollRequest, JoinRequest, JoinResponse, RegisterRequest};
+use quorate_storage::{NodeIdentity, Storage, StorageError};
+use tokio::time::Instant;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+use tracing::{info, warn};
+
+use super::authority::new_key;
+use super::credentials;
+use super::invitation::{Invitation, InvitationError, InvitedEnv};
+use super::registration::is_final;
+use super::upgrade::first_level;
+use crate::net::node_tls::{NodeTls, anonymous_connector};
+use crate::platform::error::reason_of;
+use crate::platform::limits::{JOIN_TIME, PEER_CALL_TIMEOUT, PEER_MESSAGE_BYTES, RETRY_PAUSE};
+use crate::platform::settings::{Addresses, Settings};
+use crate::routing::map::jittered;
+
+/// Why a node didn't join.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    /// The cluster refused the node.
+    #[error("{reason}: the cluster at {address} (cluster.join) refused this node: {why}")]
+    Refused {
+        /// The address of the node that refused.
+        address: String,
+        /// The reason, from the error table.
+        reason: Reason,
+        /// The error message.
+        why: String,
+    },
+    /// No node answered.
+    #[error(
+        "cluster.join: no node answered at {asked} within {JOIN_TIME:?}: {why}. \
+         Name the peer listener of a node that runs (listen.peer, usually port 50052)"
+    )]
+    NoAnswer {
+        /// The addresses that were tried.
+        asked: String,
+        /// The last error.
+        why: String,
+    },
+    /// An initial voter has quarantined its damaged database, and must not bootstrap the cluster a second time.
+    #[error(
+        "a damaged database was set aside in {}, and this node has not rejoined its cluster yet. Start the other nodes, then this \
+         one again with cluster.replace_lost_disk=true. To found an empty cluster instead, remove that directory",
+        aside.display()
+    )]
+    NotRejoined {
+        /// The directory of the quarantined database.
+        aside: PathBuf,
+    },
+    /// `cluster.invitation_file` holds no readable invitation.
+    #[error(transparent)]
+    Invitation(#[from] InvitationError),
+    /// The node's certificate can't be created or used.
+    #[error("the certificate with which this node joins: {0}")]
+    Certificate(String),
+    /// The data directory can't be read or written.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+}
+
+/// Completes a joining node's settings with its node id and the cluster's name. Leaves those of an initial voter
+/// unchanged.
+pub(crate) async fn settle(
+    env: &Arc<dyn Env>,
+    storage: &Storage,
+    mut config: Settings,
+    addresses: &Addresses,
+    tls: &NodeTls,
+) -> Result<Settings, JoinError> {
+    if config.cluster.replace_lost_disk {
+        lost_disk::rejoin(env, storage, &mut config, addresses, tls).await?;
+    }
+    if config.cluster.join.is_empty() {
+        damaged_disk::refuse_bootstrap(storage, &config).await?;
+        return Ok(config);
+    }
+    // Save the store id first: a retry with the same store id gets the same node id.
+    let identity = match storage.load_identity().await? {
+        Some(identity) => identity,
+        None => {
+            let (cluster, node, store_id) = (String::new(), NodeId::default(), fastrand::u64(1..));
+            let unassigned = NodeIdentity { cluster, node, store_id };
+            storage.save_identity(&unassigned).await?;
+            unassigned
+        }
+    };
+    let has_joined = identity.node != NodeId::default();
+    let cluster = match &identity.cluster {
+        known if has_joined => known.clone(),
+        _ if config.names_cluster => config.cluster.name.clone(),
+        _ => String::new(),
+    };
+    let (client_address, peer_address) = addresses.advertised(&config.node);
+    let node = RegisterRequest {
+        cluster,
+        node_id: if has_joined { identity.node.get() } else { config.node.id.get() },
+        client_address,
+        peer_address,
+        store_id: identity.store_id,
+        zone: config.node.zone.clone(),
+        level: env.feature_level(),
+    };
+    let invited = match &config.cluster.invitation_file {
+        Some(file) if !has_joined => Some(Invited::new(env, Invitation::read(file)?, storage).await?),
+        _ => None,
+    };
+    let env = invited.as_ref().map_or(env, |invited| &invited.env);
+    if !has_joined {
+        info!(asked = config.cluster.join.join(","), "asking the cluster to take this node in");
+    }
+    // A request to join also registers the node, so it must not end a held upgrade.
+    let saved = storage.load_cluster_map().await?.and_then(|map| ClusterMap::decode(&map).ok());
+    let mut level = first_level(config.cluster.hold_upgrade, saved.map_or(0, |map| map.level), node.level);
+    let answer = loop {
+        let request = AdmissionRequest::new(RegisterRequest { level, ..node.clone() }, has_joined, invited.as_ref());
+        match ask(env, &config.cluster.join, request, tls).await {
+            Err(JoinError::Refused { reason: Reason::NodeOutdated, .. }) if level < node.level => level += 1,
+            answer => break answer,
+        }
+    };
+    let identity = match answer {
+        Ok(JoinResponse { cluster, node_id, cluster_map }) => {
+            if let Some(invited) = &invited {
+                invited.accept(NodeId::new(node_id), &cluster_map, storage, tls).await?;
+            }
+            let joined = NodeIdentity { cluster, node: NodeId::new(node_id), store_id: identity.store_id };
+            storage.save_cluster_map(cluster_map).await?;
+            storage.save_identity(&joined).await?;
+            if !has_joined {
+                info!(node = %joined.node, cluster = joined.cluster, "joined the cluster");
+            }
+            joined
+        }
+        // The saved cluster map still lists the other nodes.
+        Err(JoinError::NoAnswer { asked, why }) if has_joined => {
+            warn!(asked, why, "nobody confirms that this node belongs to the cluster; going on with what it knows");
+            identity
+        }
+        Err(error) => return Err(error),
+    };
+    if !config.names_cluster {
+        config.cluster.name.clone_from(&identity.cluster);
+    }
+    if config.node.id == NodeId::default() {
+        config.node.id = identity.node;
+    }
+    Ok(config)
+}
+
+/// A request to join a cluster, with or without an invitation.
+enum AdmissionRequest {
+    Join(JoinRequest),
+    Enroll(EnrollRequest),
+}
+
+impl AdmissionRequest {
+    fn new(node: RegisterRequest, has_joined: bool, invited: Option<&Invited>) -> Self {
+        let node = Some(node);
+        match invited {
+            None => Self::Join(JoinRequest { node, has_joined }),
+            Some(Invited { invitation, public_key, .. }) => {
+                let (secret, public_key) = (invitation.secret.clone(), public_key.clone().into());
+                Self::Enroll(EnrollRequest { node, secret, public_key })
+            }
+        }
+    }
+
+    /// Whether the node belonged to the cluster before.
+    fn has_joined(&self) -> bool {
+        matches!(self, AdmissionRequest::Join(request) if request.has_joined)
+    }
+
+    async fn send(&self, mut client: NodeServiceClient<Channel>) -> Result<Response<JoinResponse>, Status> {
+        match self {
+            AdmissionRequest::Join(request) => client.join(request.clone()).await,
+            AdmissionRequest::Enroll(request) => client.enroll(request.clone()).await,
+        }
+    }
+}
+
+/// A node that joins with an invitation, and gets its certificate together with its node id.
+struct Invited {
+    invitation: Invitation,
+    env: Arc<dyn Env>,
+    key: PrivateKey,
+    public_key: Vec<u8>,
+}
+
+impl Invited {
+    async fn new(env: &Arc<dyn Env>, invitation: Invitation, storage: &Storage) -> Result<Self, JoinError> {
+        let failed = |error: &dyn Display| JoinError::Certificate(error.to_string());
+        // Reuse the saved key: an earlier attempt may have registered it.
+        let (key, public_key) = match credentials::load(storage).await.map_err(|error| failed(&error))? {
+            Some(own) => (own.key, own.public_key),
+            None => new_key().map_err(|error| failed(&error))?,
+        };
+        let connector = anonymous_connector(&invitation.authority).map_err(|error| failed(&error))?;
+        let env: Arc<dyn Env> = Arc::new(InvitedEnv { inner: Arc::clone(env), connector });
+        let invited = Self { invitation, env, key, public_key };
+        storage.save_credentials(invited.credentials(Vec::new()).encode()).await?;
+        Ok(invited)
+    }
+
+    fn credentials(&self, certificate: Vec<u8>) -> NodeCredentials {
+        let (key, public_key) = (self.key.clone(), self.public_key.clone());
+        NodeCredentials { key, public_key, certificate, authority: self.invitation.authority.clone() }
+    }
+
+    /// Installs and saves the certificate from the map in the join response.
+    async fn accept(&self, node: NodeId, map: &Bytes, storage: &Storage, tls: &NodeTls) -> Result<(), JoinError> {
+        let failed = |error: &dyn Display| JoinError::Certificate(error.to_string());
+        let map = ClusterMap::decode(map).map_err(|error| failed(&error))?;
+        let signed = map.access.certificates.nodes.get(&node).map(|known| known.certificate.clone());
+        let credentials = self.credentials(signed.unwrap_or_default());
+        // Install before saving, so that the next start never finds unusable credentials.
+        tls.use_credentials(&credentials).map_err(|error| failed(&error))?;
+        Ok(storage.save_credentials(credentials.encode()).await?)
+    }
+}
+
+/// Tries the addresses in turn until one answers. A node that has joined before gives up sooner.
+async fn ask(
+    env: &Arc<dyn Env>,
+    join: &[String],
+    request: AdmissionRequest,
+    tls: &NodeTls,
+) -> Result<JoinResponse, JoinError> {
+    // For a node with a certificate, `CertificateRequired` only means that a TLS connection failed.
+    let is_final =
+        |reason: &Reason| is_final(*reason) && !(*reason == Reason::CertificateRequired && tls.has_certificate());
+    let wait_limit = if request.has_joined() { PEER_CALL_TIMEOUT } else { JOIN_TIME };
+    let give_up_at = Instant::now() + wait_limit;
+    let mut pause = RETRY_PAUSE.start;
+    loop {
+        let mut why = String::new();
+        for address in join {
+            let channel = match channel(env, address, None, ChannelSettings::default()) {
+                Ok(channel) => channel,
+                Err(error) => {
+                    why = error.to_string();
+                    continue;
+                }
+            };
+            let client = NodeServiceClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES);
+            match tokio::time::timeout(PEER_CALL_TIMEOUT, request.send(client)).await {
+                Ok(Ok(joined)) => return Ok(joined.into_inner()),
+                Ok(Err(status)) => match reason_of(&status).filter(is_final) {
+                    Some(reason) => {
+                        let (address, why) = (address.clone(), status.message().to_owned());
+                        return Err(JoinError::Refused { address, reason, why });
+                    }
+                    // Another kind of server, such as listen.client, returns a status without a message.
+                    None if status.message().is_empty() => why = "it isn't the peer listener of a node".to_owned(),
+                    None => why = status.message().to_owned(),
+                },
+                Err(_) => why = format!("no answer within {PEER_CALL_TIMEOUT:?}"),
+            }
+        }
+        if Instant::now() >= give_up_at {
+            return Err(JoinError::NoAnswer { asked: join.join(", "), why });
+        }
+        tokio::time::sleep(jittered(pause)).await;
+        pause = (pause * 2).min(RETRY_PAUSE.end);
+    }
+}

@@ -1,0 +1,29 @@
+//! Records this node's `node.kafka_address` in the cluster map. A registration can't carry it: its format is released.
+
+use std::sync::Arc;
+
+use quorate_model::level::KAFKA_LEVEL;
+use quorate_model::{MetaCommand, NodeCommand};
+
+use crate::platform::background::report;
+use crate::platform::deadline::Deadline;
+use crate::platform::limits::{PEER_CALL_TIMEOUT, RETRY_PAUSE};
+use crate::routing::cluster::Cluster;
+use crate::routing::map::jittered;
+
+/// Sets or removes the address whenever the map has another one, once all nodes know the command.
+pub(crate) async fn publish(cluster: Arc<Cluster>, address: Option<String>) {
+    let (node, mut maps) = (cluster.node, cluster.map.watch());
+    loop {
+        let outdated = maps.wait_for(|map| {
+            let may_change = map.writable_level() >= KAFKA_LEVEL && map.nodes.contains_key(&node);
+            may_change && map.kafka_address(node) != address.as_deref()
+        });
+        if outdated.await.is_err() {
+            return;
+        }
+        let command = MetaCommand::Node(NodeCommand::SetKafkaAddress { node, address: address.clone() });
+        report("", &cluster.change(&command, Deadline::after(PEER_CALL_TIMEOUT)).await);
+        tokio::time::sleep(jittered(RETRY_PAUSE.end)).await;
+    }
+}

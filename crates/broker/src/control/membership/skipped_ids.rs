@@ -1,0 +1,54 @@
+//! Makes the cluster skip ids and map versions if the end of its metadata log may have been lost (ADR 0080).
+
+use std::time::Duration;
+
+use quorate_model::level::SKIP_IDS_LEVEL;
+use quorate_model::{GroupId, MetaCommand};
+
+use super::readiness::Readiness;
+use crate::platform::background::report;
+use crate::platform::deadline::Deadline;
+use crate::platform::limits::{REQUEST_TIME_MAX, RETRY_PAUSE};
+use crate::routing::cluster::Cluster;
+use crate::routing::map::jittered;
+
+/// How often the node checks whether its metadata replica has diverged.
+const POLL: Duration = Duration::from_secs(1);
+
+/// Reports the node as registered at the map `version`; if it `is_restored`, only after skipping ids. Then skips them
+/// whenever its metadata replica has diverged: the node would otherwise keep a lost map with a higher version.
+pub(crate) async fn run(cluster: &Cluster, readiness: &Readiness, version: u64, is_restored: bool) {
+    let (groups, mut is_due) = (cluster.router.groups(), is_restored);
+    let can_skip = || cluster.map.current().writable_level() >= SKIP_IDS_LEVEL;
+    if is_restored {
+        drop(cluster.map.watch().wait_for(|map| map.version >= version).await);
+        if can_skip() {
+            skip(cluster).await;
+            is_due = false;
+        }
+        let last = cluster.map.current().groups().map(|state| state.group).max();
+        groups.set_restored_map(version, last.unwrap_or(GroupId::METADATA));
+    }
+    readiness.registered(version);
+    let mut handled = None;
+    loop {
+        let copies = groups.storage().diverged_copies();
+        let newest = copies.iter().rfind(|copy| copy.group == GroupId::METADATA).map(|copy| copy.time_ms);
+        if (is_due || newest.is_some() && newest != handled) && can_skip() {
+            skip(cluster).await;
+            (is_due, handled) = (false, newest);
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+async fn skip(cluster: &Cluster) {
+    loop {
+        let result = cluster.change(&MetaCommand::SkipIds, Deadline::after(REQUEST_TIME_MAX)).await;
+        report("skipping ids", &result);
+        if result.is_ok() {
+            return;
+        }
+        tokio::time::sleep(jittered(RETRY_PAUSE.end)).await;
+    }
+}

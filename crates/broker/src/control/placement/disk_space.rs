@@ -1,0 +1,82 @@
+//! Monitors free disk space. A node with a full disk stops, and needs space to restart: for log recovery, deletions and
+//! retention. So messages are refused when only a reserve is left, and accepted again once space is freed.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_consensus::{DiskSpace, Env, RaftGroups};
+use quorate_storage::Storage;
+use tracing::{info, warn};
+
+/// How often free space is checked.
+const POLL: Duration = Duration::from_millis(250);
+const POLL_AFTER_FAILURE: Duration = Duration::from_secs(1);
+
+/// Reports to the Raft groups whether the disk is nearly full, for as long as the node runs.
+pub(crate) async fn watch(env: Arc<dyn Env>, data_dir: PathBuf, storage: Storage, groups: RaftGroups) {
+    let (mut is_low, mut is_full) = (false, false);
+    loop {
+        let Some(mut space) = env.disk_space(&data_dir) else {
+            // Keep the last state until the file system answers again.
+            tokio::time::sleep(POLL_AFTER_FAILURE).await;
+            continue;
+        };
+        // What the database holds in memory takes disk space when it is flushed.
+        space.free = space.free.saturating_sub(storage.memtable_bytes());
+        is_full = has_reached(space, 0, is_full);
+        groups.set_disk_is_full(is_full);
+        let now = has_reached(space, MARGIN, is_low);
+        if now != is_low {
+            let (free_mib, reserve_mib) = (space.free >> 20, space.reserve() >> 20);
+            if now {
+                warn!(
+                    free_mib,
+                    reserve_mib,
+                    "the disk is nearly full: partitions take no messages while too few replicas have room"
+                );
+            } else {
+                info!(free_mib, reserve_mib, "there is room on the disk again");
+            }
+            groups.set_disk_is_low(now);
+            is_low = now;
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Leaders stop accepting messages this many quarters of the reserve earlier than followers, which must still accept
+/// those in flight.
+const MARGIN: u64 = 1;
+
+/// The bytes that can be written until publishing stops.
+pub(crate) fn room(space: DiskSpace, memtable_bytes: u64) -> u64 {
+    space.free.saturating_sub(memtable_bytes).saturating_sub(threshold(space, MARGIN))
+}
+
+fn threshold(space: DiskSpace, quarters: u64) -> u64 {
+    space.reserve() + space.reserve() / 4 * quarters
+}
+
+/// Whether free space is below the reserve plus `quarters` quarters of it. If it `had` been, one more quarter must be
+/// free, so that the result doesn't flap with every flush.
+fn has_reached(space: DiskSpace, quarters: u64, had: bool) -> bool {
+    space.free < threshold(space, quarters + u64::from(had))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_disk_counts_as_full_at_the_reserve_with_hysteresis() {
+        let space = |free: u64| DiskSpace { total: 100 << 30, free: free << 20 };
+        assert!(!has_reached(space(2_048), 0, false));
+        assert!(has_reached(space(2_047), 0, false));
+        assert!(has_reached(space(2_500), 0, true));
+        assert!(!has_reached(space(2_560), 0, true));
+        assert!(has_reached(space(2_500), MARGIN, false), "leaders stop before followers do");
+        assert_eq!(room(space(2_600), 30 << 20), 10 << 20);
+        assert_eq!(DiskSpace { total: 300 << 20, free: 0 }.reserve(), 100 << 20);
+    }
+}

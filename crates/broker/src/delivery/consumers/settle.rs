@@ -1,0 +1,136 @@
+//! Routes acks, nacks and extensions to the actors of their partitions, and returns the results.
+
+use std::collections::BTreeMap;
+
+use futures::stream::{self, StreamExt};
+use quorate_model::{AckId, Executed, SubscriptionInfo};
+use quorate_proto::{internal as wire, v1};
+use tokio::sync::mpsc;
+
+use super::remote_leader::RemoteLeader;
+use crate::delivery::dispatch::{
+    AckAction, AckOutcome, AckResult, AckSink, ConsumerSession, Dispatch, DispatchCommand,
+};
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::PEER_CALLS_AT_ONCE;
+use crate::platform::partition::Partition;
+use crate::routing::cluster::Leader;
+use crate::routing::router::{NextHop, Routing};
+
+/// Sends the action to the local actor, which answers on the session's stream. Returns false if this node doesn't lead
+/// the partition, or the actor has ended.
+pub(crate) async fn settle_locally(
+    dispatch: &Dispatch,
+    subscription: &SubscriptionInfo,
+    partition: &Partition,
+    say: &AckAction,
+    deliveries: &[AckId],
+    session: &ConsumerSession,
+) -> bool {
+    let Some(NextHop::Local(group)) = dispatch.cluster.router.route(partition.target(), 0) else { return false };
+    let command = DispatchCommand::settle(say.clone(), deliveries, &session.answers());
+    dispatch.of(&group, partition, subscription).send(command).await
+}
+
+/// Sends the action to each partition's leader. Returns the results in any order; they are unknown if a leader doesn't
+/// answer.
+pub(crate) async fn settle_at_leaders(
+    dispatch: &Dispatch,
+    subscription: &SubscriptionInfo,
+    say: &AckAction,
+    deliveries: Vec<AckId>,
+    deadline: Deadline,
+) -> Vec<AckResult> {
+    let mut by_partition: BTreeMap<_, Vec<AckId>> = BTreeMap::new();
+    for delivery in deliveries {
+        by_partition.entry(delivery.partition).or_default().push(delivery);
+    }
+    stream::iter(by_partition)
+        .map(|(id, deliveries)| async move {
+            let action = say.action();
+            let all =
+                |outcome| deliveries.iter().map(move |delivery| AckResult { delivery: *delivery, action, outcome });
+            match dispatch.cluster.partition(id.topic, id.index).await {
+                Ok(partition) => {
+                    let asked = ask(dispatch, subscription, &partition, say, &deliveries, deadline).await;
+                    asked.unwrap_or_else(|_| all(AckOutcome::Unknown).collect())
+                }
+                Err(_) => all(AckOutcome::Invalid).collect(),
+            }
+        })
+        .buffer_unordered(PEER_CALLS_AT_ONCE)
+        .concat()
+        .await
+}
+
+async fn ask(
+    dispatch: &Dispatch,
+    subscription: &SubscriptionInfo,
+    partition: &Partition,
+    say: &AckAction,
+    deliveries: &[AckId],
+    deadline: Deadline,
+) -> Result<Vec<AckResult>, ApiError> {
+    dispatch
+        .cluster
+        .ask_leader(partition, Routing::Forward, deadline, Executed::Maybe, |leader| async {
+            match leader {
+                Leader::Local(group) => {
+                    let (answers, mut answered) = mpsc::unbounded_channel();
+                    let command = DispatchCommand::settle(say.clone(), deliveries, &AckSink::Alone(answers));
+                    if !dispatch.of(&group, partition, subscription).send(command).await {
+                        return Err(ApiError::no_leader(&partition.label()));
+                    }
+                    let mut all = Vec::with_capacity(deliveries.len());
+                    while let Some(one) = answered.recv().await {
+                        all.push(one);
+                    }
+                    Ok(all)
+                }
+                Leader::Remote(leader, client) => {
+                    let (group, partition, subscription) = (partition.group, partition.id, subscription.id);
+                    let to = RemoteLeader { client, node: leader.node, group, partition, subscription };
+                    match say {
+                        AckAction::Ack => to.acknowledge(dispatch, deliveries).await,
+                        _ => to.settle(say, deliveries).await,
+                    }
+                }
+            }
+        })
+        .await
+}
+
+pub(super) fn to_wire(say: &AckAction, deliveries: &[AckId]) -> wire::settle_request::Say {
+    use quorate_model::partition::subscription::deliver::{Return, StepAttempt};
+
+    let ack_ids = deliveries.iter().map(ToString::to_string).collect();
+    let duration = |ms: u64| prost_types::Duration::try_from(std::time::Duration::from_millis(ms)).ok();
+    match say {
+        AckAction::AckInOrder => wire::settle_request::Say::AckInOrder(v1::Ack { ack_ids }),
+        AckAction::Ack | AckAction::Expire | AckAction::Dismiss => wire::settle_request::Say::Ack(v1::Ack { ack_ids }),
+        AckAction::JudgeStep { attempt, error } => {
+            let (error, last) = (error.clone(), *attempt == StepAttempt::Last);
+            wire::settle_request::Say::JudgeStep(wire::JudgeStep { ack_ids, error, last })
+        }
+        AckAction::Nack(Return::Postponed { pause_ms, error }) => {
+            to_wire(&AckAction::Nack(Return::Failed { pause_ms: Some(*pause_ms), error: error.clone() }), deliveries)
+        }
+        AckAction::Nack(Return::Failed { pause_ms, error }) => wire::settle_request::Say::Nack(v1::Nack {
+            ack_ids,
+            pause: pause_ms.and_then(duration),
+            error: error.clone(),
+            ..v1::Nack::default()
+        }),
+        AckAction::Nack(Return::DeadLetter { error }) => {
+            let error = error.clone();
+            wire::settle_request::Say::Nack(v1::Nack { ack_ids, error, dead_letter: true, ..v1::Nack::default() })
+        }
+        AckAction::Nack(Return::Untouched) => {
+            wire::settle_request::Say::Nack(v1::Nack { ack_ids, untouched: true, ..v1::Nack::default() })
+        }
+        AckAction::Extend { for_ms } => {
+            wire::settle_request::Say::Extend(v1::Extend { ack_ids, ack_deadline: duration(*for_ms) })
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! The leader's part of looking up and cancelling messages (ADR 0117).
+
+use std::time::Duration;
+
+use quorate_consensus::RaftGroup;
+use quorate_model::partition::subscription::deliver::Inspection;
+use quorate_model::partition::subscription::{KeyHash, Lane, LanePosition, MessageState, Position};
+use quorate_model::{DeliveryOptions, Offset, PartitionMachine, Reason, Record, SubscriptionInfo};
+use quorate_proto::internal::FetchStatusesRequest;
+use quorate_proto::internal::fetch_statuses_request::Message;
+use quorate_proto::v1::{self, MessageState as State};
+use tokio::sync::oneshot;
+
+use crate::delivery::dispatch::{Dispatch, DispatchCommand};
+use crate::log::convert;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::REQUEST_TIME_MAX;
+use crate::platform::partition::Partition;
+
+/// A waiting caller looks at most this often, however busy the partition is, and at least this often.
+const WAIT_PAUSE_MIN: Duration = Duration::from_millis(20);
+const WAIT_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Describes a message to the leader. `matches`: the subscription's filter does.
+pub(crate) fn described(offset: Offset, record: &Record, matches: bool) -> Message {
+    let DeliveryOptions { priority, deliver_at_ms, expire_at_ms } = record.options;
+    let key_hash = KeyHash::of(&record.ordering_key).map(|hash| hash.0);
+    let (offset, priority, publish_ms) = (offset.get(), priority.into(), record.timestamp_ms);
+    Message { offset, priority, deliver_at_ms, expire_at_ms, key_hash, matches, publish_ms }
+}
+
+fn has_ended(status: &v1::MessageStatus) -> bool {
+    !matches!(status.state(), State::Scheduled | State::Waiting | State::Running | State::Retrying)
+}
+
+/// Messages of one subscription, in a partition that this node leads.
+struct Lookup<'a> {
+    dispatch: &'a Dispatch,
+    group: &'a RaftGroup,
+    partition: &'a Partition,
+    subscription: &'a SubscriptionInfo,
+    /// Each message with its position. `None`: it was removed meanwhile.
+    messages: Vec<(Message, Option<Position>)>,
+}
+
+impl Dispatch {
+    /// Returns the status of each message. Repeating it is safe.
+    pub(crate) async fn statuses(
+        &self,
+        (group, partition): (&RaftGroup, &Partition),
+        subscription: &SubscriptionInfo,
+        request: FetchStatusesRequest,
+    ) -> Result<Vec<v1::MessageStatus>, ApiError> {
+        let until = Deadline::after(Duration::from_millis(request.wait_ms).min(REQUEST_TIME_MAX));
+        let mut lookup = Lookup { dispatch: self, group, partition, subscription, messages: Vec::new() };
+        lookup.read_barrier().await?;
+        for message in request.messages {
+            let position = lookup.position(&message).await?;
+            lookup.messages.push((message, position));
+        }
+        if request.cancel {
+            lookup.cancel_first().await?;
+        }
+        if request.wait_ms > 0 {
+            lookup.wait_for_first(until).await?;
+        }
+        let inspections = lookup.inspect().await?;
+        Ok(lookup.messages.iter().zip(inspections).map(|(message, it)| lookup.status(message, it)).collect())
+    }
+}
+
+impl Lookup<'_> {
+    fn no_leader(&self) -> ApiError {
+        ApiError::no_leader(&self.partition.label())
+    }
+
+    async fn read_barrier(&self) -> Result<(), ApiError> {
+        self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &self.partition.label()))
+    }
+
+    async fn position(&self, message: &Message) -> Result<Option<Position>, ApiError> {
+        let (priority, deliver_at_ms) = (message.priority.try_into().unwrap_or(u8::MAX), message.deliver_at_ms);
+        let record =
+            Record { options: DeliveryOptions { priority, deliver_at_ms, expire_at_ms: 0 }, ..Record::default() };
+        let lane = Lane::of(&record).unwrap_or(Lane::LOG);
+        let place = LanePosition { due_ms: deliver_at_ms, offset: Offset::new(message.offset) };
+        if !lane.delayed {
+            return Ok(Some(Position { lane, place }));
+        }
+        let found = self.group.find_place(lane, place).await;
+        Ok(found
+            .map_err(|error| ApiError::from_read(error, &self.partition.label()))?
+            .map(|place| Position { lane, place }))
+    }
+
+    async fn inspect(&self) -> Result<Vec<Inspection>, ApiError> {
+        let positions =
+            self.messages.iter().map(|(it, position)| position.unwrap_or(Position::at(Offset::new(it.offset))));
+        let inspected = self.dispatch.inspect(self.group, self.partition, self.subscription, positions.collect());
+        inspected.await.ok_or_else(|| self.no_leader())
+    }
+
+    /// Joins the replicated state with what the dispatcher has said before. An uncommitted end counts as running.
+    fn status(&self, (message, position): &(Message, Option<Position>), inspection: Inspection) -> v1::MessageStatus {
+        let (id, start) = (self.subscription.id, self.subscription.start_of(self.partition.id.index));
+        let state = position.and_then(|position| self.group.look(|machine| machine.message_state(id, start, position)));
+        let of = |state: State| v1::MessageStatus { state: state.into(), ..Default::default() };
+        let retry = match state.unwrap_or(MessageState::Unknown) {
+            MessageState::Unsettled(retry) => retry,
+            MessageState::Done if message.matches && !self.may_be_filtered(message) => return of(State::Done),
+            MessageState::Done | MessageState::Unknown => return of(State::Unknown),
+            MessageState::Dead(attempts, last_error) => {
+                return v1::MessageStatus { attempts, last_error, ..of(State::Dead) };
+            }
+            MessageState::Expired => return of(State::Expired),
+            MessageState::Cancelled => return of(State::Cancelled),
+        };
+        let now_ms = self.dispatch.cluster.env.wall_clock_ms();
+        let has_expired = (1..=now_ms).contains(&message.expire_at_ms);
+        // A message with a failed attempt is delivered even if the filter has changed.
+        let is_taken = message.matches || retry.is_some();
+        let (attempts, due_ms, last_error) = retry.map(|it| (it.attempts, it.due_ms, it.error)).unwrap_or_default();
+        let is_ending = inspection.failed_attempts > attempts || (inspection.is_settled && is_taken && !has_expired);
+        let at = |state, due_ms| v1::MessageStatus { next_time: Some(convert::timestamp(due_ms)), ..of(state) };
+        if inspection.in_flight.is_some() || is_ending {
+            v1::MessageStatus { attempts: attempts.saturating_add(1), last_error, ..of(State::Running) }
+        } else if !is_taken {
+            of(State::Unknown)
+        } else if has_expired {
+            of(State::Expired)
+        } else if attempts > 0 {
+            v1::MessageStatus { attempts, last_error, ..at(State::Retrying, due_ms) }
+        } else if message.deliver_at_ms > now_ms {
+            at(State::Scheduled, message.deliver_at_ms)
+        } else {
+            of(State::Waiting)
+        }
+    }
+
+    /// Whether an earlier filter may have skipped a message. Only a queue records that.
+    fn may_be_filtered(&self, message: &Message) -> bool {
+        let updated_ms = self.dispatch.cluster.map.current().subscription_updated_ms(self.subscription);
+        let has_filtered = |machine: &PartitionMachine| {
+            machine.jobs().handled.is_none() && machine.subscriptions().excluded(self.subscription.id).filtered > 0
+        };
+        updated_ms > self.subscription.created_ms.max(message.publish_ms)
+            && self.group.look(has_filtered) != Some(false)
+    }
+
+    async fn first_has_ended(&self) -> Result<bool, ApiError> {
+        let Some(first) = self.messages.first() else { return Ok(true) };
+        let status = self.status(first, Inspection::default());
+        // A message that expires in flight can still be acknowledged.
+        if status.state() != State::Expired {
+            return Ok(has_ended(&status));
+        }
+        Ok(has_ended(&self.status(first, self.inspect().await?.first().copied().unwrap_or_default())))
+    }
+
+    async fn cancel_first(&self) -> Result<(), ApiError> {
+        let Some((message, Some(position))) = self.messages.first() else { return Ok(()) };
+        if self.first_has_ended().await? {
+            return Ok(());
+        }
+        // The calling node has seen the feature level. Otherwise this one would refuse to propose the settlement.
+        self.dispatch.cluster.router.groups().raise_level(quorate_model::level::OUTCOMES_LEVEL);
+        let (answer, answered) = oneshot::channel();
+        if self.group.look(|machine| machine.has_room_for_cancellations()).ok_or_else(|| self.no_leader())? {
+            let command = DispatchCommand::Cancel { position: *position, key: message.key_hash.map(KeyHash), answer };
+            self.dispatch.of(self.group, self.partition, self.subscription).send(command).await;
+            if answered.await.map_err(|_| self.no_leader())? {
+                return Ok(());
+            }
+        }
+        let (label, name) = (self.partition.label(), &self.subscription.name);
+        let text = format!(
+            "{label} can't record a further cancellation for {name} until older messages are settled or removed"
+        );
+        Err(ApiError::new(Reason::TooManyDeleted, text).with("subscription", name))
+    }
+
+    fn is_subscription_deleted(&self) -> bool {
+        self.dispatch.cluster.map.current().subscription_by_id(self.subscription.id).is_none()
+    }
+
+    async fn wait_for_first(&self, until: Deadline) -> Result<(), ApiError> {
+        let mut progress = self.group.progress();
+        loop {
+            progress.mark_unchanged();
+            if self.first_has_ended().await? {
+                return Ok(());
+            } else if until.expired() {
+                return self.read_barrier().await;
+            } else if self.is_subscription_deleted() {
+                return Err(ApiError::subscription_not_found(&self.subscription.name));
+            } else if !self.group.leadership().is_self || self.dispatch.cluster.accepting().is_err() {
+                return Err(self.no_leader());
+            }
+            tokio::time::sleep(WAIT_PAUSE_MIN.min(until.remaining())).await;
+            let _ = until.within(WAIT_PAUSE_MAX).limit(progress.changed()).await;
+        }
+    }
+}

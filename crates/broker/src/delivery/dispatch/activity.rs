@@ -1,0 +1,148 @@
+//! The consumers of a subscription in one partition, and their last error. The actor records them for the status.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use quorate_model::partition::subscription::deliver::{ConsumerFigures, ConsumerId, ConsumerState, SessionId};
+
+use crate::platform::limits::{PULLER_REMEMBERED_MS, PULLERS_MAX};
+
+/// How a consumer receives messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ConsumerKind {
+    /// Its node runs an older version, which doesn't report the kind.
+    #[default]
+    Unknown,
+    Stream,
+    Pull,
+    Push,
+    Route,
+}
+
+/// The description of a consumer that a subscription's status lists.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ConsumerIdentity {
+    pub(crate) kind: ConsumerKind,
+    /// The name that the client gave, if any.
+    pub(crate) name: String,
+    /// Empty: anonymous, or the broker itself.
+    pub(crate) caller: String,
+    /// The client's IP address.
+    pub(crate) address: String,
+    /// The node that the client is connected to.
+    pub(crate) node: u64,
+}
+
+/// A consumer in a subscription's status.
+#[derive(Clone, Debug)]
+pub(crate) struct Connected {
+    pub(super) id: ConsumerId,
+    pub(crate) identity: Arc<ConsumerIdentity>,
+    /// When it first attached.
+    pub(crate) since_ms: u64,
+    pub(crate) figures: ConsumerFigures,
+}
+
+/// Shared by an actor and its handles.
+#[derive(Clone, Default)]
+pub(super) struct Activity(Arc<Mutex<Recorded>>);
+
+#[derive(Default)]
+struct Recorded {
+    sessions: BTreeMap<SessionId, Connected>,
+    /// Each worker that pulls, and the time of its last pull. A pull's session lasts only for its request.
+    pullers: BTreeMap<Arc<ConsumerIdentity>, (Connected, u64)>,
+    figures: BTreeMap<ConsumerId, ConsumerFigures>,
+    last_error: String,
+}
+
+impl ConsumerIdentity {
+    /// A worker of the broker itself.
+    pub(crate) fn of_broker(kind: ConsumerKind, node: quorate_model::NodeId) -> Arc<Self> {
+        Arc::new(Self { kind, node: node.get(), ..Self::default() })
+    }
+}
+
+impl Activity {
+    /// Returns the session's consumer; `None` if there are too many workers that pull.
+    pub(super) fn joined(
+        &self,
+        session: SessionId,
+        identity: &Arc<ConsumerIdentity>,
+        now_ms: u64,
+    ) -> Option<ConsumerId> {
+        let (mut recorded, id) = (self.0.lock(), ConsumerId(session.0));
+        let new = Connected { id, identity: Arc::clone(identity), since_ms: now_ms, figures: Default::default() };
+        if identity.kind != ConsumerKind::Pull {
+            recorded.sessions.entry(session).or_insert(new);
+        } else if let Some((known, last_ms)) = recorded.pullers.get_mut(identity) {
+            *last_ms = now_ms;
+            return Some(known.id);
+        } else if recorded.pullers.len() < PULLERS_MAX {
+            recorded.pullers.insert(Arc::clone(identity), (new, now_ms));
+        } else {
+            return None;
+        }
+        Some(id)
+    }
+
+    /// Returns the consumer that has ended with the session.
+    pub(super) fn left(&self, session: SessionId) -> Option<ConsumerId> {
+        self.0.lock().sessions.remove(&session).map(|it| it.id)
+    }
+
+    /// Removes and returns the workers that haven't pulled lately.
+    pub(super) fn forget_pullers(&self, now_ms: u64) -> Vec<ConsumerId> {
+        let mut recorded = self.0.lock();
+        let gone = recorded.pullers.extract_if(.., |_, (_, last_ms)| !is_recent(*last_ms, now_ms));
+        gone.map(|(_, (puller, _))| puller.id).collect()
+    }
+
+    pub(super) fn set_figures(&self, figures: BTreeMap<ConsumerId, ConsumerFigures>) {
+        self.0.lock().figures = figures;
+    }
+
+    pub(super) fn failed(&self, error: &str) {
+        if !error.is_empty() {
+            error.clone_into(&mut self.0.lock().last_error);
+        }
+    }
+
+    /// The consumers, the unhealthy ones first, and the error text of the last nack that had one.
+    pub(super) fn report(&self, now_ms: u64) -> (Vec<Connected>, String) {
+        let recorded = self.0.lock();
+        let pullers = recorded.pullers.values().filter(|(_, last_ms)| is_recent(*last_ms, now_ms)).map(|(it, _)| it);
+        let mut all: Vec<Connected> = recorded.sessions.values().chain(pullers).cloned().collect();
+        all.iter_mut().for_each(|it| it.figures = recorded.figures.get(&it.id).copied().unwrap_or_default());
+        all.sort_by_key(|it| it.figures.state == ConsumerState::Healthy);
+        (all, recorded.last_error.clone())
+    }
+}
+
+fn is_recent(pulled_ms: u64, now_ms: u64) -> bool {
+    now_ms.saturating_sub(pulled_ms) < PULLER_REMEMBERED_MS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pulling_worker_counts_once_until_a_minute_after_its_last_pull() {
+        let of = |kind| Arc::new(ConsumerIdentity { kind, ..ConsumerIdentity::default() });
+        let activity = Activity::default();
+        activity.joined(SessionId(1), &of(ConsumerKind::Stream), 5);
+        for (session, now_ms) in [(SessionId(2), 10), (SessionId(3), 1_000)] {
+            assert_eq!(activity.joined(session, &of(ConsumerKind::Pull), now_ms), Some(ConsumerId(2)));
+            assert_eq!(activity.left(session), None);
+        }
+        let listed =
+            |now_ms| Vec::from_iter(activity.report(now_ms).0.iter().map(|it| (it.identity.kind, it.since_ms)));
+        assert_eq!(listed(60_999), [(ConsumerKind::Stream, 5), (ConsumerKind::Pull, 10)]);
+        assert_eq!(listed(61_000), [(ConsumerKind::Stream, 5)]);
+        assert_eq!(activity.forget_pullers(61_000), [ConsumerId(2)]);
+        assert_eq!(activity.left(SessionId(1)), Some(ConsumerId(1)));
+        assert_eq!(listed(61_000), []);
+    }
+}

@@ -1,0 +1,477 @@
+//! The dispatch actor: serves one subscription in one partition while this node leads it.
+
+mod accounting;
+mod clock;
+mod commands;
+mod dead_letters;
+mod delays;
+mod delivering;
+mod figures;
+mod gathering;
+mod invariants;
+mod proposing;
+mod reading;
+mod seeks;
+mod sessions;
+mod settlements;
+mod transferring;
+mod waiting;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use futures::future::BoxFuture;
+use quorate_consensus::{Leadership, Progress, ProposeError, RaftGroup};
+use quorate_model::meta::catalog::Kind;
+use quorate_model::meta::numbered::Setting;
+use quorate_model::partition::subscription::SubscriptionRejected;
+use quorate_model::partition::subscription::deliver::{
+    BreakerState, DeliveryLimit, DeliverySettings, Dispatcher, Gauges, SessionId, WaiterId,
+};
+use quorate_model::{ClusterMap, Offset, Reply, SubscriptionId, SubscriptionInfo};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+use tracing::{debug, info, warn};
+
+use self::clock::Clock;
+use self::delays::Delays;
+use self::gathering::AckBatching;
+use self::proposing::{SettlementGuard, confirmed, propose};
+use super::activity::Activity;
+use super::filtering::Filtering;
+use super::rate::Permits;
+use super::records::Records;
+use super::scanner::Waiting;
+use super::siblings::{Loan, Siblings};
+use super::transfer::{Queue, StoredLeases};
+use super::{DispatchCommand, PendingAck};
+use crate::platform::background::report;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{CLOCK_SYNC_TIMEOUT, DISPATCH_COMMANDS_AT_ONCE, DISPATCH_READS_AT_ONCE, TIME_POLL};
+use crate::platform::metrics::Metrics;
+use crate::platform::metrics::deliveries::Latencies;
+use crate::platform::partition::Partition;
+use crate::routing::cluster::Cluster;
+
+pub(super) use self::proposing::ActorLock;
+
+/// The inputs from which a dispatch actor is started.
+pub(super) struct Actor {
+    pub(super) group: RaftGroup,
+    pub(super) partition: Partition,
+    pub(super) subscription: SubscriptionId,
+    /// The subscription's start offset, used if it has no state in this partition yet.
+    pub(super) start: Offset,
+    pub(super) orders: mpsc::Receiver<DispatchCommand>,
+    pub(super) gauges: watch::Sender<Gauges>,
+    pub(super) activity: Activity,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) actor_lock: ActorLock,
+    pub(super) permits: Permits,
+    pub(super) siblings: Arc<Siblings>,
+    pub(super) stored_leases: StoredLeases,
+    pub(super) has_kept_leases: Arc<AtomicBool>,
+}
+
+/// Why an actor ended. Its sessions then attach to the next actor, if there is one.
+#[derive(Debug, thiserror::Error)]
+enum End {
+    #[error("this node doesn't lead the partition any more")]
+    NotLeading,
+    #[error("the subscription or its topic was deleted")]
+    Deleted,
+    #[error("no quorum answered in time")]
+    NoQuorum,
+    #[error("the settlement was refused: {0}")]
+    Refused(String),
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    #[error("reading: {}", .0.message())]
+    Read(ApiError),
+    #[error("a dead letter can't be published: {0}")]
+    Letter(String),
+    #[error("more messages were redriven than the partition remembers")]
+    MissedRedrives,
+    #[error("nobody needs it")]
+    Unneeded,
+    #[error("the leadership is transferred, or the node shuts down")]
+    Transfer,
+}
+
+impl Actor {
+    pub(super) async fn run(self) {
+        let (what, subscription) = (self.partition.label(), self.subscription);
+        let draining = self.cluster.draining.clone();
+        let end = match draining.run_until_cancelled(DispatchLoop::open(self)).await.unwrap_or(Err(End::Transfer)) {
+            Ok(mut dispatch_loop) => match dispatch_loop.serve().await {
+                End::Transfer => dispatch_loop.transfer_leases().await,
+                end => end,
+            },
+            Err(end) => end,
+        };
+        debug!(partition = what, %subscription, why = %end, "dispatching ended");
+        let result = if let End::Read(error) = end { Err(error) } else { Ok(()) };
+        report(format_args!("{what} for subscription {subscription}"), &result);
+    }
+}
+
+/// The state of a running dispatch actor.
+struct DispatchLoop {
+    /// Set while the actor waits at the scanner. It and the loan end before the guard lets the next actor begin.
+    waiting: Option<Waiting>,
+    loan: Loan,
+    settlement_guard: SettlementGuard,
+    group: RaftGroup,
+    partition: Partition,
+    subscription: SubscriptionId,
+    /// This leader's term. Leases from other terms are invalid, unless they were transferred.
+    term: u64,
+    generation: u32,
+    /// The partition's seek count at the last check.
+    seeks: u64,
+    /// The partition's count of redriven messages that the dispatcher knows of.
+    redrives: u64,
+    dispatcher: Dispatcher,
+    records: Records,
+    filtering: Filtering,
+    sessions: sessions::Sessions,
+    /// Remote sessions with an outstanding request for credit.
+    asked: BTreeSet<SessionId>,
+    /// Messages in flight after the last delivery, for sessions that get [`Event::InFlight`].
+    in_flight: BTreeMap<SessionId, u64>,
+    orders: mpsc::Receiver<DispatchCommand>,
+    gauges: watch::Sender<Gauges>,
+    waiters: BTreeMap<WaiterId, PendingAck>,
+    /// The cancellations that wait for their commit.
+    cancellers: BTreeMap<WaiterId, oneshot::Sender<bool>>,
+    last_waiter: u64,
+    clock: Clock,
+    progress: watch::Receiver<Progress>,
+    leadership: watch::Receiver<Leadership>,
+    map: watch::Receiver<Arc<ClusterMap>>,
+    metrics: Arc<Metrics>,
+    latencies: Latencies,
+    activity: Activity,
+    /// The settlement that is being proposed.
+    proposed: Option<BoxFuture<'static, Result<Reply, End>>>,
+    gathering: AckBatching,
+    cluster: Arc<Cluster>,
+    /// When delayed messages are due.
+    delays: Delays,
+    /// The dead letter that is being published.
+    letter: Option<BoxFuture<'static, Result<(), End>>>,
+    /// The number of the last dead letter that this leader has tried to publish.
+    last_letter: Option<u32>,
+    /// When to check for the next dead letter.
+    letters_at: Option<Instant>,
+    /// The deadline for settling skipped messages.
+    settle_all_at: Option<Instant>,
+    log_start: Offset,
+    /// Reads of higher-priority lanes since the last delivery.
+    higher_reads: usize,
+    /// The partition's deletion count at the last check.
+    deletions: u64,
+    /// Whether the subscription's owner has lost a permission that delivering needs.
+    is_stopped: bool,
+    /// When to try a delivery again for which the node had no memory.
+    memory_retry_at: Option<Instant>,
+    /// When to read ahead, and when to deliver, after a failure of the tier.
+    read_retry_at: Option<Instant>,
+    delivery_retry_at: Option<Instant>,
+    /// Whether the last step delivered nothing, because a session had no memory.
+    lacks_memory: bool,
+    permits: Permits,
+    /// When to publish the figures of the consumers.
+    figures_at: Option<Instant>,
+    siblings: Arc<Siblings>,
+    /// The subscriptions of the partition at the last check.
+    subscriptions: usize,
+    /// The version of the map whose settings the actor has.
+    map_version: u64,
+    stored_leases: StoredLeases,
+    /// Set when the actor ends and leaves its leases to the next leader.
+    has_kept_leases: Arc<AtomicBool>,
+    /// The transfer of leadership that waits for the actor's end.
+    transfer: Option<oneshot::Sender<Queue>>,
+}
+
+impl DispatchLoop {
+    async fn open(actor: Actor) -> Result<Self, End> {
+        let Actor { group, partition, subscription, start, orders, gauges, activity, cluster, actor_lock, .. } = actor;
+        let (mut permits, siblings) = (actor.permits, actor.siblings);
+        let (env, map, metrics) = (Arc::clone(&cluster.env), cluster.map.watch(), Arc::clone(&cluster.metrics));
+        let settlement_guard = actor_lock.enter().await;
+        let (leadership, progress) = (group.watch_leadership(), group.progress());
+        let term = siblings.term;
+        // Apply all earlier settlements before delivering: those of earlier leaders, and those that an earlier actor
+        // left uncommitted. Only a later log entry proves that; a read barrier doesn't.
+        propose(group.clone(), cluster.router.begin_subscription(&cluster.map.current(), subscription, start)).await?;
+        // Wait for the clocks of other nodes: a clock that runs ahead would release delayed messages early. After the
+        // timeout, use the local clock.
+        let knows_time = async {
+            while env.is_time_uncertain() {
+                tokio::time::sleep(TIME_POLL).await;
+            }
+        };
+        let _ = timeout(CLOCK_SYNC_TIMEOUT, knows_time).await;
+        if !leadership.borrow().is_self || leadership.borrow().term != term {
+            return Err(End::NotLeading);
+        }
+        let map_version = map.borrow().version;
+        let info = map.borrow().subscription_by_id(subscription).cloned().ok_or(End::Deleted)?;
+        // Read before the state, so that a concurrent seek is seen twice rather than missed.
+        let seeks = progress.borrow().seeks;
+        let (state, redrives) = seeks::state(&group, subscription)?;
+        let log_start = progress.borrow().log_start;
+        let is_stopped = map.borrow().delivery_revoked(&info).is_some();
+        let records = siblings.records(map.borrow().catalog.get(Kind::Subscription, info.name.as_str()).is_some());
+        let filtering = Filtering::of(&info, partition.clone(), Arc::clone(&metrics));
+        let clock = Clock::new(env);
+        let mut dispatcher = seeks::dispatcher(&info, &map.borrow(), &state, clock.now_ms());
+        if let Some(leases) = actor.stored_leases.take(group.id(), term, subscription) {
+            dispatcher.continue_leases(leases, clock.now_ms());
+        }
+        permits.set_limit(map.borrow().setting(subscription, Setting::MaxDeliveriesPerSecond));
+        Ok(Self {
+            stored_leases: actor.stored_leases,
+            has_kept_leases: actor.has_kept_leases,
+            transfer: None,
+            waiting: None,
+            loan: siblings.loan(subscription),
+            siblings,
+            subscriptions: 0,
+            map_version,
+            permits,
+            figures_at: None,
+            settlement_guard,
+            term,
+            generation: state.generation(),
+            seeks,
+            redrives,
+            latencies: metrics.deliveries.latencies(info.name.as_str()),
+            activity,
+            dispatcher,
+            records,
+            filtering,
+            group,
+            partition,
+            subscription,
+            sessions: sessions::Sessions::default(),
+            asked: BTreeSet::new(),
+            in_flight: BTreeMap::new(),
+            orders,
+            gauges,
+            waiters: BTreeMap::new(),
+            cancellers: BTreeMap::new(),
+            last_waiter: 0,
+            clock,
+            log_start,
+            higher_reads: 0,
+            deletions: 0,
+            is_stopped,
+            memory_retry_at: None,
+            lacks_memory: false,
+            progress,
+            leadership,
+            map,
+            metrics,
+            proposed: None,
+            gathering: AckBatching::new(info.ordered),
+            delays: Delays::default(),
+            cluster,
+            letter: None,
+            read_retry_at: None,
+            delivery_retry_at: None,
+            last_letter: None,
+            letters_at: Some(Instant::now()),
+            settle_all_at: None,
+        })
+    }
+
+    async fn serve(&mut self) -> End {
+        loop {
+            if let Err(end) = self.run_once().await {
+                return end;
+            }
+            debug_assert_eq!(self.check_invariants(), Ok(()));
+        }
+    }
+
+    /// Runs one iteration: does all pending work, then waits for the next event.
+    async fn run_once(&mut self) -> Result<(), End> {
+        if self.transfer.is_some() || self.cluster.draining.is_cancelled() {
+            return Err(End::Transfer);
+        }
+        self.stop_waiting();
+        self.follow_seeks()?;
+        let now_ms = self.clock.now_ms();
+        self.follow_state();
+        self.apply_prefetch_progress();
+        let expired = self.dispatcher.expire(now_ms, || fastrand::u64(..));
+        self.metrics.leases_lost(self.filtering.subscription(), "expired", expired);
+        self.follow_lanes().await?;
+        let mut more = self.read_ahead().await?;
+        // Read higher-priority lanes before delivering from a lower one, as several may have new messages at once.
+        // Commands are handled between reads, because each read may be slow.
+        let waits = more && self.dispatcher.wants_higher() && self.higher_reads < DISPATCH_READS_AT_ONCE;
+        self.higher_reads = if waits { self.higher_reads + 1 } else { 0 };
+        self.report_ended_leases();
+        more |= self.dispatcher.expire_ready(now_ms, self.clock.time_of_day_ms()) > 0;
+        if !waits {
+            // Delivering frees buffer space for more reads.
+            more |= self.deliver().await?;
+        }
+        self.report_ended_leases();
+        self.answer();
+        self.settle();
+        if !more && self.proposed.is_none() {
+            self.dispatcher.set_expiring(false);
+        }
+        self.publish_dead_letters().await?;
+        self.report_gauges();
+        self.report_consumers();
+        let due_at = self.dispatcher.next_due_ms(now_ms).map(|due_ms| self.clock.at(due_ms));
+        // No timer while a dead letter is in flight: its result sets the next one.
+        let letters_at = self.letters_at.filter(|_| self.letter.is_none());
+        // Likewise, no timer while a settlement is in flight.
+        let settle_at = self.gathering.until().or(self.settle_all_at).filter(|_| self.proposed.is_none());
+        let wake_at = due_at
+            .into_iter()
+            .chain(settle_at)
+            .chain(letters_at)
+            .chain(self.due_at())
+            .chain(self.memory_retry_at)
+            .chain(self.read_retry_at)
+            .chain(self.delivery_retry_at)
+            .chain(self.figures_at)
+            .min();
+        if !more && self.read_retry_at.is_none() {
+            self.wait_at_scanner();
+        }
+        tokio::select! {
+            biased;
+            changed = self.leadership.changed() => {
+                changed.map_err(|_| End::NotLeading)?;
+                self.still_leading()?;
+            }
+            _ = self.map.changed() => self.follow_map()?,
+            reply = finished(&mut self.proposed) => {
+                self.proposed = None;
+                self.gathering.committed(Instant::now());
+                match reply? {
+                    Reply::Subscription(Err(SubscriptionRejected::Moved { .. })) => self.reset()?,
+                    reply => {
+                        confirmed(reply)?;
+                        self.dispatcher.confirmed();
+                    }
+                }
+                // The settlement may have produced dead letters.
+                self.letters_at.get_or_insert_with(Instant::now);
+            }
+            () = self.permits.granted() => {}
+            released = self.delays.released() => released?,
+            sent = finished(&mut self.letter) => {
+                self.letter = None;
+                self.letters_at = Some(self.letter_sent(sent)?);
+            }
+            command = self.orders.recv() => {
+                let orders = with_queued(command.ok_or(End::Unneeded)?, &mut self.orders);
+                orders.into_iter().for_each(|command| self.handle_command(command));
+            }
+            () = std::future::ready(()), if more => {}
+            () = self.cluster.draining.cancelled() => {}
+            changed = waiting::log_change(self.waiting.as_ref(), &mut self.progress) => changed?,
+            () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
+        }
+        Ok(())
+    }
+
+    /// Publishes the dispatcher's counts, and logs when the circuit breaker opens or closes.
+    fn report_gauges(&mut self) {
+        let mut now = self.dispatcher.gauges();
+        now.reached_limit = now.reached_limit.or(self.lacks_memory.then_some((DeliveryLimit::Memory, 0)));
+        let is_open = |gauges: Gauges| matches!(gauges.breaker, BreakerState::Open { .. });
+        let (subscription, partition) = (self.filtering.subscription(), &self.partition);
+        match (is_open(self.gauges.send_replace(now)), is_open(now)) {
+            (false, true) => warn!(subscription, partition = partition.label(), "circuit breaker opened"),
+            (true, false) => info!(subscription, partition = partition.label(), "circuit breaker closed"),
+            _ => {}
+        }
+    }
+
+    fn still_leading(&mut self) -> Result<(), End> {
+        let now = *self.leadership.borrow_and_update();
+        if now.is_self && now.term == self.term { Ok(()) } else { Err(End::NotLeading) }
+    }
+
+    fn follow_map(&mut self) -> Result<(), End> {
+        let map = Arc::clone(&self.map.borrow_and_update());
+        self.map_version = map.version;
+        let Some(info) = map.subscription_by_id(self.subscription) else {
+            self.filtering.deleted();
+            return Err(End::Deleted);
+        };
+        self.filtering.follow(info);
+        self.is_stopped = map.delivery_revoked(info).is_some();
+        self.dispatcher.set_settings(rules(info, &map));
+        self.permits.set_limit(map.setting(info.id, Setting::MaxDeliveriesPerSecond));
+        let controls = map.controls(info.id);
+        self.dispatcher.set_controls(controls.paused, controls.breaker, self.clock.now_ms());
+        self.letters_at.get_or_insert_with(Instant::now);
+        Ok(())
+    }
+
+    /// Updates the dispatcher from the replicated state: its part of the partition's limits, and the number of pending
+    /// dead letters. Only that state can count these, as retention may remove one before it commits.
+    fn follow_state(&mut self) {
+        let state = self.group.look(|machine| {
+            let all = machine.subscriptions();
+            Some((all.len(), self.loan.limits(all, self.dispatcher.used()), all.get(self.subscription)?.outbox().len()))
+        });
+        let Some((subscriptions, limits, dead_letters)) = state.flatten() else { return };
+        self.subscriptions = subscriptions;
+        self.dispatcher.set_limits(limits);
+        self.dispatcher.set_dead_letters(dead_letters);
+    }
+}
+
+fn rules(info: &SubscriptionInfo, map: &ClusterMap) -> DeliverySettings {
+    // A deleted dead-letter topic can't be consumed, so messages stay here until the policy names another.
+    let dead_letter = info.dead_letter.as_ref().filter(|policy| !map.catalog.is_retired(policy.topic));
+    DeliverySettings {
+        ack_deadline_ms: info.ack_deadline_ms,
+        retry: info.retry.clone(),
+        max_attempts: dead_letter.map(|policy| policy.max_attempts),
+        ordered: info.ordered,
+    }
+}
+
+/// Awaits the work in flight. Never resolves if there is none.
+async fn finished<T>(work: &mut Option<BoxFuture<'static, T>>) -> T {
+    match work {
+        Some(work) => work.await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Collects `first` and the commands queued behind it, up to the limit for one iteration.
+fn with_queued<T>(first: T, orders: &mut mpsc::Receiver<T>) -> Vec<T> {
+    std::iter::once(first)
+        .chain(std::iter::from_fn(|| orders.try_recv().ok()))
+        .take(DISPATCH_COMMANDS_AT_ONCE)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_beyond_the_limit_of_one_iteration_stay_queued() {
+        let (sender, mut orders) = mpsc::channel(2 * DISPATCH_COMMANDS_AT_ONCE);
+        (1..=DISPATCH_COMMANDS_AT_ONCE).for_each(|command| sender.try_send(command).expect("there is room"));
+        assert_eq!(with_queued(0, &mut orders), Vec::from_iter(0..DISPATCH_COMMANDS_AT_ONCE));
+        assert_eq!(orders.try_recv(), Ok(DISPATCH_COMMANDS_AT_ONCE));
+    }
+}

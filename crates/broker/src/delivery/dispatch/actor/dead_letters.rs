@@ -1,0 +1,253 @@
+//! Publishes dead letters, one after another, to the topic that the subscription names.
+
+use std::sync::{Arc, LazyLock};
+
+use futures::FutureExt;
+use quorate_consensus::{RaftGroup, Repeats};
+use quorate_model::batch::kafka::{omit_headers, partition_for_record};
+use quorate_model::level::KAFKA_LIMITS_LEVEL;
+use quorate_model::limits::ATTRIBUTES_MAX;
+use quorate_model::partition::subscription::{DeadLetter, DeadLetterOutbox};
+use quorate_model::provenance::{SHARE_GROUP_PREFIX, is_provenance};
+use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{
+    AppendRejected, Appended, ClusterMap, Codec, DeliveryOptions, PartitionCommand, PartitionId, ProducerId,
+    ProducerStamp, Record, RecordBatchBuilder, SubscriptionInfo, TopicState, TopicUse,
+};
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::proposing::{beside, confirmed, propose};
+use super::{DispatchLoop, End};
+use crate::log::append::Append;
+use crate::log::rules::{Origin, TopicRules};
+use crate::platform::limits::{DEAD_LETTER_PAUSE, SETTLEMENT_TIMEOUT};
+use crate::platform::partition::Partition;
+use crate::routing::cluster::Cluster;
+
+/// Rate-limits warnings about unpublished dead letters. It is global, because retries run every second and span actors.
+static DELAYED: LazyLock<Repeats> = LazyLock::new(Repeats::default);
+
+impl DispatchLoop {
+    /// Starts publishing the oldest pending dead letter.
+    pub(super) async fn publish_dead_letters(&mut self) -> Result<(), End> {
+        if self.letter.is_some() || self.letters_at.is_none_or(|at| at > Instant::now()) {
+            return Ok(());
+        }
+        self.letters_at = None;
+        let subscription = self.subscription;
+        let first = self.group.look(|machine| {
+            let outbox = machine.subscriptions().get(subscription)?.outbox();
+            outbox.letters().next().map(|(number, letter)| (number, letter.clone()))
+        });
+        let Some((number, letter)) = first.flatten() else { return Ok(()) };
+        let map = Arc::clone(&self.map.borrow());
+        let info = map.subscription_by_id(subscription).ok_or(End::Deleted)?;
+        // Without a dead-letter policy there is no destination. A change of the cluster map triggers a retry.
+        let topic = info.dead_letter.as_ref().and_then(|policy| map.topic_by_id(policy.topic));
+        let Some(topic) = topic.filter(|topic| !map.is_importing(topic.id)) else { return Ok(()) };
+        let is_revoked = |used| map.revoked(subscription, used).is_some();
+        if is_revoked(TopicUse::Read(info.topic)) || is_revoked(TopicUse::Publish(topic.id)) {
+            return Ok(());
+        }
+        let is_lost = letter.offset < self.progress.borrow().log_start;
+        let (mut registers, mut probes) = (false, Vec::new());
+        let append = if is_lost {
+            let (partition, offset) = (self.partition.label(), letter.offset);
+            warn!(partition, %subscription, %offset, "retention removed a dead letter before it was published");
+            None
+        } else if self.group.is_deleted(letter.offset) {
+            None
+        } else {
+            let record = match self.records.record(letter.offset).await {
+                Err(error) if error.reason() == quorate_model::Reason::TierUnavailable => {
+                    self.letters_at = Some(self.letter_sent(Err(End::Letter(error.message().to_owned())))?);
+                    return Ok(());
+                }
+                read => read.map_err(End::Read)?,
+            };
+            let rules = TopicRules::of_topic(&self.cluster, topic, Origin::DeadLetter);
+            let record = rules.adapted(record);
+            rules.check(&record, None).map_err(|error| End::Letter(error.message().to_owned()))?;
+            registers = self.cluster.blobs.needs_registration(topic.id, &record);
+            let index = place(&map, topic, &self.partition, info, &record);
+            // An earlier attempt, also one of an earlier leader, may have chosen another partition before the update.
+            let may_be_repeated = self.last_letter.replace(number).is_none_or(|last| last == number);
+            if may_be_repeated && map.topic_updated_ms(topic) > letter.returned_ms.max(topic.created_ms) {
+                let producer = DeadLetterOutbox::producer(subscription, self.partition.id);
+                let others = (0..topic.partition_count()).filter(|other| *other != index);
+                probes = others.map(|other| probe(topic, other, producer, number)).collect::<Result<_, _>>()?;
+            }
+            Some(append(&map, (topic, index), &self.partition, info, (number, &letter), record)?)
+        };
+        let (group, cluster) = (self.group.clone(), Arc::clone(&self.cluster));
+        let done = self.dead_letter_command(number, is_lost);
+        self.letter = Some(beside(Letter { group, cluster, append, probes, registers, done }.send()).boxed());
+        Ok(())
+    }
+
+    /// Handles the result of publishing a dead letter. Returns when to check for the next one.
+    pub(super) fn letter_sent(&mut self, sent: Result<(), End>) -> Result<Instant, End> {
+        match sent {
+            Ok(()) => Ok(Instant::now()),
+            Err(End::Letter(why)) => {
+                let (partition, subscription) = (self.partition.label(), self.subscription);
+                if let Some(times) = DELAYED.note(0, &format!("{partition} {subscription} {why}")) {
+                    warn!(partition, %subscription, why, times, "dead letter not published yet, retrying");
+                }
+                Ok(Instant::now() + DEAD_LETTER_PAUSE)
+            }
+            Err(end) => Err(end),
+        }
+    }
+}
+
+/// A dead letter that is being published.
+struct Letter {
+    group: RaftGroup,
+    cluster: Arc<Cluster>,
+    /// The destination and the batch; `None` if retention has removed the message, or a user has deleted it.
+    append: Option<(Partition, Append)>,
+    /// Ask other partitions whether they have it already.
+    probes: Vec<(Partition, Append)>,
+    /// Whether the message names a blob, for which the destination must be registered first.
+    registers: bool,
+    /// The command that drops the dead letter from the outbox.
+    done: PartitionCommand,
+}
+
+impl Letter {
+    /// Publishes the dead letter and records that in the source partition. Both steps are idempotent, also across
+    /// leaders.
+    async fn send(self) -> Result<(), End> {
+        let mut is_stored = false;
+        for (partition, probe) in self.probes {
+            let answer = self.cluster.append_own(&partition, probe, SETTLEMENT_TIMEOUT).await;
+            is_stored |= has_letter(&answer.map_err(|error| End::Letter(error.message().to_owned()))?);
+        }
+        if let Some((partition, append)) = self.append.filter(|_| !is_stored) {
+            if self.registers {
+                let registered = self.cluster.blobs.register(self.cluster.map.current(), partition.id.topic).await;
+                registered.map_err(|error| End::Letter(error.message().to_owned()))?;
+            }
+            match self.cluster.append_own(&partition, append, SETTLEMENT_TIMEOUT).await {
+                // A later dead letter is in the topic, so this one is, too.
+                Ok(Ok(_) | Err(AppendRejected::Fenced { .. })) => {}
+                // An earlier attempt has stored it, when the topic had other settings.
+                Ok(Err(AppendRejected::SequenceConflict { .. })) => {}
+                Ok(Err(rejected)) => return Err(End::Letter(format!("{}: {rejected}", partition.label()))),
+                Err(error) => return Err(End::Letter(error.message().to_owned())),
+            }
+        }
+        confirmed(propose(self.group, self.done).await?)
+    }
+}
+
+/// Chooses the partition of a dead letter. Unless the topic places it, it goes to one partition with all dead letters
+/// of its subscription and source partition. All leaders must agree, because that partition recognises a repetition.
+fn place(
+    map: &ClusterMap,
+    topic: &TopicState,
+    source: &Partition,
+    subscription: &SubscriptionInfo,
+    record: &Record,
+) -> u32 {
+    let count = topic.partition_count().max(1);
+    if topic.id.has_fixed_placement() && map.writable_level() >= KAFKA_LIMITS_LEVEL {
+        partition_for_record(topic.id, record, count).unwrap_or(source.id.index % count)
+    } else if map.keeps_source_partition(topic.id) {
+        source.id.index % count
+    } else {
+        let producer = DeadLetterOutbox::producer(subscription.id, source.id);
+        u32::try_from(producer.get() % u64::from(count)).unwrap_or(0)
+    }
+}
+
+/// An append that is always refused, because it skips a sequence number. The refusal tells how far the producer is.
+fn probe(topic: &TopicState, index: u32, producer: ProducerId, number: u32) -> Result<(Partition, Append), End> {
+    let partition = Partition::of(topic, index).map_err(|error| End::Letter(error.message().to_owned()))?;
+    let stamp = ProducerStamp { id: producer, epoch: number, base_sequence: 2 };
+    let batch =
+        RecordBatchBuilder::new(partition.id, Codec::None, Some(stamp)).build_with(&[Record::new(0, "", [], "")]);
+    Ok((partition, Append::of_broker(&batch.map_err(|error| End::Letter(error.to_string()))?, 0)))
+}
+
+/// Whether the answer to a [`probe`] shows its dead letter, or a later one.
+fn has_letter(answer: &Result<Appended, AppendRejected>) -> bool {
+    matches!(answer, Err(AppendRejected::SequenceGap { expected: 1, .. } | AppendRejected::Fenced { .. }))
+}
+
+/// Builds the append for a dead letter.
+fn append(
+    map: &ClusterMap,
+    (topic, index): (&TopicState, u32),
+    source: &Partition,
+    subscription: &SubscriptionInfo,
+    (number, letter): (u32, &DeadLetter),
+    record: Record,
+) -> Result<(Partition, Append), End> {
+    let broken = |error: &dyn std::fmt::Display| End::Letter(error.to_string());
+    let producer = DeadLetterOutbox::producer(subscription.id, source.id);
+    let partition = Partition::of(topic, index).map_err(|error| End::Letter(error.message().to_owned()))?;
+    let stamp = ProducerStamp { id: producer, epoch: number, base_sequence: 0 };
+    let id = PartitionId::new(topic.id, index);
+    let stamp = Some(stamp).filter(|_| !is_planted(Bug::DeadLetterTwice));
+    let mut batch = RecordBatchBuilder::new(id, Codec::None, stamp);
+    let time_ms = letter.returned_ms;
+    let mut record = with_provenance(record, source, subscription, letter);
+    if let Some(group) = map.share_group_of(subscription) {
+        add_share_group_headers(&mut record, source, group, letter);
+    }
+    batch.push(record).map_err(|error| broken(&error))?;
+    let batch = batch.build().map_err(|error| broken(&error))?;
+    Ok((partition, Append::of_broker(&batch, time_ms)))
+}
+
+/// Adds the dead letter's origin and history as `quorate.*` attributes. Those beyond the attribute limit are omitted,
+/// the last ones first.
+fn with_provenance(
+    mut record: Record,
+    source: &Partition,
+    subscription: &SubscriptionInfo,
+    letter: &DeadLetter,
+) -> Record {
+    const PREFIX: &str = "quorate.";
+    // Clear the delay, which has passed, and the expiry, which applied to the original subscription.
+    record.options = DeliveryOptions { priority: record.options.priority, ..DeliveryOptions::default() };
+    let DeadLetter { offset, attempts, first_delivered_ms, returned_ms, error } = letter;
+    record.attributes.retain(|(name, _)| !is_provenance(name));
+    let provenance = [
+        ("source_topic", source.topic.to_string()),
+        ("source_partition", source.id.index.to_string()),
+        ("source_offset", offset.to_string()),
+        ("subscription", subscription.name.to_string()),
+        ("attempts", attempts.to_string()),
+        ("last_error", error.clone()),
+        ("first_delivered_ms", first_delivered_ms.to_string()),
+        ("last_returned_ms", returned_ms.to_string()),
+    ];
+    // A redrive needs the first four.
+    omit_headers(&mut record.attributes, ATTRIBUTES_MAX - 4);
+    let room = ATTRIBUTES_MAX - record.attributes.len();
+    record.attributes.extend(provenance.into_iter().take(room).map(|(name, value)| (format!("{PREFIX}{name}"), value)));
+    record.attributes.sort();
+    record
+}
+
+/// Adds the headers that Kafka gives the dead letters of a share group, as far as the attribute limit allows.
+fn add_share_group_headers(record: &mut Record, source: &Partition, group: &str, letter: &DeadLetter) {
+    record.attributes.retain(|(name, _)| !name.starts_with(SHARE_GROUP_PREFIX));
+    let headers = [
+        ("topic", source.topic.to_string()),
+        ("partition", source.id.index.to_string()),
+        ("offset", letter.offset.to_string()),
+        ("group", group.to_owned()),
+        ("delivery.count", letter.attempts.to_string()),
+        ("message", letter.error.clone()),
+    ];
+    let room = ATTRIBUTES_MAX - record.attributes.len();
+    record
+        .attributes
+        .extend(headers.into_iter().take(room).map(|(name, value)| (format!("{SHARE_GROUP_PREFIX}{name}"), value)));
+    record.attributes.sort();
+}

@@ -1,0 +1,36 @@
+//! Decides when the dispatcher's outcomes are proposed.
+
+use futures::FutureExt;
+use quorate_model::partition::subscription::Settlement;
+use tokio::time::Instant;
+
+use super::DispatchLoop;
+use crate::platform::limits::SETTLEMENT_PAUSE;
+
+impl DispatchLoop {
+    /// Proposes the pending settlement, unless another is being proposed or more acknowledgements are about to arrive.
+    pub(super) fn settle(&mut self) {
+        let (now, in_flight) = (Instant::now(), self.dispatcher.gauges().in_flight);
+        if self.proposed.is_some() || self.gathering.holds(now, self.waiters.len(), in_flight) {
+            return;
+        }
+        let all = self.settle_all_at.is_some_and(|at| at <= now);
+        match self.dispatcher.settlement(all) {
+            Some(settlement) => {
+                self.settle_all_at = None;
+                self.propose_settlement(settlement);
+                self.gathering.proposed(now);
+            }
+            None if self.dispatcher.has_pending() => {
+                self.settle_all_at.get_or_insert(now + SETTLEMENT_PAUSE);
+            }
+            None => self.settle_all_at = None,
+        }
+    }
+
+    pub(super) fn propose_settlement(&mut self, settlement: Settlement) {
+        let (group, command) = (self.group.clone(), self.settle_command(settlement).encode());
+        let proposing = self.settlement_guard.clone().settle(async move { group.submit(command).await });
+        self.proposed = Some(proposing.boxed());
+    }
+}

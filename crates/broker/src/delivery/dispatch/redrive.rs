@@ -1,0 +1,126 @@
+//! The leader's part of a redrive: finds the messages of dead letters, and proposes to deliver them again.
+
+use std::collections::BTreeSet;
+
+use quorate_consensus::RaftGroup;
+use quorate_filter::Filter;
+use quorate_model::partition::subscription::deliver::{Candidate, DispatchLimits};
+use quorate_model::partition::subscription::{Lane, LanePosition, Position, Redrive, RedriveMessage};
+use quorate_model::{Offset, PartitionCommand, Record, Reply, SubscriptionInfo};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::Dispatch;
+use super::records::Records;
+use crate::log::read::filtering::PacedFilter as _;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::partition::Partition;
+use crate::routing::router::Routing;
+
+/// A dead letter, as the partition of its message sees it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Letter {
+    /// Identifies the dead letter.
+    pub(crate) id: u64,
+    /// The offset of its message.
+    pub(crate) offset: Offset,
+    /// See [`Letter::content_of`].
+    pub(crate) content: u64,
+}
+
+/// The ids of dead letters, by outcome. Those in neither set didn't fit into the backlog.
+#[derive(Debug, Default)]
+pub(crate) struct Redriven {
+    pub(crate) redriven: BTreeSet<u64>,
+    /// The message is gone, has expired, is before the subscription's start, or still fails its route's condition.
+    pub(crate) unavailable: BTreeSet<u64>,
+}
+
+impl Letter {
+    /// Hashes what a dead letter shares with its message. A topic of the same name may hold another at that offset.
+    pub(crate) fn content_of(record: &Record) -> u64 {
+        xxh3_64_with_seed(&record.data, xxh3_64_with_seed(&record.ordering_key, record.timestamp_ms))
+    }
+}
+
+impl Dispatch {
+    /// Redrives messages of a partition that this node leads. Repeating it is safe.
+    pub(crate) async fn redrive(
+        &self,
+        group: &RaftGroup,
+        partition: &Partition,
+        subscription: &SubscriptionInfo,
+        letters: &[Letter],
+        deadline: Deadline,
+    ) -> Result<Redriven, ApiError> {
+        let (label, id) = (partition.label(), subscription.id);
+        group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &label))?;
+        let state = group.look(|machine| {
+            let all = machine.subscriptions();
+            let start = all.get(id).map_or(machine.next_offset(), |state| state.start());
+            let skipped = all.get(id).and_then(|state| state.skipped().cloned()).unwrap_or_default();
+            (start.max(machine.log_start())..machine.next_offset(), skipped, all.len())
+        });
+        let (kept, skipped, subscriptions) = state.ok_or_else(|| ApiError::no_leader(&label))?;
+        let mut records = Records::new(group.clone(), partition.id, label.clone(), (&self.decoded, false));
+        let (mut outcome, mut messages) = (Redriven::default(), Vec::new());
+        // The dispatcher doesn't filter a retry, and a route's dead letter may be one for which its condition failed.
+        let is_route = self.cluster.map.current().routes.contains_key(&id);
+        let condition = Filter::optional(if is_route { &subscription.filter } else { "" })?;
+        for letter in letters {
+            if !kept.contains(&letter.offset) || skipped.skips(letter.offset) || group.is_deleted(letter.offset) {
+                outcome.unavailable.insert(letter.id);
+                continue;
+            }
+            let record = records.record(letter.offset).await?;
+            let matches = match &condition {
+                Some(condition) => condition.evaluate(partition, letter.offset, &record).await.ok(),
+                None => Some(true),
+            };
+            match self.redrivable(group, &label, letter, &record).await?.zip(matches) {
+                Some(((position, Candidate { meta, key, .. }), true)) => {
+                    messages.push(RedriveMessage::new(letter.id, position, meta, key.filter(|_| subscription.ordered)));
+                }
+                Some((_, false)) => _ = outcome.redriven.insert(letter.id),
+                None => _ = outcome.unavailable.insert(letter.id),
+            }
+        }
+        if messages.is_empty() {
+            return Ok(outcome);
+        }
+        // The other half of the limit stays free for new messages.
+        let retries_max = u32::try_from(DispatchLimits::among(subscriptions).unsettled / 2).unwrap_or(u32::MAX);
+        let asked: BTreeSet<u64> = messages.iter().map(|message| message.letter).collect();
+        let command = PartitionCommand::Redrive(Redrive { subscription: id, retries_max, messages }).encode();
+        let executed = self.cluster.router.execute(partition.target(), command, Routing::Direct, deadline).await;
+        let reply = executed.map_err(|error| self.cluster.route_error(error, partition, Routing::Direct))?;
+        if !matches!(reply, Reply::Subscription(Ok(_))) {
+            return Err(ApiError::subscription_not_found(&subscription.name));
+        }
+        let taken = group.look(|machine| machine.subscriptions().redrives().letters(id)).unwrap_or_default();
+        outcome.redriven.extend(&asked & &taken);
+        Ok(outcome)
+    }
+
+    /// The position and metadata of a dead letter's message; `None` if `record` is another message, or has expired.
+    async fn redrivable(
+        &self,
+        group: &RaftGroup,
+        label: &str,
+        letter: &Letter,
+        record: &Record,
+    ) -> Result<Option<(Position, Candidate)>, ApiError> {
+        let has_expired = (1..=self.cluster.env.wall_clock_ms()).contains(&record.options.expire_at_ms);
+        if has_expired || Letter::content_of(record) != letter.content {
+            return Ok(None);
+        }
+        let lane = Lane::of(record).unwrap_or(Lane::LOG);
+        let place = LanePosition { due_ms: record.options.deliver_at_ms, offset: letter.offset };
+        let place = if lane.delayed {
+            group.find_place(lane, place).await.map_err(|error| ApiError::from_read(error, label))?
+        } else {
+            Some(place)
+        };
+        Ok(place.map(|place| (Position { lane, place }, Candidate::of(place, record))))
+    }
+}

@@ -1,0 +1,115 @@
+//! [`Siblings`]: the state that the dispatch actors of one partition share during one term.
+
+use std::sync::{Arc, OnceLock};
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
+use quorate_consensus::RaftGroup;
+use quorate_model::partition::subscription::Subscriptions;
+use quorate_model::partition::subscription::deliver::{DispatchLimits, Loans, Use};
+use quorate_model::{PartitionCommand, Reply, SubscriptionId};
+use tokio::time::timeout;
+use tokio_util::sync::DropGuard;
+
+use super::decoded::DecodedBatches;
+use super::records::Records;
+use super::scanner::Scanner;
+use crate::platform::background::spawn_scoped;
+use crate::platform::limits::SETTLEMENT_TIMEOUT;
+use crate::platform::partition::Partition;
+use crate::routing::cluster::Cluster;
+
+/// A release of delayed messages. Resolves to whether it was committed.
+pub(super) type Release = Shared<BoxFuture<'static, bool>>;
+
+pub(super) struct Siblings {
+    cluster: Arc<Cluster>,
+    group: RaftGroup,
+    partition: Partition,
+    decoded: DecodedBatches,
+    pub(super) term: u64,
+    /// Started at its first use, and stopped by the guard.
+    scanner: OnceLock<(Arc<Scanner>, DropGuard)>,
+    loans: Mutex<Loans>,
+    /// The last release, and the time up to which it releases messages.
+    release: Mutex<Option<(u64, Release)>>,
+}
+
+/// One actor's loan of limits, which ends when it is dropped.
+pub(super) struct Loan {
+    siblings: Arc<Siblings>,
+    subscription: SubscriptionId,
+}
+
+impl Siblings {
+    pub(super) fn new(
+        cluster: &Arc<Cluster>,
+        (group, term): (&RaftGroup, u64),
+        partition: &Partition,
+        decoded: &DecodedBatches,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            cluster: Arc::clone(cluster),
+            group: group.clone(),
+            partition: partition.clone(),
+            decoded: decoded.clone(),
+            term,
+            scanner: OnceLock::new(),
+            loans: Mutex::default(),
+            release: Mutex::default(),
+        })
+    }
+
+    pub(super) fn is_of(&self, group: &RaftGroup) -> bool {
+        self.group.replica() == group.replica()
+    }
+
+    /// A reader of the partition; see [`Records::new`].
+    pub(super) fn records(&self, uses_append_time: bool) -> Records {
+        Records::new(self.group.clone(), self.partition.id, self.partition.label(), (&self.decoded, uses_append_time))
+    }
+
+    pub(super) fn scanner(&self) -> &Arc<Scanner> {
+        let start = || {
+            let scanner = Arc::new(Scanner::new(&self.cluster, &self.group, &self.partition));
+            let stopping = self.cluster.draining.child_token();
+            let context = (Arc::clone(&scanner), self.group.clone(), self.partition.clone(), self.decoded.clone());
+            let tasks = self.cluster.background.until(stopping.clone());
+            tasks.spawn("filter_scan", context, |(scanner, group, partition, decoded)| {
+                scanner.run(Records::new(group, partition.id, partition.label(), (&decoded, false)))
+            });
+            (scanner, stopping.drop_guard())
+        };
+        &self.scanner.get_or_init(start).0
+    }
+
+    /// Releases the messages that are due at `now_ms`, unless another actor's release reaches `due_ms`.
+    pub(super) fn release(&self, due_ms: u64, now_ms: u64) -> Release {
+        let mut last = self.release.lock();
+        if let Some((_, release)) = last.as_ref().filter(|(time_ms, it)| *time_ms >= due_ms && it.peek().is_none()) {
+            return release.clone();
+        }
+        let (group, command) = (self.group.clone(), PartitionCommand::Release { time_ms: now_ms }.encode());
+        // A task of its own proceeds while the actors read messages.
+        let proposing = spawn_scoped(async move { timeout(SETTLEMENT_TIMEOUT, group.propose(command)).await });
+        let release = proposing.map(|reply| matches!(reply, Ok(Ok(Ok(Reply::Released(_)))))).boxed().shared();
+        last.insert((now_ms, release)).1.clone()
+    }
+
+    pub(super) fn loan(self: &Arc<Self>, subscription: SubscriptionId) -> Loan {
+        Loan { siblings: Arc::clone(self), subscription }
+    }
+}
+
+impl Loan {
+    pub(super) fn limits(&self, all: &Subscriptions, used: Use) -> DispatchLimits {
+        self.siblings.loans.lock().limits(all, self.subscription, used)
+    }
+}
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        self.siblings.loans.lock().end(self.subscription);
+    }
+}

@@ -1,0 +1,263 @@
+//! Read-only statistics of a subscription in a partition that this node leads.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use quorate_consensus::RaftGroup;
+use quorate_model::forecast::{Accuracy, BacklogForecast, BacklogSample};
+use quorate_model::partition::subscription::deliver::{BreakerState, DeliveryLimit, Gauges};
+use quorate_model::partition::subscription::{Lane, Snapshot, SubscriptionState};
+use quorate_model::{GroupId, Offset, PartitionId, PartitionMachine, SubscriptionId};
+use tokio::time::Instant;
+
+use super::backlog::Backlog;
+use super::depth::{Depth, DepthCounter};
+use super::{Connected, Dispatch};
+use crate::platform::error::ApiError;
+use crate::platform::limits::{DEPTH_ROWS, STATUS_TIMEOUT};
+use crate::platform::partition::Partition;
+
+/// The statistics of a subscription in one partition.
+#[derive(Clone, Debug)]
+pub(crate) struct PartitionStatus {
+    pub(crate) partition: u32,
+    pub(crate) backlog_messages: u64,
+    pub(crate) oldest_unacknowledged_age: Option<Duration>,
+    pub(crate) in_flight_messages: u64,
+    pub(crate) delayed_messages: u64,
+    pub(crate) acknowledged_total: u64,
+    pub(crate) redelivered_total: u64,
+    pub(crate) dead_lettered_total: u64,
+    pub(crate) lost_total: u64,
+    pub(crate) filtered_total: u64,
+    pub(crate) failed_total: u64,
+    pub(crate) expired_total: u64,
+    pub(crate) cancelled_total: u64,
+    pub(crate) dead_letters_waiting: u64,
+    pub(crate) subscribers: u32,
+    /// The offset of the oldest unsettled message, or else `end_offset`.
+    pub(crate) position_offset: u64,
+    pub(crate) end_offset: u64,
+    /// The attached sessions, and the workers that have pulled lately.
+    pub(crate) consumers: Vec<Connected>,
+    pub(crate) is_paused: bool,
+    pub(crate) breaker: BreakerState,
+    /// The error text of the last nack that had one.
+    pub(crate) last_error: String,
+    /// A histogram of failed attempts: the upper limit of each bucket, and its messages.
+    pub(crate) attempts: Vec<(u32, u64)>,
+    /// The backlog by priority, the highest first.
+    pub(crate) depths: Vec<PriorityDepth>,
+    /// Whether `depths` counts only a part of the backlog.
+    pub(crate) depths_partial: bool,
+    /// Of the backlog and its age.
+    pub(crate) accuracy: Accuracy,
+    pub(crate) reached_limit: Option<(DeliveryLimit, u64)>,
+    pub(crate) recently_lost: u64,
+    /// `None`: one of the oldest messages couldn't be read.
+    pub(crate) sample: Option<BacklogSample>,
+    pub(crate) forecast: BacklogForecast,
+}
+
+/// The backlog of one priority.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PriorityDepth {
+    pub(crate) priority: u8,
+    pub(crate) ready: u64,
+    /// Delayed messages that aren't due yet.
+    pub(crate) waiting: u64,
+}
+
+/// The count of a backlog over all lanes.
+#[derive(Default)]
+struct Counted {
+    depth: Depth,
+    accuracy: Accuracy,
+    position: Option<Offset>,
+    sample: Option<BacklogSample>,
+}
+
+impl Dispatch {
+    /// Like [`Dispatch::status_until`], with the time that a single request has.
+    pub(crate) async fn status(
+        &self,
+        group: &RaftGroup,
+        partition: PartitionId,
+        subscription: SubscriptionId,
+        start: Offset,
+    ) -> PartitionStatus {
+        self.status_until(group, partition, subscription, start, Instant::now() + STATUS_TIMEOUT).await
+    }
+
+    /// Returns statistics from this replica's applied state. `start` is the subscription's start offset, used if it has
+    /// no state here yet. From `until` on, the backlog is counted mostly from what earlier calls have read.
+    pub(crate) async fn status_until(
+        &self,
+        group: &RaftGroup,
+        partition: PartitionId,
+        subscription: SubscriptionId,
+        start: Offset,
+        until: Instant,
+    ) -> PartitionStatus {
+        let now_ms = self.cluster.env.wall_clock_ms();
+        let looked = look(group, subscription, start, |machine, state| {
+            let (backlog, end) = (Backlog::of(group, machine, state), machine.stable_offset());
+            let counter = DepthCounter::of(machine, state, backlog.first_from(Offset::ZERO), now_ms);
+            let standing = state.standing(machine.log_start()..end, machine.deleted(), now_ms);
+            let excluded = (machine.subscriptions().excluded(subscription), state.cancelled_total());
+            (standing, excluded, end, Some((backlog, counter)))
+        });
+        let (standing, (excluded, cancelled_total), end, unsettled) = looked.unwrap_or_default();
+        let (gauges, (consumers, last_error)) = self.observed(group.id(), subscription, now_ms).unwrap_or_default();
+        let Counted { depth, accuracy, position, sample } = match unsettled {
+            Some(it) => {
+                Box::pin(self.count(group, (partition, subscription), it, end, gauges.in_flight as u64, until)).await
+            }
+            None => Counted::default(),
+        };
+        let of = |counted: &BTreeMap<u8, u64>, priority| counted.get(&priority).copied().unwrap_or(0);
+        let priorities: BTreeSet<u8> = depth.ready.keys().chain(depth.waiting.keys()).copied().collect();
+        let depths = priorities.into_iter().rev().map(|priority| PriorityDepth {
+            priority,
+            ready: of(&depth.ready, priority),
+            waiting: of(&depth.waiting, priority),
+        });
+        let (map, forecasts, pair) = (self.cluster.map.current(), &self.cluster.forecasts, (group.id(), subscription));
+        let (controls, attempts) = (map.controls(subscription), standing.attempts.into_iter());
+        PartitionStatus {
+            partition: partition.index,
+            backlog_messages: depth.ready.values().chain(depth.waiting.values()).sum(),
+            oldest_unacknowledged_age: sample.and_then(|it| it.age),
+            in_flight_messages: gauges.in_flight as u64,
+            delayed_messages: standing.delayed,
+            acknowledged_total: standing.tally.acknowledged,
+            redelivered_total: standing.tally.returned,
+            dead_lettered_total: standing.tally.dead_lettered,
+            lost_total: standing.tally.lost,
+            filtered_total: excluded.filtered,
+            failed_total: excluded.failed,
+            expired_total: standing.tally.expired,
+            cancelled_total,
+            dead_letters_waiting: standing.dead_letters_waiting,
+            subscribers: u32::try_from(gauges.sessions).unwrap_or(u32::MAX),
+            position_offset: position.unwrap_or(end).get(),
+            end_offset: end.get(),
+            consumers,
+            is_paused: controls.paused,
+            breaker: match gauges.breaker {
+                // No actor runs before the first consumer.
+                BreakerState::None if controls.breaker.is_some() => BreakerState::Closed,
+                state => state,
+            },
+            last_error,
+            attempts: attempts.collect(),
+            depths: depths.collect(),
+            depths_partial: !depth.accuracy.is_exact(),
+            accuracy,
+            reached_limit: gauges.reached_limit,
+            recently_lost: forecasts.losses.recent(&pair),
+            sample,
+            forecast: sample.map(|it| forecasts.subscriptions.forecast(&pair, &it)).unwrap_or_default(),
+        }
+    }
+
+    async fn count(
+        &self,
+        group: &RaftGroup,
+        ids: (PartitionId, SubscriptionId),
+        (mut backlog, counter): (Backlog, DepthCounter),
+        end: Offset,
+        in_flight: u64,
+        until: Instant,
+    ) -> Counted {
+        let rows = if Instant::now() < until { DEPTH_ROWS } else { 0 };
+        let mut depth = counter.count(group, &self.lane_blocks, &backlog, rows).await;
+        let mut in_lanes = std::mem::take(&mut depth.offsets);
+        if depth.accuracy.may_be_more {
+            in_lanes.extend(in_lanes.iter().map(|it| it.start).min().map(|lowest| lowest..end));
+        }
+        let is_evaluated = self.apply_filter(group, ids, &mut backlog, &in_lanes, until).await;
+        if is_evaluated.is_some() && (depth.also_in_log > 0 || !in_lanes.is_empty()) {
+            depth = counter.count(group, &self.lane_blocks, &backlog, rows).await;
+        }
+        let position = backlog.first_from(Offset::ZERO);
+        let in_log_lane = backlog.in_log(&(Offset::ZERO..end)).saturating_sub(depth.also_in_log);
+        let first = if in_log_lane == 0 {
+            Ok(None)
+        } else if depth.also_in_log == 0 && depth.accuracy.is_exact() {
+            Ok(position)
+        } else {
+            self.first_in_log_lane(group, ids, &backlog).await
+        };
+        // Rows that weren't counted look like messages of the log's own lane, until the search has found none.
+        let in_log_lane = if first == Ok(None) { 0 } else { in_log_lane };
+        let ready: u64 = depth.ready.values().sum();
+        let due = backlog.or_in_flight(ready + in_log_lane, in_flight);
+        if due > ready {
+            *depth.ready.entry(Lane::LOG.priority).or_default() += due - ready;
+        }
+        let sample = self.sample(group, due, first.unwrap_or_default(), &depth).await;
+        let may_be_more = first.is_err() || sample.is_none();
+        let accuracy = depth.accuracy.with(Accuracy { may_be_more, may_be_less: is_evaluated == Some(false) });
+        Counted { depth, accuracy, position, sample }
+    }
+
+    /// Applies a subscription's filter to its backlog. Returns whether it was evaluated for all messages; `None` if
+    /// there is no filter.
+    async fn apply_filter(
+        &self,
+        group: &RaftGroup,
+        (partition, subscription): (PartitionId, SubscriptionId),
+        backlog: &mut Backlog,
+        in_lanes: &[Range<Offset>],
+        until: Instant,
+    ) -> Option<bool> {
+        let map = self.cluster.map.current();
+        let info = map.subscription_by_id(subscription).filter(|info| !info.filter.is_empty())?;
+        let partition = Partition::of(map.topic_by_id(partition.topic)?, partition.index).ok()?;
+        let is_needed = |group: GroupId, subscription: SubscriptionId| {
+            let leads = self.cluster.router.groups().get(group).is_some_and(|group| group.leadership().is_self);
+            leads && map.subscription_by_id(subscription).is_some()
+        };
+        let filter = (subscription, info.filter.as_str());
+        Some(self.evaluations.apply((group, partition), filter, backlog, in_lanes, until, is_needed).await)
+    }
+
+    /// Takes a snapshot of a subscription's position, after a read barrier.
+    pub(crate) async fn snapshot(
+        &self,
+        group: &RaftGroup,
+        what: &str,
+        subscription: SubscriptionId,
+        start: Offset,
+    ) -> Result<Snapshot, ApiError> {
+        group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, what))?;
+        look(group, subscription, start, |_, state| state.snapshot()).ok_or_else(ApiError::unexpected_reply)
+    }
+
+    /// The gauges, consumers and last error of a subscription's actor; `None` if no actor runs.
+    fn observed(
+        &self,
+        group: GroupId,
+        subscription: SubscriptionId,
+        now_ms: u64,
+    ) -> Option<(Gauges, (Vec<Connected>, String))> {
+        let handle = self.existing(group, subscription).filter(|handle| !handle.orders.is_closed())?;
+        let gauges = *handle.gauges.borrow();
+        Some((gauges, handle.activity.report(now_ms)))
+    }
+}
+
+/// Calls `at` with a subscription's state, or with its initial state if the partition has none yet.
+fn look<T>(
+    group: &RaftGroup,
+    subscription: SubscriptionId,
+    start: Offset,
+    at: impl FnOnce(&PartitionMachine, &SubscriptionState) -> T,
+) -> Option<T> {
+    group.look(|machine| match machine.subscriptions().get(subscription) {
+        Some(state) => at(machine, state),
+        None => at(machine, &SubscriptionState::begun(start, machine.first_offset())),
+    })
+}

@@ -1,0 +1,267 @@
+//! `ArchiveService`: export and import of topics, for backups and mirrors.
+
+mod authority;
+mod commands;
+pub(crate) mod export;
+mod push_secrets;
+mod record_backup;
+mod replacement;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_model::level::IMPORT_LEVEL;
+use quorate_model::meta::details::Details;
+use quorate_model::meta::encode_owners;
+use quorate_model::meta::import::{ImportChange, ImportCommand};
+use quorate_model::partition::block::Block;
+use quorate_model::partition::import::ImportStep;
+use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{
+    AccessChange, AccessCommand, ClusterMap, CodecError, GroupId, MapSupplement, MetaCommand, PartitionCommand, Reason,
+    RecordBatch, Reply, TopicId, TopicName,
+};
+use quorate_proto::v1;
+
+use crate::log::append::append_reply;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::partition::Partition;
+use crate::routing::cluster::Cluster;
+use crate::routing::router::{RouteError, Routing};
+use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+unary_operations! {
+    /// Returns the cluster map for a backup or a mirror.
+    export_metadata(ExportMetadataRequest) -> ExportMetadataResponse = handle_export_metadata;
+    /// Returns a page of a partition for a backup or a mirror.
+    export_partition(ExportPartitionRequest) -> ExportPartitionResponse = handle_export_partition;
+    /// Begins, updates or ends the import of a topic.
+    import_metadata(ImportMetadataRequest) -> ImportMetadataResponse = handle_import_metadata;
+    /// Appends exported batches to a partition that is being imported.
+    import_partition(ImportPartitionRequest) -> ImportPartitionResponse = handle_import_partition;
+}
+
+impl Session {
+    async fn handle_export_metadata(
+        &self,
+        request: v1::ExportMetadataRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ExportMetadataResponse, ApiError> {
+        let time_ms = self.cluster.env.wall_clock_ms();
+        let map = self.exportable_map(deadline).await?;
+        let ca = if request.with_ca { Some(self.export_authority(&map, deadline).await?) } else { None };
+        self.audit_export().await;
+        let window = |(topic, ms): (&TopicId, &u64)| v1::ExportedWindow { topic_id: topic.get(), window_ms: *ms };
+        let MapSupplement {
+            deduplication_windows,
+            mut delivery_controls,
+            kafka_topics,
+            subscription_settings,
+            cleanup,
+            level_5,
+        } = map.supplement();
+        // A copy without owners would resume what a revoked permission has stopped.
+        for stopped in map.subscriptions.values().filter(|it| !request.reads_owners && map.any_revoked(it).is_some()) {
+            Arc::make_mut(delivery_controls.entry(stopped.id).or_default()).paused = true;
+        }
+        let hidden_push_secrets = self.hide_push_secrets(&map, &mut delivery_controls, !request.reads_passwords);
+        let cluster_map = if request.with_access && !request.reads_passwords {
+            map.without_passwords().encode_for_export(true)
+        } else {
+            map.encode_for_export(request.with_access)
+        };
+        Ok(v1::ExportMetadataResponse {
+            cluster_map,
+            hidden_push_secrets,
+            time_ms,
+            delivery_controls: Details::of(delivery_controls).export(),
+            kafka_topics: kafka_topics.encode(),
+            subscription_settings: quorate_model::meta::numbered::export(&subscription_settings),
+            cleanup_settings: quorate_model::meta::cleanup::export(&cleanup),
+            level_5_settings: level_5.encode(),
+            has_access: request.with_access,
+            ca,
+            owners: encode_owners(&map.owners_for_export()),
+            has_blob_store: Some(self.cluster.blobs.settings().is_ok()),
+            deduplication_windows: deduplication_windows.iter().map(window).collect(),
+        })
+    }
+
+    /// The newest map, once the cluster has an id and a feature level with exports.
+    async fn exportable_map(&self, deadline: Deadline) -> Result<Arc<ClusterMap>, ApiError> {
+        let soon = deadline.for_election();
+        self.wait_for_cluster_id(soon).await;
+        let map = self.cluster.newest_map(soon).await.ok_or_else(|| self.cluster.no_metadata_leader())?;
+        if map.id.is_none() || map.writable_level() < IMPORT_LEVEL {
+            return Err(ApiError::not_yet_supported(IMPORT_LEVEL, &map));
+        }
+        Ok(map)
+    }
+
+    async fn handle_import_metadata(
+        &self,
+        request: v1::ImportMetadataRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ImportMetadataResponse, ApiError> {
+        let command = MetaCommand::decode(&request.command).map_err(|error| malformed("command", &error))?;
+        if let MetaCommand::Access(AccessCommand {
+            change: AccessChange::AnnounceAuthority { authority, key }, ..
+        }) = &command
+        {
+            let ca_awaits_rotation = self.import_authority(authority, key, deadline).await?;
+            return Ok(v1::ImportMetadataResponse { ca_awaits_rotation });
+        }
+        if let MetaCommand::Access(AccessCommand { change, .. }) = &command
+            && is_restorable(change)
+        {
+            // The change is authorized as the caller, whoever the command names.
+            self.change_access(change.clone(), deadline).await?;
+            return Ok(v1::ImportMetadataResponse::default());
+        }
+        let MetaCommand::Import(import) = command else {
+            return Err(ApiError::new(Reason::InvalidArgument, "command: expected one about an import")
+                .with("field", &"command"));
+        };
+        if let ImportCommand::Begin { topic, .. } = &*import {
+            let name = TopicName::parse(topic.name.as_str())?.to_string();
+            let wanted = v1::Topic { name, partitions: Some(topic.partitions), ..v1::Topic::default() };
+            self.check_replica_capacity(&wanted, topic.replication_factor)?;
+        }
+        let import = match *import {
+            ImportCommand::Change(topic, ImportChange::Controls(name, controls)) => {
+                let map = self.cluster.fresh_map(deadline).await;
+                ImportCommand::Change(topic, self.keeping_push_secrets(&map, name, controls))
+            }
+            ImportCommand::Change(topic, ImportChange::Owners(name, mut owners)) => {
+                let map = self.cluster.fresh_map(deadline).await;
+                if let Some(subscription) = map.subscription(name.as_str()) {
+                    map.drop_owners_that_stop_pulls(subscription, &mut owners);
+                }
+                ImportCommand::Change(topic, ImportChange::Owners(name, owners))
+            }
+            import => import,
+        };
+        self.change(&MetaCommand::Import(Box::new(import)), deadline).await?;
+        Ok(v1::ImportMetadataResponse::default())
+    }
+
+    /// Turns a request's new start into a gap. The source of a queue has freed jobs, but the copy's positions still
+    /// need its older ones.
+    async fn keep_log(&self, request: &mut v1::ImportPartitionRequest, deadline: Deadline) -> Result<(), ApiError> {
+        let Some(start) = request.start_offset else { return Ok(()) };
+        let offsets = v1::ExportPartitionRequest { group_id: request.group_id, ..Default::default() };
+        let log = Box::pin(export::export(self, offsets, Routing::Forward, deadline)).await?;
+        if log.log_start_offset < log.end_offset && log.end_offset < start {
+            let (base_offset, gap_offsets) = (log.end_offset, start - log.end_offset);
+            request.start_offset = None;
+            request.batches.insert(0, v1::ExportedBatch { base_offset, gap_offsets, ..Default::default() });
+        }
+        Ok(())
+    }
+
+    /// Proposes all commands at once. If one fails, the later ones find a gap and change nothing.
+    async fn handle_import_partition(
+        &self,
+        mut request: v1::ImportPartitionRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ImportPartitionResponse, ApiError> {
+        let (cluster, partition) = (&self.cluster, partition_of(&self.cluster, request.group_id).await?);
+        let map = cluster.map.current();
+        if !map.imports.get(&partition.id.topic).is_some_and(|import| request.finish || !import.is_finished) {
+            return Err(ApiError::new(
+                Reason::ImportRefused,
+                format!("topic {} isn't being imported", partition.topic),
+            ));
+        }
+        let _permit = self.reserve(prost::Message::encoded_len(&request))?;
+        let is_synced = map.imports.get(&partition.id.topic).is_some_and(|import| import.synced_ms > 0);
+        if is_synced && map.cleanup(partition.id.topic).is_queue && !is_planted(Bug::MirrorDropsCopy) {
+            self.keep_log(&mut request, deadline).await?;
+        }
+        let commands = commands::of(request, partition.id, cluster.env.wall_clock_ms(), &map)?;
+        let counts: Vec<u64> = commands.iter().map(count_imported).collect();
+        let failed = |error| cluster.route_error(error, &partition, Routing::Forward);
+        let applied = async {
+            let mut pending = Vec::with_capacity(commands.len());
+            for command in commands {
+                pending.push(
+                    cluster
+                        .router
+                        .submit(partition.target(), command.encode(), Routing::Forward, deadline)
+                        .await
+                        .map_err(failed)?,
+                );
+            }
+            let mut refused = false;
+            for (reply, count) in pending.into_iter().zip(counts) {
+                match cluster.router.outcome(partition.group, reply).await.map_err(failed)? {
+                    Reply::CleanedUp(is_accepted) => refused = !is_accepted,
+                    Reply::Deleted(Ok(_)) => {}
+                    reply => {
+                        let count = if append_reply(reply)??.duplicate { 0 } else { count };
+                        cluster.metrics.topic_imported(partition.topic.as_str(), count);
+                    }
+                }
+            }
+            Ok(v1::ImportPartitionResponse { refused })
+        };
+        deadline
+            .limit(applied)
+            .await
+            .map_err(|_| failed(RouteError::Unknown("no reply before the deadline".to_owned())))?
+    }
+}
+
+/// Counts the records that a command of an import appends.
+fn count_imported(command: &PartitionCommand) -> u64 {
+    match command {
+        PartitionCommand::ImportBatch(imported) => count_records(&imported.batch),
+        PartitionCommand::ImportStep(ImportStep::Block { block, .. }) => block.summary.count(),
+        _ => 0,
+    }
+}
+
+/// Counts the records in exported batches and blocks.
+fn count_messages(batches: &[v1::ExportedBatch]) -> u64 {
+    let in_block = |block| Block::decode(block).map_or(0, |block| block.summary.count());
+    batches.iter().map(|it| if it.block.is_empty() { count_records(&it.batch) } else { in_block(&it.block) }).sum()
+}
+
+fn count_records(batch: &Bytes) -> u64 {
+    RecordBatch::trusted(batch.clone()).map_or(0, |batch| batch.header().count.into())
+}
+
+/// Whether a restore makes this kind of change.
+fn is_restorable(change: &AccessChange) -> bool {
+    use AccessChange::{AddKey, Grant, SetMode, SetPassword, SetQuota};
+    matches!(change, AddKey { .. } | SetPassword { .. } | Grant { .. } | SetQuota { .. } | SetMode(_))
+}
+
+fn malformed(field: &str, error: &CodecError) -> ApiError {
+    ApiError::new(Reason::InvalidArgument, format!("{field}: {error}")).with("field", &field)
+}
+
+async fn partition_of(cluster: &Cluster, group: u64) -> Result<Partition, ApiError> {
+    let found = cluster.find(|map| Some(map.partition(GroupId::new(group))?.0)).await?;
+    let id = found.ok_or_else(|| {
+        ApiError::new(Reason::TopicNotFound, format!("group_id: no topic has group {group}; it may have been deleted"))
+    })?;
+    cluster.partition(id.topic, id.index).await
+}
+
+impl Session {
+    async fn handle_export_partition(
+        &self,
+        request: v1::ExportPartitionRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ExportPartitionResponse, ApiError> {
+        self.audit_export().await;
+        export::export(self, request, Routing::Forward, deadline).await
+    }
+
+    pub(crate) async fn audit_export(&self) {
+        self.audit_frequent("cluster.export", "", "backup or mirror".to_owned()).await;
+    }
+}

@@ -1,0 +1,14 @@
+//! `BlobService`, the export and import of blobs, and the clean-up of their store.
+
+mod copies;
+mod download;
+pub(super) mod references;
+mod sharing;
+mod upload;
+
+use quorate_model::blob::BlobReference;
+use quorate_proto::v1;
+
+fn to_wire(blob: &BlobReference) -> v1::Blob {
+    v1::Blob { sha256: blob.sha256.clone(), size: blob.size }
+}

@@ -1,0 +1,225 @@
+//! [`References`]: the blobs that the kept messages of a partition name. Those of a large log are saved in the store,
+//! so that the next leader of the metadata group needn't read it from its start (ADR 0093).
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut, Bytes};
+use futures::TryStreamExt;
+use quorate_model::blob::BlobId;
+use quorate_model::level::UPKEEP_LEVEL;
+use quorate_model::{ClusterId, Offset, Reason, TopicId};
+use quorate_storage::StoredBatch;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::features::blobs::engine::area::{Area, Inventory};
+use crate::log::read::{Fetch, Fetched, Start};
+use crate::platform::background::report;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::REQUEST_TIME_MAX;
+use crate::platform::partition::Partition;
+use crate::session::Session;
+
+/// A log of up to this size is read from its start in every pass. A larger one is saved after so many new bytes.
+const SMALL_LOG_BYTES: u64 = 16 << 20;
+
+/// A larger log is read from its start after this many passes, if it has had deletions. Only that finds them.
+const PASSES_UNTIL_REREAD: u64 = 96;
+
+/// Beyond this many ids, those without a stored blob aren't remembered. Clients can make ids up.
+const IDS_MAX: usize = 100_000;
+
+/// The first byte of the saved form.
+const FORMAT: u8 = 1;
+
+/// The result of reading a partition's log up to an offset.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(in crate::features::blobs) struct References {
+    /// The offset of the newest message that names each blob.
+    newest: BTreeMap<BlobId, Offset>,
+    next: Offset,
+    /// The base offset and the hash of the last batch. They show that a saved result is of this log.
+    last_batch: (Offset, u64),
+    /// The bytes read, and the passes, since the log was read from its start.
+    bytes: u64,
+    passes: u64,
+    /// The partition's number of deleted messages at that time.
+    deleted: u64,
+    /// The value of `bytes` in the saved result.
+    saved_bytes: u64,
+    /// Whether an id was left out, whose blob may have been stored after the inventory was taken.
+    is_partial: bool,
+    /// Whether the store has been searched for a saved result.
+    is_loaded: bool,
+}
+
+fn deadline() -> Deadline {
+    Deadline::after(REQUEST_TIME_MAX)
+}
+
+async fn next_of(fetch: &mut Fetch, partition: &Partition) -> Result<Fetched, ApiError> {
+    let next = deadline().limit(fetch.content.try_next()).await.map_err(|_| ApiError::expired())??;
+    next.ok_or_else(|| ApiError::no_leader(&partition.label()))
+}
+
+fn fingerprint(stored: &StoredBatch) -> (Offset, u64) {
+    (stored.base_offset, xxh3_64(&stored.batch))
+}
+
+impl References {
+    pub(in crate::features::blobs) fn ids(&self) -> impl Iterator<Item = &BlobId> {
+        self.newest.keys()
+    }
+
+    /// Reads the messages that are new since the last call, and forgets those that retention has removed. After an
+    /// erasure, it reads all of them.
+    pub(in crate::features::blobs) async fn update(
+        &mut self,
+        session: &Session,
+        partition: &Partition,
+        (area, inventory): (&Area, &Inventory),
+        follows_erasure: bool,
+    ) -> Result<(), ApiError> {
+        if !self.is_loaded {
+            *self = Self { is_loaded: true, ..Self::load(session, partition, area).await?.unwrap_or_default() };
+        }
+        // A message that waits behind an open Kafka transaction needs its blob, too.
+        let fetch_from = |start| session.cluster.fetch_uncommitted(partition, start, deadline());
+        let mut fetch = fetch_from(Start::Earliest).await?;
+        let deleted = session.offsets(partition, deadline()).await?.deleted;
+        let is_erased = follows_erasure && !self.newest.is_empty();
+        if is_erased || self.bytes <= SMALL_LOG_BYTES || self.is_outdated(deleted, fetch.start) || self.is_partial {
+            *self = Self { deleted, is_loaded: true, ..Self::default() };
+        }
+        self.passes += 1;
+        let log_start = fetch.start;
+        self.newest.retain(|_, offset| *offset >= log_start);
+        if self.next > log_start {
+            match fetch_from(Start::Offset(self.next)).await {
+                Err(error) if error.reason() == Reason::OffsetOutOfRange => fetch = fetch_from(Start::Earliest).await?,
+                resumed => fetch = resumed?,
+            }
+        }
+        let decoder = session.cluster.reads.decoder();
+        loop {
+            match next_of(&mut fetch, partition).await? {
+                Fetched::Batch(stored) => {
+                    let (records, _memory) = decoder.records(&stored, partition.id).await?;
+                    for (offset, id) in records.iter().filter_map(|(offset, it)| Some((*offset, BlobId::of(it)?))) {
+                        // An imported message names this cluster's copy by the id of the original.
+                        let id = BlobId { cluster: area.cluster, ..id };
+                        if self.newest.len() < IDS_MAX || inventory.contains_key(&id) {
+                            self.newest.insert(id, offset);
+                        } else {
+                            self.is_partial = true;
+                        }
+                    }
+                    self.bytes = self.bytes.saturating_add(stored.batch.len() as u64);
+                    (self.next, self.last_batch) = (stored.end_offset(), fingerprint(&stored));
+                    tokio::task::consume_budget().await;
+                }
+                Fetched::Deleted(..) => {}
+                Fetched::End(_) => break,
+            }
+        }
+        let may_save = session.cluster.map.current().writable_level() >= UPKEEP_LEVEL && !self.is_partial;
+        if may_save && self.bytes - self.saved_bytes > SMALL_LOG_BYTES {
+            // A full store refuses this, and only a pass that succeeds frees space.
+            let saved = area.save_references(partition.id, self.encode()).await;
+            report(partition.label(), &saved);
+            if saved.is_ok() {
+                self.saved_bytes = self.bytes;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether it is time to look for deletions. Retention lowers their number, so it can hide new ones.
+    fn is_outdated(&self, deleted: u64, log_start: Offset) -> bool {
+        self.passes >= PASSES_UNTIL_REREAD && (deleted != self.deleted || (deleted > 0 && log_start > Offset::ZERO))
+    }
+
+    /// The saved result, if the log still has its last batch. A cluster that was restored from older data may have
+    /// other messages at those offsets.
+    async fn load(session: &Session, partition: &Partition, area: &Area) -> Result<Option<Self>, ApiError> {
+        let Some(saved) = area.references(partition.id).await?.and_then(|it| Self::decode(area.cluster, &it)) else {
+            return Ok(None);
+        };
+        let fetching = session.cluster.fetch_uncommitted(partition, Start::Offset(saved.last_batch.0), deadline());
+        let first = match fetching.await {
+            Err(error) if error.reason() == Reason::OffsetOutOfRange => return Ok(None),
+            fetch => next_of(&mut fetch?, partition).await?,
+        };
+        Ok(matches!(first, Fetched::Batch(stored) if fingerprint(&stored) == saved.last_batch).then_some(saved))
+    }
+
+    /// [`FORMAT`], six numbers, the topic, token and offset of each blob, and a hash of all that. Big-endian.
+    fn encode(&self) -> Bytes {
+        let mut bytes = vec![FORMAT];
+        let (base, hash) = self.last_batch;
+        [self.next.get(), base.get(), hash, self.bytes, self.passes, self.deleted]
+            .iter()
+            .for_each(|it| bytes.put_u64(*it));
+        for (id, offset) in &self.newest {
+            bytes.put_u64(id.topic.get());
+            bytes.put_u128(id.token);
+            bytes.put_u64(offset.get());
+        }
+        bytes.put_u64(xxh3_64(&bytes));
+        bytes.into()
+    }
+
+    /// `None` for a damaged object or another format.
+    fn decode(cluster: ClusterId, bytes: &[u8]) -> Option<Self> {
+        let (content, hash) = bytes.split_last_chunk()?;
+        let mut rest = content.strip_prefix(&[FORMAT]).filter(|_| xxh3_64(content) == u64::from_be_bytes(*hash))?;
+        let mut number = || rest.try_get_u64().ok();
+        let (next, last_batch) = (Offset::new(number()?), (Offset::new(number()?), number()?));
+        let (bytes, passes, deleted) = (number()?, number()?, number()?);
+        let mut newest = BTreeMap::new();
+        while !rest.is_empty() {
+            let id =
+                BlobId { cluster, topic: TopicId::new(rest.try_get_u64().ok()?), token: rest.try_get_u128().ok()? };
+            newest.insert(id, Offset::new(rest.try_get_u64().ok()?));
+        }
+        Some(Self { newest, next, last_batch, bytes, passes, deleted, saved_bytes: bytes, ..Self::default() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_log_is_read_again_only_if_it_may_have_new_deletions() {
+        let read_with = |deleted| References { passes: PASSES_UNTIL_REREAD, deleted, ..References::default() };
+        assert!(read_with(0).is_outdated(1, Offset::ZERO) && read_with(1).is_outdated(1, Offset::new(5)));
+        assert!(!read_with(1).is_outdated(1, Offset::ZERO) && !read_with(0).is_outdated(0, Offset::new(5)));
+    }
+
+    #[test]
+    fn the_saved_form_never_changes_and_damage_is_noticed() {
+        let cluster = ClusterId::new(1);
+        let newest = [(BlobId { cluster, topic: TopicId::new(7), token: 8 }, Offset::new(9))].into();
+        let (next, last_batch) = (Offset::new(1), (Offset::new(2), 3));
+        let saved = References {
+            newest,
+            next,
+            last_batch,
+            bytes: 4,
+            passes: 5,
+            deleted: 6,
+            saved_bytes: 4,
+            ..References::default()
+        };
+        let encoded = saved.encode();
+        let numbers = [1_u64, 2, 3, 4, 5, 6, 7, 0, 8, 9].map(u64::to_be_bytes);
+        assert_eq!(encoded[..encoded.len() - 8], [&[1], numbers.as_flattened()].concat());
+        assert_eq!(References::decode(cluster, &encoded), Some(saved));
+        for at in 0..encoded.len() {
+            let mut damaged = encoded.to_vec();
+            damaged[at] ^= 1;
+            assert_eq!([&damaged[..], &encoded[..at]].map(|it| References::decode(cluster, it)), [None, None]);
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Checks that a node's blob store is the one that the other nodes use, before the node acknowledges a blob.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quorate_consensus::Repeats;
+use quorate_model::Reason;
+use quorate_model::level::BLOB_COPIES_LEVEL;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use crate::features::blobs::engine::area::Area;
+use crate::platform::background::report;
+use crate::platform::error::ApiError;
+use crate::session::Session;
+
+/// The time between two checks in the background.
+const CHECK_PERIOD: Duration = Duration::from_secs(60);
+
+/// How long a check waits for the markers of nodes that have just started, and how often it looks for them.
+const MARKERS_WAIT: Duration = Duration::from_secs(2);
+const MARKERS_POLL: Duration = Duration::from_millis(250);
+
+/// Rate-limits the warnings.
+static DISAGREEMENTS: LazyLock<Repeats> = LazyLock::new(Repeats::default);
+
+impl Session {
+    /// Keeps this node's markers in the blob store, and warns if the other nodes use another store or key. Runs for as
+    /// long as the node does, and returns at once if it has no store.
+    #[must_use]
+    pub fn watch_blob_store(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            if self.cluster.blobs.settings().is_err() {
+                return;
+            }
+            let mut maps = self.cluster.map.watch();
+            let Ok(Some(id)) = maps.wait_for(|map| map.id.is_some()).await.map(|map| map.id) else { return };
+            let Ok(area) = self.cluster.blobs.area(id) else { return };
+            // The other nodes may still be starting, so the first check comes a period later.
+            loop {
+                let result = area.update_markers(self.cluster.node).await;
+                report("", &result);
+                if result.is_ok() {
+                    break;
+                }
+                sleep(MARKERS_WAIT).await;
+            }
+            loop {
+                sleep(CHECK_PERIOD).await;
+                report("", &self.check_shared(&area).await);
+            }
+        })
+    }
+
+    /// Fails unless a majority of the nodes use this node's store, and have the key with which it encrypts.
+    pub(super) async fn check_shared(&self, area: &Area) -> Result<(), ApiError> {
+        let until = Instant::now() + MARKERS_WAIT;
+        let why = loop {
+            let (markers, map) = (area.update_markers(self.cluster.node).await?, self.cluster.map.current());
+            // Nodes of older versions write no markers.
+            match area
+                .store
+                .disagreement(&markers, &map, map.nodes.len() / 2 + 1)
+                .filter(|_| map.writable_level() >= BLOB_COPIES_LEVEL)
+            {
+                None => return Ok(()),
+                Some(why) if Instant::now() >= until => break why,
+                Some(_) => sleep(MARKERS_POLL).await,
+            }
+        };
+        self.cluster.metrics.blobs.store_errors.inc();
+        if let Some(times) = DISAGREEMENTS.note(0, &why) {
+            warn!(why, times, "this node refuses blobs");
+        }
+        Err(ApiError::new(Reason::BlobStoreUnavailable, format!("node {}: {why}", self.cluster.node)))
+    }
+}

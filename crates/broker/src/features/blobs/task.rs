@@ -1,0 +1,210 @@
+//! Deletes the blobs that no kept message names. The leader of the metadata group does this in passes.
+//!
+//! A pass isn't a snapshot: a route may copy a message while retention removes the original. So a blob is deleted only
+//! after all passes of a grace period have found it unused and unchanged. A pass that fails restarts that period.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quorate_model::blob::BlobId;
+use quorate_model::level::UPKEEP_LEVEL;
+use quorate_model::{ClusterMap, GroupId, PartitionId, Reason, TopicId};
+use quorate_proto::v1;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::debug;
+
+use super::api::references::References;
+use super::engine::area::{Area, Inventory};
+use super::engine::file::Fingerprint;
+use crate::features::transactions::api::{named_blobs, pending};
+use crate::platform::background::{RETRY_INTERVAL_MAX, report};
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{PENDING_DESTINATIONS_LISTED, REQUEST_TIME_MAX};
+use crate::platform::partition::Partition;
+use crate::session::Session;
+
+/// How often a node checks whether it leads the metadata group.
+const LEADERSHIP_POLL: Duration = Duration::from_millis(500);
+
+/// The state of the clean-up, while this node leads.
+struct Cleanup<'a> {
+    session: &'a Session,
+    grace: Duration,
+    references: BTreeMap<PartitionId, References>,
+    /// Since when each blob has been unused, with this fingerprint.
+    unused: BTreeMap<BlobId, (Fingerprint, Instant)>,
+    /// Those that were unused in the first pass after the last erasure.
+    left_by_erasure: BTreeSet<BlobId>,
+    /// Whether this is that pass.
+    follows_erasure: bool,
+}
+
+impl Session {
+    /// Cleans up the blob store for as long as the node runs. Returns at once if the node has none.
+    #[must_use]
+    pub fn clean_up_blobs(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Ok(settings) = self.cluster.blobs.settings() else { return };
+            loop {
+                self.until_leading_is(true).await;
+                let (references, unused, left_by_erasure, follows_erasure) = Default::default();
+                let cleanup = Cleanup {
+                    session: &self,
+                    grace: settings.grace,
+                    references,
+                    unused,
+                    left_by_erasure,
+                    follows_erasure,
+                };
+                *self.cluster.cleanup.blob_search.lock() = Some((0, 0));
+                tokio::select! {
+                    () = cleanup.run(settings.cleanup_interval()) => {}
+                    () = self.until_leading_is(false) => self.report_stored(&Inventory::new()),
+                }
+                *self.cluster.cleanup.blob_search.lock() = None;
+            }
+        })
+    }
+
+    async fn until_leading_is(&self, wanted: bool) {
+        while self.cluster.router.groups().get(GroupId::METADATA).is_some_and(|it| it.leadership().is_self) != wanted {
+            sleep(LEADERSHIP_POLL).await;
+        }
+    }
+
+    fn report_stored(&self, inventory: &Inventory) {
+        self.cluster.blobs.usage.set_listed(inventory, self.now_ms());
+        let bytes: u64 = inventory.values().flatten().map(|object| object.bytes).sum();
+        self.cluster.metrics.blobs.stored_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+    }
+}
+
+impl Cleanup<'_> {
+    async fn run(mut self, interval: Duration) {
+        let (cluster, mut searched) = (&self.session.cluster, 0);
+        // The search follows the erasure's compactions.
+        let erased = || cluster.cleanup.erasure(&cluster.map.current()).erased;
+        let erased_before = cluster.router.groups().storage().load_erasure().await.unwrap_or(0);
+        loop {
+            let erasure = erased();
+            self.follows_erasure = erasure > erased_before.max(searched);
+            let result = self.pass().await;
+            report("", &result);
+            if result.is_err() {
+                self.unused.clear();
+                cluster.metrics.blobs.cleanups_failed.inc();
+            } else {
+                if std::mem::replace(&mut searched, erasure) < erasure {
+                    self.left_by_erasure = self.unused.keys().copied().collect();
+                }
+                self.left_by_erasure.retain(|id| self.unused.contains_key(id));
+            }
+            // An erasure doesn't wait for a store that fails, but must not be reported as complete.
+            let left = self.left_by_erasure.len().max((searched < erasure).into());
+            *cluster.cleanup.blob_search.lock() = Some((erasure, left as u64));
+            let next = Instant::now() + if result.is_ok() { interval } else { interval.min(RETRY_INTERVAL_MAX / 2) };
+            while Instant::now() < next && erased() == erasure {
+                sleep_until(next.min(Instant::now() + LEADERSHIP_POLL)).await;
+            }
+        }
+    }
+
+    async fn pass(&mut self) -> Result<(), ApiError> {
+        let cluster = &self.session.cluster;
+        let Some(cluster_id) = cluster.map.current().id else { return Ok(()) };
+        let (area, begun) = (cluster.blobs.area(cluster_id)?, Instant::now());
+        // The index is listed first: a blob has its objects before it has an index entry.
+        let index = area.index().await?;
+        let mut inventory = area.inventory().await?;
+        self.session.report_stored(&inventory);
+        let used = if inventory.is_empty() { BTreeSet::new() } else { self.find_used(&area, &inventory).await? };
+
+        let mut unused = BTreeMap::new();
+        for (id, objects) in inventory.iter().filter(|(id, _)| !used.contains(*id)) {
+            let fingerprint = Fingerprint::of(objects);
+            let known = self.unused.get(id).copied().filter(|(known, _)| *known == fingerprint);
+            unused.insert(*id, known.unwrap_or((fingerprint, Instant::now())));
+        }
+        self.unused = unused;
+        for (id, (fingerprint, since)) in &self.unused {
+            if *since + self.grace <= begun && area.file(*id).delete_unless_changed(*fingerprint).await? {
+                debug!(topic = %id.topic, "an unused blob was deleted");
+                cluster.metrics.blobs.deleted.inc();
+                inventory.remove(id);
+            }
+        }
+        self.unused.retain(|id, _| inventory.contains_key(id));
+        self.session.report_stored(&inventory);
+        for entry in index.iter().filter(|entry| !inventory.contains_key(&entry.id)) {
+            area.remove_from_index(entry).await?;
+        }
+        Ok(())
+    }
+
+    /// Finds the blobs that kept messages name.
+    async fn find_used(&mut self, area: &Area, inventory: &Inventory) -> Result<BTreeSet<BlobId>, ApiError> {
+        let cluster = &self.session.cluster;
+        // The map is newer than the lists, so a topic or a node that it lacks is gone.
+        let (mut topics, markers) = (area.registered().await?, area.update_markers(cluster.node).await?);
+        let map = cluster.newest_map(Deadline::after(REQUEST_TIME_MAX)).await;
+        let map = map.ok_or_else(|| cluster.no_metadata_leader())?;
+        area.store.prune_markers(&area.cluster.to_string(), &markers, &map).await?;
+        for deleted in topics.iter().filter(|topic| map.topic_by_id(**topic).is_none()) {
+            area.unregister(*deleted).await?;
+        }
+        // An import appends batches without reading their messages, so it registers no topic.
+        topics.extend(map.imports.keys());
+        topics.extend(inventory.keys().map(|id| id.topic));
+        let knows_pending = map.writable_level() >= UPKEEP_LEVEL;
+        if !knows_pending {
+            self.check_transactions(&map, &topics).await?;
+        }
+        // Before the logs are read, because a message moves from its transaction into a log.
+        let tokens = self.unused.keys().filter(|_| knows_pending).map(|id| id.token);
+        let pending = named_blobs::find(cluster, &map, &tokens.collect::<Vec<_>>()).await?;
+
+        self.references.retain(|partition, _| map.topic_by_id(partition.topic).is_some());
+        area.delete_references_unless(|partition| map.partition_state(partition).is_some()).await?;
+        let mut used: BTreeSet<BlobId> = self.unused.keys().filter(|id| pending.contains(&id.token)).copied().collect();
+        for topic in topics.iter().filter_map(|topic| map.topic_by_id(*topic)) {
+            for partition in Partition::all(topic)? {
+                let references = self.references.entry(partition.id).or_default();
+                references.update(self.session, &partition, (area, inventory), self.follows_erasure).await?;
+                used.extend(references.ids());
+            }
+        }
+        Ok(used)
+    }
+
+    /// Fails if a half message or an outbox entry for one of the topics could outlast the grace period. Below feature
+    /// level 4, nodes can't be asked which blobs those name.
+    async fn check_transactions(&self, map: &ClusterMap, topics: &BTreeSet<TopicId>) -> Result<(), ApiError> {
+        let request = v1::ListTransactionsRequest::default();
+        let listed = pending::list(&self.session.cluster, request, Deadline::after(REQUEST_TIME_MAX)).await?;
+        if listed.unavailable_partitions > 0 {
+            let text = format!("{} partitions have no leader", listed.unavailable_partitions);
+            return Err(ApiError::new(Reason::NoLeader, text));
+        }
+        // Outbox entries are listed first, and may have displaced all half messages.
+        if listed.omitted > 0 && listed.transactions.iter().all(|it| it.handle.is_empty()) {
+            return Err(ApiError::new(Reason::Overloaded, "too many committed messages wait for their partitions"));
+        }
+        let has_blobs = |partition: &String| {
+            let topic = partition.rsplit_once('/').and_then(|(name, _)| map.topic(name));
+            topic.is_some_and(|topic| topics.contains(&topic.id))
+        };
+        // The list has the oldest transactions, and the first destinations of each.
+        let may_name_blobs = |it: &v1::PendingTransaction| {
+            listed.omitted > 0 || it.to.len() >= PENDING_DESTINATIONS_LISTED || it.to.iter().any(has_blobs)
+        };
+        match listed.transactions.iter().find(|it| pending::age(it) >= self.grace / 2 && may_name_blobs(it)) {
+            Some(old) => {
+                let text = format!("a transaction in {} is pending; `quorate transaction ls` shows it", old.home);
+                Err(ApiError::new(Reason::TopicInUse, text))
+            }
+            None => Ok(()),
+        }
+    }
+}

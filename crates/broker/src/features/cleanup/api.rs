@@ -1,0 +1,96 @@
+//! The operators' requests to compact a topic and to erase deleted messages.
+
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt};
+use quorate_model::access::Permission;
+use quorate_model::level::REWRITE_KINDS_LEVEL;
+use quorate_model::limits::REQUEST_ID_BYTES_MAX;
+use quorate_model::meta::cleanup::{CleanupChange, CleanupCommand};
+use quorate_model::meta::deduplication::TopicCommand;
+use quorate_model::meta::topic_options::TopicOptions;
+use quorate_model::{MetaCommand, Reason, TopicChange, TopicName};
+use quorate_proto::v1;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::log::convert;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::PEER_CALLS_AT_ONCE;
+use crate::routing::status::status_of;
+use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+unary_operations! {
+    /// Asks the partitions of a compacted topic to compact now.
+    compact_topic(CompactTopicRequest) -> CompactTopicResponse = handle_compact_topic;
+    /// Starts an erasure of all deleted messages.
+    erase_cluster(EraseClusterRequest) -> EraseClusterResponse = handle_erase_cluster;
+    /// Returns the last erasure, and how far each node is.
+    get_erasure(GetErasureRequest) -> GetErasureResponse = handle_get_erasure;
+}
+
+impl Session {
+    async fn handle_compact_topic(
+        &self,
+        request: v1::CompactTopicRequest,
+        deadline: Deadline,
+    ) -> Result<v1::CompactTopicResponse, ApiError> {
+        let cleanup = Some(CleanupChange { compacts: Some(true), compacts_now: true, ..CleanupChange::default() });
+        let update = TopicCommand::Update(TopicChange::new(TopicName::parse(&request.name)?));
+        self.change(&update.with_options(TopicOptions { cleanup, ..TopicOptions::default() }), deadline).await?;
+        // The leaders must report the request to a caller who waits for it.
+        self.cluster.wait_for_all_maps(deadline).await;
+        Ok(v1::CompactTopicResponse {})
+    }
+
+    async fn handle_erase_cluster(
+        &self,
+        request: v1::EraseClusterRequest,
+        deadline: Deadline,
+    ) -> Result<v1::EraseClusterResponse, ApiError> {
+        let every_ms = request.every.map(|every| convert::duration_ms(every, "every", 0..=u64::MAX)).transpose()?;
+        let (id, time_ms) = (request.request_id, self.now_ms());
+        if id.len() > REQUEST_ID_BYTES_MAX {
+            let expected = format!("at most {REQUEST_ID_BYTES_MAX} bytes");
+            return Err(ApiError::invalid(Reason::InvalidArgument, "request_id", &id.len(), &expected));
+        }
+        let command = if id.is_empty() || self.cluster.router.groups().level() < REWRITE_KINDS_LEVEL {
+            CleanupCommand::Erase { time_ms, every_ms, after: None }
+        } else {
+            CleanupCommand::EraseOnce { time_ms, every_ms, request: xxh3_64(id.as_bytes()) }
+        };
+        self.change(&MetaCommand::Cleanup(Box::new(command)), deadline).await?;
+        // An older map would name an erasure that is complete already.
+        let map = self.cluster.newest_map(deadline).await.ok_or_else(|| self.cluster.no_metadata_leader())?;
+        Ok(v1::EraseClusterResponse { number: map.erasure().number })
+    }
+
+    async fn handle_get_erasure(
+        &self,
+        _: v1::GetErasureRequest,
+        deadline: Deadline,
+    ) -> Result<v1::GetErasureResponse, ApiError> {
+        let map = self.cluster.known_map(deadline).await?;
+        let of_node = |node| async move {
+            let reported = status_of(&self.cluster, node).await.map(|status| status.erasure.unwrap_or_default());
+            v1::NodeErasure { node_id: node.get(), answers: reported.is_some(), ..reported.unwrap_or_default() }
+        };
+        let (erasure, nodes) = (map.erasure(), Vec::from_iter(map.nodes.keys().copied()));
+        Ok(v1::GetErasureResponse {
+            number: erasure.number,
+            request_time: (erasure.number > 0).then(|| convert::timestamp(erasure.time_ms)),
+            every: erasure.every_ms.and_then(|ms| Duration::from_millis(ms).try_into().ok()),
+            nodes: stream::iter(nodes).map(of_node).buffered(PEER_CALLS_AT_ONCE).collect().await,
+        })
+    }
+
+    /// A partition's status without the name of a subscription or snapshot that the caller may not see. The owner of
+    /// the topic sees all.
+    pub(crate) fn visible_cleanup(&self, topic: &str, mut status: v1::CleanupStatus) -> v1::CleanupStatus {
+        if !self.may(Permission::SubscriptionsGet, &status.blocker) && !self.may(Permission::TopicsDelete, topic) {
+            status.blocker.clear();
+        }
+        status
+    }
+}

@@ -1,0 +1,170 @@
+//! A node's part of an erasure (ADR 0091): it waits until its replicas are rewritten and purged, and then replaces its
+//! files. The metadata leader also starts the regular erasures.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_model::meta::cleanup::{CleanupCommand, Erasure};
+use quorate_model::partition::tier::Tier;
+use quorate_model::{ClusterMap, GroupId, MetaCommand};
+use quorate_proto::v1::NodeErasure;
+use tokio::time::Instant;
+use tracing::info;
+
+use crate::platform::background::{Background, report_cause};
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::PEER_CALL_TIMEOUT;
+use crate::routing::cluster::Cluster;
+use crate::routing::status::status_of;
+
+const POLL: Duration = Duration::from_millis(500);
+/// The pause after a failed attempt. Each reads all files.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// The time between two counts of what a finished erasure has left.
+const COUNT_PERIOD: Duration = Duration::from_secs(5);
+/// The most partitions that a status names.
+const NAMED_MAX: usize = 20;
+
+pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
+    tasks.spawn("erasure", Arc::clone(cluster), async |cluster| erase(&cluster).await);
+    tasks.every("regular_erasure", 2 * POLL, Arc::clone(cluster), |cluster, (): &mut ()| {
+        Box::pin(start_regular(cluster))
+    });
+}
+
+async fn start_regular(cluster: &Cluster) -> Result<(), ApiError> {
+    let Erasure { number, time_ms: last_ms, every_ms, .. } = cluster.map.current().erasure();
+    let time_ms = cluster.env.wall_clock_ms();
+    let is_due = every_ms.is_some_and(|ms| time_ms.abs_diff(last_ms) >= ms) && !cluster.env.is_time_uncertain();
+    if is_due && cluster.router.groups().get(GroupId::METADATA).is_some_and(|it| it.leadership().is_self) {
+        let command = CleanupCommand::Erase { time_ms, every_ms: None, after: Some(number) };
+        cluster.change(&MetaCommand::Cleanup(Box::new(command)), Deadline::after(PEER_CALL_TIMEOUT)).await?;
+    }
+    Ok(())
+}
+
+async fn erase(cluster: &Cluster) {
+    let storage = cluster.router.groups().storage();
+    let mut erased = storage.load_erasure().await.unwrap_or(0);
+    let (mut status, mut pursued) = (NodeErasure { erased, prepared: erased, ..NodeErasure::default() }, None);
+    let mut counted: Option<Instant> = None;
+    loop {
+        let map = cluster.map.current();
+        let number = map.erasure().number;
+        if number > erased {
+            // Newer requests must not keep the node from finishing an older one.
+            let (number, map) = pursued.get_or_insert((number, map)).clone();
+            let waiting = match unprepared(cluster, &map).await {
+                Some(why) => Some(why),
+                None => {
+                    (status.prepared, status.uncompacted_partitions) = (number, uncompacted(cluster, number));
+                    cluster.cleanup.set_erasure(status.clone());
+                    obstacle(cluster, &map).await
+                }
+            };
+            status.activity = waiting.clone().unwrap_or_else(|| "rewrites its files".to_owned());
+            cluster.cleanup.set_erasure(status.clone());
+            if waiting.is_none() {
+                let result = storage.erase(number).await;
+                report_cause(&"", result.as_ref().err().map(ToString::to_string).as_deref());
+                match result {
+                    Ok(()) => {
+                        info!(number, "no file of this node holds a message that was deleted before the erasure");
+                        (erased, status.erased, pursued) = (number, number, None);
+                        status.activity.clear();
+                    }
+                    Err(error) => {
+                        status.activity = format!("tries again after a failure: {error}");
+                        cluster.cleanup.set_erasure(status.clone());
+                        tokio::time::sleep(RETRY_PAUSE).await;
+                    }
+                }
+            }
+        }
+        // Replicas open after a restart, and move.
+        if erased == number && counted.is_none_or(|at| at.elapsed() >= COUNT_PERIOD) {
+            (status.uncompacted_partitions, counted) = (uncompacted(cluster, number), Some(Instant::now()));
+        }
+        cluster.cleanup.set_erasure(status.clone());
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Why this node's log may still hold a message that the last erasure in `requested` covers.
+async fn unprepared(cluster: &Cluster, requested: &ClusterMap) -> Option<String> {
+    let (groups, map) = (cluster.router.groups(), cluster.map.current());
+    let mut behind = map.replicas_on(cluster.node).filter_map(|local| {
+        let id = map.partition(local.state.group)?.0;
+        let number = requested.rewrite_requests(id.topic, local.state.group).erasure;
+        let group = groups.get(local.state.group);
+        let is_ready = |it: &quorate_consensus::RaftGroup| {
+            let is_erased = |tier: &Tier| !tier.is_used() || tier.erased >= number;
+            it.look(|machine| machine.rewrites().fulfilled.erasure >= number && is_erased(machine.tier())) == Some(true)
+                && it.is_purged()
+        };
+        (number > 0 && !group.as_ref().is_some_and(is_ready))
+            .then(|| Some(format!("{}/{}", map.topic_by_id(id.topic)?.name, id.index)))?
+    });
+    if let Some(first) = behind.next() {
+        let others = match behind.count() {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        return Some(format!("waits for the rewrite of {first}{others}; `quorate topic get` shows its progress"));
+    }
+    if !groups.storage().diverged_copies().is_empty() {
+        return Some("keeps a diverged copy, which an operator must delete first".to_owned());
+    }
+    let placed: BTreeSet<_> = map.replicas_on(cluster.node).map(|local| local.replica).collect();
+    match groups.storage().replicas_with_groups().await {
+        Ok(stored) => {
+            let has_obsolete =
+                stored.iter().any(|(id, group)| *group != Some(GroupId::METADATA) && !placed.contains(id));
+            has_obsolete.then(|| "waits until its replicas of deleted topics and finished moves are removed".to_owned())
+        }
+        Err(error) => Some(format!("can't list its replicas: {error}")),
+    }
+}
+
+/// Counts the compacted partitions in which an erasure has left replaced messages, and names the first ones.
+fn uncompacted(cluster: &Cluster, erasure: u64) -> Vec<String> {
+    let (map, mut groups) = (cluster.map.current(), cluster.router.groups().list());
+    groups.retain(|group| {
+        erasure > 0 && group.look(|machine| machine.rewrites().fulfilled.erasure_without_compaction) >= Some(erasure)
+    });
+    cluster.cleanup.uncompacted_replicas.store(groups.len() as u64, Ordering::Relaxed);
+    let names = groups.iter().filter_map(|group| {
+        let id = map.partition(group.id())?.0;
+        Some(format!("{}/{}", map.topic_by_id(id.topic)?.name, id.index))
+    });
+    names.take(NAMED_MAX).collect()
+}
+
+/// Why the node can't replace its files yet, although its replicas are ready.
+async fn obstacle(cluster: &Cluster, requested: &ClusterMap) -> Option<String> {
+    // Until another node has purged its logs, a move could bring their deleted messages here.
+    let (map, number) = (cluster.map.current(), requested.erasure().number);
+    let others = map.nodes.keys().filter(|node| **node != cluster.node && cluster.is_up(**node));
+    let behind = others.map(async |node| {
+        let status = status_of(cluster, *node).await?.erasure?;
+        (status.prepared < number).then_some(*node)
+    });
+    if let Some(node) = join_all(behind.collect::<Vec<_>>()).await.into_iter().flatten().next() {
+        return Some(format!("waits for the rewrites of node {node}"));
+    }
+    if let Err(error) = crate::features::tier::task::deleted::erase(cluster).await {
+        return Some(format!("waits to delete the objects of deleted topics: {}", error.message()));
+    }
+    // The old blob files are deleted only when all of their entries have moved.
+    let gauges = cluster.router.groups().storage().metrics().engine;
+    let is_table = |name: &str| name.ends_with("live-blob-file-size") || name.ends_with("total-sst-files-size");
+    let needed: u64 = gauges.iter().filter(|(name, _)| is_table(name)).map(|(_, bytes)| bytes).sum();
+    let space = cluster.env.disk_space(&cluster.data_dir)?;
+    let free = space.free.saturating_sub(space.reserve());
+    (free < needed)
+        .then(|| format!("needs {needed} free bytes beyond its disk's reserve to rewrite its files, and has {free}"))
+}

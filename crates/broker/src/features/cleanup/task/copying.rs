@@ -1,0 +1,253 @@
+//! Carries out a rewrite: chooses the survivors, copies them, verifies the copies, and switches to them.
+
+use std::ops::Range;
+
+use quorate_model::partition::block::{BlockBuilder, CopiedBatch};
+use quorate_model::partition::rewrite::{CleanupStep, RewriteKind};
+use quorate_model::partition::streams::StreamKey;
+use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{Offset, PartitionMachine};
+use roaring::RoaringTreemap;
+use tracing::{debug, error};
+
+use super::scan::{Attempt, Old};
+use super::verifying::Verdict;
+use super::{Cleaner, LedPartition};
+use crate::platform::error::ApiError;
+use crate::platform::rate_limiter::Throttle;
+use crate::routing::batch_parts::corrupt;
+
+/// An estimate of the bytes that a survivor takes in addition, if it becomes a batch of its own.
+const SURVIVOR_OVERHEAD_BYTES: u64 = 20;
+
+impl Cleaner {
+    /// Continues the partition's rewrite at its cursor, and ends it. After an error, a later attempt continues.
+    pub(super) async fn rewrite(&self, led: &LedPartition<'_>) -> Result<(), ApiError> {
+        let term = led.group.leadership().term;
+        // An earlier leader's copies must be applied.
+        led.read_barrier().await?;
+        let (running, kind, freed) =
+            led.look(|it| (it.rewrites().running.clone(), it.rewrite_kind(), it.jobs().freeing.clone()));
+        let Some(rewrite) = running else { return Ok(()) };
+        let compacts_before = match kind {
+            Some(RewriteKind::Replacement) => return Ok(()),
+            Some(RewriteKind::Partial { before, .. }) => before,
+            None => rewrite.end,
+        };
+        if rewrite.purpose.compacts {
+            // The manifest names the offsets in the tier that have no record.
+            led.group.records().manifest().await.map_err(|error| ApiError::from_read(error.into(), &led.label()))?;
+        }
+        let (generation, start) = (rewrite.generation, led.look(PartitionMachine::log_start).max(rewrite.start));
+        let (bytes_per_second, pacer) =
+            (self.bytes_per_second, led.cluster.router.groups().storage().background_budget().pacer());
+        let (log_bytes, has_waiting_queue) = (led.group.progress().borrow().bytes, &self.has_waiting_queue);
+        let attempt = Attempt {
+            led,
+            rewrite,
+            freed,
+            compacts_before,
+            bytes_per_second,
+            pacer,
+            log_bytes,
+            has_waiting_queue,
+            term,
+            start,
+        };
+        let (offsets, share) = match attempt.rewrite.purpose.compacts {
+            true => attempt.survivors().await.map(|it| (Some(it.offsets), Some(it.share)))?,
+            false => {
+                let survivors = |freed| led.group.kept_set(start..attempt.rewrite.end).without(freed).into();
+                (attempt.freed.as_ref().map(survivors), None)
+            }
+        };
+        let bytes = attempt.bytes_to_copy(offsets.as_ref());
+        let lacks_space = led.node_without_space(bytes).await.is_some();
+        self.states.lock().entry(led.group.id()).and_modify(|it| it.lacks_bytes = lacks_space.then_some(bytes));
+        if lacks_space {
+            return Ok(());
+        }
+        attempt.copy(offsets).await?;
+        match attempt.verify(share).await? {
+            Verdict::Correct { tombstones, lost } => {
+                let time_ms = led.cluster.env.wall_clock_ms();
+                let state = self.states.lock().get(&led.group.id()).filter(|it| it.term == term).cloned();
+                let step = match &attempt.freed {
+                    Some(freed) => led.end_of_freeing(state.unwrap_or_default(), generation, freed).await?,
+                    None => CleanupStep::Finish { generation, time_ms, tombstones, lost },
+                };
+                let is_finished = !matches!(step, CleanupStep::Abort { .. });
+                led.propose(step).await?;
+                led.cluster.metrics.cleanup.finished.inc_by(is_finished.into());
+                debug!(partition = led.label(), end = %attempt.rewrite.end, is_finished, "a rewrite has ended");
+            }
+            Verdict::Wrong(why) => {
+                // A record that was deleted meanwhile no longer replaces the older values of its key.
+                let has_failed = led.look(|machine| machine.deleted().deletions()) == attempt.rewrite.deletions;
+                if has_failed {
+                    error!(partition = led.label(), why, "the copies of a rewrite are wrong; the old log is kept");
+                    led.cluster.metrics.cleanup.failed.inc();
+                }
+                led.propose(CleanupStep::Abort { generation, has_failed }).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Proposes blocks, one at a time.
+struct Writer<'a> {
+    attempt: &'a Attempt<'a>,
+    block: BlockBuilder,
+    throttle: Throttle,
+}
+
+impl Attempt<'_> {
+    /// Estimates the bytes that remain to be copied. All records count as equally large.
+    fn bytes_to_copy(&self, survivors: Option<&RoaringTreemap>) -> u64 {
+        let (group, rest) = (self.led.group, self.rewrite.cursor.max(self.start)..self.rewrite.end);
+        let progress = *group.progress().borrow();
+        let all = group.count_present(&(self.start..progress.end)).max(1);
+        let undeleted = || group.count_present(&rest).saturating_sub(progress.deleted_and_stored);
+        let records = survivors.map_or_else(undeleted, |it| it.range_cardinality(rest.start.get()..));
+        let stored = if self.rewrite.purpose.compacts { progress.bytes } else { progress.local_bytes };
+        let bytes = u128::from(stored) * u128::from(records) / u128::from(all);
+        let overhead = survivors.map_or(0, |_| records * SURVIVOR_OVERHEAD_BYTES);
+        u64::try_from(bytes).unwrap_or(u64::MAX).saturating_add(overhead)
+    }
+
+    /// Copies the readable records, or only the `survivors` among them.
+    async fn copy(&self, survivors: Option<RoaringTreemap>) -> Result<(), ApiError> {
+        let cursor = if is_planted(Bug::RewriteCursorUnchecked) { self.start } else { self.rewrite.cursor };
+        if cursor >= self.rewrite.end {
+            return Ok(());
+        }
+        let mut writer =
+            Writer { attempt: self, block: BlockBuilder::new(cursor), throttle: Throttle::new(self.bytes_per_second) };
+        let (mut scan, mut released_ms) = (self.scan("copying", 0.0..1.0, cursor), 0);
+        while let Some(old) = scan.next().await? {
+            let (copy, has_times) = match old {
+                Old::Batch(copy, has_times) => (copy, has_times),
+                Old::Version(stream, offset) => {
+                    if self.is_version(stream, offset).await? {
+                        writer.add(Old::Version(stream, offset)).await?;
+                    }
+                    continue;
+                }
+            };
+            // An earlier leader may have ended a block within the batch.
+            let offsets = copy.base_offset.max(cursor)..copy.offsets().end;
+            let kept = self.led.group.kept(offsets.clone());
+            let mut parts: Vec<Old> = self
+                .erased_versions(&copy, &offsets, &kept)
+                .await?
+                .into_iter()
+                .map(|(key, at)| Old::Version(key, at))
+                .collect();
+            let kept = survivors.as_ref().map_or_else(|| kept.clone(), |survivors| runs_in(survivors, &kept));
+            for mut part in
+                copy.parts(self.led.id, &kept).map_err(|error| corrupt(copy.base_offset, &error.to_string()))?
+            {
+                if !has_times {
+                    let found = self.led.group.released_before(part.base_offset, &part.batch, released_ms).await;
+                    // Only retention removes the row of a readable message.
+                    released_ms =
+                        found.map_err(|error| ApiError::from_read(error, &self.led.label()))?.unwrap_or(released_ms);
+                    part.released_ms = released_ms;
+                }
+                if is_planted(Bug::SlicesRenumbered) && kept.len() == 1 {
+                    part.base_offset = offsets.start;
+                }
+                if is_planted(Bug::AppendTimeReplaced) {
+                    part.appended_ms = self.rewrite.purpose.time_ms;
+                }
+                parts.push(Old::Batch(part, true));
+            }
+            parts.sort_by_key(Old::offset);
+            for part in parts {
+                writer.add(part).await?;
+            }
+        }
+        if writer.block.start() < self.rewrite.end {
+            writer.flush(self.rewrite.end).await?;
+        }
+        Ok(())
+    }
+
+    /// The streams whose last event is among the `offsets` of a batch, and isn't `kept`. A store has no such versions.
+    pub(super) async fn erased_versions(
+        &self,
+        copy: &CopiedBatch,
+        offsets: &Range<Offset>,
+        kept: &[Range<Offset>],
+    ) -> Result<Vec<(StreamKey, Offset)>, ApiError> {
+        let topic = self.led.id.topic;
+        if !topic.is_keyed()
+            || self.led.map.is_store(topic)
+            || kept == std::slice::from_ref(offsets)
+            || is_planted(Bug::ErasedStreamForgotten)
+        {
+            return Ok(Vec::new());
+        }
+        let records = copy.batch.records().map_err(|error| corrupt(copy.base_offset, &error.to_string()))?;
+        let numbered =
+            (copy.base_offset.get()..).map(Offset::new).zip(&records).filter(|(_, it)| !it.ordering_key.is_empty());
+        let lasts: std::collections::BTreeMap<_, _> =
+            numbered.map(|(offset, it)| (StreamKey::of(&it.ordering_key), offset)).collect();
+        let is_kept =
+            |offset: Offset| kept.get(kept.partition_point(|it| it.end <= offset)).is_some_and(|it| it.start <= offset);
+        let mut versions = Vec::new();
+        for (stream, offset) in lasts {
+            if offsets.contains(&offset) && !is_kept(offset) && self.is_version(stream, offset).await? {
+                versions.push((stream, offset));
+            }
+        }
+        Ok(versions)
+    }
+
+    pub(super) async fn is_version(&self, stream: StreamKey, offset: Offset) -> Result<bool, ApiError> {
+        let last = self.led.group.last_event(stream, &self.led.group.index_scope()).await;
+        Ok(last.map_err(|error| ApiError::from_read(error, &self.led.label()))?.is_some_and(|row| row.offset == offset))
+    }
+}
+
+impl Writer<'_> {
+    async fn add(&mut self, part: Old) -> Result<(), ApiError> {
+        let has_room = match &part {
+            Old::Batch(copy, _) => self.block.has_room(&copy.batch),
+            Old::Version(..) => self.block.has_room_for_version(),
+        };
+        if !has_room {
+            self.flush(self.block.end()).await?;
+        }
+        match part {
+            Old::Batch(copy, _) => self.block.push(&copy),
+            Old::Version(stream, offset) => self.block.push_version(stream, offset),
+        }
+        Ok(())
+    }
+
+    async fn flush(&mut self, end: Offset) -> Result<(), ApiError> {
+        let Attempt { led, rewrite, pacer, .. } = self.attempt;
+        let block = std::mem::replace(&mut self.block, BlockBuilder::new(end)).finish(end);
+        let bytes = block.bytes();
+        pacer.uncharged(led.propose(CleanupStep::Copy { generation: rewrite.generation, block })).await?;
+        led.cluster.metrics.cleanup.copied_bytes.inc_by(bytes);
+        pacer.uncharged(self.throttle.spend(bytes)).await;
+        Ok(())
+    }
+}
+
+/// The consecutive `offsets` within the ascending `ranges`.
+fn runs_in(offsets: &RoaringTreemap, ranges: &[Range<Offset>]) -> Vec<Range<Offset>> {
+    let mut runs: Vec<Range<Offset>> = Vec::new();
+    for range in ranges {
+        for offset in (range.start.get()..range.end.get()).filter(|it| offsets.contains(*it)).map(Offset::new) {
+            match runs.last_mut().filter(|last| last.end == offset) {
+                Some(last) => last.end = offset.next(),
+                None => runs.push(offset..offset.next()),
+            }
+        }
+    }
+    runs
+}

@@ -1,0 +1,124 @@
+//! Frees the unneeded messages behind a queue's oldest needed one, by a rewrite that leaves them out (ADR 0104).
+
+use std::time::Duration;
+
+use quorate_model::Offset;
+use quorate_model::level::JOBS_LEVEL;
+use quorate_model::meta::unhandled::Unhandled;
+use quorate_model::partition::OffsetSet;
+use quorate_model::partition::jobs::JobsStep;
+use quorate_model::partition::rewrite::{CleanupStep, Purpose};
+use tokio::time::Instant;
+use tracing::debug;
+
+use super::usage::Usage;
+use super::{CleanupState, LedPartition};
+use crate::platform::error::ApiError;
+
+/// A rewrite that frees this many bytes begins at once. A smaller one waits until the oldest message has stayed for
+/// [`PAUSE`], and as long after the last rewrite. A trim is cheaper, and usually comes first.
+const URGENT_BYTES: u64 = 64 << 20;
+const PAUSE: Duration = Duration::from_secs(10);
+
+/// The fewest freed bytes that are worth a rewrite, unless space is short.
+const BYTES_MIN: u64 = 64 << 10;
+
+/// The messages that a rewrite could leave out.
+pub(super) struct Unneeded {
+    pub(super) offsets: OffsetSet,
+    /// The oldest message that stays. A trim frees those before it.
+    pub(super) oldest_kept: Offset,
+    /// Only messages that were appended until this time may go.
+    pub(super) old_ms: u64,
+    pub(super) is_short: bool,
+}
+
+impl LedPartition<'_> {
+    /// Begins a rewrite if it frees half of the partition's bytes. Returns those bytes if the topic allows none.
+    pub(super) async fn begin_freeing_if_due(
+        &self,
+        state: &mut CleanupState,
+        usage: &Usage,
+        Unneeded { mut offsets, oldest_kept, old_ms, is_short }: Unneeded,
+    ) -> Result<u64, ApiError> {
+        let (before, stored_bytes) = (offsets.count(&(Offset::ZERO..oldest_kept)), usage.bytes_of(&usage.present));
+        let freed_bytes =
+            |offsets: &OffsetSet| usage.bytes_of(&offsets.clone().within(&(oldest_kept..Offset::new(u64::MAX))));
+        let (bytes, enough) = (freed_bytes(&offsets), (stored_bytes / 2).max(if is_short { 1 } else { BYTES_MIN }));
+        if bytes < enough || self.running().is_some() {
+            return Ok(0);
+        }
+        let fewest = u128::from(offsets.len() - before) * u128::from(enough) / u128::from(bytes);
+        let fewest = before + u64::try_from(fewest).unwrap_or(0).max(1);
+        let Some(end) = self.end_of_old(&offsets, fewest, old_ms).await else { return Ok(0) };
+        offsets = offsets.within(&(Offset::ZERO..end));
+        let bytes = freed_bytes(&offsets);
+        let has_tier = self.map.local_retention(self.id.topic).is_some() || self.look(|it| it.tier().is_used());
+        if self.id.topic.is_keyed() || has_tier || self.map.writable_level() < JOBS_LEVEL {
+            return Ok(bytes);
+        }
+        let now_ms = self.cluster.env.wall_clock_ms();
+        let oldest = self.cluster.message_times.of(self.group, oldest_kept).await;
+        let has_stayed = oldest.is_some_and(|it| Duration::from_millis(now_ms.abs_diff(it.appended_ms)) >= PAUSE);
+        let has_paused = has_stayed && state.freed.is_none_or(|at| at.elapsed() >= PAUSE);
+        let requests = self.map.rewrite_requests(self.id.topic, self.group.id());
+        let has_other_work = self.look(|it| it.has_given_up(requests) || requests.is_beyond(it.rewrites().fulfilled));
+        if (has_paused || bytes >= URGENT_BYTES) && !has_other_work {
+            state.freed = Some(Instant::now());
+            offsets.compress();
+            let purpose = Purpose { time_ms: now_ms, ..Purpose::default() };
+            self.propose(CleanupStep::Jobs(JobsStep::BeginFreeing(purpose, offsets))).await?;
+            debug!(partition = self.label(), bytes, "a rewrite begins that frees acknowledged messages");
+        }
+        Ok(0)
+    }
+
+    /// The offset after those of `offsets` that were appended until `old_ms`; `None` if they are fewer than `fewest`.
+    async fn end_of_old(&self, offsets: &OffsetSet, fewest: u64, old_ms: u64) -> Option<Offset> {
+        let are_old = async |count: u64| match offsets.nth(count - 1) {
+            Some(_) if old_ms == u64::MAX => true,
+            Some(last) => {
+                self.cluster.message_times.of(self.group, last).await.is_some_and(|it| it.appended_ms <= old_ms)
+            }
+            None => false,
+        };
+        if !are_old(fewest).await {
+            return None;
+        }
+        let (mut old, mut too_many) = (fewest, offsets.len() + 1);
+        while too_many - old > 1 {
+            let middle = old.midpoint(too_many);
+            *if are_old(middle).await { &mut old } else { &mut too_many } = middle;
+        }
+        offsets.nth(old - 1).map(Offset::next)
+    }
+
+    /// The step that ends a rewrite whose copies lack the `freed` messages. It aborts if one of them is needed again.
+    pub(super) async fn end_of_freeing(
+        &self,
+        mut state: CleanupState,
+        generation: u64,
+        freed: &OffsetSet,
+    ) -> Result<CleanupStep, ApiError> {
+        // A subscription that this map lacks is created later, and is promised only messages from then on.
+        let newest = self.with_newest_map().await.ok_or_else(|| self.cluster.no_metadata_leader())?;
+        let (abort, cleanup) =
+            (CleanupStep::Abort { generation, has_failed: false }, newest.map.cleanup(self.id.topic));
+        let mut subscriptions = self.look(|machine| Vec::from_iter(machine.subscriptions().ids()));
+        subscriptions.extend(newest.map.subscriptions_of(self.id.topic).iter().map(|it| it.id));
+        subscriptions.sort();
+        let Some(settled) = newest.settled_by_any(&mut state).await?.filter(|_| cleanup.is_queue) else {
+            return Ok(abort);
+        };
+        let mut wanted = newest.usage(&mut state, &settled).await?.needed;
+        if let Some(handled) = self.handled().filter(|_| cleanup.unhandled == Unhandled::Keep) {
+            wanted |= &handled.unhandled_of(freed.clone());
+        }
+        wanted &= freed;
+        if !wanted.is_empty() {
+            return Ok(abort);
+        }
+        let (time_ms, seeks) = (self.cluster.env.wall_clock_ms(), settled.seeks);
+        Ok(CleanupStep::Jobs(JobsStep::FinishFreeing { generation, time_ms, seeks, subscriptions }))
+    }
+}

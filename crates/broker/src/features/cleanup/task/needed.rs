@@ -1,0 +1,286 @@
+//! Finds the settled offset: the oldest message that a subscription, a route or a Pub/Sub snapshot still needs.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use prost::Message;
+use quorate_model::meta::catalog::{Kind, Owner};
+use quorate_model::partition::OffsetFilter;
+use quorate_model::partition::subscription::{
+    Lane, LanePosition, Position, Snapshot, SubscriptionSnapshot, SubscriptionState,
+};
+use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{Offset, PartitionMachine, SubscriptionId};
+use quorate_proto::catalog::Snapshot as StoredSnapshot;
+use tokio::time::Instant;
+
+use super::{CleanupState, LedPartition};
+use crate::access::links::is_snapshot_revoked;
+use crate::features::cleanup::engine::Blocker;
+use crate::platform::error::ApiError;
+use crate::platform::limits::DEPTH_ROWS_AT_ONCE;
+
+/// The pause after a search of delayed lanes, as a multiple of the time that it took.
+const PAUSE_FACTOR: u32 = 20;
+/// The most rows that one call reads. The next call continues.
+const ROWS_AT_ONCE: usize = 100_000;
+
+/// The fields of `quorate.catalog.v1.SubscriptionSettings` that matter here.
+#[derive(Message)]
+struct StoredSettings {
+    #[prost(bool, tag = "2")]
+    retain_acked: bool,
+    #[prost(uint64, tag = "3")]
+    retention_ms: u64,
+}
+
+/// The position of a subscription or a snapshot.
+pub(super) struct Holder {
+    pub(super) name: Blocker,
+    /// The id and the filter of a subscription.
+    pub(super) subscription: Option<(SubscriptionId, String)>,
+    pub(super) settled: Snapshot,
+    /// The messages that are needed whatever the filter says: retries and unsent dead letters, with their attempts.
+    pub(super) failed: BTreeMap<Offset, u32>,
+    /// Whether the subscription has begun, and has a filter.
+    is_filtered: bool,
+    /// The unsettled messages that were handled before the subscription's creation, or that its filter doesn't match.
+    pub(super) unwanted: Vec<Arc<OffsetFilter>>,
+}
+
+/// A search of the delayed lanes. They are ordered by time, so their oldest message may be anywhere.
+#[derive(Clone)]
+pub(super) struct Needed {
+    /// The seeks and holders for which the search is valid. Without a change of those, messages only become settled.
+    valid_for: (u64, HolderKeys),
+    /// The end of the log when the search began. Later messages may be missed.
+    end: Offset,
+    /// The positions that remain to be searched.
+    rest: Vec<Position>,
+    /// The oldest unsettled message so far, and the index of its holder.
+    oldest: Option<(Position, usize)>,
+    /// The result of the search before, which is still a lower limit.
+    earlier: (Offset, Option<usize>),
+    not_before: Instant,
+}
+
+/// The result of [`LedPartition::settled`].
+pub(super) struct Settled {
+    /// Nothing before this offset is needed.
+    pub(super) offset: Offset,
+    /// The subscription, snapshot or transaction that needs the message there; `None` at the end of the log.
+    pub(super) blocker: Option<Blocker>,
+    pub(super) seeks: u64,
+    pub(super) holders: Vec<Holder>,
+    /// The end of the log when the holders were read.
+    pub(super) end: Offset,
+    /// The filters have been evaluated for the messages before this offset.
+    pub(super) searched_end: Offset,
+}
+
+impl Holder {
+    pub(super) fn needs(&self, position: Position) -> bool {
+        !self.settled.is_settled(position) && !self.unwanted.iter().any(|it| it.skips(position.offset()))
+    }
+
+    fn after_unwanted(&self, offset: Offset) -> Offset {
+        self.unwanted.iter().fold(offset, |offset, unwanted| unwanted.first_kept(offset))
+    }
+}
+
+/// The holders by which a search can tell that its result still applies, given the same number of seeks.
+pub(super) type HolderKeys = Vec<(Blocker, Option<(SubscriptionId, String)>)>;
+
+pub(super) fn keys_of(holders: &[Holder]) -> HolderKeys {
+    holders.iter().map(|it| (it.name.clone(), it.subscription.clone())).collect()
+}
+
+impl LedPartition<'_> {
+    /// For how long Pub/Sub subscriptions keep acknowledged messages.
+    pub(super) fn acknowledged_retention_of_subscriptions_ms(&self) -> u64 {
+        let documents = self.map.subscriptions_of(self.id.topic).iter();
+        let documents = documents.filter_map(|it| self.map.catalog.get(Kind::Subscription, it.name.as_str()));
+        let settings = documents.filter_map(|it| StoredSettings::decode(&it.bytes[..]).ok());
+        settings.filter(|it| it.retain_acked).map(|it| it.retention_ms).max().unwrap_or(0)
+    }
+
+    fn holders(&self, machine: &PartitionMachine) -> Vec<Holder> {
+        let subscriptions = self.map.subscriptions_of(self.id.topic).iter().map(|info| {
+            let (name, state) = (Blocker::Subscription(info.name.to_string()), machine.subscriptions().get(info.id));
+            let unbegun = || SubscriptionState::new(info.start_of(self.id.index)).snapshot();
+            let retries = state.iter().flat_map(|it| it.retries()).map(|(at, retry)| (at.offset(), retry.attempts));
+            let retries = retries.filter(|(offset, _)| !machine.deleted().contains(*offset));
+            let letters = state.iter().flat_map(|it| it.outbox().letters()).map(|(_, it)| (it.offset, it.attempts));
+            Holder {
+                name,
+                subscription: Some((info.id, info.filter.clone())),
+                settled: state.map_or_else(unbegun, SubscriptionState::snapshot),
+                failed: retries.chain(letters).collect(),
+                is_filtered: !info.filter.is_empty() && state.is_some(),
+                unwanted: Vec::from_iter(state.and_then(|it| it.skipped().cloned())),
+            }
+        });
+        let snapshots =
+            self.map.catalog.all(Kind::Snapshot).filter(|(_, it)| it.owner == Some(Owner::Topic(self.id.topic)));
+        let snapshots = snapshots.map(|(name, document)| (name, StoredSnapshot::decode(&document.bytes[..]).ok()));
+        let topic = self.map.topic_by_id(self.id.topic);
+        let snapshots = snapshots.filter(|(name, stored)| {
+            !stored.as_ref().zip(topic).is_some_and(|(it, topic)| is_snapshot_revoked(&self.map, name, it, topic))
+        });
+        let snapshots = snapshots.map(|(name, stored)| {
+            let all = stored.and_then(|it| SubscriptionSnapshot::decode(&it.position).ok());
+            // A partition that the snapshot doesn't know is needed from its start.
+            let settled = all.and_then(|mut all| all.partitions.remove(&self.id.index)).unwrap_or_default();
+            Holder {
+                name: Blocker::Snapshot(name.to_owned()),
+                subscription: None,
+                settled,
+                failed: BTreeMap::new(),
+                is_filtered: false,
+                unwanted: Vec::new(),
+            }
+        });
+        subscriptions.chain(snapshots).collect()
+    }
+
+    /// Finds the settled offset. It may be too low while a search of many delayed messages is unfinished.
+    pub(super) async fn settled(&self, state: &mut CleanupState) -> Result<Settled, ApiError> {
+        self.begin_subscriptions().await?;
+        let (mut holders, seeks, lanes, (start, stable, end)) = self.look(|machine| {
+            let lanes: Vec<Lane> = machine.lanes().end_offsets().keys().copied().collect();
+            let log = (machine.first_offset(), machine.stable_offset(), machine.next_offset());
+            (self.holders(machine), machine.subscriptions().seeks(), lanes, log)
+        });
+        let filtered = holders.iter().filter(|it| it.is_filtered).filter_map(|holder| {
+            let (id, filter) = holder.subscription.as_ref()?;
+            Some((*id, filter.as_str(), self.first_needed_in_log(holder, start)))
+        });
+        self.search_unwanted(&mut state.unwanted, filtered.collect(), stable).await?;
+        let searched_end = state.unwanted.values().map(|it| it.unmatched.range.end).fold(stable, Offset::min);
+        for holder in &mut holders {
+            let search = holder.subscription.as_ref().and_then(|(id, _)| state.unwanted.get(id));
+            holder.unwanted.extend(search.map(|it| Arc::new(it.unmatched.clone())));
+        }
+        let mut lowest = (stable, (stable < end).then_some(Blocker::Transaction));
+        let mut note = |offset: Offset, holder: Option<&Holder>| {
+            if offset < lowest.0 {
+                lowest = (offset.max(start), holder.map(|it| it.name.clone()));
+            }
+        };
+        for holder in &holders {
+            note(self.first_needed_in_log(holder, start), Some(holder));
+            note(holder.failed.keys().next().copied().unwrap_or(end), Some(holder));
+            for lane in lanes.iter().filter(|lane| !lane.delayed) {
+                note(self.first_needed_in(holder, *lane, start).await?.unwrap_or(end), Some(holder));
+            }
+        }
+        let delayed: Vec<Lane> = lanes.into_iter().filter(|lane| lane.delayed).collect();
+        if !delayed.is_empty() && !holders.is_empty() && !is_planted(Bug::QueueIgnoresDelayed) {
+            let (offset, holder) = self.search_delayed(state, &holders, seeks, &delayed, start..end).await?;
+            note(offset, holder.and_then(|at| holders.get(at)));
+        }
+        Ok(Settled { offset: lowest.0, blocker: lowest.1, seeks, holders, end, searched_end })
+    }
+
+    /// The first offset from `start` on that a holder needs in the log's own lane. Messages of other lanes count here
+    /// too, until the subscription has read past them.
+    fn first_needed_in_log(&self, holder: &Holder, start: Offset) -> Offset {
+        let mut offset = start.max(holder.settled.start());
+        loop {
+            let unsettled = holder.settled.first_unsettled(Lane::LOG, LanePosition::at(offset)).offset;
+            offset = self.group.first_kept(holder.after_unwanted(unsettled));
+            if offset == unsettled {
+                return offset;
+            }
+        }
+    }
+
+    /// The oldest needed message of a lane that is ordered by offset.
+    async fn first_needed_in(&self, holder: &Holder, lane: Lane, start: Offset) -> Result<Option<Offset>, ApiError> {
+        let mut from = LanePosition::at(start.max(holder.settled.start()));
+        loop {
+            let places = self.places(lane, holder.settled.first_unsettled(lane, from), 16).await?;
+            let is_needed = |place: &&LanePosition| {
+                holder.needs(Position { lane, place: **place }) && !self.group.is_deleted(place.offset)
+            };
+            match (places.iter().find(is_needed), places.last()) {
+                (None, Some(last)) => {
+                    from = LanePosition::at(self.group.first_kept(holder.after_unwanted(last.offset.next())))
+                }
+                (found, _) => return Ok(found.map(|place| place.offset)),
+            }
+        }
+    }
+
+    /// An offset before which no delayed message is needed, and who needs the message there.
+    async fn search_delayed(
+        &self,
+        state: &mut CleanupState,
+        holders: &[Holder],
+        seeks: u64,
+        lanes: &[Lane],
+        log: Range<Offset>,
+    ) -> Result<(Offset, Option<usize>), ApiError> {
+        let (began, valid_for) = (Instant::now(), (seeks, keys_of(holders)));
+        let is_kept = |offset: Offset| offset >= log.start && !self.group.is_deleted(offset);
+        let result = |search: &Needed| match search.oldest {
+            _ if !search.rest.is_empty() => search.earlier,
+            Some((position, holder)) if position.offset() < search.end => (position.offset(), Some(holder)),
+            _ => (search.end, None),
+        };
+        let first = |lane: &Lane| {
+            let firsts = holders.iter().map(|it| it.settled.first_unsettled(*lane, LanePosition::FIRST));
+            Position { lane: *lane, place: firsts.min().unwrap_or(LanePosition::LAST) }
+        };
+        let mut search = match state.needed.clone().filter(|it| it.valid_for == valid_for) {
+            Some(search) if !search.rest.is_empty() => search,
+            Some(search)
+                if began < search.not_before
+                    || search.oldest.is_some_and(|(it, holder)| holders[holder].needs(it) && is_kept(it.offset())) =>
+            {
+                return Ok(result(&search));
+            }
+            done => Needed {
+                earlier: done.as_ref().map_or((log.start, None), result),
+                valid_for,
+                end: log.end,
+                rest: lanes.iter().map(first).collect(),
+                oldest: None,
+                not_before: began,
+            },
+        };
+        let mut rows = 0;
+        while rows < ROWS_AT_ONCE
+            && let Some(Position { lane, place }) = search.rest.pop()
+        {
+            let places = self.places(lane, place, DEPTH_ROWS_AT_ONCE).await?;
+            rows += places.len();
+            search.rest.extend(places.get(DEPTH_ROWS_AT_ONCE - 1).map(|last| Position { lane, place: last.next() }));
+            for position in places.into_iter().map(|place| Position { lane, place }) {
+                if search.oldest.is_none_or(|(oldest, _)| position.offset() < oldest.offset())
+                    && let Some(holder) = holders.iter().position(|it| it.needs(position))
+                    && is_kept(position.offset())
+                {
+                    search.oldest = Some((position, holder));
+                }
+            }
+        }
+        search.not_before = Instant::now() + began.elapsed() * PAUSE_FACTOR;
+        Ok(result(state.needed.insert(search)))
+    }
+
+    pub(super) async fn places(
+        &self,
+        lane: Lane,
+        from: LanePosition,
+        most: usize,
+    ) -> Result<Vec<LanePosition>, ApiError> {
+        let rows = self.group.places(lane, from..LanePosition::LAST, most).await;
+        Ok(rows
+            .map_err(|error| ApiError::from_read(error, &self.label()))?
+            .into_iter()
+            .map(|(place, _)| place)
+            .collect())
+    }
+}

@@ -1,0 +1,218 @@
+//! Begins rewrites, and decides when their copying may start.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_consensus::DiskSpace;
+use quorate_model::level::REWRITE_KINDS_LEVEL;
+use quorate_model::limits::DELETED_RANGES_MAX;
+use quorate_model::meta::cleanup::CompactionRules;
+use quorate_model::partition::rewrite::{CleanupStep, Purpose, Requests, Rewrite};
+use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{NodeId, Offset, PartitionMachine};
+use tokio::time::Instant;
+use tracing::{debug, info};
+
+use super::{Cleaner, CleanupState, LedPartition};
+use crate::features::cleanup::engine::Blocker;
+use crate::platform::error::ApiError;
+use crate::routing::status::status_of;
+
+/// For how long an erasure waits until the partition has sent the messages that were staged before it.
+const OUTBOX_WAIT_MS: u64 = 5_000;
+/// A replacement is aborted if it gets no copies for this time, and sooner if an erasure waits for it.
+const REPLACEMENT_IDLE_MAX: Duration = Duration::from_secs(20 * 60);
+const REPLACEMENT_IDLE_IN_ERASURE_MAX: Duration = Duration::from_secs(60);
+
+impl Cleaner {
+    /// Takes the next step of a partition's rewrite. Returns what it waits for.
+    pub(super) async fn advance_rewrite(
+        &self,
+        led: &LedPartition<'_>,
+        state: &mut CleanupState,
+    ) -> Result<Option<Blocker>, ApiError> {
+        let requests = led.map.rewrite_requests(led.id.topic, led.group.id());
+        if led.has_to_track_staged() {
+            led.propose(CleanupStep::TrackStaged).await?;
+        }
+        if led.running().is_none() {
+            led.begin_if_due(requests, state).await?;
+        }
+        let Some(rewrite) = led.running() else { return Ok(None) };
+        if led.look(PartitionMachine::is_being_replaced) {
+            return led.watch_replacement(&rewrite, requests, state).await;
+        }
+        let is_copying = self.ready.lock().front().is_some_and(|it| it.id() == led.group.id());
+        let abort = CleanupStep::Abort { generation: rewrite.generation, has_failed: false };
+        if rewrite.purpose.compacts && !led.map.cleanup(led.id.topic).compacts {
+            return led.propose(abort).await.map(|()| None);
+        }
+        if is_copying {
+            return Ok(None);
+        }
+        if rewrite.purpose.compacts
+            && let Some(blocker) = led.compaction_blocker(&rewrite, state).await?
+        {
+            // The worker must not choose the survivors while the compaction is made partial.
+            let may_limit = led.has_rewrite_kinds() && !self.ready.lock().iter().any(|it| it.id() == led.group.id());
+            if !led.end_wait(&rewrite, &blocker, may_limit, state).await? {
+                return Ok(Some(blocker));
+            }
+        }
+        let lacks_bytes = self.states.lock().get(&led.group.id()).and_then(|it| it.lacks_bytes);
+        let blocker =
+            if led.group.progress().borrow().stable < rewrite.end && !is_planted(Bug::RewriteIgnoresOpenTransaction) {
+                Some(Blocker::Transaction)
+            } else if led.group.is_changing() {
+                // The new replica's log would be purged while it is sent.
+                Some(Blocker::Replica)
+            } else if led.purgeable_until_ms() < rewrite.purpose.time_ms {
+                Some(Blocker::Deduplication)
+            } else if led.look(PartitionMachine::rewrite_awaiting_tier).is_some() {
+                Some(Blocker::Tier)
+            } else if self.bytes_per_second == 0 {
+                Some(Blocker::Paused)
+            } else if let Some(bytes) = lacks_bytes {
+                led.node_without_space(bytes).await.map(|node| Blocker::Disk(bytes, node))
+            } else {
+                None
+            };
+        Ok(blocker.or_else(|| self.enqueue(led.group)))
+    }
+}
+
+impl LedPartition<'_> {
+    pub(super) fn running(&self) -> Option<Rewrite> {
+        self.look(|machine| machine.rewrites().running.clone())
+    }
+
+    pub(super) fn rules(&self) -> CompactionRules {
+        self.map.kafka_settings(self.id.topic).compaction_rules()
+    }
+
+    pub(super) fn has_rewrite_kinds(&self) -> bool {
+        self.cluster.router.groups().level() >= REWRITE_KINDS_LEVEL
+    }
+
+    /// Whether the partition has sent messages to others, and doesn't track that yet.
+    pub(super) fn has_to_track_staged(&self) -> bool {
+        self.has_rewrite_kinds()
+            && self.look(|it| !it.tracks_staged() && !it.outgoing().is_unused() && !it.is_importing())
+    }
+
+    /// Aborts a replacement whose importer has stopped, or that would fill the disks.
+    async fn watch_replacement(
+        &self,
+        rewrite: &Rewrite,
+        requests: Requests,
+        state: &mut CleanupState,
+    ) -> Result<Option<Blocker>, ApiError> {
+        let progress = (rewrite.generation, rewrite.cursor);
+        let known = state.replaced.filter(|(known, _)| *known == progress);
+        let (_, since) = *state.replaced.insert(known.unwrap_or((progress, Instant::now())));
+        let erases = self.look(|machine| requests.erasure > machine.rewrites().fulfilled.erasure);
+        let is_idle = since.elapsed() >= if erases { REPLACEMENT_IDLE_IN_ERASURE_MAX } else { REPLACEMENT_IDLE_MAX };
+        if is_idle || !self.look(PartitionMachine::is_importing) || self.node_without_space(1).await.is_some() {
+            self.propose(CleanupStep::Abort { generation: rewrite.generation, has_failed: false }).await?;
+            return Ok(None);
+        }
+        Ok(Some(Blocker::Import))
+    }
+
+    /// Whether an outbox entry from before the erasure may just have arrived. The rewrite's checkpoint would keep it.
+    fn awaits_outbox(&self) -> bool {
+        let requested_ms = self.map.erasure().time_ms;
+        self.cluster.env.wall_clock_ms().abs_diff(requested_ms) < OUTBOX_WAIT_MS
+            && self.look(|it| it.outgoing().staged().next().is_some_and(|(_, entry)| entry.time_ms <= requested_ms))
+    }
+
+    /// Whether a rewrite should free the deleted ranges. A copy gets its freed ranges again from its source.
+    pub(super) fn needs_ranges(&self, machine: &PartitionMachine) -> bool {
+        let has_enough = || self.group.progress().borrow().deleted_and_stored >= DELETED_RANGES_MAX as u64 / 4;
+        machine.has_ranges_to_free() && !self.is_partial_copy() && (!machine.is_importing() || has_enough())
+    }
+
+    async fn begin_if_due(&self, requests: Requests, state: &mut CleanupState) -> Result<(), ApiError> {
+        let fulfilled = self.look(|machine| machine.rewrites().fulfilled);
+        let (erases, is_asked) = (requests.erasure > fulfilled.erasure, requests.compaction > fulfilled.compaction);
+        if self.topic.name.is_of_system() {
+            return if erases { self.propose(CleanupStep::Skip(requests)).await } else { Ok(()) };
+        }
+        if self.look(|machine| machine.has_given_up(requests)) {
+            return Ok(());
+        }
+        if erases || is_asked {
+            // The request covers every command that was acknowledged before it.
+            self.read_barrier().await?;
+        }
+        if erases && self.awaits_outbox() {
+            return Ok(());
+        }
+        let has_staged =
+            erases && self.look(PartitionMachine::may_store_staged) && !is_planted(Bug::ErasureSkipsStaged);
+        if has_staged && self.has_rewrite_kinds() && !self.look(PartitionMachine::tracks_staged) {
+            // The next erasure then needs no rewrite, unless the partition stages further messages.
+            self.propose(CleanupStep::TrackStaged).await?;
+        }
+        let (rules, now_ms) = (self.rules(), self.now_ms());
+        let is_compacted = self.map.cleanup(self.id.topic).compacts && !self.is_partial_copy();
+        let oldest_ms = if is_compacted { self.oldest_uncompacted_ms().await } else { None };
+        let (has_replaced, is_due, has_deleted, needs_ranges) = self.look(|machine| {
+            let has_expired = now_ms.is_some_and(|now| machine.has_expired_tombstones(&rules, now));
+            (
+                is_compacted && (machine.uncompacted_bytes() > 0 || has_expired),
+                is_compacted && machine.is_compaction_due(&rules, oldest_ms, now_ms),
+                machine.may_store_deleted() || self.group.aborted_count() > 0,
+                self.needs_ranges(machine),
+            )
+        });
+        let waits_for_lag = rules.min_lag_ms > 0 && !self.has_rewrite_kinds();
+        let must_wait = (erases || needs_ranges) && (state.skips_compaction || waits_for_lag);
+        let compacts = has_replaced && (is_due || is_asked || erases) && !must_wait && !needs_ranges;
+        let keeps_replaced = self.map.kafka_settings(self.id.topic).is_compacted()
+            && !compacts
+            && self.look(PartitionMachine::uncompacted_bytes) > 0;
+        let requests = Requests {
+            erasure: requests.erasure,
+            compaction: if compacts || !has_replaced { requests.compaction } else { 0 },
+            erasure_without_compaction: if erases && keeps_replaced { requests.erasure } else { 0 },
+        };
+        if compacts || needs_ranges || (erases && has_deleted) || has_staged {
+            let expired = now_ms.map(|now| self.look(|machine| machine.tombstones_expire_before(&rules, now)));
+            let tombstones_before =
+                if is_planted(Bug::TombstoneGoesAtOnce) { Some(Offset::new(u64::MAX)) } else { expired };
+            let time_ms = self.cluster.env.wall_clock_ms();
+            let purpose =
+                Purpose { time_ms, compacts, tombstones_before: tombstones_before.unwrap_or_default(), requests };
+            self.propose(CleanupStep::Begin(purpose)).await?;
+            debug!(partition = self.label(), ?purpose, "a rewrite begins");
+        } else if requests.is_beyond(fulfilled) {
+            self.propose(CleanupStep::Skip(requests)).await?;
+        }
+        if requests.erasure_without_compaction > 0 {
+            info!(partition = self.label(), "the erasure leaves replaced messages, because compaction has to wait");
+        }
+        state.skips_compaction = false;
+        Ok(())
+    }
+
+    /// A node that keeps a majority from storing so many bytes. The leader may use half of its reserve, so that a full
+    /// node can recover. A follower takes no copies below its reserve, and later gets the snapshot.
+    pub(super) async fn node_without_space(&self, bytes: u64) -> Option<NodeId> {
+        let members = self.group.members();
+        let lacks = members.iter().map(async |replica| {
+            let is_leader = replica.node == self.cluster.node;
+            let space = match is_leader {
+                true => self.cluster.env.disk_space(&self.cluster.data_dir)?,
+                false => status_of(self.cluster, replica.node)
+                    .await
+                    .map(|it| DiskSpace { total: it.disk_bytes, free: it.disk_free_bytes })?,
+            };
+            let reserve = if is_leader { space.reserve() / 2 } else { space.reserve() };
+            (space.total > 0 && space.free.saturating_sub(reserve) < bytes).then_some(replica.node)
+        });
+        let lacking: Vec<NodeId> = join_all(lacks.collect::<Vec<_>>()).await.into_iter().flatten().collect();
+        let blocks = lacking.contains(&self.cluster.node) || 2 * lacking.len() >= members.len();
+        lacking.first().copied().filter(|_| blocks)
+    }
+}

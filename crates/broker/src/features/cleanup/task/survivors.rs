@@ -1,0 +1,188 @@
+//! Chooses the records that survive a compaction, with a limited map of keys.
+
+use std::collections::HashMap;
+
+use quorate_model::Offset;
+use quorate_model::batch::CompactionKey;
+use quorate_model::partition::block::CopiedBatch;
+use quorate_model::sabotage::{Bug, is_planted};
+use roaring::RoaringTreemap;
+use xxhash_rust::xxh3::xxh3_128_with_seed;
+
+use super::scan::{Attempt, Old};
+use crate::platform::error::ApiError;
+use crate::routing::batch_parts::corrupt;
+
+/// The most keys in memory. Their map takes 50 MiB. With more, the log is read once for each share of the hashes.
+const KEYS_MAX: usize = 1_800_000;
+
+/// The keys whose hashes lie in one share of all hashes, each with a value.
+pub(super) struct KeyShare {
+    /// The seed of the hash. It is random, so that no publisher can choose keys with the same hash.
+    seed: u64,
+    /// The share, as the first and the last value of a hash's upper half.
+    first: u64,
+    last: u64,
+    keys: HashMap<[u64; 2], u64>,
+    limit: usize,
+}
+
+impl KeyShare {
+    /// The share of all keys. `records` limits their number.
+    pub(super) fn new(records: u64) -> Self {
+        let capacity = usize::try_from(records).unwrap_or(usize::MAX).min(KEYS_MAX);
+        // A map that grew would stop the thread while it moves its keys.
+        Self {
+            seed: fastrand::u64(..),
+            first: 0,
+            last: u64::MAX,
+            keys: HashMap::with_capacity(capacity),
+            limit: KEYS_MAX,
+        }
+    }
+
+    /// Sets the value of a key, unless it is in another share. Returns `false` if the map is full.
+    pub(super) fn set(&mut self, key: &[u8], value: u64) -> bool {
+        let hash = xxh3_128_with_seed(key, self.seed).to_le_bytes();
+        let [lower, upper] = [&hash[..8], &hash[8..]].map(|half| u64::from_le_bytes(half.try_into().expect("8 bytes")));
+        if (self.first..=self.last).contains(&upper) {
+            self.keys.insert([lower, upper], value);
+        }
+        self.keys.len() <= self.limit
+    }
+
+    pub(super) fn values(&self) -> impl Iterator<Item = u64> {
+        self.keys.values().copied()
+    }
+
+    /// The share's place among all hashes, from 0 to 1.
+    pub(super) fn place(&self) -> std::ops::Range<f64> {
+        self.first as f64 / u64::MAX as f64..self.last as f64 / u64::MAX as f64
+    }
+
+    /// Narrows the share, which was full after `read` of the log.
+    pub(super) fn narrow(&mut self, read: f64) {
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is from 1 to 12")]
+        let sixteenths = (read * 15.0).clamp(1.0, 12.0) as u64;
+        self.last = self.first + (self.last - self.first) / 16 * sixteenths;
+        self.keys.clear();
+    }
+
+    /// Moves on to the next share, whose width follows from the keys in this one. Returns `false` after the last.
+    pub(super) fn advance(&mut self) -> bool {
+        let Some(first) = self.last.checked_add(1) else { return false };
+        let width =
+            u128::from(self.last - self.first) * (self.limit as u128 * 15 / 16) / self.keys.len().max(1) as u128;
+        (self.first, self.last) = (first, first.saturating_add(u64::try_from(width).unwrap_or(u64::MAX)));
+        self.keys.clear();
+        true
+    }
+
+    /// Returns to the first share, with the present width.
+    pub(super) fn rewind(&mut self, width: u64) {
+        (self.first, self.last) = (0, width);
+        self.keys.clear();
+    }
+
+    pub(super) fn width(&self) -> u64 {
+        self.last - self.first
+    }
+}
+
+/// The result of [`Attempt::survivors`].
+pub(super) struct Survivors {
+    pub(super) offsets: RoaringTreemap,
+    /// The map, emptied, with a width at which its keys fit.
+    pub(super) share: KeyShare,
+}
+
+impl Attempt<'_> {
+    /// The readable records of a batch, each with its offset.
+    pub(super) fn readable_keys(&self, copy: &CopiedBatch) -> Result<Vec<(Offset, CompactionKey)>, ApiError> {
+        let kept = if is_planted(Bug::AbortedRecordReplaces) {
+            self.led.group.kept_uncommitted(copy.offsets())
+        } else {
+            self.led.group.kept(copy.offsets())
+        };
+        if kept.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut keys = copy.batch.compaction_keys().map_err(|error| corrupt(copy.base_offset, &error.to_string()))?;
+        if self.led.id.topic.is_keyed() {
+            // A key-value store looks keys up by their ordering key, also those that Kafka's producers wrote.
+            let records = copy.batch.records().map_err(|error| corrupt(copy.base_offset, &error.to_string()))?;
+            keys.iter_mut()
+                .zip(records)
+                .for_each(|(key, it)| key.key = Some(it.ordering_key).filter(|it| !it.is_empty()));
+        }
+        // A record without a key survives.
+        let compacted = self.compacts_before.checked_since(copy.base_offset).unwrap_or(0);
+        keys.iter_mut().skip(usize::try_from(compacted).unwrap_or(usize::MAX)).for_each(|it| it.key = None);
+        let is_kept =
+            |offset: Offset| kept.get(kept.partition_point(|it| it.end <= offset)).is_some_and(|it| it.start <= offset);
+        Ok((copy.base_offset.get()..).map(Offset::new).zip(keys).filter(|(offset, _)| is_kept(*offset)).collect())
+    }
+
+    /// Finds the last record of each key, unless it is an expired tombstone. Records without a key survive, and so does
+    /// the last record of the log.
+    pub(super) async fn survivors(&self) -> Result<Survivors, ApiError> {
+        /// Stands for the offset of an expired tombstone.
+        const REMOVED: u64 = u64::MAX;
+        let mut share = KeyShare::new(self.led.group.count_present(&(self.start..self.rewrite.end)));
+        let (mut offsets, mut first_width) = (RoaringTreemap::new(), None);
+        'shares: loop {
+            let (mut scan, mut last) = (self.scan("reading", share.place(), self.start), None);
+            while let Some(old) = scan.next().await? {
+                let Old::Batch(copy, _) = old else { continue };
+                for (offset, CompactionKey { key, is_tombstone }) in self.readable_keys(&copy)? {
+                    last = Some(offset.get());
+                    let Some(key) = key else {
+                        offsets.insert(offset.get());
+                        continue;
+                    };
+                    let has_expired = is_tombstone && offset < self.rewrite.purpose.tombstones_before;
+                    if !share.set(&key, if has_expired { REMOVED } else { offset.get() }) {
+                        share.narrow(self.share_before(offset));
+                        continue 'shares;
+                    }
+                }
+            }
+            offsets.extend(last);
+            for (count, offset) in share.values().filter(|offset| *offset != REMOVED).enumerate() {
+                offsets.insert(offset);
+                if count % 4_096 == 0 {
+                    tokio::task::yield_now().await;
+                }
+            }
+            let width = *first_width.get_or_insert(share.width());
+            if !share.advance() {
+                share.rewind(width);
+                return Ok(Survivors { offsets, share });
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_that_do_not_fit_in_memory_are_split_into_shares_that_hold_each_key_once() {
+        let (mut share, mut found, mut passes) = (KeyShare { limit: 500, ..KeyShare::new(0) }, Vec::new(), 0);
+        loop {
+            passes += 1;
+            if let Some(full_at) = (0..10_000_u64).find(|key| !share.set(&key.to_le_bytes(), *key)) {
+                share.narrow(full_at as f64 / 10_000.0);
+                continue;
+            }
+            found.extend(share.values());
+            if !share.advance() {
+                break;
+            }
+        }
+        found.sort_unstable();
+        assert_eq!(found, Vec::from_iter(0..10_000));
+        assert!(passes < 60, "{passes} passes for 20 full maps");
+    }
+}

@@ -1,0 +1,190 @@
+//! Announces the messages that nobody has handled, and decides for how long they stay (ADR 0104).
+
+use std::time::Duration;
+
+use quorate_model::meta::unhandled::{UNHANDLED_MS, Unhandled};
+use quorate_model::partition::OffsetSet;
+use quorate_model::partition::jobs::{HANDLED_BYTES_MAX, Handled, JobsStep};
+use quorate_model::partition::rewrite::CleanupStep;
+use quorate_model::{Offset, PartitionMachine, Retention};
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::usage::Usage;
+use super::{CleanupState, LedPartition};
+use crate::features::cleanup::engine::has_just_removed;
+use crate::platform::error::ApiError;
+
+/// The most bytes that a partition keeps for unhandled jobs, and again for exports, if it has no limit on bytes.
+const HELD_BYTES_DEFAULT: u64 = 1 << 30;
+
+/// The least time between two warnings about one partition.
+const WARNING_PAUSE: Duration = Duration::from_secs(600);
+
+/// The messages of a queue that no subscription needs, and that stay nevertheless.
+#[derive(Default)]
+pub(super) struct Kept {
+    /// The unhandled jobs whose time isn't over.
+    pub(super) unhandled: OffsetSet,
+    /// The dead-lettered jobs that can still be redriven.
+    pub(super) failed: OffsetSet,
+    /// The messages that count towards the queue's limits.
+    pub(super) counted: OffsetSet,
+}
+
+impl LedPartition<'_> {
+    pub(super) fn handled(&self) -> Option<Handled> {
+        self.look(|machine| machine.jobs().handled.clone())
+    }
+
+    /// Whether the partition gets the record of its handled messages from a source.
+    fn is_copy(&self) -> bool {
+        self.map.is_importing(self.id.topic) || self.look(PartitionMachine::is_importing)
+    }
+
+    async fn propose_jobs(&self, step: JobsStep) -> Result<(), ApiError> {
+        self.propose(CleanupStep::Jobs(step)).await
+    }
+
+    /// Starts or closes the record of handled messages, and limits its size. A closed record is dropped once its
+    /// messages are removed, and that is no longer reported.
+    pub(super) async fn keep_record(&self, is_wanted: bool) -> Result<(), ApiError> {
+        let now_ms = self.cluster.env.wall_clock_ms();
+        let (bytes, is_open, has_ended) = self.look(|machine| {
+            let handled = machine.jobs().handled.as_ref();
+            let is_gone = |end: Offset| end <= machine.log_start();
+            let has_ended =
+                handled.is_some_and(|it| it.closed_at.is_some_and(is_gone) && !has_just_removed(it, now_ms));
+            (handled.map(Handled::bytes), handled.is_some_and(|it| it.closed_at.is_none()), has_ended)
+        });
+        if self.is_copy() {
+            return Ok(());
+        }
+        if is_open != is_wanted || has_ended {
+            // This node's map may be older than the one with which a subscription has begun.
+            let newest = if is_wanted { None } else { self.with_newest_map().await };
+            if is_wanted || newest.is_some_and(|it| it.map.recording_topics().all(|topic| topic != self.id.topic)) {
+                self.propose_jobs(JobsStep::Record(is_wanted)).await?;
+            }
+            return Ok(());
+        }
+        let cleanup = self.map.cleanup(self.id.topic);
+        let present = bytes.filter(|bytes| *bytes > HANDLED_BYTES_MAX).map(|_| self.contents().present);
+        let is_refusing = present.is_some() && cleanup.unhandled == Unhandled::Keep;
+        self.cluster.cleanup.update(self.group.id(), |work| work.is_record_full = is_refusing);
+        if let Some(middle) = present.filter(|_| !is_refusing).and_then(|it| it.nth(it.len() / 2)) {
+            self.announce_removal(middle).await?;
+            self.propose_jobs(JobsStep::Forget(middle)).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the `unhandled` messages the announced ones. From `known_end` on, none is withdrawn.
+    async fn announce(
+        &self,
+        state: &mut CleanupState,
+        unhandled: &OffsetSet,
+        known_end: Offset,
+    ) -> Result<(), ApiError> {
+        let announced = self.look(|machine| Some(machine.jobs().handled.as_ref()?.announced.selected(|_| true)));
+        let Some(announced) = announced.filter(|_| !self.is_copy()) else { return Ok(()) };
+        let added = unhandled.clone().without(&announced);
+        let withdrawn = announced.without(unhandled).within(&(Offset::ZERO..known_end));
+        if added.is_empty() && withdrawn.is_empty() {
+            return Ok(());
+        }
+        let cleanup = self.map.cleanup(self.id.topic);
+        let warns = !added.is_empty() && cleanup.unhandled != Unhandled::Drop;
+        self.propose_jobs(JobsStep::Announce { time_ms: self.cluster.env.wall_clock_ms(), added, withdrawn }).await?;
+        if warns && state.warned.is_none_or(|at| at.elapsed() >= WARNING_PAUSE) {
+            state.warned = Some(Instant::now());
+            let (partition, messages) = (self.label(), unhandled.len());
+            match cleanup.is_queue {
+                true => {
+                    warn!(partition, messages, "no subscription takes some jobs; `quorate diagnose` has the remedy")
+                }
+                false => warn!(partition, messages, "retention will soon remove messages that nobody has handled"),
+            }
+        }
+        Ok(())
+    }
+
+    /// Announces the unhandled messages before `end`, so that their removal is counted. Does nothing in a queue, whose
+    /// review of its jobs has announced them already.
+    pub(crate) async fn announce_removal(&self, end: Offset) -> Result<(), ApiError> {
+        let Some(handled) = self.handled().filter(|_| !self.is_copy() && !self.map.cleanup(self.id.topic).is_queue)
+        else {
+            return Ok(());
+        };
+        let added = handled.unhandled_of(self.group.kept_set(self.look(PartitionMachine::first_offset)..end));
+        if added.is_empty() {
+            return Ok(());
+        }
+        let (time_ms, withdrawn) = (self.cluster.env.wall_clock_ms(), OffsetSet::default());
+        self.propose_jobs(JobsStep::Announce { time_ms, added, withdrawn }).await
+    }
+
+    /// Announces the unhandled dead letters that retention removes within a day.
+    pub(super) async fn review_dead_letters(&self, state: &mut CleanupState) -> Result<(), ApiError> {
+        let Some((handled, now_ms)) = self.handled().zip(self.now_ms()) else { return Ok(()) };
+        let age_ms = self.topic.retention.age_ms.map(|age_ms| age_ms.saturating_sub(UNHANDLED_MS));
+        let soon = Retention { age_ms, ..self.topic.retention };
+        let (start, end, log_end) = self.look(|machine| {
+            (machine.first_offset(), machine.retained().removable(&soon, now_ms), machine.next_offset())
+        });
+        let unhandled = handled.unhandled_of(self.group.kept_set(start..end.unwrap_or(start).max(start)));
+        self.announce(state, &unhandled, log_end).await
+    }
+
+    /// Returns the jobs of a queue without a subscription that wait for one. Those aren't announced.
+    pub(super) async fn review_waiting(&self, state: &mut CleanupState, usage: &Usage) -> Result<OffsetSet, ApiError> {
+        self.announce(state, &OffsetSet::default(), usage.searched_end).await?;
+        Ok(self.handled().map_or_else(|| usage.present.clone(), |it| it.unhandled_of(usage.present.clone())))
+    }
+
+    /// Announces the jobs that no subscription takes. The dead-lettered ones stay if they failed after `old_ms`.
+    pub(super) async fn review_jobs(
+        &self,
+        state: &mut CleanupState,
+        usage: &Usage,
+        old_ms: u64,
+    ) -> Result<Kept, ApiError> {
+        // The record is read after the positions, so a job that is acknowledged in between isn't unhandled.
+        let Some(handled) = self.handled() else {
+            return Ok(Kept { counted: usage.needed.clone(), ..Kept::default() });
+        };
+        if handled.assumed_end > Offset::ZERO && handled.assumed_end <= usage.searched_end && !self.is_copy() {
+            let mut needed = usage.needed.clone().within(&(Offset::ZERO..handled.assumed_end));
+            needed.compress();
+            self.propose_jobs(JobsStep::Confirm(needed)).await?;
+        }
+        let unneeded = usage.present.clone().without(&usage.needed);
+        let mut unhandled = handled.unhandled_of(unneeded.clone());
+        self.announce(state, &unhandled, usage.searched_end).await?;
+        let mut counted = usage.needed.clone().without(&usage.unsearched);
+        counted |= &handled.unhandled_of(usage.unsearched.clone());
+        match self.map.cleanup(self.id.topic).unhandled_ms() {
+            None => counted |= &unhandled,
+            Some(_) if self.is_copy() => {}
+            Some(kept_ms) => {
+                // A time in the future comes from a wrong clock, and must not keep the jobs until then.
+                let is_over = |time_ms: u64| self.now_ms().map_or(0, |now| now.abs_diff(time_ms)) >= kept_ms;
+                unhandled -= &self.handled().unwrap_or_default().announced.selected(is_over);
+                let (bytes, limit) = (usage.bytes_of(&unhandled), self.held_bytes_max());
+                if bytes > limit {
+                    let excess = (u128::from(unhandled.len()) * u128::from(bytes - limit)).div_ceil(bytes.into());
+                    let first_kept = u64::try_from(excess).ok().and_then(|excess| unhandled.nth(excess));
+                    unhandled.remove_before(first_kept.unwrap_or(Offset::new(u64::MAX)));
+                }
+            }
+        }
+        let mut failed = handled.failed.selected(|time_ms| time_ms > old_ms);
+        failed &= &unneeded;
+        Ok(Kept { unhandled, failed, counted })
+    }
+
+    /// The most bytes that stay for unhandled jobs, and again for exports.
+    pub(super) fn held_bytes_max(&self) -> u64 {
+        if self.group.has_voter_with_low_disk() { 0 } else { self.topic.retention.bytes.unwrap_or(HELD_BYTES_DEFAULT) }
+    }
+}

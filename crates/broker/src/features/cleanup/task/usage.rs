@@ -1,0 +1,159 @@
+//! [`Usage`]: finds all messages of a queue that a subscription or a snapshot needs, and estimates their sizes.
+
+use std::ops::Range;
+
+use quorate_consensus::Counted;
+use quorate_model::Offset;
+use quorate_model::partition::OffsetSet;
+use quorate_model::partition::subscription::{Lane, LanePosition, Position};
+use tokio::time::Instant;
+
+use super::needed::{Holder, HolderKeys, Settled, keys_of};
+use super::{CleanupState, LedPartition};
+use crate::platform::error::ApiError;
+use crate::platform::limits::DEPTH_ROWS_AT_ONCE;
+
+/// The pause after a search of the lanes, as a multiple of the time that it took.
+const PAUSE_FACTOR: u32 = 50;
+/// The most rows that one call reads. The next call continues.
+const ROWS_AT_ONCE: usize = 100_000;
+
+/// The messages of a partition at one moment.
+pub(super) struct Usage {
+    /// The readable messages.
+    pub(super) present: OffsetSet,
+    /// The readable messages that are needed, or may be.
+    pub(super) needed: OffsetSet,
+    /// The messages that count as needed only because the lanes haven't been searched for them yet.
+    pub(super) unsearched: OffsetSet,
+    /// The offset up to which filters and lanes have been searched. From there on, `needed` may have too many messages.
+    pub(super) searched_end: Offset,
+    /// The offsets and the bytes of the log segments.
+    segments: Vec<(Range<Offset>, u64)>,
+    end: Offset,
+    appended_bytes: u64,
+}
+
+/// A search for the needed messages that have a priority or a delay.
+#[derive(Clone)]
+pub(super) struct LaneSearch {
+    /// The seeks and holders for which the search is valid. Without a change of those, messages only become settled.
+    valid_for: (u64, HolderKeys),
+    /// The result of the last complete search, and the end of the log when that began.
+    complete: (OffsetSet, Offset),
+    /// The result so far of the search in progress, and the end of the log when that began.
+    running: (OffsetSet, Offset),
+    rest: Vec<Position>,
+    /// The partition's applied index when the last search began.
+    applied_index: Option<u64>,
+    not_before: Instant,
+}
+
+impl Usage {
+    /// Estimates the size of some present messages. Those of a log segment count as equally large.
+    pub(super) fn bytes_of(&self, messages: &OffsetSet) -> u64 {
+        let share = |(offsets, bytes): &(Range<Offset>, u64)| {
+            u128::from(*bytes) * u128::from(messages.count(offsets)) / u128::from(self.present.count(offsets).max(1))
+        };
+        u64::try_from(self.segments.iter().map(share).sum::<u128>()).unwrap_or(u64::MAX)
+    }
+
+    /// The usage of the queue's limits, if these messages count.
+    pub(super) fn counted(&self, messages: &OffsetSet) -> Counted {
+        let bytes = self.bytes_of(messages);
+        Counted { messages: messages.len(), bytes, log_end: self.end, appended_bytes: self.appended_bytes }
+    }
+}
+
+impl Holder {
+    /// Those of the `present` messages that the log's own lane holds as unsettled and wanted, and the failed ones.
+    fn needed_in_log(&self, present: &OffsetSet) -> OffsetSet {
+        let mut needed = present.clone();
+        self.settled.settled_in_log().for_each(|offsets| needed.remove_range(&offsets));
+        self.unwanted.iter().for_each(|unwanted| unwanted.apply(&mut needed));
+        self.failed.keys().for_each(|offset| needed.insert(*offset));
+        needed
+    }
+}
+
+impl LedPartition<'_> {
+    /// The partition's messages, with none as needed.
+    pub(super) fn contents(&self) -> Usage {
+        let (start, end, appended_bytes, segments) = self.look(|machine| {
+            let retained = machine.retained();
+            (machine.first_offset(), retained.end, retained.appended_bytes, retained.sizes())
+        });
+        let (needed, unsearched) = Default::default();
+        Usage {
+            present: self.group.kept_set(start..end),
+            needed,
+            unsearched,
+            searched_end: end,
+            segments,
+            end,
+            appended_bytes,
+        }
+    }
+
+    /// Finds the messages that the holders of `settled` need.
+    pub(super) async fn usage(&self, state: &mut CleanupState, settled: &Settled) -> Result<Usage, ApiError> {
+        let lanes = self.look(|machine| machine.lanes().end_offsets().clone());
+        let lanes_end = lanes.values().max().copied().unwrap_or_default();
+        let (in_lanes, lanes_searched_end) = match lanes_end > settled.offset {
+            true => self.search_lanes(state, settled, lanes.into_keys().collect()).await?,
+            false => (OffsetSet::default(), settled.end),
+        };
+        let mut usage = self.contents();
+        let after_settled = usage.present.clone().within(&(settled.offset..usage.end));
+        let mut needed = after_settled.clone().within(&(settled.end..usage.end));
+        needed |= &in_lanes;
+        settled.holders.iter().for_each(|holder| needed |= &holder.needed_in_log(&after_settled));
+        needed &= &after_settled;
+        usage.unsearched = after_settled.within(&(lanes_searched_end..lanes_end)).without(&needed);
+        needed |= &usage.unsearched;
+        Ok(Usage { needed, searched_end: settled.searched_end.min(lanes_searched_end), ..usage })
+    }
+
+    /// Returns the needed messages of the lanes, and the offset up to which they are known.
+    async fn search_lanes(
+        &self,
+        state: &mut CleanupState,
+        Settled { holders, seeks, end, .. }: &Settled,
+        lanes: Vec<Lane>,
+    ) -> Result<(OffsetSet, Offset), ApiError> {
+        let (began, valid_for) = (Instant::now(), (*seeks, keys_of(holders)));
+        let mut search = state.lanes.take().filter(|it| it.valid_for == valid_for).unwrap_or_else(|| LaneSearch {
+            valid_for,
+            complete: Default::default(),
+            running: Default::default(),
+            rest: Vec::new(),
+            applied_index: None,
+            not_before: began,
+        });
+        let applied_index = self.group.progress().borrow().applied_index;
+        if search.rest.is_empty() {
+            if began < search.not_before || (applied_index == search.applied_index && state.unwanted.is_empty()) {
+                return Ok(state.lanes.insert(search).complete.clone());
+            }
+            search.rest = lanes.into_iter().map(|lane| Position { lane, place: LanePosition::FIRST }).collect();
+            (search.running, search.applied_index) = ((OffsetSet::default(), *end), applied_index);
+        }
+        let mut rows = 0;
+        while rows < ROWS_AT_ONCE
+            && let Some(Position { lane, place }) = search.rest.pop()
+        {
+            let first = holders.iter().map(|it| it.settled.first_unsettled(lane, place)).min();
+            let places = self.places(lane, first.unwrap_or(place), DEPTH_ROWS_AT_ONCE).await?;
+            rows += places.len();
+            search.rest.extend(places.get(DEPTH_ROWS_AT_ONCE - 1).map(|last| Position { lane, place: last.next() }));
+            let needed =
+                places.into_iter().filter(|&place| holders.iter().any(|it| it.needs(Position { lane, place })));
+            needed.for_each(|place| search.running.0.insert(place.offset));
+        }
+        if search.rest.is_empty() {
+            search.complete = std::mem::take(&mut search.running);
+            search.not_before = Instant::now() + began.elapsed() * PAUSE_FACTOR;
+        }
+        Ok(state.lanes.insert(search).complete.clone())
+    }
+}

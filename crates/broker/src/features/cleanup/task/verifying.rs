@@ -1,0 +1,268 @@
+//! Compares the copies of a rewrite with the old log, before that is purged.
+//!
+//! A wrong copy would reach all replicas. So this reads the copies back from the log, and doesn't use the set of
+//! survivors: a record may be missing only if it is hidden, replaced, an expired tombstone, or freed by its queue.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use quorate_model::batch::CompactionKey;
+use quorate_model::partition::block::CopiedBatch;
+use quorate_model::partition::rewrite::Tombstones;
+use quorate_model::partition::streams::StreamKey;
+use quorate_model::partition::subscription::{Lane, LanePosition, Lost, Position, Snapshot};
+use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{BatchError, Offset, PartitionMachine, RecordBatch};
+
+use super::scan::{Attempt, Old};
+use super::survivors::KeyShare;
+use crate::platform::error::ApiError;
+use crate::routing::batch_parts::corrupt;
+
+/// The value of a key whose last record is accounted for. Any other value is the offset of a missing record.
+const ACCOUNTED_FOR: u64 = u64::MAX;
+
+pub(super) enum Verdict {
+    Correct { tombstones: Tombstones, lost: Vec<Lost> },
+    Wrong(String),
+}
+
+/// Reads the copies in order.
+struct Copies {
+    next: Offset,
+    batches: VecDeque<CopiedBatch>,
+    versions: BTreeSet<(Offset, StreamKey)>,
+}
+
+/// A comparison of the old log with its copies.
+struct Pass<'a> {
+    attempt: &'a Attempt<'a>,
+    copies: Copies,
+    /// Whether this pass compares contents. The further ones only check their share of the keys.
+    is_first: bool,
+    tombstones: Tombstones,
+    /// The last readable record, and whether it was copied.
+    last: Option<(Offset, bool)>,
+    /// With an overdue compaction: the subscriptions, and the removed messages that each still needed.
+    subscriptions: Vec<(Snapshot, Lost)>,
+}
+
+/// Why a pass has ended early.
+enum Stop {
+    Wrong(String),
+    /// The map of keys was full at this offset.
+    Full(Offset),
+    Failed(ApiError),
+}
+
+impl From<ApiError> for Stop {
+    fn from(error: ApiError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl Attempt<'_> {
+    /// Compares the copies with the old log, in one pass for each share of the keys. `share` is `None` unless the
+    /// rewrite compacts.
+    pub(super) async fn verify(&self, mut share: Option<KeyShare>) -> Result<Verdict, ApiError> {
+        let mut verdict = None;
+        loop {
+            let mut pass = self.pass(verdict.is_none());
+            match pass.run(&mut share).await {
+                Ok(()) => {}
+                // A planted bug that clients can see must get past this check, to show that the tests find it too.
+                Err(Stop::Wrong(_)) if Bug::ALL.into_iter().any(is_planted) && !is_planted(Bug::AppendTimeReplaced) => {
+                }
+                Err(Stop::Wrong(why)) => return Ok(Verdict::Wrong(why)),
+                Err(Stop::Failed(error)) => return Err(error),
+                Err(Stop::Full(offset)) => {
+                    share.iter_mut().for_each(|share| share.narrow(self.share_before(offset)));
+                    continue;
+                }
+            }
+            let lost = pass.subscriptions.into_iter().map(|(_, lost)| lost).filter(|it| it.messages > 0).collect();
+            let correct = verdict.take().unwrap_or(Verdict::Correct { tombstones: pass.tombstones, lost });
+            if !share.as_mut().is_some_and(KeyShare::advance) {
+                return Ok(correct);
+            }
+            verdict = Some(correct);
+        }
+    }
+
+    fn pass(&self, is_first: bool) -> Pass<'_> {
+        let counts_lost = is_first && self.rewrite.purpose.compacts && self.led.may_lose(&self.rewrite);
+        let subscriptions = self.led.look(|machine| {
+            let ids = machine.subscriptions().ids().filter(|_| counts_lost);
+            let state = |subscription| {
+                let state = machine.subscriptions().get(subscription)?;
+                Some((state.snapshot(), Lost { subscription, generation: state.generation(), messages: 0 }))
+            };
+            ids.filter_map(state).collect()
+        });
+        let copies = Copies { next: Offset::ZERO, batches: VecDeque::new(), versions: BTreeSet::new() };
+        Pass { attempt: self, copies, is_first, tombstones: Tombstones::default(), last: None, subscriptions }
+    }
+}
+
+impl Pass<'_> {
+    async fn run(&mut self, share: &mut Option<KeyShare>) -> Result<(), Stop> {
+        let (attempt, end) = (self.attempt, self.attempt.rewrite.end);
+        let mut scan = attempt.scan("verifying", share.as_ref().map_or(0.0..1.0, KeyShare::place), attempt.start);
+        while let Some(old) = scan.next().await? {
+            match old {
+                Old::Batch(old, _) => {
+                    let copies = self.copies_before(old.base_offset, old.offsets().end).await?;
+                    if self.is_first {
+                        self.compare(&old, &copies).await?;
+                    }
+                    self.account(&old, &copies, share.as_mut())?;
+                }
+                Old::Version(stream, offset) => {
+                    let copies = self.copies_before(offset, offset.next()).await?;
+                    if !copies.is_empty()
+                        || (self.is_first
+                            && !self.has_version(stream, offset)
+                            && attempt.is_version(stream, offset).await?)
+                    {
+                        return Err(Stop::Wrong(format!(
+                            "the version of the stream that ends at offset {offset} has changed"
+                        )));
+                    }
+                }
+            }
+        }
+        self.copies_before(end, end).await?;
+        let log_start = attempt.led.look(PartitionMachine::log_start);
+        let missing = share.iter().flat_map(KeyShare::values).filter(|it| *it != ACCOUNTED_FOR).map(Offset::new);
+        let last = self.last.filter(|(_, is_copied)| !is_copied).map(|(offset, _)| offset);
+        if let Some(offset) = missing.chain(last).find(|offset| *offset >= log_start) {
+            return Err(Stop::Wrong(format!("the record at offset {offset} is missing, and nothing replaces it")));
+        }
+        // The last record stays, so it must not make compaction due.
+        self.tombstones.first_kept = self.tombstones.first_kept.filter(|first| Some((*first, true)) != self.last);
+        Ok(())
+    }
+
+    /// Takes the copies that begin before `end`. Fails if one begins before `start`, where the old log has no record.
+    async fn copies_before(&mut self, start: Offset, end: Offset) -> Result<Vec<CopiedBatch>, Stop> {
+        let (led, copies) = (self.attempt.led, &mut self.copies);
+        copies.versions = copies.versions.split_off(&(start, StreamKey(0)));
+        let mut taken = Vec::new();
+        loop {
+            while copies.batches.front().is_some_and(|copy| copy.base_offset < end)
+                && let Some(copy) = copies.batches.pop_front()
+            {
+                if copy.base_offset >= start {
+                    taken.push(copy);
+                } else if copy.offsets().end > led.look(PartitionMachine::log_start) {
+                    return Err(Stop::Wrong(format!("the old log has no record at offset {}", copy.base_offset)));
+                }
+            }
+            if copies.next >= end {
+                return Ok(taken);
+            }
+            let block = led.group.records().running_block(copies.next).await;
+            let Some(block) = block.map_err(|error| ApiError::from_read(error.into(), &led.label()))? else {
+                self.attempt.check_running()?;
+                return Ok(taken);
+            };
+            copies.batches.extend(block.batches().map_err(|error| Stop::Wrong(error.to_string()))?);
+            copies.versions.extend(block.versions.iter().map(|(stream, offset)| (*offset, *stream)));
+            copies.next = block.summary.offsets.end;
+        }
+    }
+
+    fn has_version(&self, stream: StreamKey, offset: Offset) -> bool {
+        self.copies.versions.contains(&(offset, stream))
+    }
+
+    /// Checks that the copies have the records and times of the old batch, and nothing that was hidden before.
+    async fn compare(&self, old: &CopiedBatch, copies: &[CopiedBatch]) -> Result<(), Stop> {
+        let (attempt, led) = (self.attempt, self.attempt.led);
+        let content = |batch: &RecordBatch| -> Result<Vec<_>, BatchError> {
+            let batch = RecordBatch::decode(batch.bytes().clone(), led.id)?;
+            Ok(batch.records()?.into_iter().zip(batch.compaction_keys()?).collect())
+        };
+        let is_cut = copies.iter().any(|copy| copy.batch != old.batch);
+        let records = if is_cut { content(&old.batch) } else { Ok(Vec::new()) };
+        let records = records.map_err(|error| corrupt(old.base_offset, &error.to_string()))?;
+        for copy in copies {
+            let (at, offsets) = (copy.base_offset, copy.offsets());
+            let position = |offset: Offset| usize::try_from(offset.get() - old.base_offset.get()).unwrap_or(usize::MAX);
+            let is_equal = match is_cut {
+                true => content(&copy.batch)
+                    .is_ok_and(|it| records.get(position(at)..position(offsets.end)) == Some(&it[..])),
+                false => at == old.base_offset,
+            };
+            if !is_equal
+                || copy.appended_ms != old.appended_ms
+                || copy.batch.header().is_kafka != old.batch.header().is_kafka
+            {
+                return Err(Stop::Wrong(format!("the copy at offset {at} differs from its original")));
+            }
+            let is_hidden = led.group.kept(offsets.clone()) != [offsets];
+            let (deletions, log_start) = led.look(|machine| (machine.deleted().deletions(), machine.log_start()));
+            if is_hidden && at >= log_start && (deletions == attempt.rewrite.deletions || led.group.is_aborted(at)) {
+                return Err(Stop::Wrong(format!("the copy at offset {at} has a deleted or aborted record")));
+            }
+        }
+        let copied: Vec<_> = copies.iter().map(CopiedBatch::offsets).collect();
+        let erased = attempt.erased_versions(old, &old.offsets(), &copied).await?;
+        match erased.into_iter().find(|(stream, offset)| !self.has_version(*stream, *offset)) {
+            Some((_, offset)) => {
+                Err(Stop::Wrong(format!("the stream that ends at offset {offset} has lost its version")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that each readable record is copied, or notes that a later one must replace it.
+    fn account(&mut self, old: &CopiedBatch, copies: &[CopiedBatch], share: Option<&mut KeyShare>) -> Result<(), Stop> {
+        let is_copied = |offset: Offset| {
+            copies
+                .get(copies.partition_point(|it| it.offsets().end <= offset))
+                .is_some_and(|it| it.base_offset <= offset)
+        };
+        let (led, tombstones_before) = (self.attempt.led, self.attempt.rewrite.purpose.tombstones_before);
+        let missing = |offset| match offset < led.look(PartitionMachine::log_start) {
+            true => Ok(()),
+            false => Err(Stop::Wrong(format!("the record at offset {offset} is missing"))),
+        };
+        let Some(share) = share else {
+            let kept = led.group.kept(old.offsets()).into_iter().flat_map(|it| it.start.get()..it.end.get());
+            let is_freed = |offset| self.attempt.freed.as_ref().is_some_and(|freed| freed.contains(offset));
+            return kept
+                .map(Offset::new)
+                .find(|offset| !is_copied(*offset) && !is_freed(*offset))
+                .map_or(Ok(()), missing);
+        };
+        let has_lanes = !self.subscriptions.is_empty() && old.batch.header().flags.lanes;
+        let records = if has_lanes { old.batch.records().unwrap_or_default() } else { Vec::new() };
+        let lanes: Vec<_> = (old.base_offset.get()..).zip(records.iter().map(Lane::of)).collect();
+        for (offset, CompactionKey { key, is_tombstone }) in self.attempt.readable_keys(old)? {
+            let is_copied = is_copied(offset);
+            self.last = Some((offset, is_copied));
+            let Some(key) = key else {
+                if !is_copied {
+                    missing(offset)?;
+                }
+                continue;
+            };
+            let has_expired = is_tombstone && offset < tombstones_before;
+            if !share.set(&key, if is_copied || has_expired { ACCOUNTED_FOR } else { offset.get() }) {
+                return Err(Stop::Full(offset));
+            }
+            if is_tombstone && is_copied {
+                self.tombstones.first_kept.get_or_insert(offset);
+            } else if has_expired {
+                self.tombstones.removed_end = offset.next();
+            }
+            let lane = lanes.binary_search_by_key(&offset.get(), |(at, _)| *at).ok().and_then(|at| lanes[at].1);
+            let position =
+                Position { lane: lane.filter(|it| !it.delayed).unwrap_or(Lane::LOG), place: LanePosition::at(offset) };
+            for (settled, lost) in self.subscriptions.iter_mut().filter(|_| !is_copied) {
+                lost.messages += u64::from(!settled.is_settled(position));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,396 @@
+//! Collects the facts that the caller may see, and applies the rules of [`diagnosis`] to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{FutureExt, OptionFuture};
+use quorate_model::access::{AccessMode, Permission};
+use quorate_model::diagnosis::{
+    self, Facts, Finding, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, RuleInfo, Severity, Subject,
+    SubscriptionFacts, Symptom, UncommittedFacts,
+};
+use quorate_model::names::REDRIVE_PREFIX;
+use quorate_model::partition::subscription::deliver::DeliveryLimit;
+use quorate_model::{ClusterMap, NodeId, SubscriptionInfo, SubscriptionName, TopicState};
+use quorate_proto::internal::FetchSummariesRequest;
+use quorate_proto::v1;
+
+use super::summaries::Reports;
+use crate::log::convert;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::forecasts::wire::{self, HasForecast};
+use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+const STUCK_AFTER_DEFAULT_MS: u64 = 60_000;
+const STUCK_AFTER_MAX_MS: u64 = 7 * 24 * 3_600_000;
+
+/// A caller is reported after this many refusals, until it has had none for this long.
+const REFUSED_TIMES_MIN: u64 = 10;
+const REFUSED_WITHIN_MS: u64 = 5 * 60_000;
+
+/// Most findings of one kind in a response.
+const FINDINGS_PER_KIND: usize = 100;
+
+unary_operations! {
+    /// Finds the causes of problems in what the caller may see.
+    diagnose(DiagnoseRequest) -> DiagnoseResponse = handle_diagnose;
+}
+
+impl Session {
+    async fn handle_diagnose(
+        &self,
+        request: v1::DiagnoseRequest,
+        deadline: Deadline,
+    ) -> Result<v1::DiagnoseResponse, ApiError> {
+        let limited = |age| convert::duration_ms(age, "stuck_after", 0..=STUCK_AFTER_MAX_MS);
+        let stuck_after = Duration::from_millis(request.stuck_after.map_or(Ok(STUCK_AFTER_DEFAULT_MS), limited)?);
+        let map = self.cluster.known_map(deadline).await?;
+        let (topics, subscriptions) = self.examined(&map, &request.subscription)?;
+        let is_whole = request.subscription.is_empty();
+        let with_metrics = is_whole && self.may(Permission::ClusterGet, "");
+        // Operators don't wait behind other callers. They can collect the same status with `GetStatus`.
+        let _permit = if is_whole && !with_metrics {
+            let waited = deadline.limit(self.broker.diagnoses.acquire()).await;
+            waited.map_err(|_| ApiError::expired_while("the node was busy with other calls of Diagnose"))?.ok()
+        } else {
+            None
+        };
+        let asked = FetchSummariesRequest {
+            topic_ids: topics.iter().map(|it| it.id.get()).collect(),
+            subscription_ids: subscriptions.iter().map(|it| it.id.get()).collect(),
+            with_metrics,
+            with_groups: is_whole,
+        };
+        let mut facts = Facts { stuck_after, ..Facts::default() };
+        let adding = async {
+            if is_whole {
+                self.add_status(&mut facts, &map, with_metrics, deadline).await;
+            }
+        };
+        let refused = OptionFuture::from(is_whole.then(|| Box::pin(self.refused_callers(&map))));
+        let refused = refused.map(Option::unwrap_or_default);
+        let schedules = OptionFuture::from(is_whole.then(|| Box::pin(self.schedule_facts(&map, deadline))));
+        let (reports, (), refused_callers, schedules) =
+            tokio::join!(self.reports(&map, asked, deadline), adding, refused, schedules);
+        facts.schedules = schedules.unwrap_or_default();
+        facts.metrics = metrics_of(&reports);
+        for topic in topics.iter().filter(|topic| topic.partition_count() > 1) {
+            facts.growth.extend(reports.growth(topic).map(|growth| (topic.name.to_string(), growth)));
+        }
+        facts.cleanups = topics.iter().flat_map(|topic| self.cleanup_facts(topic, &reports)).collect();
+        for topic in topics.iter().filter(|it| map.kafka_settings(it.id).is_compacted() && !map.cleanup(it.id).compacts)
+        {
+            facts.uncompacted_bytes.insert(topic.name.to_string(), reports.topic(topic).bytes);
+        }
+        for topic in topics.iter().copied().chain(subscriptions.iter().filter_map(|it| map.topic_by_id(it.topic))) {
+            let Some(import) = map.imports.get(&topic.id).filter(|import| !import.is_finished) else { continue };
+            let behind = Duration::from_millis(self.now_ms().saturating_sub(import.synced_ms));
+            facts.copies.insert(topic.name.to_string(), (import.synced_ms > 0).then_some(behind));
+        }
+        facts.tiers = topics.iter().flat_map(|topic| tier_facts(topic, &reports)).collect();
+        facts.has_leader_zone = map.leader_zone().is_some();
+        facts.zone_majorities = zone_majorities(&map, &topics, with_metrics);
+        facts.ineffective_settings =
+            topics.iter().map(|it| (it.name.to_string(), map.kafka_settings(it.id).ineffective(it))).collect();
+        facts.deleted_schemas =
+            crate::features::schemas::engine::with_deleted_schema(&map, topics.iter().map(|it| it.name.as_str()));
+        let with_replicas = |count| {
+            let found = topics.iter().filter(|it| it.replication_factor == count && !it.name.is_of_system());
+            found.map(|it| it.name.to_string()).collect()
+        };
+        facts.two_replicas = with_replicas(2);
+        if map.nodes.len() >= 3 {
+            facts.one_replica = with_replicas(1);
+        }
+        facts.refused_callers = refused_callers;
+        let (shares, own) = (reports.answers.by_node.values().flat_map(|it| &it.reached_shares), self.share());
+        let shares = shares.filter(|it| with_metrics || it.caller == own.caller());
+        facts.reached_shares = shares.map(|it| (it.caller.clone(), it.limit.clone())).collect();
+        facts.subscriptions = subscriptions.iter().map(|it| subscription_facts(&map, it, &reports)).collect();
+        facts.groups = self.group_facts(&reports);
+        facts.uncommitted = self.uncommitted_facts(&reports);
+        if is_whole && self.may(Permission::AccessGet, "") {
+            facts.push_secret_exporters = map.push_secret_exporters().iter().map(ToString::to_string).collect();
+        }
+        facts.dead_letters = dead_letters(&map, &topics, &reports);
+        super::dead_letters::add_risks(&mut facts, &map, &subscriptions);
+        facts.stuck_sagas = topics.iter().map(|it| (it.name.to_string(), reports.stuck_sagas(it.id))).collect();
+        let nodes = reports.answers.by_node.iter().filter(|_| with_metrics);
+        facts.omitted_series = nodes.map(|(node, answer)| (*node, answer.omitted_series)).collect();
+
+        let stopped = subscriptions.iter().filter_map(|it| {
+            let why = self.wire_subscription(it, &map)?.stopped;
+            (!why.is_empty()).then(|| (Symptom::Backlog, diagnosis::stopped(it.name.as_str(), &why)))
+        });
+        let found = Symptom::ALL.into_iter().flat_map(|it| it.causes(&facts).into_iter().map(move |cause| (it, cause)));
+        Ok(v1::DiagnoseResponse {
+            missing_node_ids: reports.answers.missing,
+            ..response(stopped.chain(found).collect())
+        })
+    }
+
+    /// The topics and subscriptions that the caller may see, or only the named subscription.
+    fn examined<'a>(&self, map: &'a ClusterMap, subscription: &str) -> Result<Examined<'a>, ApiError> {
+        if subscription.is_empty() {
+            let topics = map.topics.values().filter(|it| self.may(Permission::TopicsGet, it.name.as_str()));
+            let subscriptions = map.subscriptions.values().filter(|it| self.caller.sees_subscription(map, it));
+            return Ok((topics.collect(), subscriptions.collect()));
+        }
+        let name = SubscriptionName::parse(subscription)?;
+        let found = map.subscription(name.as_str()).ok_or_else(|| ApiError::subscription_not_found(&name))?;
+        Ok((Vec::new(), vec![found]))
+    }
+
+    fn cleanup_facts(&self, topic: &TopicState, reports: &Reports) -> Vec<diagnosis::CleanupFacts> {
+        let facts = reports.partitions_of(topic.id).filter_map(|partition| {
+            let it = self.visible_cleanup(topic.name.as_str(), partition.cleanup.clone()?);
+            let at = it.settled_offset.map(|offset| format!(" at offset {offset}")).unwrap_or_default();
+            let until = |time: prost_types::Timestamp| {
+                let time_ms = u64::try_from(time.seconds).unwrap_or(0).saturating_mul(1_000);
+                Duration::from_millis(time_ms.saturating_sub(self.now_ms()))
+            };
+            let unhandled = it.unhandled.filter(|it| it.reported).map(|it| diagnosis::UnhandledFacts {
+                is_queue: self.cluster.map.current().cleanup(topic.id).is_queue,
+                waiting: it.messages,
+                removed_in: it.removal_time.map(until),
+                removed: it.removed_messages,
+            });
+            Some(diagnosis::CleanupFacts {
+                unhandled,
+                oldest_due_in: it.oldest_due_time.map(until),
+                oldest_attempts: it.oldest_attempts,
+                held_bytes: it.held_bytes,
+                topic: topic.name.to_string(),
+                partition: partition.partition,
+                bytes: partition.bytes,
+                is_full: it.full,
+                has_failed: it.activity == "failed",
+                is_requested: it.requested,
+                why: if it.blocker.is_empty() {
+                    it.why
+                } else {
+                    format!("{} {} needs a message{at}", it.blocked_by, it.blocker)
+                },
+                blocked_by: it.blocked_by,
+                blocked_for: it.blocked_for.and_then(convert::non_negative).unwrap_or_default(),
+            })
+        });
+        facts.collect()
+    }
+
+    /// The callers that keep being refused, if the caller may see refusals.
+    async fn refused_callers(&self, map: &ClusterMap) -> Vec<diagnosis::RefusalFacts> {
+        if map.access.mode != AccessMode::Closed || !self.may(Permission::AccessGet, "") {
+            return Vec::new();
+        }
+        let since_ms = self.now_ms().saturating_sub(REFUSED_WITHIN_MS);
+        let all = self.refusals().await.refusals.into_iter();
+        let repeated = all.filter(|it| it.count >= REFUSED_TIMES_MIN && it.last_ms >= since_ms);
+        let facts = |v1::Refusal { caller, address, permission, name, count, .. }| diagnosis::RefusalFacts {
+            caller,
+            address,
+            permission,
+            name,
+            count,
+        };
+        repeated.map(facts).collect()
+    }
+
+    /// The groups that are behind, as far as the caller may see them.
+    fn group_facts(&self, reports: &Reports) -> Vec<GroupFacts> {
+        let groups = reports.answers.by_node.values().flat_map(|answer| &answer.groups);
+        let visible = groups.filter(|group| self.may(Permission::SubscriptionsGet, &group.name));
+        let facts = visible.filter_map(|group| {
+            let sum = self.as_seen(group.clone()).partitions.pop()?;
+            Some(GroupFacts {
+                name: group.name.clone(),
+                members: group.member_count,
+                lag: sum.lag?,
+                oldest: sum.oldest_age.and_then(convert::non_negative),
+                stalled_for: sum.stalled_for.and_then(convert::non_negative).unwrap_or_default(),
+                lost: sum.lost_offsets,
+                forecast: sum.forecast(),
+                topic: sum.topic,
+            })
+        });
+        facts.collect()
+    }
+
+    /// The partitions in which a group has never committed, as far as the caller may see them.
+    fn uncommitted_facts(&self, reports: &Reports) -> Vec<UncommittedFacts> {
+        let groups = reports.answers.by_node.values().flat_map(|answer| &answer.groups_without_commit);
+        let facts = groups.filter(|group| self.may(Permission::SubscriptionsGet, &group.name)).filter_map(|group| {
+            let it = self.as_seen(group.clone()).partitions.pop()?;
+            let age = convert::non_negative(it.stalled_for?)?;
+            Some(UncommittedFacts { group: group.name.clone(), topic: it.topic, partition: it.partition, age })
+        });
+        facts.collect()
+    }
+
+    /// Adds the partitions without a leader; for an operator, also the nodes and the pending transactions.
+    async fn add_status(&self, facts: &mut Facts, map: &ClusterMap, is_operator: bool, deadline: Deadline) {
+        let status = self.cluster_status(deadline).await;
+        let is_shown = |topic: &str| is_operator || map.topic(topic).is_some_and(|it| self.caller.sees(map, it));
+        let leaderless = status.conditions.iter().filter(|it| it.leader_node_id == 0 && is_shown(&it.topic));
+        facts.leaderless =
+            leaderless.map(|it| (Some(it.topic.clone()).filter(|name| !name.is_empty()), it.partition)).collect();
+        if !is_operator {
+            return;
+        }
+        facts.held_level = status.upgrade_held.then_some(status.feature_level);
+        for node in status.nodes.iter().filter(|it| it.answers) {
+            let id = NodeId::new(node.node_id);
+            // Without a leader, every replica counts as lagging.
+            let led = status.conditions.iter().filter(|it| it.leader_node_id != 0);
+            let lagging = led.filter(|it| it.lagging_node_ids.contains(&node.node_id)).count() as u64;
+            facts.lagging_replicas.extend((lagging > 0).then_some((id, lagging)));
+            facts.tasks.extend(node.task_failures.iter().cloned().map(|it| diagnosis::TaskFacts {
+                node: id,
+                task: it.task,
+                subject: it.subject,
+                subject_count: it.subject_count,
+                cause: it.cause,
+                age: it.age.and_then(convert::non_negative).unwrap_or_default(),
+                panicked: it.panicked,
+            }));
+            facts.disk_full_in.extend(node.disk_full_in.map(|it| (id, wire::decode(it))));
+            let left = Duration::from_millis(node.certificate_expires_ms.saturating_sub(self.now_ms()));
+            facts.certificates_expire_in.extend((node.certificate_expires_ms > 0).then_some((id, left)));
+            let problem = Some(node.certificate_problem.clone()).filter(|it| !it.is_empty());
+            facts.certificate_problems.extend(problem.map(|it| (id, it)));
+        }
+        facts.nodes.extend(status.nodes.into_iter().map(|it| NodeFacts {
+            id: NodeId::new(it.node_id),
+            address: it.address,
+            answers: it.answers,
+            draining: it.draining,
+            leads: it.leads,
+            disk_bytes: it.disk_bytes,
+            disk_free_bytes: it.disk_free_bytes,
+        }));
+        let listed = self.handle_list_transactions(v1::ListTransactionsRequest::default(), deadline).await;
+        facts.pending.extend(listed.unwrap_or_default().transactions.into_iter().map(|it| PendingFacts {
+            handle: Some(it.handle).filter(|handle| !handle.is_empty()),
+            to: it.to,
+            messages: it.messages,
+            age: it.age.and_then(convert::non_negative).unwrap_or_default(),
+        }));
+    }
+}
+
+type Examined<'a> = (Vec<&'a Arc<TopicState>>, Vec<&'a Arc<SubscriptionInfo>>);
+
+fn metrics_of(reports: &Reports) -> BTreeMap<NodeId, NodeMetrics> {
+    fn sample(metrics: &v1::GetMetricsResponse) -> MetricsSample<'_> {
+        MetricsSample { text: &metrics.metrics, uptime: Duration::from_millis(metrics.uptime_ms) }
+    }
+    let all = reports.answers.by_node.iter().filter_map(|(node, answer)| {
+        let now = answer.metrics.as_ref()?;
+        Some((*node, NodeMetrics::new(answer.earlier_metrics.as_ref().map(sample), sample(now), now.processors)))
+    });
+    all.collect()
+}
+
+fn tier_facts(topic: &TopicState, reports: &Reports) -> Vec<diagnosis::TierFacts> {
+    let facts = reports.partitions_of(topic.id).filter_map(|it| {
+        let v1::TierStatus { blocked_by, why, blocked_for, damage, .. } = it.cleanup.as_ref()?.tier.clone()?;
+        let blocked_for = blocked_for.and_then(convert::non_negative).unwrap_or_default();
+        Some(diagnosis::TierFacts {
+            topic: topic.name.to_string(),
+            partition: it.partition,
+            blocked_by,
+            why,
+            blocked_for,
+            damage,
+        })
+    });
+    facts.collect()
+}
+
+/// By zone, the groups that would lose their majority with it.
+fn zone_majorities(
+    map: &ClusterMap,
+    topics: &[&Arc<TopicState>],
+    with_metadata: bool,
+) -> BTreeMap<String, Vec<String>> {
+    let mut found = BTreeMap::<String, Vec<String>>::new();
+    if let Some(zone) = map.zone_with_majority(&map.metadata.replicas).filter(|_| with_metadata) {
+        found.insert(zone.to_owned(), vec!["the metadata".to_owned()]);
+    }
+    for topic in topics {
+        for (id, state) in topic.partition_ids() {
+            if let Some(zone) = map.zone_with_majority(&state.replicas) {
+                found.entry(zone.to_owned()).or_default().push(format!("{}/{}", topic.name, id.index));
+            }
+        }
+    }
+    found
+}
+
+/// The dead letters that weren't redriven, in those of the topics that take dead letters.
+fn dead_letters(map: &ClusterMap, topics: &[&Arc<TopicState>], reports: &Reports) -> BTreeMap<String, u64> {
+    let ids: BTreeSet<_> = map.subscriptions.values().filter_map(|it| Some(it.dead_letter.as_ref()?.topic)).collect();
+    let count = |topic: &TopicState| match map.subscription(&format!("{REDRIVE_PREFIX}{}", topic.name)) {
+        Some(redrive) => reports.subscription(map, redrive).backlog_messages,
+        None => reports.topic(topic).messages,
+    };
+    topics.iter().filter(|it| ids.contains(&it.id)).map(|it| (it.name.to_string(), count(it))).collect()
+}
+
+fn subscription_facts(map: &ClusterMap, subscription: &SubscriptionInfo, reports: &Reports) -> SubscriptionFacts {
+    let (sum, controls) = (reports.subscription(map, subscription), map.controls(subscription.id));
+    SubscriptionFacts {
+        accuracy: wire::decode_accuracy(sum.accuracy()),
+        forecast: sum.forecast(),
+        reached_limit: sum.reached_limit.and_then(|it| Some((DeliveryLimit::parse(&it.name)?, it.value))),
+        is_throttled: reports.is_throttled(subscription),
+        recently_lost: sum.recently_lost_messages,
+        name: sum.name,
+        topic: map.topic_by_id(subscription.topic).map(|topic| topic.name.to_string()).unwrap_or_default(),
+        ordered: subscription.ordered,
+        backlog: sum.backlog_messages,
+        scheduled: sum.scheduled_messages,
+        in_flight: sum.in_flight_messages,
+        delayed: sum.delayed_messages,
+        failing: sum.failing_messages,
+        oldest: sum.oldest_unacknowledged_age.and_then(convert::non_negative),
+        subscribers: sum.subscribers,
+        is_active: sum.active || sum.consumer_count > sum.subscribers,
+        is_paused: controls.paused,
+        rate_limit: map.setting(subscription.id, quorate_model::meta::numbered::Setting::MaxDeliveriesPerSecond),
+        is_push: controls.push.is_some(),
+        open_breakers: sum.open_breakers,
+    }
+}
+
+/// Sorts and limits the findings. A cause that explains several symptoms is listed under the first.
+fn response(mut found: Vec<(Symptom, Finding)>) -> v1::DiagnoseResponse {
+    found.sort_by_key(|(_, finding)| finding.rule.info().severity);
+    let (mut response, mut counts, mut seen) = (v1::DiagnoseResponse::default(), BTreeMap::new(), BTreeSet::new());
+    for (symptom, Finding { rule, subject, cause, remedy }) in found {
+        let RuleInfo { kind, severity, .. } = rule.info();
+        if !seen.insert((cause.clone(), remedy.clone())) {
+            continue;
+        }
+        let count: &mut usize = counts.entry(kind).or_default();
+        *count += 1;
+        if *count > FINDINGS_PER_KIND {
+            *response.omitted.entry(kind.to_owned()).or_default() += 1;
+            continue;
+        }
+        let subject = match subject {
+            Subject::Cluster => None,
+            Subject::Node(node) => Some(v1::finding::Subject::NodeId(node.get())),
+            Subject::Topic(name) => Some(v1::finding::Subject::Topic(name)),
+            Subject::Subscription(name) => Some(v1::finding::Subject::Subscription(name)),
+            Subject::Group(name) => Some(v1::finding::Subject::Group(name)),
+        };
+        let (symptom, kind) = (symptom.name().to_owned(), kind.to_owned());
+        let list = if severity == Severity::Notice { &mut response.notices } else { &mut response.findings };
+        list.push(v1::Finding { symptom, kind, critical: severity == Severity::Critical, cause, remedy, subject });
+    }
+    response
+}

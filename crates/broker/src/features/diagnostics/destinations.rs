@@ -1,0 +1,41 @@
+//! Fetches the summaries by which routes judge the health of their destinations.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_model::meta::numbered::Setting;
+use quorate_proto::internal::FetchSummariesRequest;
+
+use crate::delivery::dispatch::SubscriptionHealth;
+use crate::platform::deadline::Deadline;
+use crate::session::Session;
+use crate::session::broker::Broker;
+use crate::session::reports::REPORT_TIMEOUT;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) async fn run(broker: Arc<Broker>) {
+    let mut maps = broker.cluster.map.watch();
+    loop {
+        let map = Arc::clone(&maps.borrow_and_update());
+        let (watched, mut summaries) = (crate::features::routes::task::health::watched(&broker, &map), BTreeMap::new());
+        if !watched.is_empty() {
+            let (subscription_ids, deadline) =
+                (watched.keys().map(|id| id.get()).collect(), Deadline::after(REPORT_TIMEOUT));
+            let request = FetchSummariesRequest { subscription_ids, ..Default::default() };
+            let reports = Session::system(&broker, deadline).reports(&map, request, deadline).await;
+            for (id, subscription) in watched {
+                let sum = reports.subscription(&map, subscription);
+                let backlog_age = sum.oldest_unacknowledged_age.and_then(crate::log::convert::non_negative);
+                summaries.insert(id, SubscriptionHealth { has_open_breaker: sum.open_breakers > 0, backlog_age });
+            }
+        }
+        broker.dispatch.destinations.send_replace(summaries);
+        if map.subscription_settings().values().any(|settings| settings.contains_key(&Setting::SkipUnhealthy)) {
+            tokio::time::sleep(INTERVAL).await;
+        } else if maps.changed().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,3 @@
+//! The state that a node keeps for diagnostics.
+
+pub(crate) mod history;

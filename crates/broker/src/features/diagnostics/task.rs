@@ -1,0 +1,263 @@
+//! Samples the partitions that this node leads, for its [`Activity`](crate::features::diagnostics::engine::history::Activity) and its forecasts.
+//!
+//! Rates come from replicated counters. They are read in every replica, so that a new leader knows their earlier
+//! values.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::join_all;
+use quorate_model::access::is_redrive;
+use quorate_model::forecast::ReplicaSample;
+use quorate_model::partition::subscription::SubscriptionState;
+use quorate_model::{ClusterMap, GroupId, SubscriptionId, TopicId};
+use tokio::time::Instant;
+
+use super::engine::history::{Baseline, Measurement, Numbers, Resource, SAMPLE_MS};
+use crate::features::kafka::engine::coordinator::consumer_groups;
+use crate::platform::background::Background;
+use crate::platform::forecasts::Pair;
+use crate::routing::cluster::Cluster;
+use crate::routing::losses;
+use crate::routing::status::offsets;
+use crate::session::broker::Broker;
+
+/// The time between baselines.
+const BASELINE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The time that one sample may spend on counting backlogs, which may read the log. The next sample continues there.
+const COUNTING_TIME: Duration = Duration::from_millis(250);
+
+/// Backlogs that are counted concurrently.
+const COUNTED_AT_ONCE: usize = 16;
+
+/// Totals that only grow.
+struct Counters {
+    read_at: Instant,
+    map: Arc<ClusterMap>,
+    end_offsets: BTreeMap<GroupId, u64>,
+    settled: BTreeMap<Pair, Settled>,
+    lost: BTreeMap<Pair, u64>,
+    routed: BTreeMap<(SubscriptionId, TopicId), u64>,
+    appends: BTreeMap<u64, u64>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Settled {
+    acknowledged: u64,
+    dead_lettered: u64,
+    returned: u64,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Counted {
+    backlog: u64,
+    in_flight: u64,
+    lost: u64,
+    /// No message of the backlog lies before this offset.
+    first_offset: u64,
+}
+
+/// The last count of each pair that this node leads.
+#[derive(Default)]
+struct Backlogs {
+    counted: BTreeMap<Pair, Counted>,
+    /// The pair at which the previous sample ran out of time.
+    next: Option<Pair>,
+}
+
+pub(crate) async fn run(broker: Arc<Broker>) {
+    let (activity, mut backlogs) = (&broker.activity, Backlogs::default());
+    let (mut previous, mut baseline_due) = (None::<Counters>, Instant::now());
+    loop {
+        tokio::time::sleep(Duration::from_millis(SAMPLE_MS - activity.now_ms() % SAMPLE_MS)).await;
+        let time_ms = activity.now_ms() / SAMPLE_MS * SAMPLE_MS;
+        let now = Counters::read(&broker.cluster);
+        if now.read_at >= baseline_due {
+            baseline_due = now.read_at + BASELINE_INTERVAL - Duration::from_millis(SAMPLE_MS / 2);
+            let metrics = broker.with_uptime(broker.cluster.metrics.render_counters());
+            activity.add_baseline(Baseline { metrics, end_offsets: now.end_offsets.clone() });
+        }
+        sample_disk(&broker, time_ms);
+        let filtered = now.add_losses(previous.as_ref(), &broker.cluster, &backlogs);
+        if let Some(previous) = &previous {
+            backlogs.count(&broker, &now).await;
+            activity.add(time_ms, now.since(previous, &broker.cluster, &backlogs));
+        }
+        losses::send(&broker.cluster, &filtered).await;
+        // A node without a map would take all topics for new ones.
+        previous = Some(now).filter(|now| now.map.version > 0);
+    }
+}
+
+/// Samples the consumer groups that this node coordinates. That may wait for other nodes, so it is a task of its own.
+pub(crate) fn start_for_groups(tasks: &Background, broker: &Arc<Broker>) {
+    tasks.every("group_sampling", Duration::from_millis(SAMPLE_MS), Arc::clone(broker), |broker, (): &mut ()| {
+        Box::pin(consumer_groups::sample(&broker.cluster, broker.coordinators.led()).map(Ok))
+    });
+}
+
+fn sample_disk(Broker { cluster, storage, .. }: &Broker, time_ms: u64) {
+    let Some(space) = cluster.env.disk_space(&cluster.data_dir) else { return };
+    let replicas = cluster.router.groups().list().into_iter().filter_map(|group| {
+        let retention = cluster.retention_of(group.id())?;
+        group.look(|it| {
+            let (bytes, appended_bytes) = (it.bytes(), it.retained().appended_bytes);
+            let messages = it.next_offset().checked_since(it.log_start()).unwrap_or_default();
+            (group.id(), ReplicaSample { bytes, messages, appended_bytes, retention })
+        })
+    });
+    let replicas: Vec<_> = replicas.collect();
+    let is_low = cluster.router.groups().has_low_disk(cluster.node);
+    let room = if is_low { 0 } else { crate::control::placement::disk_space::room(space, storage.memtable_bytes()) };
+    cluster.forecasts.disk().add(time_ms, room, replicas);
+}
+
+impl Counters {
+    fn read(cluster: &Cluster) -> Self {
+        let (map, mut end_offsets, mut settled) = (cluster.map.current(), BTreeMap::new(), BTreeMap::new());
+        let mut lost = BTreeMap::new();
+        // A replica without a leader may not have applied its log yet.
+        for group in cluster.router.groups().list().into_iter().filter(|group| group.leadership().leader.is_some()) {
+            let Some((partition, _)) = map.partition(group.id()) else { continue };
+            end_offsets.insert(group.id(), offsets(&group).end_offset);
+            _ = group.look(|machine| {
+                for subscription in map.subscriptions_of(partition.topic) {
+                    let start = subscription.start_of(partition.index);
+                    let tally = machine.subscriptions().get(subscription.id).map(SubscriptionState::tally);
+                    let tally =
+                        tally.unwrap_or_else(|| SubscriptionState::begun(start, machine.first_offset()).tally());
+                    lost.insert((group.id(), subscription.id), tally.lost);
+                    let (acknowledged, dead_lettered) = (tally.acknowledged, tally.dead_lettered);
+                    let totals = Settled { acknowledged, dead_lettered, returned: tally.returned };
+                    settled.insert((group.id(), subscription.id), totals);
+                }
+            });
+        }
+        let (routed, appends) = (cluster.metrics.transactions.routed_messages(), cluster.metrics.append_buckets());
+        Self { read_at: Instant::now(), map, end_offsets, settled, lost, routed, appends }
+    }
+
+    /// Records what retention has removed since the previous sample. Returns the filtered pairs with a new loss.
+    fn add_losses(&self, earlier: Option<&Self>, cluster: &Cluster, backlogs: &Backlogs) -> Vec<Pair> {
+        let (losses, mut filtered) = (&cluster.forecasts.losses, Vec::new());
+        for (pair, lost) in self.lost.iter().filter(|(_, lost)| **lost > 0) {
+            let subscription = self.map.subscription_by_id(pair.1);
+            let is_new = subscription.is_some_and(|it| it.created_ms + 3 * SAMPLE_MS > cluster.env.wall_clock_ms());
+            let before = earlier.and_then(|it| it.lost.get(pair).copied()).unwrap_or(if is_new { 0 } else { *lost });
+            let has_filter = subscription.is_some_and(|it| !it.filter.is_empty());
+            let is_loss = *lost > before && (!has_filter || backlogs.may_have_matched(cluster, pair, before));
+            if let Some(now) = cluster.retention_of(pair.0).filter(|_| is_loss) {
+                // If the retention has just changed, the stricter one has caused the loss.
+                let topic = earlier.zip(subscription).and_then(|(earlier, it)| earlier.map.topic_by_id(it.topic));
+                let retention = topic.map(|it| it.retention).filter(|it| !now.is_stricter_than(it)).unwrap_or(now);
+                losses.set(*pair, losses.recent(pair).saturating_add(lost - before), retention);
+                filtered.extend(has_filter.then_some(*pair));
+            }
+        }
+        losses.expire(|(group, _)| cluster.retention_of(*group));
+        filtered
+    }
+
+    fn since(&self, earlier: &Self, cluster: &Cluster, backlogs: &Backlogs) -> Measurement {
+        let seconds = self.read_at.duration_since(earlier.read_at).as_secs_f64().max(0.001);
+        let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
+        let mut measured = Measurement::default();
+        for (group, end) in self.end_offsets.iter().filter(|(group, _)| leads(cluster, **group)) {
+            let Some(topic) = self.map.partition(*group).and_then(|(it, _)| self.map.topic_by_id(it.topic)) else {
+                continue;
+            };
+            // A new partition or subscription counts from zero. A new replica of an old one counts from now.
+            let unknown = if earlier.map.partition(*group).is_none() { 0 } else { *end };
+            let published = rate(*end, earlier.end_offsets.get(group).copied().unwrap_or(unknown));
+            let numbers = Numbers { published, ..Numbers::default() };
+            measured.resources.entry(Resource::Topic(topic.id)).or_default().add(&numbers);
+            if !topic.name.is_of_system() {
+                measured.total.add(&numbers);
+            }
+            for subscription in self.map.subscriptions_of(topic.id) {
+                let pair = (*group, subscription.id);
+                let now = self.settled.get(&pair).copied().unwrap_or_default();
+                let is_new = earlier.map.subscription_by_id(subscription.id).is_none();
+                let before =
+                    earlier.settled.get(&pair).copied().unwrap_or(if is_new { Settled::default() } else { now });
+                let Counted { backlog, in_flight, .. } = backlogs.counted.get(&pair).copied().unwrap_or_default();
+                let numbers = Numbers {
+                    published: 0.0,
+                    acknowledged: rate(now.acknowledged, before.acknowledged),
+                    dead_lettered: rate(now.dead_lettered, before.dead_lettered),
+                    backlog,
+                    in_flight,
+                };
+                measured.resources.entry(Resource::Subscription(subscription.id)).or_default().add(&numbers);
+                // The backlog of a redrive's subscription is dead letters.
+                if !topic.name.is_of_system() && !is_redrive(subscription.name.as_str()) {
+                    measured.total.add(&numbers);
+                }
+                if now != before || in_flight > 0 {
+                    measured.active.insert(subscription.id);
+                }
+            }
+        }
+        for (pair, total) in &self.routed {
+            measured.routed.insert(*pair, rate(*total, earlier.routed.get(pair).copied().unwrap_or(0)));
+        }
+        // The bucket below one that has grown is kept, because it holds the lower limit.
+        let grown = |(limit, count): (&u64, &u64)| (*limit, count - earlier.appends.get(limit).unwrap_or(&0));
+        let buckets: Vec<(u64, u64)> = self.appends.iter().map(grown).collect();
+        let is_needed = |index: &usize| buckets[*index..].iter().take(2).any(|(_, count)| *count > 0);
+        measured.append_micros = (0..buckets.len()).filter(is_needed).map(|index| buckets[index]).collect();
+        measured
+    }
+}
+
+impl Backlogs {
+    /// Whether retention may have removed a message that the filter matches, since `lost` messages were lost. Only the
+    /// leader evaluates filters.
+    fn may_have_matched(&self, cluster: &Cluster, pair: &Pair, lost: u64) -> bool {
+        let group = cluster.router.groups().get(pair.0).filter(|group| group.leadership().is_self);
+        let counted = self.counted.get(pair).filter(|it| it.lost <= lost);
+        group.is_some_and(|group| counted.is_none_or(|it| it.first_offset < offsets(&group).log_start_offset))
+    }
+
+    async fn count(&mut self, broker: &Broker, counters: &Counters) {
+        let mut pairs: Vec<Pair> = counters.settled.keys().copied().collect();
+        pairs.retain(|(group, _)| leads(&broker.cluster, *group));
+        self.counted.retain(|pair, _| pairs.binary_search(pair).is_ok());
+        broker.cluster.forecasts.subscriptions.retain(|pair| pairs.binary_search(pair).is_ok());
+        let leadership = |group| Some(broker.cluster.router.groups().get(group)?.leadership());
+        broker.dispatch.lane_blocks.retain(|group| leadership(group).filter(|it| it.is_self).map(|it| it.term));
+        let done = self.next.take().map_or(0, |next| pairs.partition_point(|pair| *pair < next));
+        pairs.rotate_left(done);
+        let until = Instant::now() + COUNTING_TIME;
+        for chunk in pairs.chunks(COUNTED_AT_ONCE) {
+            if Instant::now() >= until {
+                self.next = chunk.first().copied();
+                return;
+            }
+            let counted = join_all(chunk.iter().map(|pair| count_one(broker, &counters.map, *pair))).await;
+            self.counted.extend(counted.into_iter().flatten());
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+async fn count_one(broker: &Broker, map: &ClusterMap, pair: Pair) -> Option<(Pair, Counted)> {
+    let (group, (partition, _)) = (broker.cluster.router.groups().get(pair.0)?, map.partition(pair.0)?);
+    let start = map.subscription_by_id(pair.1)?.start_of(partition.index);
+    let status = broker.dispatch.status(&group, partition, pair.1, start).await;
+    // A mirror has no consumers.
+    if let Some(sample) = status.sample.as_ref().filter(|_| !map.is_importing(partition.topic)) {
+        broker.cluster.forecasts.subscriptions.add(pair, sample, broker.cluster.retention_of(pair.0)?);
+    }
+    let known = status.sample.filter(|it| it.scheduled.is_none() && !status.accuracy.may_be_more);
+    let first_offset = known.map_or(0, |it| if it.due == 0 { status.end_offset } else { it.position });
+    let (backlog, in_flight, lost) = (status.backlog_messages, status.in_flight_messages, status.lost_total);
+    Some((pair, Counted { backlog, in_flight, lost, first_offset }))
+}
+
+fn leads(cluster: &Cluster, group: GroupId) -> bool {
+    cluster.router.groups().get(group).is_some_and(|group| group.leadership().is_self)
+}

@@ -1,0 +1,4 @@
+//! The administration of keys, grants and quotas. The folder `access` enforces them.
+
+pub(crate) mod api;
+pub(crate) mod grants;

@@ -1,0 +1,19 @@
+//! The operations that only Kafka's clients use.
+//!
+//! | module | operations |
+//! |---|---|
+//! | `log`, `batches` | checks, appends and reads batches at the local leader |
+//! | `groups` | finds coordinators, serves classic groups, and lists and deletes groups |
+//! | `consumer_protocol` | serves groups that use the protocol of KIP-848 |
+//! | `group_offsets` | commits, fetches and deletes offsets |
+//! | `share` | serves share groups through subscriptions |
+//! | `transactions` | begins, extends and ends transactions |
+
+mod batches;
+pub(crate) mod consumer_groups;
+mod consumer_protocol;
+mod group_offsets;
+mod groups;
+pub mod log;
+pub mod share;
+pub mod transactions;

@@ -1,0 +1,222 @@
+//! `ConsumerGroupService`: any node serves it, and asks the groups' coordinators.
+
+mod archive;
+mod set_offsets;
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_model::access::Permission;
+use quorate_model::coordinator::{
+    CoordinatorCommand, CoordinatorReply, GROUP_ID_BYTES_MAX, GROUPS_TOPIC, GroupCommand, GroupRejected, partition_of,
+};
+use quorate_model::{AUDIT_TOPIC, Reason, TopicName};
+use quorate_proto::internal::query_groups_request::Query;
+use quorate_proto::internal::{GroupNames, QueryGroupsResponse};
+use quorate_proto::v1;
+
+use crate::features::kafka::engine::coordinator::consumer_groups::{self, is_unreachable};
+use crate::log::convert::paging::{self, Paging};
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::forecasts::wire::HasForecast;
+use crate::platform::partition::Partition;
+use crate::routing::router::Routing;
+use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+/// How long each of the two steps of a list waits for a coordinator.
+const LIST_WAIT: Duration = Duration::from_secs(2);
+
+/// Topics that a group in a list names.
+const LISTED_TOPICS_MAX: usize = 100;
+
+unary_operations! {
+    /// Returns a page of the consumer groups that the caller may see.
+    list_consumer_groups(ListConsumerGroupsRequest) -> ListConsumerGroupsResponse = handle_list_consumer_groups;
+    /// Returns a consumer group with its members, offsets and lag.
+    get_consumer_group(GetConsumerGroupRequest) -> GetConsumerGroupResponse = handle_get_consumer_group;
+    /// Deletes a consumer group that has no members.
+    delete_consumer_group(DeleteConsumerGroupRequest) -> DeleteConsumerGroupResponse = handle_delete_consumer_group;
+}
+
+impl Session {
+    /// Collects the names of the page from all coordinators, then asks each for its groups among them.
+    async fn handle_list_consumer_groups(
+        &self,
+        request: v1::ListConsumerGroupsRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ListConsumerGroupsResponse, ApiError> {
+        let (paging, size) =
+            (Paging::<String>::of(request.page_size, &request.page_token)?, paging::size_of(request.page_size)?);
+        let after = if let Bound::Excluded(name) = paging.from() { name.as_str() } else { "" };
+        let (partitions, mut response) = (self.group_partitions().await?, v1::ListConsumerGroupsResponse::default());
+        let mut warn = |partition: &Partition, error: ApiError| {
+            response.warnings.push(format!("the groups of {} are missing: {}", partition.label(), error.message()));
+        };
+        let soon = deadline.within(LIST_WAIT);
+        let listed = join_all(partitions.iter().map(|it| self.visible_groups(it, after, size + 1, soon))).await;
+        let mut names = Vec::new();
+        for (partition, listed) in partitions.iter().zip(listed) {
+            match listed {
+                Ok(listed) => names.extend(listed),
+                Err(error) => warn(partition, error),
+            }
+        }
+        names.sort();
+        let (page, next_page_token) = paging.cut(names.iter(), String::clone);
+        let mut wanted = BTreeMap::<u32, GroupNames>::new();
+        page.into_iter().for_each(|name| wanted.entry(partition_of(name)).or_default().names.push(name.clone()));
+        let soon = deadline.within(LIST_WAIT);
+        let queries = partitions.iter().filter_map(|partition| {
+            let query = Query::Summaries(wanted.remove(&partition.id.index)?);
+            Some(async move { (partition, self.query_groups(partition, query, soon).await) })
+        });
+        let mut groups = Vec::new();
+        for (partition, answer) in join_all(queries.collect::<Vec<_>>()).await {
+            match answer {
+                Ok(answer) => groups.extend(answer.groups.into_iter().map(|group| {
+                    let mut group = self.as_seen(group);
+                    group.topics.truncate(LISTED_TOPICS_MAX);
+                    group.topic_lags.retain(|topic, _| group.topics.binary_search(topic).is_ok());
+                    v1::ConsumerGroup { partitions: Vec::new(), ..group }
+                })),
+                Err(error) => warn(partition, error),
+            }
+        }
+        groups.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(v1::ListConsumerGroupsResponse { groups, next_page_token, ..response })
+    }
+
+    async fn handle_get_consumer_group(
+        &self,
+        request: v1::GetConsumerGroupRequest,
+        deadline: Deadline,
+    ) -> Result<v1::GetConsumerGroupResponse, ApiError> {
+        let group = self.find_group(&request.name, deadline).await?.ok_or_else(|| not_found(&request.name))?;
+        Ok(v1::GetConsumerGroupResponse { group: Some(self.as_seen(group)) })
+    }
+
+    async fn handle_delete_consumer_group(
+        &self,
+        request: v1::DeleteConsumerGroupRequest,
+        deadline: Deadline,
+    ) -> Result<v1::DeleteConsumerGroupResponse, ApiError> {
+        let name = &request.name;
+        check_empty(&self.find_group(name, deadline).await?.ok_or_else(|| not_found(name))?)?;
+        self.audit("group.delete", name, String::new(), deadline).await?;
+        self.change_group(name, GroupCommand::Delete { group: name.clone(), with_offsets: true }, deadline).await?;
+        Ok(v1::DeleteConsumerGroupResponse {})
+    }
+
+    /// Removes the partitions of topics that the caller may not see, and sums up the others. The members of a classic
+    /// group can assign themselves any topic.
+    pub(crate) fn as_seen(&self, mut group: v1::ConsumerGroup) -> v1::ConsumerGroup {
+        group.topics = group.partitions.iter().map(|it| it.topic.clone()).collect();
+        group.topics.dedup();
+        group.topics.retain(|topic| match topic.as_str() {
+            AUDIT_TOPIC => self.check_audit(&TopicName::audit()).is_ok(),
+            topic => self.may(Permission::TopicsGet, topic),
+        });
+        group.partitions.retain(|it| group.topics.binary_search(&it.topic).is_ok());
+        let mut sum = v1::ConsumerGroupPartition::default();
+        for partition in &group.partitions {
+            consumer_groups::merge(&mut sum, partition);
+            let lag = group.topic_lags.entry(partition.topic.clone()).or_default();
+            *lag = lag.saturating_add(partition.lag.unwrap_or(0));
+        }
+        (group.lag, group.oldest_age, group.lost_offsets) = (sum.lag.unwrap_or(0), sum.oldest_age, sum.lost_offsets);
+        group.set_forecast(sum.forecast());
+        let unreachable = group.partitions.iter().filter(|it| is_unreachable(it)).count();
+        group.unreachable_partitions = u32::try_from(unreachable).unwrap_or(u32::MAX);
+        group
+    }
+
+    /// The coordinators' partitions; none if no client has used a group yet.
+    async fn group_partitions(&self) -> Result<Vec<Partition>, ApiError> {
+        let topic = self.cluster.find(|map| map.topic(GROUPS_TOPIC).cloned()).await?;
+        topic.map_or(Ok(Vec::new()), |topic| Partition::all(&topic))
+    }
+
+    async fn query_groups(
+        &self,
+        partition: &Partition,
+        query: Query,
+        deadline: Deadline,
+    ) -> Result<QueryGroupsResponse, ApiError> {
+        let node = (&*self.cluster, &self.broker.coordinators);
+        consumer_groups::query(node, partition, &query, Routing::Forward, deadline).await
+    }
+
+    /// The first `count` names after `after` that a coordinator has and the caller may see.
+    async fn visible_groups(
+        &self,
+        partition: &Partition,
+        after: &str,
+        count: usize,
+        deadline: Deadline,
+    ) -> Result<Vec<String>, ApiError> {
+        let (mut visible, mut after) = (Vec::new(), after.to_owned());
+        loop {
+            let page = self.query_groups(partition, Query::NamesAfter(after), deadline).await?;
+            after = page.names.last().cloned().unwrap_or_default();
+            visible.extend(page.names.into_iter().filter(|name| self.may(Permission::SubscriptionsGet, name)));
+            if !page.more || visible.len() >= count {
+                visible.truncate(count);
+                return Ok(visible);
+            }
+        }
+    }
+
+    async fn find_group(&self, name: &str, deadline: Deadline) -> Result<Option<v1::ConsumerGroup>, ApiError> {
+        check_name("name", name)?;
+        let partitions = self.group_partitions().await?;
+        let Some(partition) = partitions.get(partition_of(name) as usize) else { return Ok(None) };
+        Ok(self.query_groups(partition, Query::Details(name.to_owned()), deadline).await?.groups.pop())
+    }
+
+    /// Commits a command at a group's coordinator.
+    async fn change_group(&self, name: &str, command: GroupCommand, deadline: Deadline) -> Result<(), ApiError> {
+        let coordinators = &self.broker.coordinators;
+        let partition = coordinators.partition(name, deadline).await?;
+        match coordinators.propose_at(&partition, CoordinatorCommand::Group(command), deadline).await? {
+            CoordinatorReply::Group(Ok(())) => Ok(()),
+            CoordinatorReply::Group(Err(GroupRejected::NotFound)) => Err(not_found(name)),
+            CoordinatorReply::Group(Err(full @ GroupRejected::Full)) => {
+                Err(ApiError::new(Reason::CatalogFull, format!("group {name:?}: {full}; delete unused groups")))
+            }
+            // A member has joined since the check.
+            CoordinatorReply::Group(Err(_)) => Err(not_empty(name, "members")),
+            _ => Err(ApiError::unexpected_reply()),
+        }
+    }
+}
+
+fn check_name(field: &str, name: &str) -> Result<(), ApiError> {
+    match name.len() {
+        0 => Err(ApiError::missing(field)),
+        1..=GROUP_ID_BYTES_MAX => Ok(()),
+        bytes => {
+            let expected = format!("at most {GROUP_ID_BYTES_MAX}");
+            Err(ApiError::invalid(Reason::InvalidArgument, field, &format!("{bytes} bytes"), &expected))
+        }
+    }
+}
+
+fn check_empty(group: &v1::ConsumerGroup) -> Result<(), ApiError> {
+    match group.member_count {
+        0 => Ok(()),
+        1 => Err(not_empty(&group.name, "1 member")),
+        count => Err(not_empty(&group.name, &format!("{count} members"))),
+    }
+}
+
+fn not_found(name: &str) -> ApiError {
+    ApiError::new(Reason::GroupNotFound, format!("consumer group {name:?} doesn't exist")).with("group", &name)
+}
+
+fn not_empty(name: &str, members: &str) -> ApiError {
+    ApiError::new(Reason::GroupNotEmpty, format!("consumer group {name:?} has {members}")).with("group", &name)
+}

@@ -1,0 +1,99 @@
+//! Kafka's share groups. A group consumes each topic through an ordinary subscription (ADR 0112).
+//!
+//! | module | operations |
+//! |---|---|
+//! | `members` | serves heartbeats, and describes a group |
+//! | `linking` | finds or creates the subscription for a topic |
+//! | `settings` | checks a group's settings, and applies them to its subscriptions |
+//! | `offsets` | describes, moves and deletes a group's subscriptions |
+//! | `sessions` | opens, continues and ends share sessions |
+//! | `fetch`, `acknowledge` | pulls records, and settles them |
+//! | `rejected` | keeps rejected records from members until they are dead letters |
+
+mod acknowledge;
+mod fetch;
+mod linking;
+mod members;
+mod offsets;
+mod rejected;
+mod sessions;
+mod settings;
+
+use std::sync::Arc;
+
+use quorate_model::access::Permission;
+use quorate_model::coordinator::{GROUP_ID_BYTES_MAX, GroupRejected};
+use quorate_model::level::SHARE_GROUPS_LEVEL;
+use quorate_model::meta::share_groups::{ShareChange, ShareCommand};
+use quorate_model::{ClusterMap, MetaCommand, MetaReply, Reason};
+
+use crate::features::kafka::engine::coordinator::Led;
+use crate::platform::error::ApiError;
+use crate::session::Session;
+
+pub use self::acknowledge::{AckBatch, AckType, Acknowledgements};
+pub use self::fetch::{Acquired, FetchedShare, ShareFetchLimits, ShareFetched};
+pub use self::members::{ShareAssignment, ShareHeartbeat};
+pub use self::offsets::SharePosition;
+pub use self::sessions::{CLOSE_EPOCH, OPEN_EPOCH, ShareRequest, ShareSessionOwner};
+pub use self::settings::{SHARE_SETTINGS, ShareSetting};
+pub use crate::features::kafka::engine::coordinator::share_groups::{ShareError, ShareMember, ShareMembers};
+
+impl Session {
+    /// Whether all nodes know share groups.
+    #[must_use]
+    pub fn offers_share_groups(&self) -> bool {
+        self.cluster.map.current().writable_level() >= SHARE_GROUPS_LEVEL
+    }
+
+    pub(super) fn is_share_group(&self, led: &Led, group: &str) -> bool {
+        self.cluster.map.current().has_share_group(group) || led.share_groups.has_members(group)
+    }
+
+    /// Refuses to begin a consumer group with the id of a share group. One that exists goes on: an import may have
+    /// added the share group.
+    pub(super) fn check_no_share_group(&self, led: &Led, group: &str) -> Result<(), GroupRejected> {
+        let is_new =
+            || !led.classic.has_members(group) && led.look(|coordinator| coordinator.groups().get(group).is_none());
+        if self.is_share_group(led, group) && is_new() { Err(GroupRejected::OtherProtocol) } else { Ok(()) }
+    }
+
+    /// Checks the id of a share group, and the cluster's feature level.
+    fn check_share_group(&self, group: &str) -> Result<(), ApiError> {
+        if !self.offers_share_groups() {
+            return Err(ApiError::not_yet_supported(SHARE_GROUPS_LEVEL, &self.cluster.map.current()));
+        }
+        check_length("length of the group id", group, GROUP_ID_BYTES_MAX)
+    }
+
+    /// Admits a request with a permission on a share group, and returns the coordinator if it is on this node.
+    async fn share_coordinator(&self, permission: Permission, group: &str) -> Result<Arc<Led>, ApiError> {
+        self.check_share_group(group)?;
+        self.coordinator_for(permission, group).await
+    }
+
+    /// Refuses to begin a share group with the id of a consumer group.
+    async fn check_no_consumer_group(&self, led: &Led, group: &str) -> Result<(), ShareError> {
+        if self.is_share_group(led, group) {
+            return Ok(());
+        }
+        let is_stored = led.read(|coordinator| coordinator.groups().get(group).is_some()).await?;
+        if is_stored || led.classic.has_members(group) { Err(ShareError::OtherProtocol) } else { Ok(()) }
+    }
+
+    /// Commits a change of a share group, and returns a map that has it.
+    async fn change_share_group(&self, group: &str, change: ShareChange) -> Result<Arc<ClusterMap>, ApiError> {
+        let command = MetaCommand::ShareGroup(Box::new(ShareCommand { group: group.to_owned(), change }));
+        let MetaReply::Updated { version } = self.change(&command, self.deadline).await? else {
+            return Err(ApiError::unexpected_reply());
+        };
+        self.cluster.map.reaching(version, self.deadline).await.ok_or_else(ApiError::expired)
+    }
+}
+
+fn check_length(field: &str, text: &str, limit: usize) -> Result<(), ApiError> {
+    if (1..=limit).contains(&text.len()) {
+        return Ok(());
+    }
+    Err(ApiError::invalid(Reason::InvalidArgument, field, &text.len(), &format!("1 to {limit} bytes")))
+}

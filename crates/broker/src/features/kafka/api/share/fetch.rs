@@ -1,0 +1,358 @@
+//! Pulls records for a share session, from the partitions that this node leads.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{BoxFuture, join_all, select_all};
+use quorate_model::access::{Permission, Resource};
+use quorate_model::limits::ACK_DEADLINE_MS_DEFAULT;
+use quorate_model::partition::subscription::deliver::Return;
+use quorate_model::{AckId, Offset, PartitionId, Reason, SubscriptionInfo, TopicId};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::ShareRequest;
+use super::acknowledge::RELEASED;
+use super::sessions::return_records;
+use crate::access::quotas::Meters;
+use crate::delivery::consumers::attach::Attachments;
+use crate::delivery::dispatch::{
+    ConsumerKind, Credit, CreditWindow, Delivery, DeliveryMemory, Event, PrefetchProgress, content_bytes,
+};
+use crate::features::kafka::api::log::selected;
+use crate::features::kafka::engine::share_sessions::Held;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{ACK_IDS_MAX, DELIVERIES_BYTES};
+use crate::platform::partition::Partition;
+use crate::routing::router::Routing;
+use crate::session::consuming::fitting;
+use crate::session::{Admission, Session};
+
+/// How long a fetch waits for further records once it has enough bytes.
+const LINGER: Duration = Duration::from_millis(2);
+
+/// The longest wait of a fetch that has an error to report, or may send nothing yet. Clients fetch again at once.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// The longest random delay of a record that goes alone to a member that has acknowledged nothing. After a crash, each
+/// node has such a record ready, and they would reach the next member together.
+const STAGGER_MS_MAX: u64 = 300;
+
+/// The limits of one fetch.
+#[derive(Clone, Copy, Debug)]
+pub struct ShareFetchLimits {
+    /// The most records.
+    pub records_max: usize,
+    /// It waits while its records have fewer bytes.
+    pub bytes_min: usize,
+    /// The most bytes of keys, values and headers, unless the first record has more.
+    pub bytes_max: usize,
+    /// How long it waits.
+    pub wait: Duration,
+}
+
+/// Consecutive records that are in flight to the member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Acquired {
+    /// The first offset.
+    pub first: Offset,
+    /// The last offset.
+    pub last: Offset,
+    /// The number of this attempt, from 1.
+    pub attempt: u32,
+}
+
+/// The records of one partition.
+#[derive(Debug, Default)]
+pub struct FetchedShare {
+    /// Batches in Kafka's format, in chunks that follow each other. They have only acquired records, by offset.
+    pub chunks: Vec<Bytes>,
+    /// Their offsets.
+    pub acquired: Vec<Acquired>,
+}
+
+/// The result of a fetch.
+#[derive(Default)]
+pub struct ShareFetched {
+    /// The partitions that have records or an error.
+    pub partitions: BTreeMap<PartitionId, Result<FetchedShare, ApiError>>,
+    /// The memory of the records. Keep it until the response is written.
+    pub memory: Vec<DeliveryMemory>,
+}
+
+/// A subscription that a fetch pulls from.
+struct Source {
+    subscription: Arc<SubscriptionInfo>,
+    partitions: BTreeMap<u32, Partition>,
+    meters: Meters,
+}
+
+type Sources = BTreeMap<TopicId, Source>;
+
+impl Source {
+    /// Whether a record is sent alone, so that a poison record can't use up the attempts of its neighbours. That holds
+    /// for its last attempt, and after a possible crash also for the one before.
+    fn goes_alone(&self, delivery: &Delivery) -> bool {
+        let limit = self.subscription.dead_letter.as_ref().map(|policy| policy.max_attempts);
+        let ahead = u32::from(delivery.last_error != RELEASED);
+        delivery.attempt > 1 && limit.is_some_and(|limit| delivery.attempt.saturating_add(ahead) >= limit)
+    }
+}
+
+impl Session {
+    /// The shortest ack deadline among the subscriptions of a session's group.
+    #[must_use]
+    pub fn share_lock_duration(&self, request: &ShareRequest) -> Duration {
+        let map = self.cluster.map.current();
+        let ids =
+            map.share_groups().get(&request.session.key.group).into_iter().flat_map(|it| it.subscriptions.values());
+        let shortest = ids.filter_map(|id| map.subscription_by_id(*id)).map(|it| it.ack_deadline_ms).min();
+        Duration::from_millis(shortest.unwrap_or(ACK_DEADLINE_MS_DEFAULT))
+    }
+
+    /// Returns the records that are ready in a session's partitions, or waits for some until `interrupted` resolves.
+    pub fn fetch_shared<'a>(
+        &'a self,
+        request: &'a ShareRequest,
+        limits: ShareFetchLimits,
+        interrupted: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, ShareFetched> {
+        Box::pin(async move {
+            let mut fetched = ShareFetched::default();
+            let sources = self.sources(request, &mut fetched).await;
+            let records_max = {
+                let mut state = request.session.state.lock();
+                let wanted = limits.records_max.min(if state.expects_alone { 1 } else { ACK_IDS_MAX });
+                if state.holds_recent_alone() { 0 } else { state.reserve_records(wanted) }
+            };
+            if records_max == 0 {
+                sleep(limits.wait.min(PAUSE)).await;
+                return fetched;
+            }
+            let bytes_max = limits.bytes_max.clamp(1, DELIVERIES_BYTES);
+            let limits = ShareFetchLimits { records_max, bytes_max, ..limits };
+            let (mut deliveries, is_interrupted) =
+                self.collect_shared(request, &sources, limits, interrupted, &mut fetched).await;
+            let delivered_at = Instant::now();
+            let mut unsent = self.take_rejected(&mut deliveries).await;
+            let sent = if is_interrupted { 0 } else { select(request, &sources, &mut deliveries, bytes_max).await };
+            unsent.extend(deliveries.drain(sent..).map(|delivery| delivery.ack_id));
+            let is_held_back = !is_interrupted && sent == 0 && !unsent.is_empty();
+            unsent.extend(self.read_shared(request, &sources, deliveries, delivered_at, &mut fetched).await);
+            request.session.state.lock().release_memory();
+            return_records(&self.broker, unsent, Return::Untouched).await;
+            if is_held_back {
+                sleep(limits.wait.min(PAUSE)).await;
+            }
+            fetched
+        })
+    }
+
+    /// Admits the topics of a session. Adds an error for each partition that can't be fetched, and leaves out the
+    /// topics whose quota is used up.
+    async fn sources(&self, request: &ShareRequest, fetched: &mut ShareFetched) -> Sources {
+        let (group, mut sources) = (&request.session.key.group, Sources::new());
+        let all = Vec::from_iter(request.session.state.lock().partitions().iter().copied());
+        let mut map = self.cluster.map.current();
+        let is_known = |id: &PartitionId| {
+            map.share_subscription(group, id.topic).is_some()
+                && map.topic_by_id(id.topic).is_some_and(|topic| id.index < topic.partition_count())
+        };
+        if !all.iter().all(is_known) {
+            // The coordinator may have a newer map.
+            map = self.cluster.fresh_map(self.deadline.within(PAUSE * 20)).await;
+        }
+        for ids in all.chunk_by(|one, next| one.topic == next.topic) {
+            let admitted = match map.topic_by_id(ids[0].topic).zip(map.share_subscription(group, ids[0].topic)) {
+                Some((topic, subscription)) => self.admit_source(subscription).await.map(|source| (topic, source)),
+                None => Err(ApiError::new(
+                    Reason::TopicNotFound,
+                    "no member of the share group has subscribed to such a topic",
+                )),
+            };
+            match admitted {
+                Ok((_, source)) if source.meters.delay(Resource::Out).is_some() => {
+                    self.broker.activity.set_throttled(source.subscription.id);
+                }
+                Ok((topic, mut source)) => {
+                    for id in ids {
+                        match Partition::of(topic, id.index) {
+                            Ok(partition) => _ = source.partitions.insert(id.index, partition),
+                            Err(error) => _ = fetched.partitions.insert(*id, Err(error)),
+                        }
+                    }
+                    sources.insert(topic.id, source);
+                }
+                Err(error) => fetched.partitions.extend(ids.iter().map(|id| (*id, Err(error.clone())))),
+            }
+        }
+        sources
+    }
+
+    async fn admit_source(&self, subscription: &Arc<SubscriptionInfo>) -> Result<Source, ApiError> {
+        self.cluster.accepting()?;
+        // A quota holds back further records. Pausing the connection would also delay the acknowledgements.
+        let unpaused = self.without_pauses();
+        let name = subscription.name.as_str();
+        let meters =
+            unpaused.enter(Admission::default(), &|needs| needs.on(Permission::SubscriptionsConsume, name)).await?;
+        self.check_consumable(subscription).await?;
+        Ok(Source { subscription: Arc::clone(subscription), partitions: BTreeMap::new(), meters })
+    }
+
+    /// Attaches to all partitions with one credit. Also returns whether the client or the node has gone meanwhile.
+    async fn collect_shared(
+        &self,
+        request: &ShareRequest,
+        sources: &Sources,
+        limits: ShareFetchLimits,
+        mut interrupted: BoxFuture<'_, ()>,
+        fetched: &mut ShareFetched,
+    ) -> (Vec<Delivery>, bool) {
+        let bytes_max = limits.bytes_max;
+        let window = CreditWindow::new(Credit { messages: limits.records_max as u64, bytes: bytes_max as u64 });
+        // No delivery is reported as taken, so those of a cancelled fetch don't count as attempts.
+        let (mut consumer, mut events) = self.broker.dispatch.session(window, Some(PrefetchProgress::default()));
+        consumer.identity = self.consumer_identity(ConsumerKind::Pull, &request.session.key.member).unwrap_or_default();
+        // The leases end with a transfer of leadership: clients acknowledge a record only at the node that has sent it.
+        consumer.one_per_key = true;
+        let attach = |source: &Source| {
+            let mut partitions = Vec::from_iter(source.partitions.values().cloned());
+            fastrand::shuffle(&mut partitions);
+            Attachments::of(&self.broker.dispatch, &source.subscription, partitions, &consumer, Routing::Direct)
+        };
+        // The first partition with a backlog takes all credit, so each fetch has another order.
+        let mut topics = Vec::from_iter(sources.keys().copied());
+        fastrand::shuffle(&mut topics);
+        let mut attached = Vec::from_iter(topics.iter().map(|id| attach(&sources[id])));
+        drop(consumer);
+        // Attaching takes a moment, even for a fetch that doesn't want to wait.
+        let mut until = Instant::now() + if fetched.partitions.is_empty() { limits.wait.max(PAUSE) } else { PAUSE };
+        let (mut deliveries, mut bytes, mut is_interrupted) = (Vec::new(), 0, false);
+        while deliveries.len() < limits.records_max && bytes < bytes_max && !is_interrupted {
+            let has_sources = !attached.is_empty();
+            let lost = async {
+                select_all(attached.iter_mut().map(|it| it.lost().boxed())).map(|(lost, at, _)| (lost, at)).await
+            };
+            tokio::select! {
+                biased;
+                () = &mut interrupted => is_interrupted = true,
+                Some(event) = events.recv() => if let Event::Delivered(more) = event {
+                    bytes += more.iter().map(|delivery| content_bytes(&delivery.record)).sum::<usize>();
+                    deliveries.extend(more);
+                    // The records' ack deadlines are running.
+                    let longest = if bytes >= limits.bytes_min.saturating_sub(1) { LINGER } else { self.share_lock_duration(request) / 10 };
+                    until = until.min(Instant::now() + longest);
+                },
+                (lost, at) = lost, if has_sources => {
+                    fetched.partitions.insert(PartitionId::new(topics[at], lost.partition), Err(lost.error));
+                    until = until.min(Instant::now() + PAUSE);
+                }
+                () = sleep_until(until) => break,
+            }
+        }
+        attached.iter().for_each(Attachments::leave_keeping_leases);
+        if let Some(last) = attached.pop() {
+            drop(attached);
+            deliveries.extend(last.detach(events).await);
+        }
+        // A leader that is cut off delivers nothing, and doesn't see its successor. The client must look for another.
+        let partitions = sources.values().flat_map(|source| source.partitions.values());
+        for partition in partitions.filter(|it| deliveries.is_empty() && !self.cluster.has_working_leader(it)) {
+            fetched.partitions.entry(partition.id).or_insert_with(|| Err(ApiError::no_leader(&partition.label())));
+        }
+        (deliveries, is_interrupted)
+    }
+
+    /// Reads the records of deliveries into the response, and makes the session hold them. Returns those that aren't
+    /// sent after all.
+    async fn read_shared(
+        &self,
+        request: &ShareRequest,
+        sources: &Sources,
+        mut deliveries: Vec<Delivery>,
+        delivered_at: Instant,
+        fetched: &mut ShareFetched,
+    ) -> Vec<AckId> {
+        fetched.memory = DeliveryMemory::of(&deliveries);
+        let place = |delivery: &Delivery| (delivery.ack_id.partition, delivery.ack_id.position.offset());
+        // Clients merge records and ranges in one pass. Of two deliveries of a record, only the later one is valid.
+        deliveries.sort_by_key(|delivery| (place(delivery), std::cmp::Reverse(delivery.ack_id.lease)));
+        deliveries.dedup_by_key(|delivery| place(delivery));
+        let reads = deliveries.chunk_by(|one, next| one.ack_id.partition == next.ack_id.partition).map(
+            |of_partition| async move {
+                let id = of_partition[0].ack_id.partition;
+                let (source, mut read) = (&sources[&id.topic], Err(ApiError::no_leader("the partition")));
+                let partition = &source.partitions[&id.index];
+                if let Some(group) = self.cluster.router.groups().get(partition.group) {
+                    read = selected::read(&group, partition, of_partition).await;
+                }
+                (source, partition, of_partition, read)
+            },
+        );
+        let (reads, mut unsent) = (join_all(Vec::from_iter(reads)).await, Vec::new());
+        let mut state = request.session.state.lock();
+        for (source, partition, of_partition, read) in reads {
+            let (until, mut share) =
+                (delivered_at + Duration::from_millis(source.subscription.ack_deadline_ms), FetchedShare::default());
+            let offsets = read.as_ref().ok().filter(|_| !state.is_closed).map_or(&[][..], |read| &read.offsets);
+            let mut sent = Vec::with_capacity(offsets.len());
+            for delivery in of_partition {
+                if offsets.get(sent.len()) == Some(&delivery.ack_id.position.offset()) {
+                    state.hold(Held {
+                        ack_id: delivery.ack_id,
+                        until,
+                        sent: delivered_at,
+                        is_alone: source.goes_alone(delivery),
+                    });
+                    share.add(delivery);
+                    sent.push(delivery);
+                } else {
+                    unsent.push(delivery.ack_id);
+                }
+            }
+            source.meters.charge(Resource::Out, self.count_delivered(&partition.topic, sent.iter().copied()));
+            if read.is_err() || !sent.is_empty() {
+                fetched.partitions.insert(partition.id, read.map(|read| FetchedShare { chunks: read.chunks, ..share }));
+            }
+        }
+        unsent
+    }
+}
+
+impl FetchedShare {
+    fn add(&mut self, delivery: &Delivery) {
+        let (offset, attempt) = (delivery.ack_id.position.offset(), delivery.attempt);
+        match self.acquired.last_mut() {
+            Some(run) if run.attempt == attempt && run.last.next() == offset => run.last = offset,
+            _ => self.acquired.push(Acquired { first: offset, last: offset, attempt }),
+        }
+    }
+}
+
+/// Moves the deliveries to send to the front, and returns their number. If one goes alone, only it is sent, and only
+/// once the member holds no other recent record.
+async fn select(request: &ShareRequest, sources: &Sources, deliveries: &mut [Delivery], bytes_max: usize) -> usize {
+    let goes_alone =
+        |(_, delivery): &(usize, &Delivery)| sources[&delivery.ack_id.partition.topic].goes_alone(delivery);
+    let alone = deliveries.iter().enumerate().filter(goes_alone).min_by_key(|(_, it)| it.attempt).map(|(at, _)| at);
+    let (must_wait, has_acknowledged) = {
+        let mut state = request.session.state.lock();
+        state.expects_alone = alone.is_some();
+        (alone.is_some() && state.holds_recent(), state.has_acknowledged)
+    };
+    match alone {
+        // Credit counts only the data of records.
+        None => fitting(deliveries, bytes_max, |delivery| content_bytes(&delivery.record)),
+        Some(_) if must_wait => 0,
+        Some(at) => {
+            deliveries.swap(0, at);
+            if !has_acknowledged {
+                sleep(Duration::from_millis(fastrand::u64(..STAGGER_MS_MAX))).await;
+            }
+            1
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! The settings of a share group: their names and values, and their effect on its subscriptions.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::{Duration, UNIX_EPOCH};
+
+use futures::future::BoxFuture;
+use quorate_model::access::Permission;
+use quorate_model::limits::{ACK_DEADLINE_MS_MAX, ACK_DEADLINE_MS_MIN, DELIVERY_ATTEMPTS_MAX};
+use quorate_model::meta::kafka_settings::table::{Kind, quoted};
+use quorate_model::meta::share_groups::{ShareChange, ShareSettings};
+use quorate_model::{ClusterMap, Reason, SubscriptionInfo};
+use quorate_proto::v1;
+use quorate_proto::v1::position::Position;
+
+use super::linking::default_dead_letter_topic;
+use crate::platform::error::ApiError;
+use crate::session::Session;
+
+const LOCK_DURATION: &str = "share.record.lock.duration.ms";
+const DELIVERY_LIMIT: &str = "share.delivery.count.limit";
+const OFFSET_RESET: &str = "share.auto.offset.reset";
+const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
+
+/// The setting with which a topic agrees to take the dead letters of share groups.
+const TAKES_DEAD_LETTERS: &str = "errors.deadletterqueue.group.enable";
+
+/// The longest text of a start.
+const START_BYTES_MAX: usize = 64;
+
+/// A setting of share groups.
+pub struct ShareSetting {
+    /// Kafka's name.
+    pub name: &'static str,
+    /// The type of its values.
+    pub kind: Kind,
+    /// Its value unless it is set.
+    pub default: &'static str,
+    /// Its effect.
+    pub documentation: &'static str,
+}
+
+const fn setting(name: &'static str, kind: Kind, default: &'static str, documentation: &'static str) -> ShareSetting {
+    ShareSetting { name, kind, default, documentation }
+}
+
+const FIXED: &str = "It can't have another value.";
+
+/// All settings, by name.
+pub const SHARE_SETTINGS: &[ShareSetting] = &[
+    setting("errors.deadletterqueue.copy.record.enable", Kind::Boolean, "true", FIXED),
+    setting(DEAD_LETTER_TOPIC, Kind::Text, "", "The dead-letter topic. Empty: SUBSCRIPTION.dlq, which is created."),
+    setting(
+        OFFSET_RESET,
+        Kind::Text,
+        "latest",
+        "Where a new subscription starts: latest, earliest or by_duration:PT1H.",
+    ),
+    setting(DELIVERY_LIMIT, Kind::Int(1), "5", "The attempts after which a record becomes a dead letter."),
+    setting("share.heartbeat.interval.ms", Kind::Int(1), "5000", FIXED),
+    setting("share.isolation.level", Kind::Text, "read_committed", FIXED),
+    setting(LOCK_DURATION, Kind::Int(1), "30000", "The ack deadline of the group's subscriptions."),
+    setting("share.renew.acknowledge.enable", Kind::Boolean, "true", FIXED),
+    setting("share.session.timeout.ms", Kind::Int(1), "45000", FIXED),
+];
+
+/// The stored settings of one group.
+#[derive(Default)]
+pub(super) struct GroupSettings(ShareSettings);
+
+impl GroupSettings {
+    pub(super) fn of(map: &ClusterMap, group: &str) -> Self {
+        Self(map.share_groups().get(group).map(|group| group.settings.clone()).unwrap_or_default())
+    }
+
+    /// The names of the settings in which two versions differ.
+    pub(super) fn differing(&self, other: &Self) -> Vec<&'static str> {
+        SHARE_SETTINGS.iter().map(|it| it.name).filter(|name| self.0.get(*name) != other.0.get(*name)).collect()
+    }
+
+    fn number(&self, name: &str) -> u32 {
+        let default = SHARE_SETTINGS.iter().find(|it| it.name == name).map(|it| it.default);
+        let mut values = self.0.get(name).map(String::as_str).into_iter().chain(default);
+        values.find_map(|value| value.parse().ok()).unwrap_or_default()
+    }
+
+    pub(super) fn lock_duration(&self) -> prost_types::Duration {
+        Duration::from_millis(self.number(LOCK_DURATION).into()).try_into().unwrap_or_default()
+    }
+
+    pub(super) fn delivery_limit(&self) -> u32 {
+        self.number(DELIVERY_LIMIT)
+    }
+
+    pub(super) fn dead_letter_topic(&self) -> Option<&str> {
+        self.0.get(DEAD_LETTER_TOPIC).map(String::as_str).filter(|name| !name.is_empty())
+    }
+
+    /// The start of a new subscription. Without the setting it names none, so it gets a queue's unhandled jobs.
+    pub(super) fn start(&self, now_ms: u64) -> Option<v1::Position> {
+        Some(v1::Position { position: Some(parse_start(self.0.get(OFFSET_RESET)?, now_ms)?) })
+    }
+}
+
+fn parse_start(text: &str, now_ms: u64) -> Option<Position> {
+    match text.split_once(':') {
+        None if text == "earliest" => Some(Position::Earliest(v1::position::Earliest {})),
+        None if text == "latest" => Some(Position::Latest(v1::position::Latest {})),
+        Some(("by_duration", duration)) if text.len() <= START_BYTES_MAX => {
+            let span = jiff::fmt::temporal::SpanParser::new().parse_span(duration).ok()?;
+            let age = Duration::try_from(span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok()?).ok()?;
+            Some(Position::Time((UNIX_EPOCH + Duration::from_millis(now_ms).saturating_sub(age)).into()))
+        }
+        _ => None,
+    }
+}
+
+/// Checks a setting's name, and its value unless it is removed.
+fn check(name: &str, value: Option<&str>) -> Result<(), ApiError> {
+    let Some(setting) = SHARE_SETTINGS.iter().find(|it| it.name == name) else {
+        let text = format!(
+            "{} is not a setting that a group can have here; those are {LOCK_DURATION}, {DELIVERY_LIMIT}, {OFFSET_RESET} \
+             and {DEAD_LETTER_TOPIC}",
+            quoted(name)
+        );
+        return Err(ApiError::new(Reason::InvalidArgument, text));
+    };
+    let Some(value) = value else { return Ok(()) };
+    let within = |range: RangeInclusive<u64>| {
+        let is_valid = value.parse().is_ok_and(|number| range.contains(&number));
+        (is_valid, format!("{} to {}", range.start(), range.end()))
+    };
+    let (is_valid, expected) = match name {
+        LOCK_DURATION => within(ACK_DEADLINE_MS_MIN..=ACK_DEADLINE_MS_MAX),
+        DELIVERY_LIMIT => within(1..=DELIVERY_ATTEMPTS_MAX.into()),
+        OFFSET_RESET => (parse_start(value, 0).is_some(), "latest, earliest, or by_duration:PnDTnHnMnS".to_owned()),
+        // The caller looks the topic up.
+        DEAD_LETTER_TOPIC => return Ok(()),
+        _ => (value.eq_ignore_ascii_case(setting.default), format!("{}, which always applies", setting.default)),
+    };
+    if is_valid { Ok(()) } else { Err(ApiError::invalid(Reason::InvalidArgument, name, value, &expected)) }
+}
+
+/// Whether a setting applies to existing subscriptions too.
+fn changes_subscriptions(name: &str) -> bool {
+    [LOCK_DURATION, DELIVERY_LIMIT, DEAD_LETTER_TOPIC].contains(&name)
+}
+
+impl Session {
+    /// The settings that are set for a group, which needn't exist.
+    ///
+    /// # Errors
+    /// If the caller may not see the group.
+    pub fn share_settings<'a>(&'a self, group: &'a str) -> BoxFuture<'a, Result<ShareSettings, ApiError>> {
+        Box::pin(async move {
+            self.check_share_group(group)?;
+            self.require_on(Permission::SubscriptionsGet, group).await?;
+            Ok(GroupSettings::of(&self.cluster.map.current(), group).0)
+        })
+    }
+
+    /// Sets or removes settings of a group, which needn't exist, and applies them to its subscriptions. Repeating a
+    /// request that has failed halfway completes it.
+    ///
+    /// # Errors
+    /// If a setting is invalid, or the caller may not change the group or one of its subscriptions.
+    pub fn configure_share_group<'a>(
+        &'a self,
+        group: &'a str,
+        changes: BTreeMap<String, Option<String>>,
+        validate_only: bool,
+    ) -> BoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(async move {
+            self.check_share_group(group)?;
+            self.require_on(Permission::SubscriptionsUpdate, group).await?;
+            changes.iter().try_for_each(|(name, value)| check(name, value.as_deref()))?;
+            let applied: Vec<&str> =
+                changes.keys().map(String::as_str).filter(|it| changes_subscriptions(it)).collect();
+            let subscriptions = |map: &ClusterMap| {
+                let linked = map.share_groups().get(group).filter(|_| !applied.is_empty()).into_iter();
+                let ids = linked.flat_map(|group| group.subscriptions.values());
+                Vec::from_iter(ids.filter_map(|id| map.subscription_by_id(*id)).cloned())
+            };
+            let present = subscriptions(&self.cluster.map.current());
+            for subscription in &present {
+                self.require_on(Permission::SubscriptionsUpdate, subscription.name.as_str()).await?;
+            }
+            if let Some(name) = changes.get(DEAD_LETTER_TOPIC).and_then(Option::as_deref).filter(|it| !it.is_empty()) {
+                self.check_dead_letter_topic(name, &present).await?;
+            }
+            if validate_only {
+                return Ok(());
+            }
+            let map = self.change_share_group(group, ShareChange::Configure(changes.clone())).await?;
+            for subscription in subscriptions(&map) {
+                self.apply_settings(&subscription, &GroupSettings::of(&map, group), &applied).await?;
+            }
+            self.cluster.wait_for_all_maps(self.deadline).await;
+            Ok(())
+        })
+    }
+
+    async fn check_dead_letter_topic(
+        &self,
+        name: &str,
+        subscriptions: &[std::sync::Arc<SubscriptionInfo>],
+    ) -> Result<(), ApiError> {
+        let invalid =
+            |expected: &str| Err(ApiError::invalid(Reason::InvalidArgument, DEAD_LETTER_TOPIC, name, expected));
+        self.require_on(Permission::TopicsPublish, name).await?;
+        let map = self.cluster.map.current();
+        let is_enabled = |id| map.kafka_settings(id).0.get(TAKES_DEAD_LETTERS).is_some_and(|it| it == "true");
+        match map.topic(name).filter(|topic| is_enabled(topic.id)) {
+            None => invalid(&format!("an existing topic with {TAKES_DEAD_LETTERS}=true")),
+            Some(topic) if subscriptions.iter().any(|it| it.topic == topic.id) => {
+                invalid("a topic that the group doesn't consume")
+            }
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// Updates what the settings with these names decide about a subscription. It keeps everything else.
+    pub(super) async fn apply_settings(
+        &self,
+        subscription: &SubscriptionInfo,
+        settings: &GroupSettings,
+        names: &[&str],
+    ) -> Result<(), ApiError> {
+        let map = self.cluster.map.current();
+        let mut change = v1::Subscription { name: subscription.name.to_string(), ..v1::Subscription::default() };
+        change.ack_deadline = names.contains(&LOCK_DURATION).then(|| settings.lock_duration());
+        if names.contains(&DELIVERY_LIMIT) || names.contains(&DEAD_LETTER_TOPIC) {
+            let kept = |name| subscription.dead_letter.as_ref().filter(|_| !names.contains(&name));
+            let topic = kept(DEAD_LETTER_TOPIC).and_then(|policy| map.topic_by_id(policy.topic));
+            let topic = topic.map(|topic| topic.name.as_str()).or(settings.dead_letter_topic());
+            let topic = topic.map_or_else(|| default_dead_letter_topic(&change.name), str::to_owned);
+            let source =
+                map.topic_by_id(subscription.topic).ok_or_else(|| ApiError::topic_not_found(&subscription.topic))?;
+            self.prepare_dead_letter_topic(&topic, source, settings).await?;
+            let attempts = kept(DELIVERY_LIMIT).map_or(settings.delivery_limit(), |policy| policy.max_attempts);
+            change.dead_letter_policy = Some(v1::DeadLetterPolicy { topic, max_delivery_attempts: Some(attempts) });
+        }
+        if change.ack_deadline.is_some() || change.dead_letter_policy.is_some() {
+            let request = v1::UpdateSubscriptionRequest { subscription: Some(change), ..Default::default() };
+            self.fork().update_subscription(request).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::platform::limits::{SHARE_HEARTBEAT, SHARE_MEMBER_TIMEOUT};
+
+    #[test]
+    fn every_default_is_valid_and_the_fixed_times_are_those_of_the_coordinator() {
+        SHARE_SETTINGS.iter().for_each(|it| assert!(check(it.name, Some(it.default)).is_ok(), "{}", it.name));
+        let fixed = ["share.heartbeat.interval.ms", "share.session.timeout.ms"];
+        let times = fixed.map(|name| Duration::from_millis(GroupSettings::default().number(name).into()));
+        assert_eq!(times, [SHARE_HEARTBEAT, SHARE_MEMBER_TIMEOUT]);
+    }
+
+    #[test]
+    fn a_start_by_duration_counts_back_from_now() {
+        let seconds = |text| match parse_start(text, 200_000_000) {
+            Some(Position::Time(time)) => Some(time.seconds),
+            _ => None,
+        };
+        let texts =
+            ["by_duration:PT1H", "by_duration:P1DT1S", "by_duration:P9999D", "by_duration:-PT1H", "by_duration:1h"];
+        assert_eq!(texts.map(seconds), [Some(196_400), Some(113_599), Some(0), None, None]);
+    }
+}

@@ -1,0 +1,184 @@
+//! `ListValues`: reads a store's partitions one after another, each at its leader.
+
+mod by_key;
+mod by_offset;
+
+use std::fmt;
+
+use quorate_consensus::RaftGroup;
+use quorate_model::level::STORE_TOKENS_LEVEL;
+use quorate_model::{Executed, MessageId, Offset, PartitionId, Reason, Record};
+use quorate_proto::internal::FetchValuesRequest;
+use quorate_proto::v1;
+use tonic::Response;
+
+use super::entry;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::partition::Partition;
+use crate::routing::cluster::Leader;
+use crate::routing::router::Routing;
+use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+const PAGE_SIZE_DEFAULT: usize = 100;
+const PAGE_SIZE_MAX: u32 = 1_000;
+
+/// The most empty partitions that one call skips.
+const PARTITIONS_PER_PAGE: u32 = 16;
+
+/// The width of a key's place in a token. A truncated token would otherwise end the list early.
+const PLACE_DIGITS: usize = 32;
+
+/// The position at which a list continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Token {
+    /// After a key of the partition, or at its beginning.
+    ByKey(PartitionId, Option<KeyPlace>),
+    /// At a message, in a list by revision, or in one that began below feature level 5.
+    ByOffset(MessageId),
+}
+
+/// A key's place in the index of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct KeyPlace {
+    /// The replica's [`RaftGroup::stream_order`]. `place` is valid only in an index with the same order.
+    order: u32,
+    place: u128,
+}
+
+impl Token {
+    fn parse(text: &str) -> Option<Self> {
+        let Some((id, key)) = text.split_once('~') else {
+            let id = MessageId::parse(text).ok()?;
+            let is_start = id.offset == Offset::ZERO;
+            return Some(if is_start { Self::ByKey(id.partition_id(), None) } else { Self::ByOffset(id) });
+        };
+        let (order, place) = key.split_once('~').filter(|(_, place)| place.len() == PLACE_DIGITS)?;
+        let (order, place) = (u32::from_str_radix(order, 16).ok()?, u128::from_str_radix(place, 16).ok()?);
+        Some(Self::ByKey(MessageId::parse(id).ok()?.partition_id(), Some(KeyPlace { order, place })))
+    }
+
+    /// Whether the token continues a partition in the order of its index, and so not in that of revisions.
+    fn follows_key(self) -> bool {
+        matches!(self, Self::ByKey(_, Some(_)))
+    }
+
+    fn partition(self) -> PartitionId {
+        match self {
+            Self::ByKey(partition, _) => partition,
+            Self::ByOffset(id) => id.partition_id(),
+        }
+    }
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let start = MessageId::new(self.partition(), Offset::ZERO);
+        match self {
+            Self::ByKey(_, None) => write!(f, "{start}"),
+            Self::ByKey(_, Some(KeyPlace { order, place })) => write!(f, "{start}~{order:x}~{place:0PLACE_DIGITS$x}"),
+            Self::ByOffset(id) => write!(f, "{id}"),
+        }
+    }
+}
+
+unary_operations! {
+    /// Returns a page of a store's values.
+    list_values(ListValuesRequest) -> ListValuesResponse = handle_list_values;
+}
+
+impl Session {
+    async fn handle_list_values(
+        &self,
+        mut request: v1::ListValuesRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ListValuesResponse, ApiError> {
+        let mut skipped = 1..PARTITIONS_PER_PAGE;
+        loop {
+            let page = list_in_partition(self, request.clone(), Routing::Forward, deadline).await?;
+            let next = Token::parse(&page.next_page_token);
+            if request.by_revision && next.is_some_and(Token::follows_key) {
+                let text = "the partition's leader runs 0.4.0, which can't list by revision; upgrade that node";
+                return Err(ApiError::new(Reason::NotYetSupported, text).with("field", &"by_revision"));
+            }
+            let starts_partition = matches!(next, Some(Token::ByKey(_, None)));
+            if !page.entries.is_empty() || !starts_partition || skipped.next().is_none() {
+                return Ok(page);
+            }
+            request.page_token = page.next_page_token;
+        }
+    }
+}
+
+/// Reads a page of the partition that the request's token names.
+pub(crate) async fn list_in_partition(
+    session: &Session,
+    request: v1::ListValuesRequest,
+    routing: Routing,
+    deadline: Deadline,
+) -> Result<v1::ListValuesResponse, ApiError> {
+    if request.page_size > PAGE_SIZE_MAX {
+        let expected = format!("1 to {PAGE_SIZE_MAX}");
+        return Err(ApiError::invalid(Reason::InvalidArgument, "page_size", &request.page_size, &expected));
+    }
+    let topic = session.store(&request.store).await?;
+    let from = match request.page_token.as_str() {
+        "" => Some(Token::ByKey(PartitionId::new(topic.id, 0), None)),
+        token => Token::parse(token).filter(|it| it.partition().topic == topic.id),
+    };
+    let expected = "the `next_page_token` of this store";
+    let from =
+        from.ok_or_else(|| ApiError::invalid(Reason::InvalidArgument, "page_token", &request.page_token, expected))?;
+    if request.by_revision && from.follows_key() {
+        let expected = "the `next_page_token` of a request that had `by_revision` too";
+        return Err(ApiError::invalid(Reason::InvalidArgument, "page_token", &request.page_token, expected));
+    }
+    let partition = Partition::of(&topic, from.partition().index)?;
+    let ask = |leader| async {
+        match leader {
+            Leader::Local(group) => page(session, &group, &partition, from, &request).await,
+            Leader::Remote(leader, mut client) => {
+                let page = client.fetch_values(FetchValuesRequest { request: Some(request.clone()) }).await;
+                page.map(Response::into_inner).map_err(|status| ApiError::from_peer(leader.node, &status))
+            }
+        }
+    };
+    session.cluster.ask_leader(&partition, routing, deadline, Executed::No, ask).await
+}
+
+async fn page(
+    session: &Session,
+    group: &RaftGroup,
+    partition: &Partition,
+    from: Token,
+    request: &v1::ListValuesRequest,
+) -> Result<v1::ListValuesResponse, ApiError> {
+    let _place = session.reads().enter()?;
+    group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &partition.label()))?;
+    let by_revision = request.by_revision || session.cluster.router.groups().level() < STORE_TOKENS_LEVEL;
+    let offset = match from {
+        Token::ByOffset(id) => id.offset,
+        Token::ByKey(_, None) if by_revision => Offset::ZERO,
+        Token::ByKey(_, after) => return Box::pin(by_key::page(session, group, partition, after, request)).await,
+    };
+    Box::pin(by_offset::page(session, group, partition, offset, request)).await
+}
+
+fn page_size(request: &v1::ListValuesRequest) -> usize {
+    if request.page_size == 0 { PAGE_SIZE_DEFAULT } else { request.page_size as usize }
+}
+
+fn listed(request: &v1::ListValuesRequest, partition: PartitionId, offset: Offset, record: Record) -> v1::KeyValue {
+    let mut entry = entry(partition, offset, record);
+    // The value is copied, because a slice would keep its whole batch in memory.
+    entry.value = if request.keys_only { Default::default() } else { entry.value.to_vec().into() };
+    entry
+}
+
+/// The page with a partition's last entries. Its token names the next partition.
+fn last_page_of(partition: &Partition, entries: Vec<v1::KeyValue>) -> v1::ListValuesResponse {
+    let next = Some(partition.id.index + 1).filter(|index| *index < partition.count);
+    let token = next.map(|index| Token::ByKey(PartitionId::new(partition.id.topic, index), None).to_string());
+    v1::ListValuesResponse { entries, next_page_token: token.unwrap_or_default() }
+}

@@ -1,0 +1,210 @@
+//! `WatchValues`: reads each partition to its end, reports that, and then follows them all.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use quorate_model::level::STORE_TOKENS_LEVEL;
+use quorate_model::{Offset, Reason, TopicState};
+use quorate_proto::v1::{self, WatchPosition};
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::entry;
+use crate::log::convert::packing::split;
+use crate::log::read::{Fetch, FetchOptions, Fetched, Start};
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{PEER_CALLS_AT_ONCE, READ_RESPONSE_BYTES, REQUEST_TIME_MAX};
+use crate::platform::partition::Partition;
+use crate::routing::cluster::Cluster;
+use crate::routing::read_budget::{Decoder, Reads};
+use crate::routing::router::Routing;
+use crate::session::Session;
+use crate::session::operations::streaming_operations;
+
+/// A partition without matching changes reports its position at most this often.
+const POSITION_PAUSE: Duration = Duration::from_secs(1);
+
+type Responses = BoxStream<'static, Result<v1::WatchValuesResponse, ApiError>>;
+
+/// The watch of one partition.
+struct Watch {
+    cluster: Arc<Cluster>,
+    partition: Partition,
+    prefix: Arc<str>,
+    reads: Reads,
+    decoder: Decoder,
+    position: WatchPosition,
+    reported: Instant,
+    fetch: Fetch,
+}
+
+streaming_operations! {
+    /// Streams the changes of a key-value store. The stream ends if the caller loses the permission.
+    watch_values(WatchValuesRequest) -> WatchValuesResponse = handle_watch_values;
+}
+
+impl Session {
+    async fn handle_watch_values(
+        &self,
+        request: v1::WatchValuesRequest,
+        deadline: Deadline,
+    ) -> Result<Responses, ApiError> {
+        let topic = self.store(&request.store).await?;
+        let positions = checked(request.positions, &topic)?;
+        let (prefix, decoder) = (Arc::<str>::from(request.prefix), self.cluster.reads.decoder());
+        let reads = self.reads().for_stream(None);
+        let start = if request.only_new { Start::Latest } else { Start::Earliest };
+        let open = |(partition, position): (Partition, Option<WatchPosition>)| {
+            let (cluster, prefix, decoder) = (Arc::clone(&self.cluster), Arc::clone(&prefix), decoder.clone());
+            let reads = reads.clone();
+            async move {
+                let position = match position {
+                    Some(position) => resumed(&cluster, &partition, position)?,
+                    None => first_position(&cluster, &partition, start, deadline).await?,
+                };
+                let fetch = open(&cluster, &reads, &partition, position, true, deadline).await?;
+                Ok::<_, ApiError>(Watch {
+                    cluster,
+                    partition,
+                    prefix,
+                    reads,
+                    decoder,
+                    position,
+                    reported: Instant::now(),
+                    fetch,
+                })
+            }
+        };
+        let partitions = Partition::all(&topic)?.into_iter().zip(positions);
+        let watches: Vec<Watch> = stream::iter(partitions).map(open).buffered(PEER_CALLS_AT_ONCE).try_collect().await?;
+        let first =
+            v1::WatchValuesResponse { positions: watches.iter().map(|it| it.position).collect(), ..Default::default() };
+        let mut behind = watches.len();
+        let responses = stream::select_all(watches.into_iter().map(Watch::responses)).map_ok(move |mut response| {
+            behind -= usize::from(response.caught_up);
+            response.caught_up &= behind == 0;
+            response
+        });
+        Ok(stream::iter([Ok(first)]).chain(responses).boxed())
+    }
+}
+
+/// The position of each partition, by index; `None` for all if the watch is new.
+fn checked(mut positions: Vec<WatchPosition>, topic: &TopicState) -> Result<Vec<Option<WatchPosition>>, ApiError> {
+    let count = topic.partition_count();
+    if positions.is_empty() {
+        return Ok(vec![None; count as usize]);
+    }
+    if positions.iter().any(|it| it.topic_id != topic.id.get()) {
+        let text = format!("store {} was deleted and created again since the watch began", topic.name);
+        return Err(ApiError::new(Reason::TopicNotFound, text).with("topic", &topic.name));
+    }
+    positions.sort_by_key(|it| it.partition);
+    if !positions.iter().map(|it| it.partition).eq(0..count) {
+        let expected = format!("none, or one for each of the {count} partitions");
+        return Err(ApiError::invalid(Reason::InvalidArgument, "positions", &positions.len(), &expected));
+    }
+    Ok(positions.into_iter().map(Some).collect())
+}
+
+async fn first_position(
+    cluster: &Cluster,
+    partition: &Partition,
+    start: Start,
+    deadline: Deadline,
+) -> Result<WatchPosition, ApiError> {
+    let fetch = cluster.fetch(partition, Routing::Forward, deadline, &cluster.fetch_to_end(start)).await?;
+    Ok(WatchPosition {
+        partition: partition.id.index,
+        next_offset: fetch.start.get(),
+        compacted_offset: fetch.compacted.get(),
+        topic_id: partition.id.topic.get(),
+        // `history` stays unset below its feature level, because an older node refuses JSON that has the field.
+        history: if cluster.router.groups().level() >= STORE_TOKENS_LEVEL { history(cluster, partition) } else { 0 },
+    })
+}
+
+/// Identifies a partition's log. A restore keeps the topic's id, but has another group or another cluster.
+fn history(cluster: &Cluster, partition: &Partition) -> u64 {
+    let cluster_id = cluster.map.current().id.unwrap_or_default();
+    xxh3_64(format!("{cluster_id}/{}", partition.group).as_bytes()).max(1)
+}
+
+fn resumed(cluster: &Cluster, partition: &Partition, position: WatchPosition) -> Result<WatchPosition, ApiError> {
+    let is_same = position.history == 0 || position.history == history(cluster, partition);
+    if is_same { Ok(position) } else { Err(ApiError::other_history(&partition.label())) }
+}
+
+async fn open(
+    cluster: &Cluster,
+    reads: &Reads,
+    partition: &Partition,
+    position: WatchPosition,
+    stop_at_end: bool,
+    deadline: Deadline,
+) -> Result<Fetch, ApiError> {
+    let (start, seen_compacted) =
+        (Start::Offset(Offset::new(position.next_offset)), Some(Offset::new(position.compacted_offset)));
+    let options = FetchOptions { stop_at_end, seen_compacted, reads: reads.clone(), ..cluster.fetch_to_end(start) };
+    cluster.fetch(partition, Routing::Forward, deadline, &options).await
+}
+
+impl Watch {
+    /// The partition's responses. One of them has `caught_up`.
+    fn responses(self) -> Responses {
+        let steps = stream::try_unfold(self, |mut watch| async move {
+            let (responses, memory) = watch.step().await?;
+            let responses = stream::iter(responses).map(move |response| {
+                let _until_the_last_response = &memory;
+                Ok(response)
+            });
+            Ok::<_, ApiError>(Some((responses, watch)))
+        });
+        steps.try_flatten().boxed()
+    }
+
+    /// The responses for the next item of the fetch, and the reservation of their memory.
+    async fn step(&mut self) -> Result<(Vec<v1::WatchValuesResponse>, Option<impl Send + use<>>), ApiError> {
+        let (from, mut caught_up) = (Offset::new(self.position.next_offset), false);
+        let (mut changes, mut memory) = (Vec::new(), None);
+        let ended = || ApiError::no_leader(&self.partition.label());
+        let next = match self.fetch.content.try_next().await?.ok_or_else(ended)? {
+            Fetched::Deleted(range, ..) => range.end,
+            Fetched::End(_) => {
+                let deadline = Deadline::after(REQUEST_TIME_MAX);
+                self.fetch = open(&self.cluster, &self.reads, &self.partition, self.position, false, deadline).await?;
+                caught_up = true;
+                from
+            }
+            Fetched::Batch(stored) => {
+                let (records, reserved) = self.decoder.records(&stored, self.partition.id).await?;
+                let matching = records.into_iter().filter(|(offset, record)| {
+                    *offset >= from && record.ordering_key.starts_with(self.prefix.as_bytes())
+                });
+                (changes, memory) = (matching.collect(), Some(reserved));
+                stored.end_offset()
+            }
+        };
+        self.position.next_offset = next.max(from).get();
+        if changes.is_empty() && !caught_up && self.reported.elapsed() < POSITION_PAUSE {
+            return Ok((Vec::new(), None));
+        }
+        self.reported = Instant::now();
+        // Each response has a position of its own, so that a resumed watch repeats no change.
+        let offsets: Vec<Offset> = changes.iter().map(|(offset, _)| *offset).collect();
+        let entries = changes.into_iter().map(|(offset, record)| entry(self.partition.id, offset, record));
+        let (mut responses, mut sent) = (Vec::new(), 0);
+        for changes in split(entries, READ_RESPONSE_BYTES) {
+            sent += changes.len();
+            let next_offset = offsets.get(sent).map_or(self.position.next_offset, |offset| offset.get());
+            let positions = vec![WatchPosition { next_offset, ..self.position }];
+            responses.push(v1::WatchValuesResponse { changes, positions, caught_up });
+        }
+        if responses.is_empty() {
+            responses.push(v1::WatchValuesResponse { changes: Vec::new(), positions: vec![self.position], caught_up });
+        }
+        Ok((responses, memory))
+    }
+}

@@ -1,0 +1,244 @@
+//! Lists the messages that match a query, in pages.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use quorate_filter::Filter;
+use quorate_model::{Offset, Reason, Record, SubscriptionInfo, SubscriptionName, TopicName, TopicState};
+use quorate_proto::internal::fetch_statuses_request::Message;
+use quorate_proto::v1;
+
+use super::status::{Asked, First};
+use crate::delivery::consumers::states::described;
+use crate::log::convert::packing::encoded_bytes;
+use crate::log::convert::{self, paging};
+use crate::log::read::filtering::PacedFilter as _;
+use crate::log::read::{Fetch, Fetched, Start};
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{LIST_BYTES, LIST_SCANNED_MAX};
+use crate::platform::partition::Partition;
+use crate::routing::read_budget::Decoder;
+use crate::routing::router::Routing;
+use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+/// Distinguishes page tokens from arbitrary strings.
+const TOKEN_PREFIX: &str = "at:";
+
+/// The criteria that messages must match.
+struct Wanted {
+    /// The request's filter, and that of its subscription.
+    filters: Vec<Filter>,
+    ordering_key: String,
+    before_ms: Option<u64>,
+    without_data: bool,
+}
+
+/// A page that is being filled.
+struct Page {
+    size_max: usize,
+    scanned: usize,
+    bytes: usize,
+    messages: Vec<v1::ReceivedMessage>,
+    /// The partition index of each message, and the fields from which the leader derives its state.
+    described: Vec<(u32, Message)>,
+}
+
+unary_operations! {
+    /// Returns a page of a topic's messages.
+    list_messages(ListMessagesRequest) -> ListMessagesResponse = handle_list_messages;
+}
+
+impl Session {
+    pub(crate) async fn handle_list_messages(
+        &self,
+        request: v1::ListMessagesRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ListMessagesResponse, ApiError> {
+        let size_max = paging::size_of(request.page_size)?;
+        let resume = resume(&request.page_token)?;
+        let start = convert::start_or_earliest(request.start, "start")?;
+        let (topic, subscription) = self.listed(&request.topic, &request.subscription, &request.states).await?;
+        self.check_audit(&topic.name)?;
+        let partitions = self.cluster.partitions(&topic, &request.partitions).await?;
+        if resume.is_some_and(|(index, _)| partitions.iter().all(|partition| partition.id.index != index)) {
+            return Err(paging::invalid_token(&request.page_token));
+        }
+        let wanted = Wanted {
+            filters: [
+                Filter::optional(&request.filter)?,
+                Filter::optional(subscription.as_ref().map_or("", |it| &it.filter))?,
+            ]
+            .into_iter()
+            .flatten()
+            .collect(),
+            ordering_key: request.ordering_key,
+            before_ms: match request.end_time {
+                Some(time) => Some(convert::time_ms(time, Reason::InvalidArgument, "end_time")?),
+                None => None,
+            },
+            without_data: request.without_data,
+        };
+        let mut page = Page { size_max, scanned: 0, bytes: 0, messages: Vec::new(), described: Vec::new() };
+        let reading = async {
+            for partition in partitions {
+                let fetch = match resume {
+                    Some((index, _)) if partition.id.index < index => continue,
+                    Some((index, next)) if partition.id.index == index => {
+                        self.fetch_again(&partition, next, deadline).await
+                    }
+                    _ => self.fetch_from(&partition, start, deadline).await,
+                };
+                if let Some(next) = page.fill(fetch?, &partition, &wanted, &self.cluster.reads.decoder()).await? {
+                    return Ok(token(&partition, next));
+                }
+            }
+            Ok::<_, ApiError>(String::new())
+        };
+        let next_page_token = deadline.limit(reading).await.map_err(|_| ApiError::expired())??;
+        let Page { mut messages, described, .. } = page;
+        let mut statuses = Vec::new();
+        if let Some(subscription) = subscription {
+            for run in described.chunk_by(|one, other| one.0 == other.0) {
+                let (partition, messages) =
+                    (self.cluster.partition(topic.id, run[0].0).await?, run.iter().map(|it| it.1).collect());
+                let asked = Asked { partition, subscription: Arc::clone(&subscription), messages };
+                statuses.extend(self.statuses(&asked, First::Nothing, deadline).await?);
+            }
+            let is_wanted =
+                |(_, it): &(_, v1::MessageStatus)| request.states.is_empty() || request.states.contains(&it.state);
+            (messages, statuses) = messages.into_iter().zip(statuses).filter(is_wanted).unzip();
+        }
+        self.cluster.metrics.topic_out(topic.name.as_str(), &messages);
+        Ok(v1::ListMessagesResponse { messages, next_page_token, statuses })
+    }
+
+    /// The topic and the subscription that a request names.
+    async fn listed(
+        &self,
+        topic: &str,
+        subscription: &str,
+        states: &[i32],
+    ) -> Result<(Arc<TopicState>, Option<Arc<SubscriptionInfo>>), ApiError> {
+        let is_wrong =
+            |state: &&i32| **state == 0 || v1::MessageState::try_from(**state).is_err() || subscription.is_empty();
+        if let Some(state) = states.iter().find(is_wrong) {
+            let expected = "states of messages, together with `subscription`";
+            return Err(ApiError::invalid(Reason::InvalidArgument, "states", state, expected));
+        } else if subscription.is_empty() {
+            return Ok((self.cluster.topic(TopicName::parse_existing(topic)?.as_str()).await?, None));
+        }
+        self.check_states_supported().await?;
+        let found = self.cluster.subscription(SubscriptionName::parse(subscription)?.as_str()).await?;
+        let own = self.cluster.find(|map| map.topic_by_id(found.topic).cloned()).await?;
+        let own = own.ok_or_else(|| ApiError::subscription_not_found(subscription))?;
+        if !topic.is_empty() && topic != own.name.as_str() {
+            let expected = format!("{}, the topic of subscription {subscription}", own.name);
+            return Err(ApiError::invalid(Reason::InvalidArgument, "topic", topic, &expected));
+        }
+        Ok((own, Some(found)))
+    }
+
+    pub(crate) async fn fetch_from(
+        &self,
+        partition: &Partition,
+        start: Start,
+        deadline: Deadline,
+    ) -> Result<Fetch, ApiError> {
+        let options = self.cluster.fetch_to_end(start);
+        self.cluster.fetch(partition, Routing::Forward, deadline, &options).await
+    }
+
+    /// Resumes at `next`, or at the start of the log if retention has deleted `next` since the previous page.
+    pub(crate) async fn fetch_again(
+        &self,
+        partition: &Partition,
+        next: Offset,
+        deadline: Deadline,
+    ) -> Result<Fetch, ApiError> {
+        match self.fetch_from(partition, Start::Offset(next), deadline).await {
+            Err(error) if error.reason() == Reason::OffsetOutOfRange => {
+                let fetch = self.fetch_from(partition, Start::Earliest, deadline).await?;
+                if fetch.start > next { Ok(fetch) } else { Err(paging::invalid_token(&token(partition, next))) }
+            }
+            other => other,
+        }
+    }
+}
+
+impl Wanted {
+    async fn includes(&self, partition: &Partition, offset: Offset, record: &Record) -> bool {
+        let key = self.ordering_key.is_empty() || record.ordering_key == self.ordering_key.as_bytes();
+        let time = self.before_ms.is_none_or(|before_ms| record.timestamp_ms < before_ms);
+        let mut matches = key && time;
+        for filter in &self.filters {
+            matches = matches && filter.finds(partition, offset, record).await;
+        }
+        matches
+    }
+}
+
+impl Page {
+    /// Adds a partition's matching messages to the page. If the page fills up, returns where the next one starts.
+    async fn fill(
+        &mut self,
+        Fetch { start, mut content, .. }: Fetch,
+        partition: &Partition,
+        wanted: &Wanted,
+        decoder: &Decoder,
+    ) -> Result<Option<Offset>, ApiError> {
+        while let Some(fetched) = content.try_next().await? {
+            let Fetched::Batch(stored) = fetched else { continue };
+            let (records, _memory) = decoder.records(&stored, partition.id).await?;
+            for (offset, record) in records.into_iter().filter(|(offset, _)| *offset >= start) {
+                if self.is_full() {
+                    return Ok(Some(offset));
+                }
+                self.scanned += 1;
+                tokio::task::consume_budget().await;
+                if wanted.includes(partition, offset, &record).await && !self.take(partition, offset, record, wanted) {
+                    return Ok(Some(offset));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn is_full(&self) -> bool {
+        self.messages.len() >= self.size_max || self.scanned >= LIST_SCANNED_MAX
+    }
+
+    /// Adds a message, unless it would make the page too large. The first message always fits.
+    fn take(&mut self, partition: &Partition, offset: Offset, record: Record, wanted: &Wanted) -> bool {
+        // A slice would keep its whole batch in memory.
+        let data = if wanted.without_data { Bytes::new() } else { Bytes::copy_from_slice(&record.data) };
+        let (described, record) = (described(offset, &record, true), Record { data, ..record });
+        let message = convert::received_message(partition.topic.as_str(), partition.id, offset, record);
+        let bytes = self.bytes + encoded_bytes(&message);
+        if bytes > LIST_BYTES && !self.messages.is_empty() {
+            return false;
+        }
+        self.bytes = bytes;
+        self.messages.push(message);
+        self.described.push((partition.id.index, described));
+        true
+    }
+}
+
+/// The token of the page that starts at `next`.
+fn token(partition: &Partition, next: Offset) -> String {
+    format!("{TOKEN_PREFIX}{}:{next}", partition.id.index)
+}
+
+/// The partition and offset where a page begins.
+fn resume(token: &str) -> Result<Option<(u32, Offset)>, ApiError> {
+    if token.is_empty() {
+        return Ok(None);
+    }
+    let place = token.strip_prefix(TOKEN_PREFIX).and_then(|place| place.split_once(':'));
+    let place = place.and_then(|(partition, offset)| Some((partition.parse().ok()?, offset.parse().ok()?)));
+    let (partition, offset) = place.ok_or_else(|| paging::invalid_token(token))?;
+    Ok(Some((partition, Offset::new(offset))))
+}

@@ -1,0 +1,190 @@
+//! `GetMessageStatus` and `CancelMessage`: the node reads the message and checks the caller, and the leader of its
+//! partition knows the state (ADR 0117).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_filter::Filter;
+use quorate_model::access::Permission;
+use quorate_model::level::OUTCOMES_LEVEL;
+use quorate_model::saga::bus_of;
+use quorate_model::{Executed, Reason, Record, SubscriptionInfo, SubscriptionName};
+use quorate_proto::internal::FetchStatusesRequest;
+use quorate_proto::internal::fetch_statuses_request::Message;
+use quorate_proto::v1::{self, MessageState};
+
+use super::message_id;
+use crate::delivery::consumers::states::described;
+use crate::log::convert;
+use crate::log::read::filtering::PacedFilter as _;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::partition::Partition;
+use crate::routing::cluster::Leader;
+use crate::routing::router::Routing;
+use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+const WAIT_MS_MAX: u64 = 25_000;
+
+/// Messages of one subscription in one partition.
+pub(super) struct Asked {
+    pub(super) partition: Partition,
+    pub(super) subscription: Arc<SubscriptionInfo>,
+    pub(super) messages: Vec<Message>,
+}
+
+/// The leader's action on the first message, before it returns the states.
+#[derive(Clone, Copy)]
+pub(super) enum First {
+    Nothing,
+    Cancel,
+    Wait(Deadline),
+}
+
+fn unknown() -> v1::MessageStatus {
+    v1::MessageStatus { state: MessageState::Unknown.into(), ..Default::default() }
+}
+
+/// The subscription of a bus's task.
+fn subscription_of_task(partition: &Partition, record: &Record) -> Result<SubscriptionName, ApiError> {
+    let task = record.attributes.iter().find(|(name, _)| name == "task").map(|(_, task)| task);
+    let names = partition.topic.as_str().strip_suffix(".tasks").zip(task);
+    let name = names.and_then(|(bus, task)| SubscriptionName::parse(&format!("{bus}.task.{task}")).ok());
+    let expected = "the name of a subscription, because the message is no task of a bus";
+    name.ok_or_else(|| ApiError::invalid(Reason::InvalidArgument, "subscription", "", expected))
+}
+
+/// A saga would wait forever for a step that is cancelled.
+fn check_no_saga(partition: &Partition, message_id: &str) -> Result<(), ApiError> {
+    if partition.id.topic.is_keyed() && bus_of(partition.topic.as_str()).is_some() {
+        let expected = "no step of a saga, which `quorate saga` retries or skips";
+        return Err(ApiError::invalid(Reason::InvalidArgument, "message_id", message_id, expected));
+    }
+    Ok(())
+}
+
+unary_operations! {
+    /// Returns the state of a message in a subscription.
+    get_message_status(GetMessageStatusRequest) -> GetMessageStatusResponse = handle_get_message_status;
+    /// Settles a message that isn't in flight, in one subscription.
+    cancel_message(CancelMessageRequest) -> CancelMessageResponse = handle_cancel_message;
+}
+
+impl Session {
+    async fn handle_get_message_status(
+        &self,
+        request: v1::GetMessageStatusRequest,
+        deadline: Deadline,
+    ) -> Result<v1::GetMessageStatusResponse, ApiError> {
+        let wait_ms = request.wait.map_or(Ok(0), |wait| convert::duration_ms(wait, "wait", 0..=WAIT_MS_MAX))?;
+        let until = deadline.within(Duration::from_millis(wait_ms).min(deadline.remaining() * 7 / 8));
+        let found = self.locate(&request.message_id, &request.subscription, Permission::SubscriptionsGet, deadline);
+        let Some(asked) = found.await? else { return Ok(v1::GetMessageStatusResponse { status: Some(unknown()) }) };
+        let asking = async {
+            loop {
+                match self.statuses(&asked, First::Wait(until), deadline).await {
+                    Err(error) if error.is_about_leadership() && !until.expired() => {}
+                    answer => return answer,
+                }
+            }
+        };
+        let answer = self.cluster.draining.run_until_cancelled(asking).await.ok_or_else(ApiError::draining)?;
+        Ok(v1::GetMessageStatusResponse { status: answer?.pop() })
+    }
+
+    async fn handle_cancel_message(
+        &self,
+        request: v1::CancelMessageRequest,
+        deadline: Deadline,
+    ) -> Result<v1::CancelMessageResponse, ApiError> {
+        let found = self.locate(&request.message_id, &request.subscription, Permission::SubscriptionsConsume, deadline);
+        let mut status = unknown();
+        if let Some(asked) = found.await? {
+            check_no_saga(&asked.partition, &request.message_id)?;
+            self.cluster.check_open(asked.partition.id.topic).await?;
+            self.audit_frequent("messages.cancel", asked.subscription.name.as_str(), request.message_id).await;
+            status = self.statuses(&asked, First::Cancel, deadline).await?.pop().unwrap_or(status);
+        }
+        Ok(v1::CancelMessageResponse { cancelled: status.state() == MessageState::Cancelled, status: Some(status) })
+    }
+
+    /// Fails unless all leaders can tell the state of a message.
+    pub(super) async fn check_states_supported(&self) -> Result<(), ApiError> {
+        let found = self.cluster.find(|map| (map.writable_level() >= OUTCOMES_LEVEL).then_some(())).await?;
+        found.ok_or_else(|| ApiError::not_yet_supported(OUTCOMES_LEVEL, &self.cluster.map.current()))
+    }
+
+    /// Reads a message, and finds its subscription. `None`: there is no such message. Any caller but the sender of a
+    /// task needs `permission` on the subscription.
+    async fn locate(
+        &self,
+        id: &str,
+        subscription: &str,
+        permission: Permission,
+        deadline: Deadline,
+    ) -> Result<Option<Asked>, ApiError> {
+        let id = message_id(id, "message_id")?;
+        let named = (!subscription.is_empty()).then(|| SubscriptionName::parse(subscription)).transpose()?;
+        self.check_states_supported().await?;
+        if let Some(name) = &named
+            && self.cluster.subscription(name.as_str()).await?.topic != id.topic
+        {
+            let expected = format!("a subscription to the topic of message {id}");
+            return Err(ApiError::invalid(Reason::InvalidArgument, "subscription", name, &expected));
+        }
+        let (partition, record) = match self.find_message(id, deadline).await {
+            Err(error) if error.reason() == Reason::MessageNotFound => return Ok(None),
+            found => found?,
+        };
+        let name = named.map_or_else(|| subscription_of_task(&partition, &record), Ok)?;
+        let is_own_task = record.publisher.is_some()
+            && record.publisher == self.publisher()
+            && subscription_of_task(&partition, &record).is_ok_and(|own| own == name);
+        if !(is_own_task && self.may(Permission::TopicsPublish, partition.topic.as_str())) {
+            self.require(&|needs| needs.on(permission, name.as_str())).await?;
+        }
+        let subscription = self.cluster.subscription(name.as_str()).await?;
+        if subscription.topic != id.topic {
+            return Err(ApiError::subscription_not_found(&name));
+        }
+        let matches = match Filter::optional(&subscription.filter)? {
+            Some(filter) => filter.finds(&partition, id.offset, &record).await,
+            None => true,
+        };
+        Ok(Some(Asked { partition, subscription, messages: vec![described(id.offset, &record, matches)] }))
+    }
+
+    /// Asks the leader for the status of each message.
+    pub(super) async fn statuses(
+        &self,
+        Asked { partition, subscription, messages }: &Asked,
+        first: First,
+        deadline: Deadline,
+    ) -> Result<Vec<v1::MessageStatus>, ApiError> {
+        let cancel = matches!(first, First::Cancel);
+        let ask = |leader: Leader| async move {
+            let wait = if let First::Wait(until) = first { until.remaining() } else { Duration::ZERO };
+            let request = FetchStatusesRequest {
+                group_id: partition.group.get(),
+                topic_id: partition.id.topic.get(),
+                partition: partition.id.index,
+                subscription_id: subscription.id.get(),
+                messages: messages.clone(),
+                cancel,
+                wait_ms: wait.as_millis().try_into().unwrap_or(WAIT_MS_MAX),
+            };
+            match leader {
+                Leader::Local(group) => self.broker.dispatch.statuses((&group, partition), subscription, request).await,
+                Leader::Remote(leader, mut client) => {
+                    let mut request = tonic::Request::new(request);
+                    request.set_timeout(deadline.remaining());
+                    let response = client.fetch_statuses(request).await;
+                    Ok(response.map_err(|status| ApiError::from_peer(leader.node, &status))?.into_inner().statuses)
+                }
+            }
+        };
+        let unanswered = if cancel { Executed::Maybe } else { Executed::No };
+        Box::pin(self.cluster.ask_leader(partition, Routing::Forward, deadline, unanswered, ask)).await
+    }
+}

@@ -1,0 +1,4 @@
+//! Push subscriptions, whose messages a node posts to a URL.
+
+pub(crate) mod engine;
+pub mod task;

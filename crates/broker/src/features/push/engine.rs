@@ -1,0 +1,3 @@
+//! The state that a node keeps for push subscriptions.
+
+pub(crate) mod shutdown;

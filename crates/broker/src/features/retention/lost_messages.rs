@@ -1,0 +1,101 @@
+//! Counts the messages that subscriptions lose when retention moves the log start.
+//!
+//! The state machine can count only messages that are delivered in log order. Those with a priority or a delivery time
+//! are in the index in storage, as are the offsets of aborted and compacted records. So the leader
+//! counts, and proposes the result with the trim.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use quorate_consensus::RaftGroup;
+use quorate_model::partition::subscription::{Accounting, Lane, LanePosition, Lost, Position, SubscriptionState};
+use quorate_model::{Offset, PartitionCommand, PartitionMachine, SubscriptionId};
+use tokio::time::timeout;
+
+use crate::platform::error::ApiError;
+use crate::platform::limits::DEPTH_ROWS_AT_ONCE;
+
+/// The longest wait for one proposal or read. After that, the trim is left to the next period.
+const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The most index rows that are read for one trim. Messages in further rows aren't counted.
+const ROWS_MAX: usize = 1_000_000;
+
+/// One subscription's count.
+struct Count {
+    state: SubscriptionState,
+    /// The removed offsets that are unsettled in the log's own lane, in order.
+    unsettled: Vec<Range<Offset>>,
+    lost: Lost,
+}
+
+/// The command that trims the log to `to`, and counts the lost messages. `None` if a plain trim counts them correctly.
+pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option<PartitionCommand>, ApiError> {
+    let late = || ApiError::expired_while("the lost messages weren't counted in time");
+    let is_needed = |machine: &PartitionMachine| {
+        let has_index = machine.lanes().ends().next().is_some() || group.has_aborted() || group.has_blocks();
+        has_index && !machine.subscriptions().is_empty() && !machine.is_importing()
+    };
+    if group.look(is_needed) != Some(true) {
+        return Ok(None);
+    }
+    // An earlier trim may be in the log and not applied yet, which would void the count. This one removes nothing.
+    let barrier = group.propose(PartitionCommand::TrimTo { offset: Offset::ZERO }.encode());
+    let leaderless = || ApiError::no_leader("the partition");
+    let unanswered = |_| if group.has_working_leader() { late() } else { leaderless() };
+    timeout(STEP_TIMEOUT, barrier).await.map_err(unanswered)?.map_err(|_| leaderless())?;
+    let seen = group.look(|machine| {
+        let lanes: Vec<Lane> = machine.lanes().ends().map(|(lane, _)| lane).collect();
+        let counts: Vec<_> = machine.subscriptions().ids().filter_map(|id| Count::of(group, machine, id, to)).collect();
+        (machine.log_start(), lanes, counts)
+    });
+    let (from, lanes, mut counts) = seen.filter(|(from, ..)| *from < to).ok_or_else(late)?;
+    let mut rows = 0;
+    for lane in lanes {
+        // A delayed lane is ordered by time, so removed messages can be anywhere in it.
+        let mut rest = match counts.iter().map(|count| count.first_of_interest(lane)).min() {
+            Some(first) if lane.delayed => first..LanePosition::LAST,
+            _ => LanePosition::at(from)..LanePosition::at(to),
+        };
+        while rows < ROWS_MAX {
+            let read = timeout(STEP_TIMEOUT, group.places(lane, rest.clone(), DEPTH_ROWS_AT_ONCE)).await;
+            let read = read.map_err(|_| late())?;
+            let places = read.map_err(|error| ApiError::from_read(error, "counting lost messages"))?;
+            let Some((last, _)) = places.last() else { break };
+            rows += places.len();
+            rest.start = last.next();
+            let is_removed =
+                |place: &LanePosition| (from..to).contains(&place.offset) && !group.is_deleted(place.offset);
+            for place in places.iter().map(|(place, _)| *place).filter(is_removed) {
+                counts.iter_mut().for_each(|count| count.add(Position { lane, place }));
+            }
+        }
+    }
+    let lost = counts.into_iter().map(|count| count.lost).collect();
+    Ok(Some(PartitionCommand::Account(Accounting::Trim { removed: from..to, lost })))
+}
+
+impl Count {
+    /// Counts the unsettled messages before `to` as if all were delivered in log order.
+    fn of(group: &RaftGroup, machine: &PartitionMachine, subscription: SubscriptionId, to: Offset) -> Option<Self> {
+        let state = machine.subscriptions().get(subscription)?.clone();
+        let unsettled = group.without_aborted(state.unsettled(machine.log_start()..to, machine.deleted()).collect());
+        let messages = unsettled.iter().map(|range| group.count_present(range)).sum();
+        let lost = Lost { subscription, generation: state.generation(), messages };
+        Some(Self { state, unsettled, lost })
+    }
+
+    /// The position in a lane before which no message changes the count.
+    fn first_of_interest(&self, lane: Lane) -> LanePosition {
+        let settled = self.state.lanes().get(&lane).filter(|_| self.unsettled.is_empty());
+        settled.map_or(LanePosition::FIRST, |settled| settled.first_unsettled(LanePosition::FIRST))
+    }
+
+    /// Counts a removed message by the state of its own lane, instead of the log's.
+    fn add(&mut self, position: Position) {
+        let next = self.unsettled.partition_point(|range| range.end <= position.offset());
+        let is_counted = self.unsettled.get(next).is_some_and(|range| range.contains(&position.offset()));
+        self.lost.messages += u64::from(!self.state.is_settled(position));
+        self.lost.messages = self.lost.messages.saturating_sub(u64::from(is_counted));
+    }
+}

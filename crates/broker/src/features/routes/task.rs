@@ -1,0 +1,437 @@
+//! Routes: a node takes the messages of the partitions that it leads, and publishes them to other topics in
+//! transactions that acknowledge them. So each message arrives once, also when leaders change.
+
+pub(crate) mod health;
+pub(crate) mod rule;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_consensus::{RaftGroup, Repeats};
+use quorate_model::access::AccessMode;
+use quorate_model::level::EXCLUSIONS_LEVEL;
+use quorate_model::partition::subscription::deliver::{DispatchLimits, Return};
+use quorate_model::partition::subscription::limited_error;
+use quorate_model::partition::{Acknowledged, Payload, RouteTransaction, Transaction, TransactionRejected};
+use quorate_model::{
+    AckId, ClusterMap, PartitionCommand, PartitionId, Reason, Record, Reply, Route, SubscriptionId, SubscriptionInfo,
+    TopicId,
+};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::warn;
+
+use self::rule::{Rule, Unroutable};
+use crate::access::caller::Caller;
+use crate::delivery::consumers::attach::Attachments;
+use crate::delivery::consumers::settle;
+use crate::delivery::dispatch::{
+    AckAction, ConsumerIdentity, ConsumerKind, Credit, CreditWindow, Delivery, Event, PrefetchProgress, content_bytes,
+};
+use crate::features::transactions::engine::batches::{New, routed_shares};
+use crate::platform::background::report;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{
+    DELIVERY_OVERHEAD_BYTES, SETTLEMENT_TIMEOUT, TRANSACTION_DATA_BYTES, TRANSACTION_MESSAGES_MAX,
+};
+use crate::platform::partition::Partition;
+use crate::platform::yielding::pace;
+use crate::routing::router::Routing;
+use crate::session::broker::Broker;
+
+/// How often a node checks which partitions it leads, while there are routes.
+const EVERY: Duration = Duration::from_millis(500);
+
+/// Pause before retrying a transaction.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// A route worker's credit: enough for the transaction that is being committed, and for the next.
+const CREDIT: Credit =
+    Credit { messages: 2 * TRANSACTION_MESSAGES_MAX as u64, bytes: 2 * TRANSACTION_DATA_BYTES as u64 };
+
+/// Bytes of input that a route worker transforms before it yields to other tasks.
+const YIELD_BYTES: usize = 256 << 10;
+
+/// Runs one worker for each source partition of a route that this node leads.
+pub(crate) async fn run(broker: Arc<Broker>) {
+    let mut maps = broker.cluster.map.watch();
+    let mut workers: BTreeMap<(SubscriptionId, u32), RunningWorker> = BTreeMap::new();
+    let unreadable = Repeats::default();
+    loop {
+        let map = Arc::clone(&maps.borrow_and_update());
+        let mut wanted = wanted(&broker, &map);
+        workers.retain(|key, running| {
+            // Stop workers that are unwanted or have an outdated rule. A replacement starts only after the old one
+            // ends.
+            if wanted.get(key).is_none_or(|found| found.subscription.etag != running.etag) {
+                running.stopping.cancel();
+            }
+            !running.task.is_finished()
+        });
+        wanted.retain(|key, _| !workers.contains_key(key));
+        workers.extend(wanted.into_iter().filter_map(|(key, found)| Some((key, found.start(&broker, &unreadable)?))));
+        tokio::select! {
+            changed = maps.changed() => if changed.is_err() { return },
+            () = sleep(EVERY), if !map.routes.is_empty() || !workers.is_empty() => {}
+        }
+    }
+}
+
+/// A running route worker.
+struct RunningWorker {
+    etag: u64,
+    stopping: CancellationToken,
+    _stop_on_drop: DropGuard,
+    task: JoinHandle<()>,
+}
+
+/// A source partition that needs a route worker.
+struct SourcePartition {
+    subscription: Arc<SubscriptionInfo>,
+    route: Route,
+    partition: Partition,
+    group: RaftGroup,
+}
+
+fn wanted(broker: &Broker, map: &ClusterMap) -> BTreeMap<(SubscriptionId, u32), SourcePartition> {
+    let mut wanted = BTreeMap::new();
+    for (id, route) in &*map.routes {
+        let Some(subscription) = map.subscription_by_id(*id) else { continue };
+        let Some(topic) = map.topic_by_id(subscription.topic) else { continue };
+        if map.is_importing(topic.id) || route.to.iter().any(|to| map.is_importing(to.topic)) {
+            continue;
+        }
+        if map.delivery_revoked(subscription).is_some() {
+            continue;
+        }
+        for partition in Partition::all(topic).unwrap_or_default() {
+            let group = broker.cluster.router.groups().get(partition.group).filter(|group| group.leadership().is_self);
+            if let Some(group) = group {
+                let (subscription, route) = (Arc::clone(subscription), route.clone());
+                wanted.insert((*id, partition.id.index), SourcePartition { subscription, route, partition, group });
+            }
+        }
+    }
+    wanted
+}
+
+impl SourcePartition {
+    fn start(self, broker: &Arc<Broker>, unreadable: &Repeats) -> Option<RunningWorker> {
+        let Self { subscription, route, partition, group } = self;
+        let rule = match Rule::of(&route) {
+            Ok(rule) => rule,
+            Err(error) => {
+                // A node of another version accepted the rule. Warn once per route, as all partitions share it.
+                if let Some(times) = unreadable.note(0, &format!("{}: {error}", subscription.name)) {
+                    let route = &subscription.name;
+                    warn!(%route, %error, times, "a route is stopped: this version can't read its rule");
+                }
+                return None;
+            }
+        };
+        let (etag, stopping) = (subscription.etag, CancellationToken::new());
+        let worker = RouteWorker {
+            broker: Arc::clone(broker),
+            subscription,
+            partition,
+            group,
+            rule,
+            warnings: Repeats::default(),
+            stopping: stopping.clone(),
+        };
+        let task = broker.cluster.until_draining().spawn_worker("route", Box::pin(worker.run()));
+        Some(RunningWorker { etag, _stop_on_drop: stopping.clone().drop_guard(), stopping, task })
+    }
+}
+
+/// Publishes the messages of one partition to the topics of a route.
+struct RouteWorker {
+    broker: Arc<Broker>,
+    subscription: Arc<SubscriptionInfo>,
+    partition: Partition,
+    group: RaftGroup,
+    rule: Rule,
+    warnings: Repeats,
+    stopping: CancellationToken,
+}
+
+/// A delivery, and the messages that the route makes of it.
+struct RoutedDelivery {
+    ack: AckId,
+    messages: Vec<New>,
+    /// Why the message doesn't reach some or all of its destinations.
+    error: Option<String>,
+}
+
+impl RouteWorker {
+    async fn run(mut self) {
+        let window = CreditWindow::new(CREDIT);
+        // The worker never reports prefetch progress, so messages that it returns don't count as attempts.
+        let (mut session, mut events) = self.broker.dispatch.session(window.clone(), Some(PrefetchProgress::default()));
+        session.identity = ConsumerIdentity::of_broker(ConsumerKind::Route, self.broker.cluster.node);
+        let partitions = vec![self.partition.clone()];
+        let mut attached =
+            Attachments::of(&self.broker.dispatch, &self.subscription, partitions, &session, Routing::Direct);
+        drop(session);
+        loop {
+            let event = tokio::select! {
+                event = events.recv() => event,
+                _ = attached.lost() => return,
+                () = self.stopping.cancelled() => return,
+            };
+            let Some(mut event) = event else { return };
+            let mut deliveries = Vec::new();
+            loop {
+                if let Event::Delivered(more) = event {
+                    deliveries.extend(more);
+                }
+                match events.try_recv() {
+                    Ok(next) if deliveries.len() < TRANSACTION_MESSAGES_MAX => event = next,
+                    Ok(next) => {
+                        // This event is received already, so include it; `carry` splits the transactions.
+                        if let Event::Delivered(more) = next {
+                            deliveries.extend(more);
+                        }
+                        break;
+                    }
+                    Err(_) => break,
+                }
+            }
+            let bytes = deliveries.iter().map(|delivery| delivery.record.data.len()).sum::<usize>() as u64;
+            let spent = Credit { messages: deliveries.len() as u64, bytes };
+            let result = self.carry(deliveries).await;
+            report(format_args!("partition {1} of {0}", self.subscription.name, self.partition.id.index), &result);
+            if result.is_err() {
+                // Back off before the next worker starts.
+                sleep(PAUSE).await;
+                return;
+            }
+            window.put(spent);
+        }
+    }
+
+    /// Routes deliveries in order, in transactions that are as large as the limits allow.
+    async fn carry(&mut self, deliveries: Vec<Delivery>) -> Result<(), ApiError> {
+        self.rule.blocked = self.blocked();
+        self.rule.unhealthy = health::unhealthy(&self.broker, self.subscription.id, self.rule.topics());
+        let mut load: Vec<RoutedDelivery> = Vec::new();
+        let (mut count, mut bytes, mut unyielded) = (0, 0, 0);
+        for delivery in deliveries {
+            unyielded += DELIVERY_OVERHEAD_BYTES + content_bytes(&delivery.record);
+            if unyielded > YIELD_BYTES {
+                unyielded = 0;
+                tokio::task::yield_now().await;
+            }
+            pace(self.rule.take_cost()).await;
+            let ack = delivery.ack_id;
+            let (messages, error) = match self.route(delivery).await {
+                Ok(routed) => routed,
+                // The message isn't at fault. The next worker has the current rule.
+                Err(why @ Unroutable::Outdated) => return Err(ApiError::new(Reason::TopicNotFound, why.to_string())),
+                Err(Unroutable::Unchecked(error)) => return Err(error),
+                Err(why) if self.subscription.dead_letter.is_some() => {
+                    self.dead_letter(ack, &why).await;
+                    continue;
+                }
+                Err(why) => {
+                    let route = &self.subscription.name;
+                    if let Some(times) = self.warnings.note(0, "skipped") {
+                        let (partition, offset) = (self.partition.label(), ack.position.offset());
+                        warn!(%route, partition, %offset, why = why.without_data(), times, "a route skips a message");
+                    }
+                    self.broker.cluster.metrics.filtered(route.as_str()).failed.inc();
+                    (Vec::new(), Some(why))
+                }
+            };
+            let size: usize = messages.iter().map(|new| content_bytes(&new.record)).sum();
+            let is_full = count + messages.len() > TRANSACTION_MESSAGES_MAX || bytes + size > TRANSACTION_DATA_BYTES;
+            // One dead letter per transaction keeps the dead-letter outbox within its limit.
+            let has_letter =
+                self.subscription.dead_letter.is_some() && load.last().is_some_and(|it| it.error.is_some());
+            if !load.is_empty() && (is_full || has_letter || load.len() >= TRANSACTION_MESSAGES_MAX) {
+                self.commit(std::mem::take(&mut load)).await?;
+                (count, bytes) = (0, 0);
+            }
+            count += messages.len();
+            bytes += size;
+            load.push(RoutedDelivery { ack, messages, error: error.map(|why| limited_error(why.to_string())) });
+        }
+        if load.is_empty() { Ok(()) } else { self.commit(load).await }
+    }
+
+    /// The route's topics that are stalled, or have reached their storage quota.
+    fn blocked(&self) -> BTreeSet<TopicId> {
+        let (map, now_ms) = (self.broker.cluster.map.current(), self.broker.cluster.env.wall_clock_ms());
+        let stalled = self.group.look(|machine| machine.stalled(now_ms)).unwrap_or_default();
+        let is_full =
+            |name: &str| self.broker.access.quotas.on(&map, &Caller::system(), [name]).check_storage().is_err();
+        let is_blocked = |id: &TopicId| {
+            stalled.iter().any(|to| to.topic == *id)
+                || map.topic_by_id(*id).is_some_and(|topic| is_full(topic.name.as_str()))
+        };
+        self.rule.topics().filter(is_blocked).collect()
+    }
+
+    /// Applies the rule to a message. Returns the results with their topics, and why a topic refuses its copy.
+    async fn route(&mut self, delivery: Delivery) -> Result<(Vec<New>, Option<Unroutable>), Unroutable> {
+        let (offset, record) = (delivery.ack_id.position.offset(), delivery.record);
+        let now_ms = self.broker.cluster.env.wall_clock_ms();
+        let source = self.partition.id;
+        let record = self.rule.transform(self.partition.topic.as_str(), source, offset, record)?;
+        let mut record = Record { timestamp_ms: now_ms, ..record };
+        // A redrive must not publish what a route has made up into the topic that a dead letter came from.
+        if record.source_topic().is_some()
+            && self.rule.changes_messages()
+            && self.broker.cluster.map.current().access.mode == AccessMode::Closed
+        {
+            record.distrust_source_topic();
+        }
+        let chosen = self.rule.partitions(&self.broker.cluster, source, &record)?;
+        let chosen = chosen.validated(&self.broker.cluster, &record).await?;
+        for (topic, why) in &chosen.left_out {
+            if let Some(times) = self.warnings.note(topic.get(), "left out") {
+                let (route, partition) = (&self.subscription.name, self.partition.label());
+                warn!(%route, partition, %offset, why = why.without_data(), times, "a topic of a route is left out");
+            }
+            self.broker.cluster.metrics.transactions.count_left_out(self.subscription.id, *topic);
+        }
+        let new = |partition: Partition| New {
+            topic: partition.topic.to_string(),
+            partition: Some(partition.id.index),
+            record: record.clone(),
+        };
+        Ok((chosen.to.into_iter().map(new).collect(), chosen.left_out.into_iter().next().map(|(_, why)| why)))
+    }
+
+    /// Nacks a message without a pause. It becomes a dead letter once the policy's attempts are used up.
+    async fn dead_letter(&self, ack: AckId, why: &Unroutable) {
+        let say = AckAction::Nack(Return::Failed { pause_ms: Some(0), error: limited_error(why.to_string()) });
+        let deadline = Deadline::after(SETTLEMENT_TIMEOUT);
+        settle::settle_at_leaders(&self.broker.dispatch, &self.subscription, &say, vec![ack], deadline).await;
+    }
+
+    /// Publishes the results of deliveries and acknowledges these in one transaction. After an error they are
+    /// redelivered.
+    async fn commit(&self, mut load: Vec<RoutedDelivery>) -> Result<(), ApiError> {
+        let Some(generation) = load.first().map(|routed| routed.ack.generation) else { return Ok(()) };
+        let mut id = fastrand::u128(..);
+        loop {
+            let acknowledged = Acknowledged {
+                subscription: self.subscription.id,
+                generation,
+                positions: load.iter().map(|routed| routed.ack.position).collect(),
+            };
+            let Err(error) = self.transact(id, acknowledged, &load).await else {
+                return Ok(());
+            };
+            let is_settled = |routed: &RoutedDelivery| {
+                let state = |machine: &quorate_model::PartitionMachine| {
+                    let subscription = machine.subscriptions().get(self.subscription.id);
+                    subscription.is_none_or(|state| state.is_settled(routed.ack.position))
+                };
+                self.group.look(state).unwrap_or(true)
+            };
+            if error.reason() == Reason::DeliveryLost && load.iter().any(is_settled) {
+                // Some were settled by others, and the dispatcher of this node doesn't know that yet.
+                let (settled, rest): (Vec<_>, Vec<_>) = load.into_iter().partition(is_settled);
+                let settled = settled.iter().map(|routed| routed.ack.position).collect();
+                self.broker.dispatch.settled_by_transaction(&self.group, self.subscription.id, settled).await;
+                if rest.is_empty() {
+                    return Ok(());
+                }
+                (load, id) = (rest, fastrand::u128(..));
+                continue;
+            }
+            let may_be_committed = error.may_be_executed();
+            let is_retryable = may_be_committed || matches!(error.reason(), Reason::Overloaded | Reason::RateLimited);
+            // Give up if the worker is stopping or the blocked topics changed: the next one chooses destinations again.
+            let is_over = !may_be_committed && (self.stopping.is_cancelled() || self.blocked() != self.rule.blocked);
+            if !is_retryable || is_over || !self.group.leadership().is_self {
+                return Err(error);
+            }
+            // The transaction keeps its id, so that it is committed once.
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Proposes one transaction. Doesn't wait for its messages to arrive in their topics.
+    async fn transact(&self, id: u128, acknowledged: Acknowledged, load: &[RoutedDelivery]) -> Result<(), ApiError> {
+        let Self { broker, group, partition, .. } = self;
+        let messages: Vec<&New> = load.iter().flat_map(|routed| &routed.messages).collect();
+        let charges = broker.access.publishing(
+            &Caller::system(),
+            messages.iter().map(|new| (new.topic.as_str(), content_bytes(&new.record))),
+        )?;
+        // Only the copies of a single message exceed the limit: `carry` gives them a transaction of their own.
+        let are_copies = messages.iter().map(|new| content_bytes(&new.record)).sum::<usize>() > TRANSACTION_DATA_BYTES;
+        let mut batches = Vec::new();
+        for part in messages.chunks(if are_copies { 1 } else { usize::MAX }) {
+            let part: Vec<_> = part.iter().map(|new| Ok(New::clone(new))).collect();
+            batches.extend(routed_shares(&broker.cluster, id, part).await?.batches);
+        }
+        let time_ms = broker.cluster.env.wall_clock_ms();
+        let stalled = group.look(|machine| machine.stalled(time_ms)).unwrap_or_default();
+        if batches.iter().any(|(to, _)| stalled.contains(to)) {
+            return Err(TransactionRejected::Stalled.into());
+        }
+        let positions = acknowledged.positions.clone();
+        let (own, copies) = batches.split_at(if are_copies { 1 } else { batches.len() });
+        let transaction = Transaction { id, time_ms, acknowledged: Some(acknowledged), batches: own.to_vec() };
+        let command = self.command(transaction, copies, load)?.encode();
+        let _permit = broker.cluster.admission.admit(command.len())?;
+        let reply = broker.cluster.router.execute(
+            partition.target(),
+            command,
+            Routing::Direct,
+            Deadline::after(SETTLEMENT_TIMEOUT),
+        );
+        match reply.await.map_err(|error| broker.cluster.route_error(error, partition, Routing::Direct))? {
+            Reply::Transacted(committed) => committed?,
+            other => {
+                return Err(ApiError::internal(format!("{} answered a transaction with {other:?}", partition.label())));
+            }
+        };
+        charges.charge();
+        broker.transactions.send_outgoing(group);
+        for (to, batch) in batches {
+            let header = *batch.batch()?.header();
+            broker.cluster.metrics.transactions.count_routed(
+                self.subscription.id,
+                to.topic,
+                header.count,
+                header.uncompressed_len,
+            );
+        }
+        broker.dispatch.settled_by_transaction(group, self.subscription.id, positions).await;
+        Ok(())
+    }
+
+    /// Adds the `copies` of its first batch and the failures of `load` to a transaction. Fails while a dead letter
+    /// doesn't fit into the outbox.
+    fn command(
+        &self,
+        transaction: Transaction,
+        copies: &[(PartitionId, Payload)],
+        load: &[RoutedDelivery],
+    ) -> Result<PartitionCommand, ApiError> {
+        let failures = load.iter().filter_map(|routed| Some((routed.ack.position, routed.error.clone()?)));
+        let failures: BTreeMap<_, _> = failures.collect();
+        let counts_failures = self.broker.cluster.router.groups().level() >= EXCLUSIONS_LEVEL;
+        if copies.is_empty() && (failures.is_empty() || !counts_failures) {
+            return Ok(PartitionCommand::Transact(transaction));
+        }
+        let dead_letters = self.subscription.dead_letter.is_some() && !failures.is_empty();
+        let is_outbox_full = |machine: &quorate_model::PartitionMachine| {
+            let (all, id) = (machine.subscriptions(), self.subscription.id);
+            all.get(id).is_some_and(|state| state.outbox().len() >= DispatchLimits::among(all.len()).dead_letters)
+        };
+        if dead_letters && self.group.look(is_outbox_full) == Some(true) {
+            return Err(TransactionRejected::Stalled.into());
+        }
+        let copies = copies.iter().map(|(to, _)| *to).collect();
+        Ok(PartitionCommand::TransactRoute(RouteTransaction { transaction, copies, failures, dead_letters }))
+    }
+}

@@ -1,0 +1,147 @@
+//! Gets and lists sagas.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt, TryStreamExt};
+use prost::Message as _;
+use quorate_model::partition::streams::StreamKey;
+use quorate_model::{MessageId, Reason};
+use quorate_proto::v1;
+
+use super::start::check_keyed;
+use super::store::Stored;
+use super::{topic_of, wait_until};
+use crate::features::sagas;
+use crate::log::convert::{self, paging};
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{LIST_BYTES, PEER_CALLS_AT_ONCE};
+use crate::platform::partition::Partition;
+use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+/// How often a request that waits checks this node's replica for a change of its saga. That costs no read.
+const CHECK_EVERY: Duration = Duration::from_millis(20);
+
+/// The first and the longest pause between two reads of an unchanged saga. Each is four times the last. These reads are
+/// for a node whose replica is behind, or that has none.
+const READ_PAUSE_MIN: Duration = Duration::from_millis(250);
+const READ_PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// Pages of messages that are read for one page of sagas.
+const MESSAGE_PAGES_MAX: usize = 10;
+
+const WARNINGS_MAX: usize = 10;
+
+/// The last state so far of each saga that a list includes.
+type Listed = BTreeMap<String, (MessageId, v1::Saga)>;
+
+unary_operations! {
+    /// Returns the state of a saga.
+    get_saga(GetSagaRequest) -> GetSagaResponse = handle_get_saga;
+    /// Returns a page of the sagas of a bus.
+    list_sagas(ListSagasRequest) -> ListSagasResponse = handle_list_sagas;
+}
+
+impl Session {
+    async fn handle_get_saga(
+        &self,
+        request: v1::GetSagaRequest,
+        deadline: Deadline,
+    ) -> Result<v1::GetSagaResponse, ApiError> {
+        let (topic, until) = (topic_of(&request.bus)?, wait_until(request.wait, deadline)?);
+        let found = self.cluster.topic(&topic).await?;
+        let index = found.id.partition_for_key(request.id.as_bytes(), found.partition_count());
+        let partition = Partition::of(&found, index)?;
+        let (replica, key) = (self.cluster.router.groups().get(partition.group), StreamKey::of(request.id.as_bytes()));
+        let mut pause = READ_PAUSE_MIN;
+        loop {
+            let mut seen = replica.as_ref().map(|group| (group, group.progress().borrow().end));
+            let stored = self.current_saga(&topic, &request.id, deadline).await?;
+            if stored.state.status.is_over() || until.expired() || self.cluster.draining.is_cancelled() {
+                return Ok(v1::GetSagaResponse { saga: Some(sagas::convert::saga(&stored)) });
+            }
+            drop(stored);
+            let next_read = until.within(pause);
+            pause = (4 * pause).min(READ_PAUSE_MAX);
+            loop {
+                tokio::time::sleep(CHECK_EVERY).await;
+                // Each check covers only the messages since the last one.
+                let is_unchanged = seen.as_mut().and_then(|(group, since)| {
+                    let since = std::mem::replace(since, group.progress().borrow().end);
+                    group.look(|machine| machine.is_unchanged(key, since))
+                });
+                if is_unchanged == Some(false) || next_read.expired() {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Reads a part of the topic, and lists the sagas whose current state is in that part.
+    async fn handle_list_sagas(
+        &self,
+        request: v1::ListSagasRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ListSagasResponse, ApiError> {
+        let (topic, size) = (topic_of(&request.bus)?, paging::size_of(request.page_size)?);
+        check_keyed(&*self.cluster.topic(&topic).await?)?;
+        if let Some(time) = request.changed_since {
+            convert::time_ms(time, Reason::InvalidArgument, "changed_since")?;
+        }
+        let start = v1::Position { position: request.changed_since.map(v1::position::Position::Time) };
+        let (mut listed, mut warnings, mut token) = (Listed::new(), Vec::new(), request.page_token.clone());
+        for _ in 0..MESSAGE_PAGES_MAX {
+            let messages = v1::ListMessagesRequest {
+                topic: topic.clone(),
+                start: Some(start),
+                page_size: u32::try_from(size - listed.len()).unwrap_or(u32::MAX),
+                page_token: token,
+                ..v1::ListMessagesRequest::default()
+            };
+            let page = self.handle_list_messages(messages, deadline).await?;
+            for message in &page.messages {
+                // An empty message is the timer of a deadline.
+                let is_timer = message.message.as_ref().is_none_or(|message| message.data.is_empty());
+                match Stored::parse(message) {
+                    Ok(stored) => note(&mut listed, &request, &stored),
+                    Err(_) if is_timer || warnings.len() >= WARNINGS_MAX => {}
+                    Err(why) => warnings.push(format!("message {} isn't a saga's state: {why}", message.message_id)),
+                }
+                tokio::task::consume_budget().await;
+            }
+            token = page.next_page_token;
+            let bytes: usize = listed.values().map(|(_, saga)| saga.encoded_len()).sum();
+            if token.is_empty() || listed.len() >= size || bytes > LIST_BYTES {
+                break;
+            }
+        }
+        let mut listed: Vec<_> = listed.into_values().collect();
+        listed.sort_by_key(|(id, _)| (id.partition_id(), id.offset));
+        let (topic, has_more) = (topic.as_str(), !token.is_empty());
+        // An unfinished saga may have a later state on a later page.
+        let if_current = |(id, saga): (MessageId, v1::Saga)| async move {
+            let is_current = !has_more
+                || saga.next.is_empty()
+                || match self.find_saga(topic, &saga.id, deadline).await {
+                    // A stream that is too long to search must not fail the whole list.
+                    Err(error) if error.reason() == Reason::SagaConflict => true,
+                    found => found?.is_some_and(|current| current.message_id == id),
+                };
+            Ok::<_, ApiError>(is_current.then_some(saga))
+        };
+        let sagas: Vec<_> = stream::iter(listed).map(if_current).buffered(PEER_CALLS_AT_ONCE).try_collect().await?;
+        Ok(v1::ListSagasResponse { sagas: sagas.into_iter().flatten().collect(), next_page_token: token, warnings })
+    }
+}
+
+/// Replaces a saga's earlier state in the list.
+fn note(listed: &mut Listed, request: &v1::ListSagasRequest, stored: &Stored) {
+    let state = &stored.state;
+    if (request.unfinished && state.status.is_over()) || (request.stuck && !state.is_stuck()) {
+        listed.remove(&state.id);
+    } else {
+        listed.insert(state.id.clone(), (stored.message_id, sagas::convert::summary(stored)));
+    }
+}

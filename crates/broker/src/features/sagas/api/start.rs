@@ -1,0 +1,172 @@
+//! Starts sagas, and creates the topics and subscriptions that a bus lacks, with the caller's permissions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_model::limits::{ATTRIBUTE_VALUE_BYTES_MAX, TIME_MS_MAX};
+use quorate_model::partition::streams::NO_VERSION;
+use quorate_model::saga::{self, DEADLINE, NEXT, STEPS_MAX, SagaError, SagaState};
+use quorate_model::{Offset, Reason, SubscriptionInfo, SubscriptionName, TopicState};
+use quorate_proto::v1;
+use quorate_proto::v1::position::Position;
+use quorate_proto::v1::retry_policy::{Backoff, Exponential};
+
+use super::store::{TRACE, append_request, message};
+use super::{invalid_name, subscription_of, topic_of};
+use crate::features::sagas;
+use crate::log::convert;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+/// The first and the longest pause before a step is delivered again whose delivery was lost.
+const REDELIVERY_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(60)];
+
+unary_operations! {
+    /// Starts a saga, unless one with its id exists.
+    start_saga(StartSagaRequest) -> StartSagaResponse = handle_start_saga;
+}
+
+impl Session {
+    async fn handle_start_saga(
+        &self,
+        request: v1::StartSagaRequest,
+        deadline: Deadline,
+    ) -> Result<v1::StartSagaResponse, ApiError> {
+        let v1::StartSagaRequest { bus, id, name, steps, input, deadline: after, traceparent, tracestate } = request;
+        let topic = topic_of(&bus)?;
+        if steps.len() > STEPS_MAX {
+            return Err(SagaError::StepCount(steps.len()).into());
+        }
+        let steps = steps.into_iter().enumerate().map(|(position, step)| sagas::convert::parse_step(position, step));
+        let steps = steps.collect::<Result<_, _>>()?;
+        let now_ms = self.now_ms();
+        let after_ms = after.map(|after| convert::duration_ms(after, "deadline", 0..=u64::MAX)).transpose()?;
+        let deadline_ms = after_ms.map(|after_ms| now_ms.saturating_add(after_ms).min(TIME_MS_MAX));
+        let state =
+            SagaState::start(id, name, steps, sagas::convert::parse_json("input", &input)?, now_ms, deadline_ms)?;
+        let trace = trace([traceparent, tracestate])?;
+        let subscriptions = subscriptions(&bus, &state)?;
+
+        self.check_sagas_level().await?;
+        let topic = self.ensure_bus_topic(&topic, true).await?;
+        check_keyed(&topic)?;
+        for (subscription, next) in &subscriptions {
+            self.ensure_saga_subscription(&topic, subscription, next).await?;
+        }
+        let timer = deadline_ms.map(|deadline_ms| v1::Message {
+            attributes: BTreeMap::from([(NEXT.to_owned(), DEADLINE.to_owned())]),
+            deliver_at: Some(convert::timestamp(deadline_ms)),
+            ..v1::Message::default()
+        });
+        let events = timer.into_iter().chain([message(&state, &trace)]).collect();
+        let request = append_request(topic.name.as_str(), &state.id, NO_VERSION, events);
+        Ok(v1::StartSagaResponse { created: self.append_states(request, deadline).await?.is_some() })
+    }
+
+    /// Returns a topic of a bus, and creates it if it is missing.
+    pub(super) async fn ensure_bus_topic(&self, name: &str, keyed: bool) -> Result<Arc<TopicState>, ApiError> {
+        if let Some(topic) = self.cluster.find(|map| map.topic(name).cloned()).await? {
+            return Ok(topic);
+        }
+        let topic = v1::Topic { name: name.to_owned(), partitions: Some(1), keyed, ..v1::Topic::default() };
+        match self.create_topic(v1::CreateTopicRequest { topic: Some(topic), request_id: String::new() }).await {
+            Err(error) if error.reason() != Reason::TopicExists => Err(error),
+            _ => self.cluster.topic(name).await,
+        }
+    }
+
+    /// Returns the subscription for the messages with this attribute `next`, and creates it if it is missing. It starts
+    /// before all messages with that attribute, so that sagas continue after it was deleted. Superseded states are only
+    /// acknowledged.
+    pub(super) async fn ensure_saga_subscription(
+        &self,
+        topic: &TopicState,
+        name: &SubscriptionName,
+        next: &str,
+    ) -> Result<Arc<SubscriptionInfo>, ApiError> {
+        if self.cluster.find(|map| map.subscription(name.as_str()).map(drop)).await?.is_none() {
+            let [minimum, maximum] = REDELIVERY_PAUSES.map(sagas::convert::duration);
+            let redelivery = Exponential { minimum, maximum, jitter_percent: None };
+            let subscription = v1::Subscription {
+                name: name.to_string(),
+                topic: topic.name.to_string(),
+                filter: saga::filter(next),
+                ack_deadline: sagas::convert::duration(saga::ACK_DEADLINE),
+                retry_policy: Some(v1::RetryPolicy { backoff: Some(Backoff::Exponential(redelivery)) }),
+                ..v1::Subscription::default()
+            };
+            let create = |position| {
+                let (subscription, start) =
+                    (Some(subscription.clone()), Some(v1::Position { position: Some(position) }));
+                self.create_subscription(v1::CreateSubscriptionRequest {
+                    subscription,
+                    start,
+                    request_id: String::new(),
+                })
+            };
+            let (first, earliest) = (self.cluster.map.current().first_possible_use(topic.id, next), Default::default());
+            let is_later = first > Offset::ZERO && topic.partition_count() == 1;
+            let mut start = if is_later { Position::Offset(first.get()) } else { Position::Earliest(earliest) };
+            let created = loop {
+                match create(start).await {
+                    Err(error)
+                        if error.reason() == Reason::OffsetOutOfRange && matches!(start, Position::Offset(_)) =>
+                    {
+                        start = Position::Earliest(earliest);
+                    }
+                    created => break created,
+                }
+            };
+            match created {
+                Err(error) if error.reason() != Reason::SubscriptionExists => return Err(error),
+                _ => {}
+            }
+        }
+        let subscription = self.cluster.subscription(name.as_str()).await?;
+        if subscription.topic != topic.id {
+            let text =
+                format!("subscription {name} is needed for sagas, but belongs to another topic than {}", topic.name);
+            return Err(ApiError::new(Reason::SubscriptionExists, text).with("subscription", name));
+        }
+        Ok(subscription)
+    }
+}
+
+pub(super) fn check_keyed(topic: &TopicState) -> Result<(), ApiError> {
+    if topic.id.is_keyed() {
+        return Ok(());
+    }
+    let text = format!("topic {} isn't keyed, so it can't hold sagas", topic.name);
+    Err(ApiError::new(Reason::TopicNotKeyed, text).with("topic", &topic.name))
+}
+
+/// The subscriptions that a saga needs, each with the attribute `next` of its messages.
+fn subscriptions(bus: &str, state: &SagaState) -> Result<BTreeMap<SubscriptionName, String>, ApiError> {
+    let mut all = BTreeMap::new();
+    for step in &state.steps {
+        let undo = step.compensation.as_ref().map(|name| format!("undo:{name}"));
+        for next in undo.into_iter().chain([format!("do:{}", step.action)]) {
+            all.insert(subscription_of(bus, &next)?, next);
+        }
+    }
+    if state.deadline_ms.is_some() {
+        let name = SubscriptionName::parse(&saga::deadlines_subscription(bus));
+        all.insert(name.map_err(|error| invalid_name("bus", &error))?, DEADLINE.to_owned());
+    }
+    Ok(all)
+}
+
+/// The attributes for the values of [`TRACE`].
+fn trace(values: [String; 2]) -> Result<BTreeMap<String, String>, ApiError> {
+    let attribute = |(name, value): (&str, String)| {
+        if value.len() > ATTRIBUTE_VALUE_BYTES_MAX {
+            let expected = format!("at most {ATTRIBUTE_VALUE_BYTES_MAX} bytes");
+            return Err(ApiError::invalid(Reason::InvalidArgument, name, &value.len(), &expected));
+        }
+        Ok((name.to_owned(), value))
+    };
+    TRACE.into_iter().zip(values).filter(|(_, value)| !value.is_empty()).map(attribute).collect()
+}

@@ -1,0 +1,33 @@
+//! Checks a [`Token`] against its request and against the saga's state.
+
+use quorate_model::Reason;
+use quorate_model::saga::SagaState;
+
+use super::store::Stored;
+use super::subscription_of;
+use crate::features::sagas::engine::token::Token;
+use crate::platform::error::ApiError;
+
+/// The attribute of a claim that has the ack id of its token. It identifies a repeated take, and the claim's report.
+pub(super) const CLAIMED: &str = "claimed_with";
+
+/// The attribute of a reported outcome that has the ack id of its token. It identifies a repeated report.
+pub(super) const REPORTED: &str = "reported_with";
+
+impl<'a> Token<'a> {
+    /// Parses the field `token` of a request for a bus.
+    pub(super) fn of_request(bus: &str, text: &'a str) -> Result<Self, ApiError> {
+        let token = Self::parse(text).filter(|it| !it.saga_id.is_empty() && subscription_of(bus, it.step).is_ok());
+        token.ok_or_else(|| ApiError::invalid(Reason::InvalidArgument, "token", text, "a token from PollSagaSteps"))
+    }
+
+    /// Whether the saga still waits for the delivered step.
+    pub(super) fn is_current(&self, state: &SagaState) -> bool {
+        state.turn == self.turn && state.next() == self.step
+    }
+
+    /// Whether a state is the claim that was taken with this token.
+    pub(super) fn has_claimed(&self, stored: &Stored) -> bool {
+        stored.state.claimed && self.is_current(&stored.state) && stored.claimed_with == Some(self.ack_id)
+    }
+}

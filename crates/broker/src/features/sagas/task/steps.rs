@@ -1,0 +1,78 @@
+//! Records in the map which steps the states of a bus have named, so that the subscription of a new step needn't filter
+//! all earlier states (ADR 0093).
+
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use quorate_model::level::HINTS_LEVEL;
+use quorate_model::meta::hints::{HintCommand, StepSet};
+use quorate_model::saga::NEXT;
+use quorate_model::{MetaCommand, Offset};
+use tokio::time::{Instant, sleep};
+
+use crate::log::read::{Fetched, Start};
+use crate::platform::background::report;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::REQUEST_TIME_MAX;
+use crate::platform::partition::Partition;
+use crate::routing::cluster::Cluster;
+
+const PERIOD: Duration = Duration::from_millis(500);
+/// A change of the map covers at least this many states.
+const STATES_MIN: u64 = 1_000;
+/// A bus that is never idle for a [`PERIOD`] changes the map this often.
+const BUSY_PAUSE: Duration = Duration::from_secs(600);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(30);
+
+/// Runs while this node leads the partition. Does nothing for a bus with several partitions.
+pub(super) async fn record(cluster: &Cluster, partition: &Partition) {
+    let (topic, mut recorded_at, mut last_end) = (partition.id.topic, Instant::now(), None);
+    loop {
+        sleep(PERIOD).await;
+        let (map, Some(group)) = (cluster.map.current(), cluster.router.groups().get(partition.group)) else {
+            continue;
+        };
+        let (end, recorded) = (group.progress().borrow().stable, map.saga_steps_end(topic));
+        let is_due = last_end.replace(end) == Some(end) || recorded_at.elapsed() >= BUSY_PAUSE;
+        let is_single = map.topic_by_id(topic).is_some_and(|it| it.partition_count() == 1);
+        // The log is shorter than the record after a restore of older data.
+        let is_outdated = end.checked_since(recorded).is_none_or(|new| is_due && new >= STATES_MIN);
+        if map.writable_level() < HINTS_LEVEL || !is_single || !is_outdated {
+            continue;
+        }
+        drop((map, group));
+        (recorded_at, last_end) = (Instant::now(), None);
+        let result = record_from(cluster, partition, recorded).await;
+        report(format_args!("the steps of {}", partition.label()), &result);
+        if result.is_err() {
+            sleep(PAUSE_AFTER_FAILURE).await;
+        }
+    }
+}
+
+async fn record_from(cluster: &Cluster, partition: &Partition, from: Offset) -> Result<(), ApiError> {
+    let deadline = || Deadline::after(REQUEST_TIME_MAX);
+    let mut fetch = match cluster.fetch_uncommitted(partition, Start::Offset(from), deadline()).await {
+        Err(error) if error.reason() == quorate_model::Reason::OffsetOutOfRange => {
+            cluster.fetch_uncommitted(partition, Start::Earliest, deadline()).await?
+        }
+        fetch => fetch?,
+    };
+    let (mut steps, decoder) = (Box::<StepSet>::default(), cluster.reads.decoder());
+    let end = loop {
+        match deadline().limit(fetch.content.try_next()).await.map_err(|_| ApiError::expired())?? {
+            Some(Fetched::Batch(stored)) => {
+                let (records, _memory) = decoder.records(&stored, partition.id).await?;
+                let attributes = records.iter().flat_map(|(_, record)| &record.attributes);
+                attributes.filter(|(name, _)| name == NEXT).for_each(|(_, step)| steps.insert(step));
+                tokio::task::consume_budget().await;
+            }
+            Some(Fetched::Deleted(..)) => {}
+            Some(Fetched::End(end)) => break end,
+            None => return Err(ApiError::no_leader(&partition.label())),
+        }
+    };
+    let command = HintCommand::SagaSteps { topic: partition.id.topic, steps, end };
+    cluster.change(&MetaCommand::Hint(command), deadline()).await.map(drop)
+}

@@ -1,0 +1,183 @@
+//! [`Timetable`]: when this node has to look at each schedule again. An idle schedule costs no work in between.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use quorate_consensus::RaftGroup;
+use quorate_model::meta::schedules::{Schedule, Schedules};
+use quorate_model::{ClusterMap, GroupId, PartitionId, ScheduleName};
+use quorate_proto::v1;
+
+use super::{Named, progress};
+use crate::log::convert;
+use crate::routing::cluster::Cluster;
+
+/// The most schedules of one visit.
+const VISITED_MAX: usize = 256;
+
+/// A passing problem that outlasts this many attempts is reported.
+const RETRIES_UNREPORTED: u32 = 40;
+
+/// The schedules of the cluster map, by the group of their partition.
+#[derive(Default)]
+pub(crate) struct Timetable(Mutex<(Schedules, BTreeMap<GroupId, Partition>)>);
+
+struct Partition {
+    id: PartitionId,
+    /// The lowest [`Entry::wake_ms`].
+    wake_ms: u64,
+    entries: BTreeMap<ScheduleName, Entry>,
+}
+
+struct Entry {
+    schedule: Arc<Schedule>,
+    /// Nothing is to do before this time. Another leader's steps only move the next occurrence later.
+    wake_ms: u64,
+    /// Why this node's last attempt has failed. Empty: it hasn't.
+    problem: String,
+    /// The number of attempts in a row that have failed for a passing cause.
+    retries: u32,
+}
+
+/// The schedules of a led partition that may have an occurrence.
+pub(crate) struct Visit {
+    pub(crate) group: RaftGroup,
+    pub(crate) partition: PartitionId,
+    pub(crate) schedules: Vec<Named>,
+}
+
+/// The result of a [`Visit`] for one schedule: the time of its next check, and its error.
+pub(crate) struct Visited {
+    pub(crate) named: Named,
+    pub(crate) wake_ms: u64,
+    pub(crate) problem: String,
+    /// Whether the problem usually passes at once, as a change of the leader does.
+    pub(crate) is_passing: bool,
+}
+
+impl Partition {
+    fn update_wake(&mut self) {
+        self.wake_ms = self.entries.values().map(|it| it.wake_ms).min().unwrap_or(u64::MAX);
+    }
+}
+
+fn led(cluster: &Cluster, group: GroupId) -> Option<RaftGroup> {
+    cluster.router.groups().get(group).filter(|group| group.leadership().is_self)
+}
+
+fn partition_of(map: &ClusterMap, schedule: &Schedule) -> Option<(PartitionId, GroupId)> {
+    let topic = map.topic_by_id(schedule.definition.topic)?;
+    Some((PartitionId::new(topic.id, schedule.partition), topic.partitions.get(schedule.partition as usize)?.group))
+}
+
+impl Timetable {
+    /// Takes over the schedules of a map. Those that have changed are looked at again.
+    pub(crate) fn follow(&self, map: &ClusterMap) {
+        let (source, partitions) = &mut *self.0.lock();
+        if Arc::ptr_eq(source, map.schedules()) {
+            return;
+        }
+        *source = Arc::clone(map.schedules());
+        let mut old = std::mem::take(partitions);
+        for (name, schedule) in source.iter().filter(|(_, it)| !it.is_paused) {
+            let Some((id, group)) = partition_of(map, schedule) else { continue };
+            let known =
+                old.get_mut(&group).and_then(|it| it.entries.remove(name)).filter(|it| it.schedule == *schedule);
+            let entry = known.unwrap_or_else(|| Entry {
+                schedule: Arc::clone(schedule),
+                wake_ms: 0,
+                problem: String::new(),
+                retries: 0,
+            });
+            let partition = partitions.entry(group).or_insert(Partition { id, wake_ms: 0, entries: BTreeMap::new() });
+            partition.entries.insert(name.clone(), entry);
+        }
+        partitions.values_mut().for_each(Partition::update_wake);
+    }
+
+    /// Has all schedules looked at again.
+    pub(crate) fn wake_all(&self) {
+        for partition in self.0.lock().1.values_mut() {
+            partition.entries.values_mut().for_each(|entry| entry.wake_ms = 0);
+            partition.update_wake();
+        }
+    }
+
+    /// Whether no schedule runs.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.lock().1.is_empty()
+    }
+
+    /// Returns at most `most` visits that are due outside the `busy` groups, and the time of the next one. The longest
+    /// wait goes first.
+    pub(crate) fn due(
+        &self,
+        cluster: &Cluster,
+        now_ms: u64,
+        busy: &BTreeSet<GroupId>,
+        most: usize,
+    ) -> (Vec<Visit>, u64) {
+        let (map, (_, partitions)) = (cluster.map.current(), &*self.0.lock());
+        let (mut due, mut next_ms) = (Vec::new(), u64::MAX);
+        for (id, partition) in partitions {
+            if partition.wake_ms > now_ms {
+                next_ms = next_ms.min(partition.wake_ms);
+            } else if !busy.contains(id) && !map.is_importing(partition.id.topic) {
+                due.extend(led(cluster, *id).map(|group| (partition, group)));
+            }
+        }
+        due.sort_by_key(|(partition, _)| partition.wake_ms);
+        let visit = |(partition, group): (&Partition, RaftGroup)| {
+            let mut entries = Vec::from_iter(partition.entries.iter().filter(|(_, it)| it.wake_ms <= now_ms));
+            entries.sort_by_key(|(_, it)| it.wake_ms);
+            let schedules = entries.into_iter().map(|(name, it)| (name.clone(), Arc::clone(&it.schedule)));
+            Visit { group, partition: partition.id, schedules: schedules.take(VISITED_MAX).collect() }
+        };
+        (due.into_iter().take(most).map(visit).collect(), next_ms)
+    }
+
+    /// Records the result of a visit, for the schedules that haven't changed meanwhile.
+    pub(crate) fn record(&self, group: GroupId, visited: Vec<Visited>) {
+        let mut table = self.0.lock();
+        let Some(partition) = table.1.get_mut(&group) else { return };
+        for Visited { named: (name, schedule), wake_ms, problem, is_passing } in visited {
+            if let Some(entry) = partition.entries.get_mut(&name).filter(|it| it.schedule == schedule) {
+                entry.retries = if is_passing { entry.retries.saturating_add(1) } else { 0 };
+                let is_reported = !is_passing || entry.retries > RETRIES_UNREPORTED;
+                (entry.wake_ms, entry.problem) = (wake_ms, if is_reported { problem } else { String::new() });
+            }
+        }
+        partition.update_wake();
+    }
+
+    /// The schedules whose last attempt has failed, in the partitions that this node leads.
+    pub(crate) fn failing(&self, cluster: &Cluster) -> Vec<ScheduleName> {
+        let table = self.0.lock();
+        let entries = table.1.iter().filter(|(id, _)| led(cluster, **id).is_some()).flat_map(|(_, it)| &it.entries);
+        entries.filter(|(_, it)| !it.problem.is_empty()).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// The status of the named schedules whose partitions this node leads. Without names: of the failing ones.
+    pub(crate) fn statuses(&self, cluster: &Cluster, names: &[String]) -> BTreeMap<String, v1::ScheduleStatus> {
+        let map = cluster.map.current();
+        let failing = if names.is_empty() { self.failing(cluster) } else { Vec::new() };
+        let status = |name: &str| {
+            let (name, schedule) = map.schedules().get_key_value(name)?;
+            let (id, group) = partition_of(&map, schedule)?;
+            let led = led(cluster, group).filter(RaftGroup::has_working_leader)?;
+            let progress = led.look(|machine| progress(machine, name, schedule))?;
+            let table = self.0.lock();
+            let entry = table.1.get(&group).and_then(|it| it.entries.get(name)).filter(|it| it.schedule == *schedule);
+            let status = v1::ScheduleStatus {
+                published_total: progress.published,
+                missed_total: progress.missed,
+                last_planned_time: progress.last.map(|(planned_ms, _)| convert::timestamp(planned_ms)),
+                last_message_id: progress.last.map(|(_, offset)| convert::message_id(id, offset)).unwrap_or_default(),
+                problem: entry.map(|it| it.problem.clone()).unwrap_or_default(),
+            };
+            Some((name.to_string(), status))
+        };
+        names.iter().map(String::as_str).chain(failing.iter().map(ScheduleName::as_str)).filter_map(status).collect()
+    }
+}

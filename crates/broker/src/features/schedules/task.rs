@@ -1,0 +1,99 @@
+//! Publishes the occurrences of schedules in the partitions that this node leads, and drops the progress of deleted
+//! schedules (ADR 0116).
+
+mod step;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt};
+use quorate_model::PartitionCommand;
+use quorate_model::level::SCHEDULES_LEVEL;
+use quorate_model::partition::schedules::{ProgressChange, ScheduleStep};
+
+use super::engine::LATE_AFTER_MS;
+use crate::log::led_partition::{LedPartition, PartitionTask, for_led_partitions};
+use crate::platform::background::Background;
+use crate::platform::limits::{GROUPS_AT_ONCE, RETENTION_PROPOSAL_TIME};
+use crate::session::broker::Broker;
+
+/// The longest sleep while any schedule runs. A new leadership or a change of the clock is noticed after it.
+const SLEEP_MS_MAX: u64 = 1_000;
+
+/// The shortest time between two readings of a changed cluster map, each of which visits all schedules.
+const MAP_PAUSE: Duration = Duration::from_millis(200);
+
+const CLEANUP_PERIOD: Duration = Duration::from_secs(30);
+
+pub(crate) fn start(tasks: &Background, broker: &Arc<Broker>) {
+    tasks.spawn("schedules", Arc::clone(broker), run);
+    let cleanup = PartitionTask {
+        name: "schedule_cleanup",
+        period: CLEANUP_PERIOD,
+        level: SCHEDULES_LEVEL,
+        due: |partition| Vec::from_iter(cleanup(partition)),
+        run: |partition, command| {
+            Box::pin(async move { partition.commit(&command, RETENTION_PROPOSAL_TIME).await.map(drop) })
+        },
+    };
+    for_led_partitions(tasks, &broker.cluster, cleanup);
+}
+
+async fn run(broker: Arc<Broker>) {
+    let (cluster, timetable) = (&broker.cluster, &broker.timetable);
+    let (mut maps, mut busy, mut visits) = (cluster.map.watch(), BTreeSet::new(), FuturesUnordered::new());
+    let mut last_ms = 0;
+    loop {
+        let map = Arc::clone(&maps.borrow_and_update());
+        timetable.follow(&map);
+        drop(map);
+        let (now_ms, mut sleep_ms) = (cluster.env.wall_clock_ms(), SLEEP_MS_MAX);
+        if std::mem::replace(&mut last_ms, now_ms) > now_ms + LATE_AFTER_MS {
+            timetable.wake_all();
+        }
+        // A clock that runs ahead would publish early, and count the occurrences in between as missed.
+        if !cluster.env.is_time_uncertain() && cluster.accepting().is_ok() {
+            let (due, next_ms) = timetable.due(cluster, now_ms, &busy, GROUPS_AT_ONCE.saturating_sub(busy.len()));
+            sleep_ms = sleep_ms.min(next_ms - now_ms);
+            for visit in due {
+                busy.insert(visit.group.id());
+                visits.push(step::visit(&broker, visit));
+            }
+        }
+        let changed = async {
+            let changed = maps.changed().await;
+            tokio::time::sleep(MAP_PAUSE).await;
+            changed
+        };
+        tokio::select! {
+            biased;
+            Some((group, visited)) = visits.next() => {
+                busy.remove(&group);
+                timetable.record(group, visited);
+            }
+            () = tokio::time::sleep(Duration::from_millis(sleep_ms)), if !timetable.is_empty() => {}
+            changed = changed => if changed.is_err() {
+                return;
+            },
+        }
+    }
+}
+
+/// The step that drops the progress of deleted schedules. Replicas refuse it if the map is too old to know them.
+fn cleanup(partition: &LedPartition<'_>) -> Option<PartitionCommand> {
+    let LedPartition { map, id, cluster, .. } = partition;
+    if map.is_importing(id.topic) {
+        return None;
+    }
+    let (seen, changes): (u64, Vec<_>) = partition.look(|machine| {
+        let progress = machine.schedules().progress.iter();
+        let deleted =
+            progress.filter(|(name, it)| map.schedules().get(*name).is_none_or(|now| now.created_ms != it.created_ms));
+        let changes = deleted.map(|(name, _)| ProgressChange { name: name.clone(), progress: None, appended: None });
+        (machine.schedules().steps, changes.collect())
+    });
+    let step =
+        ScheduleStep { time_ms: cluster.env.wall_clock_ms(), seen, map_version: map.version, changes, batch: None };
+    (!step.changes.is_empty()).then_some(PartitionCommand::Schedules(step))
+}

@@ -1,0 +1,4 @@
+//! The administration of subscriptions. The folder `delivery` delivers their messages.
+
+pub(crate) mod api;
+pub mod convert;

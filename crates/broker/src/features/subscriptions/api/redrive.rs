@@ -1,0 +1,301 @@
+//! `RedriveDeadLetters`: reads a subscription's dead letters, has their messages delivered again, and marks the letters
+//! (ADR 0064).
+
+mod marks;
+mod token;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use futures::TryStreamExt;
+use quorate_filter::Filter;
+use quorate_model::access::Permission;
+use quorate_model::level::CONTROLS_LEVEL;
+use quorate_model::limits::REDRIVE_MESSAGES_MAX;
+use quorate_model::partition::subscription::{Lane, LanePosition, Position};
+use quorate_model::{Executed, MessageId, Offset, Reason, Record, SubscriptionInfo, SubscriptionName, TopicState};
+use quorate_proto::{internal as wire, v1};
+use xxhash_rust::xxh3::xxh3_64;
+
+use self::marks::Marks;
+use self::token::Cursor;
+use crate::delivery::dispatch::redrive::{Letter, Redriven};
+use crate::log::convert;
+use crate::log::read::filtering::PacedFilter as _;
+use crate::log::read::{Fetch, Fetched, Start};
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::LIST_SCANNED_MAX;
+use crate::platform::partition::Partition;
+use crate::routing::cluster::Leader;
+use crate::routing::router::Routing;
+use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+/// One call.
+struct RedriveCall<'a> {
+    session: &'a Session,
+    subscription: Arc<SubscriptionInfo>,
+    /// The subscription's topic.
+    topic: Arc<TopicState>,
+    marks: Marks<'a>,
+    filter: Option<Filter>,
+    /// How many more dead letters the call may take.
+    remaining: usize,
+    /// How many messages of the dead-letter topic it has read.
+    scanned: usize,
+    /// Whether it has seen a dead letter of the subscription, redriven or not.
+    has_seen_letter: bool,
+    /// When to stop reading, so that the rest of the work ends in time.
+    read_until: Deadline,
+    deadline: Deadline,
+    response: v1::RedriveDeadLettersResponse,
+}
+
+/// A dead letter that is to be redriven.
+struct Found {
+    /// Its position in the dead-letter topic.
+    position: Position,
+    /// The partition of its message.
+    source: u32,
+    letter: Letter,
+}
+
+unary_operations! {
+    /// Delivers a subscription's dead-lettered messages to it again.
+    redrive_dead_letters(RedriveDeadLettersRequest) -> RedriveDeadLettersResponse = handle_redrive_dead_letters;
+}
+
+impl Session {
+    async fn handle_redrive_dead_letters(
+        &self,
+        request: v1::RedriveDeadLettersRequest,
+        deadline: Deadline,
+    ) -> Result<v1::RedriveDeadLettersResponse, ApiError> {
+        let v1::RedriveDeadLettersRequest { name, filter, message_id, max_messages, page_token } = request;
+        let name = SubscriptionName::parse(&name)?;
+        if max_messages as usize > REDRIVE_MESSAGES_MAX {
+            let expected = format!("1 to {REDRIVE_MESSAGES_MAX}");
+            return Err(ApiError::invalid(Reason::InvalidArgument, "max_messages", &max_messages, &expected));
+        }
+        if !message_id.is_empty() && !filter.is_empty() {
+            let expected = "none together with `message_id`";
+            return Err(ApiError::invalid(Reason::InvalidArgument, "filter", &filter, expected));
+        }
+        let (filter, cursor) = (Filter::optional(&filter)?, Cursor::parse(&page_token)?);
+        let map = self.cluster.known_map(deadline).await?;
+        if map.writable_level() < CONTROLS_LEVEL {
+            return Err(ApiError::not_yet_supported(CONTROLS_LEVEL, &map));
+        }
+        let missing = || ApiError::subscription_not_found(&name);
+        let subscription = map.subscription(name.as_str()).cloned().ok_or_else(missing)?;
+        let topic = map.topic_by_id(subscription.topic).cloned().ok_or_else(missing)?;
+        let Some(letters) = subscription.dead_letter.as_ref().and_then(|policy| map.topic_by_id(policy.topic)) else {
+            let text = format!("subscription {name} has no dead-letter policy, so there is no topic to redrive from");
+            return Err(ApiError::new(Reason::InvalidArgument, text).with("subscription", &name));
+        };
+        self.require(&|needs| needs.on(Permission::TopicsRead, letters.name.as_str())).await?;
+        self.cluster.check_open(topic.id).await?;
+        self.cluster.check_open(letters.id).await?;
+        let mut call = RedriveCall {
+            session: self,
+            subscription,
+            topic,
+            marks: Marks::of(self, &map, letters)?,
+            filter,
+            remaining: if max_messages == 0 { REDRIVE_MESSAGES_MAX } else { max_messages as usize },
+            scanned: 0,
+            has_seen_letter: false,
+            read_until: deadline.within(deadline.remaining() / 3),
+            deadline,
+            response: v1::RedriveDeadLettersResponse::default(),
+        };
+        let next = if message_id.is_empty() {
+            call.all(letters, cursor).await?
+        } else {
+            call.one(letters, &message_id).await?
+        };
+        let next_page_token = next.map(|cursor| cursor.to_string()).unwrap_or_default();
+        Ok(v1::RedriveDeadLettersResponse { next_page_token, ..call.response })
+    }
+}
+
+impl RedriveCall<'_> {
+    /// Redrives from `cursor` on. Returns where the next call continues.
+    async fn all(&mut self, letters: &TopicState, mut cursor: Cursor) -> Result<Option<Cursor>, ApiError> {
+        let (session, first) = (self.session, cursor.partition);
+        for partition in Partition::all(letters)?.into_iter().skip(first as usize) {
+            let index = partition.id.index;
+            if index > first && self.is_done() {
+                return Ok(Some(Cursor { partition: index, offsets: None }));
+            }
+            let (fetch, end) = match cursor.offsets.take() {
+                Some(offsets) => (session.fetch_again(&partition, offsets.start, self.deadline).await?, offsets.end),
+                None => {
+                    // Later dead letters are left for the next redrive: they may be messages that have failed again.
+                    let end = session.cluster.offset_in(&partition, Start::Latest, "page_token", self.deadline).await?;
+                    (session.fetch_from(&partition, Start::Earliest, self.deadline).await?, end)
+                }
+            };
+            if let Some(offsets) = self.range(&partition, fetch, end).await? {
+                return Ok(Some(Cursor { partition: index, offsets: Some(offsets) }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Redrives the dead letter with this id.
+    async fn one(&mut self, letters: &TopicState, text: &str) -> Result<Option<Cursor>, ApiError> {
+        let expected = format!("the id of a message in the dead-letter topic {}", letters.name);
+        let id = MessageId::parse(text).ok().filter(|id| id.topic == letters.id);
+        let id = id.ok_or_else(|| ApiError::invalid(Reason::InvalidArgument, "message_id", text, &expected))?;
+        let why = format!("there is no dead letter {text} of subscription {}", self.subscription.name);
+        let missing = || ApiError::new(Reason::MessageNotFound, why.clone());
+        let partition = Partition::of(letters, id.partition).map_err(|_| missing())?;
+        let fetch = self.session.fetch_from(&partition, Start::Offset(id.offset), self.deadline).await;
+        let fetch =
+            fetch.map_err(|error| if error.reason() == Reason::OffsetOutOfRange { missing() } else { error })?;
+        let rest = self.range(&partition, fetch, id.offset.next()).await?;
+        if !self.has_seen_letter {
+            return Err(missing());
+        }
+        Ok(rest.map(|offsets| Cursor { partition: id.partition, offsets: Some(offsets) }))
+    }
+
+    fn is_done(&self) -> bool {
+        self.remaining == 0 || self.scanned >= LIST_SCANNED_MAX || self.read_until.expired()
+    }
+
+    /// Redrives the dead letters of one partition before `end`. Returns the offsets that remain.
+    async fn range(
+        &mut self,
+        partition: &Partition,
+        fetch: Fetch,
+        end: Offset,
+    ) -> Result<Option<Range<Offset>>, ApiError> {
+        if fetch.start >= end {
+            return Ok(None);
+        }
+        let deadline = self.deadline;
+        let (found, unread) =
+            deadline.limit(self.find(partition, fetch, end)).await.map_err(|_| ApiError::expired())??;
+        if found.is_empty() {
+            return Ok(unread.map(|next| next..end));
+        }
+        let detail = format!("{} dead letters of {}", found.len(), partition.label());
+        self.session.audit("subscriptions.redrive", self.subscription.name.as_str(), detail, deadline).await?;
+        let mut by_source: BTreeMap<u32, Vec<Letter>> = BTreeMap::new();
+        found.iter().for_each(|it| by_source.entry(it.source).or_default().push(it.letter));
+        let mut outcome = Redriven::default();
+        for (source, letters) in by_source {
+            let Redriven { redriven, unavailable } = self.redrive_in(source, &letters).await?;
+            outcome.redriven.extend(redriven);
+            outcome.unavailable.extend(unavailable);
+        }
+        // Marks only now: after a failure, the next call finds the letters again, and the partitions recognise them.
+        let redriven = found.iter().filter(|it| outcome.redriven.contains(&it.letter.id));
+        self.marks.add(partition, redriven.map(|it| it.position).collect(), deadline).await?;
+        let is_done =
+            |it: &&Found| outcome.redriven.contains(&it.letter.id) || outcome.unavailable.contains(&it.letter.id);
+        let unavailable = found.iter().take_while(is_done).filter(|it| outcome.unavailable.contains(&it.letter.id));
+        self.response.unavailable += u32::try_from(unavailable.count()).unwrap_or(u32::MAX);
+        self.response.redriven += u32::try_from(outcome.redriven.len()).unwrap_or(u32::MAX);
+        let waiting = found.iter().find(|it| !is_done(it)).map(|it| it.position.offset());
+        self.response.backlog_full = waiting.is_some();
+        Ok(waiting.or(unread).map(|next| next..end))
+    }
+
+    /// Reads the dead letters to redrive. Also returns the first offset that is left for the next call.
+    async fn find(
+        &mut self,
+        partition: &Partition,
+        Fetch { start, mut content, .. }: Fetch,
+        end: Offset,
+    ) -> Result<(Vec<Found>, Option<Offset>), ApiError> {
+        let marked = self.marks.load(partition, self.deadline).await?;
+        let (decoder, mut found) = (self.session.cluster.reads.decoder(), Vec::new());
+        while let Some(fetched) = content.try_next().await? {
+            let Fetched::Batch(stored) = fetched else { continue };
+            let (records, _memory) = decoder.records(&stored, partition.id).await?;
+            for (offset, record) in records.into_iter().filter(|(offset, _)| *offset >= start) {
+                if offset >= end {
+                    return Ok((found, None));
+                }
+                // Every call reads at least one message, so that a redrive makes progress.
+                if self.scanned > 0 && self.is_done() {
+                    return Ok((found, Some(offset)));
+                }
+                self.scanned += 1;
+                tokio::task::consume_budget().await;
+                let Some(letter) = self.letter(partition, offset, &record) else { continue };
+                self.has_seen_letter = true;
+                if marked.is_settled(letter.position) {
+                    continue;
+                }
+                if let Some(filter) = &self.filter
+                    && !filter.finds(partition, offset, &record).await
+                {
+                    continue;
+                }
+                self.remaining -= 1;
+                found.push(letter);
+            }
+        }
+        Ok((found, None))
+    }
+
+    /// Reads the origin of a dead letter; `None` if the message isn't one of this subscription.
+    fn letter(&self, partition: &Partition, offset: Offset, record: &Record) -> Option<Found> {
+        let attribute = |name: &str| record.attributes.iter().find(|(key, _)| key == name).map(|(_, it)| it.as_str());
+        let lane = Lane::of(record).unwrap_or(Lane::LOG);
+        if record.source_topic()? != self.topic.name.as_str()
+            || attribute("quorate.subscription")? != self.subscription.name.as_str()
+            || lane.delayed
+        {
+            return None;
+        }
+        let letter = Letter {
+            id: xxh3_64(convert::message_id(partition.id, offset).as_bytes()),
+            offset: Offset::new(attribute("quorate.source_offset")?.parse().ok()?),
+            content: Letter::content_of(record),
+        };
+        let source = attribute("quorate.source_partition")?.parse().ok()?;
+        Some(Found { position: Position { lane, place: LanePosition::at(offset) }, source, letter })
+    }
+
+    /// Passes dead letters to the leader of their messages' partition.
+    async fn redrive_in(&self, source: u32, letters: &[Letter]) -> Result<Redriven, ApiError> {
+        let Ok(partition) = &Partition::of(&self.topic, source) else {
+            return Ok(Redriven { unavailable: letters.iter().map(|it| it.id).collect(), ..Redriven::default() });
+        };
+        let (session, subscription, deadline) = (self.session, &*self.subscription, self.deadline);
+        let ask = |leader: Leader| async move {
+            match leader {
+                Leader::Local(group) => {
+                    session.broker.dispatch.redrive(&group, partition, subscription, letters, deadline).await
+                }
+                Leader::Remote(leader, mut client) => {
+                    let wire = |it: &Letter| wire::redrive_request::Letter {
+                        id: it.id,
+                        offset: it.offset.get(),
+                        content: it.content,
+                    };
+                    let mut request = tonic::Request::new(wire::RedriveRequest {
+                        group_id: partition.group.get(),
+                        topic_id: partition.id.topic.get(),
+                        partition: partition.id.index,
+                        subscription_id: subscription.id.get(),
+                        letters: letters.iter().map(wire).collect(),
+                    });
+                    request.set_timeout(deadline.remaining());
+                    let response = client.redrive(request).await;
+                    let response = response.map_err(|status| ApiError::from_peer(leader.node, &status))?.into_inner();
+                    let redriven = response.redriven.into_iter().collect();
+                    Ok(Redriven { redriven, unavailable: response.unavailable.into_iter().collect() })
+                }
+            }
+        };
+        session.cluster.ask_leader(partition, Routing::Forward, deadline, Executed::Maybe, ask).await
+    }
+}

@@ -1,0 +1,166 @@
+//! Seeks a subscription by sending a command to each of its partitions.
+
+use futures::stream::{self, StreamExt, TryStreamExt};
+use quorate_model::limits::REQUEST_ID_BYTES_MAX;
+use quorate_model::{Executed, Offset, PartitionCommand, Reason, Reply, SubscriptionName};
+use quorate_proto::v1;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::snapshot::restores;
+use crate::log::convert;
+use crate::log::convert::positions::targets;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::PEER_CALLS_AT_ONCE;
+use crate::platform::partition::Partition;
+use crate::routing::router::Routing;
+use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+unary_operations! {
+    /// Moves a subscription to a position or a snapshot.
+    seek_subscription(SeekSubscriptionRequest) -> SeekSubscriptionResponse = handle_seek_subscription;
+}
+
+impl Session {
+    /// Validates the request before moving any partition.
+    async fn handle_seek_subscription(
+        &self,
+        request: v1::SeekSubscriptionRequest,
+        deadline: Deadline,
+    ) -> Result<v1::SeekSubscriptionResponse, ApiError> {
+        let v1::SeekSubscriptionRequest { name, position, partitions, request_id, snapshot } = request;
+        let name = SubscriptionName::parse(&name)?;
+        let request = number(&request_id)?;
+        // Catches up with the map, to include partitions that were just added.
+        self.cluster.known_map(deadline).await?;
+        let info = self.cluster.subscription(name.as_str()).await?;
+        self.cluster.check_open(info.topic).await?;
+        let (all, subscription) = (self.partitions_of(&info).await?, info.id);
+        let commands: Vec<(Partition, PartitionCommand)> = if snapshot.is_empty() {
+            let whole = position.map(|position| convert::start(position, "position")).transpose()?;
+            let targets = targets(all, whole, partitions, "position")?;
+            let targets = stream::iter(targets).map(|(partition, start)| async move {
+                let to = self.cluster.offset_in(&partition, start, "position", deadline).await?;
+                Ok::<_, ApiError>((partition, PartitionCommand::Seek { subscription, request, to }))
+            });
+            targets.buffered(PEER_CALLS_AT_ONCE).try_collect().await?
+        } else if position.is_some() || !partitions.is_empty() {
+            let expected = "either a snapshot, or position and partitions";
+            return Err(ApiError::invalid(Reason::InvalidArgument, "snapshot", &"<bytes>", expected));
+        } else {
+            restores(
+                all,
+                self.cluster.map.current().subscriptions_of(info.topic).len(),
+                (subscription, request),
+                &snapshot,
+            )?
+        };
+        self.audit("subscriptions.seek", name.as_str(), described(&commands), deadline).await?;
+        let info = &info;
+        let moved: Vec<(u32, Result<Offset, ApiError>)> = stream::iter(commands)
+            .map(|(partition, command)| async move {
+                // Begins the subscription first, so that a partition that never had a consumer counts what retention
+                // deleted.
+                let start = info.start_of(partition.id.index);
+                let begin = self.cluster.router.begin_subscription(&self.cluster.map.current(), subscription, start);
+                let moved = match self.execute_in(&partition, &begin, deadline).await {
+                    Ok(_) => self.move_in(&partition, &command, deadline).await,
+                    Err(error) => Err(error),
+                };
+                (partition.id.index, moved)
+            })
+            .buffered(PEER_CALLS_AT_ONCE)
+            .collect()
+            .await;
+        answer(moved)
+    }
+
+    async fn move_in(
+        &self,
+        partition: &Partition,
+        command: &PartitionCommand,
+        deadline: Deadline,
+    ) -> Result<Offset, ApiError> {
+        match self.execute_in(partition, command, deadline).await? {
+            Reply::Seeked(offset) => Ok(offset),
+            other => Err(ApiError::internal(format!("{} answered a seek with {other:?}", partition.label()))),
+        }
+    }
+
+    pub(super) async fn execute_in(
+        &self,
+        partition: &Partition,
+        command: &PartitionCommand,
+        deadline: Deadline,
+    ) -> Result<Reply, ApiError> {
+        let executed =
+            self.cluster.router.execute(partition.target(), command.encode(), Routing::Forward, deadline).await;
+        executed.map_err(|error| self.cluster.route_error(error, partition, Routing::Forward))
+    }
+}
+
+/// Describes the target of a seek, for the audit log.
+fn described(commands: &[(Partition, PartitionCommand)]) -> String {
+    let places = commands.iter().map(|(partition, command)| match command {
+        PartitionCommand::Seek { to, .. } => format!("partition {} to offset {to}", partition.id.index),
+        _ => format!("partition {} to a snapshot", partition.id.index),
+    });
+    places.collect::<Vec<_>>().join(", ")
+}
+
+/// The number by which partitions recognize a retried request. A request without an id gets a new number each time.
+fn number(request_id: &str) -> Result<u64, ApiError> {
+    if request_id.len() > REQUEST_ID_BYTES_MAX {
+        let expected = format!("at most {REQUEST_ID_BYTES_MAX} bytes");
+        let invalid = ApiError::invalid(Reason::InvalidArgument, "request_id", request_id, &expected);
+        return Err(invalid.with("value", &request_id.len()).with("limit", &REQUEST_ID_BYTES_MAX));
+    }
+    Ok(if request_id.is_empty() { fastrand::u64(..) } else { xxh3_64(request_id.as_bytes()) })
+}
+
+/// Succeeds only if all partitions were moved. After an unnoticed partial seek, the caller would wait for messages that
+/// never arrive.
+fn answer(moved: Vec<(u32, Result<Offset, ApiError>)>) -> Result<v1::SeekSubscriptionResponse, ApiError> {
+    let failed: Vec<(u32, ApiError)> =
+        moved.iter().filter_map(|(index, outcome)| Some((*index, outcome.clone().err()?))).collect();
+    let done: Vec<v1::SeekedPartition> = moved
+        .into_iter()
+        .filter_map(|(partition, outcome)| Some(v1::SeekedPartition { partition, offset: outcome.ok()?.get() }))
+        .collect();
+    let Some((_, first)) = failed.first() else { return Ok(v1::SeekSubscriptionResponse { partitions: done }) };
+    let list = |indices: Vec<u32>| indices.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+    let certain = list(done.iter().map(|seeked| seeked.partition).collect());
+    let uncertain = list(failed.iter().map(|(index, _)| *index).collect());
+    let text =
+        format!("not all partitions were certainly moved: {certain} were, {uncertain} may not be: {}", first.message());
+    Err(ApiError::new(first.reason(), text)
+        .with("moved_partitions", &certain)
+        .with("other_partitions", &uncertain)
+        .executed(Executed::Maybe))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partial_seek_fails_and_names_the_partitions() {
+        let lost = ApiError::new(Reason::NoLeader, "orders/1 has no leader");
+        let moved = vec![(0, Ok(Offset::new(7))), (1, Err(lost)), (2, Ok(Offset::new(9)))];
+        let error = answer(moved).expect_err("one wasn't moved");
+        assert_eq!(error.reason(), Reason::NoLeader);
+        assert!(error.message().contains("0,2 were, 1 may not be: orders/1 has no leader"), "{}", error.message());
+        let all = answer(vec![(0, Ok(Offset::new(7)))]).expect("all were moved");
+        assert_eq!(all.partitions, [v1::SeekedPartition { partition: 0, offset: 7 }]);
+    }
+
+    #[test]
+    fn seek_numbers_are_equal_only_for_equal_nonempty_request_ids() {
+        assert_eq!(number("a").ok(), number("a").ok());
+        assert_ne!(number("a").ok(), number("b").ok());
+        assert_ne!(number("").ok(), number("").ok());
+        assert!(number(&"x".repeat(REQUEST_ID_BYTES_MAX)).is_ok());
+        assert!(number(&"x".repeat(REQUEST_ID_BYTES_MAX + 1)).is_err());
+    }
+}

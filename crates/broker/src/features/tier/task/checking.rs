@@ -1,0 +1,230 @@
+//! Compares a partition's directory with its manifest: reports missing and changed objects, and mends some.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quorate_model::partition::tier::manifest::{Manifest, Object, ObjectName};
+use quorate_model::{Offset, PartitionCommand, PartitionMachine};
+use tokio::time::Instant;
+use tracing::error;
+
+use super::{TierPass, Unfinished};
+use crate::features::tier::engine::Fault;
+use crate::features::tier::engine::status::TierBlocker;
+use crate::platform::error::ApiError;
+use crate::platform::settings::StoredObject;
+
+/// For how long a purge relies on an object that it has read.
+const READ_BACK_VALIDITY: Duration = Duration::from_secs(3_600);
+
+/// The most damaged objects that a status names, and the most that one check reads.
+const DAMAGED_MAX: usize = 10;
+/// The time between two checks while an object is damaged or suspect. It grows up to this factor.
+const RECHECK_PAUSE: Duration = Duration::from_secs(5);
+const RECHECK_FACTOR_MAX: u32 = 120;
+/// The longest time between two checks, whatever the grace period.
+const CHECK_PAUSE_MAX: Duration = Duration::from_secs(3_600);
+
+/// The results of a leader's earlier checks.
+#[derive(Default)]
+pub(super) struct Checks {
+    /// The objects that a purge has found intact before the store failed, each with the time of its read.
+    read_back: BTreeMap<ObjectName, Instant>,
+    last: Option<Instant>,
+    /// The checks in a row that have found damage.
+    rechecks: u32,
+    /// The tier's version and the newest modification time at the last check.
+    seen: Option<(u64, u64)>,
+    pub(super) damaged: BTreeMap<ObjectName, String>,
+}
+
+pub(super) type Listing = BTreeMap<String, StoredObject>;
+
+impl TierPass<'_> {
+    pub(super) async fn check_if_due(&self, checks: &mut Checks) -> Result<(), Unfinished> {
+        let (state, grace, group) = (self.state(), self.tier.limits.grace, self.led.group.id());
+        let is_urgent = !checks.damaged.is_empty() || self.tier.suspects().contains_key(&group);
+        let pause = (grace / 2).min(if is_urgent {
+            RECHECK_PAUSE * checks.rechecks.clamp(1, RECHECK_FACTOR_MAX)
+        } else {
+            CHECK_PAUSE_MAX
+        });
+        if !state.is_used() || checks.last.is_some_and(|last| last.elapsed() < pause) {
+            return Ok(());
+        }
+        let listing = self.list().await?;
+        let (mut manifest, mut damaged) = (Manifest::default(), BTreeMap::new());
+        if let Some(pointer) = &state.manifest {
+            match self.tier.read_manifest(pointer).await {
+                Ok(read) => manifest = read,
+                Err(fault) => {
+                    let fault =
+                        listed_fault(&listing, pointer.name, pointer.extent.end).map_or_else(|| damage(fault), Ok)?;
+                    damaged.insert(pointer.name, format!("{fault}; it is the manifest of all objects"));
+                }
+            }
+        }
+        let is_manifest_damaged = !damaged.is_empty();
+        if !is_manifest_damaged {
+            damaged = self.damaged_objects(&manifest, &listing, checks, is_urgent).await?;
+        }
+        if !damaged.is_empty() {
+            // A later leader may have replaced and deleted the objects that seem damaged.
+            self.led.read_barrier().await?;
+        }
+        if self.state().version != state.version {
+            return Err(self.interrupted());
+        }
+        for (_, why) in damaged.iter().filter(|(name, _)| !checks.damaged.contains_key(name)) {
+            error!(partition = self.led.label(), why, "the tier is damaged");
+        }
+        self.led.cluster.cleanup.tiers.set_damage(group, damaged.values().cloned().collect());
+        checks.seen = Some((state.version, listing.values().map(|it| it.modified_ms).max().unwrap_or(0)));
+        (checks.last, checks.damaged) = (Some(Instant::now()), damaged);
+        if !checks.damaged.is_empty() {
+            checks.rechecks += 1;
+            // No unused object is deleted: it may have the records of a damaged one.
+            return self.repair(checks, is_manifest_damaged).await;
+        }
+        checks.rechecks = 0;
+        // After a restore, unused objects may belong to the history that it has lost.
+        if self.led.cluster.is_restored { Ok(()) } else { self.delete_unused(&listing, grace).await }
+    }
+
+    pub(super) async fn list(&self) -> Result<Listing, ApiError> {
+        let listed = self.tier.store.list(&ObjectName::directory(self.cluster, self.led.group.id())).await?;
+        Ok(listed.into_iter().map(|object| (object.name.clone(), object)).collect())
+    }
+
+    /// Compares the sizes of all objects. Reads those that are suspect or were modified, and maybe one at random.
+    async fn damaged_objects(
+        &self,
+        manifest: &Manifest,
+        listing: &Listing,
+        checks: &Checks,
+        is_urgent: bool,
+    ) -> Result<BTreeMap<ObjectName, String>, Unfinished> {
+        let (objects, suspect) =
+            (manifest.objects_from(self.log_start()), self.tier.suspects().get(&self.led.group.id()).copied());
+        let sample = checks.last.filter(|_| !is_urgent).and_then(|last| self.sample(objects, last.elapsed()));
+        let modified_ms = |name: ObjectName| listing.get(&name.to_string()).map_or(0, |it| it.modified_ms);
+        // Objects are older than their manifest.
+        let of_manifest = || (u64::MAX, self.state().manifest.map_or(0, |it| modified_ms(it.name)));
+        let (seen_version, seen_ms) = checks.seen.unwrap_or_else(of_manifest);
+        let (mut damaged, mut modified_reads) = (BTreeMap::new(), 0..DAMAGED_MAX);
+        for object in objects {
+            let name = object.name;
+            let is_modified =
+                name.version < seen_version && modified_ms(name) > seen_ms && modified_reads.next().is_some();
+            let mut fault = listed_fault(listing, name, object.index.end);
+            if fault.is_none()
+                && (is_modified || checks.damaged.contains_key(&name) || [sample, suspect].contains(&Some(name)))
+            {
+                let _turn = self.node.objects_in_memory.acquire().await;
+                fault = self.tier.verify(object, |_| Ok(())).await.err().map(damage).transpose()?;
+            }
+            let (first, last) = (object.offsets.start, object.offsets.end.get() - 1);
+            damaged.extend(fault.map(|fault| (name, format!("{fault}; it holds offsets {first} to {last}"))));
+            if damaged.len() == DAMAGED_MAX {
+                break;
+            }
+        }
+        self.tier.suspects().retain(|_, name| Some(*name) != suspect);
+        Ok(damaged)
+    }
+
+    /// Chooses an object at random, if the node's budget allows reading it. `pause` has passed since the last check.
+    fn sample(&self, objects: &[Object], pause: Duration) -> Option<ObjectName> {
+        let (object, mut budget) = (fastrand::choice(objects)?, self.node.check_budget.lock());
+        let chance = budget.chance(object.index.end, self.node.workers.load(Ordering::Relaxed), pause);
+        let is_read = fastrand::f64() < chance && budget.spend(object.index.end, Instant::now());
+        if is_read {
+            self.led.cluster.metrics.tier.checked_bytes.inc_by(object.index.end);
+        }
+        is_read.then_some(object.name)
+    }
+
+    /// Mends what the local log, the leader's memory or a user's deletion of the messages allows.
+    async fn repair(&self, checks: &Checks, is_manifest_damaged: bool) -> Result<(), Unfinished> {
+        let (led, local_start) = (&self.led, self.led.look(PartitionMachine::local_start));
+        if led.look(|it| it.deleted().first_kept(it.log_start())) >= local_start {
+            if self.log_start() < local_start {
+                self.propose_retention(PartitionCommand::TrimTo { offset: local_start }).await?;
+            }
+            return self.commit(self.state().version, Manifest::default()).await;
+        }
+        let (version, old) = self.manifest().await?;
+        let mut manifest = Manifest::clone(&old);
+        for object in old.objects.iter().filter(|it| checks.damaged.contains_key(&it.name)) {
+            if led.group.first_kept(object.offsets.start.max(self.log_start())) >= local_start.min(object.offsets.end) {
+                self.write_object(version, object.offsets.clone(), u64::MAX, &mut manifest).await?;
+            }
+        }
+        if is_manifest_damaged || manifest != *old { self.commit(version, manifest).await } else { Ok(()) }
+    }
+
+    /// Fails unless the objects after the local start are intact. Reads those that begin before `unread_end`, which may
+    /// have been uploaded days ago. The others were just read back, or aren't purged yet.
+    pub(super) async fn check_unpurged(&self, checks: &mut Checks, unread_end: Offset) -> Result<(), Unfinished> {
+        let ((_, manifest), listing) = (self.manifest().await?, self.list().await?);
+        let objects = manifest.objects_from(self.state().local_start.max(self.log_start())).iter();
+        let mut sizes = objects
+            .clone()
+            .map(|it| (it.name, it.index.end))
+            .chain(self.state().manifest.map(|it| (it.name, it.extent.end)));
+        let is_damaged = |(name, bytes): &(_, u64)| {
+            checks.damaged.contains_key(name) || listed_fault(&listing, *name, *bytes).is_some()
+        };
+        let damaged = match sizes.find(is_damaged) {
+            Some((name, _)) => Some(name),
+            None => {
+                let unread = Vec::from_iter(objects.take_while(|it| it.offsets.start < unread_end));
+                self.first_changed(&unread, &mut checks.read_back).await?
+            }
+        };
+        let Some(name) = damaged else { return Ok(()) };
+        self.tier.suspects().insert(name.group, name);
+        Err(TierBlocker::Store(format!("object {name} is damaged, so its messages stay on the nodes")).into())
+    }
+
+    /// Reads some objects and their manifest, and returns the first that is damaged. After a failure of the store,
+    /// `read_back` has the objects that the next call needn't read again.
+    async fn first_changed(
+        &self,
+        objects: &[&Object],
+        read_back: &mut BTreeMap<ObjectName, Instant>,
+    ) -> Result<Option<ObjectName>, Unfinished> {
+        read_back.retain(|_, at| at.elapsed() < READ_BACK_VALIDITY);
+        for object in objects {
+            if read_back.contains_key(&object.name) {
+                continue;
+            }
+            let _turn = self.node.objects_in_memory.acquire().await;
+            if let Err(fault) = self.tier.verify(object, |_| Ok(())).await {
+                return damage(fault).map(|_| Some(object.name));
+            }
+            read_back.insert(object.name, Instant::now());
+        }
+        read_back.clear();
+        let Some(pointer) = self.state().manifest.filter(|_| !objects.is_empty()) else { return Ok(None) };
+        self.tier.read_manifest(&pointer).await.err().map(|fault| damage(fault).map(|_| pointer.name)).transpose()
+    }
+}
+
+/// The damage that the listing shows.
+fn listed_fault(listing: &Listing, name: ObjectName, bytes: u64) -> Option<Fault> {
+    match listing.get(&name.to_string()) {
+        None => Some(Fault::Missing(name)),
+        Some(listed) => (listed.bytes != bytes).then_some(Fault::Changed(name)),
+    }
+}
+
+/// Returns a fault that shows damage of the object. Fails for one of the store or of this node's configuration.
+fn damage(fault: Fault) -> Result<Fault, Unfinished> {
+    match fault {
+        Fault::Missing(_) | Fault::Changed(_) => Ok(fault),
+        Fault::Unavailable(why) => Err(TierBlocker::Store(why).into()),
+        Fault::Unreadable(why) => Err(TierBlocker::Configuration(why).into()),
+    }
+}

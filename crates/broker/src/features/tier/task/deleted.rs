@@ -1,0 +1,117 @@
+//! Keeps this node's keys and markers current, and deletes the objects of deleted topics.
+//!
+//! A partition is registered by an empty object `groups/GROUP` before its first upload. The cluster map never forgets
+//! that a group was deleted. The object then gets the time from which the grace period counts.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_model::partition::tier::manifest::ObjectName;
+use quorate_model::{ClusterId, GroupId};
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use crate::features::tier::engine::TierStore;
+use crate::platform::background::report;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::PEER_CALL_TIMEOUT;
+use crate::routing::cluster::Cluster;
+
+/// The longest time between two passes.
+const PERIOD_MAX: Duration = Duration::from_secs(60);
+/// The pause after a failed pass.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// The time between two reads of `tier.key_file`.
+const KEY_FILE_POLL: Duration = Duration::from_secs(1);
+
+fn registry(cluster: ClusterId) -> String {
+    format!("{}/groups", ObjectName::root(cluster))
+}
+
+pub(super) async fn register(tier: &TierStore, cluster: ClusterId, group: GroupId) -> Result<(), ApiError> {
+    tier.store.put(&format!("{}/{}", registry(cluster), group.get()), Bytes::new()).await
+}
+
+pub(super) async fn is_registered(tier: &TierStore, cluster: ClusterId, group: GroupId) -> Result<bool, ApiError> {
+    Ok(tier.store.get(&format!("{}/{}", registry(cluster), group.get())).await?.is_some())
+}
+
+/// The registered groups that were deleted, each with the name of its registration.
+async fn deleted_groups(
+    cluster: &Cluster,
+    tier: &TierStore,
+    id: ClusterId,
+) -> Result<Vec<(GroupId, String)>, ApiError> {
+    let (listed, map) = (tier.store.list(&registry(id)).await?, cluster.map.current());
+    let group_of = |name: &str| name.rsplit('/').next()?.split('#').next()?.parse().ok().map(GroupId::new);
+    let groups = listed.into_iter().filter_map(|object| Some((group_of(&object.name)?, object.name)));
+    Ok(groups.filter(|(group, _)| map.tombstones.contains(group)).collect())
+}
+
+/// Deletes the objects of deleted topics without a grace period.
+pub(crate) async fn erase(cluster: &Cluster) -> Result<(), ApiError> {
+    let Some((tier, id)) = cluster.tier.as_deref().zip(cluster.map.current().id) else { return Ok(()) };
+    for (group, _) in deleted_groups(cluster, tier, id).await? {
+        tier.store.delete_directory(&ObjectName::directory(id, group)).await?;
+    }
+    Ok(())
+}
+
+/// Repeats this module's pass, and reloads `tier.key_file` in between. Returns at once if the node has no store.
+pub(super) async fn run(cluster: &Cluster) {
+    let Some(tier) = cluster.tier.as_deref() else { return };
+    let Ok(Some(id)) = cluster.map.watch().wait_for(|map| map.id.is_some()).await.map(|map| map.id) else { return };
+    loop {
+        let keys = tier.store.key_ids();
+        let result = pass(cluster, tier, id).await;
+        report("", &result);
+        let until =
+            Instant::now() + (tier.limits.grace / 2).min(if result.is_err() { RETRY_PAUSE } else { PERIOD_MAX });
+        let mut reloaded = Ok(());
+        while Instant::now() < until && keys == tier.store.key_ids() {
+            sleep(KEY_FILE_POLL).await;
+            reloaded = tier.reload_keys();
+        }
+        if let Err(why) = reloaded {
+            warn!(why, "tier.key_file can't be read, so the earlier keys stay in use");
+        }
+    }
+}
+
+async fn pass(cluster: &Cluster, tier: &TierStore, id: ClusterId) -> Result<(), ApiError> {
+    let (root, grace) = (ObjectName::root(id), tier.limits.grace);
+    let markers = tier.store.update_markers(&root, cluster.node).await?;
+    if cluster.is_restored || !cluster.router.groups().get(GroupId::METADATA).is_some_and(|it| it.leadership().is_self)
+    {
+        return Ok(());
+    }
+    if markers.has_others_than(&cluster.map.current())
+        && let Some(map) = cluster.newest_map(Deadline::after(PEER_CALL_TIMEOUT)).await
+    {
+        tier.store.prune_markers(&root, &markers, &map).await?;
+    }
+    for (group, registration) in deleted_groups(cluster, tier, id).await? {
+        if registration.contains('#') {
+            tier.store.delete(&registration).await?;
+            continue;
+        }
+        let noted = tier.store.get(&registration).await?.and_then(|text| str::from_utf8(&text).ok()?.parse().ok());
+        if cluster.env.is_time_uncertain() {
+            break;
+        }
+        let now_ms = cluster.env.wall_clock_ms();
+        let Some(age) = noted.and_then(|ms| now_ms.checked_sub(ms)).map(Duration::from_millis) else {
+            tier.store.put(&registration, now_ms.to_string().into()).await?;
+            continue;
+        };
+        if age >= grace {
+            tier.store.delete_directory(&ObjectName::directory(id, group)).await?;
+        }
+        // A leader that is cut off may still finish an upload.
+        if age >= 2 * grace && cluster.map.current().nodes.keys().all(|node| cluster.is_up(*node)) {
+            tier.store.delete(&registration).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,224 @@
+//! Writes a partition's readable records to objects, replaces objects, and commits manifests.
+
+use std::ops::Range;
+
+use quorate_model::partition::block::CopiedBatch;
+use quorate_model::partition::tier::TierStep;
+use quorate_model::partition::tier::manifest::{Manifest, Object, ObjectName};
+use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{BatchError, Offset, PartitionMachine, RecordBatch};
+use quorate_storage::{StoredBatch, Urgency};
+
+use super::{TierPass, Unfinished, deleted};
+use crate::features::tier::engine::status::TierBlocker;
+use crate::features::tier::engine::writer::ObjectWriter;
+use crate::platform::error::ApiError;
+use crate::routing::batch_parts::corrupt;
+
+/// An object is full once its batches have this size.
+pub(super) const OBJECT_BYTES: u64 = 16 << 20;
+/// Bytes per read of the log.
+const READ_BYTES: u64 = 256 << 10;
+/// An upload has no pauses while about so many bytes are due.
+const URGENT_BYTES: f64 = (16 * OBJECT_BYTES) as f64;
+/// Small objects are merged once there are so many.
+const MERGED_OBJECTS: usize = 8;
+/// The most objects that are replaced for one commit.
+const REPLACED_PER_COMMIT: usize = 16;
+
+impl TierPass<'_> {
+    /// Fails unless all nodes use this node's store, and have its key.
+    pub(super) async fn check_shared(&self) -> Result<(), Unfinished> {
+        let (store, cluster) = (&self.tier.store, self.led.cluster);
+        self.tier.check_key(cluster.node).map_err(TierBlocker::Configuration)?;
+        if let Some(pointer) = self.state().manifest
+            && !deleted::is_registered(self.tier, self.cluster, self.led.group.id()).await?
+        {
+            if self.tier.read_manifest(&pointer).await.is_err() {
+                let (node, advice) = (cluster.node, "check its location or mount");
+                let why = format!("the tier.store of node {node} isn't the one with the partition's objects: {advice}");
+                return Err(TierBlocker::Configuration(why).into());
+            }
+            deleted::register(self.tier, self.cluster, self.led.group.id()).await?;
+        }
+        let (markers, map) =
+            (store.update_markers(&ObjectName::root(self.cluster), cluster.node).await?, cluster.map.current());
+        store
+            .disagreement(&markers, &map, map.nodes.len())
+            .map_or(Ok(()), |why| Err(TierBlocker::Configuration(why).into()))
+    }
+
+    /// Uploads the first `bytes_max` of the retained `offsets`, adds the object to a manifest, and returns its end.
+    pub(super) async fn write_object(
+        &self,
+        version: u64,
+        offsets: Range<Offset>,
+        bytes_max: u64,
+        manifest: &mut Manifest,
+    ) -> Result<Offset, Unfinished> {
+        if self.tier.limits.upload_bytes_per_second == 0 {
+            return Err(TierBlocker::Paused.into());
+        }
+        let _turn = self.node.objects_in_memory.acquire().await;
+        let (group, start) = (self.led.group, offsets.start.max(self.log_start()));
+        let (mut writer, mut next) = (ObjectWriter::new(self.tier, self.new_name(version), start), start);
+        if start >= offsets.end {
+            return Ok(offsets.end);
+        }
+        self.check_shared().await?;
+        let pacer = self.led.cluster.router.groups().storage().background_budget().pacer();
+        'reading: while writer.bytes() < bytes_max {
+            next = group.first_kept(next.max(self.log_start())).min(offsets.end);
+            if next == offsets.end {
+                break;
+            }
+            self.check_term()?;
+            let read =
+                group.read(next, READ_BYTES).await.map_err(|error| ApiError::from_read(error, &self.led.label()))?;
+            let end = read.last().ok_or_else(|| self.interrupted())?.end_offset().min(offsets.end);
+            let bytes = read.iter().map(|it| it.batch.len() as u64).sum();
+            pacer.uncharged(async { self.node.throttle.lock().await.spend(bytes).await }).await;
+            for stored in read {
+                for part in self.readable_parts(stored, next..end)? {
+                    // A new replica couldn't rebuild the index rows of a message with a priority or a delay.
+                    match first_with_lane(&part) {
+                        None => writer.push(&part),
+                        Some(offset) if writer.bytes() == 0 => return Err(TierBlocker::Priority(offset).into()),
+                        Some(_) => {
+                            next = part.base_offset;
+                            break 'reading;
+                        }
+                    }
+                }
+            }
+            next = end;
+            let (waiting, progress) = (offsets.end.checked_since(next).unwrap_or(0), *group.progress().borrow());
+            let record_bytes = progress.local_bytes as f64 / group.count_present(&(start..progress.end)).max(1) as f64;
+            pacer.step(Urgency(waiting as f64 * record_bytes / URGENT_BYTES)).await;
+            tokio::task::yield_now().await;
+        }
+        let (object, absent) = writer.upload(next).await?;
+        // The object's gaps are compared with the log, because a missing record would be lost on all replicas.
+        let mut gaps = absent.iter().map(|gap| (group.first_kept(gap.start.max(self.log_start())), gap.end));
+        if let Some((offset, _)) = gaps.find(|(kept, end)| kept < end) {
+            return Err(
+                ApiError::internal(format!("object {} lacks the record at offset {offset}", object.name)).into()
+            );
+        }
+        manifest.insert(object, absent);
+        Ok(next)
+    }
+
+    /// The records of a batch within `offsets` that are neither deleted nor aborted.
+    fn readable_parts(&self, stored: StoredBatch, offsets: Range<Offset>) -> Result<Vec<CopiedBatch>, ApiError> {
+        let offsets = offsets.start.max(stored.base_offset)..offsets.end.min(stored.end_offset());
+        let kept = if offsets.is_empty() { Vec::new() } else { self.led.group.kept(offsets) };
+        let StoredBatch { base_offset, appended_ms, batch, .. } = stored;
+        let damaged = |error: BatchError| corrupt(base_offset, &error.to_string());
+        let batch = RecordBatch::decode(batch, self.led.id).map_err(damaged)?;
+        CopiedBatch { base_offset, appended_ms, released_ms: 0, batch }.parts(self.led.id, &kept).map_err(damaged)
+    }
+
+    /// Uploads a manifest without its expired objects, and proposes it. After a failure, the uploads stay until the
+    /// version has changed: the proposal may yet be committed.
+    pub(super) async fn commit(&self, version: u64, mut manifest: Manifest) -> Result<(), Unfinished> {
+        manifest.trim_to(self.log_start());
+        if !manifest.objects.is_empty() {
+            self.check_shared().await?;
+        }
+        let name = self.new_name(version);
+        let pointer = self.tier.upload_manifest(name, &manifest).await?;
+        let proposed = self.propose(TierStep::SetManifest { expected: version, manifest: pointer }).await;
+        if proposed.is_err() && is_planted(Bug::TierDeletesAfterUnknownOutcome) {
+            self.tier.store.delete(&name.to_string()).await?;
+        }
+        proposed
+    }
+
+    /// Merges the newest objects if they are small, so that a quiet partition's manifest grows only with its bytes.
+    pub(super) async fn merge_small_objects(&self, version: u64, manifest: &Manifest) -> Result<(), Unfinished> {
+        let Some(offsets) = mergeable(&manifest.objects) else { return Ok(()) };
+        let mut manifest = manifest.clone();
+        self.write_object(version, offsets, u64::MAX, &mut manifest).await?;
+        self.commit(version, manifest).await
+    }
+
+    /// Replaces the objects that hold deleted records, if an erasure or a rewrite waits for that. An erasure also
+    /// replaces those with an older key, and deletes all unused objects at once.
+    pub(super) async fn clean(&self) -> Result<(), Unfinished> {
+        let (led, state) = (&self.led, self.state());
+        let erasure = led.map.rewrite_requests(led.id.topic, led.group.id()).erasure;
+        // The erasure's rewrite comes first: if it compacts, it makes further objects unused.
+        let erasure = erasure.min(led.look(|it| it.rewrites().fulfilled.erasure));
+        let (erases, generation) =
+            (state.is_used() && erasure > state.erased, led.look(PartitionMachine::rewrite_awaiting_tier));
+        if !erases && generation.is_none() {
+            return Ok(());
+        }
+        let unreadable =
+            |_| TierBlocker::Configuration(format!("node {} can't read its tier.key_file", led.cluster.node));
+        self.tier.reload_keys().map_err(unreadable)?;
+        // Once the fence is applied, all earlier deletions are too.
+        self.propose(TierStep::Fence(0)).await?;
+        let (mut next, key) = (Offset::ZERO, self.tier.key_id());
+        loop {
+            let (version, old) = self.manifest().await?;
+            let is_outdated = |it: &&Object| self.holds_removed(it) || (erases && it.key != key);
+            let outdated: Vec<_> =
+                old.objects_from(next).iter().filter(is_outdated).take(REPLACED_PER_COMMIT).collect();
+            let mut manifest = Manifest::clone(&old);
+            for object in &outdated {
+                match self.write_object(version, object.offsets.clone(), u64::MAX, &mut manifest).await {
+                    Ok(end) => next = end,
+                    Err(stop) if manifest == *old => return Err(stop),
+                    // Without this commit, every retry would upload the objects before a damaged one again.
+                    Err(stop) => return self.commit(version, manifest).await.and(Err(stop)),
+                }
+            }
+            // An unchanged manifest stays, because the snapshots of disks name it.
+            let has_expired = old.objects_from(self.log_start()).len() < old.objects.len();
+            if !outdated.is_empty() || has_expired || !self.is_stored_with_current_key(&old).await? {
+                self.commit(version, manifest).await?;
+            }
+            if outdated.len() < REPLACED_PER_COMMIT {
+                break;
+            }
+        }
+        if erases {
+            self.delete_all_unused().await?;
+        }
+        self.propose(TierStep::Cleaned { expected: self.state().version, generation: generation.unwrap_or(0), erasure })
+            .await
+    }
+
+    /// Whether the manifest that was read is stored as a new one would be. One without retained objects never is.
+    async fn is_stored_with_current_key(&self, read: &Manifest) -> Result<bool, Unfinished> {
+        let Some(pointer) = self.state().manifest else { return Ok(true) };
+        Ok(!read.objects.is_empty() && self.tier.has_current_key(&pointer).await.map_err(ApiError::from)?)
+    }
+
+    /// Whether an object has a record that was deleted, or that retention has removed.
+    fn holds_removed(&self, Object { offsets, records, .. }: &Object) -> bool {
+        let kept = self.led.group.kept(self.log_start().clamp(offsets.start, offsets.end)..offsets.end);
+        let readable: u64 = kept.iter().filter_map(|it| it.end.checked_since(it.start)).sum();
+        readable < *records && !is_planted(Bug::TierErasureSkipsObjects)
+    }
+}
+
+/// The offset of the batch's first message with a priority or a delay.
+fn first_with_lane(copy: &CopiedBatch) -> Option<Offset> {
+    let records = copy.batch.header().flags.lanes.then(|| copy.batch.records().unwrap_or_default())?;
+    let position = records.iter().position(|record| record.options.needs_lane()).unwrap_or(0);
+    Some(Offset::new(copy.base_offset.get() + position as u64))
+}
+
+/// The offsets of the most objects at the end that fit into one, of which the first has at most a quarter of the bytes.
+/// A byte is thus rewritten only a logarithmic number of times.
+fn mergeable(objects: &[Object]) -> Option<Range<Offset>> {
+    let sums = objects.iter().rev().scan(0, |sum, object| {
+        *sum += object.batch_bytes;
+        (*sum <= OBJECT_BYTES).then_some((object, *sum))
+    });
+    let (first, _) = sums.skip(MERGED_OBJECTS - 1).filter(|(first, sum)| 4 * first.batch_bytes <= *sum).last()?;
+    Some(first.offsets.start..objects.last()?.offsets.end)
+}

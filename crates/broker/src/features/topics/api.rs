@@ -1,0 +1,398 @@
+//! `TopicService`: sends commands to the metadata group, and collects status from the partitions.
+
+use std::ops::Bound;
+
+use futures::stream::{self, StreamExt};
+use quorate_model::access::Permission;
+use quorate_model::diagnosis::TWO_REPLICAS_WARNING;
+use quorate_model::level::{CLUSTER_ID_LEVEL, DEDUPLICATION_WINDOW_LEVEL};
+use quorate_model::limits::{DEDUPLICATION_MS, REPLICATION_FACTOR_DEFAULT};
+use quorate_model::meta::cleanup::Cleanup;
+use quorate_model::meta::deduplication::TopicCommand;
+use quorate_model::meta::kafka_settings::KafkaSettings;
+use quorate_model::meta::topic_options::TopicOptions;
+use quorate_model::{
+    ClusterMap, Executed, MetaCommand, MetaReply, NewTopic, Reason, Retention, TopicChange, TopicName, TopicSettings,
+    TopicState,
+};
+use quorate_proto::internal::{GetOffsetsRequest, GetOffsetsResponse};
+use quorate_proto::v1;
+
+use super::convert::{max_message_bytes, new_cleanup, partitioner, to_wire, window_ms, with_compaction};
+use crate::features::topics;
+use crate::features::transactions::api::pending::check_deletable;
+use crate::log::convert;
+use crate::log::convert::paging::Paging;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{CREATE_POLL, CREATE_WAIT_MAX, MAP_CATCH_UP, PEER_CALL_TIMEOUT, PEER_CALLS_AT_ONCE};
+use crate::platform::partition::Partition;
+use crate::routing::cluster::Leader;
+use crate::routing::router::Routing;
+use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+unary_operations! {
+    /// Creates a topic, and waits for its leaders.
+    create_topic(CreateTopicRequest) -> CreateTopicResponse = handle_create_topic;
+    /// Returns a topic with the status of its partitions.
+    get_topic(GetTopicRequest) -> GetTopicResponse = handle_get_topic;
+    /// Returns a page of the topics that the caller may see.
+    list_topics(ListTopicsRequest) -> ListTopicsResponse = handle_list_topics;
+    /// Changes a topic.
+    update_topic(UpdateTopicRequest) -> UpdateTopicResponse = handle_update_topic;
+    /// Deletes a topic.
+    delete_topic(DeleteTopicRequest) -> DeleteTopicResponse = handle_delete_topic;
+}
+
+impl Session {
+    /// The replication factor for a request that doesn't set one. Voters count even before they have registered, so
+    /// that a topic created during startup isn't left with one replica. If they don't register in time, the creation is
+    /// refused. `None`: use the number of registered nodes.
+    async fn default_replication_factor(&self, soon: Deadline) -> Option<u32> {
+        let wanted = REPLICATION_FACTOR_DEFAULT as usize;
+        if self.cluster.map.metadata_replicas().len() < wanted {
+            return None;
+        }
+        if self.cluster.metadata_quorum().missing().is_some() {
+            // Nobody can register.
+            return Some(REPLICATION_FACTOR_DEFAULT);
+        }
+        let mut map = self.cluster.map.watch();
+        let registered = map.wait_for(|map| map.nodes.len() >= wanted);
+        // A timeout is ignored: the metadata group checks that enough nodes have registered.
+        let _ = soon.limit(registered).await;
+        Some(REPLICATION_FACTOR_DEFAULT)
+    }
+
+    /// Waits until the cluster has an id, which it gets just after its initial voters have registered. Topics created
+    /// earlier have ids that may collide with another cluster's. A cluster that is being upgraded has no id, and isn't
+    /// waited for.
+    pub(crate) async fn wait_for_cluster_id(&self, soon: Deadline) {
+        if self.cluster.metadata_quorum().missing().is_some() {
+            return;
+        }
+        let mut map = self.cluster.map.watch();
+        let is_upgraded_later =
+            |map: &ClusterMap| !map.metadata.replicas.is_empty() && map.writable_level() < CLUSTER_ID_LEVEL;
+        let _ = soon.limit(map.wait_for(|map| map.id.is_some() || is_upgraded_later(map))).await;
+    }
+
+    /// The retention of a topic that sets none.
+    #[must_use]
+    pub fn default_retention(&self, is_keyed: bool) -> Retention {
+        // An event stream that loses its first events replays to the wrong state.
+        if is_keyed { Retention::UNLIMITED } else { self.broker.default_retention }
+    }
+
+    /// The retention of a new topic, with the cluster's defaults.
+    fn new_retention(&self, topic: &v1::Topic) -> Result<Retention, ApiError> {
+        let mut default = self.default_retention(topic.keyed || topic.compaction.is_some());
+        if topic.queue {
+            default.age_ms = None;
+        }
+        let mut retention = topic.retention.map_or(Ok(default), topics::convert::retention)?;
+        for limit in &topic.default_limits {
+            match limit.as_str() {
+                "age" => retention.age_ms = default.age_ms,
+                "bytes" => retention.bytes = default.bytes,
+                _ => return Err(ApiError::invalid(Reason::InvalidArgument, "default_limits", limit, "age or bytes")),
+            }
+        }
+        Ok(retention)
+    }
+
+    /// Checks a topic that is to be created, and fills in the defaults.
+    pub(super) async fn new_topic(
+        &self,
+        topic: v1::Topic,
+        request_id: String,
+        deadline: Deadline,
+    ) -> Result<NewTopic, ApiError> {
+        let soon = deadline.for_election();
+        self.wait_for_cluster_id(soon).await;
+        let replication_factor = match topic.replication_factor {
+            Some(asked) => Some(asked),
+            None => self.default_replication_factor(soon).await,
+        };
+        self.check_replica_capacity(&topic, replication_factor)?;
+        let retention = self.new_retention(&topic)?;
+        Ok(NewTopic {
+            time_ms: self.cluster.env.wall_clock_ms(),
+            request_id,
+            name: TopicName::parse(&topic.name)?,
+            partitions: topic.partitions.unwrap_or(1),
+            replication_factor,
+            retention,
+            max_message_bytes: max_message_bytes(&topic),
+            labels: topic.labels,
+        })
+    }
+
+    async fn handle_create_topic(
+        &self,
+        request: v1::CreateTopicRequest,
+        deadline: Deadline,
+    ) -> Result<v1::CreateTopicResponse, ApiError> {
+        let v1::CreateTopicRequest { topic, request_id } = request;
+        let topic = topic.ok_or_else(|| ApiError::missing("topic"))?;
+        let (create, window_ms) =
+            (if topic.keyed { TopicCommand::CreateKeyed } else { TopicCommand::Create }, window_ms(&topic)?);
+        let (cleanup, is_limited) = (new_cleanup(&topic)?, self.new_retention(&topic)? != Retention::UNLIMITED);
+        let kafka = with_compaction(&KafkaSettings::default(), topic.compaction, is_limited)?;
+        let kafka = topics::convert::with_local_retention(kafka, topic.local_retention, topic.keyed)?;
+        let kafka = topics::convert::with_given_settings(kafka, &topic)?;
+        if topic.local_retention.is_some() {
+            self.check_local_retention(&kafka, self.new_retention(&topic)?).await?;
+        }
+        self.check_settings_level(Some(&kafka)).await?;
+        let options = TopicOptions {
+            window_ms: Some(window_ms).filter(|ms| *ms != DEDUPLICATION_MS),
+            partitioner: partitioner(&topic)?.unwrap_or_default(),
+            kafka: Some(kafka.clone()).filter(|it| !it.0.is_empty()),
+            cleanup: cleanup.map(|it| it.as_change_of(Cleanup::default())),
+        };
+        let command = create(self.new_topic(topic, request_id, deadline).await?).with_options(options);
+        let MetaReply::TopicCreated { topic: created, .. } = self.change(&command, deadline).await? else {
+            return Err(ApiError::unexpected_reply());
+        };
+
+        let mut warnings = Vec::new();
+        if created.replication_factor == 1 {
+            warnings.push(format!(
+                "replication factor 1: when the node of a partition is down, so is the partition; \
+                 {REPLICATION_FACTOR_DEFAULT} nodes or more make {REPLICATION_FACTOR_DEFAULT} the default"
+            ));
+        }
+        if created.replication_factor == 2 {
+            warnings.push(TWO_REPLICAS_WARNING.to_owned());
+        }
+        let leaderless = self.wait_for_leaders(&created, deadline).await?;
+        if !leaderless.is_empty() {
+            warnings.push(format!("the topic exists, but has no leader yet in partitions {leaderless:?}"));
+        }
+        // The reply may be ahead of this node's map.
+        let map = self.cluster.map.current();
+        let cleanup = cleanup.unwrap_or_default();
+        let settings =
+            TopicSettings { deduplication_window_ms: window_ms, kafka, cleanup, ..map.topic_settings(&created) };
+        Ok(v1::CreateTopicResponse { topic: Some(to_wire(&created, settings, &map)), warnings })
+    }
+
+    /// Checks that the nodes have capacity for the new replicas. Uses the current map, so concurrent creations may
+    /// exceed the capacity together. The metadata group enforces the cluster's hard limits.
+    pub(crate) fn check_replica_capacity(
+        &self,
+        topic: &v1::Topic,
+        replication_factor: Option<u32>,
+    ) -> Result<(), ApiError> {
+        let map = self.cluster.map.current();
+        if map.topic(&topic.name).is_some() {
+            // This may be a retry of the same creation, which the metadata group detects.
+            return Ok(());
+        }
+        let partitions = topic.partitions.unwrap_or(1);
+        let counted = map.topics.values().filter(|topic| topic.name.counts_against_limits());
+        let held: usize = counted.flat_map(|topic| topic.partition_ids()).map(|(_, it)| it.replicas.len()).sum();
+        // Voters count before they have registered, as they do for the replication factor.
+        let nodes = map.nodes.len().max(self.cluster.map.metadata_replicas().len());
+        let factor = replication_factor.unwrap_or(if nodes < REPLICATION_FACTOR_DEFAULT as usize {
+            1
+        } else {
+            REPLICATION_FACTOR_DEFAULT
+        });
+        let asked = usize::try_from(u64::from(partitions) * u64::from(factor)).unwrap_or(usize::MAX);
+        let limit = self.broker.partitions_per_node;
+        let (all, total) = (held.saturating_add(asked), limit.saturating_mul(nodes));
+        if all <= total {
+            return self.check_replica_share(&map, asked, (all, total));
+        }
+        let text = format!(
+            "partitions: {partitions} with {factor} replicas each; the {nodes} nodes hold {held} replicas, and \
+             limits.partitions_per_node is {limit}"
+        );
+        Err(ApiError::new(Reason::TooManyPartitions, text)
+            .with("field", &"partitions")
+            .with("value", &partitions)
+            .with("limit_name", &"limits.partitions_per_node")
+            .with("limit", &limit))
+    }
+
+    async fn handle_get_topic(
+        &self,
+        request: v1::GetTopicRequest,
+        deadline: Deadline,
+    ) -> Result<v1::GetTopicResponse, ApiError> {
+        let name = TopicName::parse_existing(&request.name)?;
+        self.cluster.known_map(deadline).await?;
+        let state = self.cluster.topic(name.as_str()).await?;
+        self.check_audit(&state.name)?;
+        let map = self.cluster.map.current();
+        let topic = to_wire(&state, map.topic_settings(&state), &map);
+        let status = stream::iter(Partition::all(&state)?)
+            .map(|partition| async move { self.partition_status(&partition, deadline).await })
+            .buffered(PEER_CALLS_AT_ONCE)
+            .collect()
+            .await;
+        Ok(v1::GetTopicResponse { topic: Some(v1::Topic { partition_status: status, ..topic }) })
+    }
+
+    async fn handle_list_topics(
+        &self,
+        request: v1::ListTopicsRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ListTopicsResponse, ApiError> {
+        let caller = &self.caller;
+        let v1::ListTopicsRequest { page_size, page_token } = request;
+        let asked = Paging::<TopicName>::of(page_size, &page_token)?;
+        let map = self.cluster.known_map(deadline).await?;
+        let rest = map.topics.range::<TopicName, _>((asked.from(), Bound::Unbounded)).map(|(_, topic)| topic);
+        let rest = rest.filter(|topic| caller.may(&map, Permission::TopicsGet, topic.name.as_str()));
+        let (page, next_page_token) = asked.cut(rest, |topic| topic.name.clone());
+        let topics = page.into_iter().map(|topic| to_wire(topic, map.topic_settings(topic), &map)).collect();
+        Ok(v1::ListTopicsResponse { topics, next_page_token })
+    }
+
+    async fn handle_update_topic(
+        &self,
+        request: v1::UpdateTopicRequest,
+        deadline: Deadline,
+    ) -> Result<v1::UpdateTopicResponse, ApiError> {
+        let v1::UpdateTopicRequest { topic, update_mask, request_id } = request;
+        let topic = topic.ok_or_else(|| ApiError::missing("topic"))?;
+        if topic.keyed && !self.cluster.topic(&topic.name).await?.id.is_keyed() {
+            let expected = "false: only a new topic can be keyed";
+            return Err(ApiError::invalid(Reason::InvalidArgument, "topic.keyed", &true, expected));
+        }
+        if let Some(asked) = partitioner(&topic)? {
+            let present = self.cluster.topic(&topic.name).await?.id.partitioner();
+            if asked != present {
+                let expected = format!("{present}: the partitioner is chosen at creation");
+                return Err(ApiError::invalid(Reason::InvalidArgument, "topic.partitioner", &asked, &expected));
+            }
+        }
+        // Queue and compaction settings are changed relative to the present ones.
+        let map = self.cluster.fresh_map(deadline).await;
+        let present = map.topic(&topic.name).map(|it| map.topic_settings(it)).unwrap_or_default();
+        let mut change = topics::convert::change(&topic, update_mask.as_ref(), &present)?;
+        let (name, etag) = (TopicName::parse(&topic.name)?, convert::etag(&topic.etag, "topic.etag")?);
+        let window_ms = change.deduplication_window_ms;
+        // A client may send back the topic that it has read, also while the cluster is being upgraded.
+        if window_ms == Some(DEDUPLICATION_MS) && map.writable_level() < DEDUPLICATION_WINDOW_LEVEL {
+            change.deduplication_window_ms = None;
+        }
+        self.check_settings_level(change.kafka.as_ref()).await?;
+        self.check_compaction_of_tier(&name, change.kafka.as_ref())?;
+        if let Some(kafka) =
+            change.kafka.as_ref().filter(|it| topic.local_retention.is_some() && it.local_retention(false).is_ok())
+        {
+            let kept = map.topic(&topic.name).map_or(Retention::UNLIMITED, |it| it.retention);
+            self.check_local_retention(kafka, change.retention.unwrap_or(kept)).await?;
+        }
+        let (change, options) = change.into_stored(name);
+        let command = TopicCommand::Update(TopicChange { request_id, etag, ..change }).with_options(options);
+        let MetaReply::TopicUpdated { topic } = self.change(&command, deadline).await? else {
+            return Err(ApiError::unexpected_reply());
+        };
+        // The reply may be ahead of this node's map.
+        let map = self.cluster.map.reaching(topic.etag, deadline.within(MAP_CATCH_UP)).await;
+        let map = map.unwrap_or_else(|| self.cluster.map.current());
+        let mut settings = map.topic_settings(&topic);
+        settings.deduplication_window_ms = window_ms.unwrap_or(settings.deduplication_window_ms);
+        Ok(v1::UpdateTopicResponse { topic: Some(to_wire(&topic, settings, &map)) })
+    }
+
+    async fn handle_delete_topic(
+        &self,
+        request: v1::DeleteTopicRequest,
+        deadline: Deadline,
+    ) -> Result<v1::DeleteTopicResponse, ApiError> {
+        let v1::DeleteTopicRequest { name, request_id } = request;
+        let name = TopicName::parse(&name)?;
+        check_deletable(&self.cluster, &name, deadline).await?;
+        let map = self.cluster.fresh_map(deadline).await;
+        let mut deleted = v1::DeleteTopicResponse::default();
+        let subscriptions = map.topic(name.as_str()).into_iter().flat_map(|topic| map.subscriptions_of(topic.id));
+        for it in subscriptions.filter(|it| self.caller.sees_subscription(&map, it)) {
+            let names = if map.routes.contains_key(&it.id) { &mut deleted.routes } else { &mut deleted.subscriptions };
+            names.push(it.name.to_string());
+        }
+        let command = MetaCommand::DeleteTopic { request_id, name };
+        let MetaReply::TopicDeleted { .. } = self.change(&command, deadline).await? else {
+            return Err(ApiError::unexpected_reply());
+        };
+        // A node with an older map would acknowledge later publishes to the deleted topic.
+        self.cluster.wait_for_all_maps(deadline).await;
+        Ok(deleted)
+    }
+
+    /// Waits until every partition of a new topic has a leader, and returns those that don't in time. The topic exists
+    /// either way, so a timeout isn't an error.
+    pub(crate) async fn wait_for_leaders(&self, topic: &TopicState, deadline: Deadline) -> Result<Vec<u32>, ApiError> {
+        let deadline = deadline.within(CREATE_WAIT_MAX);
+        let mut waiting = Partition::all(topic)?;
+        while !deadline.expired() {
+            let led: Vec<bool> = stream::iter(waiting.clone())
+                .map(|partition| async move { self.is_led(&partition, deadline).await })
+                .buffered(PEER_CALLS_AT_ONCE)
+                .collect()
+                .await;
+            let mut led = led.into_iter();
+            waiting.retain(|_| !led.next().unwrap_or(false));
+            if waiting.is_empty() {
+                break;
+            }
+            tokio::time::sleep(CREATE_POLL.min(deadline.remaining())).await;
+        }
+        Ok(waiting.into_iter().map(|partition| partition.id.index).collect())
+    }
+
+    async fn is_led(&self, partition: &Partition, deadline: Deadline) -> bool {
+        match self.cluster.router.groups().get(partition.group) {
+            Some(local) => local.leadership().leader.is_some(),
+            // No local replica. Only a leader answers an offsets query, so success shows that there is one.
+            None => self.offsets(partition, deadline).await.is_ok(),
+        }
+    }
+
+    async fn partition_status(&self, partition: &Partition, deadline: Deadline) -> v1::PartitionStatus {
+        let offsets = self.offsets(partition, deadline).await;
+        let leader = self.cluster.router.leader(partition.group);
+        let known = offsets.as_ref().ok().cloned().unwrap_or_default();
+        v1::PartitionStatus {
+            partition: partition.id.index,
+            leader_node_id: leader.map_or(0, |leader| leader.node.get()),
+            replica_node_ids: partition.replicas.iter().map(|replica| replica.node.get()).collect(),
+            log_start_offset: known.log_start_offset,
+            end_offset: known.end_offset,
+            bytes: known.bytes,
+            unavailable: offsets.is_err(),
+            deleted_messages: known.deleted,
+            removed_before_offset: known.removed_before_offset,
+            cleanup: known.cleanup.map(|status| self.visible_cleanup(partition.topic.as_str(), status)),
+        }
+    }
+
+    /// Asks the partition's leader for its offsets. Doesn't wait for an election, because they are only informational.
+    pub(crate) async fn offsets(
+        &self,
+        partition: &Partition,
+        deadline: Deadline,
+    ) -> Result<GetOffsetsResponse, ApiError> {
+        let deadline = deadline.within(PEER_CALL_TIMEOUT);
+        let ask = |leader: Leader| async {
+            match leader {
+                Leader::Local(group) => Ok(crate::routing::status::offsets_and_cleanup(&self.cluster, &group)),
+                Leader::Remote(leader, mut client) => {
+                    let request = GetOffsetsRequest { group_id: partition.group.get() };
+                    let answered = client.get_offsets(request).await;
+                    let offsets = answered.map_err(|status| ApiError::from_peer(leader.node, &status))?.into_inner();
+                    // Only a leader answers, so the response confirms which node leads.
+                    self.cluster.router.leaders().heard(partition.group, leader);
+                    Ok(offsets)
+                }
+            }
+        };
+        self.cluster.ask_leader(partition, Routing::Forward, deadline, Executed::No, ask).await
+    }
+}

@@ -1,0 +1,180 @@
+//! `TransactionService`: atomic changes across partitions. The outbox delivers the committed messages to their topics.
+
+mod batch;
+mod half_messages;
+pub(crate) mod named_blobs;
+mod named_topics;
+pub(crate) mod pending;
+
+use prost::Message as _;
+use quorate_model::level::OWNERS_LEVEL;
+use quorate_model::partition::Acknowledged;
+use quorate_model::partition::commit::{self, transaction_key};
+use quorate_model::{AckId, Offset, Reason};
+use quorate_proto::v1;
+
+use super::engine::batches::{New, TopicBatches, validated_shares};
+use crate::log::convert;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::{ACK_IDS_MAX, REQUEST_ID_BYTES, TRANSACTION_MESSAGES_MAX};
+use crate::platform::partition::Partition;
+use crate::routing::router::Routing;
+use crate::session::Session;
+use crate::session::operations::unary_operations;
+
+unary_operations! {
+    /// Commits a transaction, or stores a half message.
+    commit_transaction(CommitTransactionRequest) -> CommitTransactionResponse = handle_commit_transaction;
+    /// Lists half messages, and committed messages that aren't in their topics yet.
+    list_transactions(ListTransactionsRequest) -> ListTransactionsResponse = handle_list_transactions;
+}
+
+impl Session {
+    async fn handle_commit_transaction(
+        &self,
+        request: v1::CommitTransactionRequest,
+        deadline: Deadline,
+    ) -> Result<v1::CommitTransactionResponse, ApiError> {
+        let count = request.messages.len();
+        if count > TRANSACTION_MESSAGES_MAX || (count == 0 && request.ack_ids.is_empty()) {
+            let expected = format!("1 to {TRANSACTION_MESSAGES_MAX}");
+            return Err(ApiError::invalid(Reason::InvalidArgument, "messages", &count, &expected)
+                .with("limit", &TRANSACTION_MESSAGES_MAX));
+        }
+        if request.transaction_id.len() > REQUEST_ID_BYTES {
+            let expected = format!("at most {REQUEST_ID_BYTES} bytes");
+            return Err(ApiError::invalid(
+                Reason::InvalidArgument,
+                "transaction_id",
+                &request.transaction_id.len(),
+                &expected,
+            ));
+        }
+        if request.hold.is_some() && !request.ack_ids.is_empty() {
+            let expected = "none together with `hold`: discarding the half message would lose the deliveries";
+            return Err(ApiError::invalid(Reason::InvalidArgument, "ack_ids", &request.ack_ids.len(), expected));
+        }
+        let sizes = request.messages.iter().map(|message| (message.topic.as_str(), message.encoded_len()));
+        self.broker.access.publishing(&self.caller, sizes)?.charge();
+        let named = match request.transaction_id.as_str() {
+            "" => None,
+            id if request.ack_ids.is_empty() => Some(transaction_key(id)),
+            // Scopes the id by subscription: subscriptions of one topic share primary partitions, and may derive the
+            // same id from the same input message.
+            id => Some(transaction_key(&format!("{}\0{id}", request.subscription))),
+        };
+        // The SDK computes the partitions from the plain id, too.
+        let placement = named.unwrap_or_else(|| fastrand::u128(..));
+        // The consumers of one subscription share their ids: any of them may get the same delivery.
+        let is_own = named.is_some() && request.ack_ids.is_empty();
+        let named = if is_own { Some(transaction_key(&self.scoped_id(&request.transaction_id))) } else { named };
+        let id = named.unwrap_or(placement);
+        let (home, acknowledged) = self.acknowledged(&request.subscription, &request.ack_ids).await?.unzip();
+        let now_ms = self.cluster.env.wall_clock_ms();
+        let messages = request.messages.into_iter().map(|message| {
+            let mut new = New::from_wire(message, now_ms)?;
+            self.check_provenance(&mut new.record);
+            Ok(new)
+        });
+        let acks = request.ack_ids.len();
+        let TopicBatches { batches, positions } =
+            validated_shares(&self.cluster, placement, "messages", messages, acks, request.refuse_long_delays).await?;
+        // A retry gets the same primary partition, which deduplicates it.
+        let home = match (home, batches.first()) {
+            (Some(home), _) => home,
+            (None, Some((first, _))) => self.cluster.partition(first.topic, first.index).await?,
+            (None, None) => return Err(ApiError::missing("messages")),
+        };
+        if let Some(hold) = request.hold {
+            let held = self.half_message(hold, request.transaction_id, batches).await?;
+            return self.hold(&home, id, held, deadline).await;
+        }
+        let request = commit::Request::Commit { id: named, acknowledged, batches };
+        let response = self.commit(&home, request, Routing::Forward, deadline).await?;
+
+        let mut published = vec![v1::Published::default(); count];
+        for (batch, (partition, positions)) in response.places.iter().zip(positions) {
+            for (nth, position) in (0_u64..).zip(positions) {
+                let placed = batch.offset.map(|base| Offset::new(base + nth));
+                published[position] = v1::Published {
+                    message_id: placed.map(|offset| convert::message_id(partition, offset)).unwrap_or_default(),
+                    partition: partition.index,
+                    offset: placed.map_or(0, Offset::get),
+                    duplicate: None,
+                };
+            }
+        }
+        let pending = response.places.iter().map(|batch| batch.pending).sum();
+        Ok(v1::CommitTransactionResponse { published, pending, handle: String::new(), duplicate: response.repeated })
+    }
+
+    /// Prefixes an id with its caller, so that no other caller's request counts as a repeat. A caller's name contains
+    /// a colon, and a subscription's doesn't.
+    pub(crate) fn scoped_id(&self, id: &str) -> String {
+        let map = self.cluster.map.current();
+        let caller = self.caller.identity(&map).filter(|_| map.writable_level() >= OWNERS_LEVEL);
+        caller.map_or_else(|| id.to_owned(), |caller| format!("{caller}\0{id}"))
+    }
+
+    /// The deliveries that a transaction acknowledges, and their partition.
+    async fn acknowledged(
+        &self,
+        subscription: &str,
+        ack_ids: &[String],
+    ) -> Result<Option<(Partition, Acknowledged)>, ApiError> {
+        let Some(first) = ack_ids.first() else { return Ok(None) };
+        if ack_ids.len() > ACK_IDS_MAX {
+            let expected = format!("at most {ACK_IDS_MAX} of them");
+            return Err(ApiError::invalid(Reason::InvalidArgument, "ack_ids", &ack_ids.len(), &expected));
+        }
+        let subscription = self.cluster.subscription(subscription).await?;
+        let parse = |text: &String| {
+            let id = AckId::parse(text).ok().filter(|id| subscription.owns(id));
+            let expected = format!("an ack id of subscription {}", subscription.name);
+            id.ok_or_else(|| ApiError::invalid(Reason::InvalidArgument, "ack_ids", text, &expected))
+        };
+        let AckId { partition, generation, .. } = parse(first)?;
+        let mut positions = Vec::with_capacity(ack_ids.len());
+        for text in ack_ids {
+            let id = parse(text)?;
+            if id.partition != partition {
+                let expected = format!("deliveries of one partition, {}", partition.index);
+                return Err(ApiError::invalid(Reason::InvalidArgument, "ack_ids", &id.partition.index, &expected));
+            }
+            if id.generation != generation {
+                let text = "the subscription was moved between the deliveries that the transaction acknowledges";
+                return Err(ApiError::new(Reason::DeliveryLost, text));
+            }
+            positions.push(id.position);
+        }
+        positions.sort();
+        positions.dedup();
+        let home = self.cluster.partition(partition.topic, partition.index).await?;
+        Ok(Some((home, Acknowledged { subscription: subscription.id, generation, positions })))
+    }
+}
+
+impl New {
+    fn from_wire(
+        v1::TransactionMessage { topic, partition, message }: v1::TransactionMessage,
+        now_ms: u64,
+    ) -> Result<Self, ApiError> {
+        let message = message.unwrap_or_default();
+        if let Some(id) = &message.deduplication_id {
+            let expected = "none in a transaction: `transaction_id` deduplicates it as a whole";
+            return Err(ApiError::invalid(Reason::InvalidArgument, "deduplication_id", id, expected));
+        }
+        Ok(Self { topic, partition, record: convert::record(message, now_ms)? })
+    }
+}
+
+impl Session {
+    pub(crate) async fn handle_list_transactions(
+        &self,
+        request: v1::ListTransactionsRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ListTransactionsResponse, ApiError> {
+        pending::list(&self.cluster, request, deadline).await
+    }
+}

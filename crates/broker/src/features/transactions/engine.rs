@@ -1,0 +1,27 @@
+//! Commits transactions, half messages and deduplicated publishes at their primary partition, and appends their
+//! messages to the other partitions.
+
+pub(crate) mod batches;
+pub(crate) mod commits;
+pub(crate) mod outbox;
+
+use std::sync::Arc;
+
+use self::commits::Commits;
+use self::outbox::Outboxes;
+use crate::delivery::dispatch::Dispatch;
+use crate::routing::cluster::Cluster;
+
+/// The transactions of the partitions that this node leads.
+pub(crate) struct Transactions {
+    cluster: Arc<Cluster>,
+    dispatch: Arc<Dispatch>,
+    pub(crate) commits: Commits,
+    outgoing: Outboxes,
+}
+
+impl Transactions {
+    pub(crate) fn new(cluster: Arc<Cluster>, dispatch: Arc<Dispatch>) -> Self {
+        Self { cluster, dispatch, commits: Commits::default(), outgoing: Outboxes::default() }
+    }
+}

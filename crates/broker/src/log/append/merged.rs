@@ -1,0 +1,96 @@
+//! Appends the small publishes of concurrent clients as one batch, in one log entry (ADR 0057).
+
+use std::sync::Arc;
+
+use quorate_model::partition::{MergedAppend, MergedPart};
+use quorate_model::{AppendRejected, Appended, CodecChoice, Offset, Record, RecordBatch, RecordBatchBuilder};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::{Append, OnElection, commit_unknown};
+use crate::platform::background::spawn_scoped;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::partition::Partition;
+use crate::routing::cluster::Cluster;
+use crate::routing::merger::{Collecting, InFlight, MergeKey, Merged, SmallPublish, Waiter};
+use crate::routing::router::Routing;
+
+impl Cluster {
+    /// Returns a guard if no publish with this key is in flight. Hold it while appending alone.
+    pub(crate) fn append_alone(&self, key: MergeKey) -> Option<InFlight<MergeKey, Waiter>> {
+        self.appends.begin_if_idle(key)
+    }
+
+    /// Appends records together with those of other clients. If the key names no partition, they may go to another one
+    /// than `partition`.
+    pub(crate) async fn append_merged(
+        self: &Arc<Self>,
+        key: MergeKey,
+        partition: &Partition,
+        publish: SmallPublish,
+    ) -> Merged {
+        let (bytes, deadline, (result, merged)) = (publish.bytes, publish.deadline, oneshot::channel());
+        if let Some(collecting) = self.appends.add(key, Waiter { publish, result }, bytes) {
+            spawn_scoped(Arc::clone(self).send_merged(partition.clone(), key.routing, collecting));
+        }
+        match deadline.limit(merged).await {
+            Ok(Ok(merged)) => merged,
+            Ok(Err(_)) | Err(_) => Merged::Unknown(commit_unknown(partition)),
+        }
+    }
+
+    async fn send_merged(self: Arc<Self>, partition: Partition, routing: Routing, all: Collecting<MergeKey, Waiter>) {
+        let arrived = Instant::now();
+        let (mut waiters, in_flight) = all.finish().await;
+        waiters.retain(|waiter| !waiter.result.is_closed());
+        let Some(longest) = waiters.iter().map(|waiter| waiter.publish.deadline).max() else { return };
+        let (mut records, mut parts, mut results) = (Vec::new(), Vec::new(), Vec::with_capacity(waiters.len()));
+        for Waiter { publish, result } in waiters {
+            parts.extend(publish.producer.map(|part| MergedPart { position: count(&records), ..part }));
+            results.push((count(&records), count(&publish.records), result));
+            records.extend(publish.records);
+        }
+        let outcome = self.append_records(&partition, &records, parts, (routing, longest, arrived)).await;
+        drop(in_flight);
+        let mut records = records.into_iter();
+        for (position, count, result) in results {
+            let merged = match &outcome {
+                Ok(Ok(appended)) => {
+                    let base_offset = Offset::new(appended.base_offset.get() + u64::from(position));
+                    Merged::Stored(partition.id, Appended { base_offset, count, duplicate: false })
+                }
+                Err(error) if error.may_be_executed() => Merged::Unknown(error.clone()),
+                Ok(Err(_)) | Err(_) => Merged::Refused(records.by_ref().take(count as usize).collect()),
+            };
+            // The caller may have stopped waiting.
+            let _ = result.send(merged);
+        }
+    }
+
+    async fn append_records(
+        &self,
+        partition: &Partition,
+        records: &[Record],
+        parts: Vec<MergedPart>,
+        (routing, deadline, arrived): (Routing, Deadline, Instant),
+    ) -> Result<Result<Appended, AppendRejected>, ApiError> {
+        let append = {
+            let batch: RecordBatch =
+                RecordBatchBuilder::new(partition.id, CodecChoice::WhenItPays, None).build_with(records)?;
+            let time_ms = self.env.wall_clock_ms();
+            if parts.is_empty() {
+                Append::of_client(partition, &batch, None, time_ms, arrived)
+            } else {
+                let merged = MergedAppend { time_ms, parts, batch: batch.bytes().clone() };
+                Append::of_producers(partition, &batch, merged, arrived)
+            }
+        };
+        // One attempt: after a refusal, each caller waits for a leader by its own deadline.
+        self.append(partition, append, routing, OnElection::Fail, deadline).await
+    }
+}
+
+fn count(records: &[Record]) -> u32 {
+    u32::try_from(records.len()).unwrap_or(u32::MAX)
+}

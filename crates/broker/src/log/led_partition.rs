@@ -1,0 +1,157 @@
+//! [`LedPartition`]: a partition that this node leads, and the periodic tasks that visit each such partition.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt};
+use quorate_consensus::RaftGroup;
+use quorate_model::limits::DEDUPLICATION_MS;
+use quorate_model::partition::rewrite::CleanupStep;
+use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{ClusterMap, Executed, PartitionCommand, PartitionId, PartitionMachine, Reply, TopicState};
+use tokio::time::timeout;
+
+use crate::platform::background::{Attempt, Background, attempt, catching, report};
+use crate::platform::error::ApiError;
+use crate::platform::limits::GROUPS_AT_ONCE;
+use crate::routing::cluster::Cluster;
+
+/// Timeout of one command. A block may have 17 MiB.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Timeout of one piece of work of a [`PartitionTask`].
+const WORK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A periodic task for each partition that this node leads. Work that fails is due again in the next period, at the
+/// leader of that time.
+pub(crate) struct PartitionTask<T> {
+    pub(crate) name: &'static str,
+    pub(crate) period: Duration,
+    /// The feature level below which the task does nothing.
+    pub(crate) level: u32,
+    /// Finds the work that is due in a partition.
+    pub(crate) due: fn(&LedPartition<'_>) -> Vec<T>,
+    /// Does one piece of that work.
+    pub(crate) run: for<'a> fn(&'a LedPartition<'a>, T) -> Attempt<'a>,
+}
+
+/// Starts a task that visits each partition that this node leads.
+pub(crate) fn for_led_partitions<T: Send + 'static>(
+    tasks: &Background,
+    cluster: &Arc<Cluster>,
+    task: PartitionTask<T>,
+) {
+    let (name, period) = (task.name, task.period);
+    tasks.every(name, period, (Arc::clone(cluster), Arc::new(task)), |(cluster, task), (): &mut ()| {
+        Box::pin(task.pass(cluster))
+    });
+}
+
+impl<T: Send> PartitionTask<T> {
+    async fn pass(&self, cluster: &Cluster) -> Result<(), ApiError> {
+        if cluster.router.groups().level() < self.level {
+            return Ok(());
+        }
+        let mut groups = cluster.router.groups().list();
+        groups.retain(|group| group.leadership().is_self);
+        let map = cluster.map.current();
+        let partitions: Vec<_> =
+            groups.iter().filter_map(|group| LedPartition::in_map(cluster, group, Arc::clone(&map))).collect();
+        let mut attempts = Vec::new();
+        for partition in &partitions {
+            let due = catching(|| (self.due)(partition)).unwrap_or_default();
+            if due.is_empty() {
+                report(partition, &Ok(()));
+            }
+            for work in due {
+                attempts.push(attempt(partition, WORK_TIMEOUT, (self.run)(partition, work)));
+            }
+        }
+        stream::iter(attempts).buffer_unordered(GROUPS_AT_ONCE).count().await;
+        Ok(())
+    }
+}
+
+/// A partition that this node leads, with the cluster map at one moment.
+pub(crate) struct LedPartition<'a> {
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) map: Arc<ClusterMap>,
+    pub(crate) topic: Arc<TopicState>,
+    pub(crate) id: PartitionId,
+    pub(crate) group: &'a RaftGroup,
+}
+
+impl fmt::Display for LedPartition<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.topic.name, self.id.index)
+    }
+}
+
+impl<'a> LedPartition<'a> {
+    pub(crate) fn of(cluster: &'a Cluster, group: &'a RaftGroup) -> Option<Self> {
+        Self::in_map(cluster, group, cluster.map.current())
+    }
+
+    pub(crate) fn in_map(cluster: &'a Cluster, group: &'a RaftGroup, map: Arc<ClusterMap>) -> Option<Self> {
+        let id = map.partition(group.id())?.0;
+        Some(Self { cluster, topic: Arc::clone(map.topic_by_id(id.topic)?), map, id, group })
+    }
+
+    pub(crate) fn label(&self) -> String {
+        self.to_string()
+    }
+
+    pub(crate) fn look<T: Default>(&self, at: impl FnOnce(&PartitionMachine) -> T) -> T {
+        self.group.look(at).unwrap_or_default()
+    }
+
+    /// The wall-clock time; `None` while the nodes disagree on it.
+    pub(crate) fn now_ms(&self) -> Option<u64> {
+        (!self.cluster.env.is_time_uncertain()).then(|| self.cluster.env.wall_clock_ms())
+    }
+
+    /// Whether the topic is a copy that lacks some of its subscriptions or positions.
+    pub(crate) fn is_partial_copy(&self) -> bool {
+        self.map.imports.get(&self.id.topic).is_some_and(|import| !import.is_finished && import.synced_ms == 0)
+    }
+
+    /// The time up to which appends may be purged. A new replica knows only the newest deduplication ids of the purged
+    /// log, so the others must have expired.
+    pub(crate) fn purgeable_until_ms(&self) -> u64 {
+        let window_ms = self.map.deduplication_window_ms(self.id.topic).max(DEDUPLICATION_MS);
+        let expired_ms = self.now_ms().map_or(0, |now_ms| now_ms.saturating_sub(window_ms));
+        let newest_ms = self.look(|machine| machine.commits().ids().newest_outside_ms());
+        let is_needed = newest_ms.is_some_and(|ms| ms > expired_ms) && !is_planted(Bug::PurgeWithinDeduplicationWindow);
+        if is_needed { expired_ms } else { u64::MAX }
+    }
+
+    pub(crate) async fn read_barrier(&self) -> Result<(), ApiError> {
+        self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &self.label()))
+    }
+
+    /// Proposes a step. Fails unless it is accepted.
+    pub(crate) async fn propose(&self, step: CleanupStep) -> Result<(), ApiError> {
+        match self.commit(&PartitionCommand::Cleanup(step), PROPOSAL_TIMEOUT).await? {
+            Reply::CleanedUp(true) => Ok(()),
+            other => Err(ApiError::internal(format!("a step of the cleanup wasn't accepted: {other:?}"))),
+        }
+    }
+
+    /// Proposes a command, and waits for its reply for at most `limit`.
+    pub(crate) async fn commit(&self, command: &PartitionCommand, limit: Duration) -> Result<Reply, ApiError> {
+        match timeout(limit, self.group.propose(command.encode())).await {
+            Ok(reply) => reply.map_err(|error| ApiError::from_barrier(error, &self.label())),
+            Err(_) => Err(self.timed_out()),
+        }
+    }
+
+    /// The error for work that took too long. It is about leadership if the partition has lost its quorum.
+    pub(crate) fn timed_out(&self) -> ApiError {
+        if self.group.has_working_leader() {
+            ApiError::unanswered(Executed::Maybe)
+        } else {
+            ApiError::no_leader(&self.label())
+        }
+    }
+}

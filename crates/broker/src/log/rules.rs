@@ -1,0 +1,330 @@
+//! [`TopicRules`]: the one check of a new message, for every path that writes to a topic.
+//!
+//! [`table`] says what each rule does to a message of each origin. Restores and mirrors copy logs, and pass no rule.
+
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use quorate_consensus::Repeats;
+use quorate_model::batch::kafka::partition_for_record;
+use quorate_model::period::duration_text;
+use quorate_model::{
+    ClusterMap, DeliveryOptions, Partitioner, Reason, Record, RecordBatch, TopicId, TopicName, TopicState,
+};
+use tracing::warn;
+
+use self::table::{Effect, Rule};
+use crate::features::schemas::engine::enforced_binding;
+use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
+use crate::platform::limits::PEER_CALL_TIMEOUT;
+use crate::platform::partition::Partition;
+use crate::routing::cluster::Cluster;
+
+pub(crate) use self::table::Origin;
+
+/// The rules of one topic for the messages of one origin, from one version of the cluster map.
+pub(crate) struct TopicRules<'a> {
+    origin: Origin,
+    map: Arc<ClusterMap>,
+    topic: TopicId,
+    name: &'a TopicName,
+    max_message_bytes: u64,
+    has_tier: bool,
+    is_compacted: bool,
+    /// `None`: no message of the request has a delay, or the topic keeps messages of any age.
+    delay_limit: Option<DelayLimit>,
+}
+
+#[derive(Clone, Copy)]
+struct DelayLimit {
+    now_ms: u64,
+    age_ms: u64,
+}
+
+/// The messages of one batch or transaction whose delay exceeds their topic's retention.
+#[derive(Default)]
+pub(crate) struct LongDelays {
+    messages: u64,
+    too_long: u64,
+    first_error: Option<ApiError>,
+}
+
+impl<'a> TopicRules<'a> {
+    pub(crate) fn of_topic(cluster: &Cluster, topic: &'a TopicState, origin: Origin) -> Self {
+        Self::new(cluster, topic.id, &topic.name, topic.max_message_bytes, origin)
+    }
+
+    pub(crate) fn of_partition(cluster: &Cluster, partition: &'a Partition, origin: Origin) -> Self {
+        Self::new(cluster, partition.id.topic, &partition.topic, partition.max_message_bytes, origin)
+    }
+
+    fn new(cluster: &Cluster, topic: TopicId, name: &'a TopicName, max_message_bytes: u64, origin: Origin) -> Self {
+        let map = cluster.map.current();
+        let has_tier = cluster.has_tier(&map, topic);
+        let is_compacted = map.kafka_settings(topic).is_compacted();
+        Self { origin, map, topic, name, max_message_bytes, has_tier, is_compacted, delay_limit: None }
+    }
+
+    /// Finds the limit for delays. Call this before checking messages that are due by `latest_ms`.
+    pub(crate) async fn limit_delays(&mut self, cluster: &Cluster, latest_ms: u64) {
+        if latest_ms == 0 || self.effect(Rule::Delay) == Effect::None {
+            return;
+        }
+        self.limit_delays_without_refresh(cluster);
+        if self.check_delay(latest_ms).is_err() {
+            // The retention may just have been lengthened at another node.
+            self.map = Box::pin(cluster.fresh_map(Deadline::after(PEER_CALL_TIMEOUT))).await;
+            self.limit_delays_without_refresh(cluster);
+        }
+    }
+
+    /// Like [`Self::limit_delays`], for a request that has just refreshed the cluster map.
+    pub(crate) fn limit_delays_without_refresh(&mut self, cluster: &Cluster) {
+        let age_ms = self.map.topic_by_id(self.topic).and_then(|topic| topic.retention.age_ms);
+        self.delay_limit = age_ms.map(|age_ms| DelayLimit { now_ms: cluster.env.wall_clock_ms(), age_ms });
+    }
+
+    /// Changes a message where a rule says so.
+    pub(crate) fn adapted(&self, mut record: Record) -> Record {
+        if self.has_tier && self.effect(Rule::Tier) == Effect::Adapt {
+            record.options.priority = DeliveryOptions::default().priority;
+        }
+        record
+    }
+
+    /// Checks a message against each rule that refuses it alone, except its schema. `partition` is its partition,
+    /// unless the broker chooses that by the key.
+    pub(crate) fn check(&self, record: &Record, partition: Option<&Partition>) -> Result<(), ApiError> {
+        for rule in Rule::ALL {
+            if !self.refuses(rule) {
+                continue;
+            }
+            match rule {
+                Rule::Size => record.validate(self.max_message_bytes)?,
+                Rule::Delay => self.check_delay(record.options.deliver_at_ms)?,
+                Rule::Tier => check_for_tier(record)?,
+                Rule::Compaction => check_for_compaction(record)?,
+                Rule::KeyPlacement => partition.map_or(Ok(()), |partition| check_placement(record, partition))?,
+                // Validation is costly, and waits for its turn: see `violations`.
+                Rule::Schema => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a message against the topic's schema.
+    pub(crate) async fn check_schema(&self, cluster: &Cluster, record: &Record) -> Result<(), ApiError> {
+        if !self.has_schema()? {
+            return Ok(());
+        }
+        let found = self.violations(cluster, vec![(0, record)], 1).await?;
+        found.first().map_or(Ok(()), |(_, why)| Err(crate::features::schemas::engine::violation("data", why)))
+    }
+
+    /// Whether the topic's schema applies.
+    pub(crate) fn has_schema(&self) -> Result<bool, ApiError> {
+        Ok(self.refuses(Rule::Schema) && enforced_binding(&self.map, self.name.as_str())?.is_some())
+    }
+
+    /// The positions of at most `most` messages that don't match the topic's schema, each with the reason.
+    pub(crate) async fn violations(
+        &self,
+        cluster: &Cluster,
+        records: Vec<(usize, &Record)>,
+        most: usize,
+    ) -> Result<Vec<(usize, String)>, ApiError> {
+        if !self.refuses(Rule::Schema) {
+            return Ok(Vec::new());
+        }
+        let Some(binding) = enforced_binding(&self.map, self.name.as_str())? else { return Ok(Vec::new()) };
+        Box::pin(cluster.schemas.violations(&self.map, &binding, records, most)).await
+    }
+
+    /// Checks a batch that its parser has accepted. Decodes it only if a rule of this topic needs its records.
+    /// `can_retry_rest` is that of [`LongDelays::check`].
+    pub(crate) async fn check_batch(
+        mut self,
+        cluster: &Cluster,
+        batch: &RecordBatch,
+        partition: &Partition,
+        can_retry_rest: bool,
+    ) -> Result<(), ApiError> {
+        let has_lanes = batch.header().flags.lanes;
+        let needs_records = |rule| match rule {
+            Rule::Delay => has_lanes && self.effect(rule) != Effect::None,
+            Rule::Tier => has_lanes && self.refuses(rule),
+            Rule::Size | Rule::Compaction | Rule::KeyPlacement => self.refuses(rule),
+            // The validators decode a batch within their own limit on memory.
+            Rule::Schema => false,
+        };
+        let mut delays = LongDelays::default();
+        if Rule::ALL.into_iter().any(needs_records) {
+            let mut records = batch.records()?;
+            let latest_ms = records.iter().map(|record| record.options.deliver_at_ms).max().unwrap_or(0);
+            if latest_ms > 0 {
+                // Decoded records aren't kept during a wait: no budget counts them.
+                drop(records);
+                self.limit_delays(cluster, latest_ms).await;
+                records = batch.records()?;
+            }
+            records.iter().for_each(|record| delays.add(&self, record));
+            delays.check(can_retry_rest)?;
+            let faults = records.iter().map(|record| self.check(record, Some(partition)).err()).enumerate();
+            let mut faults = faults.filter_map(|(position, fault)| Some((position, fault?)));
+            match faults.next() {
+                Some((first, error)) if self.origin == Origin::Kafka => {
+                    let others = faults.map(|(position, _)| position);
+                    return Err(error.with_positions(&Vec::from_iter([first].into_iter().chain(others))));
+                }
+                Some((_, error)) => return Err(error),
+                None => {}
+            }
+            self.report_misplaced_keys(cluster, &records, partition.id.index, partition.count);
+        }
+        if self.refuses(Rule::Schema) {
+            cluster.schemas.check_batch(&self.map, self.name.as_str(), batch).await?;
+        }
+        delays.count(cluster);
+        Ok(())
+    }
+
+    /// Counts and logs the messages for partition `index` of `count` that were placed by the Base64 of a binary key.
+    /// They are accepted, because released SDKs place them so.
+    pub(crate) fn report_misplaced_keys(&self, cluster: &Cluster, records: &[Record], index: u32, count: u32) {
+        static LOGGED: LazyLock<Repeats> = LazyLock::new(Repeats::default);
+        if !self.refuses(Rule::KeyPlacement) {
+            return;
+        }
+        let keyed = records.iter().filter(|record| !record.ordering_key.is_empty());
+        let misplaced = keyed.filter(|it| partition_for_record(self.topic, it, count).is_some_and(|own| own != index));
+        let (messages, topic) = (misplaced.count() as u64, self.name.as_str());
+        if messages > 0 {
+            cluster.metrics.binary_keys_misplaced.inc_by(messages);
+            if let Some(times) = LOGGED.note(0, topic) {
+                warn!(topic, times, "a publisher placed a binary key by its Base64, unlike Kafka; name the partition");
+            }
+        }
+    }
+
+    /// Whether a parser must refuse a record without a key.
+    pub(crate) fn requires_keys(&self) -> bool {
+        self.is_compacted && self.effect(Rule::Compaction) != Effect::None
+    }
+
+    fn effect(&self, rule: Rule) -> Effect {
+        rule.effect(self.origin)
+    }
+
+    /// Whether [`Self::check`] or the schema may refuse a message of this topic for this rule.
+    fn refuses(&self, rule: Rule) -> bool {
+        let concerns_topic = match rule {
+            Rule::Size | Rule::Delay | Rule::Schema => true,
+            Rule::Tier => self.has_tier,
+            Rule::Compaction => self.is_compacted,
+            Rule::KeyPlacement => self.topic.has_fixed_placement(),
+        };
+        concerns_topic
+            && match self.effect(rule) {
+                Effect::Refuse => true,
+                Effect::RefuseIfKeyed => self.topic.is_keyed(),
+                Effect::RefuseInParser | Effect::RefuseOrCount | Effect::Adapt | Effect::None => false,
+            }
+    }
+
+    fn check_delay(&self, deliver_at_ms: u64) -> Result<(), ApiError> {
+        let Some(DelayLimit { now_ms, age_ms }) = self.delay_limit else { return Ok(()) };
+        let delay_ms = deliver_at_ms.saturating_sub(now_ms);
+        if delay_ms <= age_ms {
+            return Ok(());
+        }
+        let [delay, age] =
+            [delay_ms.div_ceil(1_000).saturating_mul(1_000), age_ms].map(Duration::from_millis).map(duration_text);
+        let text = format!(
+            "deliver_at: a delay of {delay} is longer than the topic's retention of {age}, so the message would never \
+             be delivered; lengthen the retention, or shorten the delay"
+        );
+        let error = ApiError::new(Reason::InvalidArgument, text).with("field", &"deliver_at").with("value", &delay);
+        Err(error.with("limit", &age).with("latest_ms", &(now_ms + age_ms)))
+    }
+}
+
+impl LongDelays {
+    /// Adds the request's next message.
+    pub(crate) fn add(&mut self, rules: &TopicRules<'_>, record: &Record) {
+        if rules.effect(Rule::Delay) == Effect::RefuseOrCount
+            && let Err(error) = rules.check_delay(record.options.deliver_at_ms)
+        {
+            self.too_long += 1;
+            self.first_error.get_or_insert(error.with("position", &self.messages));
+        }
+        self.messages += 1;
+    }
+
+    /// Adds the request's acks, which a refusal would lose like valid messages.
+    pub(crate) fn add_acks(&mut self, acks: usize) {
+        self.messages += acks as u64;
+    }
+
+    pub(crate) fn has_any(&self) -> bool {
+        self.too_long > 0
+    }
+
+    /// Refuses the request for a long delay, unless its valid messages would then be lost: a released client doesn't
+    /// expect the refusal. `can_retry_rest` is true for a client that does.
+    pub(crate) fn check(&self, can_retry_rest: bool) -> Result<(), ApiError> {
+        let error = self.first_error.as_ref().filter(|_| can_retry_rest || self.too_long == self.messages);
+        error.cloned().map_or(Ok(()), Err)
+    }
+
+    /// Counts the long delays of a request that is accepted.
+    pub(crate) fn count(&self, cluster: &Cluster) {
+        if self.has_any() {
+            cluster.metrics.delays_beyond_retention.inc_by(self.too_long);
+        }
+    }
+}
+
+fn check_for_tier(record: &Record) -> Result<(), ApiError> {
+    if !record.options.needs_lane() {
+        return Ok(());
+    }
+    let text = "options: the topic has a local retention, so a message can't have a priority or a delay";
+    Err(ApiError::new(Reason::InvalidArgument, text).with("field", &"options"))
+}
+
+fn check_for_compaction(record: &Record) -> Result<(), ApiError> {
+    let (reason, field, rule) = if record.ordering_key.is_empty() {
+        (Reason::InvalidOrderingKey, "ordering_key", "needs an ordering key")
+    } else if record.options != DeliveryOptions::default() {
+        (Reason::InvalidArgument, "options", "can't have a priority, a delay or an expiry")
+    } else {
+        return Ok(());
+    };
+    let text = format!("{field}: the topic has cleanup.policy=compact, so a message {rule}");
+    Err(ApiError::new(reason, text).with("field", &field))
+}
+
+/// Refuses a message whose key belongs to another partition. Readers of a stream look only in the key's partition, and
+/// older SDKs know only the default partitioner.
+fn check_placement(record: &Record, partition: &Partition) -> Result<(), ApiError> {
+    let topic = partition.id.topic;
+    let key = &record.ordering_key;
+    let Some(index) = partition_for_record(topic, record, partition.count).filter(|_| !key.is_empty()) else {
+        return Ok(());
+    };
+    // An SDK hashes the Base64 of a binary key.
+    if index == partition.id.index || topic.partition_for_key(key, partition.count) == partition.id.index {
+        return Ok(());
+    }
+    let why = match topic.partitioner() {
+        Partitioner::Xxh3 => "is keyed, so the ordering key decides".to_owned(),
+        other => format!("places ordering keys with {other}; name no partition, and use a current SDK"),
+    };
+    let expected = format!("{index}: topic {} {why}", partition.topic);
+    Err(ApiError::invalid(Reason::InvalidArgument, "partition", &partition.id.index, &expected))
+}

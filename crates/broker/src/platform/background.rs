@@ -1,0 +1,242 @@
+//! [`Background`]: the one way to run work that no request waits for (ADR 0103).
+//!
+//! Each task has a name. A panic is logged and counted, and then restarts the task or stops the node. A task passes the
+//! result of each attempt to [`report`], and a failure that lasts becomes a warning, a metric and a finding.
+
+mod failures;
+#[cfg(test)]
+mod tests;
+
+use std::any::Any;
+use std::fmt::Display;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use quorate_model::Reason;
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::error::ApiError;
+use super::failure::{FailureSignal, NodeFailure};
+use super::metrics::tasks::TaskMetrics;
+
+pub(crate) use self::failures::{Failures, RETRY_INTERVAL_MAX};
+
+/// The pause after a task's first panic. It doubles with each further one.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// The longest pause after panics, or after failed passes of a periodic task.
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+/// After this long without a panic, the pause is the shortest again.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
+
+/// One pass of a periodic task, or the work for one of its subjects.
+pub(crate) type Attempt<'a> = BoxFuture<'a, Result<(), ApiError>>;
+
+/// Starts the background tasks of one node. Clones share the tasks and their failures.
+#[derive(Clone)]
+pub struct Background {
+    tracker: TaskTracker,
+    alarm: FailureSignal,
+    failures: Arc<Failures>,
+    /// `None`: the caller's runtime.
+    runtime: Option<Handle>,
+    stop: CancellationToken,
+}
+
+#[derive(Clone)]
+struct Task {
+    name: &'static str,
+    failures: Arc<Failures>,
+}
+
+tokio::task_local! {
+    static TASK: Task;
+}
+
+impl Background {
+    /// Tasks run on the runtime that starts them, until `stop` is cancelled.
+    pub(crate) fn new(metrics: TaskMetrics, alarm: FailureSignal, stop: CancellationToken) -> Self {
+        Self { tracker: TaskTracker::new(), alarm, failures: Arc::new(Failures::new(metrics)), runtime: None, stop }
+    }
+
+    /// A runner whose tasks run on `runtime`.
+    pub(crate) fn on(&self, runtime: &Handle) -> Self {
+        Self { runtime: Some(runtime.clone()), ..self.clone() }
+    }
+
+    /// A runner whose tasks end when `stop` is cancelled, instead of when the node stops.
+    #[must_use]
+    pub fn until(&self, stop: CancellationToken) -> Self {
+        Self { stop, ..self.clone() }
+    }
+
+    pub(crate) fn failures(&self) -> &Failures {
+        &self.failures
+    }
+
+    /// Waits until all tasks have ended.
+    pub(crate) async fn ended(&self) {
+        self.tracker.close();
+        self.tracker.wait().await;
+    }
+
+    /// Runs a task. After a panic and a pause, `run` starts it again with another clone of `context`.
+    pub fn spawn<C, F>(&self, name: &'static str, context: C, run: impl Fn(C) -> F + Send + 'static)
+    where
+        C: Clone + Send + 'static,
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.start(name, restarting(Box::new(move || run(context.clone()).boxed())));
+    }
+
+    /// Runs a task that can't be started again. Its panic stops the node.
+    pub fn spawn_once(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+        let work = work.boxed();
+        let alarm = self.alarm.clone();
+        let guarded = async move {
+            if let Some(message) = panic_of(work).await {
+                alarm.raise(NodeFailure::new(Reason::Internal, format!("the task {name} panicked: {message}")));
+            }
+        };
+        self.start(name, guarded.boxed());
+    }
+
+    /// Runs a worker that its owner replaces when it has ended. After a panic, it ends only after a pause.
+    pub(crate) fn spawn_worker(&self, name: &'static str, work: BoxFuture<'static, ()>) -> JoinHandle<()> {
+        let guarded = async move {
+            if panic_of(work).await.is_some() {
+                sleep(RESTART_PAUSE).await;
+            }
+        };
+        self.start(name, guarded.boxed())
+    }
+
+    /// Runs `pass` once in each period, and less often while it fails. A panic resets its state.
+    pub fn every<C, S>(
+        &self,
+        name: &'static str,
+        period: Duration,
+        context: C,
+        pass: for<'a> fn(&'a C, &'a mut S) -> BoxFuture<'a, Result<(), ApiError>>,
+    ) where
+        C: Clone + Send + Sync + 'static,
+        S: Default + Send + 'static,
+    {
+        self.spawn(name, context, move |context| async move {
+            let mut state = S::default();
+            let mut pauses = pauses_from(period);
+            let mut ticks = interval_at(Instant::now() + period, period);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            loop {
+                ticks.tick().await;
+                let result = pass(&context, &mut state).await;
+                report("", &result);
+                if result.as_ref().is_err_and(is_failure) {
+                    ticks.reset_after(pauses.next().unwrap_or(PAUSE_MAX));
+                } else {
+                    pauses = pauses_from(period);
+                }
+            }
+        });
+    }
+
+    fn start(&self, name: &'static str, work: BoxFuture<'static, ()>) -> JoinHandle<()> {
+        self.failures.register(name);
+        let task = Task { name, failures: Arc::clone(&self.failures) };
+        let work = TASK.scope(task, self.stop.clone().run_until_cancelled_owned(work)).map(drop);
+        match &self.runtime {
+            Some(runtime) => self.tracker.spawn_on(work, runtime),
+            None => self.tracker.spawn(work),
+        }
+    }
+}
+
+/// Reports the result of the calling task's attempt for a subject, such as a partition. Success ends its failure.
+pub fn report<T>(subject: impl Display, result: &Result<T, ApiError>) {
+    let cause = result.as_ref().err().filter(|error| is_failure(error)).map(ApiError::message);
+    report_cause(&subject, cause);
+}
+
+/// Like [`report`], for a task with errors of another type. `None`: the attempt has succeeded.
+pub(crate) fn report_cause(subject: &dyn Display, cause: Option<&str>) {
+    // A request that shares code with a task returns the error to its caller instead.
+    _ = TASK.try_with(|task| task.failures.note(task.name, subject, cause));
+}
+
+/// Whether an error needs an operator if it lasts. The others end by themselves, or have a finding of their own.
+pub(crate) fn is_failure(error: &ApiError) -> bool {
+    !error.is_about_leadership()
+        && !matches!(error.reason(), Reason::Draining | Reason::NotYetSupported | Reason::QueueFull)
+}
+
+/// Makes an attempt for one of the calling task's subjects, and reports it. A panic or a hang affects no other subject.
+pub(crate) async fn attempt(subject: impl Display, timeout: Duration, work: Attempt<'_>) {
+    match AssertUnwindSafe(tokio::time::timeout(timeout, work)).catch_unwind().await {
+        Ok(Ok(result)) => report(subject, &result),
+        Ok(Err(_)) => report_cause(&subject, Some(&format!("it didn't finish within {timeout:?}"))),
+        Err(panic) => drop(note_panic(&*panic)),
+    }
+}
+
+/// Calls `work` for one of the calling task's subjects. `None`: it has panicked, which is counted.
+pub(crate) fn catching<T>(work: impl FnOnce() -> T) -> Option<T> {
+    std::panic::catch_unwind(AssertUnwindSafe(work)).map_err(|panic| note_panic(&*panic)).ok()
+}
+
+/// Spawns a part of a request or of another task, which ends with it. Its owner sees a panic as a closed channel or as
+/// an error of the handle.
+pub(crate) fn spawn_scoped<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    spawn_scoped_on(&Handle::current(), work)
+}
+
+/// Like [`spawn_scoped`], on another runtime.
+#[allow(clippy::disallowed_methods, reason = "the only spawn outside the runner")]
+pub(crate) fn spawn_scoped_on<T: Send + 'static>(
+    runtime: &Handle,
+    work: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
+    runtime.spawn(work)
+}
+
+fn restarting(make: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut pauses = pauses_from(RESTART_PAUSE);
+        loop {
+            let started = Instant::now();
+            let work = catching(&make);
+            if let Some(work) = work
+                && panic_of(work).await.is_none()
+            {
+                return;
+            }
+            if started.elapsed() >= STABLE_AFTER {
+                pauses = pauses_from(RESTART_PAUSE);
+            }
+            sleep(pauses.next().unwrap_or(PAUSE_MAX)).await;
+        }
+    })
+}
+
+fn pauses_from(first: Duration) -> ExponentialBackoff {
+    ExponentialBuilder::new().with_min_delay(first).with_max_delay(PAUSE_MAX.max(first)).without_max_times().build()
+}
+
+/// Runs `work`, and returns the message of its panic.
+async fn panic_of(work: BoxFuture<'static, ()>) -> Option<String> {
+    let panic = AssertUnwindSafe(work).catch_unwind().await.err()?;
+    Some(note_panic(&*panic))
+}
+
+fn note_panic(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+    let message = text.unwrap_or("no message").to_owned();
+    _ = TASK.try_with(|task| task.failures.note_panic(task.name, &message));
+    message
+}

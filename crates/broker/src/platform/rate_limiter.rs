@@ -1,0 +1,29 @@
+//! [`Throttle`]: limits the rate of background work.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Work that is this far ahead of its rate pauses.
+const AHEAD_MAX: Duration = Duration::from_millis(4);
+
+/// Limits a rate of bytes.
+pub(crate) struct Throttle {
+    bytes_per_second: u64,
+    until: Instant,
+}
+
+impl Throttle {
+    pub(crate) fn new(bytes_per_second: u64) -> Self {
+        Self { bytes_per_second: bytes_per_second.max(1), until: Instant::now() }
+    }
+
+    pub(crate) async fn spend(&mut self, bytes: u64) {
+        let now = Instant::now();
+        let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
+        self.until = self.until.max(now.checked_sub(4 * AHEAD_MAX).unwrap_or(now)) + cost;
+        if self.until > now + AHEAD_MAX {
+            tokio::time::sleep_until(self.until).await;
+        }
+    }
+}

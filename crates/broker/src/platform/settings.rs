@@ -1,0 +1,301 @@
+//! The settings of a broker. The server reads and checks them.
+
+mod blobs;
+pub mod push_policy;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+
+use quorate_consensus::DetectionSettings;
+use quorate_model::NodeId;
+
+pub use self::blobs::{BlobSettings, BlobStore, StoredObject, TierLimits, TierSettings};
+
+/// The sections of a node's configuration that concern the broker.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Section `node`.
+    pub node: NodeConfig,
+    /// Section `cluster`.
+    pub cluster: ClusterConfig,
+    /// Section `listen`.
+    pub listen: ListenConfig,
+    /// Section `tls`.
+    pub tls: TlsConfig,
+    /// Section `jwt`; `None`: tokens aren't accepted.
+    pub jwt: Option<JwtConfig>,
+    /// Section `blobs`; `None`: the node has no store.
+    pub blobs: Option<BlobSettings>,
+    /// Section `tier`; `None`: the node has no store.
+    pub tier: Option<TierSettings>,
+    /// Section `push`.
+    pub push: std::sync::Arc<push_policy::PushPolicy>,
+    /// Section `retention`: the limits of a new topic that sets none.
+    pub retention: quorate_model::Retention,
+    /// `retention.expire_without_subscriber`.
+    pub expire_without_subscriber: bool,
+    /// The limits in section `kafka`.
+    pub kafka: KafkaLimits,
+    /// Section `detection`.
+    pub detection: DetectionSettings,
+    /// Section `limits`.
+    pub limits: LimitsConfig,
+    /// `storage.scrub_interval_ms`.
+    pub scrub_interval_ms: u64,
+    /// Whether `cluster.name` was set explicitly.
+    pub names_cluster: bool,
+    /// The settings that operators may see, by name, without secrets.
+    pub shown: BTreeMap<String, String>,
+}
+
+/// The limits that this node applies as a coordinator of Kafka's groups and transactions.
+#[derive(Clone, Copy, Debug)]
+pub struct KafkaLimits {
+    /// The longest timeout that a producer may give its transactions.
+    pub transaction_timeout_ms: u32,
+    /// The most transactional ids of all coordinators together.
+    pub transactional_ids: u32,
+    /// How long an offset is kept after its commit, and after its group lost the last member.
+    pub offsets_retention_ms: u64,
+}
+
+impl Settings {
+    /// Whether this node is an initial voter of the metadata group.
+    pub(crate) fn is_voter(&self) -> bool {
+        self.cluster.voters.iter().any(|voter| voter.node == self.node.id)
+    }
+
+    /// Whether a data directory with this node id may belong to a replacement of the configured node.
+    #[must_use]
+    pub fn may_be_replaced_by(&self, node: NodeId) -> bool {
+        self.cluster.replace_lost_disk
+            && node > self.node.id
+            && self.cluster.voters.iter().all(|voter| voter.node != node)
+    }
+}
+
+/// Section `node`.
+#[derive(Clone, Debug)]
+pub struct NodeConfig {
+    /// 1 to 65,535, and never reused in a cluster. 0: the cluster assigns an id when the node joins.
+    pub id: NodeId,
+    /// Directory of the database.
+    pub data_dir: PathBuf,
+    /// The address advertised to clients; `None`: the listen address.
+    pub client_address: Option<String>,
+    /// The address advertised to other nodes; `None`: the listen address.
+    pub peer_address: Option<String>,
+    /// The address advertised to clients of `listen.kafka`; `None`: the listen address.
+    pub kafka_address: Option<String>,
+    /// Rack, room or availability zone; empty: unknown.
+    pub zone: String,
+}
+
+/// Section `cluster`.
+#[derive(Clone, Debug)]
+pub struct ClusterConfig {
+    /// The cluster's name. Nodes configured with another name are refused.
+    pub name: String,
+    /// The initial voters of the metadata group, by ascending node id.
+    pub voters: Vec<Voter>,
+    /// Peer addresses of an existing cluster to join, as an alternative to initial voters.
+    pub join: Vec<String>,
+    /// Whether this node bootstraps a new cluster by itself.
+    pub found: bool,
+    /// File with the first administrator's API key. With it, a new cluster enforces access control from the start.
+    pub admin_key_file: Option<PathBuf>,
+    /// File with the invitation needed to join a closed cluster.
+    pub invitation_file: Option<PathBuf>,
+    /// Time after which the replicas of a node that is down are created again elsewhere.
+    pub heal_after_ms: u64,
+    /// Whether a node that has lost its data directory rejoins as its own replacement.
+    pub replace_lost_disk: bool,
+    /// Whether a corrupt database is moved aside and treated as lost.
+    pub replace_damaged_disk: bool,
+    /// Whether the node runs on a data directory that was restored from an older copy.
+    pub accept_older_data: bool,
+    /// Whether the node keeps the cluster at its feature level until an operator finishes the upgrade.
+    pub hold_upgrade: bool,
+    /// The nodes for which the first elections after a restore don't wait.
+    pub waived_nodes: Vec<NodeId>,
+    /// File with a closed cluster's CA certificate, for a node that rejoins after losing its data.
+    pub ca_file: Option<PathBuf>,
+}
+
+/// A node of the metadata group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Voter {
+    /// Its id.
+    pub node: NodeId,
+    /// Its peer listener, `host:port`.
+    pub peer_address: String,
+}
+
+/// Section `listen`; addresses are `host:port`, port 0 lets the system choose.
+#[derive(Clone, Debug)]
+pub struct ListenConfig {
+    /// gRPC for clients.
+    pub client: String,
+    /// gRPC for other nodes.
+    pub peer: String,
+    /// Kafka's protocol alone; `None`: it is served only with gRPC.
+    pub kafka: Option<String>,
+    /// HTTP for metrics and probes; `None`: not served.
+    pub metrics: Option<String>,
+}
+
+/// Section `tls`.
+#[derive(Clone, Debug)]
+pub struct TlsConfig {
+    /// The server certificate for client connections; `None`: no TLS.
+    pub files: Option<TlsFiles>,
+    /// Certificate authorities of clients; `None`: clients aren't asked for a certificate.
+    pub client_ca_file: Option<PathBuf>,
+}
+
+/// A certificate and its private key, in PEM format.
+#[derive(Clone, Debug)]
+pub struct TlsFiles {
+    /// The certificate, followed by its intermediate certificates.
+    pub certificate: PathBuf,
+    /// The private key.
+    pub key: PathBuf,
+}
+
+/// Section `jwt`.
+#[derive(Clone, Debug)]
+pub struct JwtConfig {
+    /// The public keys of the identity provider.
+    pub keys: JwtKeys,
+    /// The required issuer (`iss`) of tokens.
+    pub issuer: String,
+    /// The required audience (`aud`) of tokens.
+    pub audience: String,
+    /// The claim with the caller's groups.
+    pub groups_claim: String,
+}
+
+/// The source of an identity provider's public keys. Displayed with the name of its setting.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JwtKeys {
+    /// In a file.
+    File(PathBuf),
+    /// At an https URL.
+    Url(String),
+}
+
+/// Section `limits`.
+#[derive(Clone, Copy, Debug)]
+pub struct LimitsConfig {
+    /// Published bytes that may wait for a quorum, over all clients.
+    pub in_flight_bytes: usize,
+    /// Published batches that may wait for a quorum, over all clients.
+    pub in_flight_requests: usize,
+    /// Bytes that may wait for this node's disk.
+    pub queued_bytes: u64,
+    /// Bytes of the newest log entries kept in memory, over all replicas.
+    pub tail_cache_bytes: u64,
+    /// Client connections.
+    pub connections: usize,
+    /// Client connections from one address.
+    pub connections_per_address: usize,
+    /// Requests and streams open per client connection.
+    pub streams_per_connection: u32,
+    /// Requests and streams open over all clients.
+    pub requests: usize,
+    /// Bytes of partially received requests, over all clients.
+    pub receive_bytes: usize,
+    /// Partitions that are read at the same time.
+    pub readers: usize,
+    /// Bytes that were read from disk and not sent to readers yet.
+    pub read_ahead_bytes: usize,
+    /// Replicas per node, on average over the cluster.
+    pub partitions_per_node: usize,
+    /// The limits of which callers have no shares.
+    pub unshared: UnsharedLimits,
+    /// Rate at which partitions led here are copied to new replicas, all copies together.
+    pub catch_up_bytes_per_second: u64,
+    /// Rate at which this node copies records for compaction and erasure; 0 pauses.
+    pub rewrite_bytes_per_second: u64,
+    /// Time that open requests have to finish when the node is stopped.
+    pub drain_ms: u64,
+    /// Worker threads for clients, and as many for consensus; 0: by the number of processors.
+    pub threads: usize,
+}
+
+/// The limits that one caller of a closed cluster may use up, because they are configured (ADR 0094).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UnsharedLimits {
+    /// `limits.requests`.
+    pub requests: bool,
+    /// `limits.readers`.
+    pub readers: bool,
+    /// `limits.receive_bytes`.
+    pub receive_bytes: bool,
+    /// `limits.partitions_per_node`.
+    pub partitions_per_node: bool,
+}
+
+impl UnsharedLimits {
+    /// Whether these include a limit. The name of a setting's part ends with that of the setting.
+    pub(crate) fn contains(self, limit: &str) -> bool {
+        (self.requests && limit.ends_with("limits.requests"))
+            || (self.readers && limit.ends_with("limits.readers"))
+            || (self.receive_bytes && limit.ends_with("limits.receive_bytes"))
+            || (self.partitions_per_node && limit.ends_with("limits.partitions_per_node"))
+    }
+}
+
+impl JwtKeys {
+    /// The name of the setting that selects this source.
+    #[must_use]
+    pub const fn setting(&self) -> &'static str {
+        match self {
+            Self::File(_) => "jwt.keys_file",
+            Self::Url(_) => "jwt.keys_url",
+        }
+    }
+}
+
+impl fmt::Display for JwtKeys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => write!(f, "{}: {}", self.setting(), path.display()),
+            Self::Url(url) => write!(f, "{}: {url}", self.setting()),
+        }
+    }
+}
+
+/// A node's listen addresses, with the actual ports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Addresses {
+    /// gRPC for clients.
+    pub client: String,
+    /// gRPC for other nodes.
+    pub peer: String,
+    /// Kafka's protocol alone, if it has a listener of its own.
+    pub kafka: Option<String>,
+    /// HTTP for metrics and probes, if served.
+    pub metrics: Option<String>,
+}
+
+impl Addresses {
+    /// The addresses advertised to clients and to other nodes. A configured port 0 is replaced by the actual port.
+    pub(crate) fn advertised(&self, node: &NodeConfig) -> (String, String) {
+        (advertised(node.client_address.as_ref(), &self.client), advertised(node.peer_address.as_ref(), &self.peer))
+    }
+
+    /// The address advertised to the clients of `listen.kafka`, if the node has that listener.
+    pub(crate) fn advertised_kafka(&self, node: &NodeConfig) -> Option<String> {
+        self.kafka.as_ref().map(|bound| advertised(node.kafka_address.as_ref(), bound))
+    }
+}
+
+fn advertised(configured: Option<&String>, bound: &str) -> String {
+    let Some(address) = configured else { return bound.to_owned() };
+    match (address.strip_suffix(":0"), bound.rsplit_once(':')) {
+        (Some(host), Some((_, port))) => format!("{host}:{port}"),
+        _ => address.clone(),
+    }
+}

@@ -1,0 +1,172 @@
+//! Keeps one caller of a closed cluster from using up a limit of a node (ADR 0094).
+//!
+//! Each limit counts its own total. This module counts the callers' parts, and refuses a caller that already has three
+//! times what is free.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_consensus::Overload;
+use quorate_model::meta::shares::USED_PER_FREE;
+use tokio::time::Instant;
+
+use crate::platform::error::ApiError;
+use crate::platform::settings::UnsharedLimits;
+
+/// How long `diagnose` reports a caller that has reached its share.
+const REPORTED_FOR: Duration = Duration::from_secs(300);
+
+/// The most pairs of caller and limit that are remembered for it.
+const REPORTED_MAX: usize = 1_000;
+
+/// Each caller's use of this node's limits, and the callers that have reached a share. Clones share it.
+#[derive(Clone, Default)]
+pub(crate) struct Shares {
+    state: Arc<Mutex<State>>,
+    pub(crate) unshared: UnsharedLimits,
+}
+
+#[derive(Default)]
+struct State {
+    /// By setting and caller. An entry ends with its last claim.
+    used: BTreeMap<(&'static str, Arc<str>), usize>,
+    /// By caller and limit.
+    reached: BTreeMap<(String, String), Instant>,
+}
+
+/// A caller's share of this node's limits. The default is that of the broker, and of everybody in a cluster that
+/// isn't closed: only the totals limit it.
+#[derive(Clone, Default)]
+pub struct Share(Option<(Shares, Arc<str>)>);
+
+/// An amount that counts towards a caller's share until it is dropped.
+pub struct Claim {
+    share: Share,
+    setting: &'static str,
+    amount: usize,
+}
+
+impl Shares {
+    pub(crate) fn new(unshared: UnsharedLimits) -> Self {
+        Self { state: Arc::default(), unshared }
+    }
+
+    /// The share of the caller with this name; an empty name has none.
+    pub(crate) fn of(&self, caller: &str) -> Share {
+        Share((!caller.is_empty()).then(|| (self.clone(), caller.into())))
+    }
+
+    /// Records that a caller has reached its share of a limit.
+    pub(crate) fn note_reached(&self, caller: &str, limit: &str) {
+        self.state.lock().note_reached(caller, limit);
+    }
+
+    /// The callers that have lately reached their share, each with the limit.
+    pub(crate) fn reached(&self) -> Vec<(String, String)> {
+        let mut state = self.state.lock();
+        state.reached.retain(|_, at| at.elapsed() < REPORTED_FOR);
+        state.reached.keys().cloned().collect()
+    }
+}
+
+impl State {
+    fn note_reached(&mut self, caller: &str, limit: &str) {
+        let key = (caller.to_owned(), limit.to_owned());
+        if self.reached.len() >= REPORTED_MAX && !self.reached.contains_key(&key) {
+            let oldest = self.reached.iter().min_by_key(|(_, at)| **at).map(|(key, _)| key.clone());
+            oldest.and_then(|oldest| self.reached.remove(&oldest));
+        }
+        self.reached.insert(key, Instant::now());
+    }
+}
+
+impl Share {
+    /// The caller's name; empty if it has no share.
+    pub(crate) fn caller(&self) -> &str {
+        self.0.as_ref().map_or("", |(_, caller)| caller)
+    }
+
+    /// A claim of nothing on the limit with this name.
+    #[must_use]
+    pub fn claim(&self, setting: &'static str) -> Claim {
+        let share = self.0.as_ref().filter(|(shares, _)| !shares.unshared.contains(setting));
+        Claim { share: Self(share.cloned()), setting, amount: 0 }
+    }
+
+    /// Claims one of a limit's slots, of which `free` were free before.
+    ///
+    /// # Errors
+    /// `OVERLOADED`, if the caller has its share.
+    pub fn claim_slot(&self, setting: &'static str, limit: usize, free: usize) -> Result<Claim, ApiError> {
+        let mut claim = self.claim(setting);
+        if claim.resize(1, free) { Ok(claim) } else { Err(claim.refusal(limit)) }
+    }
+}
+
+impl Claim {
+    /// Sets the amount, if it shrinks or the caller's other claims are below its share. `free` is what nobody uses of
+    /// the limit. So the last claim may exceed the share, and a caller's only one always fits.
+    pub fn resize(&mut self, amount: usize, free: usize) -> bool {
+        let Some((shares, caller)) = self.share.0.as_ref().filter(|_| amount != self.amount) else { return true };
+        let (mut state, key) = (shares.state.lock(), (self.setting, Arc::clone(caller)));
+        let others = state.used.get(&key).map_or(0, |used| used - self.amount);
+        if amount > self.amount && others > 0 && others as u64 >= (free as u64).saturating_mul(USED_PER_FREE) {
+            state.note_reached(caller, self.setting);
+            return false;
+        }
+        match (state.used.entry(key), others + amount) {
+            (Entry::Occupied(entry), 0) => _ = entry.remove(),
+            (entry, used) => *entry.or_default() = used,
+        }
+        self.amount = amount;
+        true
+    }
+
+    /// The error for a claim that didn't fit. `limit` is the setting's value.
+    #[must_use]
+    pub fn refusal(&self, limit: usize) -> ApiError {
+        ApiError::from(Overload::new(self.setting, limit))
+            .with_note("this caller has its share of that, and the rest is kept for others")
+            .with("caller", &self.share.caller())
+            .with("share_of", &self.setting)
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.resize(0, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Claims slots of a limit of 64 until the caller is refused.
+    fn fill(share: &Share, used: usize) -> Vec<Claim> {
+        (used..64).map_while(|used| share.claim_slot("limits.readers", 64, 64 - used).ok()).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_caller_gets_three_quarters_of_what_the_others_leave() {
+        let shares = Shares::default();
+        let (first, second) = (fill(&shares.of("key:a"), 0), fill(&shares.of("key:b"), 48));
+        assert_eq!((first.len(), second.len(), fill(&shares.of(""), 60).len()), (48, 12, 4));
+        assert_eq!(shares.reached(), ["key:a", "key:b"].map(|it| (it.to_owned(), "limits.readers".to_owned())));
+        drop((first, second));
+        tokio::time::sleep(REPORTED_FOR).await;
+        assert!(shares.reached().is_empty() && shares.state.lock().used.is_empty());
+    }
+
+    #[test]
+    fn the_only_claim_of_a_caller_may_have_any_size() {
+        let share = Shares::default().of("key:a");
+        let (mut large, mut next) = (share.claim("limits.receive_bytes"), share.claim("limits.receive_bytes"));
+        assert!(large.resize(90, 100) && large.resize(99, 10));
+        assert!(!next.resize(1, 1));
+        assert!(large.resize(2, 1) && next.resize(1, 98));
+    }
+}
