@@ -315,7 +315,7 @@ impl BrokerNode {
     /// leaderships to other nodes, stops the Raft groups, and closes the storage.
     pub async fn shutdown(self) {
         info!("draining");
-        self.broker.push_shutdown.finish(self.drain_time / 2).await;
+        self.broker.push.shutdown.finish(self.drain_time / 2).await;
         self.broker.cluster.draining.cancel();
         self.client_tasks.close();
         if tokio::time::timeout(self.drain_time, self.client_tasks.wait()).await.is_err() {

@@ -34,7 +34,7 @@ use crate::platform::limits::MERGED_APPEND_BYTES;
 use crate::platform::metrics::Metrics;
 use crate::platform::settings::Settings;
 use crate::routing::caller_limits::Shares;
-use crate::routing::cluster::{Cluster, initial_voters};
+use crate::routing::cluster::{Cluster, StartupConfig, initial_voters};
 use crate::routing::leaders::LeaderCache;
 use crate::routing::map::MapView;
 use crate::routing::merger::Merger;
@@ -114,7 +114,16 @@ pub(super) async fn start(
     let zone = config.node.zone.clone();
     let info = NodeInfo { client_address, peer_address, store_id: identity.store_id, zone, level: env.feature_level() };
     let cluster = Arc::new(Cluster {
-        name: config.cluster.name.clone(),
+        config: StartupConfig {
+            name: config.cluster.name.clone(),
+            started_ms: env.wall_clock_ms(),
+            data_dir: config.node.data_dir.clone(),
+            is_restored: config.cluster.accept_older_data,
+            info,
+            may_hold_upgrade: config.cluster.hold_upgrade,
+            expires_without_subscriber: config.expire_without_subscriber,
+            kafka_limits: config.kafka,
+        },
         node: config.node.id,
         peers: Peers::new(Arc::clone(&env), map.clone(), &config.cluster.voters),
         map,
@@ -124,22 +133,15 @@ pub(super) async fn start(
         message_times: Default::default(),
         cleanup: Default::default(),
         router,
-        started_ms: env.wall_clock_ms(),
         env,
-        data_dir: config.node.data_dir.clone(),
         admission: groups.admission().clone(),
         blobs: Blobs::new(config.blobs.clone(), Arc::clone(&metrics)),
         tier,
-        is_restored: config.cluster.accept_older_data,
-        info,
-        may_hold_upgrade: config.cluster.hold_upgrade,
-        expires_without_subscriber: config.expire_without_subscriber,
         reads: Reads::new(config.limits.readers, config.limits.read_ahead_bytes),
         shares: Shares::new(config.limits.unshared),
         metrics,
         background,
         schemas: Validators::new(config.limits.in_flight_bytes),
-        kafka_limits: config.kafka,
         appends: Merger::new(MERGED_APPEND_BYTES),
         metadata_lacks_quorum: AtomicBool::new(false),
         draining: draining.clone(),

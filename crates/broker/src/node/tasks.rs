@@ -48,7 +48,12 @@ pub(super) fn start(
     let heal_after = Duration::from_millis(config.cluster.heal_after_ms);
     tasks.spawn("balancer", Balancer { cluster: Arc::clone(cluster), heal_after }, Balancer::run);
     tasks.spawn("disk_space", (Arc::clone(cluster), broker.storage.clone()), |(cluster, storage)| {
-        disk_space::watch(Arc::clone(&cluster.env), cluster.data_dir.clone(), storage, cluster.router.groups().clone())
+        disk_space::watch(
+            Arc::clone(&cluster.env),
+            cluster.config.data_dir.clone(),
+            storage,
+            cluster.router.groups().clone(),
+        )
     });
     tasks.spawn("scrubber", broker.scrubber.clone(), quorate_consensus::Scrubber::run);
     tasks.spawn("audit_log", Arc::clone(cluster), audit::run);
@@ -74,7 +79,7 @@ pub(super) fn start(
     tasks.spawn("sampling", Arc::clone(broker), diagnostics::task::run);
     diagnostics::task::start_for_groups(&tasks, broker);
     tasks.spawn("saga_partitions", Arc::clone(broker), sagas::task::run);
-    tasks.spawn("coordinators", Arc::clone(&broker.coordinators), Coordinators::run);
+    tasks.spawn("coordinators", Arc::clone(&broker.kafka.coordinators), Coordinators::run);
     tasks.spawn("route_destinations", Arc::clone(broker), diagnostics::destinations::run);
     schedules::task::start(&tasks, broker);
     tasks.spawn("routes", Arc::clone(broker), crate::features::routes::task::run);

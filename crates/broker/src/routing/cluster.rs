@@ -42,10 +42,9 @@ pub(crate) const METADATA_GROUP: &str = "the metadata group";
 
 /// This node's view of the cluster. It checks no permissions. There is one per node.
 pub(crate) struct Cluster {
-    pub(crate) name: String,
     pub(crate) node: NodeId,
+    pub(crate) config: StartupConfig,
     pub(crate) env: Arc<dyn Env>,
-    pub(crate) data_dir: PathBuf,
     pub(crate) map: MapView,
     pub(crate) router: Router,
     pub(crate) peers: Peers,
@@ -61,6 +60,21 @@ pub(crate) struct Cluster {
     pub(crate) blobs: Blobs,
     /// `None`: the node has no `tier.store`.
     pub(crate) tier: Option<Arc<TierStore>>,
+    pub(crate) appends: AppendMerger,
+    pub(crate) schemas: Validators,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) background: Background,
+    /// Whether the metadata group has had no leader for a while, and can't elect one.
+    pub(crate) metadata_lacks_quorum: AtomicBool,
+    /// Cancelled when the node begins to shut down.
+    pub(crate) draining: CancellationToken,
+}
+
+/// The settings and facts that are fixed when a node starts.
+pub(crate) struct StartupConfig {
+    /// The cluster's name.
+    pub(crate) name: String,
+    pub(crate) data_dir: PathBuf,
     /// Whether the node runs with `cluster.accept_older_data`.
     pub(crate) is_restored: bool,
     /// The details with which the node registers, with the feature level of its version.
@@ -69,17 +83,9 @@ pub(crate) struct Cluster {
     pub(crate) may_hold_upgrade: bool,
     /// Whether the node runs with `retention.expire_without_subscriber`.
     pub(crate) expires_without_subscriber: bool,
-    pub(crate) appends: AppendMerger,
-    pub(crate) schemas: Validators,
     pub(crate) kafka_limits: KafkaLimits,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) background: Background,
-    /// Whether the metadata group has had no leader for a while, and can't elect one.
-    pub(crate) metadata_lacks_quorum: AtomicBool,
     /// When the node started, in ms since 1970.
     pub(crate) started_ms: u64,
-    /// Cancelled when the node begins to shut down.
-    pub(crate) draining: CancellationToken,
 }
 
 /// Where the leader of a partition is.
@@ -240,7 +246,7 @@ impl Cluster {
 
     /// Whether this node keeps the cluster below the feature level of its version.
     pub(crate) fn holds_upgrade(&self, map: &ClusterMap) -> bool {
-        self.may_hold_upgrade && map.nodes.get(&self.node).is_some_and(|it| it.level < self.info.level)
+        self.config.may_hold_upgrade && map.nodes.get(&self.node).is_some_and(|it| it.level < self.config.info.level)
     }
 
     /// Whether a node answers, as far as this one knows.

@@ -31,7 +31,7 @@ pub(crate) fn status(cluster: &Cluster, request: wire::GetNodeStatusRequest) -> 
     let map = cluster.map.current();
     let is_sound = |group, replica| cluster.router.groups().is_sound(group, replica);
     let unsound = map.replicas_on(cluster.node).filter(|local| !is_sound(local.state.group, local.replica));
-    let disk = cluster.env.disk_space(&cluster.data_dir).unwrap_or_default();
+    let disk = cluster.env.disk_space(&cluster.config.data_dir).unwrap_or_default();
     let groups = cluster.router.groups();
     let copies = groups.storage().diverged_copies().into_iter();
     let certificate = cluster.certificate.as_deref();
@@ -48,13 +48,13 @@ pub(crate) fn status(cluster: &Cluster, request: wire::GetNodeStatusRequest) -> 
         disk_free_bytes: disk.free,
         lagging: lagging.collect(),
         unsound_group_ids: unsound.map(|local| local.state.group.get()).collect(),
-        started_ms: cluster.started_ms,
+        started_ms: cluster.config.started_ms,
         map_version: map.version,
         erasure: Some(cluster.cleanup.erasure(&cluster.map.current())),
         group_bytes,
         task_failures: cluster.background.failures().current(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        feature_level: cluster.info.level,
+        feature_level: cluster.config.info.level,
         holds_upgrade: cluster.holds_upgrade(&map),
     }
 }

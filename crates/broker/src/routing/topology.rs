@@ -135,7 +135,7 @@ pub(crate) fn without_topics(cluster: &Cluster, map: &ClusterMap) -> v1::Cluster
         draining: map.draining.contains_key(node),
     });
     v1::ClusterMap {
-        cluster: cluster.name.clone(),
+        cluster: cluster.config.name.clone(),
         version: map.version,
         nodes: nodes.collect(),
         topics: Vec::new(),

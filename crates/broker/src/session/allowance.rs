@@ -61,7 +61,7 @@ impl Allowance {
         if meters.delay(Resource::Out).is_some()
             && let Some(subscription) = self.session.cluster.map.current().subscription(self.subscription.as_str())
         {
-            self.session.broker.activity.set_throttled(subscription.id);
+            self.session.broker.diagnostics.samples.set_throttled(subscription.id);
         }
         let room = meters.room(Resource::Out).map(|room| room.saturating_sub(self.window.bytes()));
         let bytes = room.map_or(self.kept.bytes, |room| room.min(self.kept.bytes));

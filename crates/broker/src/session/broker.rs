@@ -1,6 +1,5 @@
 //! [`Broker`]: the parts of one node.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
@@ -11,17 +10,18 @@ use quorate_storage::Storage;
 
 use crate::access::control::AccessControl;
 use crate::delivery::dispatch::Dispatch;
+use crate::features::diagnostics::engine::DiagnosticsEngine;
 use crate::features::diagnostics::engine::history::Activity;
+use crate::features::kafka::engine::KafkaEngine;
 use crate::features::kafka::engine::coordinator::Coordinators;
 use crate::features::kafka::engine::share_sessions::ShareSessions;
-use crate::features::push::engine::shutdown::PushShutdown;
+use crate::features::push::engine::PushEngine;
 use crate::features::requests::engine::Repliers;
 use crate::features::sagas::engine::SagaWatches;
 use crate::features::schedules::engine::Timetable;
 use crate::features::transactions::engine::Transactions;
 use crate::platform::limits::DIAGNOSES_MAX;
 use crate::platform::settings::Settings;
-use crate::platform::settings::push_policy::PushPolicy;
 use crate::routing::cluster::Cluster;
 use crate::routing::topology::Topologies;
 
@@ -31,25 +31,19 @@ pub struct Broker {
     pub(crate) access: Arc<AccessControl>,
     pub(crate) dispatch: Arc<Dispatch>,
     pub(crate) transactions: Arc<Transactions>,
-    pub(crate) coordinators: Arc<Coordinators>,
-    pub(crate) share_sessions: ShareSessions,
+    pub(crate) kafka: KafkaEngine,
     pub(crate) repliers: Arc<Repliers>,
     pub(crate) topologies: Topologies,
     pub(crate) sagas: SagaWatches,
     pub(crate) timetable: Timetable,
-    pub(crate) activity: Activity,
-    /// Limits the concurrent `Diagnose` calls of callers without `cluster.get`.
-    pub(crate) diagnoses: tokio::sync::Semaphore,
-    pub(crate) push_policy: Arc<PushPolicy>,
-    pub(crate) push_shutdown: PushShutdown,
+    pub(crate) diagnostics: DiagnosticsEngine,
+    pub(crate) push: PushEngine,
     /// The retention of a new topic that sets none.
     pub(crate) default_retention: quorate_model::Retention,
     /// A cluster map, and its copy for front ends.
     pub(crate) map_without_secrets: parking_lot::Mutex<(std::sync::Weak<ClusterMap>, Arc<ClusterMap>)>,
     pub(crate) storage: Storage,
     pub(crate) scrubber: Scrubber,
-    /// The settings that operators may see.
-    pub(crate) settings: BTreeMap<String, String>,
     /// The number of replicas that a node is sized for.
     pub(crate) partitions_per_node: usize,
     /// Round-robin counter for publish requests without key or partition. Each request goes to one partition.
@@ -71,21 +65,24 @@ impl Broker {
             access: Arc::new(AccessControl::new(Arc::clone(cluster), &settings.limits)),
             transactions: Arc::new(Transactions::new(Arc::clone(cluster), Arc::clone(&dispatch))),
             dispatch,
-            coordinators: Arc::new(Coordinators::new(Arc::clone(cluster))),
-            share_sessions: ShareSessions::default(),
+            kafka: KafkaEngine {
+                coordinators: Arc::new(Coordinators::new(Arc::clone(cluster))),
+                share_sessions: ShareSessions::default(),
+            },
             repliers: Arc::default(),
-            push_policy: Arc::clone(&settings.push),
-            push_shutdown: Default::default(),
+            push: PushEngine { policy: Arc::clone(&settings.push), shutdown: Default::default() },
             default_retention: settings.retention,
             map_without_secrets: Default::default(),
             topologies: Topologies::new(Arc::clone(cluster)),
-            activity: Activity::new(cluster.env.wall_clock_ms()),
-            diagnoses: tokio::sync::Semaphore::new(DIAGNOSES_MAX),
+            diagnostics: DiagnosticsEngine {
+                samples: Activity::new(cluster.env.wall_clock_ms()),
+                diagnoses: tokio::sync::Semaphore::new(DIAGNOSES_MAX),
+                settings: settings.shown.clone(),
+            },
             sagas: SagaWatches::default(),
             timetable: Default::default(),
             storage,
             scrubber: Scrubber::new(cluster.router.groups().clone(), Duration::from_millis(settings.scrub_interval_ms)),
-            settings: settings.shown.clone(),
             partitions_per_node: settings.limits.partitions_per_node,
             round_robin: AtomicU32::new(fastrand::u32(..)),
         }

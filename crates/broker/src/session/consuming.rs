@@ -126,7 +126,7 @@ impl Session {
             }
             meters.charge(Resource::Out, self.count_delivered(&topic, &deliveries));
             if meters.delay(Resource::Out).is_some() {
-                self.broker.activity.set_throttled(subscription.id);
+                self.broker.diagnostics.samples.set_throttled(subscription.id);
             }
             Ok(Pulled { topic: topic.to_string(), deliveries })
         })

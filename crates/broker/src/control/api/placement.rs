@@ -237,7 +237,7 @@ impl Session {
             })
         };
         v1::GetStatusResponse {
-            cluster: cluster.name.clone(),
+            cluster: cluster.config.name.clone(),
             version: map.version,
             metadata_leader_node_id: metadata_leader.map_or(0, NodeId::get),
             nodes: nodes.collect(),

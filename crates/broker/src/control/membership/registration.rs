@@ -119,7 +119,7 @@ async fn announce(cluster: &Cluster, node: &Registrant) {
     let map = cluster.map.current();
     let others = map.nodes.keys().filter(|other| **other != node.id).map(|other| async {
         let Some(mut client) = cluster.peers.client(*other, Traffic::Control) else { return };
-        let told = client.register(introduction(cluster.name.clone(), node));
+        let told = client.register(introduction(cluster.config.name.clone(), node));
         // A node that is down gets the address from the cluster map when it returns.
         let _ = tokio::time::timeout(PEER_CALL_TIMEOUT, told).await;
     });
@@ -151,7 +151,7 @@ async fn ask_voters(cluster: &Cluster, node: &Registrant) -> Result<u64, ApiErro
     let mut last = ApiError::no_leader(METADATA_GROUP);
     for voter in cluster.map.metadata_replicas().into_iter().filter(|voter| voter.node != node.id) {
         let Some(mut client) = cluster.peers.client(voter.node, Traffic::Control) else { continue };
-        match client.register(introduction(cluster.name.clone(), node)).await {
+        match client.register(introduction(cluster.config.name.clone(), node)).await {
             Ok(registered) => return Ok(registered.into_inner().version),
             Err(status) => {
                 last = ApiError::from_peer(voter.node, &status);

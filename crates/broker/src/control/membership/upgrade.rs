@@ -13,7 +13,7 @@ use crate::platform::failure::NodeFailure;
 use crate::routing::cluster::Cluster;
 
 fn registrant(cluster: &Cluster, level: u32) -> Registrant {
-    Registrant { id: cluster.node, info: NodeInfo { level, ..cluster.info.clone() } }
+    Registrant { id: cluster.node, info: NodeInfo { level, ..cluster.config.info.clone() } }
 }
 
 /// The level with which a node first tries to register. `saved` is that of its saved map; 0: a new cluster or node has
@@ -27,8 +27,8 @@ pub(super) fn first_level(holds: bool, saved: u32, own: u32) -> u32 {
 /// # Errors
 /// If the cluster rejects the node.
 pub(crate) async fn register(cluster: &Arc<Cluster>) -> Result<u64, NodeFailure> {
-    let own = cluster.info.level;
-    let mut level = first_level(cluster.may_hold_upgrade, cluster.map.current().level, own);
+    let own = cluster.config.info.level;
+    let mut level = first_level(cluster.config.may_hold_upgrade, cluster.map.current().level, own);
     loop {
         match registration::register(Arc::clone(cluster), registrant(cluster, level)).await {
             // The level has risen since this node saved its map.
@@ -40,6 +40,6 @@ pub(crate) async fn register(cluster: &Arc<Cluster>) -> Result<u64, NodeFailure>
 
 /// Registers the feature level of this node's version. The cluster's level rises with the last node that does so.
 pub(crate) async fn release(cluster: &Cluster) -> Result<v1::FinishUpgradeResponse, ApiError> {
-    registration::propose(cluster, registrant(cluster, cluster.info.level)).await?;
-    Ok(v1::FinishUpgradeResponse { feature_level: cluster.info.level })
+    registration::propose(cluster, registrant(cluster, cluster.config.info.level)).await?;
+    Ok(v1::FinishUpgradeResponse { feature_level: cluster.config.info.level })
 }

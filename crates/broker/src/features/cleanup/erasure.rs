@@ -163,7 +163,7 @@ async fn obstacle(cluster: &Cluster, requested: &ClusterMap) -> Option<String> {
     let gauges = cluster.router.groups().storage().metrics().engine;
     let is_table = |name: &str| name.ends_with("live-blob-file-size") || name.ends_with("total-sst-files-size");
     let needed: u64 = gauges.iter().filter(|(name, _)| is_table(name)).map(|(_, bytes)| bytes).sum();
-    let space = cluster.env.disk_space(&cluster.data_dir)?;
+    let space = cluster.env.disk_space(&cluster.config.data_dir)?;
     let free = space.free.saturating_sub(space.reserve());
     (free < needed)
         .then(|| format!("needs {needed} free bytes beyond its disk's reserve to rewrite its files, and has {free}"))

@@ -1,3 +1,18 @@
 //! The state that a node keeps for diagnostics.
 
 pub(crate) mod history;
+
+use std::collections::BTreeMap;
+
+use tokio::sync::Semaphore;
+
+use self::history::Activity;
+
+/// The figures and settings that this node reports besides its metrics.
+pub(crate) struct DiagnosticsEngine {
+    pub(crate) samples: Activity,
+    /// Limits the concurrent `Diagnose` calls of callers without `cluster.get`.
+    pub(crate) diagnoses: Semaphore,
+    /// The settings that operators may see.
+    pub(crate) settings: BTreeMap<String, String>,
+}

@@ -15,7 +15,7 @@ impl Broker {
     pub(crate) async fn render_metrics(&self) -> String {
         let groups = crate::features::kafka::engine::coordinator::consumer_groups::metrics::render(
             &self.cluster,
-            self.coordinators.led(),
+            self.kafka.coordinators.led(),
         )
         .await;
         self.render_node_metrics() + &crate::delivery::dispatch::metrics::render(&self.dispatch).await + &groups
@@ -23,7 +23,7 @@ impl Broker {
 
     /// The metrics without the series that are collected from subscriptions.
     pub(crate) fn render_node_metrics(&self) -> String {
-        let Cluster { metrics, router, map, env, data_dir, .. } = &*self.cluster;
+        let Cluster { metrics, router, map, env, config, .. } = &*self.cluster;
         metrics.observe_process();
         metrics.deleted_schemas.set(self.cluster.schemas.topics_with_deleted_schema(&map.current()));
         metrics.schedules.failing.set(self.timetable.failing(&self.cluster).len().try_into().unwrap_or(i64::MAX));
@@ -35,7 +35,7 @@ impl Broker {
             scrubber: &self.scrubber,
             map: &map,
             env: &**env,
-            data_dir,
+            data_dir: &config.data_dir,
         }) + &self.sagas.render_metrics()
             + &self.render_forecasts()
             + &self.render_cleanup(&map)
@@ -70,7 +70,7 @@ impl Broker {
     /// The metrics and settings of this node, for `quorate diagnose`.
     pub(crate) async fn diagnostics(&self) -> v1::GetMetricsResponse {
         v1::GetMetricsResponse {
-            settings: self.settings.clone(),
+            settings: self.diagnostics.settings.clone(),
             encryption: self.storage.encryption_status().map(|keys| v1::NodeEncryption {
                 master_key_id: keys.master_key.to_string(),
                 data_keys_created_ms: keys.data_keys_created_ms,
@@ -88,7 +88,7 @@ impl Broker {
             encryption: None,
             processors: std::thread::available_parallelism()
                 .map_or(1, |count| count.get().try_into().unwrap_or(u32::MAX)),
-            uptime_ms: self.cluster.env.wall_clock_ms().saturating_sub(self.cluster.started_ms),
+            uptime_ms: self.cluster.env.wall_clock_ms().saturating_sub(self.cluster.config.started_ms),
         }
     }
 }

@@ -69,7 +69,7 @@ struct Backlogs {
 }
 
 pub(crate) async fn run(broker: Arc<Broker>) {
-    let (activity, mut backlogs) = (&broker.activity, Backlogs::default());
+    let (activity, mut backlogs) = (&broker.diagnostics.samples, Backlogs::default());
     let (mut previous, mut baseline_due) = (None::<Counters>, Instant::now());
     loop {
         tokio::time::sleep(Duration::from_millis(SAMPLE_MS - activity.now_ms() % SAMPLE_MS)).await;
@@ -95,12 +95,12 @@ pub(crate) async fn run(broker: Arc<Broker>) {
 /// Samples the consumer groups that this node coordinates. That may wait for other nodes, so it is a task of its own.
 pub(crate) fn start_for_groups(tasks: &Background, broker: &Arc<Broker>) {
     tasks.every("group_sampling", Duration::from_millis(SAMPLE_MS), Arc::clone(broker), |broker, (): &mut ()| {
-        Box::pin(consumer_groups::sample(&broker.cluster, broker.coordinators.led()).map(Ok))
+        Box::pin(consumer_groups::sample(&broker.cluster, broker.kafka.coordinators.led()).map(Ok))
     });
 }
 
 fn sample_disk(Broker { cluster, storage, .. }: &Broker, time_ms: u64) {
-    let Some(space) = cluster.env.disk_space(&cluster.data_dir) else { return };
+    let Some(space) = cluster.env.disk_space(&cluster.config.data_dir) else { return };
     let replicas = cluster.router.groups().list().into_iter().filter_map(|group| {
         let retention = cluster.retention_of(group.id())?;
         group.look(|it| {

@@ -75,7 +75,7 @@ pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
         let map = Arc::clone(&maps.borrow_and_update());
         let mut wanted = pushing(&map);
         let is_idle = wanted.is_empty();
-        if broker.push_shutdown.finishing.is_cancelled() {
+        if broker.push.shutdown.finishing.is_cancelled() {
             return;
         }
         wanted.retain(|_, (subscription, _)| !led_partitions(&broker, subscription).is_empty());
@@ -87,12 +87,12 @@ pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
             !running.task.is_finished()
         });
         for (id, (subscription, push)) in wanted {
-            match broker.push_policy.check_url(&push.url) {
+            match broker.push.policy.check_url(&push.url) {
                 Ok(url) => {
                     let share = requests.share(Holder::of(&map, subscription));
                     let worker = Worker::new(&broker, &transport, share, subscription, (url, push.clone()));
-                    let stopping = broker.push_shutdown.finishing.child_token();
-                    let running = Box::pin(broker.push_shutdown.workers.track_future(worker.run(stopping.clone())));
+                    let stopping = broker.push.shutdown.finishing.child_token();
+                    let running = Box::pin(broker.push.shutdown.workers.track_future(worker.run(stopping.clone())));
                     let task = broker.cluster.until_draining().spawn_worker("push", running);
                     let _stop_on_drop = stopping.clone().drop_guard();
                     workers.insert(id, RunningWorker { push: push.clone(), stopping, _stop_on_drop, task });

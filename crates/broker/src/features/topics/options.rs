@@ -225,8 +225,11 @@ impl Session {
             let replicas =
                 groups.filter_map(|group| Some((map.partition(group.id())?.0, group.progress().borrow().local_bytes)));
             Ok(LocalLogs {
-                directory: cluster.data_dir.display().to_string(),
-                total_and_free_bytes: cluster.env.disk_space(&cluster.data_dir).map(|disk| (disk.total, disk.free)),
+                directory: cluster.config.data_dir.display().to_string(),
+                total_and_free_bytes: cluster
+                    .env
+                    .disk_space(&cluster.config.data_dir)
+                    .map(|disk| (disk.total, disk.free)),
                 replicas: replicas.collect(),
             })
         })

@@ -37,11 +37,12 @@ impl PeerService {
     }
 
     fn check_cluster(&self, request: &wire::RegisterRequest) -> Result<(), ApiError> {
-        if request.cluster == self.cluster.name {
+        if request.cluster == self.cluster.config.name {
             return Ok(());
         }
-        let text = format!("this is cluster {:?}, and the node belongs to {:?}", self.cluster.name, request.cluster);
-        Err(ApiError::new(Reason::ClusterMismatch, text).with("cluster", &self.cluster.name))
+        let text =
+            format!("this is cluster {:?}, and the node belongs to {:?}", self.cluster.config.name, request.cluster);
+        Err(ApiError::new(Reason::ClusterMismatch, text).with("cluster", &self.cluster.config.name))
     }
 
     /// Assigns a node id to a new node, or confirms the membership of one that has joined before. An unknown id belongs
@@ -76,7 +77,7 @@ impl PeerService {
         let (node, version) = registration::admit(&self.cluster, command).await?;
         let map = self.cluster.map.reaching(version, Deadline::after(PEER_CALL_TIMEOUT)).await;
         let map: Arc<ClusterMap> = map.ok_or_else(|| ApiError::no_leader(METADATA_GROUP))?;
-        let (cluster, cluster_map) = (self.cluster.name.clone(), map.encode());
+        let (cluster, cluster_map) = (self.cluster.config.name.clone(), map.encode());
         Ok(wire::JoinResponse { cluster, node_id: node.get(), cluster_map })
     }
 
@@ -113,7 +114,7 @@ impl PeerService {
         });
         let unsigned = || ApiError::no_leader(METADATA_GROUP);
         let map = deadline.limit(signed).await.map_err(|_| unsigned())?.map_err(|_| unsigned())?.encode();
-        Ok(wire::JoinResponse { cluster: self.cluster.name.clone(), node_id: node.get(), cluster_map: map })
+        Ok(wire::JoinResponse { cluster: self.cluster.config.name.clone(), node_id: node.get(), cluster_map: map })
     }
 
     /// Assigns a new node id to a node that has lost its data directory.

@@ -104,7 +104,7 @@ impl NonMember {
                 format!(
                     "listen.peer of the closed cluster {:?} serves its nodes alone. Clients connect to listen.client, usually port \
                      50051. A node that is new, or has lost its data directory, joins with an invitation (`quorate node invite`)",
-                    cluster.name
+                    cluster.config.name
                 ),
             ),
             NonMember::Unregistered(certificate) => {

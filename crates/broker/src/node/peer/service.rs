@@ -288,7 +288,7 @@ service!(
             &self,
             request: Request<wire::FetchHistoryRequest>,
         ) -> Result<Response<wire::FetchHistoryResponse>, Status> {
-            self.unary("FetchHistory", async { Ok(self.broker.activity.history(request.get_ref())) }).await
+            self.unary("FetchHistory", async { Ok(self.broker.diagnostics.samples.history(request.get_ref())) }).await
         }
 
         async fn get_node_status(

@@ -176,7 +176,7 @@ impl LedPartition<'_> {
         // A read from the tier may take longer than a period.
         let has_moved = offset < self.group.records().local_start();
         let has_delays = self.look(|machine| machine.lanes().delayed().next().is_some());
-        if has_moved && !has_delays && !self.cluster.expires_without_subscriber {
+        if has_moved && !has_delays && !self.cluster.config.expires_without_subscriber {
             return Some((0, 0));
         }
         let read = tokio::time::timeout(OLDEST_READ_TIMEOUT, self.group.read(offset, 1)).await;
@@ -191,7 +191,7 @@ impl LedPartition<'_> {
         let Some(Blocker::Subscription(name)) = blocker else { return Ok(()) };
         // A copy gets its positions from its source.
         let is_copy = self.map.imports.get(&self.id.topic).is_some_and(|import| !import.is_finished);
-        if is_copy || !self.cluster.expires_without_subscriber {
+        if is_copy || !self.cluster.config.expires_without_subscriber {
             return Ok(());
         }
         let mut expires_ms = 0;

@@ -203,7 +203,7 @@ impl LedPartition<'_> {
         let lacks = members.iter().map(async |replica| {
             let is_leader = replica.node == self.cluster.node;
             let space = match is_leader {
-                true => self.cluster.env.disk_space(&self.cluster.data_dir)?,
+                true => self.cluster.env.disk_space(&self.cluster.config.data_dir)?,
                 false => status_of(self.cluster, replica.node)
                     .await
                     .map(|it| DiskSpace { total: it.disk_bytes, free: it.disk_free_bytes })?,

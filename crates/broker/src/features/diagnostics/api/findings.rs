@@ -53,7 +53,7 @@ impl Session {
         let with_metrics = is_whole && self.may(Permission::ClusterGet, "");
         // Operators don't wait behind other callers. They can collect the same status with `GetStatus`.
         let _permit = if is_whole && !with_metrics {
-            let waited = deadline.limit(self.broker.diagnoses.acquire()).await;
+            let waited = deadline.limit(self.broker.diagnostics.diagnoses.acquire()).await;
             waited.map_err(|_| ApiError::expired_while("the node was busy with other calls of Diagnose"))?.ok()
         } else {
             None

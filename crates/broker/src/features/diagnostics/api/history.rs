@@ -42,7 +42,7 @@ impl Session {
         let asking = self.ask_all(&map, deadline, move |node| {
             Box::pin(async move {
                 let answer = if node == self.cluster.node {
-                    self.broker.activity.history(request)
+                    self.broker.diagnostics.samples.history(request)
                 } else {
                     let mut client = self.cluster.peers.client(node, Traffic::Records)?;
                     client.fetch_history(request.clone()).await.ok()?.into_inner()

@@ -18,8 +18,8 @@ use crate::routing::status::offsets;
 use crate::session::broker::Broker;
 
 pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> FetchSummariesResponse {
-    let (map, baseline) = (broker.cluster.map.current(), broker.activity.baseline());
-    let (mut report, mut rates) = (FetchSummariesResponse::default(), broker.activity.rates());
+    let (map, baseline) = (broker.cluster.map.current(), broker.diagnostics.samples.baseline());
+    let (mut report, mut rates) = (FetchSummariesResponse::default(), broker.diagnostics.samples.rates());
     for id in &request.topic_ids {
         report.published_per_second.extend(rates.published.remove_entry(id));
         for (partition, group) in led(broker, &map, TopicId::new(*id)) {
@@ -52,7 +52,8 @@ pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> 
         .collect()
         .await;
     if request.with_groups {
-        let (groups, omitted) = Box::pin(consumer_groups::behind(&broker.cluster, broker.coordinators.led())).await;
+        let (groups, omitted) =
+            Box::pin(consumer_groups::behind(&broker.cluster, broker.kafka.coordinators.led())).await;
         report.groups = groups;
         report.groups_without_commit = consumer_groups::without_commit(&broker.cluster);
         let reached = broker.cluster.shares.reached().into_iter();

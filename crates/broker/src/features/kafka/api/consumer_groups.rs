@@ -146,7 +146,7 @@ impl Session {
         query: Query,
         deadline: Deadline,
     ) -> Result<QueryGroupsResponse, ApiError> {
-        let node = (&*self.cluster, &self.broker.coordinators);
+        let node = (&*self.cluster, &self.broker.kafka.coordinators);
         consumer_groups::query(node, partition, &query, Routing::Forward, deadline).await
     }
 
@@ -179,7 +179,7 @@ impl Session {
 
     /// Commits a command at a group's coordinator.
     async fn change_group(&self, name: &str, command: GroupCommand, deadline: Deadline) -> Result<(), ApiError> {
-        let coordinators = &self.broker.coordinators;
+        let coordinators = &self.broker.kafka.coordinators;
         let partition = coordinators.partition(name, deadline).await?;
         match coordinators.propose_at(&partition, CoordinatorCommand::Group(command), deadline).await? {
             CoordinatorReply::Group(Ok(())) => Ok(()),

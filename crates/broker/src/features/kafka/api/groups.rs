@@ -39,7 +39,7 @@ impl Session {
         check_at_most("length of the id", id.len(), GROUP_ID_BYTES_MAX)?;
         let admission = Admission { while_draining: true, exempt: true, ..Admission::default() };
         self.fork().enter(admission, &|needs| needs.on(permission, id)).await?;
-        let partition = self.broker.coordinators.partition(id, self.deadline).await?;
+        let partition = self.broker.kafka.coordinators.partition(id, self.deadline).await?;
         let deadline = self.deadline.for_election();
         loop {
             let leader = self.known_leader(partition.group).filter(|_| self.cluster.has_working_leader(&partition));
@@ -72,7 +72,7 @@ impl Session {
         let admission = Admission { exempt: true, ..Admission::default() };
         // A request may name many groups. Each is admitted by itself.
         self.fork().enter(admission, &|needs| needs.on(permission, group)).await?;
-        self.broker.coordinators.local(group, self.deadline).await
+        self.broker.kafka.coordinators.local(group, self.deadline).await
     }
 
     /// Joins a classic group. Waits until the rebalance is complete, whatever the session's deadline.
@@ -172,7 +172,7 @@ impl Session {
     /// If the node drains, or loses one of its coordinators during the call.
     pub async fn list_local_groups(&self) -> Result<Vec<ListedGroup>, ApiError> {
         self.require(&|_| {}).await?;
-        let (coordinators, map) = (&self.broker.coordinators, self.cluster.map.current());
+        let (coordinators, map) = (&self.broker.kafka.coordinators, self.cluster.map.current());
         let mut groups = BTreeMap::new();
         let mut add = |id: &str, group_type, protocol_type: &str, state| {
             let listed = ListedGroup { id: id.to_owned(), group_type, protocol_type: protocol_type.to_owned(), state };

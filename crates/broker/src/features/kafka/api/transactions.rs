@@ -77,7 +77,7 @@ impl Session {
         expected: Option<Producer>,
     ) -> Result<Producer, TransactionError> {
         let led = self.transaction_coordinator(id, Permission::TopicsPublish, false).await?;
-        let limit_ms = self.cluster.kafka_limits.transaction_timeout_ms;
+        let limit_ms = self.cluster.config.kafka_limits.transaction_timeout_ms;
         let valid = u32::try_from(timeout_ms).ok().filter(|ms| (1..=limit_ms).contains(ms));
         let timeout_ms = valid.ok_or(TransactionError::InvalidTimeout(timeout_ms, limit_ms))?;
         led.check_id_share(&self.caller, id)?;
@@ -121,7 +121,7 @@ impl Session {
         let allowed = self.require(&|needs| needs.on(Permission::SubscriptionsConsume, group)).await;
         allowed.map_err(|error| TransactionError::Group(GroupError::Api(error)))?;
         let partition =
-            self.broker.coordinators.partition(group, self.deadline).await.map_err(TransactionError::Api)?;
+            self.broker.kafka.coordinators.partition(group, self.deadline).await.map_err(TransactionError::Api)?;
         let join = TransactionCommand::Join { id: id.to_owned(), producer, partitions: vec![partition.id], adds: true };
         self.after_ending(&led, id, join).await.map(drop)
     }
@@ -217,7 +217,7 @@ impl Session {
         partitions: &[PartitionId],
         adds: bool,
     ) -> Result<InTransaction, TransactionError> {
-        let (coordinators, until) = (&self.broker.coordinators, self.deadline.within(ENDING_WAIT));
+        let (coordinators, until) = (&self.broker.kafka.coordinators, self.deadline.within(ENDING_WAIT));
         let coordinator = coordinators.partition(id, self.deadline).await.map_err(TransactionError::Unavailable)?;
         loop {
             let join = TransactionCommand::Join { id: id.to_owned(), producer, partitions: partitions.to_vec(), adds };
@@ -259,7 +259,7 @@ impl Session {
         exempt: bool,
     ) -> Result<Arc<Led>, TransactionError> {
         self.require_transactional_id(id, permission, exempt).await?;
-        self.broker.coordinators.local(id, self.deadline).await.map_err(TransactionError::Api)
+        self.broker.kafka.coordinators.local(id, self.deadline).await.map_err(TransactionError::Api)
     }
 
     /// `exempt`: the request is served even when a quota is used up, because readers wait for the transaction.

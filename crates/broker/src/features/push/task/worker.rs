@@ -147,7 +147,7 @@ impl Worker {
         let outgoing = Outgoing { subscription: &subscription, topic: topic.as_str(), delivery: &delivery, now_ms };
         let posting = self.transport.post(outgoing.request(self.url.clone(), &self.push));
         let limit = Duration::from_millis(timeout_ms);
-        let abandoning = &self.broker.push_shutdown.abandoning;
+        let abandoning = &self.broker.push.shutdown.abandoning;
         let Some(response) = abandoning.run_until_cancelled(timeout(limit, posting)).await else {
             drop(permit);
             self.settle(&AckAction::Nack(Return::Untouched), delivery.ack_id).await;

@@ -102,7 +102,7 @@ impl Session {
                 }
             })
             .await?;
-            self.broker.push_policy.check_url(&push.url).map_err(|refusal| {
+            self.broker.push.policy.check_url(&push.url).map_err(|refusal| {
                 let text = format!("push.url: {:?} {refusal}", push.url_without_query());
                 ApiError::new(Reason::InvalidArgument, text).with("field", &"push.url")
             })?;
@@ -155,7 +155,7 @@ impl Session {
             shown.url = self.push_url(info.name.as_str(), push);
         }
         if let Some(push) = &map.controls(info.id).push
-            && let Err(refusal) = self.broker.push_policy.check_url(&push.url)
+            && let Err(refusal) = self.broker.push.policy.check_url(&push.url)
         {
             subscription.stopped = format!("its push URL {refusal}");
         }

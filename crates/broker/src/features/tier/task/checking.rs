@@ -89,7 +89,7 @@ impl TierPass<'_> {
         }
         checks.rechecks = 0;
         // After a restore, unused objects may belong to the history that it has lost.
-        if self.led.cluster.is_restored { Ok(()) } else { self.delete_unused(&listing, grace).await }
+        if self.led.cluster.config.is_restored { Ok(()) } else { self.delete_unused(&listing, grace).await }
     }
 
     pub(super) async fn list(&self) -> Result<Listing, ApiError> {

@@ -82,7 +82,8 @@ pub(super) async fn run(cluster: &Cluster) {
 async fn pass(cluster: &Cluster, tier: &TierStore, id: ClusterId) -> Result<(), ApiError> {
     let (root, grace) = (ObjectName::root(id), tier.limits.grace);
     let markers = tier.store.update_markers(&root, cluster.node).await?;
-    if cluster.is_restored || !cluster.router.groups().get(GroupId::METADATA).is_some_and(|it| it.leadership().is_self)
+    if cluster.config.is_restored
+        || !cluster.router.groups().get(GroupId::METADATA).is_some_and(|it| it.leadership().is_self)
     {
         return Ok(());
     }

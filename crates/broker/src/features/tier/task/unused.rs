@@ -17,7 +17,7 @@ use crate::features::tier::engine::status::TierBlocker;
 impl TierPass<'_> {
     /// Deletes the unused objects without a grace period.
     pub(super) async fn delete_all_unused(&self) -> Result<(), Unfinished> {
-        if self.led.cluster.is_restored {
+        if self.led.cluster.config.is_restored {
             let why =
                 format!("node {} deletes no object while it has cluster.accept_older_data", self.led.cluster.node);
             return Err(TierBlocker::Configuration(why).into());

@@ -87,7 +87,7 @@ impl Session {
         if added.is_empty() || is_own("") {
             return Ok(());
         }
-        let partition = self.broker.coordinators.partition(name, deadline).await?;
+        let partition = self.broker.kafka.coordinators.partition(name, deadline).await?;
         let growth = Groups::default().growth(name, &added) as u64;
         let (mut own, mut after) = (growth, String::new());
         loop {

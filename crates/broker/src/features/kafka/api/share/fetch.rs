@@ -174,7 +174,7 @@ impl Session {
             };
             match admitted {
                 Ok((_, source)) if source.meters.delay(Resource::Out).is_some() => {
-                    self.broker.activity.set_throttled(source.subscription.id);
+                    self.broker.diagnostics.samples.set_throttled(source.subscription.id);
                 }
                 Ok((topic, mut source)) => {
                     for id in ids {

@@ -68,7 +68,7 @@ impl ShareSessionOwner {
 impl Drop for ShareSessionOwner {
     fn drop(&mut self) {
         let broker = Arc::clone(&self.broker);
-        let held = broker.share_sessions.close(&self.request.session, self.request.opening);
+        let held = broker.kafka.share_sessions.close(&self.request.session, self.request.opening);
         // A node that shuts down closes the connections itself. The next leaders deliver the records, and count no
         // attempt.
         if !held.is_empty() && !broker.cluster.draining.is_cancelled() {
@@ -90,7 +90,7 @@ impl Session {
     ) -> BoxFuture<'a, Result<(ShareRequest, ShareSessionOwner), ShareError>> {
         Box::pin(async move {
             let key = self.session_key(group, member).await?;
-            let opened = self.broker.share_sessions.open(key, &self.cluster.reads, &self.share());
+            let opened = self.broker.kafka.share_sessions.open(key, &self.cluster.reads, &self.share());
             let (session, opening) = opened.map_err(ShareError::TooManySessions)?;
             session.state.lock().expire(Instant::now());
             let request = ShareRequest { session: Arc::clone(&session), opening };
@@ -110,7 +110,7 @@ impl Session {
     ) -> BoxFuture<'a, Result<ShareRequest, ShareError>> {
         Box::pin(async move {
             let key = self.session_key(group, member).await?;
-            let session = self.broker.share_sessions.get(&key).ok_or(ShareError::SessionNotFound)?;
+            let session = self.broker.kafka.share_sessions.get(&key).ok_or(ShareError::SessionNotFound)?;
             let mut state = session.state.lock();
             if epoch != state.epoch && epoch != CLOSE_EPOCH {
                 return Err(ShareError::WrongEpoch { expected: state.epoch, given: epoch });
@@ -123,7 +123,7 @@ impl Session {
 
     /// Ends a session. The records that it holds are delivered again at once, and have used an attempt.
     pub fn close_share_session(&self, request: &ShareRequest) -> BoxFuture<'_, ()> {
-        let held = self.broker.share_sessions.close(&request.session, request.opening);
+        let held = self.broker.kafka.share_sessions.close(&request.session, request.opening);
         Box::pin(return_records(&self.broker, held, failed()))
     }
 

@@ -73,7 +73,7 @@ impl Led {
 
     /// This coordinator's part of `kafka.max_transactional_ids`; `None`: the default applies.
     pub(crate) fn configured_ids_max(&self) -> Option<u32> {
-        let ids_max = self.cluster.kafka_limits.transactional_ids.div_ceil(PARTITIONS);
+        let ids_max = self.cluster.config.kafka_limits.transactional_ids.div_ceil(PARTITIONS);
         (ids_max as usize != IDS_MAX && self.cluster.router.groups().level() >= KAFKA_LIMITS_LEVEL).then_some(ids_max)
     }
 
