@@ -75,7 +75,7 @@ pub(crate) async fn serve_clients(
     routes.add_service(health).add_service(described.0).add_service(described.1);
 
     let decoding = DecodingLimits::new(&limits, &metrics);
-    let bounds = RequestBounds::new(limits, Arc::clone(&metrics), tokens, draining.clone()).with_shares(&broker);
+    let bounds = RequestBounds::new(limits, Arc::clone(&metrics), tokens, draining.clone()).with_caller_limits(&broker);
     let (kafka_listener, advertised_address) = listeners.kafka.unzip();
     let options = quorate_kafka::Options {
         auto_create_topics: kafka.auto_create_topics,

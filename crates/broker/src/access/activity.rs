@@ -10,7 +10,7 @@ const ACTIVITIES_MAX: usize = 100;
 
 /// What one caller does with one resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Activity {
+pub(crate) struct AuditedAction {
     pub(crate) caller: String,
     pub(crate) address: String,
     pub(crate) action: &'static str,
@@ -19,11 +19,11 @@ pub(crate) struct Activity {
 
 /// Recent activities, each with the number of its operations that aren't in the audit log yet.
 #[derive(Default)]
-pub(crate) struct ActivityLog(Mutex<BTreeMap<Activity, u64>>);
+pub(crate) struct ActivityLog(Mutex<BTreeMap<AuditedAction, u64>>);
 
 impl ActivityLog {
     /// Returns true for the first such operation since a quiet minute, which gets its own event in the audit log.
-    pub(crate) fn begin(&self, activity: &Activity) -> bool {
+    pub(crate) fn begin(&self, activity: &AuditedAction) -> bool {
         let mut recent = self.0.lock();
         let is_new = recent.len() < ACTIVITIES_MAX && !recent.contains_key(activity);
         if is_new {
@@ -33,16 +33,19 @@ impl ActivityLog {
     }
 
     /// Counts operations for the next report.
-    pub(crate) fn count(&self, activity: Activity, operations: u64) {
+    pub(crate) fn count(&self, activity: AuditedAction, operations: u64) {
         let mut recent = self.0.lock();
         let is_counted_alone = recent.len() < ACTIVITIES_MAX || recent.contains_key(&activity);
-        let activity =
-            if is_counted_alone { activity } else { Activity { action: activity.action, ..Activity::default() } };
+        let activity = if is_counted_alone {
+            activity
+        } else {
+            AuditedAction { action: activity.action, ..AuditedAction::default() }
+        };
         *recent.entry(activity).or_default() += operations;
     }
 
     /// Returns the counts since the last call, and forgets the activities that have none.
-    pub(crate) fn take(&self) -> Vec<(Activity, u64)> {
+    pub(crate) fn take(&self) -> Vec<(AuditedAction, u64)> {
         let mut recent = self.0.lock();
         recent.retain(|_, count| *count > 0);
         recent.iter_mut().map(|(activity, count)| (activity.clone(), std::mem::take(count))).collect()
@@ -55,7 +58,7 @@ mod tests {
 
     #[test]
     fn a_repeated_operation_is_reported_as_new_only_after_an_idle_interval() {
-        let (log, export) = (ActivityLog::default(), Activity { action: "export", ..Activity::default() });
+        let (log, export) = (ActivityLog::default(), AuditedAction { action: "export", ..AuditedAction::default() });
         assert_eq!([log.begin(&export), log.begin(&export)], [true, false]);
         log.count(export.clone(), 2);
         assert_eq!(log.take(), [(export.clone(), 2)]);
@@ -67,7 +70,7 @@ mod tests {
     #[test]
     fn operations_beyond_the_activity_log_limit_are_counted_in_one_overflow_entry() {
         let log = ActivityLog::default();
-        (0..300).for_each(|name| log.count(Activity { name: name.to_string(), ..Activity::default() }, 1));
+        (0..300).for_each(|name| log.count(AuditedAction { name: name.to_string(), ..AuditedAction::default() }, 1));
         let counts = log.take();
         assert_eq!((counts.len(), counts.iter().map(|(_, count)| count).sum()), (ACTIVITIES_MAX + 1, 300));
     }

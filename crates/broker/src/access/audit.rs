@@ -13,7 +13,7 @@ use quorate_model::{
 use serde_json::json;
 use tracing::warn;
 
-use crate::access::activity::Activity;
+use crate::access::activity::AuditedAction;
 use crate::access::control::AccessControl;
 use crate::access::refusals::Attempt;
 use crate::log::append::Append;
@@ -69,7 +69,7 @@ pub(crate) async fn report_attempts(cluster: Arc<Cluster>, access: Arc<AccessCon
             missing += u64::from(noted.is_err());
         }
         for (activity, count) in access.activity.take() {
-            let Activity { caller, address, action, name } = activity.clone();
+            let AuditedAction { caller, address, action, name } = activity.clone();
             let detail = format!("{count} more at node {}", cluster.node);
             let note = MetaCommand::Note(AuditNote { action: action.to_owned(), name, detail, refused: String::new() });
             let asked = AuditedCommand::new(caller, address, cluster.env.wall_clock_ms(), &note);

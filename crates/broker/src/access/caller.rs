@@ -16,7 +16,7 @@ use super::quotas::Throttle;
 use super::tokens::{Token, TokenError, VerifiedToken};
 use crate::net::connections::Connection;
 use crate::platform::error::ApiError;
-use crate::routing::caller_limits::{Share, Shares};
+use crate::routing::caller_limits::{CallerLimit, CallerLimits};
 
 /// Marks a secret as an API key, for people and for secret scanners.
 pub(crate) const KEY_PREFIX: &str = "qk_";
@@ -160,9 +160,9 @@ impl Caller {
     }
 
     /// The caller's share of a node's limits. Only a closed cluster tells callers apart.
-    pub(crate) fn share(&self, map: &ClusterMap, shares: &Shares) -> Share {
+    pub(crate) fn caller_limit(&self, map: &ClusterMap, caller_limits: &CallerLimits) -> CallerLimit {
         let identity = (map.access.mode == AccessMode::Closed).then(|| self.identity(map)).flatten();
-        identity.map(|identity| shares.of(&identity.to_string())).unwrap_or_default()
+        identity.map(|identity| caller_limits.of(&identity.to_string())).unwrap_or_default()
     }
 
     /// The caller's identity; `None` if it is unauthenticated.

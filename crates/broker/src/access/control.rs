@@ -94,7 +94,7 @@ impl AccessControl {
     pub(crate) fn fair_share(&self, fairness_key: &FairnessKey, bytes: usize) -> Result<InFlight, ApiError> {
         self.fairness.admit(fairness_key, bytes).map_err(|overload| {
             if let FairnessKey::Named(caller) = fairness_key {
-                self.cluster.shares.note_reached(&caller.to_string(), &overload.setting);
+                self.cluster.caller_limits.note_reached(&caller.to_string(), &overload.setting);
             }
             ApiError::over_fair_share(overload)
         })

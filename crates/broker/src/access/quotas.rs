@@ -19,7 +19,7 @@ use quorate_model::access::{Quota, QuotaScope, Resource};
 use quorate_model::{ClusterMap, NodeId};
 use quorate_proto::{internal, v1};
 
-use self::allocator::Shares;
+use self::allocator::QuotaAllocator;
 use self::meter::{Meter, as_f64, as_u64};
 use self::throttle::THROTTLE_MAX;
 use super::caller::Caller;
@@ -36,7 +36,7 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct Quotas {
     meters: Mutex<BTreeMap<QuotaScope, Arc<Meter>>>,
     /// Used while this node leads the metadata group.
-    shares: Mutex<Shares>,
+    allocator: Mutex<QuotaAllocator>,
 }
 
 /// The quotas that limit a request, and the throttle of its connection.
@@ -245,7 +245,7 @@ impl Quotas {
         request: &internal::ShareQuotasRequest,
         is_up: impl Fn(NodeId) -> bool,
     ) -> internal::ShareQuotasResponse {
-        self.shares.lock().answer(map, request, is_up)
+        self.allocator.lock().answer(map, request, is_up)
     }
 
     /// The cluster's quotas and their current use.

@@ -42,7 +42,7 @@ use quorate_model::partition::subscription::{KeyHash, Position};
 use quorate_model::{AckId, GroupId, SubscriptionId, SubscriptionInfo};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use self::activity::Activity;
+use self::activity::ConsumerStats;
 use self::actor::{Actor, ActorLock};
 use self::backlog::Evaluations;
 use self::siblings::Siblings;
@@ -111,7 +111,7 @@ pub(crate) struct Handle {
     actor_lock: ActorLock,
     orders: mpsc::Sender<DispatchCommand>,
     gauges: watch::Receiver<Gauges>,
-    activity: Activity,
+    activity: ConsumerStats,
     has_kept_leases: Arc<AtomicBool>,
 }
 

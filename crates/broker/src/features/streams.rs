@@ -10,7 +10,7 @@ use quorate_proto::internal::FetchEventsRequest;
 use quorate_proto::v1;
 use tonic::Response;
 
-use crate::features::transactions::engine::batches::{New, validated_shares};
+use crate::features::transactions::engine::batches::{New, validated_batches};
 use crate::log::convert;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -58,7 +58,7 @@ impl Session {
         let now_ms = self.cluster.env.wall_clock_ms();
         let mut events: Vec<_> = events.into_iter().map(|event| stream.event(event, now_ms)).collect();
         events.iter_mut().flatten().for_each(|event| self.check_provenance(&mut event.record));
-        let batches = validated_shares(&self.cluster, 0, "events", events, 0, refuse_long_delays).await?.batches;
+        let batches = validated_batches(&self.cluster, 0, "events", events, 0, refuse_long_delays).await?.batches;
         // A different partition means that the topic has just been recreated.
         let batch = batches.into_iter().find(|(partition, _)| *partition == stream.partition.id);
         let (_, batch) = batch.ok_or_else(|| ApiError::topic_not_found(&topic))?;

@@ -77,12 +77,12 @@ pub struct Connection {
     client: Arc<OnceLock<Option<CertificateHolder>>>,
     /// Ends the connection. Cancelled when it has ended.
     end: CancellationToken,
-    activity: Arc<Mutex<Activity>>,
+    activity: Arc<Mutex<OpenRequests>>,
     /// The connection quotas that this connection counts against.
     counted: Arc<Mutex<BTreeMap<QuotaScope, Box<dyn Send>>>>,
 }
 
-struct Activity {
+struct OpenRequests {
     open: u32,
     /// How many of the open requests are streams, including those of subscribers.
     streams: u32,
@@ -119,7 +119,7 @@ impl Connection {
     fn new(from: Option<IpAddr>, certificate: PeerCertificate, end: CancellationToken) -> Self {
         static LAST_NUMBER: AtomicU64 = AtomicU64::new(0);
         let (last_end, response_queued) = (Instant::now(), BTreeMap::new());
-        let activity = Activity {
+        let activity = OpenRequests {
             open: 0,
             streams: 0,
             subscribers: 0,
@@ -270,7 +270,7 @@ impl Connection {
 
     /// The number of requests so far; `None` while one is being received or served.
     fn finished_requests(&self) -> Option<u64> {
-        let Activity { open, bodies: (begun, ended), .. } = *self.activity.lock();
+        let OpenRequests { open, bodies: (begun, ended), .. } = *self.activity.lock();
         (open == 0 && begun == ended).then_some(begun)
     }
 }

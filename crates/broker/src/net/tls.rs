@@ -81,9 +81,9 @@ pub(crate) struct Secured {
 enum State {
     /// No byte has arrived yet. `None` only during the transition to the next state.
     Silent(Option<(BoxIo, Option<TlsAcceptor>)>),
-    Handshake(Box<Accept<Seen>>),
-    Tls(Box<TlsStream<Seen>>),
-    Plain(Seen),
+    Handshake(Box<Accept<PeekedStream>>),
+    Tls(Box<TlsStream<PeekedStream>>),
+    Plain(PeekedStream),
 }
 
 impl Secured {
@@ -111,7 +111,7 @@ impl Secured {
                     }
                     let first = buffer.filled().first().copied();
                     let (io, acceptor) = waiting.take().ok_or(io::ErrorKind::NotConnected)?;
-                    let seen = Seen { first, io, ahead: (first == Some(HANDSHAKE)).then(ReadAhead::default) };
+                    let seen = PeekedStream { first, io, ahead: (first == Some(HANDSHAKE)).then(ReadAhead::default) };
                     match (first, acceptor) {
                         (Some(HANDSHAKE), Some(acceptor)) => State::Handshake(Box::new(acceptor.accept(seen))),
                         _ => State::Plain(seen),
@@ -181,14 +181,14 @@ impl AsyncWrite for Secured {
 }
 
 /// A connection that replays its first byte, which was read to detect TLS.
-struct Seen {
+struct PeekedStream {
     first: Option<u8>,
     io: BoxIo,
     /// Only below TLS.
     ahead: Option<ReadAhead>,
 }
 
-impl AsyncRead for Seen {
+impl AsyncRead for PeekedStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if buf.remaining() > 0
             && let Some(first) = self.first.take()
@@ -204,7 +204,7 @@ impl AsyncRead for Seen {
     }
 }
 
-impl AsyncWrite for Seen {
+impl AsyncWrite for PeekedStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(cx, buf)
     }

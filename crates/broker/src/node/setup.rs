@@ -33,7 +33,7 @@ use crate::platform::failure::{FailureSignal, NodeFailure};
 use crate::platform::limits::MERGED_APPEND_BYTES;
 use crate::platform::metrics::Metrics;
 use crate::platform::settings::Settings;
-use crate::routing::caller_limits::Shares;
+use crate::routing::caller_limits::CallerLimits;
 use crate::routing::cluster::{Cluster, StartupConfig, initial_voters};
 use crate::routing::leaders::LeaderCache;
 use crate::routing::map::MapView;
@@ -138,7 +138,7 @@ pub(super) async fn start(
         blobs: Blobs::new(config.blobs.clone(), Arc::clone(&metrics)),
         tier,
         reads: Reads::new(config.limits.readers, config.limits.read_ahead_bytes),
-        shares: Shares::new(config.limits.unshared),
+        caller_limits: CallerLimits::new(config.limits.unshared),
         metrics,
         background,
         schemas: Validators::new(config.limits.in_flight_bytes),

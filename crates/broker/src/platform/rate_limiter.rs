@@ -1,4 +1,4 @@
-//! [`Throttle`]: limits the rate of background work.
+//! [`RateLimiter`]: limits the rate of background work.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use tokio::time::Instant;
 const AHEAD_MAX: Duration = Duration::from_millis(4);
 
 /// Limits a rate of bytes.
-pub(crate) struct Throttle {
+pub(crate) struct RateLimiter {
     bytes_per_second: u64,
     until: Instant,
 }
 
-impl Throttle {
+impl RateLimiter {
     pub(crate) fn new(bytes_per_second: u64) -> Self {
         Self { bytes_per_second: bytes_per_second.max(1), until: Instant::now() }
     }

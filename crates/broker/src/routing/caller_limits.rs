@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_consensus::Overload;
-use quorate_model::meta::shares::USED_PER_FREE;
+use quorate_model::meta::caller_limits::USED_PER_FREE;
 use tokio::time::Instant;
 
 use crate::platform::error::ApiError;
@@ -24,7 +24,7 @@ const REPORTED_MAX: usize = 1_000;
 
 /// Each caller's use of this node's limits, and the callers that have reached a share. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct Shares {
+pub(crate) struct CallerLimits {
     state: Arc<Mutex<State>>,
     pub(crate) unshared: UnsharedLimits,
 }
@@ -40,23 +40,23 @@ struct State {
 /// A caller's share of this node's limits. The default is that of the broker, and of everybody in a cluster that
 /// isn't closed: only the totals limit it.
 #[derive(Clone, Default)]
-pub struct Share(Option<(Shares, Arc<str>)>);
+pub struct CallerLimit(Option<(CallerLimits, Arc<str>)>);
 
 /// An amount that counts towards a caller's share until it is dropped.
 pub struct Claim {
-    share: Share,
+    caller_limit: CallerLimit,
     setting: &'static str,
     amount: usize,
 }
 
-impl Shares {
+impl CallerLimits {
     pub(crate) fn new(unshared: UnsharedLimits) -> Self {
         Self { state: Arc::default(), unshared }
     }
 
     /// The share of the caller with this name; an empty name has none.
-    pub(crate) fn of(&self, caller: &str) -> Share {
-        Share((!caller.is_empty()).then(|| (self.clone(), caller.into())))
+    pub(crate) fn of(&self, caller: &str) -> CallerLimit {
+        CallerLimit((!caller.is_empty()).then(|| (self.clone(), caller.into())))
     }
 
     /// Records that a caller has reached its share of a limit.
@@ -83,7 +83,7 @@ impl State {
     }
 }
 
-impl Share {
+impl CallerLimit {
     /// The caller's name; empty if it has no share.
     pub(crate) fn caller(&self) -> &str {
         self.0.as_ref().map_or("", |(_, caller)| caller)
@@ -92,8 +92,8 @@ impl Share {
     /// A claim of nothing on the limit with this name.
     #[must_use]
     pub fn claim(&self, setting: &'static str) -> Claim {
-        let share = self.0.as_ref().filter(|(shares, _)| !shares.unshared.contains(setting));
-        Claim { share: Self(share.cloned()), setting, amount: 0 }
+        let caller_limit = self.0.as_ref().filter(|(caller_limits, _)| !caller_limits.unshared.contains(setting));
+        Claim { caller_limit: Self(caller_limit.cloned()), setting, amount: 0 }
     }
 
     /// Claims one of a limit's slots, of which `free` were free before.
@@ -110,8 +110,10 @@ impl Claim {
     /// Sets the amount, if it shrinks or the caller's other claims are below its share. `free` is what nobody uses of
     /// the limit. So the last claim may exceed the share, and a caller's only one always fits.
     pub fn resize(&mut self, amount: usize, free: usize) -> bool {
-        let Some((shares, caller)) = self.share.0.as_ref().filter(|_| amount != self.amount) else { return true };
-        let (mut state, key) = (shares.state.lock(), (self.setting, Arc::clone(caller)));
+        let Some((caller_limits, caller)) = self.caller_limit.0.as_ref().filter(|_| amount != self.amount) else {
+            return true;
+        };
+        let (mut state, key) = (caller_limits.state.lock(), (self.setting, Arc::clone(caller)));
         let others = state.used.get(&key).map_or(0, |used| used - self.amount);
         if amount > self.amount && others > 0 && others as u64 >= (free as u64).saturating_mul(USED_PER_FREE) {
             state.note_reached(caller, self.setting);
@@ -130,7 +132,7 @@ impl Claim {
     pub fn refusal(&self, limit: usize) -> ApiError {
         ApiError::from(Overload::new(self.setting, limit))
             .with_note("this caller has its share of that, and the rest is kept for others")
-            .with("caller", &self.share.caller())
+            .with("caller", &self.caller_limit.caller())
             .with("share_of", &self.setting)
     }
 }
@@ -146,25 +148,26 @@ mod tests {
     use super::*;
 
     /// Claims slots of a limit of 64 until the caller is refused.
-    fn fill(share: &Share, used: usize) -> Vec<Claim> {
-        (used..64).map_while(|used| share.claim_slot("limits.readers", 64, 64 - used).ok()).collect()
+    fn fill(caller_limit: &CallerLimit, used: usize) -> Vec<Claim> {
+        (used..64).map_while(|used| caller_limit.claim_slot("limits.readers", 64, 64 - used).ok()).collect()
     }
 
     #[tokio::test(start_paused = true)]
     async fn each_caller_gets_three_quarters_of_what_the_others_leave() {
-        let shares = Shares::default();
-        let (first, second) = (fill(&shares.of("key:a"), 0), fill(&shares.of("key:b"), 48));
-        assert_eq!((first.len(), second.len(), fill(&shares.of(""), 60).len()), (48, 12, 4));
-        assert_eq!(shares.reached(), ["key:a", "key:b"].map(|it| (it.to_owned(), "limits.readers".to_owned())));
+        let caller_limits = CallerLimits::default();
+        let (first, second) = (fill(&caller_limits.of("key:a"), 0), fill(&caller_limits.of("key:b"), 48));
+        assert_eq!((first.len(), second.len(), fill(&caller_limits.of(""), 60).len()), (48, 12, 4));
+        assert_eq!(caller_limits.reached(), ["key:a", "key:b"].map(|it| (it.to_owned(), "limits.readers".to_owned())));
         drop((first, second));
         tokio::time::sleep(REPORTED_FOR).await;
-        assert!(shares.reached().is_empty() && shares.state.lock().used.is_empty());
+        assert!(caller_limits.reached().is_empty() && caller_limits.state.lock().used.is_empty());
     }
 
     #[test]
     fn the_only_claim_of_a_caller_may_have_any_size() {
-        let share = Shares::default().of("key:a");
-        let (mut large, mut next) = (share.claim("limits.receive_bytes"), share.claim("limits.receive_bytes"));
+        let caller_limit = CallerLimits::default().of("key:a");
+        let (mut large, mut next) =
+            (caller_limit.claim("limits.receive_bytes"), caller_limit.claim("limits.receive_bytes"));
         assert!(large.resize(90, 100) && large.resize(99, 10));
         assert!(!next.resize(1, 1));
         assert!(large.resize(2, 1) && next.resize(1, 98));

@@ -35,7 +35,7 @@ use crate::platform::limits::{MAP_CATCH_UP, PEER_CALL_TIMEOUT};
 use crate::platform::metrics::Metrics;
 use crate::platform::partition::Partition;
 use crate::platform::settings::{KafkaLimits, Voter};
-use crate::routing::caller_limits::Shares;
+use crate::routing::caller_limits::CallerLimits;
 
 /// The metadata group's name in errors and logs.
 pub(crate) const METADATA_GROUP: &str = "the metadata group";
@@ -56,7 +56,7 @@ pub(crate) struct Cluster {
     pub(crate) cleanup: CleanupStatus,
     pub(crate) admission: Admission,
     pub(crate) reads: Reads,
-    pub(crate) shares: Shares,
+    pub(crate) caller_limits: CallerLimits,
     pub(crate) blobs: Blobs,
     /// `None`: the node has no `tier.store`.
     pub(crate) tier: Option<Arc<TierStore>>,

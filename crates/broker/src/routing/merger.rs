@@ -32,10 +32,10 @@ struct Queue<T> {
     /// The number of [`InFlight`] guards, including that of `open`.
     in_flight: u32,
     /// The requests to which the next one is added, and their total size.
-    open: Option<(Arc<Waiting<T>>, usize)>,
+    open: Option<(Arc<PendingBatch<T>>, usize)>,
 }
 
-struct Waiting<T> {
+struct PendingBatch<T> {
     requests: Mutex<Vec<T>>,
     closed: Notify,
 }
@@ -48,7 +48,7 @@ pub(crate) struct InFlight<K: Ord, T> {
 
 /// Requests that are being collected. The caller that gets this value sends them, in a task that can't be cancelled.
 pub(crate) struct Collecting<K: Ord, T> {
-    waiting: Arc<Waiting<T>>,
+    waiting: Arc<PendingBatch<T>>,
     in_flight: InFlight<K, T>,
     wait_max: Duration,
 }
@@ -79,7 +79,7 @@ impl<K: Ord + Copy, T> Merger<K, T> {
             }
         }
         queue.close();
-        let waiting = Arc::new(Waiting { requests: Mutex::new(vec![request]), closed: Notify::new() });
+        let waiting = Arc::new(PendingBatch { requests: Mutex::new(vec![request]), closed: Notify::new() });
         queue.open = Some((Arc::clone(&waiting), size));
         let wait_max = (MERGE_WAIT * queue.in_flight).min(MERGE_WAIT_MAX);
         queue.in_flight += 1;

@@ -12,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::batch_parts::records;
-use super::caller_limits::{Claim, Share};
+use super::caller_limits::{CallerLimit, Claim};
 use super::peers::Traffic;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{DECODED_BYTES_FREE, ORDINARY_BATCH_BYTES, READ_BYTES_MIN, READ_MEMORY_STALLED_AFTER};
@@ -44,7 +44,7 @@ pub(crate) struct Reads {
     decoded: Arc<Semaphore>,
     /// The tracking of prefetched deliveries, and the members and sessions of share groups.
     pub(crate) retained: MemoryPool,
-    share: Share,
+    caller_limit: CallerLimit,
     /// Only for a stream: a permit for each of its partitions that holds a reservation.
     turns: Option<Arc<Semaphore>>,
     part_bytes: Option<usize>,
@@ -134,15 +134,15 @@ impl Reads {
             bytes_limit: read_ahead_bytes,
             decoded: Arc::new(Semaphore::new(read_ahead_bytes)),
             retained: MemoryPool::new(read_ahead_bytes),
-            share: Share::default(),
+            caller_limit: CallerLimit::default(),
             turns: None,
             part_bytes: None,
         }
     }
 
     /// Returns these read limits with a caller's share.
-    pub(crate) fn of(&self, share: Share) -> Self {
-        Self { share, ..self.clone() }
+    pub(crate) fn of(&self, caller_limit: CallerLimit) -> Self {
+        Self { caller_limit, ..self.clone() }
     }
 
     /// Returns these read limits for a client's stream. Its reader may be slow, so its batches wait for memory.
@@ -171,7 +171,7 @@ impl Reads {
 
     /// The name of the caller whose share this is; empty if there is none.
     pub(crate) fn caller(&self) -> &str {
-        self.share.caller()
+        self.caller_limit.caller()
     }
 
     /// The connection over which another node is read.
@@ -210,13 +210,13 @@ impl Reads {
         let free = self.reader_slots.available_permits();
         let permit = Arc::clone(&self.reader_slots).try_acquire_owned();
         let _permit = permit.map_err(|_| Overload::new(READERS_SETTING, self.limit))?;
-        Ok(ReaderSlot { _permit, _claim: self.share.claim_slot(READERS_SETTING, self.limit, free)? })
+        Ok(ReaderSlot { _permit, _claim: self.caller_limit.claim_slot(READERS_SETTING, self.limit, free)? })
     }
 
     /// Reserves `wanted` bytes. If the budget or the caller's share is exhausted, allows a small read anyway, so slow
     /// readers can't block others.
     pub(crate) fn ahead(&self, wanted: u64) -> Ahead {
-        let (reserved, claim) = (self.ahead.reserve(), self.share.claim("limits.read_ahead_bytes"));
+        let (reserved, claim) = (self.ahead.reserve(), self.caller_limit.claim("limits.read_ahead_bytes"));
         let mut ahead = Ahead { bytes: wanted, reads: self.clone(), reserved, claim };
         let asked = usize::try_from(wanted).unwrap_or(usize::MAX);
         if asked > self.ahead.free() || !ahead.reserve(asked) {
@@ -312,9 +312,10 @@ mod tests {
 
     #[test]
     fn slow_readers_of_one_caller_leave_memory_for_another() {
-        let (reads, shares) = (Reads::new(100, 64 << 20), crate::routing::caller_limits::Shares::default());
+        let (reads, caller_limits) =
+            (Reads::new(100, 64 << 20), crate::routing::caller_limits::CallerLimits::default());
         let fill = |caller| {
-            let held = std::iter::repeat_with(|| reads.of(shares.of(caller)).ahead(0));
+            let held = std::iter::repeat_with(|| reads.of(caller_limits.of(caller)).ahead(0));
             Vec::from_iter(held.take(100).map_while(|mut it| it.covers(1 << 20).then_some(it)))
         };
         let (first, second, system) = (fill("key:a"), fill("key:b"), fill(""));

@@ -2,7 +2,7 @@
 
 use quorate_consensus::Overload;
 
-use super::caller_limits::{Claim, Share};
+use super::caller_limits::{CallerLimit, Claim};
 use super::read_budget::Reads;
 use crate::platform::error::ApiError;
 use crate::platform::memory::{MemoryPool, Reservation};
@@ -18,8 +18,12 @@ pub(crate) struct Retained {
 }
 
 impl Retained {
-    pub(crate) fn new(reads: &Reads, share: &Share) -> Self {
-        Self { pool: reads.retained.clone(), reservation: reads.retained.reserve(), claim: share.claim(SHARED_AS) }
+    pub(crate) fn new(reads: &Reads, caller_limit: &CallerLimit) -> Self {
+        Self {
+            pool: reads.retained.clone(),
+            reservation: reads.retained.reserve(),
+            claim: caller_limit.claim(SHARED_AS),
+        }
     }
 
     /// Sets the size. It stays as it was if the pool is full, or the caller has its share.

@@ -11,7 +11,7 @@ use quorate_storage::Storage;
 use crate::access::control::AccessControl;
 use crate::delivery::dispatch::Dispatch;
 use crate::features::diagnostics::engine::DiagnosticsEngine;
-use crate::features::diagnostics::engine::history::Activity;
+use crate::features::diagnostics::engine::history::SampleHistory;
 use crate::features::kafka::engine::KafkaEngine;
 use crate::features::kafka::engine::coordinator::Coordinators;
 use crate::features::kafka::engine::share_sessions::ShareSessions;
@@ -75,7 +75,7 @@ impl Broker {
             map_without_secrets: Default::default(),
             topologies: Topologies::new(Arc::clone(cluster)),
             diagnostics: DiagnosticsEngine {
-                samples: Activity::new(cluster.env.wall_clock_ms()),
+                samples: SampleHistory::new(cluster.env.wall_clock_ms()),
                 diagnoses: tokio::sync::Semaphore::new(DIAGNOSES_MAX),
                 settings: settings.shown.clone(),
             },

@@ -1,13 +1,13 @@
 //! A session's share of the node's limits.
 
 use quorate_model::access::Permission;
-use quorate_model::meta::shares::exceeds_share;
+use quorate_model::meta::caller_limits::exceeds_share;
 use quorate_model::{ClusterMap, Reason};
 
 use super::Session;
 use crate::access::pacing::Publisher;
 use crate::platform::error::ApiError;
-use crate::routing::caller_limits::Share;
+use crate::routing::caller_limits::CallerLimit;
 use crate::routing::read_budget::Reads;
 
 const REPLICAS_SETTING: &str = "limits.partitions_per_node";
@@ -15,13 +15,13 @@ const REPLICAS_SETTING: &str = "limits.partitions_per_node";
 impl Session {
     /// The caller's share of the node's limits.
     #[must_use]
-    pub fn share(&self) -> Share {
-        self.caller.share(&self.cluster.map.current(), &self.cluster.shares)
+    pub fn caller_limit(&self) -> CallerLimit {
+        self.caller.caller_limit(&self.cluster.map.current(), &self.cluster.caller_limits)
     }
 
     /// The node's read limits, with this caller's share.
     pub(crate) fn reads(&self) -> Reads {
-        self.cluster.reads.of(self.share())
+        self.cluster.reads.of(self.caller_limit())
     }
 
     /// The publisher that this session's batches are paced as: its caller, or else its connection.
@@ -44,14 +44,14 @@ impl Session {
     }
 
     /// Checks that `asked` more replicas are within the caller's share. The cluster would then have `all` of `total`.
-    pub(crate) fn check_replica_share(
+    pub(crate) fn check_replica_limit(
         &self,
         map: &ClusterMap,
         asked: usize,
         (all, total): (usize, usize),
     ) -> Result<(), ApiError> {
         let is_over = |own: usize| exceeds_share(own as u64, all as u64, total as u64);
-        if self.cluster.shares.unshared.contains(REPLICAS_SETTING) {
+        if self.cluster.caller_limits.unshared.contains(REPLICAS_SETTING) {
             return Ok(());
         }
         // Only a grant for all names matches the empty one. Such a caller has no others.
@@ -63,9 +63,9 @@ impl Session {
         if !is_over(own) {
             return Ok(());
         }
-        let (share, free) = (self.share(), total - all);
-        let caller = share.caller();
-        self.cluster.shares.note_reached(caller, REPLICAS_SETTING);
+        let (caller_limit, free) = (self.caller_limit(), total - all);
+        let caller = caller_limit.caller();
+        self.cluster.caller_limits.note_reached(caller, REPLICAS_SETTING);
         let text = format!(
             "partitions: {caller} would have {own} of the {total} replicas that {REPLICAS_SETTING} allows, and leave \
              {free} free; a caller's share is three times what stays free"

@@ -5,7 +5,7 @@ use quorate_model::level::{ACCESS_LEVEL, OWNERS_LEVEL};
 use quorate_model::{Attribution, AuditNote, AuditedCommand, MetaCommand, MetaReply};
 
 use super::Session;
-use crate::access::activity::Activity;
+use crate::access::activity::AuditedAction;
 use crate::access::caller::Credential;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -43,7 +43,7 @@ impl Session {
         };
         self.cluster.change(&command, deadline).await.inspect_err(|error| {
             if let Some((caller, limit)) = error.fact("caller").zip(error.fact("share_of")) {
-                self.cluster.shares.note_reached(caller, limit);
+                self.cluster.caller_limits.note_reached(caller, limit);
             }
         })
     }
@@ -79,7 +79,7 @@ impl Session {
             return;
         }
         let (caller, address) = self.name_and_address();
-        let activity = Activity { caller, address, action, name: name.to_owned() };
+        let activity = AuditedAction { caller, address, action, name: name.to_owned() };
         let log = &self.broker.access.activity;
         if log.begin(&activity) {
             let deadline = self.deadline.within(PEER_CALL_TIMEOUT);

@@ -26,15 +26,15 @@ use crate::session::{self, Session};
 
 pub use self::cluster_id::SameCluster;
 pub use self::service::Responses;
-pub use crate::routing::caller_limits::{Claim, Share};
+pub use crate::routing::caller_limits::{CallerLimit, Claim};
 
 /// The share of a request's caller in the node's limits. Call it after the request's token is verified.
-pub fn share_of<B>(broker: &Broker, request: &http::Request<B>) -> Share {
+pub fn caller_limit_of<B>(broker: &Broker, request: &http::Request<B>) -> CallerLimit {
     let map = broker.cluster.map.current();
     if map.access.mode == AccessMode::Closed {
-        Caller::of_parts(request.headers(), request.extensions()).share(&map, &broker.cluster.shares)
+        Caller::of_parts(request.headers(), request.extensions()).caller_limit(&map, &broker.cluster.caller_limits)
     } else {
-        Share::default()
+        CallerLimit::default()
     }
 }
 
@@ -105,7 +105,8 @@ pub async fn unary_with<Q, A, W: Future<Output = Result<A, ApiError>>>(
     call.finish(result.map_err(|error| cap.explain(error)), code).map(Response::new)
 }
 
-/// Serves a call that returns a stream. The stream travels in an extension of the response: see [`crate::net::framing`].
+/// Serves a call that returns a stream. The stream travels in an extension of the response: see
+/// [`crate::net::framing`].
 ///
 /// # Errors
 /// The status for the error of `open`.

@@ -60,7 +60,7 @@ pub struct Published {
 }
 
 /// One partition's messages, each with its position in the request.
-type Share = Vec<(usize, Record)>;
+type PartitionRecords = Vec<(usize, Record)>;
 
 impl Session {
     /// Publishes messages, and returns a result for each, in their order.
@@ -128,7 +128,7 @@ impl Session {
         let next = self.broker.round_robin.fetch_add(1, Ordering::Relaxed) % count.max(1);
         let mut results = vec![None; messages.len()];
         let mut ids = vec![None; messages.len()];
-        let mut shares: BTreeMap<u32, Share> = BTreeMap::new();
+        let mut by_partition: BTreeMap<u32, PartitionRecords> = BTreeMap::new();
         // Whether the messages need a certain partition.
         let mut is_placed = named.is_some();
         for (position, message) in messages.into_iter().enumerate() {
@@ -152,23 +152,23 @@ impl Session {
                 None if record.ordering_key.is_empty() => id.map_or(next, |id| place(id.as_bytes())),
                 None => partition_for_record(topic.id, &record, count).unwrap_or_else(|| place(&record.ordering_key)),
             };
-            shares.entry(partition).or_default().push((position, record));
+            by_partition.entry(partition).or_default().push((position, record));
         }
 
-        if shares.values().flatten().any(|(_, record)| self.cluster.blobs.needs_registration(topic.id, record)) {
+        if by_partition.values().flatten().any(|(_, record)| self.cluster.blobs.needs_registration(topic.id, record)) {
             self.cluster.blobs.register(self.cluster.map.current(), topic.id).await?;
         }
         let batch_bytes = if is_atomic { usize::MAX } else { BUILT_BATCH_BYTES };
         let partition = |index: &u32| chosen.clone().map_or_else(|| Partition::of(&topic, *index), Ok);
-        let partitions: Vec<Partition> = shares.keys().map(partition).collect::<Result<_, _>>()?;
-        let appends = partitions.iter().zip(shares.into_values()).map(|(partition, share)| {
-            let bytes = share.iter().map(|(_, record)| content_bytes(record)).sum();
-            let is_small = bytes <= SMALL_PUBLISH_BYTES && share.len() <= SMALL_PUBLISH_MESSAGES;
-            if is_small && share.iter().all(|(position, _)| ids[*position].is_none()) {
-                self.append_small(partition, is_placed, share, bytes).left_future()
+        let partitions: Vec<Partition> = by_partition.keys().map(partition).collect::<Result<_, _>>()?;
+        let appends = partitions.iter().zip(by_partition.into_values()).map(|(partition, partition_records)| {
+            let bytes = partition_records.iter().map(|(_, record)| content_bytes(record)).sum();
+            let is_small = bytes <= SMALL_PUBLISH_BYTES && partition_records.len() <= SMALL_PUBLISH_MESSAGES;
+            if is_small && partition_records.iter().all(|(position, _)| ids[*position].is_none()) {
+                self.append_small(partition, is_placed, partition_records, bytes).left_future()
             } else {
                 // Boxed, so that the future of a small publish stays small.
-                Box::pin(self.append_share(partition, share, &ids, batch_bytes)).right_future()
+                Box::pin(self.append_records(partition, partition_records, &ids, batch_bytes)).right_future()
             }
         });
         for (position, result) in join_all(appends).await.into_iter().flatten() {
@@ -183,10 +183,10 @@ impl Session {
         &self,
         partition: &Partition,
         is_placed: bool,
-        share: Share,
+        partition_records: PartitionRecords,
         bytes: usize,
     ) -> Vec<(usize, Result<Published, ApiError>)> {
-        let (positions, mut records): (Vec<usize>, Vec<Record>) = share.into_iter().unzip();
+        let (positions, mut records): (Vec<usize>, Vec<Record>) = partition_records.into_iter().unzip();
         let appended = async {
             let PartitionId { topic, index } = partition.id;
             let is_placed = is_placed || self.routing == Routing::Direct;
@@ -213,15 +213,15 @@ impl Session {
 
     /// Appends one partition's messages, batch after batch, so that they keep their order. `ids` has the deduplication
     /// ids of the whole request.
-    async fn append_share(
+    async fn append_records(
         &self,
         partition: &Partition,
-        share: Share,
+        partition_records: PartitionRecords,
         ids: &[Option<u128>],
         batch_bytes: usize,
     ) -> Vec<(usize, Result<Published, ApiError>)> {
-        let mut results = Vec::with_capacity(share.len());
-        for (positions, batch) in batches(partition, share, batch_bytes) {
+        let mut results = Vec::with_capacity(partition_records.len());
+        for (positions, batch) in batches(partition, partition_records, batch_bytes) {
             let ids: Vec<Option<u128>> = positions.iter().map(|position| ids[*position]).collect();
             let appended = match batch {
                 Ok(batch) if ids.iter().any(Option::is_some) => self.append_deduplicated(partition, &batch, ids).await,
@@ -290,7 +290,7 @@ fn check_count(messages: usize) -> Result<(), ApiError> {
 /// messages have in the request.
 fn batches(
     partition: &Partition,
-    share: Vec<(usize, Record)>,
+    partition_records: Vec<(usize, Record)>,
     bytes: usize,
 ) -> Vec<(Vec<usize>, Result<RecordBatch, ApiError>)> {
     let fresh = || (Vec::new(), RecordBatchBuilder::new(partition.id, CodecChoice::WhenItPays, None));
@@ -298,7 +298,7 @@ fn batches(
         |(positions, builder): (Vec<usize>, RecordBatchBuilder)| (positions, builder.build().map_err(ApiError::from));
     let mut done = Vec::new();
     let mut open = fresh();
-    for (position, record) in share {
+    for (position, record) in partition_records {
         let (_, builder) = &open;
         if !builder.is_empty() && (builder.bytes_estimate() >= bytes || !builder.has_room(&record)) {
             done.push(sealed(std::mem::replace(&mut open, fresh())));

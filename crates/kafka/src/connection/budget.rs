@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_broker::grpc::{Claim, Share};
+use quorate_broker::grpc::{CallerLimit, Claim};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::frames::FRAME_BYTES_MAX;
@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) struct Budget {
     /// Three quarters of the limit, so that waiting requests leave memory for clients that would be refused. It serves
     /// requests in the order of their arrival.
-    share: Semaphore,
+    kafka_bytes: Semaphore,
     limit: usize,
     /// The bytes of all protocols.
     used: Arc<AtomicUsize>,
@@ -27,29 +27,29 @@ pub(super) struct Budget {
 pub(super) struct Reservation<'a> {
     used: &'a AtomicUsize,
     bytes: usize,
-    _share: Option<SemaphorePermit<'a>>,
+    _permit: Option<SemaphorePermit<'a>>,
     _claim: Claim,
 }
 
 impl Budget {
     pub(super) fn new(limit: usize, used: Arc<AtomicUsize>) -> Self {
         let limit = limit.max(FRAME_BYTES_MAX);
-        Self { share: Semaphore::new((limit - limit / 4).max(FRAME_BYTES_MAX)), limit, used }
+        Self { kafka_bytes: Semaphore::new((limit - limit / 4).max(FRAME_BYTES_MAX)), limit, used }
     }
 
     /// Waits until a frame of at most [`FRAME_BYTES_MAX`] fits. A caller that has its share waits outside the queue.
-    pub(super) async fn reserve(&self, bytes: usize, caller: &Share) -> Reservation<'_> {
+    pub(super) async fn reserve(&self, bytes: usize, caller: &CallerLimit) -> Reservation<'_> {
         let mut claim = caller.claim("the Kafka requests of limits.receive_bytes");
-        while !claim.resize(bytes, self.share.available_permits()) {
+        while !claim.resize(bytes, self.kafka_bytes.available_permits()) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         // The semaphore is never closed.
-        let share = self.share.acquire_many(u32::try_from(bytes).unwrap_or(u32::MAX)).await.ok();
+        let permit = self.kafka_bytes.acquire_many(u32::try_from(bytes).unwrap_or(u32::MAX)).await.ok();
         let add = |used: usize| Some(used + bytes).filter(|total| *total <= self.limit);
         while self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Reservation { used: &self.used, bytes, _share: share, _claim: claim }
+        Reservation { used: &self.used, bytes, _permit: permit, _claim: claim }
     }
 }
 
@@ -70,7 +70,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_waits_for_its_share_and_for_the_memory_of_other_protocols() {
         let used = Arc::new(AtomicUsize::new(0));
-        let anybody = Share::default();
+        let anybody = CallerLimit::default();
         let budget = Budget::new(40 * MIB, Arc::clone(&used));
         let fits = async |bytes| timeout(Duration::from_secs(60), budget.reserve(bytes, &anybody)).await.is_ok();
         let first = budget.reserve(20 * MIB, &anybody).await;

@@ -173,9 +173,9 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         let length = self.frames.length(if is_unknown { UNKNOWN_FRAME_BYTES_MAX } else { FRAME_BYTES_MAX }).await?;
         // Heartbeats must not wait behind large requests, and unknown callers must not take the memory of known ones.
         let shared = self.shared;
-        let share = (!is_unknown && length > BUFFER_BYTES).then(|| self.principal.session(false).share());
-        let reservation = match share {
-            Some(share) => Some(shared.budget.reserve(length, &share).await),
+        let limit = (!is_unknown && length > BUFFER_BYTES).then(|| self.principal.session(false).caller_limit());
+        let reservation = match limit {
+            Some(limit) => Some(shared.budget.reserve(length, &limit).await),
             None => None,
         };
         Ok((permit, self.frames.content(length).await?, reservation))

@@ -3,9 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::caller_limits::SharedLimit;
 use super::catalog::{CatalogCommand, Kind};
 use super::import::ImportCommand;
-use super::shares::SharedLimit;
 use super::subscriptions::owners::TopicUse;
 use super::{MetaMachine, MetaRejected, SubscriptionRejected};
 use crate::access::Caller;

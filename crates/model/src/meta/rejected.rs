@@ -8,7 +8,7 @@ use crate::limits::{
     ADDRESS_BYTES_MAX, DEDUPLICATION_MS_MAX, DEDUPLICATION_MS_MIN, LABEL_BYTES_MAX, LABELS_MAX, MESSAGE_BYTES_CAP,
     PARTITIONS_MAX, REPLICATION_FACTOR_MAX, REQUEST_ID_BYTES_MAX,
 };
-use crate::meta::shares::SharedLimit;
+use crate::meta::caller_limits::SharedLimit;
 use crate::names::{SubscriptionName, TopicName};
 use crate::period::Period;
 use crate::reason::Reason;
@@ -328,7 +328,7 @@ impl MetaRejected {
                 ("caller", caller.clone()),
                 ("share_of", limit.to_string()),
                 ("value", wanted.to_string()),
-                ("limit", free.saturating_mul(super::shares::USED_PER_FREE).to_string()),
+                ("limit", free.saturating_mul(super::caller_limits::USED_PER_FREE).to_string()),
             ],
             MetaRejected::NoPartitions => bounded("partitions", 0, PARTITIONS_MAX.into()),
             MetaRejected::TooManyPartitions { asked } => bounded("partitions", (*asked).into(), PARTITIONS_MAX.into()),

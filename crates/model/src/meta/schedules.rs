@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::shares::SharedLimit;
+use super::caller_limits::SharedLimit;
 use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Owner, Revoked};
 use crate::access::{AccessMode, Caller, Permission};
 use crate::ids::TopicId;

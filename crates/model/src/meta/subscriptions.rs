@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::requests::{Request, RequestKind, Requests};
 use crate::ids::{SubscriptionId, TopicId};
 use crate::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
-use crate::meta::shares::SharedLimit;
+use crate::meta::caller_limits::SharedLimit;
 use crate::meta::{
     MetaMachine, MetaRejected, MetaReply, NewSubscription, SubscriptionChange, SubscriptionInfo, SubscriptionRejected,
 };

@@ -20,7 +20,7 @@ use super::topic_options::TopicOptions;
 use super::{MetaMachine, MetaRejected, MetaReply, NewTopic, Retention, TopicChange, TopicState, labels};
 use crate::ids::TopicId;
 use crate::limits::{MESSAGE_BYTES_CAP, PARTITIONS_MAX, REPLICATION_FACTOR_DEFAULT, REPLICATION_FACTOR_MAX};
-use crate::meta::shares::SharedLimit;
+use crate::meta::caller_limits::SharedLimit;
 use crate::names::TopicName;
 
 /// Number of low bits of a topic id that are taken from the cluster id.

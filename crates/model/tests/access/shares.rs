@@ -1,8 +1,8 @@
 //! The callers' shares of the metadata's limits.
 
+use quorate_model::meta::caller_limits::SharedLimit;
 use quorate_model::meta::catalog::{CatalogCommand, Kind};
 use quorate_model::meta::import::{ImportCommand, Origin};
-use quorate_model::meta::shares::SharedLimit;
 use quorate_model::{ClusterId, GroupId, Reason, TopicId};
 
 use super::owners::{attributed, topic};
@@ -72,7 +72,7 @@ fn a_team_gets_as_many_partitions_as_before_and_leaves_room_for_another() {
 #[test]
 fn a_caller_that_is_alone_gets_what_each_limit_was_at_level_4() {
     for limit in SharedLimit::ALL {
-        let is_over = |own| quorate_model::meta::shares::exceeds_share(own, own, limit.total(5));
+        let is_over = |own| quorate_model::meta::caller_limits::exceeds_share(own, own, limit.total(5));
         assert!(!is_over(limit.total(4)) && is_over(limit.total(4) + 1), "{limit}");
     }
 }

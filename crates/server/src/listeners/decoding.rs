@@ -23,7 +23,7 @@ use http_body::Frame;
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use quorate_broker::ApiError;
-use quorate_broker::grpc::{Claim, Share};
+use quorate_broker::grpc::{CallerLimit, Claim};
 use quorate_broker::limits::{DECODED_REQUEST_BYTES_MAX, SMALL_REQUEST_BYTES};
 use quorate_broker::memory::{MemoryPool, Reservation};
 use quorate_broker::metrics::Metrics;
@@ -74,8 +74,8 @@ struct Charge {
 }
 
 impl Charge {
-    fn new(limits: &DecodingLimits, path: &str, share: &Share) -> Self {
-        let counted = Arc::new(Mutex::new((limits.pool.reserve(), share.claim(SHARE))));
+    fn new(limits: &DecodingLimits, path: &str, caller_limit: &CallerLimit) -> Self {
+        let counted = Arc::new(Mutex::new((limits.pool.reserve(), caller_limit.claim(SHARE))));
         let (pool, refused) = (limits.pool.clone(), limits.refused.clone());
         Self { counted, pool, refused, is_pubsub: path.starts_with("/google.") }
     }
@@ -131,12 +131,17 @@ impl<S: Service<Request<Body>, Future: Send + 'static>> Service<Request<Body>> f
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (mut parts, mut body) = request.into_parts();
-        let (path, share) = (parts.uri.path(), parts.extensions.get::<Share>().cloned().unwrap_or_default());
+        let (path, caller_limit) =
+            (parts.uri.path(), parts.extensions.get::<CallerLimit>().cloned().unwrap_or_default());
         if parts.headers.get("grpc-encoding").is_some_and(|encoding| encoding == "gzip") {
-            body = gzip::decompressed(body, Charge::new(&self.limits, path, &share), parts.extensions.get().cloned());
+            body = gzip::decompressed(
+                body,
+                Charge::new(&self.limits, path, &caller_limit),
+                parts.extensions.get().cloned(),
+            );
             parts.headers.remove("grpc-encoding");
         }
-        let (method, charge) = (SHAPES.method(path), Charge::new(&self.limits, path, &share));
+        let (method, charge) = (SHAPES.method(path), Charge::new(&self.limits, path, &caller_limit));
         let body = Scanned { body, scanner: Scanner::new(method), is_stream: method.is_stream, charge: charge.clone() };
         let responding = self.inner.call(Request::from_parts(parts, Body::new(body)));
         async move {

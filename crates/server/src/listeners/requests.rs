@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use http::header::AUTHORIZATION;
 use http::{HeaderValue, Method, Request, Response, Version};
 use quorate_broker::connections::{Connection, OpenRequest, RequestKind};
-use quorate_broker::grpc::{Claim, Share, share_of};
+use quorate_broker::grpc::{CallerLimit, Claim, caller_limit_of};
 use quorate_broker::limits::REQUEST_TIME_MAX;
 use quorate_broker::metrics::Metrics;
 use quorate_broker::metrics::calls::{RequestLine, log_access};
@@ -69,17 +69,17 @@ impl RequestBounds {
     }
 
     /// Limits each caller of a closed cluster to its share.
-    pub(crate) fn with_shares(self, broker: &Arc<Broker>) -> Self {
+    pub(crate) fn with_caller_limits(self, broker: &Arc<Broker>) -> Self {
         Self { broker: Some(Arc::clone(broker)), ..self }
     }
 
     /// Identifies the caller of an admitted request, and counts the request towards its share.
-    fn claim(&self, request: &mut Request<Body>, mut held: Held) -> Result<(Held, Share), ApiError> {
+    fn claim(&self, request: &mut Request<Body>, mut held: Held) -> Result<(Held, CallerLimit), ApiError> {
         self.identify(request);
-        let share = self.broker.as_ref().map(|broker| share_of(broker, request)).unwrap_or_default();
+        let caller_limit = self.broker.as_ref().map(|broker| caller_limit_of(broker, request)).unwrap_or_default();
         let mut claim = |name, permit: &Option<OwnedSemaphorePermit>| match permit {
             Some(permit) => {
-                let mut claim = share.claim(name);
+                let mut claim = caller_limit.claim(name);
                 let fits = claim.resize(1, permit.semaphore().available_permits() + 1);
                 held.claims.push(claim);
                 fits
@@ -87,10 +87,10 @@ impl RequestBounds {
             None => true,
         };
         if claim(REQUESTS, &held.permits[0]) && claim("the streams of limits.requests", &held.permits[1]) {
-            request.extensions_mut().insert(share.clone());
-            return Ok((held, share));
+            request.extensions_mut().insert(caller_limit.clone());
+            return Ok((held, caller_limit));
         }
-        Err(share.claim(REQUESTS).refusal(self.limits.requests))
+        Err(caller_limit.claim(REQUESTS).refusal(self.limits.requests))
     }
 
     /// The bytes that count against `limits.receive_bytes`.
@@ -206,7 +206,7 @@ where
             .filter(|_| request.version() < Version::HTTP_2)
             .map(Connection::begin_body);
         let request = request.map(|body| Received::new(body, self.bounds.draining.clone()).holding(open));
-        let (held, share) = match admitted {
+        let (held, caller_limit) = match admitted {
             Ok(admitted) => admitted,
             Err(overload) => {
                 self.bounds.metrics.refused(overload.fact("limit_name").unwrap_or(REQUESTS));
@@ -230,7 +230,7 @@ where
             // An upload is passed on as it arrives, and takes no memory here.
             request.map(Body::new)
         } else {
-            request.map(|body| Body::new(Arriving::new(body, receiving, &share, is_grpc, arrived.clone())))
+            request.map(|body| Body::new(Arriving::new(body, receiving, &caller_limit, is_grpc, arrived.clone())))
         };
         let answering = self.inner.call(request);
         async move {

@@ -15,7 +15,7 @@ const REPORT_TIME: Duration = Duration::from_secs(3);
 
 /// The last report of each node.
 #[derive(Default)]
-pub(super) struct Shares(BTreeMap<NodeId, Report>);
+pub(super) struct QuotaAllocator(BTreeMap<NodeId, Report>);
 
 struct Report {
     at: Instant,
@@ -23,7 +23,7 @@ struct Report {
     uses: BTreeMap<QuotaScope, (Quota, Quota)>,
 }
 
-impl Shares {
+impl QuotaAllocator {
     /// Stores a node's report, and returns its shares.
     pub(super) fn answer(
         &mut self,

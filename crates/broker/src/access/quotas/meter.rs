@@ -164,9 +164,9 @@ impl State {
 }
 
 /// A connection that counts against a quota until this is dropped.
-struct Counted(Arc<Meter>);
+struct ConnectionGuard(Arc<Meter>);
 
-impl Drop for Counted {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.lock().connections -= 1;
     }
@@ -188,7 +188,7 @@ impl Meter {
             }
             state.connections += 1;
             drop(state);
-            Ok(Counted(Arc::clone(self)))
+            Ok(ConnectionGuard(Arc::clone(self)))
         })
     }
 }

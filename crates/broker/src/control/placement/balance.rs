@@ -16,7 +16,7 @@ use quorate_model::{
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, info};
 
-use self::waiting::Waiting;
+use self::waiting::ImbalanceTimer;
 use crate::platform::background::report;
 use crate::platform::deadline::Deadline;
 use crate::platform::limits::{BALANCE_PERIOD, MOVES_AT_ONCE, REQUEST_TIME_MAX};
@@ -35,7 +35,7 @@ const SIZES_AGE_FOR_STEPS_MAX: Duration = Duration::from_secs(10);
 struct State {
     down_since: BTreeMap<NodeId, Instant>,
     sizes: Sizes,
-    waiting: Waiting,
+    waiting: ImbalanceTimer,
     sized_at: Option<Instant>,
     /// The map version and the absent nodes for which the last plan was empty. Planning visits every partition.
     balanced_for: Option<(u64, UnreachableNodes)>,

@@ -46,7 +46,7 @@ pub(crate) struct Connected {
 
 /// Shared by an actor and its handles.
 #[derive(Clone, Default)]
-pub(super) struct Activity(Arc<Mutex<Recorded>>);
+pub(super) struct ConsumerStats(Arc<Mutex<Recorded>>);
 
 #[derive(Default)]
 struct Recorded {
@@ -64,7 +64,7 @@ impl ConsumerIdentity {
     }
 }
 
-impl Activity {
+impl ConsumerStats {
     /// Returns the session's consumer; `None` if there are too many workers that pull.
     pub(super) fn joined(
         &self,
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn a_pulling_worker_counts_once_until_a_minute_after_its_last_pull() {
         let of = |kind| Arc::new(ConsumerIdentity { kind, ..ConsumerIdentity::default() });
-        let activity = Activity::default();
+        let activity = ConsumerStats::default();
         activity.joined(SessionId(1), &of(ConsumerKind::Stream), 5);
         for (session, now_ms) in [(SessionId(2), 10), (SessionId(3), 1_000)] {
             assert_eq!(activity.joined(session, &of(ConsumerKind::Pull), now_ms), Some(ConsumerId(2)));

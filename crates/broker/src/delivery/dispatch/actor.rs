@@ -38,11 +38,11 @@ use self::clock::Clock;
 use self::delays::Delays;
 use self::gathering::AckBatching;
 use self::proposing::{SettlementGuard, confirmed, propose};
-use super::activity::Activity;
+use super::activity::ConsumerStats;
 use super::filtering::Filtering;
 use super::rate::Permits;
 use super::records::Records;
-use super::scanner::Waiting;
+use super::scanner::WaitRegistration;
 use super::siblings::{Loan, Siblings};
 use super::transfer::{Queue, StoredLeases};
 use super::{DispatchCommand, PendingAck};
@@ -65,7 +65,7 @@ pub(super) struct Actor {
     pub(super) start: Offset,
     pub(super) orders: mpsc::Receiver<DispatchCommand>,
     pub(super) gauges: watch::Sender<Gauges>,
-    pub(super) activity: Activity,
+    pub(super) activity: ConsumerStats,
     pub(super) cluster: Arc<Cluster>,
     pub(super) actor_lock: ActorLock,
     pub(super) permits: Permits,
@@ -119,7 +119,7 @@ impl Actor {
 /// The state of a running dispatch actor.
 struct DispatchLoop {
     /// Set while the actor waits at the scanner. It and the loan end before the guard lets the next actor begin.
-    waiting: Option<Waiting>,
+    waiting: Option<WaitRegistration>,
     loan: Loan,
     settlement_guard: SettlementGuard,
     group: RaftGroup,
@@ -152,7 +152,7 @@ struct DispatchLoop {
     map: watch::Receiver<Arc<ClusterMap>>,
     metrics: Arc<Metrics>,
     latencies: Latencies,
-    activity: Activity,
+    activity: ConsumerStats,
     /// The settlement that is being proposed.
     proposed: Option<BoxFuture<'static, Result<Reply, End>>>,
     gathering: AckBatching,

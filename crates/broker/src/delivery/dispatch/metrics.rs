@@ -69,9 +69,9 @@ pub(crate) fn omitted(cluster: &Cluster) -> usize {
     pairs(cluster).1
 }
 
-type Counted = (&'static str, &'static str, fn(&PartitionStatus) -> u64);
+type MetricSpec = (&'static str, &'static str, fn(&PartitionStatus) -> u64);
 
-const GAUGES: [Counted; 12] = [
+const GAUGES: [MetricSpec; 12] = [
     ("backlog_messages", "Unsettled messages, also if in flight, retrying or scheduled.", |it| it.backlog_messages),
     ("backlog_inexact", "1 while the backlog or its age is a limit or an estimate.", |it| {
         (!it.accuracy.is_exact()).into()
@@ -90,7 +90,7 @@ const GAUGES: [Counted; 12] = [
     }),
 ];
 
-const COUNTERS: [Counted; 8] = [
+const COUNTERS: [MetricSpec; 8] = [
     ("acknowledged_total", "Messages acknowledged.", |status| status.acknowledged_total),
     ("redelivered_total", "Messages redelivered after a nack or an expired lease.", |status| status.redelivered_total),
     ("dead_lettered_total", "Messages that became dead letters.", |status| status.dead_lettered_total),

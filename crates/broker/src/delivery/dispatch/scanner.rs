@@ -28,7 +28,7 @@ use crate::routing::cluster::Cluster;
 
 /// The state of a partition whose change wakes every actor.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct WakeState {
     pub(super) log_start: Offset,
     pub(super) deletions: u64,
     pub(super) seeks: u64,
@@ -52,7 +52,7 @@ pub(super) enum Interest {
 pub(super) struct Waiter {
     pub(super) subscription: SubscriptionId,
     pub(super) generation: u32,
-    pub(super) seen: Seen,
+    pub(super) seen: WakeState,
     pub(super) interest: Interest,
     /// The end of the messages that it has read.
     pub(super) from: Offset,
@@ -75,7 +75,7 @@ struct Skipped {
 }
 
 /// An actor's place at the scanner. Dropping it ends the wait.
-pub(super) struct Waiting {
+pub(super) struct WaitRegistration {
     scanner: Arc<Scanner>,
     entry: Arc<Entry>,
 }
@@ -102,7 +102,7 @@ impl Entry {
     }
 }
 
-impl Waiting {
+impl WaitRegistration {
     pub(super) async fn woken(&self) {
         self.entry.woken.notified().await;
     }
@@ -115,7 +115,7 @@ impl Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for WaitRegistration {
     fn drop(&mut self) {
         self.entry.state.lock().is_over = true;
         // A subscription has one actor at a time.
@@ -130,7 +130,7 @@ impl Scanner {
         Self { cluster, group, partition, entries, is_behind, has_skipped }
     }
 
-    pub(super) fn wait(self: &Arc<Self>, waiter: Waiter) -> Waiting {
+    pub(super) fn wait(self: &Arc<Self>, waiter: Waiter) -> WaitRegistration {
         let state = Mutex::new(Skipped { shared_end: waiter.from, end: waiter.from, is_over: false });
         let entry = Arc::new(Entry { waiter, state, woken: Notify::new() });
         self.entries.lock().insert(entry.waiter.subscription, Arc::clone(&entry));
@@ -141,15 +141,15 @@ impl Scanner {
         } else if stable > entry.waiter.from && !matches!(entry.waiter.interest, Interest::None) {
             self.is_behind.notify_one();
         }
-        Waiting { scanner: Arc::clone(self), entry }
+        WaitRegistration { scanner: Arc::clone(self), entry }
     }
 
     /// The partition's state and its stable offset. The rest is read after the offset, so that no message is evaluated
     /// with a filter that was replaced before its append.
-    fn present(&self) -> (Seen, Offset) {
+    fn present(&self) -> (WakeState, Offset) {
         let Progress { log_start, deletions, seeks, stable, .. } = *self.group.progress().borrow();
         let lanes = self.group.look(|machine| machine.lanes().clone()).unwrap_or_default();
-        (Seen { log_start, deletions, seeks, lanes, map_version: self.cluster.map.current().version }, stable)
+        (WakeState { log_start, deletions, seeks, lanes, map_version: self.cluster.map.current().version }, stable)
     }
 
     fn entries(&self) -> Vec<Arc<Entry>> {
@@ -181,7 +181,7 @@ impl Scanner {
         }
     }
 
-    async fn scan(&self, records: &mut Records, (seen, stable): &(Seen, Offset)) {
+    async fn scan(&self, records: &mut Records, (seen, stable): &(WakeState, Offset)) {
         let mut entries = self.entries();
         entries.retain(|entry| {
             let Some(unread) = entry.next().map(|next| stable.checked_since(next).unwrap_or(0)) else { return false };

@@ -71,7 +71,7 @@ pub(crate) struct PriorityDepth {
 
 /// The count of a backlog over all lanes.
 #[derive(Default)]
-struct Counted {
+struct BacklogCount {
     depth: Depth,
     accuracy: Accuracy,
     position: Option<Offset>,
@@ -110,11 +110,11 @@ impl Dispatch {
         });
         let (standing, (excluded, cancelled_total), end, unsettled) = looked.unwrap_or_default();
         let (gauges, (consumers, last_error)) = self.observed(group.id(), subscription, now_ms).unwrap_or_default();
-        let Counted { depth, accuracy, position, sample } = match unsettled {
+        let BacklogCount { depth, accuracy, position, sample } = match unsettled {
             Some(it) => {
                 Box::pin(self.count(group, (partition, subscription), it, end, gauges.in_flight as u64, until)).await
             }
-            None => Counted::default(),
+            None => BacklogCount::default(),
         };
         let of = |counted: &BTreeMap<u8, u64>, priority| counted.get(&priority).copied().unwrap_or(0);
         let priorities: BTreeSet<u8> = depth.ready.keys().chain(depth.waiting.keys()).copied().collect();
@@ -170,7 +170,7 @@ impl Dispatch {
         end: Offset,
         in_flight: u64,
         until: Instant,
-    ) -> Counted {
+    ) -> BacklogCount {
         let rows = if Instant::now() < until { DEPTH_ROWS } else { 0 };
         let mut depth = counter.count(group, &self.lane_blocks, &backlog, rows).await;
         let mut in_lanes = std::mem::take(&mut depth.offsets);
@@ -200,7 +200,7 @@ impl Dispatch {
         let sample = self.sample(group, due, first.unwrap_or_default(), &depth).await;
         let may_be_more = first.is_err() || sample.is_none();
         let accuracy = depth.accuracy.with(Accuracy { may_be_more, may_be_less: is_evaluated == Some(false) });
-        Counted { depth, accuracy, position, sample }
+        BacklogCount { depth, accuracy, position, sample }
     }
 
     /// Applies a subscription's filter to its backlog. Returns whether it was evaluated for all messages; `None` if

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 
 use tokio::sync::Semaphore;
 
-use self::history::Activity;
+use self::history::SampleHistory;
 
 /// The figures and settings that this node reports besides its metrics.
 pub(crate) struct DiagnosticsEngine {
-    pub(crate) samples: Activity,
+    pub(crate) samples: SampleHistory,
     /// Limits the concurrent `Diagnose` calls of callers without `cluster.get`.
     pub(crate) diagnoses: Semaphore,
     /// The settings that operators may see.

@@ -1,4 +1,5 @@
-//! Samples the partitions that this node leads, for its [`Activity`](crate::features::diagnostics::engine::history::Activity) and its forecasts.
+//! Samples the partitions that this node leads, for its
+//! [`SampleHistory`](crate::features::diagnostics::engine::history::Activity) and its forecasts.
 //!
 //! Rates come from replicated counters. They are read in every replica, so that a new leader knows their earlier
 //! values.
@@ -52,7 +53,7 @@ struct Settled {
 }
 
 #[derive(Clone, Copy, Default)]
-struct Counted {
+struct SampledBacklog {
     backlog: u64,
     in_flight: u64,
     lost: u64,
@@ -63,7 +64,7 @@ struct Counted {
 /// The last count of each pair that this node leads.
 #[derive(Default)]
 struct Backlogs {
-    counted: BTreeMap<Pair, Counted>,
+    counted: BTreeMap<Pair, SampledBacklog>,
     /// The pair at which the previous sample ran out of time.
     next: Option<Pair>,
 }
@@ -183,7 +184,8 @@ impl Counters {
                 let is_new = earlier.map.subscription_by_id(subscription.id).is_none();
                 let before =
                     earlier.settled.get(&pair).copied().unwrap_or(if is_new { Settled::default() } else { now });
-                let Counted { backlog, in_flight, .. } = backlogs.counted.get(&pair).copied().unwrap_or_default();
+                let SampledBacklog { backlog, in_flight, .. } =
+                    backlogs.counted.get(&pair).copied().unwrap_or_default();
                 let numbers = Numbers {
                     published: 0.0,
                     acknowledged: rate(now.acknowledged, before.acknowledged),
@@ -244,7 +246,7 @@ impl Backlogs {
     }
 }
 
-async fn count_one(broker: &Broker, map: &ClusterMap, pair: Pair) -> Option<(Pair, Counted)> {
+async fn count_one(broker: &Broker, map: &ClusterMap, pair: Pair) -> Option<(Pair, SampledBacklog)> {
     let (group, (partition, _)) = (broker.cluster.router.groups().get(pair.0)?, map.partition(pair.0)?);
     let start = map.subscription_by_id(pair.1)?.start_of(partition.index);
     let status = broker.dispatch.status(&group, partition, pair.1, start).await;
@@ -255,7 +257,7 @@ async fn count_one(broker: &Broker, map: &ClusterMap, pair: Pair) -> Option<(Pai
     let known = status.sample.filter(|it| it.scheduled.is_none() && !status.accuracy.may_be_more);
     let first_offset = known.map_or(0, |it| if it.due == 0 { status.end_offset } else { it.position });
     let (backlog, in_flight, lost) = (status.backlog_messages, status.in_flight_messages, status.lost_total);
-    Some((pair, Counted { backlog, in_flight, lost, first_offset }))
+    Some((pair, SampledBacklog { backlog, in_flight, lost, first_offset }))
 }
 
 fn leads(cluster: &Cluster, group: GroupId) -> bool {

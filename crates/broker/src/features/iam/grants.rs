@@ -3,8 +3,8 @@
 use prost::Message;
 use quorate_model::access::Permission as P;
 use quorate_model::level::SHARES_LEVEL;
+use quorate_model::meta::caller_limits::SharedLimit;
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner};
-use quorate_model::meta::shares::SharedLimit;
 use quorate_model::{ClusterMap, MetaCommand, Reason};
 use quorate_proto::catalog::{Schema, SchemaBinding, Snapshot, TopicSettings};
 

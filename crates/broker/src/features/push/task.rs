@@ -89,8 +89,8 @@ pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
         for (id, (subscription, push)) in wanted {
             match broker.push.policy.check_url(&push.url) {
                 Ok(url) => {
-                    let share = requests.share(Holder::of(&map, subscription));
-                    let worker = Worker::new(&broker, &transport, share, subscription, (url, push.clone()));
+                    let holder = requests.holder(Holder::of(&map, subscription));
+                    let worker = Worker::new(&broker, &transport, holder, subscription, (url, push.clone()));
                     let stopping = broker.push.shutdown.finishing.child_token();
                     let running = Box::pin(broker.push.shutdown.workers.track_future(worker.run(stopping.clone())));
                     let task = broker.cluster.until_draining().spawn_worker("push", running);

@@ -30,7 +30,7 @@ use crate::delivery::consumers::settle;
 use crate::delivery::dispatch::{
     AckAction, ConsumerIdentity, ConsumerKind, Credit, CreditWindow, Delivery, Event, PrefetchProgress, content_bytes,
 };
-use crate::features::transactions::engine::batches::{New, routed_shares};
+use crate::features::transactions::engine::batches::{New, routed_batches};
 use crate::platform::background::report;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -370,7 +370,7 @@ impl RouteWorker {
         let mut batches = Vec::new();
         for part in messages.chunks(if are_copies { 1 } else { usize::MAX }) {
             let part: Vec<_> = part.iter().map(|new| Ok(New::clone(new))).collect();
-            batches.extend(routed_shares(&broker.cluster, id, part).await?.batches);
+            batches.extend(routed_batches(&broker.cluster, id, part).await?.batches);
         }
         let time_ms = broker.cluster.env.wall_clock_ms();
         let stalled = group.look(|machine| machine.stalled(time_ms)).unwrap_or_default();

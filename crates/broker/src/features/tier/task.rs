@@ -32,7 +32,7 @@ use crate::log::led_partition::LedPartition;
 use crate::platform::background::{Background, attempt, report};
 use crate::platform::error::ApiError;
 use crate::platform::limits::{RETENTION_PERIOD, RETENTION_PROPOSAL_TIME};
-use crate::platform::rate_limiter::Throttle;
+use crate::platform::rate_limiter::RateLimiter;
 use crate::routing::cluster::Cluster;
 
 pub(crate) use self::moving::closing_for_size;
@@ -45,7 +45,7 @@ struct Tiering {
     cluster: Arc<Cluster>,
     /// Limits the concurrent uploads and checks, because each holds a whole object in memory.
     objects_in_memory: Semaphore,
-    throttle: Mutex<Throttle>,
+    rate_limiter: Mutex<RateLimiter>,
     /// The number of workers, which share the budget for checks.
     workers: AtomicUsize,
     check_budget: parking_lot::Mutex<CheckBudget>,
@@ -100,7 +100,7 @@ pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
     let node = Tiering {
         cluster: Arc::clone(cluster),
         objects_in_memory: Semaphore::new(uploads),
-        throttle: Mutex::new(Throttle::new(rate)),
+        rate_limiter: Mutex::new(RateLimiter::new(rate)),
         workers: AtomicUsize::new(0),
         check_budget: parking_lot::Mutex::new(CheckBudget::new(check_bytes_per_day, tokio::time::Instant::now())),
     };

@@ -205,7 +205,7 @@ impl Session {
         let limit = self.broker.partitions_per_node;
         let (all, total) = (held.saturating_add(asked), limit.saturating_mul(nodes));
         if all <= total {
-            return self.check_replica_share(&map, asked, (all, total));
+            return self.check_replica_limit(&map, asked, (all, total));
         }
         let text = format!(
             "partitions: {partitions} with {factor} replicas each; the {nodes} nodes hold {held} replicas, and \

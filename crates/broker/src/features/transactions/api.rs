@@ -13,7 +13,7 @@ use quorate_model::partition::commit::{self, transaction_key};
 use quorate_model::{AckId, Offset, Reason};
 use quorate_proto::v1;
 
-use super::engine::batches::{New, TopicBatches, validated_shares};
+use super::engine::batches::{New, TopicBatches, validated_batches};
 use crate::log::convert;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -79,7 +79,7 @@ impl Session {
         });
         let acks = request.ack_ids.len();
         let TopicBatches { batches, positions } =
-            validated_shares(&self.cluster, placement, "messages", messages, acks, request.refuse_long_delays).await?;
+            validated_batches(&self.cluster, placement, "messages", messages, acks, request.refuse_long_delays).await?;
         // A retry gets the same primary partition, which deduplicates it.
         let home = match (home, batches.first()) {
             (Some(home), _) => home,

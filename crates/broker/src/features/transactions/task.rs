@@ -15,7 +15,7 @@ use quorate_model::partition::commit::{CheckBack, Decision, HalfMessage, Handle,
 use quorate_model::{GroupId, PartitionId};
 use tracing::warn;
 
-use crate::access::activity::Activity;
+use crate::access::activity::AuditedAction;
 use crate::access::caller::Caller;
 use crate::log::append::Append;
 use crate::log::rules::{Origin, TopicRules};
@@ -132,7 +132,7 @@ impl Overdue {
                 broker
                     .access
                     .activity
-                    .count(Activity { action: "transactions.expire", name, ..Activity::default() }, 1);
+                    .count(AuditedAction { action: "transactions.expire", name, ..AuditedAction::default() }, 1);
             }
         }
         Ok(())

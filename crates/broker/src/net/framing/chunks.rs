@@ -33,12 +33,12 @@ pub struct Chunks {
 }
 
 /// A chunk, and the permit that it keeps until it is written.
-struct Counted {
+struct ChunkWithPermit {
     data: Bytes,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for ChunkWithPermit {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
@@ -96,7 +96,7 @@ impl Chunks {
     }
 
     fn counted(&mut self, data: Bytes) -> Bytes {
-        Bytes::from_owner(Counted { data, _permit: self.permit.take() })
+        Bytes::from_owner(ChunkWithPermit { data, _permit: self.permit.take() })
     }
 }
 

@@ -29,7 +29,7 @@ impl PeerService {
         } else {
             (self.led(request.group_id)?, Consistency::Leader)
         };
-        let reads = self.cluster.reads.of(self.cluster.shares.of(&request.caller));
+        let reads = self.cluster.reads.of(self.cluster.caller_limits.of(&request.caller));
         let part_bytes = usize::try_from(request.part_bytes).ok().filter(|bytes| *bytes > 0);
         let options = FetchOptions {
             start: Start::from_wire(request.start),

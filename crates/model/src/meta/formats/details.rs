@@ -13,10 +13,10 @@ use crate::controls::{ControlsChange, DeliveryControls};
 use crate::ids::{NodeId, SubscriptionId, TopicId};
 use crate::level::PARTITIONS_TIME_LEVEL;
 use crate::limits::CHECKPOINT_BYTES_MAX;
+use crate::meta::caller_limits::SharedLimit;
 use crate::meta::catalog::{CatalogCommand, ResourceChange};
 use crate::meta::formats::parts::Parts;
 use crate::meta::kafka_settings::SettingsByTopic;
-use crate::meta::shares::SharedLimit;
 use crate::meta::{
     ClusterMap, MetaMachine, MetaRejected, MetaReply, NewSubscription, RouteCommand, SubscriptionChange,
     SubscriptionInfo, SubscriptionRejected, TopicState,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{SubscriptionId, TopicId};
-use crate::meta::shares::SharedLimit;
+use crate::meta::caller_limits::SharedLimit;
 use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, SubscriptionInfo, SubscriptionRejected};
 use crate::names::SubscriptionName;
 

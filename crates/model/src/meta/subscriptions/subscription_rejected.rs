@@ -7,7 +7,7 @@ use crate::limits::{
     ACK_DEADLINE_MS_MAX, ACK_DEADLINE_MS_MIN, DELIVERY_ATTEMPTS_MAX, FILTER_BYTES_MAX, ROUTE_BYTES_MAX,
     ROUTE_DESTINATIONS_MAX, ROUTE_WEIGHT_MAX,
 };
-use crate::meta::shares::SharedLimit;
+use crate::meta::caller_limits::SharedLimit;
 use crate::names::{SubscriptionName, TopicName};
 use crate::period::Period;
 use crate::policy::PolicyError;

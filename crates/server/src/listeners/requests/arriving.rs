@@ -11,7 +11,7 @@ use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use quorate_broker::ApiError;
-use quorate_broker::grpc::{Claim, Share};
+use quorate_broker::grpc::{CallerLimit, Claim};
 use quorate_broker::limits::{REQUEST_RATE_MIN, REQUEST_STALL, REQUEST_TIME_MAX};
 use quorate_consensus::Overload;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -69,12 +69,12 @@ impl Arriving {
     pub(super) fn new(
         body: Received,
         receiving: Arc<Receiving>,
-        share: &Share,
+        caller_limit: &CallerLimit,
         is_grpc: bool,
         last: LastArrival,
     ) -> Self {
         let message = if is_grpc { MessageCut::default() } else { MessageCut::whole_body() };
-        let claim = share.claim(RECEIVE_BYTES);
+        let claim = caller_limit.claim(RECEIVE_BYTES);
         Self { body, receiving, message, counted: 0, claim, begun: None, stalls: None, last, has_first: false }
     }
 
@@ -95,7 +95,7 @@ impl Arriving {
         } else {
             self.receiving.bytes.fetch_sub(before - now, Ordering::Relaxed) - (before - now)
         };
-        let is_in_share = self.claim.resize(now, self.receiving.limit.saturating_sub(total));
+        let is_within_caller_limit = self.claim.resize(now, self.receiving.limit.saturating_sub(total));
         if now == 0 {
             (self.begun, self.stalls) = (None, None);
             return Ok(());
@@ -112,7 +112,7 @@ impl Arriving {
             self.receiving.refused.inc();
             return Err(Overload::new(RECEIVE_BYTES, self.receiving.limit).into());
         }
-        if !is_in_share {
+        if !is_within_caller_limit {
             self.receiving.refused.inc();
             return Err(self.claim.refusal(self.receiving.limit));
         }
@@ -248,7 +248,7 @@ mod tests {
         Arriving::new(
             Received::new(body, CancellationToken::new()),
             Arc::clone(receiving),
-            &Share::default(),
+            &CallerLimit::default(),
             true,
             LastArrival::now(),
         )
@@ -286,7 +286,8 @@ mod tests {
         });
         let head = stream::iter([Ok(Frame::data(Bytes::from(message(1_000, 3))))]);
         let trickle = Received::new(Body::new(StreamBody::new(head.chain(trickle))), CancellationToken::new());
-        let mut slow = Arriving::new(trickle, Arc::clone(&receiving), &Share::default(), true, LastArrival::now());
+        let mut slow =
+            Arriving::new(trickle, Arc::clone(&receiving), &CallerLimit::default(), true, LastArrival::now());
         let begun = Instant::now();
         let ended = loop {
             if let Err(ended) = slow.frame().await.expect("it ends") {
@@ -302,10 +303,11 @@ mod tests {
         });
         let head = stream::iter([Ok(Frame::data(Bytes::from(message(8_000_000, 0))))]);
         let pieces = Received::new(Body::new(StreamBody::new(head.chain(pieces))), CancellationToken::new());
-        let whole = Arriving::new(pieces, receiving_within(usize::MAX), &Share::default(), true, LastArrival::now())
-            .collect()
-            .await
-            .expect("it arrives");
+        let whole =
+            Arriving::new(pieces, receiving_within(usize::MAX), &CallerLimit::default(), true, LastArrival::now())
+                .collect()
+                .await
+                .expect("it arrives");
         assert_eq!(whole.to_bytes().len(), 5 + 8_000_000);
 
         let mut silent = arriving(vec![message(10, 10)], &receiving);

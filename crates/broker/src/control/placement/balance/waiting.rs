@@ -18,7 +18,7 @@ const WRITTEN_FOR: Duration = Duration::from_secs(600);
 
 /// The age of the current imbalance, and of each group's last write.
 #[derive(Default)]
-pub(super) struct Waiting {
+pub(super) struct ImbalanceTimer {
     /// The nodes that could hold replicas when the cluster was last balanced. `None` for a new leader.
     balanced_nodes: Option<BTreeSet<NodeId>>,
     unbalanced_since: Option<Instant>,
@@ -32,7 +32,7 @@ fn usable_nodes(map: &ClusterMap, absent: &UnreachableNodes) -> BTreeSet<NodeId>
     map.nodes.keys().copied().filter(|node| !map.draining.contains_key(node) && !absent.lost.contains(node)).collect()
 }
 
-impl Waiting {
+impl ImbalanceTimer {
     /// Plans the steps that are due. `None`: the cluster is balanced. `plan` plans with a choice of groups.
     pub(super) fn due<T>(
         &mut self,
@@ -90,14 +90,14 @@ mod tests {
     use super::*;
 
     /// The steps that are due, if a plan has one with each of these choices.
-    fn due(waiting: &mut Waiting, helping: &[Movable]) -> Option<Vec<Movable>> {
+    fn due(waiting: &mut ImbalanceTimer, helping: &[Movable]) -> Option<Vec<Movable>> {
         let plan = |movable| Vec::from_iter(helping.contains(&movable).then_some(movable));
         waiting.due(&ClusterMap::default(), &UnreachableNodes::default(), plan)
     }
 
     #[tokio::test(start_paused = true)]
     async fn idle_partitions_move_after_seconds_and_others_only_after_minutes_without_them() {
-        let (mut waiting, both) = (Waiting::default(), [Movable::Idle, Movable::Any]);
+        let (mut waiting, both) = (ImbalanceTimer::default(), [Movable::Idle, Movable::Any]);
         let now = [Movable::Any];
         assert_eq!(due(&mut waiting, &now), Some(now.into()), "a new leader continues its predecessor's work");
         assert_eq!(due(&mut waiting, &[Movable::AnyWithoutSlack]), None, "an imbalance within the slack");
@@ -114,7 +114,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_group_counts_as_written_for_a_while_after_its_size_has_changed() {
-        let (mut waiting, [empty, filled]) = (Waiting::default(), [1, 2].map(GroupId::new));
+        let (mut waiting, [empty, filled]) = (ImbalanceTimer::default(), [1, 2].map(GroupId::new));
         let mut sizes = Sizes { groups: [(empty, 0), (filled, 9)].into(), ..Sizes::default() };
         waiting.note_writes(&mut sizes);
         assert_eq!(sizes.written, [filled].into());

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::DispatchLoop;
 use crate::delivery::dispatch::{
-    AckAction, AckOutcome, Activity, ConsumerKind, ConsumerSession, DispatchCommand, LeaveMode, PendingAck,
+    AckAction, AckOutcome, ConsumerKind, ConsumerSession, ConsumerStats, DispatchCommand, LeaveMode, PendingAck,
 };
 
 impl DispatchLoop {
@@ -144,7 +144,12 @@ impl DispatchLoop {
     }
 }
 
-pub(super) fn join(dispatcher: &mut Dispatcher, activity: &Activity, session: &ConsumerSession, time_of_day_ms: u64) {
+pub(super) fn join(
+    dispatcher: &mut Dispatcher,
+    activity: &ConsumerStats,
+    session: &ConsumerSession,
+    time_of_day_ms: u64,
+) {
     match &session.taken {
         Some(_) if session.one_per_key => dispatcher.join_pulling(session.id),
         Some(_) if session.follows_leases => dispatcher.join_estimated(session.id),

@@ -1,11 +1,12 @@
-//! Lets an idle actor wait at its partition's [scanner](crate::delivery::dispatch::scanner), instead of waking for each entry.
+//! Lets an idle actor wait at its partition's [scanner](crate::delivery::dispatch::scanner), instead of waking for each
+//! entry.
 
 use quorate_consensus::Progress;
 use quorate_model::sabotage::{Bug, is_planted};
 use tokio::sync::watch;
 
 use super::{DispatchLoop, End};
-use crate::delivery::dispatch::scanner::{Interest, Seen, Waiter, Waiting};
+use crate::delivery::dispatch::scanner::{Interest, WaitRegistration, Waiter, WakeState};
 
 impl DispatchLoop {
     /// Begins to wait, if the partition has other subscriptions and only a new message can give the actor work.
@@ -22,20 +23,23 @@ impl DispatchLoop {
             None => Interest::All,
         };
         let Self { log_start, deletions, seeks, map_version, subscription, generation, .. } = *self;
-        let seen = Seen { log_start, deletions, seeks, lanes: self.delays.lanes().clone(), map_version };
+        let seen = WakeState { log_start, deletions, seeks, lanes: self.delays.lanes().clone(), map_version };
         self.waiting = Some(self.siblings.scanner().wait(Waiter { subscription, generation, seen, interest, from }));
     }
 
     /// Passes the messages that the scanner has skipped to the dispatcher.
     pub(super) fn stop_waiting(&mut self) {
-        if let Some((offsets, shared_end)) = self.waiting.take().map(Waiting::end) {
+        if let Some((offsets, shared_end)) = self.waiting.take().map(WaitRegistration::end) {
             self.dispatcher.offer_unmatched(offsets, shared_end);
         }
     }
 }
 
 /// Waits for a change of the log that concerns the actor.
-pub(super) async fn log_change(waiting: Option<&Waiting>, progress: &mut watch::Receiver<Progress>) -> Result<(), End> {
+pub(super) async fn log_change(
+    waiting: Option<&WaitRegistration>,
+    progress: &mut watch::Receiver<Progress>,
+) -> Result<(), End> {
     match waiting {
         Some(waiting) => waiting.woken().await,
         None => progress.changed().await.map_err(|_| End::NotLeading)?,

@@ -14,7 +14,7 @@ use super::scan::{Attempt, Old};
 use super::verifying::Verdict;
 use super::{Cleaner, LedPartition};
 use crate::platform::error::ApiError;
-use crate::platform::rate_limiter::Throttle;
+use crate::platform::rate_limiter::RateLimiter;
 use crate::routing::batch_parts::corrupt;
 
 /// An estimate of the bytes that a survivor takes in addition, if it becomes a batch of its own.
@@ -54,8 +54,8 @@ impl Cleaner {
             term,
             start,
         };
-        let (offsets, share) = match attempt.rewrite.purpose.compacts {
-            true => attempt.survivors().await.map(|it| (Some(it.offsets), Some(it.share)))?,
+        let (offsets, key_range) = match attempt.rewrite.purpose.compacts {
+            true => attempt.survivors().await.map(|it| (Some(it.offsets), Some(it.key_range)))?,
             false => {
                 let survivors = |freed| led.group.kept_set(start..attempt.rewrite.end).without(freed).into();
                 (attempt.freed.as_ref().map(survivors), None)
@@ -68,7 +68,7 @@ impl Cleaner {
             return Ok(());
         }
         attempt.copy(offsets).await?;
-        match attempt.verify(share).await? {
+        match attempt.verify(key_range).await? {
             Verdict::Correct { tombstones, lost } => {
                 let time_ms = led.cluster.env.wall_clock_ms();
                 let state = self.states.lock().get(&led.group.id()).filter(|it| it.term == term).cloned();
@@ -99,7 +99,7 @@ impl Cleaner {
 struct Writer<'a> {
     attempt: &'a Attempt<'a>,
     block: BlockBuilder,
-    throttle: Throttle,
+    rate_limiter: RateLimiter,
 }
 
 impl Attempt<'_> {
@@ -122,8 +122,11 @@ impl Attempt<'_> {
         if cursor >= self.rewrite.end {
             return Ok(());
         }
-        let mut writer =
-            Writer { attempt: self, block: BlockBuilder::new(cursor), throttle: Throttle::new(self.bytes_per_second) };
+        let mut writer = Writer {
+            attempt: self,
+            block: BlockBuilder::new(cursor),
+            rate_limiter: RateLimiter::new(self.bytes_per_second),
+        };
         let (mut scan, mut released_ms) = (self.scan("copying", 0.0..1.0, cursor), 0);
         while let Some(old) = scan.next().await? {
             let (copy, has_times) = match old {
@@ -233,7 +236,7 @@ impl Writer<'_> {
         let bytes = block.bytes();
         pacer.uncharged(led.propose(CleanupStep::Copy { generation: rewrite.generation, block })).await?;
         led.cluster.metrics.cleanup.copied_bytes.inc_by(bytes);
-        pacer.uncharged(self.throttle.spend(bytes)).await;
+        pacer.uncharged(self.rate_limiter.spend(bytes)).await;
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use quorate_storage::{Pacer, Urgency};
 
 use super::LedPartition;
 use crate::platform::error::ApiError;
-use crate::platform::rate_limiter::Throttle;
+use crate::platform::rate_limiter::RateLimiter;
 use crate::platform::yielding::pace_decompression;
 use crate::routing::batch_parts::corrupt;
 
@@ -62,7 +62,7 @@ pub(super) struct Scan<'a> {
     share: Range<f64>,
     next: Offset,
     ready: VecDeque<Old>,
-    throttle: Throttle,
+    rate_limiter: RateLimiter,
     unyielded: usize,
 }
 
@@ -78,8 +78,8 @@ impl Old {
 impl<'a> Attempt<'a> {
     /// Reads the old log from an offset on. `share` is the part of the `step` that the status shows meanwhile.
     pub(super) fn scan(&'a self, step: &'static str, share: Range<f64>, from: Offset) -> Scan<'a> {
-        let throttle = Throttle::new(self.bytes_per_second.saturating_mul(READ_RATE_FACTOR));
-        Scan { attempt: self, step, share, next: from, ready: VecDeque::new(), throttle, unyielded: 0 }
+        let rate_limiter = RateLimiter::new(self.bytes_per_second.saturating_mul(READ_RATE_FACTOR));
+        Scan { attempt: self, step, share, next: from, ready: VecDeque::new(), rate_limiter, unyielded: 0 }
     }
 
     /// Fails if another leader has taken over, or the rewrite was aborted.
@@ -167,7 +167,7 @@ impl Scan<'_> {
         }
         parts.retain(|part| part.offset() < rewrite.end);
         let bytes = |part: &Old| if let Old::Batch(copy, _) = part { copy.batch.len_bytes() as u64 } else { 0 };
-        self.attempt.pacer.uncharged(self.throttle.spend(parts.iter().map(bytes).sum())).await;
+        self.attempt.pacer.uncharged(self.rate_limiter.spend(parts.iter().map(bytes).sum())).await;
         self.attempt.pace().await;
         self.ready = parts.into();
         Ok(())

@@ -13,22 +13,22 @@ use super::scan::{Attempt, Old};
 use crate::platform::error::ApiError;
 use crate::routing::batch_parts::corrupt;
 
-/// The most keys in memory. Their map takes 50 MiB. With more, the log is read once for each share of the hashes.
+/// The most keys in memory. Their map takes 50 MiB. With more, the log is read once for each range of the hashes.
 const KEYS_MAX: usize = 1_800_000;
 
-/// The keys whose hashes lie in one share of all hashes, each with a value.
-pub(super) struct KeyShare {
+/// The keys whose hashes lie in one range of all hashes, each with a value.
+pub(super) struct KeyHashRange {
     /// The seed of the hash. It is random, so that no publisher can choose keys with the same hash.
     seed: u64,
-    /// The share, as the first and the last value of a hash's upper half.
+    /// The range, as the first and the last value of a hash's upper half.
     first: u64,
     last: u64,
     keys: HashMap<[u64; 2], u64>,
     limit: usize,
 }
 
-impl KeyShare {
-    /// The share of all keys. `records` limits their number.
+impl KeyHashRange {
+    /// The range of all keys. `records` limits their number.
     pub(super) fn new(records: u64) -> Self {
         let capacity = usize::try_from(records).unwrap_or(usize::MAX).min(KEYS_MAX);
         // A map that grew would stop the thread while it moves its keys.
@@ -41,7 +41,7 @@ impl KeyShare {
         }
     }
 
-    /// Sets the value of a key, unless it is in another share. Returns `false` if the map is full.
+    /// Sets the value of a key, unless it is in another range. Returns `false` if the map is full.
     pub(super) fn set(&mut self, key: &[u8], value: u64) -> bool {
         let hash = xxh3_128_with_seed(key, self.seed).to_le_bytes();
         let [lower, upper] = [&hash[..8], &hash[8..]].map(|half| u64::from_le_bytes(half.try_into().expect("8 bytes")));
@@ -55,12 +55,12 @@ impl KeyShare {
         self.keys.values().copied()
     }
 
-    /// The share's place among all hashes, from 0 to 1.
+    /// The range's place among all hashes, from 0 to 1.
     pub(super) fn place(&self) -> std::ops::Range<f64> {
         self.first as f64 / u64::MAX as f64..self.last as f64 / u64::MAX as f64
     }
 
-    /// Narrows the share, which was full after `read` of the log.
+    /// Narrows the range, which was full after `read` of the log.
     pub(super) fn narrow(&mut self, read: f64) {
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is from 1 to 12")]
         let sixteenths = (read * 15.0).clamp(1.0, 12.0) as u64;
@@ -68,7 +68,7 @@ impl KeyShare {
         self.keys.clear();
     }
 
-    /// Moves on to the next share, whose width follows from the keys in this one. Returns `false` after the last.
+    /// Moves on to the next range, whose width follows from the keys in this one. Returns `false` after the last.
     pub(super) fn advance(&mut self) -> bool {
         let Some(first) = self.last.checked_add(1) else { return false };
         let width =
@@ -78,7 +78,7 @@ impl KeyShare {
         true
     }
 
-    /// Returns to the first share, with the present width.
+    /// Returns to the first range, with the present width.
     pub(super) fn rewind(&mut self, width: u64) {
         (self.first, self.last) = (0, width);
         self.keys.clear();
@@ -93,7 +93,7 @@ impl KeyShare {
 pub(super) struct Survivors {
     pub(super) offsets: RoaringTreemap,
     /// The map, emptied, with a width at which its keys fit.
-    pub(super) share: KeyShare,
+    pub(super) key_range: KeyHashRange,
 }
 
 impl Attempt<'_> {
@@ -128,10 +128,10 @@ impl Attempt<'_> {
     pub(super) async fn survivors(&self) -> Result<Survivors, ApiError> {
         /// Stands for the offset of an expired tombstone.
         const REMOVED: u64 = u64::MAX;
-        let mut share = KeyShare::new(self.led.group.count_present(&(self.start..self.rewrite.end)));
+        let mut key_range = KeyHashRange::new(self.led.group.count_present(&(self.start..self.rewrite.end)));
         let (mut offsets, mut first_width) = (RoaringTreemap::new(), None);
-        'shares: loop {
-            let (mut scan, mut last) = (self.scan("reading", share.place(), self.start), None);
+        'key_ranges: loop {
+            let (mut scan, mut last) = (self.scan("reading", key_range.place(), self.start), None);
             while let Some(old) = scan.next().await? {
                 let Old::Batch(copy, _) = old else { continue };
                 for (offset, CompactionKey { key, is_tombstone }) in self.readable_keys(&copy)? {
@@ -141,23 +141,23 @@ impl Attempt<'_> {
                         continue;
                     };
                     let has_expired = is_tombstone && offset < self.rewrite.purpose.tombstones_before;
-                    if !share.set(&key, if has_expired { REMOVED } else { offset.get() }) {
-                        share.narrow(self.share_before(offset));
-                        continue 'shares;
+                    if !key_range.set(&key, if has_expired { REMOVED } else { offset.get() }) {
+                        key_range.narrow(self.share_before(offset));
+                        continue 'key_ranges;
                     }
                 }
             }
             offsets.extend(last);
-            for (count, offset) in share.values().filter(|offset| *offset != REMOVED).enumerate() {
+            for (count, offset) in key_range.values().filter(|offset| *offset != REMOVED).enumerate() {
                 offsets.insert(offset);
                 if count % 4_096 == 0 {
                     tokio::task::yield_now().await;
                 }
             }
-            let width = *first_width.get_or_insert(share.width());
-            if !share.advance() {
-                share.rewind(width);
-                return Ok(Survivors { offsets, share });
+            let width = *first_width.get_or_insert(key_range.width());
+            if !key_range.advance() {
+                key_range.rewind(width);
+                return Ok(Survivors { offsets, key_range });
             }
         }
     }
@@ -168,16 +168,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_that_do_not_fit_in_memory_are_split_into_shares_that_hold_each_key_once() {
-        let (mut share, mut found, mut passes) = (KeyShare { limit: 500, ..KeyShare::new(0) }, Vec::new(), 0);
+    fn keys_that_do_not_fit_in_memory_are_split_into_ranges_that_hold_each_key_once() {
+        let (mut key_range, mut found, mut passes) =
+            (KeyHashRange { limit: 500, ..KeyHashRange::new(0) }, Vec::new(), 0);
         loop {
             passes += 1;
-            if let Some(full_at) = (0..10_000_u64).find(|key| !share.set(&key.to_le_bytes(), *key)) {
-                share.narrow(full_at as f64 / 10_000.0);
+            if let Some(full_at) = (0..10_000_u64).find(|key| !key_range.set(&key.to_le_bytes(), *key)) {
+                key_range.narrow(full_at as f64 / 10_000.0);
                 continue;
             }
-            found.extend(share.values());
-            if !share.advance() {
+            found.extend(key_range.values());
+            if !key_range.advance() {
                 break;
             }
         }

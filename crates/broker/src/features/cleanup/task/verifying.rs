@@ -14,7 +14,7 @@ use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{BatchError, Offset, PartitionMachine, RecordBatch};
 
 use super::scan::{Attempt, Old};
-use super::survivors::KeyShare;
+use super::survivors::KeyHashRange;
 use crate::platform::error::ApiError;
 use crate::routing::batch_parts::corrupt;
 
@@ -37,7 +37,7 @@ struct Copies {
 struct Pass<'a> {
     attempt: &'a Attempt<'a>,
     copies: Copies,
-    /// Whether this pass compares contents. The further ones only check their share of the keys.
+    /// Whether this pass compares contents. The further ones only check their range of the keys.
     is_first: bool,
     tombstones: Tombstones,
     /// The last readable record, and whether it was copied.
@@ -61,13 +61,13 @@ impl From<ApiError> for Stop {
 }
 
 impl Attempt<'_> {
-    /// Compares the copies with the old log, in one pass for each share of the keys. `share` is `None` unless the
+    /// Compares the copies with the old log, in one pass for each range of the keys. `key_range` is `None` unless the
     /// rewrite compacts.
-    pub(super) async fn verify(&self, mut share: Option<KeyShare>) -> Result<Verdict, ApiError> {
+    pub(super) async fn verify(&self, mut key_range: Option<KeyHashRange>) -> Result<Verdict, ApiError> {
         let mut verdict = None;
         loop {
             let mut pass = self.pass(verdict.is_none());
-            match pass.run(&mut share).await {
+            match pass.run(&mut key_range).await {
                 Ok(()) => {}
                 // A planted bug that clients can see must get past this check, to show that the tests find it too.
                 Err(Stop::Wrong(_)) if Bug::ALL.into_iter().any(is_planted) && !is_planted(Bug::AppendTimeReplaced) => {
@@ -75,13 +75,13 @@ impl Attempt<'_> {
                 Err(Stop::Wrong(why)) => return Ok(Verdict::Wrong(why)),
                 Err(Stop::Failed(error)) => return Err(error),
                 Err(Stop::Full(offset)) => {
-                    share.iter_mut().for_each(|share| share.narrow(self.share_before(offset)));
+                    key_range.iter_mut().for_each(|key_range| key_range.narrow(self.share_before(offset)));
                     continue;
                 }
             }
             let lost = pass.subscriptions.into_iter().map(|(_, lost)| lost).filter(|it| it.messages > 0).collect();
             let correct = verdict.take().unwrap_or(Verdict::Correct { tombstones: pass.tombstones, lost });
-            if !share.as_mut().is_some_and(KeyShare::advance) {
+            if !key_range.as_mut().is_some_and(KeyHashRange::advance) {
                 return Ok(correct);
             }
             verdict = Some(correct);
@@ -104,9 +104,10 @@ impl Attempt<'_> {
 }
 
 impl Pass<'_> {
-    async fn run(&mut self, share: &mut Option<KeyShare>) -> Result<(), Stop> {
+    async fn run(&mut self, key_range: &mut Option<KeyHashRange>) -> Result<(), Stop> {
         let (attempt, end) = (self.attempt, self.attempt.rewrite.end);
-        let mut scan = attempt.scan("verifying", share.as_ref().map_or(0.0..1.0, KeyShare::place), attempt.start);
+        let mut scan =
+            attempt.scan("verifying", key_range.as_ref().map_or(0.0..1.0, KeyHashRange::place), attempt.start);
         while let Some(old) = scan.next().await? {
             match old {
                 Old::Batch(old, _) => {
@@ -114,7 +115,7 @@ impl Pass<'_> {
                     if self.is_first {
                         self.compare(&old, &copies).await?;
                     }
-                    self.account(&old, &copies, share.as_mut())?;
+                    self.account(&old, &copies, key_range.as_mut())?;
                 }
                 Old::Version(stream, offset) => {
                     let copies = self.copies_before(offset, offset.next()).await?;
@@ -132,7 +133,8 @@ impl Pass<'_> {
         }
         self.copies_before(end, end).await?;
         let log_start = attempt.led.look(PartitionMachine::log_start);
-        let missing = share.iter().flat_map(KeyShare::values).filter(|it| *it != ACCOUNTED_FOR).map(Offset::new);
+        let missing =
+            key_range.iter().flat_map(KeyHashRange::values).filter(|it| *it != ACCOUNTED_FOR).map(Offset::new);
         let last = self.last.filter(|(_, is_copied)| !is_copied).map(|(offset, _)| offset);
         if let Some(offset) = missing.chain(last).find(|offset| *offset >= log_start) {
             return Err(Stop::Wrong(format!("the record at offset {offset} is missing, and nothing replaces it")));
@@ -216,7 +218,12 @@ impl Pass<'_> {
     }
 
     /// Checks that each readable record is copied, or notes that a later one must replace it.
-    fn account(&mut self, old: &CopiedBatch, copies: &[CopiedBatch], share: Option<&mut KeyShare>) -> Result<(), Stop> {
+    fn account(
+        &mut self,
+        old: &CopiedBatch,
+        copies: &[CopiedBatch],
+        key_range: Option<&mut KeyHashRange>,
+    ) -> Result<(), Stop> {
         let is_copied = |offset: Offset| {
             copies
                 .get(copies.partition_point(|it| it.offsets().end <= offset))
@@ -227,7 +234,7 @@ impl Pass<'_> {
             true => Ok(()),
             false => Err(Stop::Wrong(format!("the record at offset {offset} is missing"))),
         };
-        let Some(share) = share else {
+        let Some(key_range) = key_range else {
             let kept = led.group.kept(old.offsets()).into_iter().flat_map(|it| it.start.get()..it.end.get());
             let is_freed = |offset| self.attempt.freed.as_ref().is_some_and(|freed| freed.contains(offset));
             return kept
@@ -248,7 +255,7 @@ impl Pass<'_> {
                 continue;
             };
             let has_expired = is_tombstone && offset < tombstones_before;
-            if !share.set(&key, if is_copied || has_expired { ACCOUNTED_FOR } else { offset.get() }) {
+            if !key_range.set(&key, if is_copied || has_expired { ACCOUNTED_FOR } else { offset.get() }) {
                 return Err(Stop::Full(offset));
             }
             if is_tombstone && is_copied {

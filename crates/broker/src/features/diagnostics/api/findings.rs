@@ -106,7 +106,7 @@ impl Session {
             facts.one_replica = with_replicas(1);
         }
         facts.refused_callers = refused_callers;
-        let (shares, own) = (reports.answers.by_node.values().flat_map(|it| &it.reached_shares), self.share());
+        let (shares, own) = (reports.answers.by_node.values().flat_map(|it| &it.reached_shares), self.caller_limit());
         let shares = shares.filter(|it| with_metrics || it.caller == own.caller());
         facts.reached_shares = shares.map(|it| (it.caller.clone(), it.limit.clone())).collect();
         facts.subscriptions = subscriptions.iter().map(|it| subscription_facts(&map, it, &reports)).collect();

@@ -56,7 +56,7 @@ pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> 
             Box::pin(consumer_groups::behind(&broker.cluster, broker.kafka.coordinators.led())).await;
         report.groups = groups;
         report.groups_without_commit = consumer_groups::without_commit(&broker.cluster);
-        let reached = broker.cluster.shares.reached().into_iter();
+        let reached = broker.cluster.caller_limits.reached().into_iter();
         report.reached_shares = reached.map(|(caller, limit)| ReachedShare { caller, limit }).collect();
         report.omitted_series = (omitted + delivery::dispatch::metrics::omitted(&broker.cluster)) as u64;
     }

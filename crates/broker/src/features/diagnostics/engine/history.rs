@@ -1,4 +1,5 @@
-//! [`Activity`]: a node's samples of the partitions that it leads, for the last hour. They are kept in memory only.
+//! [`SampleHistory`]: a node's samples of the partitions that it leads, for the last hour. They are kept in memory
+//! only.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -24,7 +25,7 @@ const RATE_SAMPLES: usize = 2;
 /// A subscription counts as active for this long after it has delivered or settled a message.
 const ACTIVE_MS: u64 = 60_000;
 
-pub(crate) struct Activity {
+pub(crate) struct SampleHistory {
     /// The origin of the samples' clock, which never jumps, and the time of day then.
     started: (Instant, u64),
     state: Mutex<State>,
@@ -105,7 +106,7 @@ impl Numbers {
     }
 }
 
-impl Activity {
+impl SampleHistory {
     pub(crate) fn new(wall_clock_ms: u64) -> Self {
         Self { started: (Instant::now(), wall_clock_ms), state: Mutex::default() }
     }
@@ -222,7 +223,7 @@ mod tests {
     use super::*;
 
     /// Adds samples in which each of some topics gets one message per second.
-    async fn run(activity: &Activity, samples: u64, topics: u64) {
+    async fn run(activity: &SampleHistory, samples: u64, topics: u64) {
         for _ in 0..samples {
             tokio::time::advance(Duration::from_millis(SAMPLE_MS)).await;
             let one = Numbers { published: 1.0, ..Numbers::default() };
@@ -231,14 +232,14 @@ mod tests {
         }
     }
 
-    fn count(activity: &Activity, everything: bool) -> usize {
+    fn count(activity: &SampleHistory, everything: bool) -> usize {
         let request = FetchHistoryRequest { everything, topic_ids: vec![0], period_ms: u64::MAX, ..Default::default() };
         activity.history(&request).samples.len()
     }
 
     #[tokio::test(start_paused = true)]
     async fn samples_are_kept_for_an_hour() {
-        let activity = Activity::new(0);
+        let activity = SampleHistory::new(0);
         run(&activity, 800, 2).await;
         assert_eq!((count(&activity, true), count(&activity, false), activity.state().entries), (720, 720, 1_440));
         assert_eq!(activity.rates().published, BTreeMap::from([(0, 1.0), (1, 1.0)]));
@@ -246,7 +247,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn many_busy_topics_shorten_their_own_history_and_not_that_of_the_totals() {
-        let activity = Activity::new(0);
+        let activity = SampleHistory::new(0);
         run(&activity, 12, ENTRIES_MAX as u64 / 10).await;
         assert_eq!((count(&activity, true), count(&activity, false)), (12, 10));
     }

@@ -63,7 +63,7 @@ impl Session {
         let group = led.read(|coordinator| group_in(coordinator, id)).await?;
         if group.member(&beat.member_id).is_none() && beat.epoch == JOIN_EPOCH {
             let names = beat.names.iter().flatten().map(String::len).sum::<usize>();
-            led.check_share(&self.caller, |_| id.len() + beat.member_id.len() + names)?;
+            led.check_caller_limit(&self.caller, |_| id.len() + beat.member_id.len() + names)?;
         }
         let map = self.map_for(&group, beat).await?;
         if let Some(name) = beat.names.iter().flatten().find(|name| beat.epoch >= JOIN_EPOCH && !self.sees_name(name)) {

@@ -124,7 +124,7 @@ impl Session {
         } else if by.is_outsider() && led.classic.has_members(group) {
             // The replicated state doesn't know the members that wait for the first generation.
             Err(GroupRejected::UnknownMember.into())
-        } else if let Err(full) = led.check_share(&self.caller, |state| state.groups().growth(group, &offsets)) {
+        } else if let Err(full) = led.check_caller_limit(&self.caller, |state| state.groups().growth(group, &offsets)) {
             Err(full.into())
         } else {
             // A commit counts as a heartbeat. Whether it is accepted is decided when it is applied.

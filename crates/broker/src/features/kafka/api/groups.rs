@@ -91,7 +91,7 @@ impl Session {
         check_at_most("length of an instance id, protocol type or protocol name", longest, NAME_BYTES_MAX)?;
         check_at_most("number of protocols", member.protocols.len(), PROTOCOLS_MAX)?;
         member.client_id = member.client_id.chars().take(CLIENT_ID_CHARS_MAX).collect();
-        led.check_share(&self.caller, |state| {
+        led.check_caller_limit(&self.caller, |state| {
             let stored =
                 state.groups().get(group).and_then(Group::classic).and_then(|it| it.members.get(&join.member_id));
             member.bytes(&join.member_id).saturating_sub(stored.map_or(0, |it| it.bytes(&join.member_id)))
@@ -113,7 +113,7 @@ impl Session {
             return Err(GroupRejected::UnknownMember.into());
         }
         let assigned: usize = request.assignments.iter().map(|(_, assignment)| assignment.len()).sum();
-        led.check_share(&self.caller, |_| assigned.saturating_sub(ASSIGNMENTS_UNCOUNTED_BYTES))?;
+        led.check_caller_limit(&self.caller, |_| assigned.saturating_sub(ASSIGNMENTS_UNCOUNTED_BYTES))?;
         match led.ask_classic(group, |group, now_ms, ticket| group.sync(now_ms, ticket, request)).await? {
             Answer::Synced(synced) => Ok(synced),
             other => Err(unexpected(&other)),

@@ -80,7 +80,7 @@ impl Session {
         let limit_ms = self.cluster.config.kafka_limits.transaction_timeout_ms;
         let valid = u32::try_from(timeout_ms).ok().filter(|ms| (1..=limit_ms).contains(ms));
         let timeout_ms = valid.ok_or(TransactionError::InvalidTimeout(timeout_ms, limit_ms))?;
-        led.check_id_share(&self.caller, id)?;
+        led.check_id_limit(&self.caller, id)?;
         let fresh = fresh_producer_id();
         let init = match led.configured_ids_max() {
             Some(ids_max) => {
@@ -186,7 +186,8 @@ impl Session {
             return Ok((checks, Ok(())));
         }
         let stored = async {
-            led.check_share(&self.caller, |state| state.groups().growth(&group, &offsets)).map_err(Refusal::Group)?;
+            led.check_caller_limit(&self.caller, |state| state.groups().growth(&group, &offsets))
+                .map_err(Refusal::Group)?;
             let transaction = match led.look(|it| it.transactions().with_offsets().joined(id, producer).cloned()) {
                 Some(transaction) => transaction,
                 None => self.join_at_coordinator(id, producer, &[led.partition.id], adds).await?,

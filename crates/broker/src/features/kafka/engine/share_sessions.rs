@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::platform::error::ApiError;
 use crate::platform::limits::{SHARE_SESSION_PARTITIONS_MAX, SHARE_SESSIONS_MAX};
-use crate::routing::caller_limits::{Claim, Share};
+use crate::routing::caller_limits::{CallerLimit, Claim};
 use crate::routing::read_budget::Reads;
 use crate::routing::retained::Retained;
 
@@ -91,12 +91,12 @@ impl ShareSessions {
         &self,
         key: SessionKey,
         reads: &Reads,
-        share: &Share,
+        caller_limit: &CallerLimit,
     ) -> Result<(Arc<ShareSession>, u64), ApiError> {
         let mut all = self.0.lock();
         let session = match all.get(&key) {
             Some(session) => Arc::clone(session),
-            None => Arc::new(ShareSession::new(key, SHARE_SESSIONS_MAX - all.len(), reads, share)?),
+            None => Arc::new(ShareSession::new(key, SHARE_SESSIONS_MAX - all.len(), reads, caller_limit)?),
         };
         all.insert(Arc::clone(&session.key), Arc::clone(&session));
         let mut state = session.state.lock();
@@ -121,12 +121,12 @@ impl ShareSessions {
 
 impl ShareSession {
     /// `free` is the number of sessions that the node may still have.
-    fn new(key: SessionKey, free: usize, reads: &Reads, share: &Share) -> Result<Self, ApiError> {
+    fn new(key: SessionKey, free: usize, reads: &Reads, caller_limit: &CallerLimit) -> Result<Self, ApiError> {
         if free == 0 {
             let text = format!("this node has {SHARE_SESSIONS_MAX} share sessions, which is its limit");
             return Err(ApiError::new(Reason::Overloaded, text).with("limit", &SHARE_SESSIONS_MAX));
         }
-        let slot = share.claim_slot("the share sessions of a node", SHARE_SESSIONS_MAX, free)?;
+        let slot = caller_limit.claim_slot("the share sessions of a node", SHARE_SESSIONS_MAX, free)?;
         let mut state = SessionState {
             openings: 0,
             is_closed: false,
@@ -138,7 +138,7 @@ impl ShareSession {
             first_expiry: None,
             alone: None,
             key_bytes: key.caller.len() + key.group.len() + key.member.len(),
-            memory: Retained::new(reads, share),
+            memory: Retained::new(reads, caller_limit),
         };
         state.reserve(0, 0)?;
         Ok(Self { key: Arc::new(key), state: Mutex::new(state), _slot: slot })

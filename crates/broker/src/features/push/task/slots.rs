@@ -20,11 +20,11 @@ pub(super) enum Holder {
 
 pub(super) struct Slots {
     free: watch::Sender<usize>,
-    shares: Mutex<BTreeMap<Holder, Weak<Share>>>,
+    holders: Mutex<BTreeMap<Holder, Weak<SlotHolder>>>,
 }
 
 /// One holder's access to the slots.
-pub(super) struct Share {
+pub(super) struct SlotHolder {
     free: watch::Sender<usize>,
     /// Changes only while `free` is locked.
     held: Mutex<usize>,
@@ -33,7 +33,7 @@ pub(super) struct Share {
 }
 
 /// A slot, which is freed when it is dropped.
-pub(super) struct Slot<'a>(&'a Share);
+pub(super) struct Slot<'a>(&'a SlotHolder);
 
 impl Holder {
     pub(super) fn of(map: &ClusterMap, subscription: &SubscriptionInfo) -> Self {
@@ -44,21 +44,22 @@ impl Holder {
 
 impl Slots {
     pub(super) fn new(count: usize) -> Self {
-        Self { free: watch::Sender::new(count), shares: Mutex::default() }
+        Self { free: watch::Sender::new(count), holders: Mutex::default() }
     }
 
-    pub(super) fn share(&self, holder: Holder) -> Arc<Share> {
-        let mut shares = self.shares.lock();
-        shares.get(&holder).and_then(Weak::upgrade).unwrap_or_else(|| {
-            shares.retain(|_, share| share.strong_count() > 0);
-            let share = Arc::new(Share { free: self.free.clone(), held: Mutex::default(), queue: Default::default() });
-            shares.insert(holder, Arc::downgrade(&share));
-            share
+    pub(super) fn holder(&self, holder: Holder) -> Arc<SlotHolder> {
+        let mut holders = self.holders.lock();
+        holders.get(&holder).and_then(Weak::upgrade).unwrap_or_else(|| {
+            holders.retain(|_, weak| weak.strong_count() > 0);
+            let created =
+                Arc::new(SlotHolder { free: self.free.clone(), held: Mutex::default(), queue: Default::default() });
+            holders.insert(holder, Arc::downgrade(&created));
+            created
         })
     }
 }
 
-impl Share {
+impl SlotHolder {
     pub(super) async fn take(&self) -> Slot<'_> {
         let (_first, mut changes) = (self.queue.lock().await, self.free.subscribe());
         loop {
@@ -98,14 +99,14 @@ mod tests {
     use super::*;
     use crate::platform::limits::PUSH_REQUESTS_MAX;
 
-    fn take_all(share: &Share) -> Vec<Slot<'_>> {
-        std::iter::from_fn(|| unconstrained(share.take()).now_or_never()).collect()
+    fn take_all(holder: &SlotHolder) -> Vec<Slot<'_>> {
+        std::iter::from_fn(|| unconstrained(holder.take()).now_or_never()).collect()
     }
 
     #[tokio::test]
     async fn an_owner_with_hanging_endpoints_leaves_slots_for_the_others() {
         let slots = Slots::new(PUSH_REQUESTS_MAX);
-        let [first, again, second] = [1, 1, 2].map(|id| slots.share(Holder::Subscription(SubscriptionId::new(id))));
+        let [first, again, second] = [1, 1, 2].map(|id| slots.holder(Holder::Subscription(SubscriptionId::new(id))));
         let hanging = take_all(&first);
         assert_eq!((hanging.len(), take_all(&again).len()), (1_024, 0));
         let held = take_all(&second);

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use url::Url;
 
 use super::request::Outgoing;
-use super::slots::{Share, Slot};
+use super::slots::{Slot, SlotHolder};
 use super::{EVERY, PushResponse, Transport, led_partitions};
 use crate::delivery::consumers::attach::Attachments;
 use crate::delivery::consumers::settle::settle_at_leaders;
@@ -44,7 +44,7 @@ pub(super) struct Worker {
     broker: Arc<Broker>,
     transport: Arc<dyn Transport>,
     /// The owner's share of the node's request slots.
-    requests: Arc<Share>,
+    requests: Arc<SlotHolder>,
     /// One more slot, so that the hanging endpoints of other subscriptions can't stop this one.
     own_request: Semaphore,
     /// The subscription as it was at the start. Each request uses its current settings.
@@ -60,7 +60,7 @@ impl Worker {
     pub(super) fn new(
         broker: &Arc<Broker>,
         transport: &Arc<dyn Transport>,
-        requests: Arc<Share>,
+        requests: Arc<SlotHolder>,
         subscription: &Arc<SubscriptionInfo>,
         (url, push): (Url, Push),
     ) -> Arc<Self> {
@@ -207,7 +207,7 @@ fn retry_after(response: &PushResponse, now_ms: u64) -> Option<Duration> {
 }
 
 /// Waits for a request slot. Prefers the worker's own to a shared one.
-async fn slot<'a>(own: &'a Semaphore, shared: &'a Share) -> Option<Either<SemaphorePermit<'a>, Slot<'a>>> {
+async fn slot<'a>(own: &'a Semaphore, shared: &'a SlotHolder) -> Option<Either<SemaphorePermit<'a>, Slot<'a>>> {
     tokio::select! {
         biased;
         permit = own.acquire() => permit.ok().map(Either::Left),
@@ -237,7 +237,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_worker_has_a_slot_while_another_holds_all_shared_ones() {
-        let shared = Slots::new(3).share(Holder::Subscription(quorate_model::SubscriptionId::new(1)));
+        let shared = Slots::new(3).holder(Holder::Subscription(quorate_model::SubscriptionId::new(1)));
         let (hanging, healthy) = (Semaphore::new(1), Semaphore::new(1));
         let held: Vec<_> = std::iter::from_fn(|| slot(&hanging, &shared).now_or_never().flatten()).collect();
         assert_eq!(held.len(), 3);

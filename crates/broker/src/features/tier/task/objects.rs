@@ -77,7 +77,7 @@ impl TierPass<'_> {
                 group.read(next, READ_BYTES).await.map_err(|error| ApiError::from_read(error, &self.led.label()))?;
             let end = read.last().ok_or_else(|| self.interrupted())?.end_offset().min(offsets.end);
             let bytes = read.iter().map(|it| it.batch.len() as u64).sum();
-            pacer.uncharged(async { self.node.throttle.lock().await.spend(bytes).await }).await;
+            pacer.uncharged(async { self.node.rate_limiter.lock().await.spend(bytes).await }).await;
             for stored in read {
                 for part in self.readable_parts(stored, next..end)? {
                     // A new replica couldn't rebuild the index rows of a message with a priority or a delay.

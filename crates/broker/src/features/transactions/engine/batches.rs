@@ -31,7 +31,7 @@ pub(crate) struct TopicBatches {
 
 /// Builds the batches of a client's transaction, which also acknowledges `acks` deliveries. `refuses_long_delays` is
 /// the field of its request, and `list` the name of the field with its messages.
-pub(crate) async fn validated_shares(
+pub(crate) async fn validated_batches(
     cluster: &Cluster,
     id: u128,
     list: &'static str,
@@ -39,11 +39,11 @@ pub(crate) async fn validated_shares(
     acks: usize,
     refuses_long_delays: bool,
 ) -> Result<TopicBatches, ApiError> {
-    let (shares, mut delays) = build(cluster, id, messages, Origin::Transaction).await?;
+    let (by_partition, mut delays) = build(cluster, id, messages, Origin::Transaction).await?;
     delays.add_acks(acks);
     delays.check(refuses_long_delays)?;
     let map = cluster.map.current();
-    for ((to, payload), (_, positions)) in shares.batches.iter().zip(&shares.positions) {
+    for ((to, payload), (_, positions)) in by_partition.batches.iter().zip(&by_partition.positions) {
         let Some(topic) = map.topic_by_id(to.topic) else { continue };
         let rules = TopicRules::of_topic(cluster, topic, Origin::Transaction);
         if !rules.has_schema()? {
@@ -56,11 +56,11 @@ pub(crate) async fn validated_shares(
         }
     }
     delays.count(cluster);
-    Ok(shares)
+    Ok(by_partition)
 }
 
 /// Builds the batches of a route, which has checked the schemas when it chose the topics.
-pub(crate) async fn routed_shares(
+pub(crate) async fn routed_batches(
     cluster: &Cluster,
     id: u128,
     messages: impl IntoIterator<Item = Result<New, ApiError>>,

@@ -6,7 +6,7 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use quorate_model::Reason;
 use quorate_model::access::Permission;
 use quorate_model::coordinator::{Committer, GroupCommand, Groups, NewOffset, OffsetCommit, STATE_BYTES_MAX};
-use quorate_model::meta::shares::exceeds_share;
+use quorate_model::meta::caller_limits::exceeds_share;
 use quorate_proto::internal::query_groups_request::Query;
 use quorate_proto::v1;
 
@@ -42,7 +42,7 @@ impl Session {
         let targets = self.targets(positions).await?;
         let group = self.find_group(&name, deadline).await?;
         group.as_ref().map_or(Ok(()), check_empty)?;
-        self.report_coordinator_share(&name, group.unwrap_or_default(), &targets, deadline).await?;
+        self.report_coordinator_limit(&name, group.unwrap_or_default(), &targets, deadline).await?;
         let resolve = |(partition, start, field): Target| async move {
             let offset = self.cluster.offset_in(&partition, start, &field, deadline).await?;
             Ok::<_, ApiError>((partition, offset.get()))
@@ -71,7 +71,7 @@ impl Session {
     /// Reports to `diagnose` if new offsets take the caller beyond its share of the coordinator. Unlike Kafka's
     /// commits they aren't refused, because 0.3.0 accepts them. The coordinator may be another node, which doesn't know
     /// the caller.
-    async fn report_coordinator_share(
+    async fn report_coordinator_limit(
         &self,
         name: &str,
         group: v1::ConsumerGroup,
@@ -96,7 +96,7 @@ impl Session {
             let all = page.state_bytes + growth;
             if exceeds_share(own, all, STATE_BYTES_MAX as u64) {
                 let caller = self.caller.identity(&self.cluster.map.current()).map(|it| it.to_string());
-                self.cluster.shares.note_reached(&caller.unwrap_or_default(), "a coordinator's bytes of groups");
+                self.cluster.caller_limits.note_reached(&caller.unwrap_or_default(), "a coordinator's bytes of groups");
                 return Ok(());
             }
             if !page.more || !exceeds_share(all, all, STATE_BYTES_MAX as u64) {

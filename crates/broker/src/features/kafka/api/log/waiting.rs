@@ -34,7 +34,7 @@ pub(super) enum Wake {
 }
 
 /// A partition's state at the last check.
-struct Seen<'a> {
+struct WatchedPartition<'a> {
     group: &'a RaftGroup,
     range: LogRange,
     leadership: Leadership,
@@ -66,8 +66,13 @@ async fn grown(cursors: &[Result<Cursor, ApiError>], growth: Growth) {
     let mut changes = FuturesUnordered::new();
     for cursor in cursors.iter().flatten() {
         changes.push(
-            Seen { group: &cursor.group, range: cursor.range, leadership: cursor.leadership, bytes: cursor.log_bytes }
-                .next(growth.isolation),
+            WatchedPartition {
+                group: &cursor.group,
+                range: cursor.range,
+                leadership: cursor.leadership,
+                bytes: cursor.log_bytes,
+            }
+            .next(growth.isolation),
         );
     }
     let mut missing = growth.bytes;
@@ -79,7 +84,7 @@ async fn grown(cursors: &[Result<Cursor, ApiError>], growth: Growth) {
     }
 }
 
-impl Seen<'_> {
+impl WatchedPartition<'_> {
     /// Waits until more of the log is readable, and returns how many stored bytes that is. `None` if the fetch must
     /// check the partition again: the leader has changed, or the size is unknown.
     async fn next(self, isolation: Isolation) -> Option<(Self, u64)> {

@@ -85,7 +85,7 @@ impl Session {
             let cut = |text: String| text.chars().take(TEXT_CHARS_MAX).collect();
             let (rack_id, client_id) = (rack_id.map(cut), cut(client_id));
             let member = ShareMember { epoch, rack_id, client_id, client_host, topics, assigned: assigned.clone() };
-            let memory = Retained::new(&self.cluster.reads, &self.share());
+            let memory = Retained::new(&self.cluster.reads, &self.caller_limit());
             let current = led.share_groups.heartbeat(group, &member_id, member, memory)?;
             let assigned = (is_complete || current != epoch).then_some(assigned);
             Ok(ShareAssignment { epoch: current, assigned, is_incomplete })

@@ -90,7 +90,7 @@ impl Session {
     ) -> BoxFuture<'a, Result<(ShareRequest, ShareSessionOwner), ShareError>> {
         Box::pin(async move {
             let key = self.session_key(group, member).await?;
-            let opened = self.broker.kafka.share_sessions.open(key, &self.cluster.reads, &self.share());
+            let opened = self.broker.kafka.share_sessions.open(key, &self.cluster.reads, &self.caller_limit());
             let (session, opening) = opened.map_err(ShareError::TooManySessions)?;
             session.state.lock().expire(Instant::now());
             let request = ShareRequest { session: Arc::clone(&session), opening };

@@ -24,7 +24,7 @@ const MEASURED_FOR: Duration = Duration::from_secs(1);
 
 /// The sizes of the callers that have added to a nearly full coordinator lately.
 #[derive(Default)]
-pub(super) struct Shares {
+pub(super) struct CoordinatorLimits {
     measured: Mutex<BTreeMap<FairnessKey, Measured>>,
     refusals: Repeats,
 }
@@ -36,12 +36,12 @@ struct Measured {
 }
 
 fn exceeds_share(own: usize, all: usize, limit: usize) -> bool {
-    quorate_model::meta::shares::exceeds_share(own as u64, all as u64, limit as u64)
+    quorate_model::meta::caller_limits::exceeds_share(own as u64, all as u64, limit as u64)
 }
 
 impl Led {
     /// Refuses a change of a group that would take the caller beyond its share. `growth` estimates the bytes it adds.
-    pub(crate) fn check_share(
+    pub(crate) fn check_caller_limit(
         &self,
         caller: &Caller,
         growth: impl FnOnce(&Coordinator) -> usize,
@@ -57,7 +57,7 @@ impl Led {
         if growth == 0 || !exceeds_share(all, all, STATE_BYTES_MAX) {
             return Ok(());
         }
-        let mut measured = self.shares.measured.lock();
+        let mut measured = self.caller_limits.measured.lock();
         measured.retain(|_, it| it.at.elapsed() < MEASURED_FOR);
         let others = || self.look(|state| state.bytes() - state.groups().bytes_of(is_own));
         let known = measured
@@ -79,7 +79,7 @@ impl Led {
 
     /// Refuses a new transactional id that would take the caller beyond its share. Ids that a new one may replace don't
     /// count.
-    pub(crate) fn check_id_share(&self, caller: &Caller, id: &str) -> Result<(), Refusal> {
+    pub(crate) fn check_id_limit(&self, caller: &Caller, id: &str) -> Result<(), Refusal> {
         let (map, now_ms) = (self.cluster.map.current(), self.cluster.env.wall_clock_ms());
         let is_own = |id: &str| caller.may(&map, Permission::TopicsPublish, id);
         let ids_max = self.configured_ids_max().map_or(IDS_MAX, |it| it as usize);
@@ -98,9 +98,9 @@ impl Led {
 
     fn log_refusal(&self, caller: &Caller, of: &str, wanted: usize) {
         if let Some(caller) = caller.identity(&self.cluster.map.current()) {
-            self.cluster.shares.note_reached(&caller.to_string(), &format!("a coordinator's {of}"));
+            self.cluster.caller_limits.note_reached(&caller.to_string(), &format!("a coordinator's {of}"));
         }
-        if let Some(times) = self.shares.refusals.note(0, of) {
+        if let Some(times) = self.caller_limits.refusals.note(0, of) {
             let caller = caller.identity(&self.cluster.map.current()).map(|it| it.to_string());
             let partition = self.partition.label();
             warn!(caller, partition, of, wanted, times, "a caller has used up its share of a coordinator");

@@ -47,7 +47,7 @@ pub(crate) struct Led {
     pub(crate) share_groups: share_groups::SoftState,
     /// Cancelled when the coordinator has stopped.
     pub(crate) ended: CancellationToken,
-    pub(super) shares: super::caller_limits::Shares,
+    pub(super) caller_limits: super::caller_limits::CoordinatorLimits,
     term: u64,
     queue: mpsc::UnboundedSender<Proposal>,
     /// The size of the commands in `queue`, and in the entry that is being committed.
@@ -75,7 +75,7 @@ impl Led {
             classic: classic::SoftState::default(),
             consumer: consumer::SoftState::default(),
             ended: CancellationToken::new(),
-            shares: super::caller_limits::Shares::default(),
+            caller_limits: super::caller_limits::CoordinatorLimits::default(),
             queue,
             waiting_bytes: AtomicUsize::new(0),
         };

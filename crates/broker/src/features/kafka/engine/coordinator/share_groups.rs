@@ -255,12 +255,12 @@ impl SoftState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::routing::caller_limits::Share;
+    use crate::routing::caller_limits::CallerLimit;
     use crate::routing::read_budget::Reads;
 
     fn beat(state: &SoftState, reads: &Reads, id: &str, epoch: i32, partitions: u32) -> Result<i32, ShareError> {
         let member = ShareMember { epoch, assigned: [(TopicId::new(1), partitions)].into(), ..ShareMember::default() };
-        state.heartbeat("g", id, member, Retained::new(reads, &Share::default()))
+        state.heartbeat("g", id, member, Retained::new(reads, &CallerLimit::default()))
     }
 
     #[tokio::test(start_paused = true)]

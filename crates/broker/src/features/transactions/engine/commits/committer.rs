@@ -28,12 +28,12 @@ use crate::routing::router::Routing;
 pub(crate) struct Commits {
     pub(crate) versions: Versions,
     /// Requests that wait, by partition. A partition is listed while its task runs.
-    queues: Mutex<BTreeMap<GroupId, VecDeque<Waiting>>>,
+    queues: Mutex<BTreeMap<GroupId, VecDeque<PendingCommit>>>,
     /// When a commit first found the clock uncertain; `None` while it is trusted.
     uncertain_since: Mutex<Option<Instant>>,
 }
 
-struct Waiting {
+struct PendingCommit {
     request: Arc<Request>,
     answer: oneshot::Sender<Result<Answer, ApiError>>,
     /// Limits the size of the queues.
@@ -61,7 +61,7 @@ pub(super) async fn submit(
     request: Arc<Request>,
 ) -> Result<Answer, ApiError> {
     let (answer, answered) = oneshot::channel();
-    let waiting = Waiting { _permit: transactions.cluster.admission.admit(request.bytes())?, request, answer };
+    let waiting = PendingCommit { _permit: transactions.cluster.admission.admit(request.bytes())?, request, answer };
     let start = || {
         let committer = Committer { transactions: Arc::clone(transactions), group: group.clone() };
         transactions.cluster.background.spawn("group_commit", committer, Committer::run);
@@ -72,7 +72,7 @@ pub(super) async fn submit(
 }
 
 impl Commits {
-    fn queues(&self) -> MutexGuard<'_, BTreeMap<GroupId, VecDeque<Waiting>>> {
+    fn queues(&self) -> MutexGuard<'_, BTreeMap<GroupId, VecDeque<PendingCommit>>> {
         self.queues.lock()
     }
 
@@ -85,7 +85,7 @@ impl Commits {
     }
 
     /// Takes the requests for the next entry, `deferred` first. `None`: there are none, and the task must end.
-    fn next(&self, group: GroupId, deferred: Vec<Waiting>) -> Option<Vec<Waiting>> {
+    fn next(&self, group: GroupId, deferred: Vec<PendingCommit>) -> Option<Vec<PendingCommit>> {
         let mut queues = self.queues();
         let queue = queues.get_mut(&group)?;
         deferred.into_iter().rev().for_each(|waiting| queue.push_front(waiting));
@@ -221,7 +221,7 @@ impl Committer {
     }
 
     /// Answers the requests of an applied entry. Returns those that wait for the next.
-    async fn answer(&self, all: Vec<Waiting>, entry: Arc<Entry>, verdicts: Vec<Verdict>) -> Vec<Waiting> {
+    async fn answer(&self, all: Vec<PendingCommit>, entry: Arc<Entry>, verdicts: Vec<Verdict>) -> Vec<PendingCommit> {
         let mut deferred = Vec::new();
         for (waiting, verdict) in all.into_iter().zip(verdicts) {
             self.transactions.cluster.metrics.transactions.count(&waiting.request, &verdict);

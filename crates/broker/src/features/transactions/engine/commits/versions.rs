@@ -18,9 +18,9 @@ const STREAMS_MAX: usize = 16_384;
 const NEWER_MAX: u64 = 4_096;
 
 #[derive(Default)]
-pub(crate) struct Versions(Mutex<BTreeMap<(GroupId, StreamKey), Seen>>);
+pub(crate) struct Versions(Mutex<BTreeMap<(GroupId, StreamKey), CachedVersion>>);
 
-struct Seen {
+struct CachedVersion {
     version: Option<Offset>,
     /// The end of the log when the version was read.
     end: Offset,
@@ -65,7 +65,7 @@ impl Versions {
         if seen.len() >= STREAMS_MAX {
             seen.clear();
         }
-        seen.insert((group, key), Seen { version, end });
+        seen.insert((group, key), CachedVersion { version, end });
     }
 
     /// Gives the same answer as [`RaftGroup::versions`].
