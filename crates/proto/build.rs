@@ -51,5 +51,33 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         .btree_map(".")
         .compile_fds(descriptors)?;
+    for file in ["quorate.v1.rs", "quorate.internal.v1.rs"].map(|name| out.join(name)) {
+        std::fs::write(&file, with_boxed_unary_calls(&std::fs::read_to_string(&file)?))?;
+    }
     Ok(())
+}
+
+/// Makes the generated code of each unary RPC go through `src/unary.rs`. The generator has no option for that.
+///
+/// If a later generator writes other lines, nothing is replaced. The code is then still correct, but larger.
+fn with_boxed_unary_calls(generated: &str) -> String {
+    const CODEC: &str = "let codec = crate::codec::Reserving::default();";
+    const CLIENT_CALL: &str = "self.inner.unary(req, path, codec)";
+    const SERVER_CALL: &str = "grpc.unary(method, req)";
+
+    // The code of each RPC first makes a codec, and then calls tonic with it.
+    let mut parts = generated.split(CODEC);
+    let mut code = parts.next().unwrap_or_default().to_owned();
+    for rpc in parts {
+        if rpc.contains(CLIENT_CALL) {
+            code += &rpc.replace(CLIENT_CALL, "crate::unary::call(&mut self.inner, req, path)");
+        } else if rpc.contains(SERVER_CALL) {
+            code += "let codec = crate::unary::BoxingCodec::for_method(&method);";
+            code += &rpc.replace(SERVER_CALL, "grpc.unary(crate::unary::BoxedMethod::new(method), req)");
+        } else {
+            code += CODEC;
+            code += rpc;
+        }
+    }
+    code
 }

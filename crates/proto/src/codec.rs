@@ -1,4 +1,4 @@
-//! The codec of all services. Unlike tonic's, it reserves the buffer for a message once, because a growing buffer
+//! The codec of all streams. Unlike tonic's, it reserves the buffer for a message once, because a growing buffer
 //! copies a large message repeatedly.
 
 use std::marker::PhantomData;
@@ -8,8 +8,10 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
 use tonic_prost::ProstDecoder;
 
+use crate::unary::Encode as _;
+
 /// Each call allocates two buffers, and most messages need far less than tonic's 8 KiB. The second number is tonic's.
-fn buffers() -> BufferSettings {
+pub(crate) fn buffers() -> BufferSettings {
     BufferSettings::new(256, 32 << 10)
 }
 
@@ -45,8 +47,7 @@ impl<T: Message, U> Encoder for Reserving<T, U> {
     }
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.reserve(message.encoded_len());
-        message.encode_raw(buffer);
+        message.encode_into(buffer);
         Ok(())
     }
 }

@@ -8,6 +8,7 @@
 mod codec;
 #[doc(hidden)]
 pub mod frames;
+mod unary;
 mod watch;
 
 // Modules are nested like the Protobuf packages, because generated code uses relative paths.
