@@ -17,7 +17,7 @@ use tracing::debug;
 use crate::connection::KeyedChannel;
 use crate::error::{Cause, ClientError};
 use crate::retry::{Backoff, Deadline, RetrySettings};
-use crate::routing::{Router, TopicRef};
+use crate::routing::{Route, Router, TopicRef};
 
 /// The number of failed attempts after which the cluster map is refreshed.
 const FAILURES_UNTIL_REFRESH: u32 = 2;
@@ -136,53 +136,102 @@ async fn try_nodes_with<T, A: Future<Output = Result<T, ClientError>>>(
     deadline: Deadline,
     mut attempt: impl FnMut(Arc<str>, TimedChannel) -> A,
 ) -> Answered<T> {
-    let mut leader = partition.and_then(|(topic, partition)| router.partition(&topic, partition));
-    let mut backoff = Backoff::new(retry);
-    let mut earlier_attempt_lost = false;
-    // The last error that a node returned, as opposed to a transport error.
-    let mut reason = None;
-    loop {
-        let route = if let Some(leader) = leader.take() { Ok(leader) } else { router.any_by(deadline).await };
-        let route = match route {
-            Ok(route) => route,
-            Err(error) => return Answered { outcome: Err(error), earlier_attempt_lost },
+    let mut attempts = Attempts::new(router, retry, what, partition, deadline);
+    let outcome = loop {
+        let (route, channel) = match attempts.next().await {
+            Ok(next) => next,
+            Err(error) => break Err(error),
         };
-        let attempt_timeout = retry.attempt.min(deadline.remaining());
-        let channel = TimedChannel::new(route.connection.channel.clone(), attempt_timeout);
-        let error = match tokio::time::timeout(attempt_timeout, attempt(Arc::clone(&route.connection.address), channel))
-            .await
-        {
-            Ok(Ok(answer)) => return Answered { outcome: Ok(answer), earlier_attempt_lost },
-            Ok(Err(error)) => error,
-            Err(_) => ClientError::new(
+        let timeout = channel.attempt_timeout;
+        let error = match tokio::time::timeout(timeout, attempt(Arc::clone(&route.connection.address), channel)).await {
+            Ok(Ok(answer)) => break Ok(answer),
+            Ok(Err(error)) => Some(error),
+            Err(_) => None,
+        };
+        if let Err(error) = attempts.pause_after_failure(&route, timeout, error).await {
+            break Err(error);
+        }
+    };
+    Answered { outcome, earlier_attempt_lost: attempts.earlier_attempt_lost }
+}
+
+/// The retries of one call. Nothing here is generic, so this code is compiled once, and not once for each RPC.
+struct Attempts<'a> {
+    router: &'a Router,
+    retry: RetrySettings,
+    what: &'static str,
+    deadline: Deadline,
+    /// The node of the first attempt, if the partition's leader is known.
+    leader: Option<Route>,
+    backoff: Backoff,
+    earlier_attempt_lost: bool,
+    /// The last error that a node returned, as opposed to a transport error.
+    node_error: Option<ClientError>,
+}
+
+impl<'a> Attempts<'a> {
+    fn new(
+        router: &'a Router,
+        retry: RetrySettings,
+        what: &'static str,
+        partition: Option<(TopicRef, u32)>,
+        deadline: Deadline,
+    ) -> Self {
+        let leader = partition.and_then(|(topic, partition)| router.partition(&topic, partition));
+        let backoff = Backoff::new(retry);
+        Self { router, retry, what, deadline, leader, backoff, earlier_attempt_lost: false, node_error: None }
+    }
+
+    /// Chooses the node and the timeout of the next attempt.
+    async fn next(&mut self) -> Result<(Route, TimedChannel), ClientError> {
+        let route =
+            if let Some(leader) = self.leader.take() { leader } else { self.router.any_by(self.deadline).await? };
+        let timeout = self.retry.attempt.min(self.deadline.remaining());
+        let channel = TimedChannel::new(route.connection.channel.clone(), timeout);
+        Ok((route, channel))
+    }
+
+    /// Waits until the next attempt is due, or returns the call's final error. `error` is `None` after a timeout.
+    async fn pause_after_failure(
+        &mut self,
+        route: &Route,
+        timeout: Duration,
+        error: Option<ClientError>,
+    ) -> Result<(), ClientError> {
+        let Self { router, what, .. } = *self;
+        let error = error.unwrap_or_else(|| {
+            ClientError::new(
                 Cause::ConnectionLost,
                 format!("{} didn't answer {what} in time", route.connection.address),
-            ),
-        };
+            )
+        });
         let error = router.classify_refusal(&route.connection, error);
         if error.is_transport() {
             router.suspect(&route.connection);
         }
         if !error.retryable() {
-            return Answered { outcome: Err(error), earlier_attempt_lost };
+            return Err(error);
         }
+
         debug!(what, connection = ?route.connection, %error, "request failed, trying again");
-        earlier_attempt_lost |= error.executed() == Executed::Maybe;
+        self.earlier_attempt_lost |= error.executed() == Executed::Maybe;
         let is_unanswered = error.is_transport() || error.is(Reason::DeadlineExceeded);
-        let error = match reason.take() {
+        let error = match self.node_error.take() {
             // The deadline cut this attempt short, so the node's earlier error is more informative.
-            Some(reason) if is_unanswered && attempt_timeout < retry.attempt => reason,
+            Some(earlier) if is_unanswered && timeout < self.retry.attempt => earlier,
             _ => error,
         };
-        reason = Some(error.clone()).filter(|error| !error.is_transport());
-        let pause = backoff.after(&error);
-        if backoff.failures() >= FAILURES_UNTIL_REFRESH {
+        self.node_error = Some(error.clone()).filter(|error| !error.is_transport());
+
+        let pause = self.backoff.after(&error);
+        if self.backoff.failures() >= FAILURES_UNTIL_REFRESH {
             router.refresh();
         }
-        if pause >= deadline.remaining() {
-            return Answered { outcome: Err(error), earlier_attempt_lost };
+        if pause >= self.deadline.remaining() {
+            return Err(error);
         }
         tokio::time::sleep(pause).await;
+        Ok(())
     }
 }
 
