@@ -386,3 +386,23 @@ async fn an_action_in_a_saga_with_a_deadline_gets_one_further_attempt_from_level
         cluster.stop().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_claim_does_not_delay_the_further_attempt() {
+    let mut cluster = Cluster::start(1).await;
+    let shop = Shop::at(&cluster.place(1).client, "").await;
+    let deadline = Duration::from_secs(3_600).try_into().ok();
+    shop.start(v1::StartSagaRequest { deadline, ..saga("a", &[step("charge", "", 2, 30_000)]) }).await;
+    shop.run("do:charge", Outcome::Error("down".to_owned())).await;
+
+    // The second attempt is claimed after the time at which the further one was due.
+    cluster.stop_node(1).await;
+    cluster.start_node_ahead(1, Duration::from_secs(5)).await;
+    shop.run("do:charge", Outcome::Error("down".to_owned())).await;
+
+    let last = v1::ReadStreamRequest { topic: "shop.sagas".into(), key: "a".into(), last: true, ..Default::default() };
+    let mut page = StreamServiceClient::new(shop.channel.clone()).read_stream(last).await.unwrap().into_inner();
+    assert_eq!(page.events.remove(0).message.unwrap().deliver_at, None);
+    assert_eq!(shop.attempt("do:charge").await.1.attempt, 3);
+    cluster.stop().await;
+}

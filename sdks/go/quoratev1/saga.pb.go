@@ -91,6 +91,7 @@ type SagaStep struct {
 	// Empty: there is nothing to undo.
 	Compensation string `protobuf:"bytes,2,opt,name=compensation,proto3" json:"compensation,omitempty"`
 	// How often the action is tried, and after how many failures of the compensation the saga is stuck. 0: 3.
+	// In a saga with a deadline, an action with several attempts may get a further one.
 	Attempts uint32 `protobuf:"varint,3,opt,name=attempts,proto3" json:"attempts,omitempty"`
 	// How long an attempt may take, 1 ms to 12 h. Absent: 30 s.
 	Timeout       *durationpb.Duration `protobuf:"bytes,4,opt,name=timeout,proto3" json:"timeout,omitempty"`

@@ -38,6 +38,7 @@ impl SagaStep {
     }
 
     /// How often the action is tried before the saga is undone. Default 3.
+    /// In a saga with a deadline, an action with several attempts may get a further one.
     #[must_use]
     pub fn attempts(mut self, attempts: u32) -> Self {
         self.attempts = attempts.max(1);

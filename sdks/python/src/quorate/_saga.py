@@ -28,6 +28,7 @@ class Step:
         action: The name of its action handler.
         undo: The name of its compensate handler, if there is something to undo.
         attempts: How often the action is tried, and after how many failures of the compensation the saga is stuck.
+            In a saga with a deadline, an action with several attempts may get a further one.
         timeout: How long an attempt may take, 1 ms to 12 h. If a worker dies during one, the saga waits this long.
     """
 

@@ -10,13 +10,12 @@ use quorate_model::saga::{
     SagaError, SagaEvent, SagaState, SagaStatus, Transition, bus_of, doubling_pause, step_subscription,
     transition_with_further_attempts,
 };
-use quorate_model::{ClusterMap, Reason, RetryPolicy};
+use quorate_model::{ClusterMap, RetryPolicy};
 
 use super::millis;
 use super::store::Stored;
 use crate::delivery::dispatch::{AckAction, AckOutcome};
 use crate::features::sagas::engine::token::Token;
-use crate::log::convert;
 use crate::platform::deadline::Deadline;
 use crate::session::Session;
 
@@ -53,8 +52,8 @@ pub(super) struct Retries<'a> {
     policy: Option<&'a RetryPolicy>,
     /// False below feature level 5, where a step has never run more often than its attempts say.
     allows_further_attempt: bool,
-    /// When the current attempt was claimed, in ms since 1970.
-    claimed_ms: u64,
+    /// When the previous attempt failed, in ms since 1970.
+    failed_ms: Option<u64>,
     now_ms: u64,
 }
 
@@ -62,11 +61,10 @@ impl<'a> Retries<'a> {
     pub(super) fn of(map: &'a ClusterMap, stored: &Stored, now_ms: u64) -> Self {
         let name = bus_of(&stored.topic).and_then(|bus| step_subscription(bus, &stored.state.next())?.ok());
         let subscription = name.and_then(|name| map.subscription(name.as_str()));
-        let stored_ms = stored.time.and_then(|time| convert::time_ms(time, Reason::InvalidArgument, "time").ok());
         Self {
             policy: subscription.filter(|it| map.setting(it.id, Setting::RetriesSteps).is_some()).map(|it| &it.retry),
             allows_further_attempt: map.writable_level() >= JOBS_LEVEL,
-            claimed_ms: stored_ms.unwrap_or(now_ms),
+            failed_ms: stored.failed_ms,
             now_ms,
         }
     }
@@ -82,6 +80,14 @@ impl<'a> Retries<'a> {
             None => doubling,
         });
         Ok(Transition { state, pause })
+    }
+
+    /// The time of the previous failure, if a new state must carry it because a further attempt may follow.
+    pub(super) fn failed_ms_after(&self, next: &Transition) -> Option<u64> {
+        let is_needed =
+            self.allows_further_attempt && next.state.deadline_ms.is_some() && is_at_last_attempt(&next.state);
+        let failed_ms = if next.pause.is_some() { Some(self.now_ms) } else { self.failed_ms };
+        failed_ms.filter(|_| is_needed && next.state.failed_attempts > 0)
     }
 
     /// Whether the action has failed before, and one more failure makes the saga compensate.
@@ -103,7 +109,8 @@ impl<'a> Retries<'a> {
 
         // The long pause counts from the previous failure, so that the current attempt doesn't delay the further one.
         let short_pause_ms = millis(doubling_pause(state.failed_attempts));
-        let previous_failure_ms = self.claimed_ms.saturating_sub(short_pause_ms);
+        // An older node neither records that time nor passes it on.
+        let previous_failure_ms = self.failed_ms.unwrap_or(self.now_ms.saturating_sub(short_pause_ms));
         let half_left_ms = deadline_ms.saturating_sub(previous_failure_ms) / 2;
         let long_pause_ms = millis(rest_of_outage(state.failed_attempts)).min(half_left_ms);
 
@@ -132,22 +139,26 @@ mod tests {
 
     use super::*;
 
-    const DEFAULT: Retries = Retries { policy: None, allows_further_attempt: true, claimed_ms: 0, now_ms: 0 };
+    const DEFAULT: Retries = Retries { policy: None, allows_further_attempt: true, failed_ms: None, now_ms: 0 };
 
     fn saga(attempts: u32, deadline_ms: Option<u64>) -> SagaState {
         SagaState { steps: vec![step("pay").attempts(attempts)], deadline_ms, ..SagaState::default() }
     }
 
-    /// The times at which the attempts of an action start, if each fails after `attempt_ms`.
+    /// The times at which the attempts of an action are due, if a worker claims and fails each `attempt_ms` later.
     fn starts_with(mut retries: Retries, mut state: SagaState, attempt_ms: u64) -> Vec<u64> {
         let mut starts = Vec::new();
         while state.status == SagaStatus::Running {
-            starts.push(retries.claimed_ms);
-            retries.now_ms = retries.claimed_ms + attempt_ms;
-            let is_last = retries.is_last_of_several(&state);
-            let next = retries.transition(state, SagaEvent::Failed("down".to_owned())).unwrap();
+            starts.push(retries.now_ms);
+            retries.now_ms += attempt_ms;
+            let claim = retries.transition(state, SagaEvent::Claimed).unwrap();
+            retries.failed_ms = retries.failed_ms_after(&claim);
+
+            let is_last = retries.is_last_of_several(&claim.state);
+            let next = retries.transition(claim.state, SagaEvent::Failed("down".to_owned())).unwrap();
             assert_eq!(is_last, next.pause.is_none() && starts.len() > 1);
-            retries.claimed_ms = retries.now_ms + next.pause.map_or(0, millis);
+            retries.failed_ms = retries.failed_ms_after(&next);
+            retries.now_ms += next.pause.map_or(0, millis);
             state = next.state;
         }
         starts
@@ -175,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_last_attempt_does_not_delay_the_further_one_beyond_its_own_end() {
+    fn a_late_or_slow_last_attempt_does_not_delay_the_further_one_beyond_its_own_end() {
         assert_eq!(starts_with(DEFAULT, saga(2, Some(60_000)), 1_000), [0, 1_100, 5_000]);
         assert_eq!(starts_with(DEFAULT, saga(2, Some(60_000)), 5_000), [0, 5_100, 10_100]);
     }

@@ -24,6 +24,9 @@ use crate::session::Session;
 /// The attributes that each state takes over from the previous one.
 pub(super) const TRACE: [&str; 2] = ["traceparent", "tracestate"];
 
+/// The attribute with [`Stored::failed_ms`].
+const FAILED_MS: &str = "failed_ms";
+
 /// Pages of a stream that are searched for the last state, if its last message is none. Streams are read only forwards.
 const STATE_PAGES_MAX: usize = 16;
 
@@ -39,6 +42,8 @@ pub(in crate::features::sagas) struct Stored {
     pub(in crate::features::sagas) time: Option<prost_types::Timestamp>,
     /// The delivery for which a broker has appended this claim.
     pub(super) claimed_with: Option<AckId>,
+    /// When the action failed last, in ms since 1970. Only the states before a possible further attempt have it.
+    pub(super) failed_ms: Option<u64>,
     /// The message's attributes among [`TRACE`].
     pub(super) trace: BTreeMap<String, String>,
 }
@@ -54,6 +59,7 @@ impl Stored {
             version: received.message_id.clone(),
             time: received.publish_time,
             claimed_with: message.attributes.get(CLAIMED).and_then(|text| AckId::parse(text).ok()),
+            failed_ms: message.attributes.get(FAILED_MS).and_then(|text| text.parse().ok()),
             trace: message.attributes.into_iter().filter(|(name, _)| TRACE.contains(&name.as_str())).collect(),
         })
     }
@@ -108,11 +114,16 @@ impl Session {
     ) -> Result<Change, ApiError> {
         let map = self.cluster.map.current();
         let now_ms = self.now_ms();
-        let Transition { state, pause } = Retries::of(&map, &stored, now_ms).transition(stored.state, event)?;
+        let retries = Retries::of(&map, &stored, now_ms);
+        let transition = retries.transition(stored.state, event)?;
+        let failed_ms = retries.failed_ms_after(&transition);
+        let Transition { state, pause } = transition;
+
         let mut message = message(&state, &stored.trace);
+        message.attributes.extend(failed_ms.map(|time_ms| (FAILED_MS.to_owned(), time_ms.to_string())));
         message.attributes.extend(note.map(|(name, value)| (name.to_owned(), value.to_owned())));
         let request = append_request(&stored.topic, &state.id, &stored.version, vec![message]);
-        let next = Stored { state, time: Some(convert::timestamp(now_ms)), claimed_with: None, ..stored };
+        let next = Stored { state, time: Some(convert::timestamp(now_ms)), claimed_with: None, failed_ms, ..stored };
         let mut change = Change { request, next };
         if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
             change.deliver_at(now_ms.saturating_add(millis(pause)));
