@@ -30,6 +30,7 @@ mod founding;
 mod grpc;
 mod hostile;
 mod http;
+mod hung_keys;
 mod kafka_import;
 mod kafka_keys;
 mod kafka_records;

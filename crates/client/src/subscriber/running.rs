@@ -170,10 +170,10 @@ impl HandlerRun {
         state.redelivery.as_ref().filter(|it| it.generation == self.generation).map_or(self.number, |it| it.number)
     }
 
-    /// The attempt of the delivery that [`HandlerRun::newest`] returns.
-    pub(super) fn newest_attempt(&self) -> u32 {
-        let state = lock(&self.state);
-        state.redelivery.as_ref().filter(|it| it.generation == self.generation).map_or(self.attempt, |it| it.attempt)
+    /// The attempt of a delivery that [`HandlerRun::newest`] has returned. If the run has adopted another one since,
+    /// this is the run's first attempt, so that the new delivery doesn't seem to have used up its time.
+    pub(super) fn attempt_of(&self, delivery: DeliveryNumber) -> u32 {
+        lock(&self.state).redelivery.as_ref().filter(|it| it.number == delivery).map_or(self.attempt, |it| it.attempt)
     }
 
     /// Has the handler's future dropped at its next `.await`, which ends the run. A handler that blocks its thread

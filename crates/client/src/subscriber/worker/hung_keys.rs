@@ -31,7 +31,7 @@ impl Worker {
         }
 
         let is_out_of_attempts = if attempts_max > 0 {
-            run.newest_attempt() >= attempts_max
+            run.attempt_of(newest) >= attempts_max
         } else {
             // A leader's crash can bring a redelivery early in the first attempt, which must not shorten the wait.
             is_redelivery && start.elapsed() >= attempt_time * 2
