@@ -37,7 +37,7 @@ fn apply_creates_updates_and_prunes(commit: &str, file: &str) {
     let node = OlderNode::in_front_of(&cluster, commit);
     let at_node = ["--server", &node.address];
 
-    apply(&cluster, &format!("{file}{SCHEDULE}"), &at_node).fails(1, &["NOT_YET_SUPPORTED"]);
+    apply(&cluster, &format!("{file}{SCHEDULE}"), &at_node).fails(1, &["schedule shop.nightly", "NOT_YET_SUPPORTED"]);
     assert_eq!(names(&cluster, "topic"), [""; 0]);
 
     let created = apply(&cluster, file, &at_node).ok().text();

@@ -197,7 +197,7 @@ impl Store {
             let pb::ListValuesResponse { entries, next_page_token: page_token } = answered.await.into_result()?;
             // A node of 0.4.0 ignores `by_revision`. Its token has a `~` if its pages are in another order.
             if request.by_revision && page_token.contains('~') {
-                let text = "the node runs 0.4.0, which can't list by revision; upgrade it";
+                let text = "the node runs 0.4.0, which can't list by revision; upgrade all nodes";
                 return Err(ClientError::known(Reason::NotYetSupported, text).with_fact("field", "by_revision"));
             }
             let next = (!page_token.is_empty()).then_some(pb::ListValuesRequest { page_token, ..request });

@@ -9,6 +9,7 @@ mod redrive;
 pub(super) mod retry;
 mod seek;
 mod snapshot;
+mod start;
 mod status;
 mod test_filter;
 
@@ -18,7 +19,7 @@ use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, print_line, split_lines};
 use crate::removal::{Confirmation, Removal};
-use crate::values::{pair, position};
+use crate::values::pair;
 use clap::{Args, Subcommand};
 use controls::ControlOptions;
 use quorate_client::{
@@ -26,6 +27,7 @@ use quorate_client::{
     SubscriptionUpdate, Subscriptions,
 };
 use serde::Serialize;
+use start::{FirstMessage, check_unhandled, first_message};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use test_filter::TestFilter;
@@ -235,33 +237,12 @@ impl SubscriptionCommand {
     }
 }
 
-/// Where a new subscription starts.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum FirstMessage {
-    At(Start),
-    Unhandled,
-}
-
-fn first_message(text: &str) -> Result<FirstMessage, String> {
-    if text == "unhandled" { Ok(FirstMessage::Unhandled) } else { position(text).map(FirstMessage::At) }
-}
-
 impl Create {
     async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
         let (mut spec, none) = (self.spec()?, DeliveryControls::default());
         let wanted = self.controls.over(&none).map_err(Failure::usage)?;
         if self.from == Some(FirstMessage::Unhandled) {
-            let topic = client.topics().describe(&self.topic).await?;
-            if !topic.queue {
-                let text = format!("--from unhandled needs a queue, and topic {} isn't one", self.topic);
-                return Err(Failure::new(text).advise("use --from earliest"));
-            }
-            if topic.unhandled.is_none() {
-                return Err(Failure::new("--from unhandled needs feature level 5, which the cluster lacks").advise(
-                    "use --from earliest, or upgrade all nodes, and run `quorate cluster finish-upgrade` if the \
-                     upgrade is held",
-                ));
-            }
+            check_unhandled(client, &self.topic).await?;
         }
         if self.from.is_none() {
             match client.topics().describe(&self.topic).await {

@@ -99,7 +99,7 @@ impl Session {
             let page = list_in_partition(self, request.clone(), Routing::Forward, deadline).await?;
             let next = Token::parse(&page.next_page_token);
             if request.by_revision && next.is_some_and(Token::follows_key) {
-                let text = "the partition's leader runs 0.4.0, which can't list by revision; upgrade that node";
+                let text = "a partition's leader runs 0.4.0, which can't list by revision; upgrade all nodes";
                 return Err(ApiError::new(Reason::NotYetSupported, text).with("field", &"by_revision"));
             }
             let starts_partition = matches!(next, Some(Token::ByKey(_, None)));

@@ -98,7 +98,10 @@ impl Existing {
         }
         let schedules = match client.schedules().list(None).await {
             // Nodes before 0.4.0 have no schedules.
-            Err(error) if error.is(Reason::NotYetSupported) && declared.schedules.is_empty() => BTreeMap::new(),
+            Err(error) if error.is(Reason::NotYetSupported) => match declared.schedules.first() {
+                Some(schedule) => return Err(Failure::from(error).during(format!("schedule {}", schedule.name))),
+                None => BTreeMap::new(),
+            },
             listed => listed?.into_iter().map(|it| (it.spec.name.clone(), it.spec)).collect(),
         };
         let mut wanted_schedules = Vec::new();

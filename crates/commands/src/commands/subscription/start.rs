@@ -1,0 +1,32 @@
+//! The option `--from`, which says where a new subscription starts.
+
+use crate::failure::Failure;
+use crate::values::position;
+use quorate_client::{Client, Start};
+
+/// Where a new subscription starts.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum FirstMessage {
+    At(Start),
+    Unhandled,
+}
+
+pub(super) fn first_message(text: &str) -> Result<FirstMessage, String> {
+    if text == "unhandled" { Ok(FirstMessage::Unhandled) } else { position(text).map(FirstMessage::At) }
+}
+
+/// Fails unless a topic records which of its jobs are handled. The subscription would otherwise skip all waiting jobs.
+pub(super) async fn check_unhandled(client: &Client, name: &str) -> Result<(), Failure> {
+    let topic = client.topics().describe(name).await?;
+    if !topic.queue {
+        let text = format!("--from unhandled needs a queue, and topic {name} isn't one");
+        return Err(Failure::new(text).advise("use --from earliest"));
+    }
+    if topic.unhandled.is_none() {
+        return Err(Failure::new("--from unhandled needs feature level 5, which the cluster lacks").advise(
+            "use --from earliest, or upgrade all nodes, and run `quorate cluster finish-upgrade` if the \
+             upgrade is held",
+        ));
+    }
+    Ok(())
+}
