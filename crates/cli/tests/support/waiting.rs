@@ -5,7 +5,10 @@ use std::time::{Duration, Instant};
 
 /// A wait fails after this time without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Many polls start a process. So the pause between them grows with the wait, and makes it at most a fifth longer.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(400);
 
 /// Waits for a single step: polls until `look` returns a value. For work of many steps, use [`reaches`].
 #[track_caller]
@@ -37,17 +40,16 @@ pub(crate) fn reaches(what: &str, goal: usize, mut count: impl FnMut() -> usize)
 fn follow(goal: usize, mut look: impl FnMut() -> (usize, Duration)) -> Result<(), String> {
     let (mut highest, mut reached_at) = (0, Duration::ZERO);
     loop {
-        match look() {
-            (count, _) if count >= goal => return Ok(()),
-            (count, now) if count > highest => (highest, reached_at) = (count, now),
-            (_, now) if now - reached_at >= STALL_TIMEOUT => {
-                return Err(format!(
-                    "{highest} of {goal} after {reached_at:.0?}, then no progress for {STALL_TIMEOUT:?}"
-                ));
-            }
-            _ => {}
+        let (count, waited) = look();
+        if count >= goal {
+            return Ok(());
+        } else if count > highest {
+            highest = count;
+            reached_at = waited;
+        } else if waited - reached_at >= STALL_TIMEOUT {
+            return Err(format!("{highest} of {goal} after {reached_at:.0?}, then no progress for {STALL_TIMEOUT:?}"));
         }
-        thread::park_timeout(POLL_INTERVAL);
+        thread::park_timeout((waited / 5).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
     }
 }
 
