@@ -113,6 +113,12 @@ enum Task {
     Verify,
     /// Fix the findings of `verify` that tools can fix
     Fix,
+    /// Run a command, and print its processor time. The test runner starts each job in this way
+    #[command(hide = true)]
+    Measure {
+        #[arg(required = true)]
+        command: Vec<std::ffi::OsString>,
+    },
 }
 
 fn main() -> ExitCode {
@@ -134,6 +140,7 @@ fn main() -> ExitCode {
         Task::Sim(sweep) => jepsen::sweep(&sweep),
         Task::Sabotage(sabotage) => sabotage.run(),
         Task::Verify => tasks::verify(),
+        Task::Measure { command } => return suites::processor_time::measure(&command),
         Task::Fix => tasks::fix(),
     };
     match outcome {

@@ -1,5 +1,6 @@
 //! `cargo xtask test`: installs and builds what the chosen suites need, and runs their tests side by side.
 
+pub(crate) mod processor_time;
 mod queue;
 mod report;
 pub(crate) mod table;
@@ -132,7 +133,7 @@ impl Selection {
         }
         let outputs = workspace.built("tests", "");
         println!("  {} jobs; their output is in {}", jobs.len(), outputs.display());
-        let outcomes = queue::run(jobs, &outputs);
+        let outcomes = queue::run(jobs, &outputs, &processor_time::wrapper());
         if let [outcome] = &outcomes[..]
             && outcome.passed
             && report::ran_no_test(outcome.job.suite, &outcome.output)

@@ -1,5 +1,6 @@
 //! Runs the jobs of all suites from one queue. A job is one Rust test, or one script.
 
+use super::processor_time;
 use crate::steps::seconds;
 use std::fs::{self, File};
 use std::io;
@@ -46,6 +47,8 @@ pub(super) struct Outcome {
     pub(super) job: Job,
     pub(super) passed: bool,
     pub(super) time: Duration,
+    /// Includes all processes that the job has started.
+    pub(super) processor_time: Duration,
     pub(super) output: String,
 }
 
@@ -55,8 +58,9 @@ struct Queue {
     running: Vec<Sharing>,
 }
 
-/// Runs all jobs, also after a failure. The output of each is kept in a file below `outputs`.
-pub(super) fn run(jobs: Vec<Job>, outputs: &Path) -> Vec<Outcome> {
+/// Runs all jobs, also after a failure. The output of each is kept in a file below `outputs`. The words of
+/// `wrapper` go before each command.
+pub(super) fn run(jobs: Vec<Job>, outputs: &Path, wrapper: &[String]) -> Vec<Outcome> {
     let processors = thread::available_parallelism().map_or(1, usize::from).min(PROCESSORS_MAX);
     let (queue, changed) = (Mutex::new(Queue { waiting: jobs, running: Vec::new() }), Condvar::new());
     let work = |worker: usize| {
@@ -72,7 +76,7 @@ pub(super) fn run(jobs: Vec<Job>, outputs: &Path) -> Vec<Outcome> {
             let sharing = job.sharing;
             state.running.extend(matches!(sharing, Sharing::HeavyLoad | Sharing::DevPorts).then_some(sharing));
             drop(state);
-            outcomes.push(job.run(worker, outputs));
+            outcomes.push(job.run(worker, outputs, wrapper));
             state = queue.lock().unwrap_or_else(PoisonError::into_inner);
             state.running.retain(|other| *other != sharing);
             changed.notify_all();
@@ -86,23 +90,24 @@ pub(super) fn run(jobs: Vec<Job>, outputs: &Path) -> Vec<Outcome> {
 }
 
 impl Job {
-    fn run(self, worker: usize, outputs: &Path) -> Outcome {
+    fn run(self, worker: usize, outputs: &Path, wrapper: &[String]) -> Outcome {
         let started = Instant::now();
-        let (passed, output) = self.execute(worker, outputs).unwrap_or_else(|error| (false, error.to_string()));
+        let (passed, output) =
+            self.execute(worker, outputs, wrapper).unwrap_or_else(|error| (false, error.to_string()));
         let time = started.elapsed();
         println!("  {:<6} {:>11}  {} {}", if passed { "ok" } else { "FAILED" }, seconds(time), self.suite, self.name);
-        Outcome { job: self, passed, time, output }
+        Outcome { job: self, passed, time, processor_time: processor_time::reported_in(&output), output }
     }
 
     /// Returns whether the job has passed, and its output. A pipe would stay open as long as a leaked node runs.
-    fn execute(&self, worker: usize, outputs: &Path) -> io::Result<(bool, String)> {
+    fn execute(&self, worker: usize, outputs: &Path, wrapper: &[String]) -> io::Result<(bool, String)> {
         fs::create_dir_all(outputs)?;
         let name = self.name.replace(|it: char| !it.is_ascii_alphanumeric(), "_");
         let path = outputs.join(format!("{}-{name:.200}.txt", self.suite));
         let (file, first_port) = (File::create(&path)?, FIRST_PORT + worker * PORTS_PER_WORKER);
         let mut command = Command::new("nice");
         command.arg(if self.sharing == Sharing::Background { "-n19" } else { "-n0" });
-        command.args(["timeout", "--foreground", "--verbose", "--kill-after=10", JOB_TIMEOUT]);
+        command.args(wrapper).args(["timeout", "--foreground", "--verbose", "--kill-after=10", JOB_TIMEOUT]);
         command.arg(self.command.get_program()).args(self.command.get_args());
         for (name, value) in self.command.get_envs() {
             match value {
@@ -129,7 +134,7 @@ pub(super) mod tests {
             command.args(["-c", script]).current_dir(&directory);
             Job { suite, name: format!("test {number}"), command, sharing }
         };
-        let outcomes = run(scripts.iter().enumerate().map(job).collect(), &directory);
+        let outcomes = run(scripts.iter().enumerate().map(job).collect(), &directory, &[]);
         fs::remove_dir_all(directory).expect("the outputs");
         outcomes
     }

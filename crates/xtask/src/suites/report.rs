@@ -2,7 +2,10 @@
 
 use super::queue::Outcome;
 use crate::steps::{Failure, seconds};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+
+const EXPENSIVE_JOBS_SHOWN: usize = 30;
 
 /// The lines to print. `skipped` has the tests that weren't started.
 pub(super) fn summary(outcomes: &[Outcome], mut skipped: Vec<String>) -> Vec<String> {
@@ -16,13 +19,28 @@ pub(super) fn summary(outcomes: &[Outcome], mut skipped: Vec<String>) -> Vec<Str
         let own = output.lines().filter(|line| line.contains("skipped: ") || line.starts_with("SKIPPED "));
         skipped.extend(own.map(|line| format!("{} {}: {line}", job.suite, job.name)));
     }
-    lines.push(format!("\n{:<20}{:>8}{:>8}  time, added over its jobs", "suite", "passed", "failed"));
+    lines.extend(most_expensive(outcomes));
+    lines.push(format!("\n{:<20}{:>8}{:>8}{:>14}{:>14}", "suite", "passed", "failed", "processor", "elapsed"));
     for (suite, jobs) in suites {
-        let (passed, time) = (jobs.iter().filter(|it| it.passed).count(), jobs.iter().map(|it| it.time).sum());
-        lines.push(format!("{suite:<20}{passed:>8}{:>8}  {}", jobs.len() - passed, seconds(time)));
+        let passed = jobs.iter().filter(|it| it.passed).count();
+        let processor = seconds(jobs.iter().map(|it| it.processor_time).sum());
+        let elapsed = seconds(jobs.iter().map(|it| it.time).sum());
+        lines.push(format!("{suite:<20}{passed:>8}{:>8}{processor:>14}{elapsed:>14}", jobs.len() - passed));
     }
     lines.push(if skipped.is_empty() { "\nNo selected test was skipped." } else { "\nSkipped:" }.to_owned());
     lines.extend(skipped.iter().map(|line| format!("  {line}")));
+    lines
+}
+
+/// A table of the jobs with the most processor time.
+fn most_expensive(outcomes: &[Outcome]) -> Vec<String> {
+    let mut sorted = Vec::from_iter(outcomes);
+    sorted.sort_by_key(|outcome| Reverse(outcome.processor_time));
+
+    let mut lines = vec![format!("\n{:>12}{:>14}  the most expensive jobs", "processor", "elapsed")];
+    for Outcome { job, time, processor_time, .. } in sorted.into_iter().take(EXPENSIVE_JOBS_SHOWN) {
+        lines.push(format!("{:>12}{:>14}  {} {}", seconds(*processor_time), seconds(*time), job.suite, job.name));
+    }
     lines
 }
 
@@ -67,6 +85,15 @@ mod tests {
         assert!(ran_no_test("docs", crates));
         assert!(!ran_no_test("docs", &format!("{crates}test result: ok. 10 passed; 0 failed\n")));
         assert!(!ran_no_test("released", packages), "its Python tests may have run");
+    }
+
+    #[test]
+    fn the_thirty_jobs_with_the_most_processor_time_are_listed() {
+        let scripts = Vec::from_iter((0..32).map(|number| format!("echo processor time in ms: {number}000")));
+        let outcomes = run_scripts("costs", Sharing::Parallel, &Vec::from_iter(scripts.iter().map(String::as_str)));
+        let lines = most_expensive(&outcomes);
+        assert_eq!(lines.len(), 31);
+        assert!(lines[1].ends_with("costs test 31") && lines[30].ends_with("costs test 2"), "{lines:#?}");
     }
 
     #[test]
