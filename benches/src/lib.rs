@@ -24,6 +24,7 @@
 //! - [`sweep`]: throughput and latency as one parameter grows, with plots
 //! - [`tier`]: cold reads from MinIO at a distance, their memory, and the bytes of a replica's move
 //! - [`training`]: the load for a profile-guided build
+//! - [`warm_up`]: decides when a broker is warm
 //! - [`cluster`], [`loads`], [`usage`], [`machine`], [`pauses`], [`figures`]: clusters, their loads, resource usage,
 //!   and result tables
 //!
@@ -56,6 +57,7 @@ pub mod sweep;
 pub mod tier;
 pub mod training;
 pub mod usage;
+pub mod warm_up;
 
 use bytes::Bytes;
 use quorate_model::{

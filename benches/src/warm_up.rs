@@ -1,10 +1,10 @@
 //! Decides when a broker is warm. A JVM gets several times faster while it compiles its code.
 
-use quorate_benches::figures::median;
+use crate::figures::median;
 use std::time::Duration;
 
 /// The time over which each rate of the warm-up is measured.
-pub(crate) const STEP: Duration = Duration::from_secs(1);
+pub const STEP: Duration = Duration::from_secs(1);
 
 /// The number of rates that are compared with as many before them.
 const WINDOW: usize = 3;
@@ -13,7 +13,7 @@ const WINDOW: usize = 3;
 const GROWTH: f64 = 1.05;
 
 /// Whether the rate has stopped growing.
-pub(crate) fn is_steady(rates: &[f64]) -> bool {
+pub fn is_steady(rates: &[f64]) -> bool {
     let Some(recent) = rates.last_chunk::<{ 2 * WINDOW }>() else { return false };
     let (before, last) = recent.split_at(WINDOW);
     median(last) < GROWTH * median(before)

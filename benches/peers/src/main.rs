@@ -2,7 +2,6 @@
 //! everything, rounds interleaved. Only ratios of one run mean anything. Run by `cargo xtask bench peers`.
 //!
 //! - [`workload`]: the load, the same code for all
-//! - [`warm_up`]: decides when a broker is warm
 //! - [`payload`]: the payloads of `quorate bench`
 //! - [`followed`]: tracks messages until they are acknowledged
 //! - [`quorate`], [`nats`], [`rabbitmq`], [`kafka`]: starting three nodes, and publishing with the usual client; the
@@ -17,7 +16,6 @@ mod payload;
 mod quorate;
 mod rabbitmq;
 mod report;
-mod warm_up;
 mod workload;
 
 use clap::{Parser, ValueEnum};

@@ -3,7 +3,6 @@
 
 use crate::followed::Followed;
 use crate::payload::Payload;
-use crate::warm_up;
 use bytes::Bytes;
 use futures::future::{BoxFuture, Either, select};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -11,6 +10,7 @@ use hdrhistogram::Histogram;
 use quorate_benches::failure::Failure;
 use quorate_benches::machine::{Cost, Meter};
 use quorate_benches::usage::Usage;
+use quorate_benches::warm_up;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::{Arc, LazyLock};

@@ -10,6 +10,7 @@ mod bench;
 mod blobs;
 mod cli;
 mod cluster_life;
+mod code_size;
 mod compaction;
 mod console;
 mod consumer_groups;

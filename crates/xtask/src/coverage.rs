@@ -34,8 +34,8 @@ pub(crate) fn measure() -> Result<(), Failure> {
     })?;
     instrument(&mut workspace, &directory).map_err(|error| unwritable(&directory, &error))?;
     // The simulation is much slower with counters, and the examples in doc comments get none. The releases' tests
-    // repeat those of the SDKs.
-    let left_out = ["simulation", "simulated", "seeds", "docs", "released"];
+    // repeat those of the SDKs, and counters would exceed the budget of the program's size.
+    let left_out = ["simulation", "simulated", "seeds", "docs", "released", "released-scenarios", "old-nodes", "size"];
     let suites = table::suites().filter(|suite| !left_out.contains(&suite.name)).collect();
     let selection = Selection { suites, filter: String::new() };
     let tests = selection.prepare(&workspace, &mut steps)?;

@@ -2,6 +2,7 @@
 
 use crate::steps::{Failure, output, shown};
 use crate::workspace::Workspace;
+use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -50,7 +51,7 @@ pub(crate) fn build(workspace: &Workspace, arguments: &[&str], advice: &str) -> 
 /// Extracts the test programs from cargo's JSON messages.
 fn parse_programs(messages: &str) -> Vec<TestProgram> {
     let program = |line: &str| {
-        let message: serde_json::Value = serde_json::from_str(line).ok()?;
+        let message: Value = serde_json::from_str(line).ok()?;
         let is_test = message.get("profile")?.get("test")?.as_bool()?;
         let executable = PathBuf::from(message.get("executable")?.as_str()?);
         let target = message.get("target")?;
@@ -60,6 +61,17 @@ fn parse_programs(messages: &str) -> Vec<TestProgram> {
         is_test.then_some(TestProgram { name, executable, package })
     };
     messages.lines().filter_map(program).collect()
+}
+
+/// The name and the first source file of each target of the workspace that cargo builds tests for.
+pub(crate) fn test_targets(workspace: &Workspace) -> Result<Vec<(String, PathBuf)>, Failure> {
+    let printed = output(&mut workspace.cargo(&["metadata", "--no-deps", "--format-version=1"]))?;
+    let metadata: Value = serde_json::from_str(&printed)
+        .map_err(|error| Failure::new(format!("`cargo metadata` printed {error}."), "Run it to see its output."))?;
+    let packages = metadata["packages"].as_array().into_iter().flatten();
+    let targets = packages.filter_map(|package| package["targets"].as_array()).flatten();
+    let name_and_root = |it: &Value| Some((it["name"].as_str()?.to_owned(), it["src_path"].as_str()?.into()));
+    Ok(targets.filter(|target| target["test"] == true).filter_map(name_and_root).collect())
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ pub(crate) fn dev(arguments: &[String]) -> Result<(), Failure> {
 
 pub(crate) fn verify() -> Result<(), Failure> {
     let mut workspace = Workspace::find()?;
-    let mut steps = Steps::new(22);
+    let mut steps = Steps::new(23);
     steps.check("tools of the build", || setup::check(&workspace, &tools::FOR_BUILDING));
     steps.check("flags of RocksDB", || rocksdb::check(&workspace));
     steps.check("RocksDB", || rocksdb::provide(&mut workspace));
@@ -68,6 +68,7 @@ pub(crate) fn verify() -> Result<(), Failure> {
     steps.check("arrows between crates", || tidy::arrows(&workspace.root));
     steps.check("imports between modules of the broker", || tidy::layers(&workspace.root));
     steps.check("features of partial builds", || features::check(&workspace));
+    steps.check("tests that no suite compiles", || tidy::uncompiled_tests(&workspace));
     steps.check("stray files", || tidy::top(&workspace.root));
     steps.check("file lengths and names", || tidy::files_and_names(&workspace.root));
     steps.check("planted bugs and what catches them", || sabotage::check(&workspace.root));

@@ -6,10 +6,14 @@
 //! - [`manifests`]: which crate may depend on which
 //! - [`sources`]: how long a file may be, and what it may not be called
 //! - [`layers`]: which module of the broker may import which
+//! - [`uncompiled_tests`]: tests that no suite contains
 //! - [`width`]: how wide prose and comments may be
 //! - [`pages`]: the targets of links in the documentation
 
+use crate::programs;
 use crate::steps::{Done, Failure};
+use crate::workspace::Workspace;
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -18,6 +22,7 @@ mod layers;
 mod manifests;
 mod pages;
 mod sources;
+mod uncompiled_tests;
 mod width;
 
 pub(crate) fn arrows(root: &Path) -> Result<Done, Failure> {
@@ -35,6 +40,19 @@ pub(crate) fn layers(root: &Path) -> Result<Done, Failure> {
     conclude(
         &layers::complaints(&sources(root)?, layers::BROKER),
         "Move what both modules need to the lower one, or change the table in crates/broker/src/lib.rs.",
+    )
+}
+
+pub(crate) fn uncompiled_tests(workspace: &Workspace) -> Result<Done, Failure> {
+    let mut sources = BTreeMap::new();
+    for path in files_with_extension(&workspace.root, &["rs"])? {
+        let path = workspace.root.join(path);
+        sources.insert(path.clone(), read(&path)?);
+    }
+    let roots = Vec::from_iter(programs::test_targets(workspace)?.into_iter().map(|(_, root)| root));
+    conclude(
+        &uncompiled_tests::complaints(sources, &roots),
+        "Name the file with `mod`, or remove `test = false` and add the program to crates/xtask/src/suites/table.rs.",
     )
 }
 

@@ -140,6 +140,7 @@ pub(crate) const BASIC: &[Suite] = &[
         about: "state machines, formats and shared types",
         parts: &[all(MODEL), all(Lib("quorate-model")), all(Lib("quorate-types"))],
     },
+    Suite { name: "archive", about: "the unit tests of backups", parts: &[all(Lib("quorate-archive"))] },
     Suite { name: "filter", about: "the expressions of filters and routes", parts: &[all(Lib("quorate-filter"))] },
     Suite { name: "broker", about: "the broker's unit tests", parts: &[all(Lib("quorate-broker"))] },
     Suite {
@@ -211,6 +212,11 @@ pub(crate) const EXTENDED: &[Suite] = &[
         name: "stand-ins",
         about: "commands at proxies that have the API of released nodes",
         parts: &[some(CLI, &["older_nodes::"])],
+    },
+    Suite {
+        name: "size",
+        about: "the budget for the development program's code",
+        parts: &[some(CLI, &["code_size::"])],
     },
     Suite {
         name: "clients",
@@ -343,17 +349,13 @@ pub(super) fn owner(program: &str, test: &str) -> Option<(&'static Suite, &'stat
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::steps::output;
+    use crate::programs::test_targets;
     use crate::workspace::Workspace;
-    use serde_json::Value;
 
     #[test]
     fn every_test_program_of_the_workspace_belongs_to_a_suite() {
-        let mut command = Workspace::find().expect("a clone").cargo(&["metadata", "--no-deps", "--format-version=1"]);
-        let metadata: Value = serde_json::from_str(&output(&mut command).expect("cargo runs")).expect("JSON");
-        let packages = metadata["packages"].as_array().expect("a list").iter();
-        let targets = packages.flat_map(|package| package["targets"].as_array().expect("a list"));
-        let names = Vec::from_iter(targets.filter(|it| it["test"] == true).filter_map(|it| it["name"].as_str()));
+        let targets = test_targets(&Workspace::find().expect("a clone")).expect("cargo runs");
+        let names = Vec::from_iter(targets.iter().map(|(name, _)| name.as_str()));
         assert!(names.contains(&"xtask"), "{names:?}");
         for name in &names {
             assert!(owner(name, "a_new_test").is_some(), "no suite runs {name}");
