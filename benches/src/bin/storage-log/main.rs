@@ -4,6 +4,7 @@
 //! Drives the same [`Storage`] and [`RaftLog`] as a node does, on one disk and without consensus:
 //!
 //! ```sh
+//! cargo xtask setup
 //! cargo run --release -p quorate-benches --bin storage-log -- --dir /data/bench --total-mib 4096 --after mixed
 //! ```
 //!

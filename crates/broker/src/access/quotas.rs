@@ -1,7 +1,7 @@
 //! Quotas: this node's share of each quota, and how much of it callers use.
 //!
 //! A request is charged after it is accepted, so that a message larger than one second's share still passes. While the
-//! balance is negative, streams are delayed and other requests are refused. [`shares`] divides the quotas among the
+//! balance is negative, streams are delayed and other requests are refused. [`allocator`] divides the quotas among the
 //! nodes.
 
 pub(crate) mod allocator;

@@ -1,5 +1,5 @@
-//! Operations for front ends whose protocol has a resource model of its own. They read the cluster map, and keep what
-//! only their protocol knows about a resource as a document of the catalog.
+//! Operations for front ends whose protocol has a resource model of its own. They keep what only their protocol knows
+//! about a resource as a document of the catalog.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Derives batches from a stored batch: parts of it, and batches of version 1 for programs that read no other.
+//! Decodes the records of a stored batch, and derives batches from it: parts of it, and batches of version 1 for
+//! programs that read no other.
 
 use std::ops::Range;
 

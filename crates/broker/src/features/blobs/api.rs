@@ -1,4 +1,4 @@
-//! `BlobService`, the export and import of blobs, and the clean-up of their store.
+//! `BlobService`, and the export and import of blobs.
 
 mod copies;
 mod download;

@@ -1,5 +1,5 @@
 //! Samples the partitions that this node leads, for its
-//! [`SampleHistory`](crate::features::diagnostics::engine::history::Activity) and its forecasts.
+//! [`SampleHistory`](crate::features::diagnostics::engine::history::SampleHistory) and its forecasts.
 //!
 //! Rates come from replicated counters. They are read in every replica, so that a new leader knows their earlier
 //! values.

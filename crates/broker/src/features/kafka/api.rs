@@ -1,4 +1,4 @@
-//! The operations that only Kafka's clients use.
+//! The operations of Kafka's clients, and the operators' calls for their consumer groups.
 //!
 //! | module | operations |
 //! |---|---|
@@ -6,6 +6,7 @@
 //! | `groups` | finds coordinators, serves classic groups, and lists and deletes groups |
 //! | `consumer_protocol` | serves groups that use the protocol of KIP-848 |
 //! | `group_offsets` | commits, fetches and deletes offsets |
+//! | `consumer_groups` | serves `ConsumerGroupService` for operators |
 //! | `share` | serves share groups through subscriptions |
 //! | `transactions` | begins, extends and ends transactions |
 

@@ -4,7 +4,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | `start` | starts a saga, and creates the topics and subscriptions that a bus lacks |
-//! | `poll`, `token` | turn the deliveries of a step into tokens |
+//! | `poll`, `token` | turn the deliveries of a step into tokens, and check those tokens |
 //! | `take`, `report` | claim an attempt, and store its outcome |
 //! | `retries` | decides whether a failed attempt counts, and the pause after it |
 //! | `query`, `intervene` | get and list; retry and skip |

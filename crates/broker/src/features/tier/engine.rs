@@ -1,4 +1,4 @@
-//! The objects that hold older messages (ADR 0100). `tasks::tiering` decides what is written and deleted.
+//! The objects that hold older messages (ADR 0100). The tier's `task` decides what is written and deleted.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -6,6 +6,7 @@
 //! | `writer` | builds and uploads an object |
 //! | `reader` | serves the node's readers, and prefetches for them |
 //! | `cache` | keeps what was read |
+//! | `status` | holds what the tier's workers have found |
 
 mod cache;
 mod extents;

@@ -1,5 +1,6 @@
 //! Administration of topics for a front end whose requests name many topics, and may ask for validation only. Each
-//! operation counts as a request of its own.
+//! operation counts as a request of its own. Front ends with their own resource model also prepare and change topics
+//! here.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,7 +4,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | `led` | one partition for one term: reads its state, and proposes commands |
-//! | `shares` | keeps one caller from filling a partition |
+//! | `caller_limits` | keeps one caller from filling a partition |
 //! | `classic` | groups that use JoinGroup |
 //! | `consumer` | groups that use the protocol of KIP-848 |
 //! | `share_groups` | the members of share groups |

@@ -1,4 +1,4 @@
-//! Stores half messages, and commits or discards them. `tasks/half_messages` handles those left undecided.
+//! Stores half messages, and commits or discards them. The feature's `task` handles those left undecided.
 
 use quorate_model::limits::HALF_MESSAGE_AGE_MS_MAX;
 use quorate_model::partition::Payload;
