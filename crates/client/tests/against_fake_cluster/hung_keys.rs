@@ -1,7 +1,7 @@
 //! A handler that hangs in an ordered subscription. The clock is paused, so a sleep ends only when all tasks wait.
 //!
 //! An attempt lasts 16 s: `extend_for` is 10 s, and the ack deadline is 6 s. The fake cluster redelivers only on a new
-//! stream, so the tests kill the leader to get a redelivery.
+//! stream, so the tests break the connection to get a redelivery.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::{Arc, Mutex};
@@ -45,10 +45,10 @@ impl Drop for CallGuard {
 
 /// Starts a worker for two messages of one key. Its first call takes `first_call`, and all others end at once.
 async fn start_worker(attempts: Option<u32>, first_call: Duration) -> (FakeCluster, Calls) {
-    let cluster = FakeCluster::start(4, 1);
+    let cluster = FakeCluster::start(1, 1);
     cluster.order_deliveries();
     cluster.set_last_error("the database is away");
-    let client = cluster.client(&[1, 2, 3, 4]);
+    let client = cluster.client(&[1]);
     let policy = |count| DeadLetterPolicy { topic: "dead".to_owned(), max_delivery_attempts: Some(count) };
     let spec = SubscriptionSpec {
         ack_deadline: Some(6 * SECOND),
@@ -82,10 +82,10 @@ async fn start_worker(attempts: Option<u32>, first_call: Duration) -> (FakeClust
 #[tokio::test(start_paused = true)]
 async fn a_hung_handler_is_cancelled_at_the_end_of_the_last_attempt() {
     let (cluster, calls) = start_worker(Some(3), HANG).await;
-    for (leader, attempt) in [(1, 2), (2, 3)] {
+    for attempt in [2, 3] {
         sleep(25 * SECOND).await;
         cluster.set_attempt(0, attempt);
-        cluster.kill(leader);
+        cluster.disconnect(1);
     }
     sleep(15 * SECOND).await;
     assert_eq!(calls.text(), "+0");
@@ -96,7 +96,7 @@ async fn a_hung_handler_is_cancelled_at_the_end_of_the_last_attempt() {
     assert_eq!(cluster.failures().len(), 2, "the third attempt has failed too");
 
     cluster.end_elsewhere(0);
-    cluster.kill(3);
+    cluster.disconnect(1);
     sleep(10 * SECOND).await;
     assert_eq!(calls.text(), "+0 -0 +1 -1");
 }
@@ -117,7 +117,7 @@ async fn without_a_limit_on_attempts_a_hung_handler_is_cancelled_after_one_furth
     let (cluster, calls) = start_worker(None, HANG).await;
     sleep(25 * SECOND).await;
     cluster.set_attempt(0, 2);
-    cluster.kill(1);
+    cluster.disconnect(1);
     sleep(15 * SECOND).await;
     assert_eq!(calls.text(), "+0");
 
@@ -125,7 +125,7 @@ async fn without_a_limit_on_attempts_a_hung_handler_is_cancelled_after_one_furth
     assert_eq!(calls.text(), "+0 -0");
     assert!(cluster.failures().is_empty(), "the redelivery is released for a call of its own");
 
-    cluster.kill(2);
+    cluster.disconnect(1);
     sleep(10 * SECOND).await;
     assert_eq!(calls.text(), "+0 -0 +0 -0 +1 -1");
 }
@@ -137,7 +137,7 @@ async fn a_hung_handler_whose_message_has_ended_elsewhere_is_dropped_before_its_
     assert_eq!(calls.text(), "+0");
 
     cluster.end_elsewhere(0);
-    cluster.kill(1);
+    cluster.disconnect(1);
     sleep(10 * SECOND).await;
     assert_eq!(calls.text(), "+0 -0 +1 -1");
 }
@@ -147,7 +147,7 @@ async fn a_long_job_that_ends_between_two_attempts_is_acknowledged() {
     let (cluster, calls) = start_worker(Some(3), 60 * SECOND).await;
     sleep(25 * SECOND).await;
     cluster.set_attempt(0, 2);
-    cluster.kill(1);
+    cluster.disconnect(1);
     sleep(40 * SECOND).await;
     assert_eq!(calls.text(), "+0 -0");
     assert_eq!(cluster.acknowledged(), 1);
