@@ -341,14 +341,16 @@ async fn damage_found_by_a_reader_rebuilds_the_replica_without_a_restart() {
             v1::ReadRequest { topic: "books".to_owned(), stop_at_end: true, consistency, ..Default::default() };
         nodes::read(&third, request).await
     };
-    let replacement = async {
-        while cluster.nodes[&3].groups().get(GroupId::new(1)).is_none_or(|group| group.replica() == damaged) {
-            if let Err(refused) = read_here().await {
-                assert_eq!(refusal(&refused).1, "CORRUPT_LOG");
-            }
+    nodes::eventually("another replica takes its place", async || {
+        if cluster.nodes[&3].groups().get(GroupId::new(1)).is_some_and(|group| group.replica() != damaged) {
+            return Some(());
         }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, replacement).await.expect("another replica takes its place");
+        if let Err(refused) = read_here().await {
+            assert_eq!(refusal(&refused).1, "CORRUPT_LOG");
+        }
+        None
+    })
+    .await;
     settled(&first).await;
     assert_eq!(read_here().await.unwrap().len(), 70);
     cluster.stop().await;

@@ -292,11 +292,14 @@ impl Cluster {
 
 /// Polls until `look` returns a value.
 pub async fn eventually<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+    let began = tokio::time::Instant::now();
+    // Many polls open a connection, so a long wait polls less often.
+    let pause = || (began.elapsed() / 20).clamp(Duration::from_millis(10), Duration::from_millis(100));
     let polling = async {
         loop {
             match look().await {
                 Some(found) => return found,
-                None => tokio::time::sleep(Duration::from_millis(10)).await,
+                None => tokio::time::sleep(pause()).await,
             }
         }
     };

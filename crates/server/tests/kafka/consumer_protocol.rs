@@ -277,7 +277,9 @@ async fn a_member_that_gets_records_is_reported_until_its_first_commit() {
     assert_eq!(assigned(&send_to_any(&cluster, &join("g", "a")).await.1), (1, Some(vec![0])));
     // Only records that arrive after the coordinator's first sample count.
     let publishing = async {
+        let mut pace = tokio::time::interval(std::time::Duration::from_millis(100));
         loop {
+            pace.tick().await;
             publish(&address, "orders", Some(0), &["a"]).await;
         }
     };
