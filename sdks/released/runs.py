@@ -96,9 +96,8 @@ def is_file(name: str) -> bool:
 
 def isolation() -> list[str]:
     """The command that gives a run its own ports, or nothing. Another run could take those of a killed node."""
-    user = [] if os.geteuid() == 0 else ["--map-root-user"]
-    prefix = ["unshare", "--net", *user, "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
-    works = shutil.which("unshare") and subprocess.run([*prefix, "true"], check=False).returncode == 0
+    prefix = [str(ROOT / "sdks/own-network.sh")]
+    works = subprocess.run([*prefix, "true"], check=False).returncode == 0
     return prefix if works else []
 
 

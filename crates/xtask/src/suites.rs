@@ -5,7 +5,7 @@ mod queue;
 mod report;
 pub(crate) mod table;
 
-use self::queue::Job;
+use self::queue::{Job, Sharing};
 use self::table::{BASIC, EXTENDED, Part, Suite, Tests};
 use crate::programs::{self, TestProgram};
 use crate::steps::{Done, Failure, Steps, run};
@@ -122,7 +122,7 @@ impl Selection {
             for name in self.job_names(workspace, part, programs)? {
                 if missing.is_empty() {
                     let command = command(workspace, &part.tests, &name, programs)?;
-                    jobs.push(Job { suite, name, command, sharing: part.sharing });
+                    jobs.push(Job { suite, name, command, sharing: sharing(workspace, part) });
                 } else {
                     skipped.push(format!("{suite} {name}: needs {}", tools::listed(&missing)));
                 }
@@ -178,6 +178,15 @@ const TABLE_ADVICE: &str = "Correct crates/xtask/src/suites/table.rs.";
 fn find<'a>(programs: &'a [TestProgram], name: &str) -> Result<&'a TestProgram, Failure> {
     let found = programs.iter().find(|program| program.name == name);
     found.ok_or_else(|| Failure::new(format!("There is no test program {name}."), TABLE_ADVICE))
+}
+
+/// A part that can't get a network namespace on this machine takes turns for the machine's ports.
+fn sharing(workspace: &Workspace, part: &Part) -> Sharing {
+    let probe = || workspace.command(workspace.root.join("sdks/own-network.sh")).arg("true").output();
+    match part.sharing {
+        Sharing::OwnNetwork if !probe().is_ok_and(|output| output.status.success()) => Sharing::DevPorts,
+        sharing => sharing,
+    }
 }
 
 /// The command of the job with this name.

@@ -32,6 +32,8 @@ pub(super) enum Sharing {
     HeavyLoad,
     /// It lets `quorate dev` choose ports. One such job runs at a time.
     DevPorts,
+    /// It lets `quorate dev` choose ports in a network namespace of its own, so it runs beside any job.
+    OwnNetwork,
 }
 
 pub(super) struct Job {

@@ -193,7 +193,14 @@ pub(crate) const EXTENDED: &[Suite] = &[
         }],
     },
     Suite { name: "python", about: "the Python SDK", parts: &[sdk(&["sdks/python/check.sh"], "-k").needs(&[PYTHON])] },
-    Suite { name: "go", about: "the Go SDK", parts: &[sdk(&["sdks/go/check.sh"], "-run").needs(&[GO])] },
+    Suite {
+        name: "go",
+        about: "the Go SDK",
+        parts: &[Part {
+            optional_tools: &[IP],
+            ..sdk(&["sdks/go/check.sh"], "-run").needs(&[GO]).shares(Sharing::OwnNetwork)
+        }],
+    },
     Suite {
         name: "scenarios",
         about: "the same scenarios with all three SDKs",
