@@ -62,6 +62,7 @@ impl Package {
         let binary = fs::canonicalize(&binary).map_err(|error| {
             Failure::new(format!("{}: {error}.", binary.display()), "Name a built `quorate` binary.")
         })?;
+        rocksdb::prebuilt::refuse_in(&workspace, &binary)?;
         if self.no_tests {
             steps.run("Debian package", || pack(&workspace, &binary, &workspace.built("package", "quorate.deb")))?;
             return steps.finish("package", "");

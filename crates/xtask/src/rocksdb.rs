@@ -5,7 +5,7 @@
 //! fifth of the processor time, and tells cargo where the library is. Without the library cargo compiles RocksDB
 //! itself. Development builds can use a [`prebuilt`] library instead.
 
-mod prebuilt;
+pub(crate) mod prebuilt;
 
 use crate::steps::{Done, Failure, output, run, seconds};
 use crate::workspace::Workspace;

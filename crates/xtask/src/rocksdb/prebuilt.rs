@@ -47,6 +47,18 @@ pub(super) fn library(workspace: &Workspace, packages: &Packages, compiler: &Pat
     Ok(directory)
 }
 
+/// Fails if a program contains the prebuilt library, whose parts the licence notices of a package don't list.
+pub(crate) fn refuse_in(workspace: &Workspace, program: &Path) -> Result<(), Failure> {
+    // Only the prebuilt library has Snappy. The name of this class stays even in a stripped program.
+    let search = workspace.command("grep").args(["-qF", "N6snappy15ByteArraySourceE"]).arg(program).status();
+    let (what, advice) = match search.ok().and_then(|status| status.code()) {
+        Some(1) => return Ok(()),
+        Some(0) => ("contains the prebuilt RocksDB", "Run `cargo xtask setup`, and build the program again."),
+        _ => ("could not be searched with grep", "Check the file's rights."),
+    };
+    Err(Failure::new(format!("{} {what}.", program.display()), advice))
+}
+
 /// Creates a conda environment with exactly the version of RocksDB whose headers `librocksdb-sys` has.
 fn download(workspace: &Workspace, packages: &Packages, environment: &Path) -> Result<(), Failure> {
     let version = packages.release.rsplit('+').next().unwrap_or_default();
