@@ -22,6 +22,7 @@ pub(crate) const FLAGS: &[&str] = &[
     "--config=profile.compared.codegen-units=16",
     "--config=profile.compared.package.quorate-broker.codegen-units=16",
     "--config=profile.compared.package.quorate-cli.codegen-units=16",
+    "--config=profile.compared.package.quorate-commands.codegen-units=16",
     "--config=profile.compared.package.quorate-server.codegen-units=16",
     "--config=profile.compared.debug=false",
 ];
@@ -98,12 +99,13 @@ fn git(root: &Path, arguments: &[&str]) -> Option<String> {
 mod tests {
     use super::FLAGS;
 
-    /// An older version lacks these settings, so a comparison would favour the newer one.
+    /// An older version lacks these settings, so a comparison would favour the newer one. A lower
+    /// `opt-level` stays, so that a comparison shows what it costs.
     #[test]
     fn the_flags_override_every_setting_of_a_single_crate() {
         let manifest: toml::Table = include_str!("../../../Cargo.toml").parse().expect("the manifest is TOML");
         for (name, settings) in manifest["profile"]["release"]["package"].as_table().expect("a table of crates") {
-            for setting in settings.as_table().expect("a table of settings").keys() {
+            for setting in settings.as_table().expect("a table of settings").keys().filter(|key| *key != "opt-level") {
                 let flag = format!("--config=profile.compared.package.{name}.{setting}=");
                 assert!(FLAGS.iter().any(|it| it.starts_with(&flag)), "FLAGS lacks {flag}");
             }
