@@ -159,7 +159,7 @@ const RESET_MEMORY_STREAMS: usize = 1024;
 
 /// Minimum time between a failed dial and the next. Requests that search for a leader would otherwise dial a dead node
 /// thousands of times a second.
-const REDIAL_PAUSE: Duration = Duration::from_millis(100);
+pub const REDIAL_PAUSE: Duration = Duration::from_millis(100);
 
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;

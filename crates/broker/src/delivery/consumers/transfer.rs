@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use quorate_consensus::env::REDIAL_PAUSE;
 use quorate_consensus::{BeforeTransfer, PreparedTransfer, RaftGroup};
 use quorate_model::NodeId;
 use quorate_proto::internal::TransferLeasesRequest;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+use tonic::Code;
 use tracing::debug;
 
 use super::settle::settle_at_leaders;
@@ -58,11 +60,17 @@ async fn send(dispatch: Arc<Dispatch>, node: NodeId, request: TransferLeasesRequ
     let (group, client) = (request.group_id, dispatch.cluster.peers.client(node, Traffic::Control));
     let Some(mut client) = client.filter(|_| !request.leases.is_empty()) else { return };
     let sending = async {
-        match client.transfer_leases(request.clone()).await {
-            // The connection may be one from before that node's restart.
-            Err(_) => client.transfer_leases(request).await,
-            sent => sent,
+        let mut sent = client.transfer_leases(request.clone()).await;
+        // The connection may be one from before that node's restart.
+        if sent.is_err() {
+            sent = client.transfer_leases(request.clone()).await;
         }
+        // If a dial failed just before the node came back, the channel refuses calls until its pause is over.
+        if sent.as_ref().is_err_and(|status| status.code() == Code::Unavailable) && dispatch.cluster.is_up(node) {
+            sleep(REDIAL_PAUSE).await;
+            sent = client.transfer_leases(request).await;
+        }
+        sent
     };
     let sent = timeout(LEASE_TRANSFER_TIMEOUT, sending).await;
     if !matches!(sent, Ok(Ok(_))) {
