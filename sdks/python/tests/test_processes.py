@@ -11,7 +11,7 @@ import pytest
 from programs import output_of, python
 from waiting import TIMEOUT, attempts, publish, status, texts, until
 
-from quorate import Client
+from quorate import Client, _process
 
 PAGE = (Path(__file__).parents[3] / "docs/clients/python-processes.md").read_text()
 WSGI, ASGI, POOL = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
@@ -236,6 +236,16 @@ def test_a_fork_waits_until_a_shared_grpc_has_stopped(client: Client, jobs: None
         for program in programs:
             print(file=program.stdin, flush=True)
         assert [it.communicate(timeout=TIMEOUT)[0] for it in programs] == ["jobs\n"] * 12
+
+
+def test_a_thread_that_starts_while_the_threads_are_listed_keeps_a_fork_waiting(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "comm").write_text("grpc_shutdown")
+    listings = iter([[tmp_path / "ended"], [tmp_path]])
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "iterdir", lambda _: iter(next(listings)))
+        assert _process._native_threads_run()
 
 
 OWN_GRPC = """

@@ -148,11 +148,19 @@ def _has_fork_handlers() -> bool:
 
 
 def _native_threads_run() -> bool:
+    """Whether gRPC may still have a thread.
+
+    One of its threads can start the one that shuts gRPC down, and end, while the names are read. A thread that ends
+    can also cut the listing short. So the names count only if the threads are the same afterwards.
+    """
+    directory = Path("/proc/self/task")
     with suppress(OSError):
-        for thread in Path("/proc/self/task").iterdir():
+        threads = set(directory.iterdir())
+        for thread in threads:
             with suppress(OSError):
                 if (thread / "comm").read_bytes().startswith(_NATIVE_THREADS):
                     return True
+        return set(directory.iterdir()) != threads
     return False
 
 
