@@ -1,4 +1,7 @@
-"""A development cluster whose nodes are those of a release."""
+"""A development cluster whose nodes are those of a release.
+
+As a program, this file prints the commits that the tests would have to build, so that `.ci/run` can build them first.
+"""
 
 import functools
 import json
@@ -8,7 +11,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from releases import RELEASES, ROOT, Release, program_in
+from releases import RELEASES, ROOT, Failure, Release, program_in
 
 # The longest time that one command or program may take, in seconds.
 TIMEOUT = 180
@@ -23,13 +26,30 @@ def variable_of(release: Release) -> str:
     return f"QUORATE_BIN_{release.version.replace('.', '_')}"
 
 
+def commits_to_build() -> list[str]:
+    """The commits of the tested releases whose programs no variable names."""
+    return [release.commit for release in LATER_RELEASES if not os.environ.get(variable_of(release))]
+
+
 @functools.cache
+def build_once(release: Release) -> subprocess.CompletedProcess[str]:
+    """Returns a failed build instead of raising, because the cache keeps no exception and each test would repeat it."""
+    command = ["cargo", "xtask", "build-version", release.commit]
+    return subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
+
+
 def program_of(release: Release) -> str:
     """The release's `quorate`. It is built from git history unless the release's variable names it."""
     if os.environ.get(variable_of(release)):
         return program_in(variable_of(release))
-    output = subprocess.check_output(["cargo", "xtask", "build-version", release.commit], cwd=ROOT, text=True)
-    return str(ROOT / output.splitlines()[-1])
+
+    build = build_once(release)
+    if build.returncode != 0:
+        raise Failure(
+            f"The build of {release} failed. Run `{' '.join(build.args)}` to see why, "
+            f"or set {variable_of(release)} to the path of that release's program."
+        )
+    return str(ROOT / build.stdout.splitlines()[-1])
 
 
 class Cluster:
@@ -79,3 +99,7 @@ class Cluster:
             timeout=TIMEOUT,
             check=False,
         )
+
+
+if __name__ == "__main__":
+    print(*commits_to_build())
