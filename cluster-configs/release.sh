@@ -16,6 +16,7 @@ version="$2"
 output="$(realpath --canonicalize-missing "$3")"
 cd "$(dirname "$(realpath "$0")")/.."
 
+cluster-configs/notices/check-program.sh "$binary"
 for tool in cargo dpkg-shlibdeps helm python3 strip; do
     command -v "$tool" >/dev/null || fail "$tool isn't installed; see docs/getting-started/install.md"
 done

@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 from importlib.metadata import distributions
+from pathlib import Path
 
 import pytest
 from containers import CONFIGS, ROOT, require, run
@@ -88,3 +89,22 @@ def test_versions_that_differ_are_refused(tmp_path, version, error):
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 1 and error in done.stderr
     assert not (tmp_path / "release").exists()
+
+
+@pytest.mark.parametrize("script", ["release", "wheels"])
+def test_a_program_with_the_prebuilt_rocksdb_is_refused(tmp_path: Path, script: str) -> None:
+    # The scripts recognise the prebuilt library by the name of this class of Snappy.
+    program = tmp_path / "quorate"
+    program.write_text(f"#!/bin/sh\n# N6snappy15ByteArraySourceE\necho quorate {VERSION}\n")
+    program.chmod(0o755)
+    output = tmp_path / "output"
+    commands = {
+        "release": [CONFIGS / "release.sh", program, VERSION, output],
+        "wheels": [ROOT / "sdks/python-server/build.sh", output],
+    }
+    env = os.environ | {"QUORATE_BIN": str(program)}
+
+    done = subprocess.run(commands[script], env=env, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 1 and "contains the prebuilt RocksDB" in done.stderr
+    assert not output.exists()

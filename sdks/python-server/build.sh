@@ -9,6 +9,7 @@ server="$(dirname "$(realpath "$0")")"
 # shellcheck source=sdks/python/tools/environment.sh
 source "$server/../python/tools/environment.sh"
 find_quorate
+"$server/../../cluster-configs/notices/check-program.sh" "$QUORATE_BIN"
 scratch="$(mktemp -d)"
 trap 'rm -rf "$scratch"' EXIT
 
