@@ -50,6 +50,8 @@ pub struct Config {
     pub tier: TierConfig,
     /// The URLs and addresses to which push subscriptions may post.
     pub push: std::sync::Arc<quorate_broker::push_policy::PushPolicy>,
+    /// Replaces the HTTP client of push subscriptions. No setting has this effect: only a simulation sets the field.
+    pub push_transport: Option<PushTransport>,
     /// The retention of a new topic that sets none.
     pub retention: quorate_model::Retention,
     /// `retention.expire_without_subscriber`.
@@ -70,6 +72,16 @@ pub struct Config {
     settings: Vec<(&'static str, String, Origin)>,
     /// Warnings about environment variables that are ignored.
     misspelt: Vec<String>,
+}
+
+/// The value of [`Config::push_transport`].
+#[derive(Clone)]
+pub struct PushTransport(pub std::sync::Arc<dyn quorate_broker::push::Transport>);
+
+impl std::fmt::Debug for PushTransport {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("PushTransport").finish_non_exhaustive()
+    }
 }
 
 /// Section `http`.

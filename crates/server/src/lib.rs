@@ -30,5 +30,6 @@ pub use listeners::gateway::{Upstream, serve_gateway};
 pub use node::{Addresses, Node, NodeFailure, Runtimes, StartError};
 pub use quorate_broker::identity;
 pub use quorate_broker::node::JoinError;
+pub use quorate_broker::push::{PushRequest, PushResponse, Transport};
 pub use quorate_broker::settings::{BlobStore, StoredObject};
 pub use run::{CheckError, RunError, check, obstacles, run};

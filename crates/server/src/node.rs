@@ -87,7 +87,10 @@ impl Node {
         }
         tasks.spawn("blob_cleanup", node.system_session(), Session::clean_up_blobs);
         tasks.spawn("blob_store_check", node.system_session(), Session::watch_blob_store);
-        let client = Arc::new(crate::push_client::PushClient::new(Arc::clone(&config.push)));
+        let client = match &config.push_transport {
+            Some(transport) => Arc::clone(&transport.0),
+            None => Arc::new(crate::push_client::PushClient::new(Arc::clone(&config.push))),
+        };
         tasks.spawn("pushes", (Arc::clone(node.broker()), client), |(broker, client)| {
             quorate_broker::push::run(broker, client)
         });

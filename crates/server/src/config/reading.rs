@@ -151,6 +151,7 @@ impl Reading {
             http,
             kafka,
             push,
+            push_transport: None,
             retention,
             expire_without_subscriber,
             blobs,
