@@ -134,7 +134,22 @@ impl From<&Run> for Summary {
 /// # Errors
 /// If no partition can be read, the store fails, or it holds the backup of another cluster. Earlier runs stay intact.
 pub async fn create(client: &Client, store: &Store, options: Options) -> Result<Created> {
-    let (source, Options { with_access, with_ca, alert_after }) = (Cluster::new(client), options);
+    create_from(Cluster::new(client), store, options).await
+}
+
+/// Adds a run as the command of 0.3.0 does, which doesn't ask for a queue's record of handled jobs. Only tests use it.
+///
+/// # Errors
+/// As [`create`].
+#[doc(hidden)]
+pub async fn create_without_jobs(client: &Client, store: &Store, options: Options) -> Result<Created> {
+    let mut source = Cluster::new(client);
+    source.reads_jobs = false;
+    create_from(source, store, options).await
+}
+
+async fn create_from(source: Cluster, store: &Store, options: Options) -> Result<Created> {
+    let Options { with_access, with_ca, alert_after } = options;
     let ca = if with_ca { Some(source.authority().await?) } else { None };
     let runs = Run::list(store).await?;
     let (last, damaged_runs) = newest_readable(store, &runs).await?;

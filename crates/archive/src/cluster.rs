@@ -30,6 +30,8 @@ pub(crate) struct Cluster {
     client: Client,
     /// Identifies this command's holds on the messages of queues.
     pub(crate) copy_id: u64,
+    /// Whether exported positions include a queue's record of handled jobs. Commands before 0.4.0 didn't ask for it.
+    pub(crate) reads_jobs: bool,
 }
 
 /// The metadata of a cluster.
@@ -84,14 +86,19 @@ pub(crate) fn groups(topic: &TopicState) -> impl Iterator<Item = GroupId> {
     topic.partitions.iter().map(|partition| partition.group)
 }
 
-fn positions_request(group: GroupId) -> ExportPartitionRequest {
-    let reads_all = ExportPartitionRequest { reads_blocks: true, reads_jobs: true, ..Default::default() };
-    ExportPartitionRequest { group_id: group.get(), positions: true, ..reads_all }
-}
-
 impl Cluster {
     pub(crate) fn new(client: &Client) -> Self {
-        Self { archive: client.archive(), client: client.clone(), copy_id: fastrand::u64(1..) }
+        Self { archive: client.archive(), client: client.clone(), copy_id: fastrand::u64(1..), reads_jobs: true }
+    }
+
+    fn positions_request(&self, group: GroupId) -> ExportPartitionRequest {
+        ExportPartitionRequest {
+            group_id: group.get(),
+            positions: true,
+            reads_blocks: true,
+            reads_jobs: self.reads_jobs,
+            ..Default::default()
+        }
     }
 
     pub(crate) fn archive(&self) -> &Archive {
@@ -176,13 +183,13 @@ impl Cluster {
 
     /// The offsets of a partition, and its positions.
     pub(crate) async fn log_with_positions(&self, group: GroupId) -> Result<ExportPartitionResponse> {
-        let request = ExportPartitionRequest { holds_nothing: true, ..positions_request(group) };
+        let request = ExportPartitionRequest { holds_nothing: true, ..self.positions_request(group) };
         Ok(self.archive.export_partition(request).await?)
     }
 
     /// Like [`Cluster::positions`], for a cut: a queue holds the messages that they need.
     pub(crate) async fn held_positions(&self, group: GroupId) -> Result<ExportPartitionResponse> {
-        let request = ExportPartitionRequest { copy_id: self.copy_id, ..positions_request(group) };
+        let request = ExportPartitionRequest { copy_id: self.copy_id, ..self.positions_request(group) };
         Ok(self.archive.export_partition(request).await?)
     }
 
