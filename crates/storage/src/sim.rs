@@ -146,6 +146,13 @@ impl SimDisk {
         self.lock().visible.iter().map(|((_, key), value)| key.len() + value.len()).sum()
     }
 
+    /// Whether a key or a value contains these bytes, also in a row that only a power loss would bring back.
+    pub fn contains(&self, needle: &[u8]) -> bool {
+        let has_needle = |bytes: &[u8]| bytes.windows(needle.len().max(1)).any(|window| window == needle);
+        let disk = self.lock();
+        disk.visible.iter().chain(&disk.synced).any(|((_, key), value)| has_needle(key) || has_needle(value))
+    }
+
     /// Number of reads so far. On a real machine, each one waits for the disk and for a processor.
     pub fn reads(&self) -> u64 {
         self.reads.load(Ordering::Relaxed)
