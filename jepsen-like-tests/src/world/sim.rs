@@ -15,6 +15,7 @@ mod spare;
 mod tiers;
 
 pub use self::bucket::{Bucket, BucketState};
+pub use self::env::wall_clock_ms;
 pub use self::footprint::Footprint;
 pub use self::scale::Scale;
 
@@ -32,7 +33,7 @@ use quorate_model::level::FIRST_LEVEL;
 use quorate_model::{FEATURE_LEVEL, NodeId};
 
 use self::damage::Damage;
-use self::env::{connect, wall_clock_ms};
+use self::env::connect;
 use self::invariants::{Invariants, Running};
 use self::machine::{Disk, Disks, Machine, MachineState, Stop, StopState, config, disk, newcomer, run_node};
 use crate::checker::GroupLogs;
@@ -229,6 +230,21 @@ impl SimWorld {
         self.kept.lock().keys().any(|number| !present.contains(number) && !self.has_removed(*number))
     }
 
+    /// Whether a node's disk contains these bytes.
+    #[must_use]
+    pub fn disk_contains(&self, node: u64, needle: &[u8]) -> bool {
+        self.disk(node).disk.contains(needle)
+    }
+
+    /// Adds a client process whose future isn't `Send`.
+    pub fn local_client(&mut self, process: &str, work: impl Future<Output = ()> + 'static) {
+        self.clients.push(process.to_owned());
+        self.sim.client(process, async move {
+            work.await;
+            Ok(())
+        });
+    }
+
     /// Whether a node's process is running.
     pub fn is_running(&mut self, node: u64) -> bool {
         self.sim.is_host_running(name(node))
@@ -367,14 +383,7 @@ impl World for SimWorld {
     }
 
     fn access(&self) -> Access {
-        let servers: Vec<String> = self.nodes.iter().copied().map(client_address).collect();
-        Access::new(self.nodes.clone(), self.scale.is_closed, (servers.clone(), connector()), move |key| {
-            let builder = Client::builder().servers(servers.clone()).connector(connector()).wall_clock(wall_clock_ms);
-            match key {
-                Some(key) => builder.api_key(key).build(),
-                None => builder.build(),
-            }
-        })
+        access_to(&self.nodes, self.scale.is_closed)
     }
 
     fn misbehaving_client(&self) -> Option<(Vec<String>, Connector)> {
@@ -383,7 +392,7 @@ impl World for SimWorld {
     }
 
     fn client_with_cluster(&mut self, process: &str, work: WorkWithCluster) {
-        let cluster = self.start_spare_cluster();
+        let cluster = self.start_spare_cluster(None).map(|spare| spare.access);
         self.clients.push(process.to_owned());
         self.sim.client(process, async move {
             work(cluster?).await;
@@ -412,6 +421,17 @@ impl World for SimWorld {
         self.damage.follow();
         ended
     }
+}
+
+fn access_to(nodes: &[u64], is_closed: bool) -> Access {
+    let servers: Vec<String> = nodes.iter().copied().map(client_address).collect();
+    Access::new(nodes.to_vec(), is_closed, (servers.clone(), connector()), move |key| {
+        let builder = Client::builder().servers(servers.clone()).connector(connector()).wall_clock(wall_clock_ms);
+        match key {
+            Some(key) => builder.api_key(key).build(),
+            None => builder.build(),
+        }
+    })
 }
 
 fn connector() -> Connector {

@@ -67,7 +67,8 @@ pub(super) async fn connect(address: String) -> io::Result<TcpStream> {
 }
 
 /// The current simulated host's wall clock.
-pub(super) fn wall_clock_ms() -> u64 {
+#[must_use]
+pub fn wall_clock_ms() -> u64 {
     let since_epoch = turmoil::since_epoch().unwrap_or_default();
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }

@@ -195,7 +195,9 @@ fn configured(node: u64, scale: &Scale, membership: impl IntoIterator<Item = Str
     flags.extend(scale.rewrite_bytes_per_second.map(|rate| format!("limits.rewrite_bytes_per_second={rate}")));
     flags.extend(scale.tier.iter().map(|(_, grace_ms)| format!("tier.grace_ms={grace_ms}")));
     flags.extend(scale.zone_packet_ms.map(|_| format!("node.zone=z{}", node % 3)));
+    flags.extend(scale.settings.iter().cloned());
     let mut config = Config::load(None, [], &flags).map_err(|error| error.to_string())?;
+    config.push_transport = scale.push_transport.clone();
     if let Some((bucket, _)) = scale.tier.clone() {
         config.tier.opened = Some(bucket);
     }

@@ -3,6 +3,8 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use quorate_server::config::PushTransport;
+
 use super::Bucket;
 
 /// The parameters of a world. The seed varies them, so that no test depends on one size or speed.
@@ -44,6 +46,10 @@ pub struct Scale {
     pub zone_packet_ms: Option<u64>,
     /// Clients per host. Every host costs CPU time at every step, even when idle, and no fault distinguishes clients.
     pub clients_per_host: usize,
+    /// Further settings of all nodes, each as `KEY=VALUE`.
+    pub settings: Vec<String>,
+    /// Receives the requests of push subscriptions, which would otherwise use the operating system's network.
+    pub push_transport: Option<PushTransport>,
 }
 
 impl Scale {
@@ -74,6 +80,8 @@ impl Scale {
             tiers_topics: false,
             zone_packet_ms: None,
             clients_per_host: 1,
+            settings: Vec::new(),
+            push_transport: None,
         }
     }
 }

@@ -1,33 +1,50 @@
-//! Further clusters of one node, as the targets of mirrors and restores. No fault reaches them.
+//! Further clusters of one node, as the targets of mirrors and restores.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_client::Client;
 use quorate_model::FEATURE_LEVEL;
 
-use super::env::wall_clock_ms;
 use super::invariants::Running;
-use super::machine::{Disks, Machine, MachineState, Stop, StopState, config, disk, run_node};
-use super::{Scale, SimWorld, client_address, connector, name};
+use super::machine::{Disk, Disks, Machine, MachineState, Stop, StopState, config, disk, run_node};
+use super::{Bucket, Scale, SimWorld, access_to, name};
 use crate::world::Access;
 
 /// The id of the first such node. It is above those of the nodes that replace lost ones.
 const FIRST_NODE: u64 = 901;
 
+/// A cluster of one node. The faults of a workload don't reach it.
+pub(super) struct SpareCluster {
+    pub(super) access: Access,
+    node: u64,
+    disk: Disk,
+    machine: Machine,
+    stop: Stop,
+}
+
 impl SimWorld {
-    pub(super) fn start_spare_cluster(&mut self) -> Result<Access, String> {
+    /// Starts a further cluster of one node. The methods that take a node's id work for that node too.
+    ///
+    /// # Errors
+    /// If the node's configuration is refused.
+    pub fn add_cluster(&mut self) -> Result<Access, String> {
+        let tier = self.scale.tier.as_ref().map(|(_, grace_ms)| (Arc::default(), *grace_ms));
+        let SpareCluster { access, node, disk, machine, stop } = self.start_spare_cluster(tier)?;
+        self.nodes.push(node);
+        self.disks.push(disk);
+        self.machines.push(machine);
+        self.stops.push(stop);
+        Ok(access)
+    }
+
+    pub(super) fn start_spare_cluster(&mut self, tier: Option<(Arc<Bucket>, u64)>) -> Result<SpareCluster, String> {
         let node = FIRST_NODE + self.spare_clusters;
         self.spare_clusters += 1;
-        let scale = Scale {
-            initial_voters: node,
-            tier: None,
-            zone_packet_ms: None,
-            rereads_disks: false,
-            ..self.scale.clone()
-        };
+        let scale =
+            Scale { initial_voters: node, tier, zone_packet_ms: None, rereads_disks: false, ..self.scale.clone() };
+        let disk = disk(node, scale.sync_ms.clone(), false, &self.trace);
         let machine = Machine(Arc::new(Mutex::new(MachineState {
-            disk: disk(node, scale.sync_ms.clone(), false, &self.trace).disk,
+            disk: disk.disk.clone(),
             config: config(node, &[node], &scale)?,
             number: node,
             level: FEATURE_LEVEL,
@@ -36,13 +53,18 @@ impl SimWorld {
             tiers_topics: false,
             outdated: None,
         })));
+        let stop = Stop::new(StopState::Run);
+        let spare = SpareCluster {
+            access: access_to(&[node], false),
+            node,
+            disk,
+            machine: machine.clone(),
+            stop: stop.clone(),
+        };
         self.sim.host(name(node), move || {
-            let running = run_node(machine.clone(), Stop::new(StopState::Run), Disks::default(), Running::default());
+            let running = run_node(machine.clone(), stop.clone(), Disks::default(), Running::default());
             async move { Ok(running.await?) }
         });
-        let servers = vec![client_address(node)];
-        Ok(Access::new([node], false, (servers.clone(), connector()), move |_| {
-            Client::builder().servers(servers.clone()).connector(connector()).wall_clock(wall_clock_ms).build()
-        }))
+        Ok(spare)
     }
 }
