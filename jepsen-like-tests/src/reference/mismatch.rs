@@ -1,0 +1,36 @@
+//! [`Mismatch`]: a difference between the cluster and the model.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::operations::TopicName;
+
+/// A difference between the cluster and the model.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mismatch {
+    /// What differs, without names or numbers. Shrinking keeps it, and the list of known faults refers to it.
+    pub kind: String,
+    /// The topic whose events may explain the difference.
+    pub(super) topic: Option<TopicName>,
+    detail: String,
+}
+
+impl Mismatch {
+    pub(super) fn new(kind: &str, topic: TopicName, detail: String) -> Self {
+        Self { kind: kind.to_owned(), topic: Some(topic), detail }
+    }
+
+    pub(super) fn in_cluster(kind: &str, detail: String) -> Self {
+        Self { kind: kind.to_owned(), topic: None, detail }
+    }
+}
+
+impl fmt::Display for Mismatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.topic {
+            Some(topic) => write!(f, "{} ({topic}: {})", self.kind, self.detail),
+            None => write!(f, "{} ({})", self.kind, self.detail),
+        }
+    }
+}
