@@ -1,0 +1,322 @@
+//! The data of the model. The rules that change it are in the other modules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use crate::reference::operations::{Caller, Consumer, Filter, Key, Kind, Name, TopicName, Unhandled};
+
+/// A text that occurs only once in a run, such as `17-3f9a02c41b7e`. The number tells a reader its age.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Marker(pub(crate) String);
+
+impl Marker {
+    pub(super) const SEPARATOR: char = '-';
+
+    /// Returns the marker in an error text. The broker's own texts aren't promised, so they all count as `None`.
+    pub(crate) fn of_error(text: &str) -> Option<Self> {
+        let is_marker = text.split_once(Self::SEPARATOR).is_some_and(|(number, _)| number.parse::<u32>().is_ok());
+        is_marker.then(|| Self(text.to_owned()))
+    }
+
+    /// The part that may serve as an id, because no search of a disk looks for it.
+    pub(crate) fn number(&self) -> String {
+        self.0.split(Self::SEPARATOR).next().unwrap_or_default().to_owned()
+    }
+
+    /// The part that a search of a disk looks for. Compression may replace the number before it by a reference.
+    pub(crate) fn unique_part(&self) -> &str {
+        self.0.split_once(Self::SEPARATOR).map_or(&self.0, |(_, unique)| unique)
+    }
+}
+
+/// The field that holds a marker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum TextKind {
+    MessageData,
+    ErrorText,
+    ScheduleData,
+    Label,
+}
+
+/// A marker that was given to the broker.
+#[derive(Clone, Debug)]
+pub(crate) struct StoredText {
+    pub(crate) kind: TextKind,
+    pub(crate) marker: Marker,
+    /// The data of the message, or the label of the resource, to which the text belongs.
+    pub(crate) owner: Marker,
+}
+
+/// The place of a message in its topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Place {
+    pub(crate) partition: u32,
+    pub(crate) offset: u64,
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.partition, self.offset)
+    }
+}
+
+/// What a reader gets of a message.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Content {
+    pub(crate) data: Marker,
+    pub(crate) key: Option<Key>,
+    pub(crate) kind: Option<Kind>,
+    pub(crate) priority: u32,
+    pub(crate) deliver_at_ms: Option<u64>,
+    pub(crate) expire_at_ms: Option<u64>,
+    pub(crate) letter: Option<LetterAttributes>,
+}
+
+impl Content {
+    pub(crate) fn has_delivery_options(&self) -> bool {
+        self.priority > 0 || self.deliver_at_ms.is_some() || self.expire_at_ms.is_some()
+    }
+
+    pub(crate) fn is_due(&self, now_ms: u64) -> bool {
+        self.deliver_at_ms.is_none_or(|due_ms| due_ms <= now_ms)
+    }
+
+    pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
+        self.expire_at_ms.is_some_and(|expiry_ms| expiry_ms <= now_ms)
+    }
+}
+
+/// The attributes that say where a dead letter came from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct LetterAttributes {
+    pub(crate) topic: TopicName,
+    pub(crate) place: Place,
+    pub(crate) subscription: Name,
+    pub(crate) attempts: u32,
+    pub(crate) last_error: Option<Marker>,
+}
+
+/// A message in a topic.
+#[derive(Clone, Debug)]
+pub(crate) struct Message {
+    pub(crate) content: Content,
+    pub(crate) appended_ms: u64,
+    /// A subscription has acknowledged, expired or cancelled the message, or has published its dead letter.
+    pub(crate) is_handled: bool,
+    /// The topic has recorded whether the message is handled, so that outlasts the subscription which handled it.
+    pub(crate) is_recorded: bool,
+    /// A deleted subscription has left the message unfinished, after another one had handled it.
+    pub(crate) is_abandoned: bool,
+    /// The message is a dead letter that a redrive has used.
+    pub(crate) is_redriven: bool,
+    /// The earliest time at which the message may last have become dead in a subscription.
+    pub(crate) failed_ms: Option<u64>,
+    /// When a change last ended the permission to remove the message. A removal may have been under way.
+    pub(crate) last_removable_ms: Option<u64>,
+    /// Since when a queue reports the message as a job that no subscription takes.
+    pub(crate) reported_ms: Option<u64>,
+}
+
+/// The sender of a message that isn't in its topic yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sender {
+    /// A confirmed publish, which may have named the partition.
+    Client(Option<u32>),
+    /// A route of this topic.
+    Route(TopicName),
+    Schedule(Name),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TopicSettings {
+    pub(crate) is_keyed: bool,
+    pub(crate) is_queue: bool,
+    pub(crate) is_compacted: bool,
+    /// The topic had no limits when it was last made a compacted one, and so has Kafka's policy `compact` alone.
+    pub(crate) refuses_limits: bool,
+    pub(crate) is_tiered: bool,
+    pub(crate) unhandled: Unhandled,
+    pub(crate) max_messages: Option<u64>,
+    pub(crate) age_ms: Option<u64>,
+    pub(crate) acknowledged_ms: Option<u64>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Partition {
+    pub(crate) end_offset: u64,
+    /// A restore or a promotion may skip offsets before the next message.
+    pub(crate) has_pending_gap: bool,
+    /// The offsets of the deleted messages that may still take space.
+    pub(crate) deleted: BTreeSet<u64>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Topic {
+    pub(crate) label: Marker,
+    pub(crate) settings: TopicSettings,
+    pub(crate) partitions: Vec<Partition>,
+    pub(crate) messages: BTreeMap<Place, Message>,
+    /// The accepted messages that the driver hasn't seen in the log yet, the oldest first.
+    pub(crate) incoming: Vec<(Sender, Content)>,
+    /// The partition of each key, since the number of partitions last changed.
+    pub(crate) key_partitions: BTreeMap<Key, u32>,
+    /// The end of the window in which the deduplication id counts as a repeat.
+    pub(crate) deduplicates_until_ms: Option<u64>,
+    /// The unhandled jobs that the topic has removed while it was a queue.
+    pub(crate) removed_unhandled: u64,
+    /// The topic has removed unhandled messages while it was no queue. Its counter may include them.
+    pub(crate) has_removed_as_log: bool,
+}
+
+impl Topic {
+    pub(crate) fn partition_count(&self) -> u32 {
+        u32::try_from(self.partitions.len()).unwrap_or(u32::MAX)
+    }
+
+    /// The place of the message at this position, modulo the number of messages.
+    pub(crate) fn place_at(&self, position: usize) -> Option<Place> {
+        self.messages.keys().nth(position.checked_rem(self.messages.len())?).copied()
+    }
+
+    pub(crate) fn messages_in(&self, partition: u32) -> impl Iterator<Item = (&Place, &Message)> {
+        self.messages.iter().filter(move |(place, _)| place.partition == partition)
+    }
+}
+
+/// The reason why a subscription has passed a message without handling it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Skip {
+    /// The message lies before the subscription's start or a seek's position, or a queue didn't give it the job.
+    Start,
+    Filter,
+    /// The filter or the route has failed for the message, which became no dead letter.
+    Failed,
+}
+
+/// The state of a message in one subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum State {
+    /// The message is scheduled, waiting or retrying. Its times and attempts tell which.
+    Open,
+    /// A consumer has the message.
+    Held,
+    Done,
+    Dead,
+    Cancelled,
+    Expired,
+    Skipped(Skip),
+}
+
+/// What a subscription knows of one message.
+#[derive(Clone, Debug)]
+pub(crate) struct Entry {
+    pub(crate) state: State,
+    pub(crate) failed_attempts: u32,
+    pub(crate) last_error: Option<Marker>,
+    /// The end of the pause after a failed attempt.
+    pub(crate) retry_at_ms: u64,
+    /// A redrive has reopened the message, so it has lost its place among those of its key.
+    pub(crate) is_redriven: bool,
+    /// The broker may show the end of the message as `unknown`.
+    pub(crate) is_end_uncertain: bool,
+}
+
+impl Entry {
+    pub(crate) fn new(state: State) -> Self {
+        Self {
+            state,
+            failed_attempts: 0,
+            last_error: None,
+            retry_at_ms: 0,
+            is_redriven: false,
+            is_end_uncertain: false,
+        }
+    }
+
+    pub(crate) fn is_settled(&self) -> bool {
+        !matches!(self.state, State::Open | State::Held)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DeadLetterPolicy {
+    pub(crate) topic: TopicName,
+    pub(crate) attempts: u32,
+    /// The caller with whose permissions the letters are published.
+    pub(crate) owner: Option<Caller>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Route {
+    pub(crate) to: TopicName,
+    pub(crate) transforms: bool,
+    /// The caller with whose permissions the copies are published.
+    pub(crate) owner: Option<Caller>,
+}
+
+/// The counters of a subscription, over all its partitions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Totals {
+    pub(crate) acknowledged: u64,
+    pub(crate) dead_lettered: u64,
+    pub(crate) cancelled: u64,
+    pub(crate) expired: u64,
+    pub(crate) lost: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Subscription {
+    pub(crate) name: Name,
+    pub(crate) label: Marker,
+    pub(crate) topic: TopicName,
+    /// A setting has been changed since the creation.
+    pub(crate) was_changed: bool,
+    /// The caller with whose permissions the topic is read.
+    pub(crate) owner: Option<Caller>,
+    /// Ignored in a route.
+    pub(crate) consumer: Consumer,
+    pub(crate) route: Option<Route>,
+    pub(crate) filter: Filter,
+    pub(crate) has_had_filter: bool,
+    pub(crate) dead_letters: Option<DeadLetterPolicy>,
+    pub(crate) has_backoff: bool,
+    pub(crate) is_ordered: bool,
+    pub(crate) is_paused: bool,
+    /// When a consumer first asked for messages. The leader may read ahead from then on.
+    pub(crate) first_consumed_ms: Option<u64>,
+    /// One entry for each message of the topic.
+    pub(crate) entries: BTreeMap<Place, Entry>,
+    /// The dead letters that aren't in their topic yet, the oldest first.
+    pub(crate) unsent_letters: Vec<LetterAttributes>,
+    /// The ends of the messages that were settled at the last snapshot, and the topic's number of partitions at that
+    /// time.
+    pub(crate) snapshot: Option<(BTreeMap<Place, State>, u32)>,
+    pub(crate) totals: Totals,
+    /// The removed messages that the subscription didn't want. The manual lets the broker count them as lost too.
+    pub(crate) removed_unwanted: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Schedule {
+    pub(crate) topic: TopicName,
+    pub(crate) content: Content,
+    pub(crate) owner: Option<Caller>,
+    pub(crate) is_paused: bool,
+    /// The earliest occurrence that is neither published nor dropped.
+    pub(crate) next_ms: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct HalfMessage {
+    pub(crate) topic: TopicName,
+    pub(crate) content: Content,
+    pub(crate) expire_at_ms: u64,
+}
+
+/// A Kafka consumer group without members.
+#[derive(Clone, Debug)]
+pub(crate) struct ConsumerGroup {
+    /// The committed offsets, by topic and partition.
+    pub(crate) offsets: BTreeMap<(TopicName, u32), u64>,
+    pub(crate) created_ms: u64,
+}
