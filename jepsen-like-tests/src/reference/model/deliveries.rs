@@ -1,0 +1,446 @@
+//! The rules of delivery: which messages a consumer gets, and how each delivery ends.
+
+use super::{
+    Answer, Content, Entry, LetterAttributes, Marker, Model, Outcome, Place, Rejection, Sender, Skip, State,
+    Subscription, TextKind, Topic, refuse_if, unspecified_if,
+};
+use crate::reference::mismatch::Mismatch;
+use crate::reference::operations::{Action, Consumer, Filter, Kind, Name};
+
+/// The pause after a failed attempt, in a subscription that has one.
+pub(crate) const BACKOFF_MS: u64 = 10_000;
+
+/// A message that a consumer has received. A protocol that doesn't show a field leaves it `None`.
+#[derive(Clone, Debug)]
+pub(crate) struct Delivery {
+    pub(crate) place: Place,
+    pub(crate) data: Marker,
+    pub(crate) attempt: Option<u32>,
+    pub(crate) last_error: Option<Option<Marker>>,
+}
+
+impl Filter {
+    /// Whether a message matches. `None`: the evaluation fails.
+    pub(crate) fn evaluate(self, content: &Content) -> Option<bool> {
+        match self {
+            Self::None => Some(true),
+            Self::IsA => Some(content.kind? == Kind::A),
+            Self::IsB => Some(content.kind? == Kind::B),
+            Self::HasA => Some(content.kind == Some(Kind::A)),
+            Self::HasKind => Some(content.kind.is_some()),
+        }
+    }
+}
+
+impl Topic {
+    pub(super) fn mark_handled(&mut self, place: Place) {
+        if let Some(message) = self.messages.get_mut(&place) {
+            message.is_handled = true;
+        }
+    }
+}
+
+impl Subscription {
+    /// The filter's result for an unsettled message. A message that was attempted before is delivered regardless.
+    fn takes(&self, entry: &Entry, content: &Content) -> Option<bool> {
+        let was_attempted = entry.state == State::Held || entry.failed_attempts > 0;
+        let is_exempt = was_attempted || (entry.is_redriven && self.route.is_none());
+        if is_exempt { Some(true) } else { self.filter.evaluate(content) }
+    }
+
+    /// Whether the subscription still has to process a message, or to publish its dead letter. A message for which
+    /// the filter fails is owed until a consumer reaches it.
+    pub(crate) fn owes(&self, place: Place, content: &Content) -> bool {
+        let is_open = |entry: &Entry| !entry.is_settled() && self.takes(entry, content) != Some(false);
+        self.entries.get(&place).is_some_and(is_open) || self.unsent_letters.iter().any(|it| it.place == place)
+    }
+
+    /// The messages that the consumer holds: all, or only the one at this position, modulo their number.
+    pub(crate) fn held(&self, only: Option<usize>) -> Vec<Place> {
+        let held = self.entries.iter().filter(|(_, entry)| entry.state == State::Held);
+        let held = Vec::from_iter(held.map(|(place, _)| *place));
+        match only.and_then(|position| position.checked_rem(held.len())) {
+            Some(position) => vec![held[position]],
+            None => held,
+        }
+    }
+
+    pub(crate) fn has_had_consumer(&self) -> bool {
+        self.first_consumed_ms.is_some()
+    }
+
+    /// Whether the broker itself consumes the subscription.
+    pub(crate) fn runs_by_itself(&self) -> bool {
+        self.route.is_some() || self.consumer == Consumer::Push
+    }
+
+    /// Ends a message as dead, and queues its letter.
+    fn dead_letter(&mut self, place: Place, topic: &mut Topic) {
+        let Some(entry) = self.entries.get_mut(&place) else { return };
+        entry.state = State::Dead;
+        self.totals.dead_lettered += 1;
+        self.unsent_letters.push(LetterAttributes {
+            topic: self.topic,
+            place,
+            subscription: self.name,
+            attempts: entry.failed_attempts,
+            last_error: entry.last_error.clone(),
+        });
+        // The leader dates a failure by a clock that has ignored every jump since the subscription was first consumed.
+        topic.messages.entry(place).and_modify(|message| message.failed_ms = self.first_consumed_ms);
+    }
+
+    /// Ends a message as done, expired or cancelled, each of which handles it.
+    fn handle(&mut self, place: Place, end: State, topic: &mut Topic) {
+        self.entries.entry(place).and_modify(|entry| entry.state = end);
+        match end {
+            State::Done => self.totals.acknowledged += 1,
+            State::Expired => self.totals.expired += 1,
+            _ => self.totals.cancelled += 1,
+        }
+        topic.mark_handled(place);
+    }
+}
+
+impl Model {
+    pub(crate) fn entries_of<'a>(
+        &'a self,
+        subscription: &'a Subscription,
+    ) -> impl Iterator<Item = (Place, &'a Entry, &'a Content)> {
+        let messages = self.topics.get(&subscription.topic).into_iter().flat_map(|topic| &topic.messages);
+        messages.filter_map(|(place, message)| Some((*place, subscription.entries.get(place)?, &message.content)))
+    }
+
+    fn entry_at<'a>(&'a self, subscription: &'a Subscription, place: Place) -> Option<(&'a Entry, &'a Content)> {
+        let message = self.topics.get(&subscription.topic)?.messages.get(&place)?;
+        Some((subscription.entries.get(&place)?, &message.content))
+    }
+
+    /// The messages of a subscription's backlog: the unsettled ones that its filter takes.
+    pub(crate) fn backlog(&self, subscription: &Subscription) -> Vec<Place> {
+        let unsettled = self.entries_of(subscription).filter(|(_, entry, _)| !entry.is_settled());
+        unsettled
+            .filter(|(_, entry, it)| subscription.takes(entry, it) == Some(true))
+            .map(|(place, ..)| place)
+            .collect()
+    }
+
+    /// Whether a subscription delivers: it isn't paused, and its owners have their permissions.
+    pub(crate) fn is_running(&self, subscription: &Subscription) -> bool {
+        !subscription.is_paused && self.is_permitted(subscription)
+    }
+
+    /// The open messages whose delay and whose pause after a failed attempt are over.
+    fn due<'a>(&'a self, subscription: &'a Subscription) -> impl Iterator<Item = (Place, &'a Entry, &'a Content)> {
+        let is_running = self.is_running(subscription);
+        self.entries_of(subscription).filter(move |(_, entry, content)| {
+            is_running && entry.state == State::Open && content.is_due(self.now_ms) && entry.retry_at_ms <= self.now_ms
+        })
+    }
+
+    pub(crate) fn retry_times_ms(&self) -> impl Iterator<Item = u64> {
+        let entries = self.subscriptions.values().flat_map(|subscription| subscription.entries.values());
+        entries.filter(|entry| entry.state == State::Open && entry.retry_at_ms > 0).map(|entry| entry.retry_at_ms)
+    }
+
+    /// Whether a pull would end a message of a subscription whose leader may already have done so by reading ahead.
+    /// The driver then pulls, so that the result is definite.
+    pub(crate) fn needs_pull(&self, subscription: &Subscription) -> bool {
+        let ends_when_reached =
+            |(_, entry, content): (Place, &Entry, &Content)| match subscription.takes(entry, content) {
+                Some(is_taken) => is_taken && content.has_expired(self.now_ms),
+                None => true,
+            };
+        subscription.has_had_consumer()
+            && !subscription.runs_by_itself()
+            && self.due(subscription).any(ends_when_reached)
+    }
+
+    /// A consumer reaches the due messages. It skips those that the filter excludes for good, and ends expired ones.
+    pub(crate) fn reach_messages(&mut self, name: Name) {
+        let Ok(subscription) = self.subscription(name) else { return };
+        let now_ms = self.now_ms;
+        let end_of = |(place, entry, content): (Place, &Entry, &Content)| match subscription.takes(entry, content) {
+            Some(true) => content.has_expired(now_ms).then_some((place, State::Expired)),
+            Some(false) => Some((place, State::Skipped(Skip::Filter))),
+            // A route treats a failed condition like any other failure.
+            None => subscription.route.is_none().then_some((place, State::Skipped(Skip::Failed))),
+        };
+        let ends = Vec::from_iter(self.due(subscription).filter_map(end_of));
+
+        let Ok((subscription, topic)) = self.subscription_with_topic(name) else { return };
+        for (place, end) in ends {
+            match end {
+                State::Expired => subscription.handle(place, end, topic),
+                _ => drop(subscription.entries.insert(place, Entry::new(end))),
+            }
+        }
+    }
+
+    /// The messages that a consumer may get next.
+    ///
+    /// In an ordered subscription, a key has one message in flight, and a failed message blocks its key. A message
+    /// waits for the earlier ones of its key, unless a priority, a delay or a redrive overrides the order.
+    pub(crate) fn deliverable(&self, subscription: &Subscription) -> Vec<Place> {
+        let is_wanted = |entry: &Entry, content: &Content| subscription.takes(entry, content) == Some(true);
+        let waits_for_key = |place: Place, entry: &Entry, content: &Content| {
+            let others = self.entries_of(subscription).filter(|(other, other_entry, other_content)| {
+                let has_same_key = other.partition == place.partition && other_content.key == content.key;
+                *other != place && has_same_key && !other_entry.is_settled() && is_wanted(other_entry, other_content)
+            });
+            Vec::from_iter(others).into_iter().any(|(other, other_entry, other_content)| {
+                let has_same_lane = other_content.priority == content.priority
+                    && other_content.deliver_at_ms.or(content.deliver_at_ms).is_none();
+                let is_in_order = has_same_lane && !entry.is_redriven && !other_entry.is_redriven;
+                let is_begun = other_entry.state == State::Held || other_entry.failed_attempts > entry.failed_attempts;
+                is_begun || (is_in_order && other < place && entry.failed_attempts == 0)
+            })
+        };
+        let deliverable = self.due(subscription).filter(|(place, entry, content)| {
+            let is_blocked = subscription.is_ordered && content.key.is_some() && waits_for_key(*place, entry, content);
+            is_wanted(entry, content) && !content.has_expired(self.now_ms) && !is_blocked
+        });
+        deliverable.map(|(place, ..)| place).collect()
+    }
+
+    /// Returns the number of messages that a pull gets. [`Model::adopt_delivery`] is told which ones.
+    pub(super) fn pull(&mut self, name: Name, count: u32) -> Outcome {
+        let subscription = self.subscription(name)?;
+        // Routes and push subscriptions refuse pulls.
+        unspecified_if(count == 0 || (subscription.consumer != Consumer::Pull && !self.is_permitted(subscription)))?;
+        unspecified_if(subscription.runs_by_itself() && !self.is_permitted(subscription))?;
+        refuse_if(subscription.runs_by_itself(), "INVALID_ARGUMENT")?;
+        refuse_if(!self.is_permitted(subscription), "PERMISSION_DENIED")?;
+
+        let is_stream = subscription.consumer == Consumer::Stream;
+        let now_ms = self.now_ms;
+        self.subscription_with_topic(name)?.0.first_consumed_ms.get_or_insert(now_ms);
+        // Only a pull that asks for more messages than there are is sure to reach all of them. A stream never does.
+        if self.deliverable_count(name) < count as usize && !is_stream {
+            self.reach_messages(name);
+        }
+        Ok(Answer::Delivered(self.deliverable_count(name).min(count as usize)))
+    }
+
+    /// An ordered subscription delivers one message of each key at a time.
+    fn deliverable_count(&self, name: Name) -> usize {
+        let Ok(subscription) = self.subscription(name) else { return 0 };
+        let mut deliverable = self.deliverable(subscription);
+        if subscription.is_ordered {
+            let key_of = |place: &Place| Some((place.partition, self.entry_at(subscription, *place)?.1.key?));
+            deliverable.sort_by_key(key_of);
+            deliverable.dedup_by(|a, b| key_of(a).is_some() && key_of(a) == key_of(b));
+        }
+        deliverable.len()
+    }
+
+    /// Validates a delivery. The consumer then holds the message.
+    pub(crate) fn adopt_delivery(&mut self, name: Name, delivery: &Delivery) -> Result<(), Mismatch> {
+        let detail = format!("{name} got {delivery:?}");
+        let Ok(subscription) = self.subscription(name) else {
+            return Err(Mismatch::in_cluster("a delivery of a deleted subscription", detail));
+        };
+        let mismatch = |kind: &str| Mismatch::new(kind, subscription.topic, detail.clone());
+        let place = delivery.place;
+        let (entry, content) =
+            self.entry_at(subscription, place).ok_or_else(|| mismatch("a delivery of a removed message"))?;
+        let deliverable = self.deliverable(subscription);
+        if !deliverable.contains(&place) {
+            return Err(mismatch(&format!("a delivery of a message that is {}", self.describe(subscription, place))));
+        }
+        if delivery.data != content.data {
+            return Err(mismatch("a delivery with wrong data"));
+        }
+        if delivery.attempt.is_some_and(|attempt| attempt != entry.failed_attempts + 1) {
+            return Err(mismatch("a delivery with a wrong attempt"));
+        }
+        if delivery.last_error.as_ref().is_some_and(|error| *error != entry.last_error) {
+            return Err(mismatch("a delivery with a wrong last error"));
+        }
+
+        if let Ok((subscription, _)) = self.subscription_with_topic(name) {
+            subscription.entries.entry(place).and_modify(|entry| entry.state = State::Held);
+        }
+        Ok(())
+    }
+
+    /// After a pull, no message that is left in a partition may have a higher priority than one that was delivered.
+    pub(crate) fn check_priorities(&self, name: Name, delivered: &[Delivery]) -> Result<(), Mismatch> {
+        let Ok(subscription) = self.subscription(name) else { return Ok(()) };
+        let messages = &self.topics[&subscription.topic].messages;
+        let priority = |place: &Place| messages.get(place).map(|message| message.content.priority);
+        // A retry may wait for another consumer.
+        let is_first_attempt = |place: &Place| subscription.entries[place].failed_attempts == 0;
+        for left in self.deliverable(subscription).into_iter().filter(is_first_attempt) {
+            let mut in_partition = delivered.iter().filter(|it| it.place.partition == left.partition);
+            if let Some(lower) = in_partition.find(|it| priority(&it.place) < priority(&left)) {
+                let detail = format!("{name} got {} before {left}", lower.place);
+                return Err(Mismatch::new("a delivery before one of a higher priority", subscription.topic, detail));
+            }
+        }
+        Ok(())
+    }
+
+    /// Delivers up to `count` messages, as a broker might. The generator uses this in place of a broker.
+    pub(crate) fn deliver_first(&mut self, name: Name, count: usize) {
+        for _ in 0..count {
+            let Some(place) = self.subscription(name).ok().and_then(|it| self.deliverable(it).first().copied()) else {
+                return;
+            };
+            if let Ok((subscription, _)) = self.subscription_with_topic(name) {
+                subscription.entries.entry(place).and_modify(|entry| entry.state = State::Held);
+            }
+        }
+    }
+
+    /// The table "Acknowledgements and the ack deadline".
+    pub(super) fn settle(&mut self, name: Name, action: Action, only: Option<usize>) -> Outcome {
+        let subscription = self.subscriptions.get(&name).ok_or(Rejection::Unspecified)?;
+        let places = subscription.held(only);
+        unspecified_if(places.is_empty() || !subscription.consumer.offers(action) || !self.is_permitted(subscription))?;
+        // A transaction acknowledges the deliveries of one partition.
+        unspecified_if(action == Action::Commit && places.iter().any(|it| it.partition != places[0].partition))?;
+        // A paused subscription charges no attempt, and the manual doesn't say what becomes of the error and the pause.
+        let is_failure = matches!(action, Action::Nack | Action::DeadLetter | Action::Abandon);
+        unspecified_if(is_failure && subscription.is_paused)?;
+
+        // Only a native nack has an error text.
+        let is_native = matches!(subscription.consumer, Consumer::Pull | Consumer::Stream);
+        let has_text = is_native && matches!(action, Action::Nack | Action::DeadLetter);
+        let now_ms = self.now_ms;
+        for place in places {
+            let data = self.subscription_with_topic(name)?.1.messages[&place].content.data.clone();
+            let error = has_text.then(|| self.store_text(TextKind::ErrorText, Some(&data)));
+            let (subscription, topic) = self.subscription_with_topic(name)?;
+            let policy = subscription.dead_letters;
+            let Some(entry) = subscription.entries.get_mut(&place) else { continue };
+            match action {
+                Action::Ack | Action::Commit => subscription.handle(place, State::Done, topic),
+                Action::Extend => {}
+                Action::Release => entry.state = State::Open,
+                Action::Nack | Action::DeadLetter | Action::Abandon => {
+                    entry.state = State::Open;
+                    entry.failed_attempts += 1;
+                    entry.last_error = error.or(entry.last_error.take());
+                    entry.retry_at_ms = if subscription.has_backoff { now_ms + BACKOFF_MS } else { 0 };
+                    // Without a policy, a request for a dead letter is an ordinary nack.
+                    if policy.is_some_and(|it| action == Action::DeadLetter || entry.failed_attempts >= it.attempts) {
+                        subscription.dead_letter(place, topic);
+                    }
+                }
+            }
+        }
+        Ok(Answer::Done)
+    }
+
+    /// A cancel ends a message that is scheduled, waiting or retrying. Repeating it gives the same answer.
+    pub(super) fn cancel(&mut self, name: Name, position: usize) -> Outcome {
+        let place = self.place_for(name, position)?;
+        let subscription = self.subscription(name)?;
+        unspecified_if(!self.is_permitted(subscription))?;
+        let is_in_time = matches!(self.states_of(subscription, place), ["scheduled" | "waiting" | "retrying"]);
+
+        let (subscription, topic) = self.subscription_with_topic(name)?;
+        if is_in_time {
+            subscription.handle(place, State::Cancelled, topic);
+        }
+        Ok(Answer::Cancelled(subscription.entries[&place].state == State::Cancelled))
+    }
+
+    /// The state that the API shows for a message. A second one is `unknown`, where the broker may have lost the end.
+    pub(crate) fn states_of(&self, subscription: &Subscription, place: Place) -> &'static [&'static str] {
+        let Some((entry, content)) = self.entry_at(subscription, place) else { return &["unknown"] };
+        // After a change, the broker can't tell an acknowledged message from one that an earlier filter has skipped.
+        let may_seem_skipped = entry.state == State::Done && subscription.has_had_filter && subscription.was_changed;
+        match (entry.state, entry.is_end_uncertain || may_seem_skipped) {
+            (State::Open, _) if subscription.takes(entry, content) != Some(true) => &["unknown"],
+            (State::Open, _) if content.has_expired(self.now_ms) => &["expired"],
+            (State::Open, _) if entry.failed_attempts > 0 => &["retrying"],
+            (State::Open, _) if !content.is_due(self.now_ms) => &["scheduled"],
+            (State::Open, _) => &["waiting"],
+            (State::Held, _) => &["running"],
+            (State::Cancelled, _) => &["cancelled"],
+            (State::Skipped(_), _) => &["unknown"],
+            (State::Done, false) => &["done"],
+            (State::Done, true) => &["done", "unknown"],
+            (State::Dead, false) => &["dead"],
+            (State::Dead, true) => &["dead", "unknown"],
+            (State::Expired, false) => &["expired"],
+            (State::Expired, true) => &["expired", "unknown"],
+        }
+    }
+
+    /// The state of a message in words that are more exact than those of the API.
+    pub(crate) fn describe(&self, subscription: &Subscription, place: Place) -> &'static str {
+        let Some((entry, content)) = self.entry_at(subscription, place) else { return "removed" };
+        match (entry.state, subscription.takes(entry, content)) {
+            (State::Open, Some(false)) if !content.is_due(self.now_ms) => "scheduled and excluded by its filter",
+            (State::Open, Some(false)) => "excluded by its filter",
+            (State::Open, None) if subscription.is_paused => "failing its filter in a pause",
+            (State::Open, None) => "failing its filter",
+            (State::Open, _) if content.has_expired(self.now_ms) => "past its expiry",
+            (State::Skipped(Skip::Start), _) => "skipped by its start",
+            (State::Skipped(Skip::Filter), _) => "skipped by its filter",
+            (State::Skipped(Skip::Failed), _) => "skipped after a failure",
+            (State::Dead, _) if subscription.unsent_letters.iter().any(|it| it.place == place) => "letter pending",
+            _ => self.states_of(subscription, place)[0],
+        }
+    }
+
+    /// Routes and push subscriptions need no client to reach their messages.
+    pub(super) fn run_routes_and_pushes(&mut self) {
+        for name in Name::ALL.iter().copied() {
+            if self.subscriptions.get(&name).is_some_and(Subscription::runs_by_itself) {
+                self.reach_messages(name);
+                self.route_due_messages(name);
+            }
+        }
+    }
+
+    /// A route publishes each due message once. It fails for a message if an expression fails, or if the destination
+    /// refuses the copy. A failed message becomes a dead letter, or is skipped if there is no policy.
+    fn route_due_messages(&mut self, name: Name) -> Option<()> {
+        let subscription = self.subscriptions.get(&name)?;
+        let route = subscription.route?;
+        let destination = self.topics.get(&route.to)?.settings;
+        let copy_of = |(place, _, content): (Place, &Entry, &Content)| {
+            let copy = destination.copy_of(content);
+            let is_matched = subscription.filter.evaluate(content).is_some();
+            let has_failed =
+                !is_matched || (route.transforms && content.kind.is_none()) || destination.cannot_compact(&copy);
+            (place, is_matched, (!has_failed).then_some(copy))
+        };
+        let copies = Vec::from_iter(self.due(subscription).map(copy_of));
+
+        let sender = Sender::Route(subscription.topic);
+        for (place, is_matched, copy) in copies {
+            let (subscription, topic) = self.subscription_with_topic(name).ok()?;
+            match (copy, subscription.dead_letters) {
+                (Some(copy), _) => {
+                    subscription.handle(place, State::Done, topic);
+                    self.topics.get_mut(&route.to)?.incoming.push((sender, copy));
+                }
+                (None, Some(policy)) => {
+                    // A failed condition precedes the first attempt. Any other failure uses up all attempts at once.
+                    let attempts = if is_matched { policy.attempts } else { 0 };
+                    subscription.entries.entry(place).and_modify(|entry| entry.failed_attempts = attempts);
+                    subscription.dead_letter(place, topic);
+                }
+                (None, None) => drop(subscription.entries.insert(place, Entry::new(State::Skipped(Skip::Failed)))),
+            }
+        }
+        Some(())
+    }
+}
+
+impl Consumer {
+    /// Whether the driver can send an action in the consumer's protocol.
+    pub(crate) fn offers(self, action: Action) -> bool {
+        match self {
+            Self::Pull => true,
+            Self::Stream => matches!(action, Action::Ack | Action::Nack | Action::Release | Action::DeadLetter),
+            Self::ShareGroup => matches!(action, Action::Ack | Action::Nack | Action::DeadLetter),
+            Self::PubSub | Self::Push => matches!(action, Action::Ack | Action::Nack),
+        }
+    }
+}

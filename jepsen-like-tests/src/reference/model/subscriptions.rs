@@ -1,0 +1,335 @@
+//! The rules for creating, changing, moving and deleting subscriptions and routes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    Answer, DeadLetterPolicy, Entry, Model, Outcome, Place, Rejection, Route, Skip, State, Subscription, TextKind,
+    Totals, only_one_of, refuse_if, unspecified_if,
+};
+use crate::reference::operations::{
+    Caller, Consumer, Filter, LogEnd, Name, Role, SubscriptionChange, SubscriptionOptions, TopicName, Unhandled,
+};
+
+impl Subscription {
+    /// The topics to which the subscription's route and dead letters lead.
+    pub(crate) fn destinations(&self) -> impl Iterator<Item = TopicName> {
+        self.route.map(|route| route.to).into_iter().chain(self.dead_letters.map(|policy| policy.topic))
+    }
+
+    /// Applies a change. The caller becomes the owner of each destination that the change adds.
+    fn change(&mut self, change: SubscriptionChange, owner_of: impl Fn(TopicName) -> Option<Caller>) {
+        self.filter = change.filter.unwrap_or(self.filter);
+        self.has_had_filter |= self.filter != Filter::None;
+        self.has_backoff = change.backoff.unwrap_or(self.has_backoff);
+        if let Some(to) = change.route_to {
+            let owner = self.route.filter(|old| old.to == to).map_or(owner_of(to), |old| old.owner);
+            self.route = Some(Route { to, transforms: change.transforms, owner });
+        }
+        if let Some(attempts) = change.attempts {
+            let old = self.dead_letters;
+            self.dead_letters = change.dead_letters.map(|topic| {
+                let owner = old.filter(|old| old.topic == topic).map_or(owner_of(topic), |old| old.owner);
+                DeadLetterPolicy { topic, attempts, owner }
+            });
+        }
+    }
+}
+
+impl Model {
+    pub(super) fn create_subscription(
+        &mut self,
+        name: Name,
+        topic: TopicName,
+        options: SubscriptionOptions,
+        change: SubscriptionChange,
+    ) -> Outcome {
+        let consumer = options.consumer.unwrap_or(Consumer::Pull);
+        let caller = options.by.unwrap_or(Caller::Admin);
+        // A route has no consumer, and keeps the order of keys by itself.
+        unspecified_if(change.route_to.is_some() && (consumer != Consumer::Pull || options.ordered))?;
+        // These consumers have rules of their own for ordering keys.
+        unspecified_if(options.ordered && matches!(consumer, Consumer::PubSub | Consumer::ShareGroup))?;
+        // A share group may find the links of an earlier one, and can't have the name of a consumer group.
+        let is_group_name_used = self.used_group_names.contains(&name) || self.consumer_groups.contains_key(&name);
+        unspecified_if(consumer == Consumer::ShareGroup && is_group_name_used)?;
+
+        // The broker may find a loop through the existing subscription of this name.
+        unspecified_if(self.subscriptions.contains_key(&name) && change.route_to.or(change.dead_letters).is_some())?;
+
+        let mut subscription = Subscription {
+            name,
+            label: self.next_marker(0),
+            topic,
+            owner: self.owner_for(caller, topic, Role::Reader),
+            consumer,
+            route: None,
+            was_changed: false,
+            filter: Filter::None,
+            has_had_filter: false,
+            dead_letters: None,
+            has_backoff: false,
+            is_ordered: options.ordered,
+            is_paused: options.paused,
+            first_consumed_ms: (consumer == Consumer::Push || change.route_to.is_some()).then_some(self.now_ms),
+            entries: BTreeMap::new(),
+            unsent_letters: Vec::new(),
+            snapshot: None,
+            totals: Totals::default(),
+            removed_unwanted: 0,
+        };
+        subscription.change(change, |to| self.owner_for(caller, to, Role::Publisher));
+        only_one_of([
+            self.check_permission(caller, topic, Role::Reader),
+            subscription.destinations().try_for_each(|to| self.check_permission(caller, to, Role::Publisher)),
+            refuse_if(self.subscriptions.contains_key(&name), "SUBSCRIPTION_EXISTS"),
+            self.check_destinations(&subscription),
+        ])?;
+
+        subscription.removed_unwanted = self.topic(topic)?.partitions.iter().map(|it| it.deleted.len() as u64).sum();
+        subscription.entries = self.first_entries(&subscription, options.start);
+        self.store_text(TextKind::Label, None);
+        self.subscriptions.insert(name, subscription);
+        if consumer == Consumer::ShareGroup {
+            self.used_group_names.insert(name);
+        }
+        Ok(Answer::Done)
+    }
+
+    /// The table "Where a subscription starts".
+    fn first_entries(&self, subscription: &Subscription, start: Option<LogEnd>) -> BTreeMap<Place, Entry> {
+        let Some(topic) = self.topics.get(&subscription.topic) else { return BTreeMap::new() };
+        let is_covered = self.is_covered(subscription.topic, subscription.filter);
+        let entries = topic.messages.iter().map(|(place, message)| {
+            let is_given = match start {
+                Some(end) => end == LogEnd::Earliest,
+                None if !topic.settings.is_queue => false,
+                // An abandoned job is handled, so only a seek brings it back.
+                None => !message.is_handled && (!is_covered || message.reported_ms.is_some()),
+            };
+            (*place, Entry::new(if is_given { State::Open } else { State::Skipped(Skip::Start) }))
+        });
+        entries.collect()
+    }
+
+    /// Whether a topic has a subscription with this filter or with none. A further one gets only the reported jobs.
+    pub(crate) fn is_covered(&self, topic: TopicName, filter: Filter) -> bool {
+        self.subscriptions_of(topic).any(|older| older.filter == Filter::None || older.filter == filter)
+    }
+
+    fn check_destinations(&self, subscription: &Subscription) -> Result<(), Rejection> {
+        let mut topics = [subscription.topic].into_iter().chain(subscription.destinations());
+        let has_own_letters = subscription.dead_letters.is_some_and(|policy| policy.topic == subscription.topic);
+        only_one_of([
+            topics.try_for_each(|topic| self.topic(topic).map(drop)),
+            refuse_if(has_own_letters, "INVALID_ARGUMENT"),
+            self.check_loops(subscription),
+        ])
+    }
+
+    /// Refuses a path of routes and dead-letter policies that leads back to a route's topic.
+    fn check_loops(&self, changed: &Subscription) -> Result<(), Rejection> {
+        let others = self.subscriptions.values().filter(|it| it.name != changed.name);
+        let all = Vec::from_iter(others.chain([changed]));
+        let leads_to = |from: TopicName, to: TopicName| {
+            let mut reached = BTreeSet::from([from]);
+            for _ in TopicName::ALL {
+                let next = all.iter().filter(|it| reached.contains(&it.topic)).flat_map(|it| it.destinations());
+                reached.extend(Vec::from_iter(next));
+            }
+            reached.contains(&to)
+        };
+        refuse_if(all.iter().any(|it| it.route.is_some_and(|route| leads_to(route.to, it.topic))), "ROUTE_LOOP")?;
+        // A loop of dead-letter policies is accepted. Routes could pass a failing message around it without an end.
+        let mut routes = all.iter().filter(|it| it.route.is_some());
+        unspecified_if(routes.any(|it| it.dead_letters.is_some_and(|policy| leads_to(policy.topic, it.topic))))
+    }
+
+    pub(super) fn update_subscription(&mut self, name: Name, change: SubscriptionChange) -> Outcome {
+        let changes_nothing = change.filter.is_none() && change.backoff.is_none() && change.attempts.is_none();
+        unspecified_if(changes_nothing && change.route_to.is_none())?;
+        // The manual doesn't say which of two missing resources is reported.
+        unspecified_if(!self.subscriptions.contains_key(&name) && change.route_to.or(change.dead_letters).is_some())?;
+        let old = self.subscription(name)?;
+        // Nor does it say which retry policy applies to a post that is open during the change.
+        unspecified_if(old.consumer == Consumer::Push && change.backoff.is_some() && !old.held(None).is_empty())?;
+        let mut new = old.clone();
+        let owner = self.owner_for(Caller::Admin, old.topic, Role::Publisher);
+        new.change(change, |_| owner);
+        // A route can't be added after the creation.
+        let adds_route = old.route.is_none() && new.route.is_some();
+        only_one_of([refuse_if(adds_route, "INVALID_ARGUMENT"), self.check_destinations(&new)])?;
+        let has_new_filter = new.filter != old.filter;
+        unspecified_if(has_new_filter && self.depends_on_read_ahead(old, new.filter))?;
+
+        // The driver makes sure that a consumer has reached every message before the filter changes.
+        if has_new_filter && old.has_had_consumer() {
+            self.reach_messages(name);
+        }
+        let (subscription, _) = self.subscription_with_topic(name)?;
+        subscription.change(change, |_| owner);
+        if has_new_filter {
+            subscription.snapshot = None;
+        }
+        subscription.was_changed = true;
+        // Law 2: without a policy, the unsent dead letters are delivered again, because no state may lack an exit.
+        if subscription.dead_letters.is_none() {
+            for letter in std::mem::take(&mut subscription.unsent_letters) {
+                subscription.reopen(letter.place);
+            }
+        }
+        Ok(Answer::Done)
+    }
+
+    /// Whether a message's fate under a new filter depends on how far the leader has read ahead.
+    fn depends_on_read_ahead(&self, subscription: &Subscription, new: Filter) -> bool {
+        let is_running = self.is_running(subscription);
+        let mut open = self.entries_of(subscription).filter(|(_, entry, _)| !entry.is_settled());
+        subscription.has_had_consumer()
+            && open.any(|(_, _, content)| {
+                let old_result = subscription.filter.evaluate(content);
+                let is_skipped_first = is_running && content.is_due(self.now_ms) && old_result != Some(true);
+                old_result != new.evaluate(content) && !is_skipped_first
+            })
+    }
+
+    pub(super) fn set_paused(&mut self, name: Name, is_paused: bool) -> Outcome {
+        let (subscription, _) = self.subscription_with_topic(name)?;
+        subscription.is_paused = is_paused;
+        subscription.was_changed = true;
+        Ok(Answer::Done)
+    }
+
+    pub(super) fn seek_to_end(&mut self, name: Name, end: LogEnd) -> Outcome {
+        self.seek(name, |_| Some(end == LogEnd::Earliest))
+    }
+
+    /// Moves only the message's partition.
+    pub(super) fn seek_to_message(&mut self, name: Name, position: usize) -> Outcome {
+        let target = self.place_for(name, position)?;
+        self.seek(name, |place| (place.partition == target.partition).then_some(place >= target))
+    }
+
+    /// The place of a message in a subscription's topic.
+    pub(crate) fn place_for(&self, name: Name, position: usize) -> Result<Place, Rejection> {
+        let topic = self.subscriptions.get(&name).and_then(|subscription| self.topics.get(&subscription.topic));
+        topic.and_then(|topic| topic.place_at(position)).ok_or(Rejection::Unspecified)
+    }
+
+    /// After a seek, the messages before the position are skipped, and all later ones are open with no attempts.
+    /// `is_later` returns `None` in a partition that isn't moved. A cancellation outlasts a seek.
+    fn seek(&mut self, name: Name, is_later: impl Fn(Place) -> Option<bool>) -> Outcome {
+        let (subscription, _) = self.subscription_with_topic(name)?;
+        for (place, entry) in subscription.entries.iter_mut().filter(|(_, entry)| entry.state != State::Cancelled) {
+            if let Some(is_later) = is_later(*place) {
+                *entry = Entry::new(if is_later { State::Open } else { State::Skipped(Skip::Start) });
+            }
+        }
+        Ok(Answer::Done)
+    }
+
+    /// A snapshot records exactly which messages are settled.
+    pub(super) fn take_snapshot(&mut self, name: Name) -> Outcome {
+        let (subscription, topic) = self.subscription_with_topic(name)?;
+        let settled = subscription.entries.iter().filter(|(_, entry)| entry.is_settled());
+        subscription.snapshot =
+            Some((settled.map(|(place, entry)| (*place, entry.state)).collect(), topic.partition_count()));
+        Ok(Answer::Done)
+    }
+
+    /// Partitions that were added after the snapshot stay as they are.
+    pub(super) fn seek_to_snapshot(&mut self, name: Name) -> Outcome {
+        let subscription = self.subscriptions.get_mut(&name).ok_or(Rejection::Unspecified)?;
+        let (settled, partitions) = subscription.snapshot.clone().ok_or(Rejection::Unspecified)?;
+        for (place, entry) in subscription.entries.iter_mut().filter(|(place, _)| place.partition < partitions) {
+            match (entry.state, settled.get(place)) {
+                (State::Cancelled, _) => {}
+                (_, None) => *entry = Entry::new(State::Open),
+                (_, Some(State::Done)) => *entry = Entry { is_end_uncertain: true, ..Entry::new(State::Done) },
+                (State::Open | State::Held, Some(_)) => *entry = Entry::new(State::Skipped(Skip::Start)),
+                (_, Some(_)) => entry.is_end_uncertain = true,
+            }
+        }
+        Ok(Answer::Done)
+    }
+
+    /// A redrive reopens the message of each dead letter once, and marks the letter. A letter whose message is gone,
+    /// has expired, was skipped by a seek or still fails a route's condition is unavailable, and stays unmarked.
+    pub(super) fn redrive(&mut self, name: Name) -> Outcome {
+        let subscription = self.subscription(name)?;
+        let policy = subscription.dead_letters.ok_or(Rejection::Refused("INVALID_ARGUMENT"))?;
+        unspecified_if(!subscription.unsent_letters.is_empty() || !self.is_permitted(subscription))?;
+        let source = self.topic(subscription.topic)?;
+        let mut redriven = BTreeMap::new();
+        let mut unavailable = 0;
+        for (letter_place, letter) in self.topic(policy.topic)?.messages.iter().filter(|(_, it)| !it.is_redriven) {
+            let Some(origin) = &letter.content.letter else { continue };
+            if origin.subscription != name || origin.topic != subscription.topic {
+                continue;
+            }
+            let original = source.messages.get(&origin.place).filter(|it| it.content.data == letter.content.data);
+            let Some((original, entry)) = original.zip(subscription.entries.get(&origin.place)) else {
+                unavailable += 1;
+                continue;
+            };
+            let fails_again = subscription.route.is_some() && subscription.filter.evaluate(&original.content).is_none();
+            if entry.state == State::Dead && (fails_again || original.content.has_expired(self.now_ms)) {
+                unavailable += 1;
+                continue;
+            }
+            // The manual doesn't cover a message that has been reopened in another way, or that has two letters.
+            let has_other_letter = redriven.insert(origin.place, *letter_place).is_some();
+            unspecified_if(entry.state != State::Dead || entry.is_end_uncertain || has_other_letter)?;
+        }
+
+        let (subscription, source) = self.subscription_with_topic(name)?;
+        for place in redriven.keys() {
+            subscription.reopen(*place);
+            source.messages.entry(*place).and_modify(|message| message.is_handled = false);
+        }
+        let source = subscription.topic;
+        for sibling in self.subscriptions.values_mut().filter(|it| it.topic == source) {
+            redriven.keys().for_each(|place| sibling.forget_end(*place));
+        }
+        let letters = self.topic_mut(policy.topic)?;
+        for place in redriven.values() {
+            letters.mark_handled(*place);
+            letters.messages.entry(*place).and_modify(|letter| letter.is_redriven = true);
+        }
+        Ok(Answer::Redriven { redriven: u32::try_from(redriven.len()).unwrap_or(u32::MAX), unavailable })
+    }
+
+    /// Law 3: a consumer that has handled a job must not hide that a deleted consumer has left the job unfinished.
+    pub(super) fn delete_subscription(&mut self, name: Name) -> Outcome {
+        let subscription = self.subscription(name)?;
+        let owed = self.entries_of(subscription).filter(|(place, _, content)| subscription.owes(*place, content));
+        let owed = Vec::from_iter(owed.map(|(place, ..)| place));
+
+        self.note_removable(subscription.topic);
+        let (_, topic) = self.subscription_with_topic(name)?;
+        if topic.settings.is_queue && topic.settings.unhandled != Unhandled::Drop {
+            for place in owed {
+                topic.messages.entry(place).and_modify(|message| message.is_abandoned |= message.is_handled);
+            }
+        }
+        self.subscriptions.remove(&name);
+        Ok(Answer::Done)
+    }
+}
+
+impl Subscription {
+    fn reopen(&mut self, place: Place) {
+        if let Some(entry) = self.entries.get_mut(&place).filter(|entry| entry.state == State::Dead) {
+            *entry = Entry { is_redriven: true, ..Entry::new(State::Open) };
+        }
+    }
+
+    /// The broker tells an acknowledged message by the topic's record of handled ones, so a change of that record can
+    /// make the end unknown.
+    pub(super) fn forget_end(&mut self, place: Place) {
+        if let Some(entry) =
+            self.entries.get_mut(&place).filter(|entry| entry.state == State::Done || !entry.is_settled())
+        {
+            entry.is_end_uncertain = true;
+        }
+    }
+}
