@@ -1,0 +1,137 @@
+//! The rules for restarts, changes of leader, restores and promotions: what a cluster forgets.
+
+use quorate_model::inventory::{Copied, Method, State as StateKind};
+
+use super::access::initial_grants;
+use super::{Answer, Model, Outcome, Skip, State, Subscription, unspecified_if};
+use crate::reference::operations::{Consumer, CopyMethod, Name, Role, TopicName};
+
+impl Model {
+    /// A message that was in flight waits again, and has used no attempt.
+    fn end_leases(&mut self, loses_leases: impl Fn(&Subscription) -> bool) {
+        let entries =
+            self.subscriptions.values_mut().filter(|it| loses_leases(it)).flat_map(|it| it.entries.values_mut());
+        for entry in entries.filter(|entry| entry.state == State::Held) {
+            entry.state = State::Open;
+        }
+    }
+
+    /// A leader's crash ends all its leases.
+    pub(super) fn kill(&mut self) -> Outcome {
+        self.end_leases(|_| true);
+        Ok(Answer::Done)
+    }
+
+    /// Leases outlast a rolling restart, if there is another node to take them.
+    pub(super) fn restart(&mut self) -> Outcome {
+        let is_alone = self.setup.nodes == 1;
+        self.check_planned_change(|subscription| subscription.consumer == Consumer::Push && is_alone)?;
+        self.end_leases(|_| is_alone);
+        Ok(Answer::Done)
+    }
+
+    /// Leases outlast a transfer.
+    pub(super) fn transfer_leaders(&mut self, topic: TopicName) -> Outcome {
+        unspecified_if(self.setup.nodes == 1 || !self.topics.contains_key(&topic))?;
+        self.check_planned_change(|_| false)
+    }
+
+    /// A stream or a share group loses its leases with its connection. That costs an attempt only if the node notices
+    /// the broken connection before it gives up the leadership.
+    pub(super) fn check_planned_change(&self, is_unspecified: impl Fn(&Subscription) -> bool) -> Outcome {
+        let mut holders = self.subscriptions.values().filter(|subscription| !subscription.held(None).is_empty());
+        unspecified_if(
+            holders.any(|it| matches!(it.consumer, Consumer::Stream | Consumer::ShareGroup) || is_unspecified(it)),
+        )?;
+        Ok(Answer::Done)
+    }
+
+    /// Continues in a new, open cluster of one node. It has everything but the state that the inventory leaves out.
+    pub(super) fn continue_in_copy(&mut self, method: CopyMethod) -> Outcome {
+        // The copy of a message that waits for a full queue may be published twice.
+        unspecified_if(TopicName::ALL.iter().any(|topic| self.may_receive(*topic)))?;
+        unspecified_if(Name::ALL.iter().any(|name| self.has_overdue_occurrence(*name)))?;
+        // The command of 0.3.0 knows no schedules.
+        unspecified_if(self.topics.is_empty() || (method == CopyMethod::OlderBackup && !self.schedules.is_empty()))?;
+
+        self.pause_what_is_stopped();
+        if method == CopyMethod::OlderBackup {
+            self.forget_records();
+        }
+        let method = if method == CopyMethod::Mirror { Method::Mirror } else { Method::Backup };
+        for kind in StateKind::ALL.iter().filter(|kind| kind.copied_by(method) != Copied::Yes) {
+            self.leave_out(*kind);
+        }
+        for topic in self.topics.values_mut() {
+            topic.partitions.iter_mut().for_each(|partition| partition.has_pending_gap = true);
+        }
+        self.subscriptions.values_mut().for_each(|subscription| subscription.snapshot = None);
+        self.kill()
+    }
+
+    /// What a revocation has stopped is copied as paused. An open target keeps no owner.
+    fn pause_what_is_stopped(&mut self) {
+        let source = self.clone();
+        for subscription in self.subscriptions.values_mut() {
+            subscription.is_paused |= !source.may_send_letters(subscription);
+            subscription.owner = None;
+            subscription.route.iter_mut().for_each(|route| route.owner = None);
+            subscription.dead_letters.iter_mut().for_each(|policy| policy.owner = None);
+            subscription.was_changed = true;
+        }
+        for schedule in self.schedules.values_mut() {
+            schedule.is_paused |= !source.may_act(schedule.owner, schedule.topic, Role::Publisher);
+            schedule.owner = None;
+        }
+    }
+
+    /// An older command copies only which messages are settled. Its copy lacks the records of ends and of handled
+    /// jobs, but must neither deliver a settled message again nor drop an unhandled one uncounted.
+    fn forget_records(&mut self) {
+        for subscription in self.subscriptions.values_mut() {
+            subscription.totals.cancelled = 0;
+            for entry in subscription.entries.values_mut().filter(|entry| entry.is_settled()) {
+                entry.is_end_uncertain = true;
+                if entry.state == State::Cancelled {
+                    entry.state = State::Skipped(Skip::Start);
+                }
+            }
+        }
+        for topic in self.topics.values_mut() {
+            topic.removed_unhandled = 0;
+            for message in topic.messages.values_mut() {
+                message.is_recorded = false;
+                message.is_abandoned = false;
+            }
+        }
+    }
+
+    /// Forgets one kind of state. The match has no wildcard, so that a new kind can't stay out of the model.
+    fn leave_out(&mut self, kind: StateKind) {
+        match kind {
+            StateKind::Topics => self.topics.clear(),
+            StateKind::Messages => self.topics.values_mut().for_each(|topic| topic.messages.clear()),
+            StateKind::Subscriptions | StateKind::Positions => self.subscriptions.clear(),
+            StateKind::Schedules => self.schedules.clear(),
+            StateKind::PendingTransactions => self.half_messages.clear(),
+            StateKind::GroupOffsets => self.consumer_groups.clear(),
+            StateKind::Access => {
+                self.is_closed = false;
+                self.grants = initial_grants();
+                self.partition_quota = None;
+            }
+            StateKind::Retries => self.topics.values_mut().for_each(|topic| topic.deduplicates_until_ms = None),
+            StateKind::AuditLog => self.has_been_closed = false,
+            StateKind::Nodes => self.setup.nodes = 1,
+            // A copy without these would show as a mismatch of logs or of stopped subscriptions.
+            StateKind::Deletions | StateKind::Gaps | StateKind::Owners => {}
+            // The model has no such state.
+            StateKind::Catalog
+            | StateKind::Blobs
+            | StateKind::Authority
+            | StateKind::KafkaSessions
+            | StateKind::Erasures
+            | StateKind::Statistics => {}
+        }
+    }
+}

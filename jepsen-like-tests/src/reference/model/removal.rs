@@ -1,0 +1,271 @@
+//! The rules for removing messages: deletion, retention, compaction, queues and erasure.
+
+use std::collections::BTreeSet;
+
+use super::{
+    Answer, DAY_MS, HOUR_MS, MINUTE_MS, Marker, Message, Model, Outcome, Place, Rejection, State, StoredText,
+    Subscription, Topic, unspecified_if,
+};
+use crate::reference::mismatch::Mismatch;
+use crate::reference::operations::{TopicName, Unhandled};
+
+/// The model learns of an event a little after the broker, so a removal may seem to come this much too early.
+const CLOCK_TOLERANCE_MS: u64 = 30_000;
+
+/// The time in which a removal that has begun before a change must end.
+const REMOVAL_TIME_MS: u64 = 5_000;
+
+impl Model {
+    pub(super) fn delete_message(&mut self, name: TopicName, position: usize) -> Outcome {
+        let place = self.topics.get(&name).and_then(|topic| topic.place_at(position));
+        self.delete(name, vec![place.ok_or(Rejection::Unspecified)?])
+    }
+
+    pub(super) fn purge(&mut self, name: TopicName) -> Outcome {
+        let topic = self.topic(name)?;
+        // A purge makes room in a queue, and may or may not delete the copies that have waited for it.
+        unspecified_if(self.may_receive(name))?;
+        self.delete(name, topic.messages.keys().copied().collect())
+    }
+
+    /// A deleted message leaves all subscriptions uncounted, and its unsent dead letter is dropped.
+    fn delete(&mut self, name: TopicName, places: Vec<Place>) -> Outcome {
+        // A deleted message that is in flight can still be acknowledged, but the manual doesn't say how that counts.
+        let is_held = |it: &Subscription| it.held(None).iter().any(|place| places.contains(place));
+        unspecified_if(self.subscriptions_of(name).any(is_held))?;
+
+        let count = places.len() as u64;
+        for place in places {
+            self.forget(name, place);
+            // A subscription that has never had a subscriber counts every offset that retention removes as lost.
+            let unused = self.subscriptions.values_mut().filter(|it| it.topic == name && !it.has_had_consumer());
+            unused.for_each(|subscription| subscription.removed_unwanted += 1);
+            self.topic_mut(name)?.partitions[place.partition as usize].deleted.insert(place.offset);
+        }
+        Ok(Answer::Deleted(count))
+    }
+
+    fn forget(&mut self, name: TopicName, place: Place) {
+        if let Some(topic) = self.topics.get_mut(&name) {
+            topic.messages.remove(&place);
+        }
+        for subscription in self.subscriptions.values_mut().filter(|it| it.topic == name) {
+            subscription.entries.remove(&place);
+            subscription.unsent_letters.retain(|letter| letter.place != place);
+        }
+    }
+
+    pub(crate) fn is_owed(&self, name: TopicName, place: Place, message: &Message) -> bool {
+        self.subscriptions_of(name).any(|subscription| subscription.owes(place, &message.content))
+    }
+
+    /// A queue reports a job that nobody has handled and that no subscription owes, unless it has no subscription.
+    pub(super) fn review_unhandled(&mut self) {
+        for name in TopicName::ALL.iter().copied() {
+            self.record_handled(name);
+            let Some(topic) = self.topics.get(&name) else { continue };
+            let reports = topic.settings.is_queue && self.subscriptions_of(name).next().is_some();
+            let is_left_over = |(place, message): (&Place, &Message)| {
+                reports && (!message.is_handled || message.is_abandoned) && !self.is_owed(name, *place, message)
+            };
+            let left_over = Vec::from_iter(topic.messages.iter().map(is_left_over));
+
+            let messages = self.topics.get_mut(&name).into_iter().flat_map(|topic| topic.messages.values_mut());
+            for (message, is_left_over) in messages.zip(left_over) {
+                message.reported_ms = is_left_over.then(|| message.reported_ms.unwrap_or(self.now_ms));
+            }
+        }
+    }
+
+    /// Queues and the dead-letter topics of their subscriptions record which messages are handled.
+    pub(crate) fn records_handled(&self, name: TopicName) -> bool {
+        let is_queue = |topic: TopicName| self.topics.get(&topic).is_some_and(|topic| topic.settings.is_queue);
+        let mut senders = self.subscriptions.values().filter(|it| it.dead_letters.is_some_and(|it| it.topic == name));
+        is_queue(name) || senders.any(|sender| is_queue(sender.topic))
+    }
+
+    /// A new record assumes nothing: an older message is handled only if an existing subscription has handled it.
+    fn record_handled(&mut self, name: TopicName) {
+        if !self.records_handled(name) {
+            return;
+        }
+        let messages = self.topics.get_mut(&name).into_iter().flat_map(|topic| &mut topic.messages);
+        for (place, message) in messages.filter(|(_, message)| !message.is_recorded) {
+            let has_handled = |subscription: &Subscription| {
+                let state = subscription.entries.get(place).map(|entry| entry.state);
+                let is_ended = matches!(state, Some(State::Done | State::Dead | State::Expired | State::Cancelled));
+                subscription.topic == name && is_ended && !subscription.owes(*place, &message.content)
+            };
+            message.is_handled = message.is_redriven || self.subscriptions.values().any(has_handled);
+            message.is_recorded = true;
+            self.subscriptions.values_mut().filter(|it| it.topic == name).for_each(|it| it.forget_end(*place));
+        }
+    }
+
+    /// A partition of a queue is full when its owed jobs reach the limit. With `keep`, and in a queue without a
+    /// subscription, the unhandled jobs count too.
+    pub(crate) fn is_full(&self, name: TopicName, partition: u32) -> bool {
+        let Some(topic) = self.topics.get(&name).filter(|topic| topic.settings.is_queue) else { return false };
+        let Some(limit) = topic.settings.max_messages else { return false };
+        let keeps_unhandled =
+            topic.settings.unhandled == Unhandled::Keep || self.subscriptions_of(name).next().is_none();
+        let counted = topic.messages_in(partition).filter(|(place, message)| {
+            self.is_owed(name, **place, message) || (keeps_unhandled && !message.is_handled)
+        });
+        counted.count() as u64 >= limit
+    }
+
+    pub(crate) fn has_full_partition(&self, name: TopicName) -> bool {
+        let partitions = self.topics.get(&name).map_or(0, Topic::partition_count);
+        (0..partitions).any(|partition| self.is_full(name, partition))
+    }
+
+    /// The messages that the broker may remove now.
+    pub(crate) fn removable(&self, name: TopicName) -> Vec<Place> {
+        let Some(topic) = self.topics.get(&name) else { return Vec::new() };
+        let removable = topic.messages.iter().filter(|(place, message)| self.keeper(name, **place, message).is_none());
+        removable.map(|(place, _)| *place).collect()
+    }
+
+    /// Notes which messages may be removed just before a change, because a rewrite that has begun doesn't stop for it.
+    pub(super) fn note_removable(&mut self, name: TopicName) {
+        let removable = self.removable(name);
+        let messages = self.topics.get_mut(&name).into_iter().flat_map(|topic| &mut topic.messages);
+        for (_, message) in messages.filter(|(place, _)| removable.contains(place)) {
+            message.last_removable_ms = Some(self.now_ms);
+        }
+    }
+
+    fn is_older(&self, since_ms: u64, age_ms: Option<u64>) -> bool {
+        age_ms.is_some_and(|age_ms| since_ms + age_ms <= self.now_ms + CLOCK_TOLERANCE_MS)
+    }
+
+    /// Says why a message must stay, if it must.
+    fn keeper(&self, name: TopicName, place: Place, message: &Message) -> Option<&'static str> {
+        let topic = &self.topics[&name];
+        let is_under_way = message.last_removable_ms.is_some_and(|ms| self.now_ms < ms + REMOVAL_TIME_MS);
+        if is_under_way && !self.is_owed(name, place, message) {
+            return None;
+        }
+        if topic.settings.is_queue {
+            return self.keeper_in_queue(name, place, message);
+        }
+        let settings = topic.settings;
+        let in_partition = || topic.messages_in(place.partition);
+
+        // A message is removed once it is beyond any one of the limits. Deleted messages may still count.
+        let later = in_partition().filter(|(other, _)| **other > place).count() as u64;
+        let later = later + topic.partitions[place.partition as usize].deleted.range(place.offset..).count() as u64;
+        if self.is_older(message.appended_ms, settings.age_ms) || settings.max_messages.is_some_and(|it| later >= it) {
+            return None;
+        }
+        // An acknowledged message is removed once no subscription owes it or an earlier one.
+        let mut up_to_here = in_partition().filter(|(other, _)| **other <= place);
+        let is_settled = !up_to_here.any(|(other, message)| self.is_owed(name, *other, message));
+        let has_subscription = self.subscriptions_of(name).next().is_some();
+        if has_subscription && is_settled && self.is_older(message.appended_ms, settings.acknowledged_ms) {
+            return None;
+        }
+        // A compaction removes the older messages of a key, but every subscription gets every message first.
+        let key = message.content.key;
+        let is_replaced = key.is_some() && in_partition().any(|(other, it)| *other > place && it.content.key == key);
+        match settings.is_compacted && is_replaced {
+            true => self.is_owed(name, place, message).then_some("owed"),
+            false => Some("within its retention"),
+        }
+    }
+
+    /// The section "When a message is removed" of the guide to queues.
+    fn keeper_in_queue(&self, name: TopicName, place: Place, message: &Message) -> Option<&'static str> {
+        let topic = &self.topics[&name];
+        let settings = topic.settings;
+        // Acknowledged messages are removed earlier from half of a limit on size.
+        let stored = topic.messages_in(place.partition).count() as u64;
+        let stored = stored + topic.partitions[place.partition as usize].deleted.len() as u64;
+        let is_short = settings.max_messages.is_some_and(|limit| stored >= limit / 2);
+        let is_old = |since_ms: u64| is_short || self.is_older(since_ms, settings.acknowledged_ms);
+        let unhandled_ms = match settings.unhandled {
+            Unhandled::Report => Some(settings.acknowledged_ms.filter(|ms| *ms < HOUR_MS).unwrap_or(DAY_MS)),
+            // An abandoned job stays as under `report`, because the deleted consumer may have been a lagging tap.
+            Unhandled::Keep if message.is_handled => Some(DAY_MS),
+            Unhandled::Keep => None,
+            Unhandled::Drop => Some(0),
+        };
+
+        if self.subscriptions_of(name).next().is_none() {
+            Some("in a queue without a subscription")
+        } else if self.is_owed(name, place, message) {
+            Some("owed")
+        } else if message.reported_ms.is_some_and(|since_ms| !self.is_older(since_ms, unhandled_ms)) {
+            Some(if message.is_handled { "abandoned" } else { "unhandled" })
+        } else if !is_old(message.appended_ms) {
+            Some("within its retention")
+        } else if message.failed_ms.is_some_and(|failed_ms| !is_old(failed_ms)) {
+            Some("kept for a redrive")
+        } else {
+            None
+        }
+    }
+
+    /// Validates and counts messages that have disappeared from a topic's log.
+    pub(crate) fn adopt_removed(&mut self, name: TopicName, places: &[Place]) -> Result<(), Mismatch> {
+        for place in places {
+            if let Some(keeper) = self.keeper(name, *place, &self.topics[&name].messages[place]) {
+                return Err(Mismatch::new(&format!("a removed message that is {keeper}"), name, place.to_string()));
+            }
+        }
+        for place in places.iter().copied() {
+            let Some(topic) = self.topics.get_mut(&name) else { continue };
+            let Some(message) = topic.messages.get(&place) else { continue };
+            // Every removal of an unhandled job is counted, and so is a message that a subscription still owed.
+            let is_unhandled = !message.is_handled || message.is_abandoned;
+            topic.removed_unhandled += u64::from(topic.settings.is_queue && is_unhandled);
+            topic.has_removed_as_log |= !topic.settings.is_queue && message.is_recorded;
+            for subscription in self.subscriptions.values_mut().filter(|it| it.topic == name) {
+                let is_matched = subscription.filter.evaluate(&message.content) == Some(true);
+                match subscription.entries.get(&place).map(|entry| entry.state) {
+                    _ if is_matched && subscription.owes(place, &message.content) => subscription.totals.lost += 1,
+                    Some(State::Done | State::Dead | State::Expired) => {}
+                    _ => subscription.removed_unwanted += 1,
+                }
+            }
+            // The removal of the oldest message also frees the deleted ones before it.
+            if topic.messages_in(place.partition).next().is_some_and(|(oldest, _)| *oldest == place) {
+                topic.partitions[place.partition as usize].deleted.retain(|offset| *offset > place.offset);
+            }
+            self.forget(name, place);
+        }
+        self.do_background_work();
+        Ok(())
+    }
+
+    /// Texts that must be readable on the nodes' disks: labels, the messages of schedules, and messages that no
+    /// rewrite, removal or move to the tier can have touched.
+    pub(crate) fn texts_on_disk(&self, may_have_rewritten: bool) -> Vec<&Marker> {
+        let mut texts = Vec::from_iter(self.schedules.values().map(|schedule| &schedule.content.data));
+        for (name, topic) in &self.topics {
+            texts.push(&topic.label);
+            if may_have_rewritten || topic.settings.is_queue {
+                continue;
+            }
+            let newest = topic.messages.iter().filter(|(_, message)| self.now_ms < message.appended_ms + 5 * MINUTE_MS);
+            let kept = newest.filter(|(place, message)| self.keeper(*name, **place, message).is_some());
+            texts.extend(kept.map(|(_, message)| &message.content.data));
+        }
+        texts
+    }
+
+    /// The stored texts whose message or resource no longer exists.
+    pub(crate) fn texts_to_erase(&self) -> Vec<&StoredText> {
+        let mut existing: BTreeSet<&Marker> = BTreeSet::new();
+        for topic in self.topics.values() {
+            existing.insert(&topic.label);
+            existing.extend(topic.messages.values().map(|message| &message.content.data));
+            existing.extend(topic.incoming.iter().map(|(_, content)| &content.data));
+        }
+        existing.extend(self.subscriptions.values().map(|subscription| &subscription.label));
+        existing.extend(self.schedules.values().map(|schedule| &schedule.content.data));
+        existing.extend(self.half_messages.iter().map(|half| &half.content.data));
+        self.texts.iter().filter(|text| !existing.contains(&text.owner)).collect()
+    }
+}
