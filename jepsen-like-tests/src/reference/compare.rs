@@ -1,0 +1,330 @@
+//! Compares what the cluster shows with the model: in an audit everything, and after a step one topic's subscriptions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::time::Duration;
+
+use quorate_proto::v1 as pb;
+use tokio::time::{Instant, sleep};
+
+use super::driver::{expected_subscription, expected_topic};
+use super::mismatch::Mismatch;
+use super::model::{Marker, Model, State, Subscription, TextKind, Topic};
+use super::operations::{Consumer, Name, TopicName, Unhandled};
+use super::run::{AGREEMENT_TIME, NOTICE_TIME, Run};
+
+/// Collects the mismatches of one resource.
+struct Comparison<'a> {
+    topic: Option<TopicName>,
+    subject: String,
+    mismatches: &'a mut Vec<Mismatch>,
+}
+
+impl Comparison<'_> {
+    fn fail(&mut self, kind: &str, expected: impl Debug, actual: impl Debug) {
+        let detail = format!("{}: expected {expected:?}, got {actual:?}", self.subject);
+        self.mismatches.push(match self.topic {
+            Some(topic) => Mismatch::new(kind, topic, detail),
+            None => Mismatch::in_cluster(kind, detail),
+        });
+    }
+
+    fn equal<T: PartialEq + Debug>(&mut self, what: &str, expected: T, actual: T) {
+        if expected != actual {
+            self.fail(&format!("{what} differs"), expected, actual);
+        }
+    }
+
+    fn count(&mut self, what: &str, expected: u64, actual: u64) {
+        self.within(what, expected, expected, actual);
+    }
+
+    fn within(&mut self, what: &str, least: u64, most: u64, actual: u64) {
+        if actual < least {
+            self.fail(&format!("{what} is too low"), least, actual);
+        } else if actual > most {
+            self.fail(&format!("{what} is too high"), most, actual);
+        }
+    }
+}
+
+/// How much of the cluster is compared.
+#[derive(Clone, Copy)]
+enum Scope {
+    Everything,
+    SubscriptionsOf(TopicName),
+}
+
+impl Run {
+    pub(super) async fn audit(&mut self) -> Result<(), Mismatch> {
+        self.await_agreement(Scope::Everything).await
+    }
+
+    pub(super) async fn compare_subscriptions_of(&mut self, topic: TopicName) -> Result<(), Mismatch> {
+        self.await_agreement(Scope::SubscriptionsOf(topic)).await
+    }
+
+    /// Compares until nothing differs. Figures come from background work, so they may take some time to agree.
+    async fn await_agreement(&mut self, scope: Scope) -> Result<(), Mismatch> {
+        let began = Instant::now();
+        loop {
+            self.catch_up().await?;
+            let mismatches = self.compare(scope).await?;
+            // A known fault that leaves the model in step doesn't get the whole time, because every audit would wait.
+            let is_final = |mismatch: &Mismatch| match self.harmless_fault(mismatch) {
+                Some(fault) => self.has_met(fault) || began.elapsed() > 2 * NOTICE_TIME,
+                None => began.elapsed() > AGREEMENT_TIME,
+            };
+            if mismatches.iter().all(is_final) {
+                return self.judge(mismatches);
+            }
+            sleep(Duration::from_millis(400) + began.elapsed() / 2).await;
+        }
+    }
+
+    async fn compare(&mut self, scope: Scope) -> Result<Vec<Mismatch>, Mismatch> {
+        let mut mismatches = Vec::new();
+        if let Scope::Everything = scope {
+            self.observe(&Vec::from_iter(self.model.topics.keys().copied())).await?;
+            self.compare_resources(&mut mismatches).await?;
+            for (name, topic) in &self.model.topics {
+                let shown = self.driver.get_topic(*name).await?;
+                compare_topic(&self.model, *name, topic, &shown, &mut mismatches);
+            }
+        }
+        for subscription in self.model.subscriptions.values() {
+            if !matches!(scope, Scope::SubscriptionsOf(topic) if topic != subscription.topic) {
+                let shown = self.driver.get_subscription(subscription.name).await?;
+                compare_subscription(&self.model, subscription, &shown, &mut mismatches);
+                self.compare_states(subscription, &mut mismatches).await?;
+            }
+            if matches!(scope, Scope::Everything) && subscription.consumer == Consumer::ShareGroup {
+                self.compare_share_group(subscription, &mut mismatches).await?;
+            }
+        }
+        Ok(mismatches)
+    }
+
+    /// Returns a mismatch while a route or a push subscription hasn't committed what the model has done.
+    pub(super) async fn compare_progress(&self, name: Name) -> Result<Option<Mismatch>, Mismatch> {
+        let Some(subscription) = self.model.subscriptions.get(&name) else { return Ok(None) };
+        let mut mismatches = Vec::new();
+        compare_subscription(&self.model, subscription, &self.driver.get_subscription(name).await?, &mut mismatches);
+        let is_progress =
+            |mismatch: &Mismatch| ["the backlog", "the count in flight"].iter().any(|it| mismatch.kind.starts_with(it));
+        Ok(mismatches.into_iter().find(|mismatch| is_progress(mismatch) && self.harmless_fault(mismatch).is_none()))
+    }
+
+    /// Compares the lists of resources, the schedules, the half messages and the consumer groups.
+    async fn compare_resources(&self, mismatches: &mut Vec<Mismatch>) -> Result<(), Mismatch> {
+        let model = &self.model;
+        let shown = self.driver.list_resources().await?;
+        let mut all = Comparison { topic: None, subject: "the cluster".to_owned(), mismatches };
+        all.equal("the list of topics", names(model.topics.keys()), shown.topics);
+        all.equal("the list of subscriptions", names(model.subscriptions.keys()), shown.subscriptions);
+        all.equal("the list of unexplained posts", Vec::new(), self.driver.unexplained_posts());
+        all.count("the count of half messages", model.half_messages.len() as u64, shown.half_messages);
+
+        let schedules = model.schedules.iter().map(|(name, it)| {
+            let owner = it.owner.map(|owner| format!("key:{owner}")).unwrap_or_default();
+            (name.to_string(), it.topic.to_string(), it.is_paused, owner)
+        });
+        let shown_schedules = shown.schedules.into_iter().map(|it| (it.name, it.topic, it.paused, it.owner));
+        all.equal("the list of schedules", Vec::from_iter(schedules), Vec::from_iter(shown_schedules));
+
+        for (name, group) in model.consumer_groups.iter().filter(|(_, group)| !group.offsets.is_empty()) {
+            let expected =
+                group.offsets.iter().map(|((topic, partition), offset)| ((topic.to_string(), *partition), *offset));
+            all.equal(
+                "the position of a consumer group",
+                BTreeMap::from_iter(expected),
+                self.driver.group_offsets(*name).await?,
+            );
+        }
+
+        // Law 4: a closed cluster names what publishes without anybody's rights.
+        let ownerless = model.schedules.iter().filter(|(_, it)| model.is_closed && it.owner.is_none() && !it.is_paused);
+        for (name, _) in ownerless {
+            let findings = self.driver.findings().await?;
+            if !findings.iter().any(|text| text.contains("schedule") && text.contains(&name.to_string())) {
+                all.fail("no finding names a schedule without an owner", name, findings);
+            }
+        }
+        Ok(())
+    }
+
+    async fn compare_states(
+        &self,
+        subscription: &Subscription,
+        mismatches: &mut Vec<Mismatch>,
+    ) -> Result<(), Mismatch> {
+        for (place, shown) in self.driver.message_statuses(subscription).await? {
+            let subject = format!("{place} in {}", subscription.name);
+            let mut message = Comparison { topic: Some(subscription.topic), subject, mismatches };
+            let state = shown.state().as_str_name().trim_start_matches("MESSAGE_STATE_").to_lowercase();
+            let expected = self.model.states_of(subscription, place);
+            if !expected.contains(&state.as_str()) {
+                let kind = format!("a message that is {} shows as {state}", self.model.describe(subscription, place));
+                message.fail(&kind, expected, &shown);
+            } else if let "running" | "retrying" | "dead" = state.as_str() {
+                let entry = &subscription.entries[&place];
+                let attempts = entry.failed_attempts + u32::from(entry.state == State::Held);
+                message.count("a message's count of attempts", attempts.into(), shown.attempts.into());
+                message.equal("a message's last error", &entry.last_error, &Marker::of_error(&shown.last_error));
+            }
+        }
+        Ok(())
+    }
+
+    /// A share group's start offset must not lie beyond a message that its subscription owes.
+    async fn compare_share_group(
+        &self,
+        subscription: &Subscription,
+        mismatches: &mut Vec<Mismatch>,
+    ) -> Result<(), Mismatch> {
+        let subject = subscription.name.to_string();
+        let mut group = Comparison { topic: Some(subscription.topic), subject, mismatches };
+        let start_offsets = self.driver.share_start_offsets(subscription).await?;
+        let partitions = &self.model.topics[&subscription.topic].partitions;
+        group.equal("a share group's list of partitions", partitions.len(), start_offsets.len());
+        for (partition, start_offset) in start_offsets {
+            let first = self.model.backlog(subscription).into_iter().find(|place| place.partition == partition);
+            match (u64::try_from(start_offset), first) {
+                (Ok(offset), Some(first)) => group.within("a share group's start offset", 0, first.offset, offset),
+                (Ok(_), None) => {}
+                (Err(_), _) => group.fail("a share group has no start offset", first, start_offset),
+            }
+        }
+        Ok(())
+    }
+
+    /// Law 4: the result of a restore or a promotion names what will now publish or post in both clusters.
+    pub(super) fn unnamed_senders(&self, result: &str) -> Vec<Mismatch> {
+        let schedules =
+            self.model.schedules.iter().filter(|(_, it)| !it.is_paused).map(|(name, _)| ("schedule", *name));
+        let pushes = self.model.subscriptions.values().filter(|it| it.consumer == Consumer::Push && !it.is_paused);
+        let senders = schedules.chain(pushes.map(|it| ("push subscription", it.name)));
+        let unnamed = senders.filter(|(_, name)| !result.contains(&name.to_string()));
+        let mismatch = |(kind, name)| {
+            Mismatch::in_cluster(&format!("a copy starts a {kind} without naming it"), format!("{name}"))
+        };
+        unnamed.map(mismatch).collect()
+    }
+
+    /// Runs an erasure, and searches the disks for the texts whose owners were removed before it.
+    pub(super) async fn erase(&mut self) -> Result<(), Mismatch> {
+        let mut mismatches = Vec::new();
+        // A search proves something only if it finds the texts that are stored.
+        for marker in self.model.texts_on_disk(self.may_have_rewritten()) {
+            if !self.driver.is_on_disk(marker).await {
+                mismatches.push(Mismatch::in_cluster("a search of the disks misses a stored text", marker.0.clone()));
+            }
+        }
+
+        self.driver.erase().await?;
+        for text in self.model.texts_to_erase() {
+            if self.driver.is_on_disk(&text.marker).await {
+                let kind = format!("an erasure leaves {}", text.kind.describe());
+                mismatches.push(Mismatch::in_cluster(&kind, text.marker.0.clone()));
+            }
+        }
+        self.judge(mismatches)
+    }
+}
+
+impl TextKind {
+    fn describe(self) -> &'static str {
+        match self {
+            Self::MessageData => "a removed message",
+            Self::ErrorText => "the error text of a removed message",
+            Self::ScheduleData => "the message of a deleted schedule",
+            Self::Label => "the label of a deleted resource",
+        }
+    }
+}
+
+fn names<T: ToString>(names: impl Iterator<Item = T>) -> BTreeSet<String> {
+    names.map(|name| name.to_string()).collect()
+}
+
+fn compare_topic(model: &Model, name: TopicName, topic: &Topic, shown: &pb::Topic, mismatches: &mut Vec<Mismatch>) {
+    let mut whole = Comparison { topic: Some(name), subject: name.to_string(), mismatches };
+    let expected = expected_topic(name, topic.settings, topic.partition_count(), &topic.label);
+    whole.equal("a topic's partition count", expected.partitions, shown.partitions);
+    whole.equal("a topic's kind", (expected.queue, expected.keyed), (shown.queue, shown.keyed));
+    whole.equal("a topic's retention", expected.retention.unwrap_or_default(), shown.retention.unwrap_or_default());
+    whole.equal("a topic's acknowledged retention", expected.acknowledged_retention, shown.acknowledged_retention);
+    whole.equal("a topic's compaction", expected.compaction.is_some(), shown.compaction.is_some());
+    whole.equal("a topic's local retention", expected.local_retention, shown.local_retention);
+    whole.equal("a topic's labels", &expected.labels, &shown.labels);
+    whole.equal("a topic's list of partitions", topic.partitions.len(), shown.partition_status.len());
+    if topic.settings.is_queue {
+        whole.equal("a queue's setting unhandled", &expected.unhandled, &shown.unhandled);
+    }
+
+    let mut removed_unhandled = 0;
+    for (partition, status) in topic.partitions.iter().zip(&shown.partition_status) {
+        let index = status.partition;
+        let mut one = Comparison { topic: Some(name), subject: format!("partition {index}"), mismatches };
+        let cleanup = status.cleanup.clone().unwrap_or_default();
+        let unhandled = cleanup.unhandled.unwrap_or_default();
+        removed_unhandled += unhandled.removed_messages;
+        one.count("the end offset", partition.end_offset, status.end_offset);
+        one.count("a queue's fullness", model.is_full(name, index).into(), cleanup.full.into());
+        if topic.settings.is_queue {
+            let reported = topic.messages_in(index).filter(|(_, message)| message.reported_ms.is_some());
+            let reported = reported.count() as u64;
+            one.count("the count of reported jobs", reported, unhandled.messages);
+            if reported > 0 && unhandled.messages > 0 {
+                one.equal(
+                    "the notice of reported jobs",
+                    topic.settings.unhandled != Unhandled::Drop,
+                    unhandled.reported,
+                );
+            }
+        }
+    }
+
+    // A topic that is no longer a queue forgets its count some time after its last job is gone.
+    if topic.settings.is_queue {
+        let most = if topic.has_removed_as_log { u64::MAX } else { topic.removed_unhandled };
+        let mut whole = Comparison { topic: Some(name), subject: name.to_string(), mismatches };
+        whole.within("the count of removed unhandled jobs", topic.removed_unhandled, most, removed_unhandled);
+    }
+}
+
+fn compare_subscription(
+    model: &Model,
+    subscription: &Subscription,
+    shown: &pb::Subscription,
+    mismatches: &mut Vec<Mismatch>,
+) {
+    let mut it = Comparison { topic: Some(subscription.topic), subject: subscription.name.to_string(), mismatches };
+    let expected = expected_subscription(subscription);
+    it.equal("a subscription's topic", &expected.topic, &shown.topic);
+    it.equal("a subscription's filter", &expected.filter, &shown.filter);
+    it.equal("a subscription's route", &expected.route, &shown.route);
+    it.equal("a subscription's dead-letter policy", &expected.dead_letter_policy, &shown.dead_letter_policy);
+    it.equal("a subscription's retry policy", &expected.retry_policy, &shown.retry_policy);
+    it.equal("a subscription's labels", &expected.labels, &shown.labels);
+    it.equal("a subscription's pause", expected.paused, shown.paused);
+    it.equal("a subscription's stop", !model.may_send_letters(subscription), !shown.stopped.is_empty());
+    if model.is_closed {
+        it.equal("a subscription's lack of an owner", subscription.lacks_owner(), shown.lacks_owner);
+    }
+
+    let sum = |figure: fn(&pb::SubscriptionPartitionStatus) -> u64| shown.partition_status.iter().map(figure).sum();
+    let totals = subscription.totals;
+    it.count("the backlog", model.backlog(subscription).len() as u64, sum(|it| it.backlog_messages));
+    it.count("the count in flight", subscription.held(None).len() as u64, sum(|it| it.in_flight_messages));
+    it.count(
+        "the count of unsent letters",
+        subscription.unsent_letters.len() as u64,
+        sum(|it| it.dead_letters_waiting),
+    );
+    it.count("the acknowledged total", totals.acknowledged, sum(|it| it.acknowledged_total));
+    it.count("the dead-lettered total", totals.dead_lettered, sum(|it| it.dead_lettered_total));
+    it.count("the cancelled total", totals.cancelled, sum(|it| it.cancelled_total));
+    it.count("the expired total", totals.expired, sum(|it| it.expired_total));
+    it.within("the lost total", totals.lost, totals.lost + subscription.removed_unwanted, sum(|it| it.lost_total));
+}
