@@ -1,0 +1,114 @@
+//! Applies what the driver has seen to the model: a step's reply, and the new and removed messages of the logs.
+
+use std::collections::BTreeMap;
+
+use super::driver::{Log, Reply};
+use super::mismatch::Mismatch;
+use super::model::{Answer, Model, Place, Rejection};
+use super::operations::{Step, TopicName};
+
+/// Applies a step to a model, and checks the broker's reply.
+pub(super) fn apply_with_reply(model: &mut Model, step: Step, reply: &Reply) -> Result<(), Mismatch> {
+    let topic = step.topic(model);
+    let expected = model.apply(step);
+    let actual = match reply {
+        Reply::Answer(answer) => Ok(*answer),
+        Reply::Copied { .. } => Ok(Answer::Done),
+        Reply::Deliveries(deliveries) => Ok(Answer::Delivered(deliveries.len())),
+        Reply::Refused { reason, .. } => Err(reason.as_str()),
+    };
+    if let (Reply::Deliveries(deliveries), Step::Pull { name, .. }, Ok(_)) = (reply, step, expected) {
+        deliveries.iter().try_for_each(|delivery| model.adopt_delivery(name, delivery))?;
+        if Ok(Answer::Delivered(deliveries.len())) == expected {
+            return model.check_priorities(name, deliveries);
+        }
+    }
+
+    let difference = match (expected, actual) {
+        (Ok(expected), Ok(actual)) if expected == actual => return Ok(()),
+        (Err(Rejection::Refused(expected)), Err(actual)) if expected == actual => return Ok(()),
+        (Ok(Answer::Delivered(expected)), Ok(Answer::Delivered(actual))) if actual < expected => {
+            "too few messages".to_owned()
+        }
+        (Ok(_), Ok(_)) | (Err(Rejection::Unspecified), _) => "another answer".to_owned(),
+        (Ok(_), Err(actual)) => format!("{actual} instead of success"),
+        (Err(Rejection::Refused(expected)), actual) => {
+            format!("{} instead of {expected}", actual.err().unwrap_or("success"))
+        }
+    };
+    let text = step.to_string();
+    let kind = format!("{} gets {difference}", text.split(' ').next().unwrap_or_default());
+    let detail = format!("expected {expected:?}, got {reply:?}");
+    Err(topic.map_or_else(
+        || Mismatch::in_cluster(&kind, detail.clone()),
+        |topic| Mismatch::new(&kind, topic, detail.clone()),
+    ))
+}
+
+/// The model's messages that a log lacks.
+fn missing_in(model: &Model, topic: TopicName, log: &Log) -> Vec<Place> {
+    let places = model.topics.get(&topic).into_iter().flat_map(|topic| topic.messages.keys());
+    places.filter(|place| !log.contains_key(place)).copied().collect()
+}
+
+/// Adopts the awaited messages as those before `next`, which a queue must have removed before any read showed them.
+/// The next look at the log judges that removal.
+pub(super) fn adopt_unseen(model: &mut Model, name: TopicName, next: Place) -> Result<(), Mismatch> {
+    loop {
+        let partition = model.topics.get(&name).and_then(|topic| topic.partitions.get(next.partition as usize));
+        let unseen = partition.filter(|it| !it.has_pending_gap && it.end_offset < next.offset).map(|it| it.end_offset);
+        let Some((offset, (_, content))) = unseen.zip(model.awaited_in(name)) else { return Ok(()) };
+        model.adopt_appended(name, Place { offset, ..next }, &content)?;
+    }
+}
+
+/// Adopts the new messages of the logs, as far as the model expects them. Returns the first one that it doesn't.
+fn adopt_appended(model: &mut Model, logs: &BTreeMap<TopicName, Log>) -> Result<(), Mismatch> {
+    // A message in one log can be the cause of a message in another, so the logs are tried until none makes progress.
+    loop {
+        let mut result = Ok(());
+        let mut has_progress = false;
+        for (name, log) in logs {
+            for (place, content) in log {
+                let Some(topic) = model.topics.get(name) else { break };
+                let is_old =
+                    topic.partitions.get(place.partition as usize).is_some_and(|it| place.offset < it.end_offset);
+                let mismatch = |kind| Err(Mismatch::new(kind, *name, format!("{place} is {content:?}")));
+                let adopted = match topic.messages.get(place) {
+                    Some(message) if message.content == *content => continue,
+                    Some(_) => mismatch("a changed message"),
+                    None if is_old => mismatch("a removed message that has returned"),
+                    None => {
+                        adopt_unseen(model, *name, *place).and_then(|()| model.adopt_appended(*name, *place, content))
+                    }
+                };
+                if adopted.is_err() {
+                    result = result.and(adopted);
+                    break;
+                }
+                has_progress = true;
+            }
+        }
+        if result.is_ok() || !has_progress {
+            return result;
+        }
+    }
+}
+
+pub(super) fn adopt_logs(model: &mut Model, logs: &BTreeMap<TopicName, Log>) -> Result<(), Mismatch> {
+    adopt_appended(model, logs)?;
+    logs.iter().try_for_each(|(topic, log)| model.adopt_removed(*topic, &missing_in(model, *topic, log)))
+}
+
+/// Adopts what the logs show of the work that was allowed before a step. The next look at the logs judges the rest.
+pub(super) fn adopt_earlier_work(model: &mut Model, logs: &BTreeMap<TopicName, Log>, with_letters: bool) {
+    if with_letters {
+        let _ = adopt_appended(model, logs);
+    }
+    for (topic, log) in logs {
+        let mut removed = model.removable(*topic);
+        removed.retain(|place| !log.contains_key(place));
+        let adopted = model.adopt_removed(*topic, &removed);
+        debug_assert_eq!(adopted, Ok(()), "the model refuses a removal that it allows");
+    }
+}

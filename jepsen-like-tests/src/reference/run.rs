@@ -1,0 +1,452 @@
+//! Runs one sequence: applies each step to a simulated cluster and to the model, and compares the results.
+//!
+//! Between two steps, the run waits for routed copies, dead letters, occurrences and posts, so that the model's state
+//! is definite. It doesn't wait for the cleanup, because a pause would hide the faults that lose jobs.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::rc::Rc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::adoption::{adopt_earlier_work, adopt_logs, adopt_unseen, apply_with_reply};
+use super::driver::{Driver, Reply, simulate};
+use super::events::{Events, MessageStates};
+use super::known::KnownFaults;
+use super::mismatch::Mismatch;
+use super::model::{Answer, MINUTE_MS, Model, Outcome, Place, Rejection};
+use super::operations::{Consumer, Filter, Name, Step, TopicName};
+use super::sequence::Sequence;
+
+/// The time that the broker has to do its background work, or to agree with the model in an audit.
+pub(super) const AGREEMENT_TIME: Duration = Duration::from_secs(30);
+
+/// No call is made this close to a due time, because either result would be right.
+const DUE_TIME_MARGIN_MS: u64 = 3_000;
+
+/// The broker's periodic tasks run once a second, and have noticed a change after this time.
+pub(super) const NOTICE_TIME: Duration = Duration::from_millis(2_500);
+
+/// A step that takes longer has hung.
+const STEP_TIME_MAX: Duration = Duration::from_secs(900);
+
+/// The result of a sequence.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Report {
+    /// The mismatch that no known fault explains. The sequence has failed if there is one.
+    pub failure: Option<Mismatch>,
+    /// The known faults that the sequence has met.
+    pub known_faults: BTreeSet<String>,
+    /// The number of the sequence's steps that were begun, before a mismatch ended it.
+    pub steps_begun: usize,
+    /// How many of those steps were left out, because the model doesn't determine their result.
+    pub steps_left_out: usize,
+    /// Whether the sequence has reached its end.
+    pub is_complete: bool,
+    /// The simulated time that the sequence took.
+    pub simulated_ms: u64,
+    /// The RPCs, input fields, enum values and Kafka requests that occurred in accepted calls.
+    pub surface: BTreeSet<String>,
+    /// One line for each step and its effects.
+    pub trace: Vec<String>,
+}
+
+/// Runs a sequence in a new simulated cluster. A process can run only one, or the result isn't repeatable.
+///
+/// # Errors
+/// If the simulation can't start, or a node fails.
+pub fn run(sequence: &Sequence, known: &KnownFaults) -> Result<Report, String> {
+    let report = Rc::new(RefCell::new(Report::default()));
+    let (sequence, known, result) = (sequence.clone(), known.clone(), Rc::clone(&report));
+    let simulated_ms = simulate(sequence.setup, async move |driver| {
+        let mut run = Run {
+            model: Model::new(sequence.setup, driver.now_ms()),
+            driver,
+            known,
+            events: Events::default(),
+            states: MessageStates::default(),
+            busy_subscriptions: BTreeSet::new(),
+            awaited_removals: BTreeSet::new(),
+            report: Report::default(),
+        };
+        match run.all_steps(&sequence).await {
+            Ok(()) => run.report.is_complete = true,
+            Err(mismatch) => run.end_at(mismatch),
+        }
+        run.report.surface = run.driver.surface();
+        *result.borrow_mut() = run.report;
+    })?;
+    Ok(Report { simulated_ms, ..report.take() })
+}
+
+/// The state of a running sequence.
+pub(super) struct Run {
+    pub(super) model: Model,
+    pub(super) driver: Driver,
+    known: KnownFaults,
+    events: Events,
+    states: MessageStates,
+    /// The routes and push subscriptions whose last changes the broker hasn't confirmed yet.
+    busy_subscriptions: BTreeSet<Name>,
+    /// The messages that retention may remove, and has had the time to.
+    awaited_removals: BTreeSet<(TopicName, Place)>,
+    report: Report,
+}
+
+impl Run {
+    async fn all_steps(&mut self, sequence: &Sequence) -> Result<(), Mismatch> {
+        let hang = |step: &str| Mismatch::in_cluster("a step that doesn't end", step.to_owned());
+        self.driver.await_leaders().await?;
+        for step in &sequence.steps {
+            self.report.steps_begun += 1;
+            let outcome = timeout(STEP_TIME_MAX, self.step(*step)).await.map_err(|_| hang(&step.to_string()))??;
+            self.report.steps_left_out += usize::from(outcome == Err(Rejection::Unspecified));
+        }
+        self.note("the closing steps begin");
+        timeout(STEP_TIME_MAX, self.close()).await.map_err(|_| hang("the closing steps"))?
+    }
+
+    fn end_at(&mut self, mismatch: Mismatch) {
+        self.note_transitions();
+        self.note(format!("mismatch: {mismatch}"));
+        match self.known.explain(&mismatch, self.events.of(mismatch.topic)) {
+            Some((name, _)) => drop(self.report.known_faults.insert(name.to_owned())),
+            None => self.report.failure = Some(mismatch),
+        }
+    }
+
+    /// The known fault that explains a mismatch, if the sequence can continue after that fault.
+    pub(super) fn harmless_fault(&self, mismatch: &Mismatch) -> Option<&str> {
+        let (name, continues) = self.known.explain(mismatch, self.events.of(mismatch.topic))?;
+        continues.then_some(name)
+    }
+
+    /// Whether an earlier step may have rewritten a log. A rewrite compresses the messages, which hides their markers.
+    pub(super) fn may_have_rewritten(&self) -> bool {
+        let earlier = self.events.of(None).split_last().map_or(&[][..], |(_, earlier)| earlier);
+        earlier.iter().any(|step| step.starts_with("erase") || step.starts_with("copy") || step.contains("compact"))
+    }
+
+    pub(super) fn has_met(&self, fault: &str) -> bool {
+        self.report.known_faults.contains(fault)
+    }
+
+    /// Notes the mismatches after which the sequence can continue, and returns one of the others.
+    pub(super) fn judge(&mut self, mismatches: Vec<Mismatch>) -> Result<(), Mismatch> {
+        let mut others = Vec::new();
+        for mismatch in mismatches {
+            match self.harmless_fault(&mismatch).map(str::to_owned) {
+                Some(fault) if self.has_met(&fault) => {}
+                Some(fault) => {
+                    self.note(format!("known fault {fault}: {mismatch}"));
+                    self.report.known_faults.insert(fault);
+                }
+                None => others.push(mismatch),
+            }
+        }
+        // A known fault must not hide a mismatch that nothing explains.
+        others.sort_by_key(|mismatch| self.known.explain(mismatch, self.events.of(mismatch.topic)).is_some());
+        others.iter().skip(1).for_each(|other| self.note(format!("further mismatch: {other}")));
+        others.into_iter().next().map_or(Ok(()), Err)
+    }
+
+    fn note(&mut self, line: impl Display) {
+        let seconds = turmoil::sim_elapsed().unwrap_or_default().as_secs_f64();
+        self.report.trace.push(format!("{seconds:7.2} s  {line}"));
+    }
+
+    /// Applies one step, and returns the model's outcome.
+    pub(super) async fn step(&mut self, step: Step) -> Result<Outcome, Mismatch> {
+        if self.overtakes_letters(step) {
+            self.pass_time().await;
+        } else {
+            self.catch_up().await?;
+        }
+        if self.model.clone().apply(step) != Err(Rejection::Unspecified) {
+            self.prepare(step).await?;
+        }
+        let mut after = self.model.clone();
+        let expected = after.apply(step);
+        if expected == Err(Rejection::Unspecified) {
+            self.note(format!("{step}: left out"));
+            return Ok(expected);
+        }
+
+        self.note(format!("{step}: {expected:?}"));
+        if expected.is_ok() {
+            self.events.note_step(step, &self.model);
+            self.events.note_records(&self.model, &after);
+        }
+        let topic = step.topic(&self.model);
+        match step {
+            Step::Audit {} => self.audit().await?,
+            Step::Erase {} => self.erase().await?,
+            Step::Advance { minutes } => self.advance(minutes * MINUTE_MS).await?,
+            Step::Wait {} => self.await_retries().await?,
+            _ => self.call(step, expected).await?,
+        }
+        self.await_background_ends().await;
+
+        if let Some(topic) = topic.filter(|_| self.model.setup.compares_every_step) {
+            self.compare_subscriptions_of(topic).await?;
+        }
+        Ok(expected)
+    }
+
+    /// Whether a step is sent while dead letters of its subscription are being published, as a script might do.
+    fn overtakes_letters(&self, step: Step) -> bool {
+        let name = match step {
+            Step::UpdateSubscription { name, change } if change.attempts.is_some() && change.filter.is_none() => name,
+            Step::DeleteSubscription { name } => name,
+            _ => return false,
+        };
+        self.model.subscriptions.get(&name).is_some_and(|it| !it.unsent_letters.is_empty() && !it.runs_by_itself())
+    }
+
+    /// Brings the broker into a state in which the manual determines the result of the step.
+    async fn prepare(&mut self, step: Step) -> Result<(), Mismatch> {
+        let topic = step.topic(&self.model);
+        let is_queue = topic.and_then(|topic| self.model.topics.get(&topic)).is_some_and(|it| it.settings.is_queue);
+        match step {
+            // A new filter applies only to the messages that the subscription hasn't reached.
+            Step::UpdateSubscription { name, change } if change.filter.is_some() => {
+                let Some(subscription) = self.model.subscriptions.get(&name).filter(|it| it.has_had_consumer()) else {
+                    return Ok(());
+                };
+                if !subscription.runs_by_itself() && self.model.is_running(subscription) {
+                    self.pull_and_release(name).await?;
+                }
+                sleep(NOTICE_TIME).await;
+            }
+            // Beside an older subscription, a new one gets the jobs that are reported at that moment.
+            Step::CreateSubscription { topic, options, change, .. }
+                if is_queue
+                    && options.start.is_none()
+                    && self.model.is_covered(topic, change.filter.unwrap_or(Filter::None)) =>
+            {
+                sleep(NOTICE_TIME).await;
+            }
+            // The pause after a failed attempt is measured by a leader's own clock.
+            Step::Advance { .. } | Step::Restart {} | Step::Kill {} | Step::TransferLeaders { .. } => {
+                return self.await_retries().await;
+            }
+            Step::Copy { .. } => {
+                self.await_retries().await?;
+                return self.audit().await;
+            }
+            // A queue notices that it is full within a second.
+            _ if self.model.clone().apply(step) == Err(Rejection::Refused("QUEUE_FULL")) => sleep(NOTICE_TIME).await,
+            _ => return Ok(()),
+        }
+        self.catch_up().await
+    }
+
+    /// Sends a step to the broker, and applies it to the model.
+    async fn call(&mut self, step: Step, expected: Outcome) -> Result<(), Mismatch> {
+        let overtakes = self.overtakes_letters(step);
+        let reply = self.driver.execute(step, &self.model, expected).await?;
+        if overtakes {
+            sleep(NOTICE_TIME).await;
+        }
+
+        // Background work may have preceded the step or followed it. The reply tells which, where that matters.
+        let is_changing = |topic: &TopicName| overtakes || !self.model.removable(*topic).is_empty();
+        let topics = Vec::from_iter(self.model.topics.keys().copied().filter(is_changing));
+        let logs = self.driver.read_logs(&topics).await?;
+        let mut preceded = self.model.clone();
+        adopt_earlier_work(&mut preceded, &logs, overtakes);
+        // A removal would make a position name another message than the one that the driver has named.
+        let keeps_meaning = step.targets(&preceded) == step.targets(&self.model);
+        if keeps_meaning && apply_with_reply(&mut preceded, step, &reply).is_ok() {
+            self.model = preceded;
+        } else {
+            apply_with_reply(&mut self.model, step, &reply)?;
+        }
+
+        if let Reply::Copied { names } = reply {
+            self.judge(self.unnamed_senders(&names))?;
+        }
+        Ok(())
+    }
+
+    /// Waits until no due time is near, and tells the model the time.
+    async fn pass_time(&mut self) {
+        loop {
+            let now_ms = self.driver.now_ms();
+            let near = self.model.due_times_ms().filter(|due_ms| due_ms.abs_diff(now_ms) < DUE_TIME_MARGIN_MS).max();
+            match near {
+                Some(due_ms) => sleep(Duration::from_millis(due_ms + DUE_TIME_MARGIN_MS - now_ms)).await,
+                None => return self.model.advance_to(now_ms),
+            }
+        }
+    }
+
+    async fn await_retries(&mut self) -> Result<(), Mismatch> {
+        let last_ms = self.model.retry_times_ms().max().unwrap_or(0);
+        sleep(Duration::from_millis(last_ms.saturating_sub(self.driver.now_ms()))).await;
+        self.catch_up().await
+    }
+
+    /// Moves all clocks forward. They stop where a message is due for a route or a push, because that message would
+    /// otherwise race with its own expiry or with retention.
+    async fn advance(&mut self, mut left_ms: u64) -> Result<(), Mismatch> {
+        while left_ms > 0 {
+            let now_ms = self.driver.now_ms();
+            let subscriptions = self.model.subscriptions.values().filter(|it| it.runs_by_itself());
+            let entries = subscriptions.flat_map(|subscription| self.model.entries_of(subscription));
+            let due_times = entries.filter(|(_, entry, _)| !entry.is_settled()).filter_map(|(.., it)| it.deliver_at_ms);
+            let next_ms = due_times.filter(|due_ms| *due_ms > now_ms).min();
+            let jump_ms = next_ms.map_or(left_ms, |due_ms| left_ms.min((due_ms - now_ms).next_multiple_of(MINUTE_MS)));
+
+            // They also stop shortly before that time, so that retention comes first where it is due first.
+            let jump_ms = if next_ms.is_some() && jump_ms > 2 * MINUTE_MS { jump_ms - 2 * MINUTE_MS } else { jump_ms };
+
+            self.driver.advance_clocks(jump_ms).await;
+            left_ms -= jump_ms;
+            sleep(NOTICE_TIME).await;
+            self.catch_up().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the broker has done the background work that the model expects, apart from the cleanup.
+    pub(super) async fn catch_up(&mut self) -> Result<(), Mismatch> {
+        let began = Instant::now();
+        loop {
+            self.pass_time().await;
+            // Retention may remove a message just after its post, so the posts of known messages come first.
+            self.adopt_posts()?;
+            let is_changing =
+                |topic: &TopicName| self.model.may_receive(*topic) || !self.model.removable(*topic).is_empty();
+            self.observe(&Vec::from_iter(self.model.topics.keys().copied().filter(is_changing))).await?;
+            if self.awaits_retention() {
+                sleep(NOTICE_TIME).await;
+                continue;
+            }
+            self.adopt_posts()?;
+            let to_pull = self.model.subscriptions.values().filter(|subscription| self.model.needs_pull(subscription));
+            for name in Vec::from_iter(to_pull.map(|subscription| subscription.name)) {
+                self.pull_and_release(name).await?;
+            }
+            self.await_background_ends().await;
+
+            match self.outstanding_work().await? {
+                None => return Ok(()),
+                Some(mismatch) if began.elapsed() > AGREEMENT_TIME => return Err(mismatch),
+                Some(_) if began.elapsed() > NOTICE_TIME => self.look_for_unseen(began.elapsed() / 4).await?,
+                Some(_) => sleep(Duration::from_millis(20) + began.elapsed() / 4).await,
+            }
+        }
+    }
+
+    /// After a pause, asks for the ends of the logs. They tell of messages that have come and gone between two reads.
+    async fn look_for_unseen(&mut self, pause: Duration) -> Result<(), Mismatch> {
+        sleep(pause).await;
+        for name in Vec::from_iter(self.model.topics.keys().copied().filter(|name| self.model.may_receive(*name))) {
+            let statuses = self.driver.get_topic(name).await?.partition_status;
+            self.observe(&[name]).await?;
+            for status in statuses {
+                adopt_unseen(&mut self.model, name, Place { partition: status.partition, offset: status.end_offset })?;
+            }
+            self.observe(&[name]).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether retention has got new work in a topic that is no queue. Retention removes messages that subscriptions
+    /// still owe, so the next step's result would depend on which of the two comes first.
+    fn awaits_retention(&mut self) -> bool {
+        let logs = self.model.topics.iter().filter(|(_, topic)| !topic.settings.is_queue);
+        let removable = BTreeSet::from_iter(
+            logs.flat_map(|(name, _)| self.model.removable(*name).into_iter().map(|place| (*name, place))),
+        );
+        let has_new = !removable.is_subset(&self.awaited_removals);
+        self.awaited_removals = removable;
+        has_new
+    }
+
+    /// Returns the mismatch that there is if the broker does no further background work.
+    async fn outstanding_work(&mut self) -> Result<Option<Mismatch>, Mismatch> {
+        for topic in self.model.topics.keys().copied() {
+            if let Some((kind, content)) = self.model.awaited_in(topic) {
+                let source = self.model.source_of(topic, &content);
+                return Ok(Some(Mismatch::new(
+                    &format!("a missing {kind}"),
+                    source,
+                    format!("{topic} lacks {content:?}"),
+                )));
+            }
+        }
+        for subscription in self.model.subscriptions.values().filter(|it| it.consumer == Consumer::Push) {
+            if let Some(place) = self.model.deliverable(subscription).first() {
+                let detail = format!("{} didn't post {place}", subscription.name);
+                return Ok(Some(Mismatch::new("a missing post", subscription.topic, detail)));
+            }
+        }
+        for name in std::mem::take(&mut self.busy_subscriptions) {
+            if let Some(mismatch) = self.compare_progress(name).await? {
+                self.busy_subscriptions.insert(name);
+                return Ok(Some(mismatch));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads the logs of topics, and adopts their new and their removed messages.
+    pub(super) async fn observe(&mut self, topics: &[TopicName]) -> Result<(), Mismatch> {
+        let logs = self.driver.read_logs(topics).await?;
+        if adopt_logs(&mut self.model, &logs).is_ok() {
+            return Ok(());
+        }
+        // The logs are read one after another, so one of them may show the effect of something that another lacks.
+        let logs = self.driver.read_logs(&Vec::from_iter(self.model.topics.keys().copied())).await?;
+        adopt_logs(&mut self.model, &logs)
+    }
+
+    fn adopt_posts(&mut self) -> Result<(), Mismatch> {
+        for (name, delivery) in self.driver.take_posts(&self.model) {
+            self.model.adopt_delivery(name, &delivery)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the leader reach all due messages of a subscription. A release costs no attempt.
+    pub(super) async fn pull_and_release(&mut self, name: Name) -> Result<(), Mismatch> {
+        self.model.reach_messages(name);
+        let pull = Step::Pull { name, count: 1_000 };
+        let Ok(Answer::Delivered(count)) = self.model.clone().apply(pull) else { return Ok(()) };
+        self.note(format!("the driver pulls and releases {count} messages of {name}"));
+        let deliveries = self.driver.pull_and_release(name, count).await?;
+
+        let mut holding = self.model.clone();
+        apply_with_reply(&mut holding, pull, &Reply::Deliveries(deliveries))?;
+        // The subscription has now had a consumer. Its messages stay open, because the driver has released them.
+        let _ = self.model.apply(pull);
+        Ok(())
+    }
+
+    /// Waits for the ends that no reply confirms. A leader commits them within a second.
+    async fn await_background_ends(&mut self) {
+        if self.note_transitions() {
+            sleep(NOTICE_TIME).await;
+        }
+    }
+
+    /// Notes the changes of state since the last call, and returns whether the broker makes one in the background.
+    fn note_transitions(&mut self) -> bool {
+        let mut ends_in_background = false;
+        for transition in self.states.update(&self.model) {
+            let event = format!("{}: {} > {}", transition.subscription, transition.from, transition.to);
+            self.note(format!("    {event}"));
+            self.events.note(transition.topic, event);
+            if self.model.subscriptions.get(&transition.subscription).is_some_and(|it| it.runs_by_itself()) {
+                self.busy_subscriptions.insert(transition.subscription);
+            }
+            ends_in_background |= matches!(transition.to, "skipped after a failure" | "expired");
+        }
+        ends_in_background
+    }
+}
