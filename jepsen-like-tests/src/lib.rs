@@ -19,11 +19,12 @@
 //! | [`report`], [`plot`] | a run's summary and its chart |
 //! | [`gap`] | a partition's outage after a leader fault |
 //! | [`shrink`] | minimises the faults of a failing run |
+//! | [`reference`](mod@reference) | one client that compares a simulated cluster with a model of the manual |
 //! | [`run`](mod@run) | one run from beginning to end |
 //!
-//! The binary `harness` has five subcommands. `sim` simulates one seed, and `sweep` many. The simulation replaces
-//! RocksDB and the operating system's network, so it does *not* test them. `chaos` and `failover` run real processes,
-//! which do. `check` checks a recorded history. See `docs/internals/testing.md`.
+//! In the binary `harness`, `sim` simulates one seed, `sweep` many, and `reference` runs the reference model. The
+//! simulation replaces RocksDB and the operating system's network, so it does *not* test them. `chaos` and `failover`
+//! run real processes, which do. `check` checks a recorded history. See `docs/internals/testing.md`.
 
 #![expect(unexpected_cfgs, reason = "the flag is set for every build, in .cargo/config.toml")]
 
@@ -36,6 +37,7 @@ pub mod gap;
 pub mod history;
 pub mod nemesis;
 pub mod plot;
+pub mod reference;
 pub mod report;
 pub mod run;
 pub mod shrink;

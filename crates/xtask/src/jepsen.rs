@@ -1,4 +1,5 @@
-//! `cargo xtask sim`, `chaos`, `failover` and `zones`: build the harness in `jepsen-like-tests`, and run it.
+//! `cargo xtask sim`, `reference`, `chaos`, `failover` and `zones`: build the harness in `jepsen-like-tests`, and run
+//! it.
 
 use crate::features::BUILD_LIKE_TESTS;
 use crate::steps::{Failure, Steps, run};
@@ -17,7 +18,7 @@ pub(crate) struct Rest {
     pub(crate) arguments: Vec<String>,
 }
 
-/// Arguments of `cargo xtask sim`.
+/// Arguments of `cargo xtask sim` and `reference`.
 #[derive(Args)]
 #[command(disable_help_flag = true)]
 pub(crate) struct Sweep {
@@ -38,8 +39,9 @@ const WITHOUT_STATE_CHECKS: [&str; 2] = ["--config", "profile.dev.package.validi
 /// The binary of `jepsen-like-tests`.
 pub(crate) const HARNESS: &str = "harness";
 
-/// Runs many seeds of the simulation. Without `--optimised`, it reuses the build of `cargo xtask test`.
-pub(crate) fn sweep(Sweep { optimised, rest }: &Sweep) -> Result<(), Failure> {
+/// Runs a subcommand of the harness that needs no broker program. Without `--optimised`, it reuses the build of
+/// `cargo xtask test`.
+pub(crate) fn sweep(subcommand: &str, Sweep { optimised, rest }: &Sweep) -> Result<(), Failure> {
     let (workspace, steps) = prepare(0)?;
     let mut build = workspace.cargo(&BUILD_LIKE_TESTS);
     build.args(["--bin", HARNESS]);
@@ -49,7 +51,7 @@ pub(crate) fn sweep(Sweep { optimised, rest }: &Sweep) -> Result<(), Failure> {
             build.arg("--config").arg(format!("profile.dev.package.quorate-{package}.opt-level=3"));
         }
     }
-    build_and_run(&workspace, steps, build, "sweep", rest)
+    build_and_run(&workspace, steps, build, subcommand, rest)
 }
 
 /// Builds the harness and the broker, and runs a subcommand of the harness.

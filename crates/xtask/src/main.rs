@@ -103,6 +103,8 @@ enum Task {
     },
     /// Run many seeds of the simulation, and shrink what fails
     Sim(jepsen::Sweep),
+    /// Compare a simulated cluster with the reference model, and shrink what fails
+    Reference(jepsen::Sweep),
     /// Plant bugs one at a time, and check that a test catches each
     ///
     /// Builds the tests and the simulation again, with the feature `sabotage`. Each bug's test must fail within its
@@ -137,7 +139,8 @@ fn main() -> ExitCode {
         Task::Failover(rest) => jepsen::run_harness("failover", &rest),
         Task::Upgrade(upgrade) => upgrade.run(),
         Task::BuildVersion { revision } => versions::build_and_print(&revision),
-        Task::Sim(sweep) => jepsen::sweep(&sweep),
+        Task::Sim(sweep) => jepsen::sweep("sweep", &sweep),
+        Task::Reference(sweep) => jepsen::sweep("reference", &sweep),
         Task::Sabotage(sabotage) => sabotage.run(),
         Task::Verify => tasks::verify(),
         Task::Measure { command } => return suites::processor_time::measure(&command),

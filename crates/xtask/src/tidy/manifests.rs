@@ -71,6 +71,7 @@ const ARROWS: [(&str, &[&str]); 27] = [
             "quorate-archive",
             "quorate-client",
             "quorate-kafka-wire",
+            "quorate-pubsub",
             "quorate-server",
             "quorate-model",
             "quorate-proto",

@@ -3,6 +3,7 @@
 mod chaos;
 mod check;
 mod failover;
+mod reference;
 mod scenario;
 mod sim;
 mod sweep;
@@ -25,6 +26,7 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 enum Command {
     Sim(sim::Arguments),
     Sweep(sweep::Arguments),
+    Reference(reference::Arguments),
     Chaos(chaos::Arguments),
     Failover(failover::Arguments),
     Zones(zones::Arguments),
@@ -41,6 +43,7 @@ fn main() -> ExitCode {
     let passed = match &command {
         Command::Sim(arguments) => sim::simulate(arguments).map(|verdict| verdict == Verdict::Pass),
         Command::Sweep(arguments) => arguments.run().map_err(|error| error.to_string()),
+        Command::Reference(arguments) => arguments.run(),
         Command::Chaos(arguments) => chaos::chaos(arguments).map(|verdict| verdict == Verdict::Pass),
         Command::Failover(arguments) => failover::failover(arguments),
         Command::Zones(arguments) => arguments.run().map_err(|error| error.to_string()),
