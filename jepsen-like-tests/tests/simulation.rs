@@ -25,6 +25,8 @@ mod lists;
 mod outage;
 #[path = "simulation/queues.rs"]
 mod queues;
+#[path = "simulation/reference.rs"]
+mod reference;
 #[path = "simulation/retention.rs"]
 mod retention;
 #[path = "simulation/scenario.rs"]

@@ -248,6 +248,11 @@ pub(crate) const EXTENDED: &[Suite] = &[
         parts: &[all(SIMULATION).shares(Sharing::Background)],
     },
     Suite {
+        name: "reference",
+        about: "the reference model: the saved sequences, and those of one seed",
+        parts: &[some(SIMULATION, &["reference::"]).shares(Sharing::Background)],
+    },
+    Suite {
         name: "seeds",
         about: "the simulation's other seeds, and its longest scenarios",
         parts: &[some(SIMULATION, SEEDS).shares(Sharing::Background)],
