@@ -1,5 +1,5 @@
-//! What a step touches and changes. A run notes that for the list of known faults, and the generator looks for rare
-//! combinations of it.
+//! The resources that a step touches, and the changes of state that it causes. A run records these events for the list
+//! of known faults, and the generator looks for rare combinations of them.
 
 use std::collections::BTreeMap;
 

@@ -9,7 +9,7 @@ use super::operations::TopicName;
 /// A difference between the cluster and the model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mismatch {
-    /// What differs, without names or numbers. Shrinking keeps it, and the list of known faults refers to it.
+    /// The kind of difference, without names or numbers. Shrinking keeps the kind, and known faults refer to it.
     pub kind: String,
     /// The topic whose events may explain the difference.
     pub(super) topic: Option<TopicName>,

@@ -86,7 +86,7 @@ names! {
 }
 
 names! {
-    /// What a consumer does with deliveries. `commit` acknowledges them in a transaction, and `abandon` lets their
+    /// A consumer's action on deliveries. `commit` acknowledges them in a transaction, and `abandon` lets their
     /// leases expire.
     Action: Ack "ack", Commit "commit", Nack "nack", Release "release", DeadLetter "dead-letter", Extend "extend",
         Abandon "abandon"

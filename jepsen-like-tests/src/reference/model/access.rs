@@ -55,7 +55,7 @@ impl Model {
         Ok(Answer::Done)
     }
 
-    /// What is attached to a topic without a key or without the permission, in an open cluster, has no owner.
+    /// A subscription, route or schedule has no owner if its creator had no key, or lacked the permission.
     pub(super) fn owner_for(&self, caller: Caller, topic: TopicName, role: Role) -> Option<Caller> {
         let has_permission = caller == Caller::Admin || self.grants.contains(&(topic, role));
         (self.has_been_closed && has_permission).then_some(caller)

@@ -69,7 +69,7 @@ impl Model {
         self.kill()
     }
 
-    /// What a revocation has stopped is copied as paused. An open target keeps no owner.
+    /// A subscription or schedule that a revocation has stopped is copied as paused. An open target keeps no owner.
     fn pause_what_is_stopped(&mut self) {
         let source = self.clone();
         for subscription in self.subscriptions.values_mut() {

@@ -60,7 +60,7 @@ impl fmt::Display for Place {
     }
 }
 
-/// What a reader gets of a message.
+/// The fields of a message that a reader receives.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Content {
     pub(crate) data: Marker,
@@ -207,7 +207,7 @@ pub(crate) enum State {
     Skipped(Skip),
 }
 
-/// What a subscription knows of one message.
+/// The state and the attempts of one message in one subscription.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) state: State,
