@@ -4,7 +4,6 @@
 //! coverage. Otherwise its verdict is *unknown*.
 
 mod aborted;
-mod accounted;
 mod attempts;
 mod audited;
 mod available;
@@ -131,7 +130,6 @@ pub fn judge(history: &History) -> Verdict {
             settled::check(history, &operations),
         ),
         ("uncounted: a subscription's counters add up to its messages", conserved::check(history, &operations)),
-        ("unaccounted: every job is waiting, handled, removed on request, or counted", accounted::check(history)),
         ("broken: no node gives up", unbroken::check(history)),
         ("refused: no client lacks an API key or a right", refused::check(history)),
         ("registers: topics are made, changed and removed in one order", registers::check(history)),

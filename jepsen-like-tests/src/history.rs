@@ -5,7 +5,6 @@
 
 mod action;
 mod counters;
-mod jobs;
 mod kafka;
 mod recorder;
 mod schedules;
@@ -15,7 +14,6 @@ use serde::{Deserialize, Serialize};
 
 pub use self::action::{Action, DeadLetter, DeliveryOptions, Purpose, Seen, Settled, TopicOperation};
 pub use self::counters::Counters;
-pub use self::jobs::{Copied, Feature, JobAction, JobTopic};
 pub use self::kafka::KafkaAction;
 pub use self::recorder::{History, Op, Recorder};
 pub use self::schedules::{Occurrences, Reminder, ScheduleAction};

@@ -1,14 +1,11 @@
 //! The summary counts of a run.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::history::{Action, Feature, History, JobAction, Phase, ScheduleAction};
-
-/// Among so many runs of `mixed`, every pair of features must have met.
-const MIXED_RUNS_ENOUGH: u64 = 60;
+use crate::history::{Action, History, Phase, ScheduleAction};
 
 /// The counts of one run, or the totals of several.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,10 +26,6 @@ pub struct Report {
     pub faults: BTreeMap<String, (u64, u64)>,
     /// What each fault of the run did, by its number.
     pub schedule: BTreeMap<u32, String>,
-    /// Runs of the workload `mixed`.
-    pub mixed_runs: u64,
-    /// The pairs of features that one of those has used together.
-    pub pairs: BTreeSet<(Feature, Feature)>,
 }
 
 impl Report {
@@ -40,7 +33,6 @@ impl Report {
     #[must_use]
     pub fn of(history: &History, took_ms: u64) -> Self {
         let mut report = Self { took_ms, ..Self::default() };
-        let mut features = BTreeSet::new();
         for event in &history.events {
             let kind = match &event.action {
                 Action::Create { .. } => "create",
@@ -59,11 +51,6 @@ impl Report {
                 Action::Store { store } => store.name(),
                 Action::Schedule { schedule: ScheduleAction::Occurrences(_) } => "read of occurrences",
                 Action::Schedule { schedule: ScheduleAction::Reminder(it) } => it.state.as_str(),
-                Action::Job { job: JobAction::Used(feature) } => {
-                    features.insert(*feature);
-                    continue;
-                }
-                Action::Job { job } => job.name(),
                 Action::StreamRead { .. } | Action::StreamLog { .. } => "read of a stream",
                 Action::SagaStart { .. } => "start of a saga",
                 Action::SagaAttempt { .. } => "attempt of a step",
@@ -114,14 +101,7 @@ impl Report {
                 *report.operations.entry(end).or_default() += 1;
             }
         }
-        Self { mixed_runs: (!features.is_empty()).into(), pairs: Feature::pairs(&features), ..report }
-    }
-
-    /// The pairs of features that no run has combined, if there were enough runs for all.
-    #[must_use]
-    pub fn missing_pairs(&self) -> Vec<(Feature, Feature)> {
-        let all = Feature::pairs(&Feature::ALL.into());
-        all.difference(&self.pairs).copied().filter(|_| self.mixed_runs >= MIXED_RUNS_ENOUGH).collect()
+        report
     }
 
     /// Adds another run.
@@ -131,8 +111,6 @@ impl Report {
         self.repeated_batches += other.repeated_batches;
         self.records_read += other.records_read;
         self.redeliveries += other.redeliveries;
-        self.mixed_runs += other.mixed_runs;
-        self.pairs.extend(&other.pairs);
         // Fault numbers have no meaning across runs.
         self.schedule.clear();
         for (operation, count) in &other.operations {
@@ -159,10 +137,6 @@ impl fmt::Display for Report {
             self.repeated_batches,
             self.redeliveries
         )?;
-        if self.mixed_runs > 0 {
-            let all = Feature::pairs(&Feature::ALL.into()).len();
-            writeln!(out, "pairs of features: {} of {all}, in {} runs", self.pairs.len(), self.mixed_runs)?;
-        }
         write!(
             out,
             "faults that took effect: {}",
@@ -173,19 +147,10 @@ impl fmt::Display for Report {
 
 #[cfg(test)]
 mod tests {
-    use super::{Feature, MIXED_RUNS_ENOUGH, Report};
+    use super::Report;
     use crate::checker::Operations;
     use crate::history::{Action, DeliveryOptions, Phase, Recorder};
     use crate::trace::Trace;
-
-    #[test]
-    fn enough_runs_must_have_combined_every_pair_of_features() {
-        let mut pairs = Feature::pairs(&Feature::ALL.into());
-        pairs.remove(&(Feature::Seek, Feature::Keep));
-        let few = Report { mixed_runs: 1, pairs, ..Report::default() };
-        assert_eq!(few.missing_pairs(), []);
-        assert_eq!(Report { mixed_runs: MIXED_RUNS_ENOUGH, ..few }.missing_pairs(), [(Feature::Seek, Feature::Keep)]);
-    }
 
     #[test]
     fn adding_run_reports_sums_their_counts() {

@@ -7,7 +7,6 @@ pub mod log;
 pub mod lulls;
 pub mod metadata;
 pub(crate) mod misbehaving;
-pub mod mixed;
 pub mod operator;
 pub mod queue;
 pub mod routes;
@@ -55,8 +54,6 @@ pub enum Job {
     Kafka,
     /// Get, put, delete and compare-and-set in a key-value store that is compacted all the time, and watch it.
     Store,
-    /// Combine the features of queues at random, and account for every job.
-    Mixed,
     /// Like `queue`, with members of Kafka's share groups beside the subscribers.
     Shares,
     /// Run, pause and replace schedules, and cancel delayed messages.
@@ -78,7 +75,6 @@ impl Job {
             Self::Sagas => "sagas",
             Self::Kafka => "kafka",
             Self::Store => "store",
-            Self::Mixed => "mixed",
             Self::Shares => "shares",
             Self::Schedules => "schedules",
         }
@@ -102,7 +98,6 @@ impl Job {
             Self::Sagas => sagas::start(world, course),
             Self::Kafka => kafka::start(world, course, load),
             Self::Store => store::start(world, course, load),
-            Self::Mixed => mixed::start(world, course, load),
             Self::Schedules => schedules::start(world, course, load),
         }
     }
@@ -124,7 +119,6 @@ impl Job {
             Self::Routes => Expected { routes: true, groups: routes::GROUPS, ..Expected::default() },
             Self::Streams => Expected { streams: true, groups: streams::GROUPS, ..Expected::default() },
             Self::Store => Expected { store: true, groups: store::GROUPS, ..Expected::default() },
-            Self::Mixed => Expected { mixed: true, groups: mixed::GROUPS, ..Expected::default() },
             Self::Schedules => Expected { schedules: true, groups: schedules::GROUPS, ..Expected::default() },
             Self::Sagas => Expected { sagas: true, groups: sagas::GROUPS, ..Expected::default() },
             Self::Kafka => Expected {

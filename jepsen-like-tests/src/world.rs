@@ -6,7 +6,7 @@ pub mod sim;
 
 use std::sync::{Arc, OnceLock};
 
-use futures::future::{BoxFuture, LocalBoxFuture};
+use futures::future::BoxFuture;
 use quorate_client::{BoxIo, Client, ClientError, Connector};
 
 /// A request of a run's closing checks to the world.
@@ -25,9 +25,6 @@ pub enum Order {
     /// Start a machine's node.
     Start(u64),
 }
-
-/// A client process that gets a cluster of its own.
-pub type WorkWithCluster = Box<dyn FnOnce(Access) -> LocalBoxFuture<'static, ()>>;
 
 /// A cluster and its client processes.
 pub trait World {
@@ -51,9 +48,6 @@ pub trait World {
     fn misbehaving_client(&self) -> Option<(Vec<String>, Connector)> {
         None
     }
-
-    /// Adds a client process with a further cluster, which has one node and no faults. Only the simulation does that.
-    fn client_with_cluster(&mut self, _process: &str, _work: WorkWithCluster) {}
 
     /// Adds a client process. The run ends when all of them have ended.
     fn client(&mut self, process: &str, work: BoxFuture<'static, ()>);

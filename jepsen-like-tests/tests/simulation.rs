@@ -152,13 +152,6 @@ fn all_messages_are_settled_and_none_is_redelivered() {
     }
 }
 
-/// `cargo xtask sim` runs enough seeds for every pair of features.
-#[test]
-fn every_job_of_a_queue_with_random_features_is_accounted_for() {
-    let options = ["--workload", "mixed", "--seconds", "20", "--tick", "5"];
-    simulate_all(&[10_000_000_001, 10_000_000_002], &options).iter().for_each(Run::assert_passed);
-}
-
 /// A leader whose clock is wrong by hours or days follows the other nodes' clocks. It neither removes messages early,
 /// nor holds back delayed ones.
 #[test]

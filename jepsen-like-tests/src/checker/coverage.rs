@@ -50,9 +50,6 @@ pub struct Expected {
     /// Schedules must have published, and reminders must have been cancelled and delivered.
     #[serde(default)]
     pub schedules: bool,
-    /// Jobs must have been handled, and looked for in the end.
-    #[serde(default)]
-    pub mixed: bool,
     /// Sagas must have been both completed and compensated.
     #[serde(default)]
     pub sagas: bool,
@@ -161,9 +158,6 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
         if (expected.transactions || expected.routes) && !happened(wanted) {
             missing.push(format!("no {what}"));
         }
-    }
-    if expected.mixed {
-        missing.extend(super::accounted::missing(history));
     }
     if expected.schedules {
         missing.extend(super::schedules::missing(history));

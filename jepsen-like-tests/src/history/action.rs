@@ -153,11 +153,6 @@ pub enum Action {
         /// The operation.
         kafka: KafkaAction,
     },
-    /// An operation of the `mixed` workload.
-    Job {
-        /// The operation.
-        job: super::JobAction,
-    },
     /// An operation on a key-value store.
     Store {
         /// The operation.

@@ -70,9 +70,6 @@ const STORES_FROM: u64 = 6_000_000_000;
 /// From this seed on, three quarters of the runs have a tier whose store fails now and then, and a quarter have zones.
 const TIERS_FROM: u64 = 8_000_000_000;
 
-/// From this seed on, a quarter of the runs use `mixed`.
-const MIXED_FROM: u64 = 10_000_000_000;
-
 /// Selects faults by name. For `some` and `all`, the seed decides.
 ///
 /// # Errors
@@ -103,9 +100,6 @@ const SCHEDULES_FROM: u64 = 20_000_000_000;
 pub fn job_of(seed: u64) -> Job {
     if seed >= SCHEDULES_FROM && fastrand::Rng::with_seed(seed ^ 0x15).u8(..8) == 0 {
         return Job::Schedules;
-    }
-    if seed >= MIXED_FROM && fastrand::Rng::with_seed(seed ^ 0x13).u8(..4) == 0 {
-        return Job::Mixed;
     }
     if seed >= STORES_FROM && fastrand::Rng::with_seed(seed ^ 0x11).u8(..8) == 0 {
         return Job::Store;
@@ -161,10 +155,7 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
         scale.tier = (rng.u8(..4) > 0).then(|| (bucket.into(), if restores { 3_600_000 } else { 2_000 }));
         // The others have priorities or delays, or check the settings of their topics.
         scale.tiers_topics = scale.tier.is_some()
-            && !matches!(
-                options.job,
-                Job::Queue | Job::Shares | Job::Mixed | Job::Sagas | Job::Schedules | Job::Metadata
-            );
+            && !matches!(options.job, Job::Queue | Job::Shares | Job::Sagas | Job::Schedules | Job::Metadata);
         scale.zone_packet_ms = (rng.u8(..4) == 0).then_some(15);
     }
     let mut world = SimWorld::new(options.seed, &scale, options.lying_disks, trace.clone())?;

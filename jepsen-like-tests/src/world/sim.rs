@@ -38,7 +38,7 @@ use self::invariants::{Invariants, Running};
 use self::machine::{Disk, Disks, Machine, MachineState, Stop, StopState, config, disk, newcomer, run_node};
 use crate::checker::GroupLogs;
 use crate::trace::Trace;
-use crate::world::{Access, Order, WorkWithCluster, World, logs};
+use crate::world::{Access, Order, World, logs};
 
 /// The simulation's start date, in 2026.
 const EPOCH: Duration = Duration::from_secs(1_790_000_000);
@@ -389,15 +389,6 @@ impl World for SimWorld {
     fn misbehaving_client(&self) -> Option<(Vec<String>, Connector)> {
         let servers = self.nodes.iter().copied().map(client_address).collect();
         self.scale.has_misbehaving_client.then(|| (servers, connector()))
-    }
-
-    fn client_with_cluster(&mut self, process: &str, work: WorkWithCluster) {
-        let cluster = self.start_spare_cluster(None).map(|spare| spare.access);
-        self.clients.push(process.to_owned());
-        self.sim.client(process, async move {
-            work(cluster?).await;
-            Ok(())
-        });
     }
 
     fn client(&mut self, process: &str, work: BoxFuture<'static, ()>) {

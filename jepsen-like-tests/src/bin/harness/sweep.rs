@@ -93,9 +93,7 @@ impl Arguments {
         })?;
         let sum = sum.into_inner();
         self.report_results(&sum, began.elapsed())?;
-        let missing = sum.report.missing_pairs();
-        missing.iter().try_for_each(|pair| writeln!(io::stdout(), "not covered: {pair:?} in one run"))?;
-        Ok(sum.failed.is_empty() && sum.unknown.is_empty() && missing.is_empty() && sum.passed > 0)
+        Ok(sum.failed.is_empty() && sum.unknown.is_empty() && sum.passed > 0)
     }
 
     fn work(

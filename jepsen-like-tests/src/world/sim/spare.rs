@@ -6,21 +6,12 @@ use parking_lot::Mutex;
 use quorate_model::FEATURE_LEVEL;
 
 use super::invariants::Running;
-use super::machine::{Disk, Disks, Machine, MachineState, Stop, StopState, config, disk, run_node};
-use super::{Bucket, Scale, SimWorld, access_to, name};
+use super::machine::{Disks, Machine, MachineState, Stop, StopState, config, disk, run_node};
+use super::{Scale, SimWorld, access_to, name};
 use crate::world::Access;
 
 /// The id of the first such node. It is above those of the nodes that replace lost ones.
 const FIRST_NODE: u64 = 901;
-
-/// A cluster of one node. The faults of a workload don't reach it.
-pub(super) struct SpareCluster {
-    pub(super) access: Access,
-    node: u64,
-    disk: Disk,
-    machine: Machine,
-    stop: Stop,
-}
 
 impl SimWorld {
     /// Starts a further cluster of one node. The methods that take a node's id work for that node too.
@@ -29,15 +20,6 @@ impl SimWorld {
     /// If the node's configuration is refused.
     pub fn add_cluster(&mut self) -> Result<Access, String> {
         let tier = self.scale.tier.as_ref().map(|(_, grace_ms)| (Arc::default(), *grace_ms));
-        let SpareCluster { access, node, disk, machine, stop } = self.start_spare_cluster(tier)?;
-        self.nodes.push(node);
-        self.disks.push(disk);
-        self.machines.push(machine);
-        self.stops.push(stop);
-        Ok(access)
-    }
-
-    pub(super) fn start_spare_cluster(&mut self, tier: Option<(Arc<Bucket>, u64)>) -> Result<SpareCluster, String> {
         let node = FIRST_NODE + self.spare_clusters;
         self.spare_clusters += 1;
         let scale =
@@ -54,17 +36,15 @@ impl SimWorld {
             outdated: None,
         })));
         let stop = Stop::new(StopState::Run);
-        let spare = SpareCluster {
-            access: access_to(&[node], false),
-            node,
-            disk,
-            machine: machine.clone(),
-            stop: stop.clone(),
-        };
+        self.nodes.push(node);
+        self.disks.push(disk);
+        self.machines.push(machine.clone());
+        self.stops.push(stop.clone());
+
         self.sim.host(name(node), move || {
             let running = run_node(machine.clone(), stop.clone(), Disks::default(), Running::default());
             async move { Ok(running.await?) }
         });
-        Ok(spare)
+        Ok(access_to(&[node], false))
     }
 }
