@@ -132,7 +132,9 @@ impl Job {
             Self::Queue | Self::Shares => Expected {
                 share_groups: self == Self::Shares,
                 partitions: load.partitions,
-                final_reads: log::Load::FINAL_READS,
+                // A queue may be empty by then, and only reads with content count.
+                final_reads: if load.is_queue { 0 } else { log::Load::FINAL_READS },
+                freed: load.is_queue,
                 subscriptions: queue::SUBSCRIPTIONS.len(),
                 expiries: true,
                 // The metadata group, the partitions, and the dead-letter partition.

@@ -74,7 +74,7 @@ mod tests {
 
     fn with_topic() -> Script {
         let script = Script::new();
-        let create = || Action::Create { partitions: 1, keep_messages: None };
+        let create = || Action::Create { partitions: 1, keep_messages: None, is_queue: false };
         script.end_of(create, Phase::Ok).published("m0", 0)
     }
 

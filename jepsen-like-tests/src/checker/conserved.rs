@@ -16,6 +16,9 @@ pub(super) fn check(history: &History, operations: &Operations<'_>) -> Vec<Strin
     for event in &history.events {
         let Action::Counted { subscription, partition, log, counters, expected } = &event.action else { continue };
         let mut problems = of_log(log, counters, counts_all);
+        if operations.is_queue && counters.lost > 0 {
+            problems.push("a queue has lost messages".to_owned());
+        }
         match expected {
             Some(expected) if counts_all && expected != counters => problems.push(format!("expected {expected:?}")),
             Some(_) => {}
@@ -108,6 +111,13 @@ mod tests {
             assert_eq!(complaints(script(), log, counters, None), expected, "{counters:?}");
         }
         assert_eq!(complaints(script().remark(Action::MixedVersions), 0..2, one, None), 0);
+    }
+
+    #[test]
+    fn a_queue_loses_no_message_below_its_log_start() {
+        let counters = Counters { acknowledged: 1, lost: 1, ..Counters::default() };
+        assert_eq!(complaints(script(), 2..2, counters, None), 0);
+        assert_eq!(complaints(script().queue(), 2..2, counters, None), 1);
     }
 
     #[test]

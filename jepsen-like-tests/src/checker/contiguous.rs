@@ -1,5 +1,5 @@
 //! Every read starts at the log start, and sees consecutive offsets in every partition, even across leader changes. The
-//! first offset is 0 unless the topic has retention.
+//! first offset is 0 unless the topic has retention. A read of a queue may skip the offsets that the queue has freed.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ pub(super) fn check(operations: &Operations<'_>) -> Vec<String> {
         for seen in read.seen {
             let start = || read.log_start(seen.partition, operations.keep_messages);
             let expected = next.entry(seen.partition).or_insert_with(start);
-            if seen.offset != *expected {
+            let skips_freed = operations.is_queue && seen.offset > *expected;
+            if seen.offset != *expected && !skips_freed {
                 holes.push(format!(
                     "{} read offset {} of partition {} where {expected} comes next",
                     read.process, seen.offset, seen.partition
@@ -37,6 +38,13 @@ mod tests {
         assert_eq!(read(&[(0, "m1"), (2, "m3")]), 1, "a hole");
         assert_eq!(read(&[(0, "m1"), (0, "m1"), (1, "m2")]), 1, "twice");
         assert_eq!(read(&[(1, "m2"), (0, "m1")]), 2, "backwards");
+    }
+
+    #[test]
+    fn a_read_of_a_queue_may_skip_offsets_but_not_repeat_them() {
+        let read = |seen: &[(u64, &str)]| Script::new().queue().finally(seen).complaints(check);
+        assert_eq!(read(&[(7, "m1"), (9, "m2")]), 0);
+        assert_eq!(read(&[(7, "m1"), (7, "m1")]), 1);
     }
 
     #[test]

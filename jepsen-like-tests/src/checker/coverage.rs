@@ -19,6 +19,9 @@ pub struct Expected {
     pub final_reads: usize,
     /// Messages must have been trimmed.
     pub trimmed: bool,
+    /// A queue must have freed messages before the subscribers stopped.
+    #[serde(default)]
+    pub freed: bool,
     /// Batches must have been sent again.
     pub repeats: bool,
     /// Topics must have been made, changed, removed, and found in the end.
@@ -139,6 +142,9 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
     }
     let happened =
         |wanted: Wanted| history.events.iter().any(|event| event.phase == Phase::Ok && wanted(&event.action));
+    if expected.freed && !happened(|action| matches!(action, Action::Counted { log, .. } if log.start > 0)) {
+        missing.push("the queue freed nothing".to_owned());
+    }
     if expected.repeats && !happened(|action| matches!(action, Action::Repeated { batches: 1.., .. })) {
         missing.push("no batch was sent again".to_owned());
     }
@@ -259,7 +265,7 @@ mod tests {
     use super::{Expected, missing};
     use crate::checker::script::Script;
     use crate::checker::{Operations, Verdict, judge};
-    use crate::history::{Action, DeliveryOptions, Phase, Purpose, Settled};
+    use crate::history::{Action, Counters, DeliveryOptions, Phase, Purpose, Settled};
 
     fn expected() -> Expected {
         Expected { faults: vec!["crash".to_owned()], partitions: 1, final_reads: 1, ..Expected::default() }
@@ -301,6 +307,17 @@ mod tests {
         assert_eq!(lacks(&complete(Expected { repeats: true, ..expected() })), 1);
         assert_eq!(lacks(&complete(Expected { moves: true, ..expected() })), 1);
         assert_eq!(lacks(&complete(Expected { topics: true, ..expected() })), 5);
+    }
+
+    #[test]
+    fn a_queue_must_have_freed_messages() {
+        let lacks_with = |log| {
+            let (subscription, counters) = ("s".to_owned(), Counters::default());
+            let counted = Action::Counted { subscription, partition: 0, log, counters, expected: None };
+            lacks(&complete(Expected { freed: true, ..expected() }).remark(counted))
+        };
+        assert_eq!(lacks_with(0..2), 1);
+        assert_eq!(lacks_with(1..2), 0);
     }
 
     #[test]

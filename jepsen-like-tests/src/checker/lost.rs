@@ -1,10 +1,15 @@
 //! An acknowledged message is there in the end, in every final read, unless it lies before the log start.
+//!
+//! A queue frees its messages, so there [`settled`](super::settled) finds the lost ones.
 
 use std::collections::BTreeSet;
 
 use super::Operations;
 
 pub(super) fn check(operations: &Operations<'_>) -> Vec<String> {
+    if operations.is_queue {
+        return Vec::new();
+    }
     let mut lost = Vec::new();
     for read in operations.reads.iter().filter(|read| read.is_final()) {
         let left: BTreeSet<&str> = read.seen.iter().map(|seen| seen.message.as_str()).collect();

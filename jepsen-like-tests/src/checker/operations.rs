@@ -18,6 +18,8 @@ pub struct Operations<'a> {
     pub unfinished: Vec<String>,
     /// The retention limit in messages per partition. `None`: unlimited.
     pub keep_messages: Option<u64>,
+    /// Whether the topic is a queue. Its reads may lack any settled message.
+    pub is_queue: bool,
     /// The history index and time at which all faults had ended.
     pub healed: Option<(usize, u64)>,
     /// Whether a fault was about the nodes' clocks.
@@ -108,8 +110,9 @@ impl<'a> Operations<'a> {
         let mut operations = Self::default();
         let mut open: BTreeMap<u64, usize> = BTreeMap::new();
         for (at, event) in history.events.iter().enumerate() {
-            if let Action::Create { keep_messages, .. } = event.action {
+            if let Action::Create { keep_messages, is_queue, .. } = event.action {
                 operations.keep_messages = keep_messages;
+                operations.is_queue = is_queue;
             }
             operations.deliveries.add(at, event);
             operations.clocks_were_set |= matches!(&event.action, Action::Fault { fault, .. } if fault == "clock");
@@ -172,7 +175,8 @@ impl<'a> Operations<'a> {
         })
     }
 
-    /// The partition's log start in the final reads.
+    /// The offset below which retention may have removed unsettled messages: the partition's log start in the final
+    /// reads. It is 0 in a queue, which has no retention limit and may free only settled messages.
     #[must_use]
     pub fn trimmed(&self, partition: u32) -> u64 {
         let reads = self.reads.iter().filter(|read| read.is_final());

@@ -20,7 +20,12 @@ impl Script {
 
     /// A topic with retention.
     pub(crate) fn keeping(self, messages: u64) -> Self {
-        self.remark(Action::Create { partitions: 1, keep_messages: Some(messages) })
+        self.remark(Action::Create { partitions: 1, keep_messages: Some(messages), is_queue: false })
+    }
+
+    /// A topic that is a queue.
+    pub(crate) fn queue(self) -> Self {
+        self.remark(Action::Create { partitions: 1, keep_messages: None, is_queue: true })
     }
 
     /// An operation that begins and ends.

@@ -1,5 +1,6 @@
 //! At-least-once delivery: by the end of the run, every acknowledged message is acked, dead-lettered or expired in
-//! every subscription whose filter matches it. Messages that retention removed are ignored.
+//! every subscription whose filter matches it. Messages that retention removed are ignored, but those that a queue has
+//! freed are not.
 //!
 //! An ack without a response counts as successful if the message was not redelivered.
 
@@ -32,8 +33,8 @@ pub(super) fn check(history: &History, operations: &Operations<'_>) -> Vec<Strin
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::checker::Operations;
     use crate::checker::script::Script;
+    use crate::checker::{Operations, Verdict, judge};
     use crate::history::{Action, DeliveryOptions, Phase, Settled};
 
     fn complaints(script: Script) -> usize {
@@ -74,6 +75,24 @@ mod tests {
         assert_eq!(complaints(vain), 0);
         let trimmed = Script::new().keeping(1).subscription("s", false).published("m1", 0).published("m2", 1);
         assert_eq!(complaints(trimmed.finally(&[(1, "m2")])), 1, "m2 alone");
+    }
+
+    #[test]
+    fn a_queue_may_free_a_message_only_if_it_is_settled() {
+        let acknowledge = |script: Script, offset, message| {
+            let (script, delivery) = script.deliver("c", "s", (offset, message, ""), 1);
+            script.acknowledge(delivery, Phase::Ok, Some(Settled::Done))
+        };
+        let second_settled = || {
+            let queue = Script::new().queue().subscription("s", false);
+            acknowledge(queue.published("m1", 0).published("m2", 1), 1, "m2")
+        };
+        assert_eq!(complaints(second_settled().finally(&[(1, "m2")])), 1, "m1 lies below the log start");
+
+        // Once m1 is settled, no checker objects to its absence.
+        let both_settled = acknowledge(second_settled(), 0, "m1").remark(Action::Emptied { left: 0 });
+        let verdict = judge(&both_settled.finally(&[(1, "m2")]).history());
+        assert!(!matches!(verdict, Verdict::Fail(_)), "{verdict}");
     }
 
     #[test]

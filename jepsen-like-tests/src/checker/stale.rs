@@ -6,6 +6,10 @@ use super::timeline::Timeline;
 use super::{Operations, Read};
 
 pub(super) fn check(operations: &Operations<'_>) -> Vec<String> {
+    // A queue may have freed any message, also behind one that it keeps.
+    if operations.is_queue {
+        return Vec::new();
+    }
     let timelines = Timeline::by_partition(operations);
     let mut stale = Vec::new();
     for read in operations.reads.iter().filter(|read| read.is_complete()) {

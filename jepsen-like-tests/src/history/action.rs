@@ -17,6 +17,9 @@ pub enum Action {
         /// The retention limit in messages per partition. `None`: unlimited.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         keep_messages: Option<u64>,
+        /// Whether it is a queue, which frees the messages that no subscription needs.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_queue: bool,
     },
     /// Publishes one message.
     Publish {

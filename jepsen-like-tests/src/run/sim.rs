@@ -32,8 +32,8 @@ pub struct Options {
     pub tick_ms: u64,
 }
 
-/// From this seed on, a third of the runs use `queue`. New features start at a new seed, so that lower seeds keep
-/// reproducing the bugs that they found.
+/// From this seed on, a third of the runs use `queue`, and half of those use a topic that is a queue. New features
+/// start at a new seed, so that lower seeds keep reproducing the bugs that they found.
 const QUEUES_FROM: u64 = 30_000;
 
 /// From this seed on, clients are nearly idle three quarters of the time, long reads are followed by longer pauses, and
@@ -142,8 +142,9 @@ const KEPT_MESSAGES_OF_QUEUE: u64 = 500;
 pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
     let clients_per_host = if options.seed >= LULLS_FROM { 4 } else { 1 };
     let scale = Scale::of(options.seed);
-    // These workloads need a higher feature level, which a cluster of mixed versions may never reach.
-    let needs_level = !matches!(options.job, Job::Log | Job::Retries | Job::Metadata | Job::Queue);
+    let load = load(options.seed, options.job);
+    // Queues and the other workloads need a higher feature level, which a cluster of mixed versions may never reach.
+    let needs_level = load.is_queue || !matches!(options.job, Job::Log | Job::Retries | Job::Metadata | Job::Queue);
     let is_upgraded = scale.is_upgraded && !needs_level;
     let rereads_disks = options.faults.iter().any(|kind| kind.name == DAMAGED_ENTRIES);
     let mut scale = Scale { tick_ms: options.tick_ms, clients_per_host, is_upgraded, rereads_disks, ..scale };
@@ -163,7 +164,6 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
     if is_upgraded {
         recorder.remark("world", Action::MixedVersions);
     }
-    let load = load(options.seed, options.job);
     let timing = Timing { pause_ms: 100..=2_500, quiet_one_in: 0, quiet_ms: 0, at_a_time: usize::MAX, rounds: 1 };
     let schedule = Schedule {
         kinds: options.faults.clone(),
@@ -189,7 +189,8 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
     Ok(Outcome { history, verdict, took_ms: trace.now_ms() })
 }
 
-/// Every third seed has retention, so that a node that was down for seconds needs a snapshot.
+/// Every third seed has retention, so that a node that was down for seconds needs a snapshot. A queue has none, because
+/// it frees its messages by itself.
 fn load(seed: u64, job: Job) -> Load {
     let mut rng = fastrand::Rng::with_seed(seed ^ 0x10ad);
     let (partitions, window) = (rng.u32(1..=5), rng.usize(1..=64));
@@ -199,9 +200,11 @@ fn load(seed: u64, job: Job) -> Load {
     let tempo = [1, 4, 16][rng.usize(..3)];
     let busy_ms = rng.u64(2_000..=8_000);
     let has_lulls = seed >= LULLS_FROM;
+    let is_queue = job == Job::Queue && seed >= QUEUES_FROM && fastrand::Rng::with_seed(seed ^ 0x1c).bool();
     Load {
         partitions,
-        keep_messages: seed.is_multiple_of(3).then_some(kept),
+        keep_messages: (seed.is_multiple_of(3) && !is_queue).then_some(kept),
+        is_queue,
         keys: if job.is_queue() { keys } else { 0 },
         large_bytes: Load::LARGE_BYTES,
         window,

@@ -69,7 +69,7 @@ async fn create(course: RunState) -> Result<(), ClientError> {
     if fastrand::u8(..4) > 0 {
         let _ = group::committed(&mut Link::new(&course, "setup"), "unused", 0).await;
     }
-    let action = || Action::Create { partitions: PARTITIONS, keep_messages: None };
+    let action = || Action::Create { partitions: PARTITIONS, keep_messages: None, is_queue: false };
     course.recorder().end(&course.recorder().invoke("setup", action()), Phase::Ok, action());
     Ok(())
 }

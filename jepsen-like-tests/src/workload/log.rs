@@ -28,6 +28,9 @@ pub struct Load {
     pub partitions: u32,
     /// The retention limit in messages per partition. `None`: unlimited.
     pub keep_messages: Option<u64>,
+    /// Whether the topic is a queue that frees a message as soon as no subscription needs it. A queue must have no
+    /// `keep_messages`, because it would refuse publishers at that limit.
+    pub is_queue: bool,
     /// Number of ordering keys; 0: messages have none.
     pub keys: usize,
     /// Maximum padding of a large message. One message in 20 is large.
@@ -97,8 +100,8 @@ async fn set_up(course: RunState, load: Load) {
 }
 
 pub(super) async fn create_topic(course: &RunState, load: &Load) {
-    let Load { partitions, keep_messages, .. } = *load;
-    let action = || Action::Create { partitions, keep_messages };
+    let Load { partitions, keep_messages, is_queue, .. } = *load;
+    let action = || Action::Create { partitions, keep_messages, is_queue };
     let op = course.recorder().invoke("setup", action());
     // Until enough nodes have registered, three replicas are refused.
     while create(course, load).await.is_err() {
@@ -115,7 +118,11 @@ async fn create(course: &RunState, load: &Load) -> Result<(), ClientError> {
         retention,
         ..TopicSpec::named(TOPIC)
     };
-    course.client()?.topics().create(spec).await.map(drop)
+    let mut topics = course.client()?.topics();
+    if load.is_queue {
+        topics = topics.with_queue(true).with_acknowledged_retention(Some(Duration::ZERO));
+    }
+    topics.create(spec).await.map(drop)
 }
 
 /// Publishes until the drain begins, and then waits for all outcomes. `deadline` is the delivery timeout.

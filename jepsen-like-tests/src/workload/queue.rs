@@ -2,6 +2,8 @@
 //! one is ordered, and one has a filter and a dead-letter policy. Most messages are acked at once. Others are acked
 //! late, nacked, ignored, or expire, and subscribers disconnect and return. At the end they consume the whole backlog.
 //!
+//! With [`Load::is_queue`], the topic frees settled messages during the run, and must never free another one.
+//!
 //! To cover another feature of subscriptions, add a file beside [`subscriber`], and a checker.
 
 mod dead_letters;
@@ -109,7 +111,7 @@ pub fn start(world: &mut dyn World, course: &RunState, load: &Load, has_share_gr
         world.client(process, share_consumer::run(course.clone(), process, role, over.subscribe()).boxed());
     }
     world.client("d1", dead_letters::follow(course.clone(), "d1", over.subscribe()).boxed());
-    world.client("f1", finish(course.clone(), "f1", load.partitions, over).boxed());
+    world.client("f1", finish(course.clone(), "f1", load.clone(), over).boxed());
 }
 
 /// Creates the topics and the subscriptions, and starts the fault stage.
@@ -158,26 +160,30 @@ async fn create(course: &RunState, role: Role, ordered: bool) -> Result<(), Clie
 }
 
 /// Waits until all messages are settled, stops the subscribers, and reads the dead letters and the topic.
-async fn finish(course: RunState, process: &'static str, partitions: u32, over: Arc<watch::Sender<bool>>) {
+async fn finish(course: RunState, process: &'static str, load: Load, over: Arc<watch::Sender<bool>>) {
     course.reached(Stage::Final).await;
     let op = course.recorder().invoke(process, Action::Emptied { left: 0 });
-    let left = wait_until_empty(&course).await;
+    let left = wait_until_empty(&course, load.is_queue).await;
     sleep(QUIET).await;
-    counting::record(&course, process, TOPIC, &SUBSCRIPTIONS.map(|role| role.subscription), &|_, _| None).await;
+    // A queue may free a message that a filter excludes before the subscription has reached it and counted it.
+    let counts_all = |role: &Role| !load.is_queue || role.region.is_none();
+    let counted: Vec<&str> = SUBSCRIPTIONS.into_iter().filter(counts_all).map(|role| role.subscription).collect();
+    counting::record(&course, process, TOPIC, &counted, &|_, _| None).await;
     over.send_replace(true);
     let phase = if left == 0 { Phase::Ok } else { Phase::Unknown };
     course.recorder().end(&op, phase, Action::Emptied { left });
     dead_letters::read_finally(&course, process).await;
-    log::read_from_every_replica(&course, process, partitions).await;
+    log::read_from_every_replica(&course, process, load.partitions).await;
 }
 
-/// Returns the number of messages that stay unsettled. Those that retention removed do not count.
-async fn wait_until_empty(course: &RunState) -> usize {
+/// Returns the number of messages that stay unsettled. Those that retention removed do not count, but those that a
+/// queue has freed do.
+async fn wait_until_empty(course: &RunState, is_queue: bool) -> usize {
     let (mut until, mut least) = (Instant::now() + TIMEOUT, usize::MAX);
     let (mut outstanding, mut seen, mut starts) = (Outstanding::default(), 0, BTreeMap::new());
     loop {
         // After an error, the previous log starts are still valid as lower limits.
-        if let Ok(answered) = log_starts(course).await {
+        if !is_queue && let Ok(answered) = log_starts(course).await {
             starts.extend(answered);
         }
         let left = without_blocking(|| {

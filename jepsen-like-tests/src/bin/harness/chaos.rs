@@ -233,6 +233,7 @@ fn load(seed: u64, job: Job, weight: Weight, large_bytes: usize) -> Load {
     Load {
         partitions: rng.u32(2..=6),
         keep_messages: seed.is_multiple_of(3).then_some(if light { KEPT_MESSAGES / 10 } else { KEPT_MESSAGES }),
+        is_queue: false,
         keys: match (job, weight) {
             (Job::Queue | Job::Shares, Weight::Light) => KEYS,
             // A message that is never acknowledged blocks its key for seconds.

@@ -108,6 +108,7 @@ fn options(arguments: &Arguments, kinds: Vec<Kind<RealWorld>>) -> Result<Options
     let load = Load {
         partitions: 1,
         keep_messages: None,
+        is_queue: false,
         keys: 0,
         large_bytes: Load::LARGE_BYTES,
         // More than a publisher sends within its delivery timeout, so that the window never blocks it.
