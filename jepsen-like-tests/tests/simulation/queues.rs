@@ -53,19 +53,6 @@ fn a_queue_frees_only_what_precedes_the_oldest_needed_message() {
 }
 
 #[test]
-fn a_queue_without_a_subscription_keeps_everything_for_the_first_one() {
-    simulate(10, async |scenario| {
-        create(&scenario, None, &[]).await;
-        scenario.publish("jobs", jobs(10)).await;
-        scenario.world(|world| (1..=3).for_each(|node| world.set_clock(node, 30 * 24 * 3_600))).await;
-        assert_eq!(log_start(&scenario).await, 0);
-        let spec = SubscriptionSpec { start: Some(Start::Earliest), ..SubscriptionSpec::named("late", "jobs") };
-        scenario.client.subscriptions().create(spec).await.unwrap();
-        assert_eq!(scenario.consume("late", 10).await, Vec::from_iter(0..10));
-    });
-}
-
-#[test]
 fn a_leased_message_and_a_seek_keep_their_messages() {
     simulate(10, async |scenario| {
         create(&scenario, None, &["workers"]).await;

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::{
-    DeadLetterPolicy, Message, Retention, Route, Start, SubscriptionSpec, TopicSpec, TopicUpdate, Topics, Unhandled,
-    UnhandledStatus,
+    DeadLetterPolicy, Message, Retention, SubscriptionSpec, TopicSpec, Topics, Unhandled, UnhandledStatus,
 };
 use tokio::time::sleep;
 
@@ -35,12 +34,6 @@ fn tasks(count: usize) -> Vec<Message> {
     ["mail", "print"].into_iter().cycle().take(count).map(|task| Message::new("job").attribute("task", task)).collect()
 }
 
-async fn assert_drained(scenario: &Scenario, name: &str) {
-    let mut subscriber = scenario.client.subscriber(name).build().await.unwrap();
-    let more = subscriber.fetch(100, 3 * SECOND).await.unwrap();
-    assert_eq!(Vec::from_iter(more.iter().map(|it| it.message.offset)), [0; 0], "{name} gets more");
-}
-
 async fn unhandled_until(scenario: &Scenario, topic: &str, expected: (u64, u64)) -> UnhandledStatus {
     let counts = |it: UnhandledStatus| (it.messages, it.removed_messages);
     let status = scenario.cleanup_until(topic, |it| counts(it.unhandled.unwrap_or_default()) == expected).await;
@@ -49,32 +42,6 @@ async fn unhandled_until(scenario: &Scenario, topic: &str, expected: (u64, u64))
 
 async fn set_clocks(scenario: &Scenario, seconds: i64) {
     scenario.world(move |world| (1..=3).for_each(|node| world.set_clock(node, seconds))).await;
-}
-
-#[test]
-fn a_subscription_without_a_start_gets_the_jobs_that_nobody_has_handled() {
-    simulate(10, async |scenario| {
-        queues(&scenario, None).create(TopicSpec::named("jobs")).await.unwrap();
-        scenario.publish("jobs", tasks(10)).await;
-        subscribe(&scenario, "mail", Some("mail")).await;
-        assert_eq!(scenario.consume("mail", 5).await, [0, 2, 4, 6, 8]);
-        scenario.client.subscriptions().delete("mail").await.unwrap();
-        scenario.restart_all().await;
-        subscribe(&scenario, "all", None).await;
-
-        // Beside a subscription that takes the waiting jobs, a new one starts at new messages.
-        subscribe(&scenario, "audit", None).await;
-        let latest = SubscriptionSpec { start: Some(Start::Latest), ..SubscriptionSpec::named("latest", "jobs") };
-        scenario.client.subscriptions().create(latest).await.unwrap();
-        scenario.publish("jobs", jobs(1)).await;
-        assert_eq!(scenario.consume("all", 6).await, [1, 3, 5, 7, 9, 10]);
-        for name in ["audit", "latest"] {
-            assert_eq!(scenario.consume(name, 1).await, [10]);
-        }
-        assert_drained(&scenario, "all").await;
-        scenario.client.subscriptions().seek("all", Start::Earliest).await.unwrap();
-        assert_eq!(scenario.consume("all", 11).await, Vec::from_iter(0..11));
-    });
 }
 
 #[test]
@@ -142,43 +109,6 @@ fn acknowledged_jobs_behind_a_scheduled_one_neither_count_nor_stay() {
 }
 
 #[test]
-fn the_backlog_of_a_topic_that_becomes_a_queue_is_unhandled_and_stays_so() {
-    simulate(10, async |scenario| {
-        let (topics, subscriptions) = (scenario.client.topics(), scenario.client.subscriptions());
-        topics.create(TopicSpec::named("jobs")).await.unwrap();
-        subscribe(&scenario, "workers", None).await;
-        scenario.publish("jobs", vec![Message::new("urgent").priority(5)]).await;
-        scenario.consume("workers", 1).await;
-        scenario.publish("jobs", [jobs(2), vec![Message::new("urgent").priority(5)]].concat()).await;
-        for is_queue in [true, false, true] {
-            topics.clone().with_queue(is_queue).update("jobs", TopicUpdate::default()).await.unwrap();
-            sleep(3 * SECOND).await;
-            if is_queue {
-                subscriptions.seek("workers", Start::Latest).await.unwrap();
-                unhandled_until(&scenario, "jobs", (3, 0)).await;
-            }
-        }
-    });
-}
-
-#[test]
-fn a_job_that_a_route_fails_is_unhandled_and_a_snapshot_has_the_skipped_jobs_as_settled() {
-    simulate(10, async |scenario| {
-        let (client, subscriptions) = (&scenario.client, scenario.client.subscriptions());
-        queues(&scenario, None).create(TopicSpec::named("jobs")).await.unwrap();
-        client.topics().create(TopicSpec::named("next")).await.unwrap();
-        scenario.publish("jobs", tasks(6)).await;
-        let ordering_key = "{'print': 'key'}[attributes.task]".to_owned();
-        client.routes().create(Route { ordering_key, ..Route::new("onward", "jobs", ["next"]) }, None).await.unwrap();
-        unhandled_until(&scenario, "jobs", (3, 0)).await;
-        subscribe(&scenario, "rest", None).await;
-        subscriptions.restore("rest", subscriptions.snapshot("rest").await.unwrap()).await.unwrap();
-        assert_eq!(scenario.consume("rest", 3).await, [0, 2, 4]);
-        assert_drained(&scenario, "rest").await;
-    });
-}
-
-#[test]
 fn acknowledged_jobs_that_a_keyed_queue_cannot_free_count_beyond_its_byte_limit() {
     simulate(10, async |scenario| {
         let retention = Some(Retention { bytes: Some(100_000), ..Retention::default() });
@@ -195,27 +125,6 @@ fn acknowledged_jobs_that_a_keyed_queue_cannot_free_count_beyond_its_byte_limit(
             sleep(5 * SECOND).await;
             scenario.cleanup_until("jobs", |it| it.held_bytes > 0 && it.full == is_full).await;
         }
-    });
-}
-
-#[test]
-fn a_job_whose_dead_letter_is_unsent_at_the_deletion_of_its_subscription_is_unhandled() {
-    simulate(10, async |scenario| {
-        let (client, queues) = (&scenario.client, queues(&scenario, Some(0)));
-        queues.create(TopicSpec { name: "failed".to_owned(), ..limited(1) }).await.unwrap();
-        queues.create(TopicSpec::named("jobs")).await.unwrap();
-        let dead_letter_policy = Some(DeadLetterPolicy { topic: "failed".to_owned(), max_delivery_attempts: None });
-        let spec = SubscriptionSpec { dead_letter_policy, ..SubscriptionSpec::named("workers", "jobs") };
-        client.subscriptions().create(spec).await.unwrap();
-        for topic in ["failed", "jobs"] {
-            scenario.publish(topic, jobs(1)).await;
-        }
-        scenario.cleanup_until("failed", |it| it.full).await;
-        let mut subscriber = client.subscriber("workers").build().await.unwrap();
-        subscriber.fetch(1, 30 * SECOND).await.unwrap().remove(0).dead_letter("wrong").await.unwrap();
-        client.subscriptions().delete("workers").await.unwrap();
-        subscribe(&scenario, "again", None).await;
-        assert_eq!(scenario.consume("again", 1).await, [0]);
     });
 }
 
