@@ -113,3 +113,15 @@ def test_killed_leaders_and_coordinators_cause_no_loss_duplicate_or_rebalance(cl
     assert [(it.poll(), it.rebalances) for it in members] == [(sent, it) for it in rebalances]
     for member in members:
         member.consumer.close()
+
+
+def test_a_dry_run_of_a_seek_returns_the_offsets_and_commits_none(cluster, kafka):
+    kafka.create("rehearsed")
+    kafka.produce("rehearsed", [{"value": it} for it in "abc"])
+
+    def seek(*options):
+        return [it["offset"] for it in cluster.json("group", "seek", "rehearsed", "--topic", "rehearsed", *options)]
+
+    assert seek("--to", "1") == [1]
+    assert seek("--to", "latest", "--dry-run") == [3]
+    assert kafka.committed("rehearsed", "rehearsed") == [1]
