@@ -3,12 +3,14 @@ import subprocess
 import sys
 import threading
 from collections import defaultdict
+from datetime import UTC, datetime, timedelta
 
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from waiting import TIMEOUT, attempts, fails, on_event_loop, publish, status, until
 
-from quorate import AsyncClient, AsyncDelivery, Client, DeadLetter, Delivery, Settled
+from quorate import AsyncClient, AsyncDelivery, Client, DeadLetter, Delivery, Settled, v1
+from quorate._message import duration
 
 
 def test_a_failing_handler_is_retried_and_then_dead_lettered(client: Client, jobs: None) -> None:
@@ -172,3 +174,40 @@ def test_a_handler_runs_in_the_trace_of_its_message(client: Client, jobs: None) 
 
     subscriber.run(handle)
     assert traces == [span.get_span_context().trace_id]
+
+
+def test_a_pull_takes_messages_only_from_its_partitions(client: Client) -> None:
+    def pull(*partitions: int, wait: int) -> list[int]:
+        request = v1.PullRequest(subscription="workers", max_messages=10, partitions=partitions, wait=duration(wait))
+        return [it.message.partition for it in client.call(request, v1.PullResponse).deliveries]
+
+    client.topics.create("jobs", partitions=3)
+    client.subscriptions.create("workers", "jobs", ack_deadline=600)
+    for partition in range(3):
+        client.publish("jobs", "a", partition=partition)
+    assert [pull(2, wait=30), pull(0, wait=30), pull(0, 2, wait=0), pull(wait=30)] == [[2], [0], [], [1]]
+
+
+def test_jitter_spreads_the_pauses_of_messages_that_failed_together(client: Client, jobs: None) -> None:
+    pause = timedelta(hours=1)
+
+    def deviations(jitter_percent: int) -> list[float]:
+        """Fails all messages in a new subscription. Returns how far each pause is from `pause`, in percent."""
+        name = f"jitter-{jitter_percent}"
+        backoff = v1.RetryPolicy.Exponential(
+            minimum=duration(pause), maximum=duration(4 * pause), jitter_percent=jitter_percent
+        )
+        subscription = v1.Subscription(name=name, topic="jobs", retry_policy=v1.RetryPolicy(exponential=backoff))
+        client.call(v1.CreateSubscriptionRequest(subscription=subscription), v1.CreateSubscriptionResponse)
+        publish(client, 30)
+        with client.subscriber(name) as deliveries:
+            for delivery in [next(deliveries) for _ in range(30)]:
+                delivery.nack()
+        due = datetime.now(UTC) + pause
+        times = [it.next_time for _, it in client.messages.list_by_state(name, "retrying") if it.next_time]
+        assert len(times) == 30
+        return [abs(it - due) / pause * 100 for it in times]
+
+    # The test's own duration may add up to 2 %. The default jitter is 20 %.
+    assert max(deviations(0)) < 2
+    assert 22 < max(deviations(80)) < 82

@@ -56,6 +56,28 @@ def test_a_breaker_opens_and_is_removed(client: Client, jobs: None) -> None:
     assert not client.subscriptions.update("workers", circuit_breaker=None).HasField("circuit_breaker")
 
 
+def test_a_breaker_opens_only_at_its_share_of_failures(client: Client, jobs: None) -> None:
+    breaker = CircuitBreaker(failure_percent=75, window=4, min_failures=2, probe_interval=600)
+    client.subscriptions.update("workers", retry=600, circuit_breaker=breaker)
+    with client.subscriber("workers") as deliveries:
+
+        def handle(*, succeeds: bool) -> None:
+            client.publish("jobs", "a")
+            delivery = next(deliveries)
+            if succeeds:
+                delivery.ack()
+            else:
+                delivery.nack("the database is down")
+
+        # The default of 50 % would open the breaker.
+        for succeeds in (True, True, False, False):
+            handle(succeeds=succeeds)
+        until(lambda: status(client, "workers", "delayed_messages") == 2)
+        assert status(client, "workers", "breaker_state") == v1.BreakerState.BREAKER_STATE_CLOSED
+        handle(succeeds=False)
+    until(lambda: status(client, "workers", "breaker_state") == v1.BreakerState.BREAKER_STATE_OPEN)
+
+
 def test_a_push_subscription_posts_signed_messages(client: Client, jobs: None) -> None:
     posted: Queue[tuple[bytes, bool]] = Queue()
 

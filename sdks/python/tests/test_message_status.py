@@ -85,6 +85,29 @@ def test_a_list_selects_by_state_across_pages(client: Client) -> None:
         assert [message.message_id for message, _ in found] == [later]
 
 
+def test_a_list_selects_running_dead_expired_and_unknown_messages(client: Client) -> None:
+    client.topics.create("failed")
+    client.subscriptions.update("workers", dead_letter=DeadLetter("failed"))
+    expired = client.publish("jobs", "expired", expire=0.05).message_id
+    assert client.messages.wait("workers", expired).state == "expired"
+    dead = client.publish("jobs", "dead").message_id
+    client.publish("jobs", "running")
+
+    with client.subscriber("workers") as deliveries:
+        next(deliveries).dead_letter()
+        assert next(deliveries).text == "running"
+        assert client.messages.wait("workers", dead).state == "dead"
+        for state in ("running", "dead", "expired"):
+            assert [message.text for message, _ in client.messages.list_by_state("workers", state)] == [state]
+        assert client.messages.list_by_state("workers", "unknown") == []
+
+    # A subscription that starts at the end of the log has never had the earlier messages.
+    client.subscriptions.create("auditors", "jobs")
+    client.publish("jobs", "waiting")
+    unknown = client.messages.list_by_state("auditors", "unknown")
+    assert [message.text for message, _ in unknown] == ["expired", "dead", "running"]
+
+
 def test_wrong_input_names_its_field(client: Client) -> None:
     client.topics.create("other")
     id, foreign = (client.publish(topic, 1).message_id for topic in ("jobs", "other"))

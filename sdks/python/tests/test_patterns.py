@@ -49,6 +49,13 @@ def test_gather_collects_a_reply_from_each_replier(client: Client) -> None:
         client.replier("no spaces").start(print)
 
 
+def test_each_replier_gets_the_attributes_of_a_gather(client: Client) -> None:
+    for _ in range(2):
+        client.replier("stock").start(lambda request: dict(request.attributes))
+    gathered = client.gather("stock", attributes={"item": "tea"}, timeout=30)
+    assert [reply.json() for reply in gathered.replies] == [{"item": "tea"}] * 2
+
+
 @on_event_loop
 async def test_a_stopping_replier_answers_its_running_request(client: Client) -> None:
     async with AsyncClient() as aio:

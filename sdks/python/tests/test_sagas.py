@@ -6,15 +6,19 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, until
 
 from quorate import AsyncClient, Client, SagaCall, SagaFailure, Step, v1
 from quorate._cluster import Cluster
+from quorate._message import duration
 
 GUIDE = (Path(__file__).parents[3] / "docs/guides/sagas.md").read_text()
 
@@ -146,3 +150,84 @@ def test_slow_claims_pause_the_worker_and_cost_no_attempt(client: Client, monkey
         assert bus.execute_saga(bus.create_saga("order", [Step("ship", attempts=1)]), "o").status == "completed"
     # A poll that is under way may bring the step back once.
     assert claims[3] - claims[0] >= 2
+
+
+def start_order(client: Client, id: str) -> None:
+    bus = client.bus("shop", "till")
+    bus.start_saga(bus.create_saga("order", [Step("ship")]), id)
+
+
+def poll_tokens(client: Client, *, max_tokens: int = 0, wait: float = 30) -> list[str]:
+    request = v1.PollSagaStepsRequest(bus="shop", step="do:ship", max_tokens=max_tokens, wait=duration(wait))
+    return list(client.call(request, v1.PollSagaStepsResponse).tokens)
+
+
+def take_attempt(client: Client, token: str) -> v1.SagaAttempt:
+    return client.call(v1.TakeSagaStepRequest(bus="shop", token=token), v1.TakeSagaStepResponse).attempt
+
+
+def test_an_attempt_has_the_name_and_the_trace_context_of_its_saga(client: Client) -> None:
+    parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+    request = v1.StartSagaRequest(
+        bus="shop", id="o", name="gift", steps=[v1.SagaStep(action="ship")], traceparent=parent, tracestate="a=1,b=2"
+    )
+    client.call(request, v1.StartSagaResponse)
+    [token] = poll_tokens(client)
+    attempt = take_attempt(client, token)
+    assert (attempt.saga_name, attempt.traceparent, attempt.tracestate) == ("gift", parent, "a=1,b=2")
+    assert client.call(v1.GetSagaRequest(bus="shop", id="o"), v1.GetSagaResponse).saga.name == "gift"
+
+
+def test_a_poll_returns_as_many_tokens_as_it_asks_for(client: Client) -> None:
+    def fills_a_poll() -> bool:
+        """A poll returns once it has any token, so it may get fewer than the sagas that wait."""
+        for _ in range(5):
+            start_order(client, uuid4().hex)
+        assert len(poll_tokens(client)) == 1
+        tokens = poll_tokens(client, max_tokens=3)
+        assert len(tokens) <= 3
+        return len(tokens) == 3
+
+    until(fills_a_poll)
+
+
+def test_a_poll_waits_for_a_step_and_a_get_for_the_end_of_the_saga(client: Client) -> None:
+    def get(wait: float) -> v1.SagaStatus.ValueType:
+        request = v1.GetSagaRequest(bus="shop", id="first", wait=duration(wait))
+        return client.call(request, v1.GetSagaResponse).saga.status
+
+    start_order(client, "first")
+    [token] = poll_tokens(client)
+    take_attempt(client, token)
+    with ThreadPoolExecutor(2) as threads:
+        polled, ended = threads.submit(poll_tokens, client), threads.submit(get, 30)
+        # Short waits run out, while the long ones continue.
+        began = time.monotonic()
+        assert poll_tokens(client, wait=0.2) == []
+        assert get(0.2) == v1.SagaStatus.SAGA_STATUS_RUNNING
+        assert time.monotonic() - began > 0.35
+        assert not polled.done() and not ended.done()
+
+        client.call(v1.ReportSagaStepRequest(bus="shop", token=token, result="1"), v1.ReportSagaStepResponse)
+        assert ended.result() == v1.SagaStatus.SAGA_STATUS_COMPLETED
+        start_order(client, "second")
+        assert [take_attempt(client, it).saga_id for it in polled.result()] == ["second"]
+
+
+def test_a_list_has_only_the_sagas_that_have_changed_since_a_time(client: Client) -> None:
+    def changed_since(since: datetime) -> list[str]:
+        request = v1.ListSagasRequest(bus="shop")
+        request.changed_since.FromDatetime(since)
+        return sorted(it.id for it in client.call(request, v1.ListSagasResponse).sagas)
+
+    start_order(client, "changed")
+    [token] = poll_tokens(client)
+    start_order(client, "unchanged")
+    # The node's times are whole milliseconds.
+    since = datetime.now(UTC) + timedelta(milliseconds=2)
+    until(lambda: datetime.now(UTC) > since + timedelta(milliseconds=2))
+    assert changed_since(since) == []
+
+    take_attempt(client, token)
+    start_order(client, "new")
+    assert changed_since(since) == ["changed", "new"]

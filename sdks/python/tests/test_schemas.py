@@ -11,6 +11,8 @@ from quorate._refusal import refused_positions
 from quorate._schemas import _descriptor_set
 
 BOOK = json.dumps({"type": "object", "properties": {"pages": {"type": "integer"}, "title": {"type": "string"}}})
+# The binary encoding of a record whose only field is the number 7.
+SEVEN_IN_AVRO = b"\x0e"
 
 
 @pytest.fixture
@@ -215,3 +217,73 @@ def test_malformed_positions_fail_the_whole_batch() -> None:
     assert refused_positions(violation("0-2,7"), batch) == {0, 1, 2, 7}
     for text in ("", "1,", "-1", "1-", "0,2-1", "1-2-3", "0,8", "0-999999999", "+1", " 1", "²", "1,x", "9" * 5_000):
         assert not refused_positions(violation(text), batch), text
+
+
+def test_forward_compatibility_lets_an_enum_shrink(client: Client) -> None:
+    def enum(letters: str) -> str:
+        return json.dumps({"enum": list(letters)})
+
+    client.schemas.put("size", "json", enum("sml"))
+    with fails("SCHEMA_INCOMPATIBLE"):
+        client.schemas.put("size", "json", enum("sm"))
+    client.schemas.put("size", "json", enum("sm"), compatibility="forward")
+    assert client.schemas.get("size").compatibility == v1.SchemaCompatibility.SCHEMA_COMPATIBILITY_FORWARD
+    with fails("SCHEMA_INCOMPATIBLE"):
+        client.schemas.put("size", "json", enum("smx"))
+    client.schemas.delete("size")
+
+
+def test_the_binary_encoding_replaces_json(client: Client) -> None:
+    client.topics.create("books")
+    client.schemas.put("volume", "avro", avro("int"))
+    client.schemas.set_for_topic("books", "volume", encoding="json")
+    with fails("SCHEMA_VIOLATION"):
+        client.publish("books", SEVEN_IN_AVRO)
+
+    client.schemas.set_for_topic("books", "volume", encoding="binary")
+    client.publish("books", SEVEN_IN_AVRO)
+    with fails("SCHEMA_VIOLATION"):
+        client.publish("books", {"pages": 7})
+    client.schemas.delete("volume", force=True)
+
+
+def test_a_message_is_decoded_by_its_own_revision_or_else_by_the_newest(client: Client) -> None:
+    client.topics.create("books")
+    old = client.schemas.put("edition", "avro", avro("int")).revision_id
+    new = client.schemas.put("edition", "avro", avro("int").replace("pages", "year"), force=True).revision_id
+    client.schemas.set_for_topic("books", "edition")
+
+    messages = [v1.EncodedMessage(data=SEVEN_IN_AVRO, revision_id=id) for id in (old, "", "unknown")]
+    response = client.call(v1.DecodeMessagesRequest(topic="books", messages=messages), v1.DecodeMessagesResponse)
+    decoded = [(it.revision_id, json.loads(it.json)) for it in response.messages]
+    assert decoded == [(old, {"pages": 7}), (new, {"year": 7}), (new, {"year": 7})]
+    client.schemas.delete("edition", force=True)
+
+
+def test_schemas_are_listed_in_pages(client: Client) -> None:
+    for name in ("atlas", "bible", "comic"):
+        client.schemas.put(name, "json", BOOK)
+    # Other tests may have left schemas on the shared node.
+    names = [it.name for it in client.schemas.list()]
+    first = client.call(v1.ListSchemasRequest(page_size=2), v1.ListSchemasResponse)
+    rest = client.call(v1.ListSchemasRequest(page_token=first.next_page_token), v1.ListSchemasResponse)
+    pages = [[it.name for it in page.schemas] for page in (first, rest)]
+    assert (pages, rest.next_page_token) == ([names[:2], names[2:]], "")
+    for name in ("atlas", "bible", "comic"):
+        client.schemas.delete(name)
+
+
+def test_a_quota_limits_the_schemas_of_its_scope_but_not_their_revisions(client: Client) -> None:
+    def set_quota(schemas: int) -> None:
+        client.call(v1.SetQuotaRequest(quota=v1.Quota(scope="library.*", schemas=schemas)), v1.SetQuotaResponse)
+
+    set_quota(1)
+    client.schemas.put("library.book", "avro", avro("int"))
+    client.schemas.put("library.book", "avro", avro("string"), force=True)
+    client.schemas.put("shop.book", "json", BOOK)
+    with fails("QUOTA_EXCEEDED"):
+        client.schemas.put("library.map", "json", BOOK)
+    set_quota(0)
+    client.schemas.put("library.map", "json", BOOK)
+    for name in ("library.book", "library.map", "shop.book"):
+        client.schemas.delete(name)

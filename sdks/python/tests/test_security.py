@@ -1,6 +1,10 @@
 """A closed cluster with TLS."""
 
 import io
+import json
+import os
+import subprocess
+import tomllib
 from collections.abc import Iterator
 from dataclasses import replace
 from importlib.resources import files
@@ -8,7 +12,7 @@ from pathlib import Path
 from queue import Queue
 
 import pytest
-from waiting import fails, texts, until
+from waiting import TIMEOUT, fails, texts, until
 
 from quorate import Client, QuorateError, Tls, v1
 from quorate.testing import DevCluster
@@ -148,3 +152,37 @@ def test_a_schedule_publishes_as_its_creator_until_a_revocation(closed: DevClust
         assert taken_over.owner == "key:admin"
         until(lambda: not admin.schedules.get("clock.tick").status.problem)
         admin.topics.delete("clock.ticks")
+
+
+def test_a_repeated_creation_of_a_key_replaces_only_its_own_secret(closed: DevCluster) -> None:
+    def caller(secret: str) -> str:
+        with Client(closed.servers, key=secret, tls=closed.tls) as client:
+            return client.call(v1.WhoAmIRequest(), v1.WhoAmIResponse).caller
+
+    with closed.client() as admin:
+        requests = [v1.CreateKeyRequest(name="kiosk", request_id=id) for id in ("other", "retried", "retried")]
+        other, lost, retried = [admin.call(request, v1.CreateKeyResponse).secret for request in requests]
+    assert [caller(other), caller(retried)] == ["key:kiosk", "key:kiosk"]
+    with fails("UNAUTHENTICATED"):
+        caller(lost)
+
+
+def test_an_invitation_expires_and_lasts_at_most_30_days(closed: DevCluster, tmp_path: Path) -> None:
+    def invite(valid_ms: int) -> str:
+        with closed.client() as admin:
+            return admin.call(v1.CreateInvitationRequest(valid_ms=valid_ms), v1.CreateInvitationResponse).invitation
+
+    limit_ms = 30 * 86_400_000
+    assert invite(limit_ms)
+    with fails("INVALID_ARGUMENT"):
+        invite(limit_ms + 1)
+
+    # Storing the invitation and starting a node take longer than this millisecond.
+    (tmp_path / "invitation").write_text(invite(1))
+    config = Path(json.loads(closed.cli("dev", "status", "--output", "json"))["config"])
+    settings = [f"listen.{name}=127.0.0.1:0" for name in ("client", "peer", "metrics")]
+    settings += [f"node.data_dir={tmp_path / 'data'}", f"cluster.invitation_file={tmp_path / 'invitation'}"]
+    command = [os.environ["QUORATE_BIN"], "server", "--join", tomllib.loads(config.read_text())["listen"]["peer"]]
+    command += [f"--set={setting}" for setting in settings]
+    joined = subprocess.run(command, env={}, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    assert joined.returncode == 1 and "INVITATION_INVALID" in joined.stderr, joined.stderr

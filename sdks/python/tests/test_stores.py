@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
+import grpc
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, until
 
@@ -31,6 +32,7 @@ from quorate import (
 )
 from quorate._errors import error_for
 from quorate.testing import DevCluster
+from quorate.v1.key_value_pb2_grpc import KeyValueServiceStub
 
 
 @dataclass
@@ -279,6 +281,44 @@ def test_a_watch_that_pauses_beyond_compaction_is_reset(client: Client, monkeypa
         assert plain(next(watch)) == ("gone", "1")
         assert Deleted("gone") not in list(itertools.takewhile(lambda it: it != Reset(), watch))
         assert until_caught_up(watch) == [("kept", "2"), ("last", "3")]
+
+
+def test_a_watch_resumes_before_a_removed_tombstone_only_if_it_began_after_the_removal(
+    client: Client, quorate_cluster: DevCluster
+) -> None:
+    def watch(*positions: v1.WatchPosition) -> tuple[v1.WatchPosition, list[str]]:
+        """Returns the first position of a watch, and its keys until it has caught up."""
+        request = v1.WatchValuesRequest(store="settings", positions=positions)
+        with grpc.insecure_channel(quorate_cluster.servers[0]) as channel:
+            stub = KeyValueServiceStub(channel)  # type: ignore[no-untyped-call]
+            responses = stub.WatchValues(request, timeout=TIMEOUT)
+            [first] = next(responses).positions
+            keys = []
+            for response in responses:
+                keys += [change.key for change in response.changes]
+                if response.caught_up:
+                    break
+        return first, keys
+
+    def has_lost_the_tombstone() -> bool:
+        client.topics.compact("settings")
+        until(lambda: not client.topics.get("settings").partition_status[0].cleanup.requested)
+        return "gone" not in [it.ordering_key for it in client.reader("settings", stop_at_end=True)]
+
+    client.topics.create_store("settings", compaction=Compaction(tombstone_retention=0))
+    store = client.store("settings")
+    store.put("kept", "1")
+    store.put("gone", "2")
+    before, _ = watch()
+    store.delete("gone")
+    store.put("last", "3")
+    until(has_lost_the_tombstone)
+    after, _ = watch()
+
+    assert before.next_offset == after.next_offset and before.compacted_offset < after.compacted_offset
+    assert watch(after) == (after, ["kept", "last"])
+    with pytest.raises(grpc.RpcError, match="compaction has removed tombstones"):
+        watch(before)
 
 
 @pytest.mark.parametrize("reason", ["COMPACTED_PAST", "OFFSET_OUT_OF_RANGE"])
