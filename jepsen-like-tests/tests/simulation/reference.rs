@@ -8,7 +8,7 @@ use std::process::Command;
 use quorate_jepsen::reference::{KnownFaults, Report};
 
 /// The headers of `surface.txt` that name no test, and their numbers of parts. Lower a number when you test a part.
-const PARTS_WITHOUT_TEST: [(&str, usize); 2] = [("output only", 11), ("untested", 94)];
+const PARTS_WITHOUT_TEST: [(&str, usize); 2] = [("output only", 11), ("untested", 0)];
 
 fn sequences() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("sequences")
