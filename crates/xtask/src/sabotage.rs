@@ -32,6 +32,9 @@ pub(crate) const VARIABLE: &str = "QUORATE_SABOTAGE";
 /// again.
 const FEATURE: [&str; 4] = ["--locked", "--workspace", "--features", "quorate-jepsen/sabotage"];
 
+/// The options with which the reference model runs each seed.
+const REFERENCE_OPTIONS: [&str; 3] = ["--sequences", "10", "--no-shrinking"];
+
 /// Builds a binary with the planted bugs, and moves it to `sabotage/NAME-sabotaged` in the target directory, so that
 /// it is never mistaken for the normal one. The next normal build restores that one.
 pub(crate) fn build_binary(workspace: &Workspace, package: &str, name: &str) -> Result<PathBuf, Failure> {
@@ -137,7 +140,8 @@ impl SabotageBuild {
     fn row(&mut self, row: &Row) -> Result<Option<Caught>, Failure> {
         match row.detector {
             Detector::Test { target, test, .. } => self.test(row, target, test),
-            Detector::Simulation { seeds, options } => self.simulate(row, seeds, options).map(Some),
+            Detector::Simulation { seeds, options } => self.simulate(row, "sim", seeds, options).map(Some),
+            Detector::Reference { seeds } => self.simulate(row, "reference", seeds, &REFERENCE_OPTIONS).map(Some),
         }
     }
 
@@ -172,10 +176,10 @@ impl SabotageBuild {
     }
 
     /// Tries seeds in order until one catches the bug; that one must pass without it.
-    fn simulate(&self, row: &Row, seeds: &[u64], options: &[&str]) -> Result<Caught, Failure> {
+    fn simulate(&self, row: &Row, subcommand: &str, seeds: &[u64], options: &[&str]) -> Result<Caught, Failure> {
         let run = |seed: u64, bug: Option<&str>| {
             let mut command = Command::new(&self.simulation);
-            command.args(["sim", "--seed", &seed.to_string()]).args(options);
+            command.args([subcommand, "--seed", &seed.to_string()]).args(options);
             let output = format!("sim-{}-{seed}.txt", bug.map_or_else(|| format!("honest-{}", row.bug), str::to_owned));
             ended(&mut command, bug, row.limit(), &self.outputs.join(output))
         };

@@ -27,6 +27,8 @@ pub(crate) enum Detector {
     },
     /// The simulation, with one seed after another until one fails.
     Simulation { seeds: &'static [u64], options: &'static [&'static str] },
+    /// The reference model, with the drawn sequences of one seed after another until one fails.
+    Reference { seeds: &'static [u64] },
 }
 
 impl Row {
@@ -51,6 +53,7 @@ impl fmt::Display for Detector {
         match self {
             Detector::Test { tier, target, test } => write!(out, "{tier}, {target}: `{test}`"),
             Detector::Simulation { options, .. } => write!(out, "4, simulation `{}`", options.join(" ")),
+            Detector::Reference { .. } => write!(out, "4, reference model"),
         }
     }
 }
@@ -71,6 +74,10 @@ const fn simulation(
     seconds: u64,
 ) -> Row {
     Row { bug, detector: Detector::Simulation { seeds, options }, caught_by, seconds }
+}
+
+const fn reference(bug: &'static str, mismatch: &'static str) -> Row {
+    Row { bug, detector: Detector::Reference { seeds: SEEDS }, caught_by: mismatch, seconds: 240 }
 }
 
 /// In these seeds retention removes the head of the log, so that nodes come back through snapshots.

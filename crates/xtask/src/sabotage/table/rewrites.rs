@@ -1,14 +1,11 @@
 //! The rows for the planted bugs of rewrites, queues, the tier and idle subscriptions.
 
-use super::{Row, simulation, test};
+use super::{Row, reference, test};
 
 /// A test with three simulated nodes.
 const fn scenario(bug: &'static str, name: &'static str, caught_by: &'static str) -> Row {
     test(bug, (4, "simulation", name), caught_by, 120)
 }
-
-const MIXED: (&[u64], &[&str]) =
-    (super::SEEDS, &["--workload", "mixed", "--faults", "none", "--seconds", "20", "--tick", "5"]);
 
 const ERASURE: (u8, &str, &str) =
     (2, "storage", "disk::sweep::an_erasure_leaves_no_file_with_a_purged_entry_or_a_deleted_row");
@@ -85,9 +82,9 @@ pub(super) const ROWS: &[Row] = &[
         "siblings::subscriptions_that_skip_a_message_share_their_log_entries",
         "a message was skipped",
     ),
-    simulation("skip-counts-as-handled", MIXED, "unaccounted", 240),
-    simulation("default-start-is-latest", MIXED, "unaccounted", 240),
-    simulation("removal-uncounted", MIXED, "unaccounted", 240),
+    reference("skip-counts-as-handled", "FAILED: the count of reported jobs is too low"),
+    reference("default-start-is-latest", "FAILED: the backlog is too low"),
+    reference("removal-uncounted", "FAILED: the count of removed unhandled jobs is too low"),
     scenario(
         "settled-counts-towards-limit",
         "unhandled::acknowledged_jobs_behind_a_scheduled_one_neither_count_nor_stay",
