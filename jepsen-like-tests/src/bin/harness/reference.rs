@@ -8,15 +8,22 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use nix::sys::resource::{Resource, setrlimit};
 use parking_lot::Mutex;
 use quorate_jepsen::reference::{self, KnownFaults, Report, Selector, Sequence};
 use quorate_jepsen::shrink;
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::format::Writer;
 
 use crate::print_line;
 
 const KNOWN_FAULTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/sequences/known-faults.toml");
 
 const SAVED_HITS_MAX: usize = 3;
+
+/// The processor time after which a sequence's process is ended. An endless loop in a node stops the simulated time,
+/// so no timeout within the simulation can end that loop.
+const PROCESSOR_SECONDS_MAX: u64 = 60;
 
 /// Compares a simulated cluster with the reference model.
 #[derive(Debug, Args)]
@@ -33,6 +40,9 @@ pub(crate) struct Arguments {
     /// With --replay: prints the report as JSON.
     #[arg(long, requires = "replay", conflicts_with = "shrink")]
     json: bool,
+    /// With --replay: prints the nodes' logs to the error output, such as `quorate_broker=debug`.
+    #[arg(long, requires = "replay", conflicts_with = "shrink")]
+    log: Option<String>,
     /// The seed from which the sequences are drawn.
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -90,13 +100,22 @@ fn parse<T: std::str::FromStr<Err = String>>(path: &Path) -> Result<T, String> {
     read(path)?.parse().map_err(|error| format!("{}: {error}", path.display()))
 }
 
+/// Prints the selected log lines with the simulated time, as the steps of a replay have it.
+fn print_logs(directives: &str) -> Result<(), String> {
+    let filter = EnvFilter::builder().parse(directives).map_err(|error| format!("--log: {error}"))?;
+    let timer: fn(&mut Writer<'_>) -> std::fmt::Result =
+        |out| write!(out, "{:7.2} s", turmoil::sim_elapsed().unwrap_or_default().as_secs_f64());
+    let logs = tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).with_timer(timer);
+    logs.with_env_filter(filter).try_init().map_err(|error| error.to_string())
+}
+
 impl Arguments {
     /// The kind of a sequence's failure, or with `--fault` that fault if the sequence has met it.
     fn finding_of<'a>(&self, result: &'a Result<Report, String>) -> Option<&'a str> {
         match (result, &self.fault) {
             (Ok(report), Some(fault)) => report.known_faults.get(fault).map(String::as_str),
             (Ok(report), None) => report.failure.as_ref().map(|mismatch| mismatch.kind.as_str()),
-            // A process that ends without a report has panicked, or one of its nodes has failed.
+            // A process that ends without a report has panicked or looped, or one of its nodes has failed.
             (Err(_), fault) => fault.is_none().then_some("a crash"),
         }
     }
@@ -114,6 +133,9 @@ impl Arguments {
             return print_line(self.describe_failure(&sequence, &result, true).trim_end()).map(|()| true);
         }
 
+        self.log.as_deref().map_or(Ok(()), print_logs)?;
+        setrlimit(Resource::RLIMIT_CPU, PROCESSOR_SECONDS_MAX, PROCESSOR_SECONDS_MAX)
+            .map_err(|error| format!("the limit on processor time can't be set: {error}"))?;
         let report = reference::run(&sequence, &known)?;
         if self.json {
             print_line(serde_json::to_string(&report).map_err(|error| error.to_string())?)?;
@@ -235,6 +257,8 @@ impl Arguments {
             child.wait_with_output()
         };
         let output = run().map_err(|error| error.to_string())?;
-        serde_json::from_slice(&output.stdout).map_err(|_| String::from_utf8_lossy(&output.stderr).into_owned())
+        serde_json::from_slice(&output.stdout).map_err(|_| {
+            format!("the process ended with {}\n{}", output.status, String::from_utf8_lossy(&output.stderr))
+        })
     }
 }
