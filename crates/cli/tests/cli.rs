@@ -343,7 +343,9 @@ fn subscriptions_are_created_changed_listed_and_deleted() {
     );
 
     // Test a filter, then set it.
-    assert!(change(&["--ack-deadline", "2m"]).ok().object()["filter"].is_null());
+    let unfiltered = change(&["--ack-deadline", "2m"]).ok().object();
+    assert_eq!(unfiltered["ack_deadline"], "2m");
+    assert!(unfiltered["filter"].is_null());
     cluster.run(&["pub", "tea", "-H", "kind=green", "a cup"]).ok();
     cluster.run(&["pub", "tea", "another"]).ok();
     let green = r#"attributes["kind"] == "green""#;

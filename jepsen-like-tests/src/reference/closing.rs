@@ -1,10 +1,10 @@
-//! The steps at the end of every sequence. They show whether each subscription delivers exactly what it owes, and
-//! whether each queue has kept exactly its unhandled jobs.
+//! The steps at the end of every sequence. They show whether each subscription delivers exactly what it owes, whether
+//! each queue has kept exactly its unhandled jobs, and whether the cleanup does its work and then rests.
 
 use tokio::time::{Instant, sleep};
 
 use super::mismatch::Mismatch;
-use super::model::MINUTE_MS;
+use super::model::{MINUTE_MS, Topic};
 use super::operations::{Action, Consumer, Name, Step, SubscriptionChange, SubscriptionOptions, TopicName};
 use super::run::{AGREEMENT_TIME, NOTICE_TIME, Run};
 
@@ -30,24 +30,68 @@ impl Run {
         self.work_off().await?;
         self.apply(Step::Audit {}).await?;
 
-        let queues =
-            self.model.topics.iter().filter(|(_, topic)| topic.settings.is_queue && !topic.messages.is_empty());
-        let queues = Vec::from_iter(queues.map(|(name, _)| *name));
+        self.replace_subscriptions_of_queues().await?;
+        self.clean_up().await?;
+        self.await_rest().await
+    }
+
+    /// Deletes all subscriptions, and gives each queue a new one, which must get exactly the unhandled jobs.
+    async fn replace_subscriptions_of_queues(&mut self) -> Result<(), Mismatch> {
+        let queues = self.topics_with(|topic| topic.settings.is_queue && !topic.messages.is_empty());
         if queues.is_empty() {
             return Ok(());
         }
         for name in Vec::from_iter(self.model.subscriptions.keys().copied()) {
             self.apply(Step::DeleteSubscription { name }).await?;
         }
-        for (topic, name) in queues.iter().copied().zip(Name::ALL.iter().copied()) {
+        for (topic, name) in queues.into_iter().zip(Name::ALL.iter().copied()) {
             let (options, change) = (SubscriptionOptions::default(), SubscriptionChange::default());
             self.apply(Step::CreateSubscription { name, topic, options, change }).await?;
         }
         self.work_off().await?;
-        self.apply(Step::Audit {}).await?;
-        self.apply(Step::Advance { minutes: RETENTION_MINUTES }).await?;
-        self.await_empty(&queues).await?;
         self.apply(Step::Audit {}).await
+    }
+
+    /// Lets the short retentions pass, asks for compactions, and waits until the messages are gone.
+    async fn clean_up(&mut self) -> Result<(), Mismatch> {
+        self.apply(Step::Advance { minutes: RETENTION_MINUTES }).await?;
+        for topic in self.topics_with(|topic| topic.settings.is_compacted) {
+            self.apply(Step::Compact { topic }).await?;
+        }
+
+        let began = Instant::now();
+        loop {
+            self.catch_up().await?;
+            let overdue = self.model.topics.keys().find_map(|name| Some((*name, self.model.overdue_removal(*name)?)));
+            let Some((topic, (kind, place))) = overdue else { return self.apply(Step::Audit {}).await };
+            if began.elapsed() > AGREEMENT_TIME {
+                let statuses = self.driver.get_topic(topic).await?.partition_status;
+                return self.judge(vec![Mismatch::new(kind, topic, format!("{place} is left in {statuses:?}"))]);
+            }
+            sleep(NOTICE_TIME).await;
+        }
+    }
+
+    /// Law 2: without clients, the cluster soon stops appending to its Raft logs. A step that a leader proposes again
+    /// and again changes nothing that a client can read, so only this check finds it.
+    async fn await_rest(&mut self) -> Result<(), Mismatch> {
+        let began = Instant::now();
+        loop {
+            let before = self.driver.raft_entries().await;
+            sleep(NOTICE_TIME).await;
+            let appended = self.driver.raft_entries().await.saturating_sub(before);
+            if appended == 0 {
+                return Ok(());
+            }
+            if began.elapsed() > AGREEMENT_TIME {
+                let detail = format!("{appended} entries in {NOTICE_TIME:?}");
+                return self.judge(vec![Mismatch::in_cluster("an idle cluster that keeps writing", detail)]);
+            }
+        }
+    }
+
+    fn topics_with(&self, condition: fn(&Topic) -> bool) -> Vec<TopicName> {
+        self.model.topics.iter().filter(|(_, topic)| condition(topic)).map(|(name, _)| *name).collect()
     }
 
     async fn apply(&mut self, step: Step) -> Result<(), Mismatch> {
@@ -113,25 +157,5 @@ impl Run {
         });
         let last_ms = owed.filter_map(|(.., content)| content.deliver_at_ms).filter(|due_ms| *due_ms > now_ms).max()?;
         Some(Step::Advance { minutes: (last_ms - now_ms).div_ceil(MINUTE_MS).next_multiple_of(30) })
-    }
-
-    /// A queue must free a partition whose messages may all be removed.
-    async fn await_empty(&mut self, queues: &[TopicName]) -> Result<(), Mismatch> {
-        let began = Instant::now();
-        loop {
-            self.catch_up().await?;
-            let is_unfreed = |name: &TopicName| {
-                let removable = self.model.removable(*name);
-                let is_all_removable =
-                    |partition| self.model.topics[name].messages_in(partition).all(|(it, _)| removable.contains(it));
-                removable.iter().any(|place| is_all_removable(place.partition))
-            };
-            let Some(topic) = queues.iter().copied().find(is_unfreed) else { return Ok(()) };
-            if began.elapsed() > AGREEMENT_TIME {
-                let detail = format!("{:?} are left", self.model.removable(topic));
-                return self.judge(vec![Mismatch::new("a queue that doesn't free its finished jobs", topic, detail)]);
-            }
-            sleep(NOTICE_TIME).await;
-        }
     }
 }

@@ -1,16 +1,19 @@
 //! Compares what the cluster shows with the model: in an audit everything, and after a step one topic's subscriptions.
 
+mod subscriptions;
+mod topics;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::time::Duration;
 
-use quorate_proto::v1 as pb;
 use tokio::time::{Instant, sleep};
 
-use super::driver::{expected_subscription, expected_topic};
+use self::subscriptions::compare_subscription;
+use self::topics::compare_topic;
 use super::mismatch::Mismatch;
-use super::model::{Marker, Model, State, Subscription, TextKind, Topic};
-use super::operations::{Consumer, Name, TopicName, Unhandled};
+use super::model::{Marker, State, Subscription, TextKind};
+use super::operations::{Consumer, Name, TopicName};
 use super::run::{AGREEMENT_TIME, NOTICE_TIME, Run};
 
 /// Collects the mismatches of one resource.
@@ -21,6 +24,17 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
+    /// The comparison of one of the resource's partitions.
+    fn of_partition(&mut self, partition: u32) -> Comparison<'_> {
+        let subject = format!("{}, partition {partition}", self.subject);
+        Comparison { topic: self.topic, subject, mismatches: self.mismatches }
+    }
+
+    /// Whether something differs in the topic or in one of its subscriptions.
+    fn has_mismatch_in_topic(&self) -> bool {
+        self.mismatches.iter().any(|mismatch| mismatch.topic == self.topic)
+    }
+
     fn fail(&mut self, kind: &str, expected: impl Debug, actual: impl Debug) {
         let detail = format!("{}: expected {expected:?}, got {actual:?}", self.subject);
         self.mismatches.push(match self.topic {
@@ -87,10 +101,6 @@ impl Run {
         if let Scope::Everything = scope {
             self.observe(&Vec::from_iter(self.model.topics.keys().copied())).await?;
             self.compare_resources(&mut mismatches).await?;
-            for (name, topic) in &self.model.topics {
-                let shown = self.driver.get_topic(*name).await?;
-                compare_topic(&self.model, *name, topic, &shown, &mut mismatches);
-            }
         }
         for subscription in self.model.subscriptions.values() {
             if !matches!(scope, Scope::SubscriptionsOf(topic) if topic != subscription.topic) {
@@ -101,6 +111,10 @@ impl Run {
             if matches!(scope, Scope::Everything) && subscription.consumer == Consumer::ShareGroup {
                 self.compare_share_group(subscription, &mut mismatches).await?;
             }
+        }
+        for (name, topic) in self.model.topics.iter().filter(|_| matches!(scope, Scope::Everything)) {
+            let shown = self.driver.get_topic(*name).await?;
+            compare_topic(&self.model, *name, topic, &shown, &mut mismatches);
         }
         Ok(mismatches)
     }
@@ -166,11 +180,18 @@ impl Run {
             if !expected.contains(&state.as_str()) {
                 let kind = format!("a message that is {} shows as {state}", self.model.describe(subscription, place));
                 message.fail(&kind, expected, &shown);
-            } else if let "running" | "retrying" | "dead" = state.as_str() {
+                continue;
+            }
+            message.equal(
+                "the presence of a message's next time",
+                matches!(state.as_str(), "scheduled" | "retrying"),
+                shown.next_time.is_some(),
+            );
+            if let "running" | "retrying" | "dead" = state.as_str() {
                 let entry = &subscription.entries[&place];
                 let attempts = entry.failed_attempts + u32::from(entry.state == State::Held);
                 message.count("a message's count of attempts", attempts.into(), shown.attempts.into());
-                message.equal("a message's last error", &entry.last_error, &Marker::of_error(&shown.last_error));
+                message.equal("a message's last error", &entry.last_error, &Marker::parse(&shown.last_error));
             }
         }
         Ok(())
@@ -245,86 +266,4 @@ impl TextKind {
 
 fn names<T: ToString>(names: impl Iterator<Item = T>) -> BTreeSet<String> {
     names.map(|name| name.to_string()).collect()
-}
-
-fn compare_topic(model: &Model, name: TopicName, topic: &Topic, shown: &pb::Topic, mismatches: &mut Vec<Mismatch>) {
-    let mut whole = Comparison { topic: Some(name), subject: name.to_string(), mismatches };
-    let expected = expected_topic(name, topic.settings, topic.partition_count(), &topic.label);
-    whole.equal("a topic's partition count", expected.partitions, shown.partitions);
-    whole.equal("a topic's kind", (expected.queue, expected.keyed), (shown.queue, shown.keyed));
-    whole.equal("a topic's retention", expected.retention.unwrap_or_default(), shown.retention.unwrap_or_default());
-    whole.equal("a topic's acknowledged retention", expected.acknowledged_retention, shown.acknowledged_retention);
-    whole.equal("a topic's compaction", expected.compaction.is_some(), shown.compaction.is_some());
-    whole.equal("a topic's local retention", expected.local_retention, shown.local_retention);
-    whole.equal("a topic's labels", &expected.labels, &shown.labels);
-    whole.equal("a topic's list of partitions", topic.partitions.len(), shown.partition_status.len());
-    if topic.settings.is_queue {
-        whole.equal("a queue's setting unhandled", &expected.unhandled, &shown.unhandled);
-    }
-
-    let mut removed_unhandled = 0;
-    for (partition, status) in topic.partitions.iter().zip(&shown.partition_status) {
-        let index = status.partition;
-        let mut one = Comparison { topic: Some(name), subject: format!("partition {index}"), mismatches };
-        let cleanup = status.cleanup.clone().unwrap_or_default();
-        let unhandled = cleanup.unhandled.unwrap_or_default();
-        removed_unhandled += unhandled.removed_messages;
-        one.count("the end offset", partition.end_offset, status.end_offset);
-        one.count("a queue's fullness", model.is_full(name, index).into(), cleanup.full.into());
-        if topic.settings.is_queue {
-            let reported = topic.messages_in(index).filter(|(_, message)| message.reported_ms.is_some());
-            let reported = reported.count() as u64;
-            one.count("the count of reported jobs", reported, unhandled.messages);
-            if reported > 0 && unhandled.messages > 0 {
-                one.equal(
-                    "the notice of reported jobs",
-                    topic.settings.unhandled != Unhandled::Drop,
-                    unhandled.reported,
-                );
-            }
-        }
-    }
-
-    // A topic that is no longer a queue forgets its count some time after its last job is gone.
-    if topic.settings.is_queue {
-        let most = if topic.has_removed_as_log { u64::MAX } else { topic.removed_unhandled };
-        let mut whole = Comparison { topic: Some(name), subject: name.to_string(), mismatches };
-        whole.within("the count of removed unhandled jobs", topic.removed_unhandled, most, removed_unhandled);
-    }
-}
-
-fn compare_subscription(
-    model: &Model,
-    subscription: &Subscription,
-    shown: &pb::Subscription,
-    mismatches: &mut Vec<Mismatch>,
-) {
-    let mut it = Comparison { topic: Some(subscription.topic), subject: subscription.name.to_string(), mismatches };
-    let expected = expected_subscription(subscription);
-    it.equal("a subscription's topic", &expected.topic, &shown.topic);
-    it.equal("a subscription's filter", &expected.filter, &shown.filter);
-    it.equal("a subscription's route", &expected.route, &shown.route);
-    it.equal("a subscription's dead-letter policy", &expected.dead_letter_policy, &shown.dead_letter_policy);
-    it.equal("a subscription's retry policy", &expected.retry_policy, &shown.retry_policy);
-    it.equal("a subscription's labels", &expected.labels, &shown.labels);
-    it.equal("a subscription's pause", expected.paused, shown.paused);
-    it.equal("a subscription's stop", !model.may_send_letters(subscription), !shown.stopped.is_empty());
-    if model.is_closed {
-        it.equal("a subscription's lack of an owner", subscription.lacks_owner(), shown.lacks_owner);
-    }
-
-    let sum = |figure: fn(&pb::SubscriptionPartitionStatus) -> u64| shown.partition_status.iter().map(figure).sum();
-    let totals = subscription.totals;
-    it.count("the backlog", model.backlog(subscription).len() as u64, sum(|it| it.backlog_messages));
-    it.count("the count in flight", subscription.held(None).len() as u64, sum(|it| it.in_flight_messages));
-    it.count(
-        "the count of unsent letters",
-        subscription.unsent_letters.len() as u64,
-        sum(|it| it.dead_letters_waiting),
-    );
-    it.count("the acknowledged total", totals.acknowledged, sum(|it| it.acknowledged_total));
-    it.count("the dead-lettered total", totals.dead_lettered, sum(|it| it.dead_lettered_total));
-    it.count("the cancelled total", totals.cancelled, sum(|it| it.cancelled_total));
-    it.count("the expired total", totals.expired, sum(|it| it.expired_total));
-    it.within("the lost total", totals.lost, totals.lost + subscription.removed_unwanted, sum(|it| it.lost_total));
 }

@@ -14,7 +14,7 @@ mod resources;
 mod stream;
 
 pub(super) use self::cluster::simulate;
-pub(super) use self::reading::Log;
+pub(super) use self::reading::{Log, ms_of};
 pub(super) use self::resources::{expected_subscription, expected_topic};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -144,7 +144,7 @@ impl Driver {
             Step::SetMode { closed } => self.set_mode(closed).await,
             Step::Grant { topic, role } => self.grant(topic, role).await,
             Step::Revoke { topic, role } => self.revoke(topic, role).await,
-            Step::SetQuota { partitions } => self.set_quota(partitions).await,
+            Step::SetQuota { of, limit } => self.set_quota(of, limit).await,
 
             Step::Restart {} => return self.restart().await,
             Step::Kill {} => return self.kill().await,

@@ -2,9 +2,13 @@
 //! of known faults, and the generator looks for rare combinations of them.
 
 use std::collections::BTreeMap;
+use std::fmt;
+
+use tokio::time::Instant;
 
 use super::model::{Message, Model, Place, Topic};
-use super::operations::{Name, Step, TopicName};
+use super::operations::{Action, Name, Step, TopicName};
+use super::run::NOTICE_TIME;
 
 /// The state of each message in each subscription, in the words of [`Model::describe`].
 #[derive(Default)]
@@ -17,6 +21,12 @@ pub(super) struct Transition {
     pub(super) topic: TopicName,
     pub(super) from: &'static str,
     pub(super) to: &'static str,
+}
+
+impl fmt::Display for Transition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {} > {}", self.subscription, self.from, self.to)
+    }
 }
 
 impl MessageStates {
@@ -112,30 +122,39 @@ impl Step {
 
 /// The events of each topic since its creation, and those of the whole cluster.
 #[derive(Default)]
-pub(super) struct Events(BTreeMap<Option<TopicName>, Vec<String>>);
+pub(super) struct Events {
+    texts: BTreeMap<Option<TopicName>, Vec<String>>,
+    /// When a step last made each topic record its handled messages. The leader begins that record a little later.
+    record_starts: BTreeMap<TopicName, Instant>,
+}
 
 impl Events {
     /// Notes an accepted step. `model` is the state before the step.
     pub(super) fn note_step(&mut self, step: Step, model: &Model) {
         if let Step::CreateTopic { topic, .. } = step {
-            self.0.remove(&Some(topic));
+            self.texts.remove(&Some(topic));
         }
         match step.topic(model) {
             Some(topic) => self.note(topic, step.to_string()),
             None => TopicName::ALL.iter().for_each(|topic| self.note(*topic, step.to_string())),
         }
-        self.0.entry(None).or_default().push(step.to_string());
+        self.texts.entry(None).or_default().push(step.to_string());
+
+        // The balancer may move a leader at any time.
+        if let (Step::Settle { action: Action::Abandon | Action::AbandonInTransfer, .. }, Some(topic)) =
+            (step, step.topic(model).filter(|_| model.setup.nodes > 1))
+        {
+            self.note(topic, "leases expire where leaders can move".to_owned());
+        }
     }
 
     /// Notes what a step has done to the topics' records of handled messages.
     pub(super) fn note_records(&mut self, before: &Model, after: &Model) {
         for (name, topic) in &after.topics {
             let begins = after.records_handled(*name) && !before.records_handled(*name);
-            if begins && topic.messages.values().any(|message| !message.is_handled) {
-                self.note(*name, "record begins with unhandled messages".to_owned());
-            }
-            if begins && topic.messages.iter().any(|(place, it)| it.is_handled && after.is_owed(*name, *place, it)) {
-                self.note(*name, "record begins with handled messages that are owed".to_owned());
+            if begins && before.topics.contains_key(name) {
+                self.record_starts.insert(*name, Instant::now());
+                self.note_beginning_record(*name, after);
             }
             let has_more = |is_counted: fn(&Message) -> bool| {
                 let count = |topic: &Topic| topic.messages.values().filter(|message| is_counted(message)).count();
@@ -150,11 +169,30 @@ impl Events {
         }
     }
 
-    pub(super) fn note(&mut self, topic: TopicName, event: String) {
-        self.0.entry(Some(topic)).or_default().push(event);
+    /// Notes a change of state. `model` is the state after it.
+    pub(super) fn note_transition(&mut self, transition: Transition, model: &Model) {
+        self.note(transition.topic, transition.to_string());
+        if self.record_starts.get(&transition.topic).is_some_and(|start| start.elapsed() < NOTICE_TIME) {
+            self.note_beginning_record(transition.topic, model);
+        }
+    }
+
+    /// Notes the messages that a topic has while its record begins.
+    fn note_beginning_record(&mut self, name: TopicName, model: &Model) {
+        let messages = || model.topics.get(&name).into_iter().flat_map(|topic| &topic.messages);
+        if messages().any(|(_, message)| !message.is_handled) {
+            self.note(name, "record begins with unhandled messages".to_owned());
+        }
+        if messages().any(|(place, message)| message.is_handled && model.is_owed(name, *place, message)) {
+            self.note(name, "record begins with handled messages that are owed".to_owned());
+        }
+    }
+
+    fn note(&mut self, topic: TopicName, event: String) {
+        self.texts.entry(Some(topic)).or_default().push(event);
     }
 
     pub(super) fn of(&self, topic: Option<TopicName>) -> &[String] {
-        self.0.get(&topic).map_or(&[], Vec::as_slice)
+        self.texts.get(&topic).map_or(&[], Vec::as_slice)
     }
 }

@@ -36,7 +36,7 @@ pub(super) use self::state::*;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::operations::{Name, Role, Step, TopicName};
+use super::operations::{Name, Resource, Role, Step, TopicName};
 use super::sequence::Setup;
 
 pub(super) const MINUTE_MS: u64 = 60_000;
@@ -103,7 +103,7 @@ pub(super) struct Model {
     has_been_closed: bool,
     /// The team's roles on topics.
     pub(super) grants: BTreeSet<(TopicName, Role)>,
-    partition_quota: Option<u32>,
+    quotas: BTreeMap<Resource, u32>,
     /// Every free text that a step has stored, so that an erasure can be checked.
     texts: Vec<StoredText>,
     /// The number of markers so far.
@@ -125,7 +125,7 @@ impl Model {
             is_closed: false,
             has_been_closed: false,
             grants: access::initial_grants(),
-            partition_quota: None,
+            quotas: BTreeMap::new(),
             texts: Vec::new(),
             marker_count: 0,
         }
@@ -189,7 +189,7 @@ impl Model {
             Step::SetMode { closed } => self.set_mode(closed),
             Step::Grant { topic, role } => self.grant(topic, role),
             Step::Revoke { topic, role } => self.revoke(topic, role),
-            Step::SetQuota { partitions } => self.set_quota(partitions),
+            Step::SetQuota { of, limit } => self.set_quota(of, limit),
 
             Step::Restart {} => self.restart(),
             Step::Kill {} => self.kill(),
@@ -229,8 +229,9 @@ impl Model {
     /// Returns a text that occurs nowhere else, and that compression leaves whole. `ahead` skips so many markers.
     pub(super) fn next_marker(&self, ahead: u32) -> Marker {
         let number = self.marker_count + ahead;
-        let scrambled = u64::from(number + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16;
-        Marker(format!("{number}{}{scrambled:012x}", Marker::SEPARATOR))
+        // With multiples of a constant, one marker would be a shifted copy of another, and a search would confuse them.
+        let random = fastrand::Rng::with_seed(number.into()).u64(..1 << 48);
+        Marker(format!("{number}{}{random:012x}", Marker::SEPARATOR))
     }
 
     /// Uses up a marker for a text that exists as long as `owner` does, or else as long as the marker itself does.

@@ -87,14 +87,19 @@ names! {
 
 names! {
     /// A consumer's action on deliveries. `commit` acknowledges them in a transaction, and `abandon` lets their
-    /// leases expire.
+    /// leases expire. With `abandon-in-transfer`, the leadership moves before they expire.
     Action: Ack "ack", Commit "commit", Nack "nack", Release "release", DeadLetter "dead-letter", Extend "extend",
-        Abandon "abandon"
+        Abandon "abandon", AbandonInTransfer "abandon-in-transfer"
 }
 
 names! {
     /// A way to continue in another cluster. `older-backup` restores a run that the command of 0.3.0 has written.
     CopyMethod: Backup "backup", OlderBackup "older-backup", Mirror "mirror"
+}
+
+names! {
+    /// A kind of resource whose number a quota can limit.
+    Resource: Topics "topics", Partitions "partitions", Subscriptions "subscriptions"
 }
 
 /// The settings that a step gives to a topic. An absent setting stays as it is.
@@ -296,9 +301,10 @@ pub(super) enum Step {
         topic: TopicName,
         role: Role,
     },
-    /// Limits the partitions of all topics together.
+    /// Limits the number of all resources of a kind.
     SetQuota {
-        partitions: u32,
+        of: Resource,
+        limit: u32,
     },
 
     Erase {},

@@ -4,7 +4,7 @@
 //! is definite. It doesn't wait for the cleanup, because a pause would hide the faults that lose jobs.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::driver::{Driver, Reply, simulate};
 use super::events::{Events, MessageStates};
 use super::known::KnownFaults;
 use super::mismatch::Mismatch;
-use super::model::{Answer, MINUTE_MS, Model, Outcome, Place, Rejection};
+use super::model::{Answer, Delivery, MINUTE_MS, Model, Outcome, Place, Rejection};
 use super::operations::{Consumer, Filter, Name, Step, TopicName};
 use super::sequence::Sequence;
 
@@ -70,6 +70,7 @@ pub fn run(sequence: &Sequence, known: &KnownFaults) -> Result<Report, String> {
             states: MessageStates::default(),
             busy_subscriptions: BTreeSet::new(),
             awaited_removals: BTreeSet::new(),
+            new_posts: VecDeque::new(),
             report: Report::default(),
         };
         match run.all_steps(&sequence).await {
@@ -93,6 +94,8 @@ pub(super) struct Run {
     busy_subscriptions: BTreeSet<Name>,
     /// The messages that retention may remove, and has had the time to.
     awaited_removals: BTreeSet<(TopicName, Place)>,
+    /// The posts that the model hasn't adopted yet, the oldest first.
+    new_posts: VecDeque<(Name, Delivery)>,
     report: Report,
 }
 
@@ -213,7 +216,7 @@ impl Run {
         match step {
             // A new filter applies only to the messages that the subscription hasn't reached.
             Step::UpdateSubscription { name, change } if change.filter.is_some() => {
-                let Some(subscription) = self.model.subscriptions.get(&name).filter(|it| it.has_had_consumer()) else {
+                let Some(subscription) = self.model.subscriptions.get(&name).filter(|it| it.has_had_consumer) else {
                     return Ok(());
                 };
                 if !subscription.runs_by_itself() && self.model.is_running(subscription) {
@@ -228,6 +231,13 @@ impl Run {
                     && self.model.is_covered(topic, change.filter.unwrap_or(Filter::None)) =>
             {
                 sleep(NOTICE_TIME).await;
+            }
+            // A stream or a share group loses its leases when the leadership moves, so no move may be pending.
+            Step::Pull { name, .. } if self.model.setup.nodes > 1 => {
+                let Some(subscription) = self.model.subscriptions.get(&name) else { return Ok(()) };
+                if !subscription.consumer.keeps_leases() {
+                    self.driver.await_preferred_leaders(subscription.topic).await?;
+                }
             }
             // The pause after a failed attempt is measured by a leader's own clock.
             Step::Advance { .. } | Step::Restart {} | Step::Kill {} | Step::TransferLeaders { .. } => {
@@ -317,8 +327,9 @@ impl Run {
         let began = Instant::now();
         loop {
             self.pass_time().await;
-            // Retention may remove a message just after its post, so the posts of known messages come first.
-            self.adopt_posts()?;
+            // Retention may remove a message just after its post, so the posts of known messages come first. A post
+            // can also follow a removal, which frees its key, so a mismatch counts only after the look at the logs.
+            let _ = self.adopt_posts();
             let is_changing =
                 |topic: &TopicName| self.model.may_receive(*topic) || !self.model.removable(*topic).is_empty();
             self.observe(&Vec::from_iter(self.model.topics.keys().copied().filter(is_changing))).await?;
@@ -407,8 +418,10 @@ impl Run {
     }
 
     fn adopt_posts(&mut self) -> Result<(), Mismatch> {
-        for (name, delivery) in self.driver.take_posts(&self.model) {
-            self.model.adopt_delivery(name, &delivery)?;
+        self.new_posts.extend(self.driver.take_posts(&self.model));
+        while let Some((name, delivery)) = self.new_posts.front() {
+            self.model.adopt_delivery(*name, delivery)?;
+            self.new_posts.pop_front();
         }
         Ok(())
     }
@@ -439,9 +452,8 @@ impl Run {
     fn note_transitions(&mut self) -> bool {
         let mut ends_in_background = false;
         for transition in self.states.update(&self.model) {
-            let event = format!("{}: {} > {}", transition.subscription, transition.from, transition.to);
-            self.note(format!("    {event}"));
-            self.events.note(transition.topic, event);
+            self.note(format!("    {transition}"));
+            self.events.note_transition(transition, &self.model);
             if self.model.subscriptions.get(&transition.subscription).is_some_and(|it| it.runs_by_itself()) {
                 self.busy_subscriptions.insert(transition.subscription);
             }

@@ -4,8 +4,10 @@
 //! |---|---|
 //! | an RPC | `quorate.v1.TopicService.CreateTopic` |
 //! | a field of a request, at any depth | `quorate.v1.Topic.queue` |
+//! | the change of a setting by an update | `quorate.v1.Topic.queue, updated` |
 //! | an enum value | `quorate.v1.PushFormat.PUSH_FORMAT_RAW` |
 //! | a Kafka request | `kafka.Produce` |
+//! | a marker in a field of text or bytes, for which an erasure's check searches | `quorate.v1.Message.data, erased` |
 
 use std::collections::BTreeSet;
 
@@ -13,7 +15,12 @@ use bytes::Bytes;
 use prost_reflect::{
     DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage as _, Value,
 };
+use prost_types::FieldMask;
 use quorate_kafka_wire::Api;
+
+use super::model::Marker;
+
+const UPDATE_MASK: &str = "update_mask";
 
 /// The descriptors of the native API and of Pub/Sub's.
 fn pools() -> Vec<DescriptorPool> {
@@ -23,6 +30,37 @@ fn pools() -> Vec<DescriptorPool> {
 
 fn kafka_name(api: Api) -> String {
     format!("kafka.{api:?}")
+}
+
+fn update_name(setting: &FieldDescriptor) -> String {
+    format!("{}, updated", setting.full_name())
+}
+
+fn erasure_name(field: &FieldDescriptor) -> String {
+    format!("{}, erased", field.full_name())
+}
+
+/// Whether a field is a string or bytes, or a list or a map of those.
+fn holds_text(field: &FieldDescriptor) -> bool {
+    match field.kind() {
+        Kind::Message(entry) if entry.is_map_entry() => entry.fields().any(|part| holds_text(&part)),
+        kind => matches!(kind, Kind::String | Kind::Bytes),
+    }
+}
+
+fn holds_marker(value: &Value) -> bool {
+    match value {
+        Value::String(text) => Marker::parse(text).is_some(),
+        Value::Bytes(bytes) => Marker::parse(&String::from_utf8_lossy(bytes)).is_some(),
+        Value::Map(entries) => entries.values().any(holds_marker),
+        _ => false,
+    }
+}
+
+/// The resource whose settings a request of the native API changes, if the request has an update mask.
+fn updated_resource(request: &MessageDescriptor) -> Option<MessageDescriptor> {
+    request.get_field_by_name(UPDATE_MASK).filter(|_| request.package_name() == "quorate.v1")?;
+    request.fields().find_map(|field| field.kind().as_message().cloned().filter(is_own))
 }
 
 /// Protobuf's own types, such as a duration, count as one value.
@@ -39,6 +77,8 @@ pub fn whole_surface() -> BTreeSet<String> {
             for method in service.methods() {
                 names.insert(method.full_name().to_owned());
                 add_fields(&method.input(), &mut names);
+                let settings = updated_resource(&method.input()).into_iter().flat_map(|it| Vec::from_iter(it.fields()));
+                names.extend(settings.filter(|field| !is_output_only(field)).map(|field| update_name(&field)));
             }
         }
     }
@@ -52,6 +92,7 @@ fn add_fields(message: &MessageDescriptor, names: &mut BTreeSet<String>) {
         }
         match field.kind() {
             Kind::Message(inner) if is_own(&inner) => add_fields(&inner, names),
+            _ if holds_text(&field) => drop(names.insert(erasure_name(&field))),
             Kind::Enum(values) => {
                 let named = values.values().filter(|value| value.number() != 0);
                 names.extend(named.map(|value| format!("{}.{}", values.full_name(), value.name())));
@@ -106,10 +147,18 @@ impl Usage {
             names.insert(method.full_name().to_owned());
             if let Ok(request) = DynamicMessage::decode(method.input(), request.clone()) {
                 add_set_fields(&request, &mut names);
+                names.extend(updated_settings(&request).unwrap_or_default());
             }
         }
         names
     }
+}
+
+/// The names of the changes that a request's update mask asks for.
+fn updated_settings(request: &DynamicMessage) -> Option<Vec<String>> {
+    let resource = updated_resource(&request.descriptor())?;
+    let mask: FieldMask = request.get_field_by_name(UPDATE_MASK)?.as_message()?.transcode_to().ok()?;
+    Some(mask.paths.iter().filter_map(|path| resource.get_field_by_name(path)).map(|it| update_name(&it)).collect())
 }
 
 fn add_set_fields(message: &DynamicMessage, names: &mut BTreeSet<String>) {
@@ -123,7 +172,7 @@ fn add_set_fields(message: &DynamicMessage, names: &mut BTreeSet<String>) {
                         values.get_value(*number).map(|value| format!("{}.{}", values.full_name(), value.name())),
                     );
                 }
-                _ => {}
+                _ => names.extend(holds_marker(value).then(|| erasure_name(&field))),
             }
         }
     }

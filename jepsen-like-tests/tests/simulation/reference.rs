@@ -7,8 +7,11 @@ use std::process::Command;
 
 use quorate_jepsen::reference::{KnownFaults, Report};
 
-/// The headers of `surface.txt` that name no test, and their numbers of parts. Lower a number when you test a part.
-const PARTS_WITHOUT_TEST: [(&str, usize); 2] = [("output only", 11), ("untested", 0)];
+/// The headers that name no test, and their numbers of parts. Lower the last number when an erasure covers a field.
+const PARTS_WITHOUT_TEST: [(&str, usize); 3] = [("output only", 11), ("not updatable", 10), ("not erased yet", 43)];
+
+/// The headers of `erasure.txt` for the fields that an erasure needn't cover. The file explains them.
+const CLASSES_OF_TEXT: [&str; 3] = ["not stored", "name or setting", "documented to stay"];
 
 fn sequences() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("sequences")
@@ -77,18 +80,22 @@ fn selected_sequences_meet_only_known_faults_and_draw_every_part_that_is_not_lis
     assert!(complete >= Some(12), "{output}");
 
     let undrawn = BTreeSet::from_iter(output.lines().filter_map(|line| line.strip_prefix("not drawn: ")));
-    let list = read(&sequences().join("surface.txt"));
+    let list = both_lists();
     let listed = BTreeSet::from_iter(parts_by_test(&list).into_values().flatten());
     let unlisted = Vec::from_iter(undrawn.difference(&listed));
-    assert!(unlisted.is_empty(), "draw these parts of the API, or list them with a test in surface.txt: {unlisted:#?}");
+    assert!(unlisted.is_empty(), "draw these parts, or list them in surface.txt or erasure.txt: {unlisted:#?}");
     let stale = Vec::from_iter(listed.difference(&undrawn));
-    assert!(stale.is_empty(), "these parts are drawn or don't exist, so remove them from surface.txt: {stale:#?}");
+    assert!(stale.is_empty(), "these parts are drawn or don't exist, so remove them from their list: {stale:#?}");
 }
 
 #[test]
 fn every_undrawn_part_names_a_test_that_exists() {
-    let list = read(&sequences().join("surface.txt"));
+    let list = both_lists();
     let mut sections = parts_by_test(&list);
+    for class in CLASSES_OF_TEXT {
+        let parts = sections.remove(class).unwrap_or_default();
+        assert!(parts.iter().all(|part| part.ends_with(", erased")), "[{class}] is only for the parts of erasure.txt");
+    }
     for (header, count) in PARTS_WITHOUT_TEST {
         assert_eq!(sections.remove(header).map_or(0, |parts| parts.len()), count, "a new part needs a test: {header}");
     }
@@ -97,11 +104,15 @@ fn every_undrawn_part_names_a_test_that_exists() {
         let (file, test) = header.split_once(": ").unwrap_or_else(|| panic!("expected [FILE: TEST], found [{header}]"));
         let source = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file));
         let is_defined = ["fn", "def", "func"].iter().any(|keyword| source.contains(&format!("{keyword} {test}(")));
-        assert!(is_defined, "{file} has no test {test}; name another one in surface.txt");
+        assert!(is_defined, "{file} has no test {test}; name another one in its list");
     }
 }
 
-/// The parts below each header of `surface.txt`.
+fn both_lists() -> String {
+    ["surface.txt", "erasure.txt"].map(|name| read(&sequences().join(name))).concat()
+}
+
+/// The parts below each header of a list.
 fn parts_by_test(list: &str) -> BTreeMap<&str, Vec<&str>> {
     let mut sections: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     let mut header = "";

@@ -114,6 +114,21 @@ impl Driver {
         }
     }
 
+    /// Waits until a topic's leaders have returned to their preferred replicas, which they do by themselves.
+    pub(crate) async fn await_preferred_leaders(&self, topic: TopicName) -> Result<(), Mismatch> {
+        let began = Instant::now();
+        loop {
+            let statuses = self.get_topic(topic).await?.partition_status;
+            if statuses.iter().all(|it| it.replica_node_ids.first() == Some(&it.leader_node_id)) {
+                return Ok(());
+            }
+            if began.elapsed() > 2 * AGREEMENT_TIME {
+                return Err(failure("a leader that doesn't return to its preferred replica", format!("{statuses:?}")));
+            }
+            sleep(4 * POLL_PAUSE).await;
+        }
+    }
+
     pub(crate) async fn advance_clocks(&mut self, ms: u64) {
         self.clock_offset_ms += ms;
         self.set_clocks(self.nodes()).await;
@@ -191,6 +206,12 @@ impl Driver {
     pub(crate) async fn is_on_disk(&self, marker: &Marker) -> bool {
         let (nodes, needle) = (self.nodes(), marker.unique_part().to_owned());
         self.world.order(move |world| nodes.iter().any(|node| world.disk_contains(*node, needle.as_bytes()))).await
+    }
+
+    /// The number of entries that have been appended to the Raft logs of the first node.
+    pub(crate) async fn raft_entries(&self) -> u64 {
+        let node = self.nodes()[0];
+        self.world.order(move |world| world.footprint(node).entries).await
     }
 
     fn sdk_client(&self) -> Result<Client, Mismatch> {

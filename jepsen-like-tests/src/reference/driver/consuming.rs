@@ -22,6 +22,9 @@ pub(super) const PULL_WAIT_MS: u64 = 150;
 /// The shortest lease that the broker allows.
 const SHORTEST_LEASE_MS: u64 = 1_000;
 
+/// A lease that outlasts a transfer of leadership.
+const TRANSFERRED_LEASE_MS: u64 = 3_000;
+
 pub(super) fn marker_of(data: &[u8]) -> Marker {
     Marker(String::from_utf8_lossy(data).into_owned())
 }
@@ -128,7 +131,7 @@ impl Driver {
                 place,
                 data: marker_of(&received.message.unwrap_or_default().data),
                 attempt: Some(delivery.delivery_attempt),
-                last_error: Some(Marker::of_error(&delivery.last_error)),
+                last_error: Some(Marker::parse(&delivery.last_error)),
             });
         }
         deliveries
@@ -187,7 +190,7 @@ impl Driver {
     }
 
     async fn settle_natively(
-        &self,
+        &mut self,
         name: Name,
         action: Action,
         ack_ids: Vec<String>,
@@ -214,6 +217,13 @@ impl Driver {
             Action::Abandon => {
                 self.extend(name, ack_ids, SHORTEST_LEASE_MS).await?;
                 sleep(Duration::from_millis(2 * SHORTEST_LEASE_MS)).await;
+                Ok(())
+            }
+            Action::AbandonInTransfer => {
+                self.extend(name, ack_ids, TRANSFERRED_LEASE_MS).await?;
+                let transfer = self.transfer_leaders(model.subscriptions[&name].topic).await;
+                transfer.map_err(|mismatch| Refusal::new("a failed transfer", mismatch))?;
+                sleep(Duration::from_millis(TRANSFERRED_LEASE_MS + 2 * SHORTEST_LEASE_MS)).await;
                 Ok(())
             }
         }

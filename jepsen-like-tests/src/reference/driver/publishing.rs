@@ -20,9 +20,12 @@ fn timestamp(ms: u64) -> Timestamp {
 }
 
 pub(super) fn message_of(content: &Content) -> pb::Message {
+    // An erasure must remove a message's attributes too, so one of them repeats the marker.
+    let mut attributes = BTreeMap::from([("marker".to_owned(), content.data.0.clone())]);
+    attributes.extend(content.kind.map(|kind| ("kind".to_owned(), kind.to_string())));
     pb::Message {
         data: content.data.0.clone().into(),
-        attributes: BTreeMap::from_iter(content.kind.map(|kind| ("kind".to_owned(), kind.to_string()))),
+        attributes,
         ordering_key: content.key.map(|key| key.to_string()).unwrap_or_default(),
         priority: content.priority,
         deliver_at: content.deliver_at_ms.map(timestamp),

@@ -35,21 +35,23 @@ fn letter_of(attributes: &BTreeMap<String, String>) -> Option<LetterAttributes> 
         place: Place { partition: get("source_partition")?.parse().ok()?, offset: get("source_offset")?.parse().ok()? },
         subscription: named(Name::ALL, get("subscription")?)?,
         attempts: get("attempts")?.parse().ok()?,
-        last_error: get("last_error").and_then(|text| Marker::of_error(text)),
+        last_error: get("last_error").and_then(|text| Marker::parse(text)),
     })
 }
 
+/// A time in milliseconds since 1970.
+pub(crate) fn ms_of(time: prost_types::Timestamp) -> u64 {
+    time.seconds.unsigned_abs() * 1_000 + u64::from(time.nanos.unsigned_abs()) / 1_000_000
+}
+
 fn content_of(message: &pb::Message) -> Content {
-    let ms = |time: prost_types::Timestamp| {
-        time.seconds.unsigned_abs() * 1_000 + u64::from(time.nanos.unsigned_abs()) / 1_000_000
-    };
     Content {
         data: marker_of(&message.data),
         key: named(Key::ALL, &message.ordering_key),
         kind: message.attributes.get("kind").and_then(|kind| named(Kind::ALL, kind)),
         priority: message.priority,
-        deliver_at_ms: message.deliver_at.map(ms),
-        expire_at_ms: message.expire_at.map(ms),
+        deliver_at_ms: message.deliver_at.map(ms_of),
+        expire_at_ms: message.expire_at.map(ms_of),
         letter: letter_of(&message.attributes),
     }
 }

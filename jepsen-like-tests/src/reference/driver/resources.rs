@@ -13,8 +13,8 @@ use super::push::url_of;
 use super::{DONE, Driver, Reply};
 use crate::reference::model::{Answer, BACKOFF_MS, Marker, Model, SCHEDULE_INTERVAL_MS, Subscription, TopicSettings};
 use crate::reference::operations::{
-    Caller, Consumer, Filter, LogEnd, MessageOptions, Name, Role, SubscriptionChange, SubscriptionOptions, TopicChange,
-    TopicName,
+    Caller, Consumer, Filter, LogEnd, MessageOptions, Name, Resource, Role, SubscriptionChange, SubscriptionOptions,
+    TopicChange, TopicName,
 };
 use crate::reference::run::NOTICE_TIME;
 
@@ -393,8 +393,16 @@ impl Driver {
         self.done("AccessService/RevokeRole", request).await
     }
 
-    pub(super) async fn set_quota(&self, partitions: u32) -> Result<Reply, Refusal> {
-        let quota = pb::Quota { scope: "t-*".to_owned(), partitions: Some(partitions.into()), ..Default::default() };
+    pub(super) async fn set_quota(&self, resource: Resource, limit: u32) -> Result<Reply, Refusal> {
+        let limit = Some(limit.into());
+        let of_topics = pb::Quota { scope: "t-*".to_owned(), ..Default::default() };
+        let quota = match resource {
+            Resource::Topics => pb::Quota { topics: limit, ..of_topics },
+            Resource::Partitions => pb::Quota { partitions: limit, ..of_topics },
+            Resource::Subscriptions => {
+                pb::Quota { scope: "n-*".to_owned(), subscriptions: limit, ..Default::default() }
+            }
+        };
         self.done("AccessService/SetQuota", pb::SetQuotaRequest { quota: Some(quota) }).await?;
         // A quota applies about a second after it is set.
         sleep(NOTICE_TIME).await;

@@ -4,8 +4,8 @@ use fastrand::Rng;
 
 use crate::reference::model::Model;
 use crate::reference::operations::{
-    Action, Caller, Consumer, CopyMethod, Filter, Key, Kind, LogEnd, MessageOptions, Name, Protocol, Role, Step,
-    SubscriptionChange, SubscriptionOptions, TopicChange, TopicName, Unhandled,
+    Action, Caller, Consumer, CopyMethod, Filter, Key, Kind, LogEnd, MessageOptions, Name, Protocol, Resource, Role,
+    Step, SubscriptionChange, SubscriptionOptions, TopicChange, TopicName, Unhandled,
 };
 
 /// Draws a step at a topic. `None`: the model has nothing that the operation could act on.
@@ -53,7 +53,7 @@ const OPERATIONS: &[(u32, Operation)] = &[
     (4, |it, model, _| {
         model.is_closed.then(|| Step::Revoke { topic: it.pick(TopicName::ALL), role: it.pick(Role::ALL) })
     }),
-    (1, |it, _, _| Some(Step::SetQuota { partitions: it.pick(&[0, 4, 6]) })),
+    (1, |it, _, _| Some(Step::SetQuota { of: it.pick(Resource::ALL), limit: it.pick(&[0, 2, 3, 4]) })),
     (1, |_, _, _| Some(Step::Erase {})),
     (1, |_, _, _| Some(Step::Restart {})),
     (1, |_, _, _| Some(Step::Kill {})),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     Answer, ConsumerGroup, DAY_MS, Model, Outcome, Rejection, Sender, Subscription, refuse_if, unspecified_if,
 };
-use crate::reference::operations::{Caller, Consumer, Name, Role, TopicName};
+use crate::reference::operations::{Caller, Consumer, Name, Resource, Role, TopicName};
 
 /// The team begins with both roles on every topic.
 pub(super) fn initial_grants() -> BTreeSet<(TopicName, Role)> {
@@ -48,11 +48,27 @@ impl Model {
         Ok(Answer::Done)
     }
 
-    pub(super) fn set_quota(&mut self, partitions: u32) -> Outcome {
-        let quota = (partitions > 0).then_some(partitions);
-        refuse_if(quota.or(self.partition_quota).is_none(), "QUOTA_NOT_FOUND")?;
-        self.partition_quota = quota;
+    pub(super) fn set_quota(&mut self, resource: Resource, limit: u32) -> Outcome {
+        // Topics and their partitions have one name pattern, and so one quota. The subscriptions have another.
+        let has_same_pattern =
+            |other: &Resource| (*other == Resource::Subscriptions) == (resource == Resource::Subscriptions);
+        refuse_if(limit == 0 && !self.quotas.keys().any(has_same_pattern), "QUOTA_NOT_FOUND")?;
+
+        match limit {
+            0 => self.quotas.remove(&resource),
+            _ => self.quotas.insert(resource, limit),
+        };
         Ok(Answer::Done)
+    }
+
+    /// Law 5: no operation exceeds a quota. `count` is the number of those resources after the operation.
+    pub(super) fn check_quota(&self, resource: Resource, count: usize) -> Result<(), Rejection> {
+        refuse_if(self.quotas.get(&resource).is_some_and(|limit| count > *limit as usize), "QUOTA_EXCEEDED")
+    }
+
+    /// Subscriptions, routes and schedules share one quota.
+    pub(super) fn check_room_for_subscription(&self) -> Result<(), Rejection> {
+        self.check_quota(Resource::Subscriptions, self.subscriptions.len() + self.schedules.len() + 1)
     }
 
     /// A subscription, route or schedule has no owner if its creator had no key, or lacked the permission.

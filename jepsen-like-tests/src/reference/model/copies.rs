@@ -31,7 +31,7 @@ impl Model {
     }
 
     /// Leases outlast a transfer.
-    pub(super) fn transfer_leaders(&mut self, topic: TopicName) -> Outcome {
+    pub(super) fn transfer_leaders(&self, topic: TopicName) -> Outcome {
         unspecified_if(self.setup.nodes == 1 || !self.topics.contains_key(&topic))?;
         self.check_planned_change(|_| false)
     }
@@ -40,9 +40,7 @@ impl Model {
     /// the broken connection before it gives up the leadership.
     pub(super) fn check_planned_change(&self, is_unspecified: impl Fn(&Subscription) -> bool) -> Outcome {
         let mut holders = self.subscriptions.values().filter(|subscription| !subscription.held(None).is_empty());
-        unspecified_if(
-            holders.any(|it| matches!(it.consumer, Consumer::Stream | Consumer::ShareGroup) || is_unspecified(it)),
-        )?;
+        unspecified_if(holders.any(|it| !it.consumer.keeps_leases() || is_unspecified(it)))?;
         Ok(Answer::Done)
     }
 
@@ -118,11 +116,12 @@ impl Model {
             StateKind::Access => {
                 self.is_closed = false;
                 self.grants = initial_grants();
-                self.partition_quota = None;
+                self.quotas.clear();
             }
             StateKind::Retries => self.topics.values_mut().for_each(|topic| topic.deduplicates_until_ms = None),
             StateKind::AuditLog => self.has_been_closed = false,
             StateKind::Nodes => self.setup.nodes = 1,
+            StateKind::Statistics => self.subscriptions.values_mut().for_each(|it| it.totals.failed = 0),
             // A copy without these would show as a mismatch of logs or of stopped subscriptions.
             StateKind::Deletions | StateKind::Gaps | StateKind::Owners => {}
             // The model has no such state.
@@ -130,8 +129,7 @@ impl Model {
             | StateKind::Blobs
             | StateKind::Authority
             | StateKind::KafkaSessions
-            | StateKind::Erasures
-            | StateKind::Statistics => {}
+            | StateKind::Erasures => {}
         }
     }
 }

@@ -65,10 +65,6 @@ impl Subscription {
         }
     }
 
-    pub(crate) fn has_had_consumer(&self) -> bool {
-        self.first_consumed_ms.is_some()
-    }
-
     /// Whether the broker itself consumes the subscription.
     pub(crate) fn runs_by_itself(&self) -> bool {
         self.route.is_some() || self.consumer == Consumer::Push
@@ -86,8 +82,13 @@ impl Subscription {
             attempts: entry.failed_attempts,
             last_error: entry.last_error.clone(),
         });
-        // The leader dates a failure by a clock that has ignored every jump since the subscription was first consumed.
-        topic.messages.entry(place).and_modify(|message| message.failed_ms = self.first_consumed_ms);
+        topic.messages.entry(place).and_modify(|message| message.failed_ms = self.first_used_ms);
+    }
+
+    /// Ends a message without handling it.
+    fn skip(&mut self, place: Place, reason: Skip) {
+        self.entries.insert(place, Entry::new(State::Skipped(reason)));
+        self.totals.failed += u64::from(reason == Skip::Failed);
     }
 
     /// Ends a message as done, expired or cancelled, each of which handles it.
@@ -151,9 +152,7 @@ impl Model {
                 Some(is_taken) => is_taken && content.has_expired(self.now_ms),
                 None => true,
             };
-        subscription.has_had_consumer()
-            && !subscription.runs_by_itself()
-            && self.due(subscription).any(ends_when_reached)
+        subscription.has_had_consumer && !subscription.runs_by_itself() && self.due(subscription).any(ends_when_reached)
     }
 
     /// A consumer reaches the due messages. It skips those that the filter excludes for good, and ends expired ones.
@@ -171,8 +170,8 @@ impl Model {
         let Ok((subscription, topic)) = self.subscription_with_topic(name) else { return };
         for (place, end) in ends {
             match end {
-                State::Expired => subscription.handle(place, end, topic),
-                _ => drop(subscription.entries.insert(place, Entry::new(end))),
+                State::Skipped(reason) => subscription.skip(place, reason),
+                _ => subscription.handle(place, end, topic),
             }
         }
     }
@@ -214,7 +213,9 @@ impl Model {
 
         let is_stream = subscription.consumer == Consumer::Stream;
         let now_ms = self.now_ms;
-        self.subscription_with_topic(name)?.0.first_consumed_ms.get_or_insert(now_ms);
+        let (subscription, _) = self.subscription_with_topic(name)?;
+        subscription.has_had_consumer = true;
+        subscription.first_used_ms.get_or_insert(now_ms);
         // Only a pull that asks for more messages than there are is sure to reach all of them. A stream never does.
         if self.deliverable_count(name) < count as usize && !is_stream {
             self.reach_messages(name);
@@ -301,8 +302,11 @@ impl Model {
         // A transaction acknowledges the deliveries of one partition.
         unspecified_if(action == Action::Commit && places.iter().any(|it| it.partition != places[0].partition))?;
         // A paused subscription charges no attempt, and the manual doesn't say what becomes of the error and the pause.
-        let is_failure = matches!(action, Action::Nack | Action::DeadLetter | Action::Abandon);
+        let is_failure = !matches!(action, Action::Ack | Action::Commit | Action::Extend | Action::Release);
         unspecified_if(is_failure && subscription.is_paused)?;
+        if action == Action::AbandonInTransfer {
+            self.transfer_leaders(subscription.topic)?;
+        }
 
         // Only a native nack has an error text.
         let is_native = matches!(subscription.consumer, Consumer::Pull | Consumer::Stream);
@@ -318,7 +322,7 @@ impl Model {
                 Action::Ack | Action::Commit => subscription.handle(place, State::Done, topic),
                 Action::Extend => {}
                 Action::Release => entry.state = State::Open,
-                Action::Nack | Action::DeadLetter | Action::Abandon => {
+                Action::Nack | Action::DeadLetter | Action::Abandon | Action::AbandonInTransfer => {
                     entry.state = State::Open;
                     entry.failed_attempts += 1;
                     entry.last_error = error.or(entry.last_error.take());
@@ -326,6 +330,8 @@ impl Model {
                     // Without a policy, a request for a dead letter is an ordinary nack.
                     if policy.is_some_and(|it| action == Action::DeadLetter || entry.failed_attempts >= it.attempts) {
                         subscription.dead_letter(place, topic);
+                    } else {
+                        subscription.totals.redelivered += 1;
                     }
                 }
             }
@@ -340,7 +346,9 @@ impl Model {
         unspecified_if(!self.is_permitted(subscription))?;
         let is_in_time = matches!(self.states_of(subscription, place), ["scheduled" | "waiting" | "retrying"]);
 
+        let now_ms = self.now_ms;
         let (subscription, topic) = self.subscription_with_topic(name)?;
+        subscription.first_used_ms.get_or_insert(now_ms);
         if is_in_time {
             subscription.handle(place, State::Cancelled, topic);
         }
@@ -376,7 +384,7 @@ impl Model {
         match (entry.state, subscription.takes(entry, content)) {
             (State::Open, Some(false)) if !content.is_due(self.now_ms) => "scheduled and excluded by its filter",
             (State::Open, Some(false)) => "excluded by its filter",
-            (State::Open, None) if subscription.is_paused => "failing its filter in a pause",
+            (State::Open, None) if !self.is_running(subscription) => "failing its filter in a pause",
             (State::Open, None) => "failing its filter",
             (State::Open, _) if content.has_expired(self.now_ms) => "past its expiry",
             (State::Skipped(Skip::Start), _) => "skipped by its start",
@@ -424,9 +432,10 @@ impl Model {
                     // A failed condition precedes the first attempt. Any other failure uses up all attempts at once.
                     let attempts = if is_matched { policy.attempts } else { 0 };
                     subscription.entries.entry(place).and_modify(|entry| entry.failed_attempts = attempts);
+                    subscription.totals.redelivered += u64::from(attempts.saturating_sub(1));
                     subscription.dead_letter(place, topic);
                 }
-                (None, None) => drop(subscription.entries.insert(place, Entry::new(State::Skipped(Skip::Failed)))),
+                (None, None) => subscription.skip(place, Skip::Failed),
             }
         }
         Some(())
@@ -434,6 +443,11 @@ impl Model {
 }
 
 impl Consumer {
+    /// Whether the consumer's leases are independent of its connection, and so outlast a transfer of leadership.
+    pub(crate) fn keeps_leases(self) -> bool {
+        !matches!(self, Self::Stream | Self::ShareGroup)
+    }
+
     /// Whether the driver can send an action in the consumer's protocol.
     pub(crate) fn offers(self, action: Action) -> bool {
         match self {

@@ -209,7 +209,7 @@ impl Model {
         let letter = self.letters_for(name).into_iter().find(|(_, letter)| letter == content);
         // A dead letter's age counts from the failure, for which the model knows only the earliest time.
         let sending = letter.as_ref().and_then(|(subscription, _)| self.subscriptions.get(subscription));
-        let appended_ms = sending.and_then(|subscription| subscription.first_consumed_ms).unwrap_or(self.now_ms);
+        let appended_ms = sending.and_then(|subscription| subscription.first_used_ms).unwrap_or(self.now_ms);
         let is_recorded = self.records_handled(name);
         let topic = self.topics.get_mut(&name).ok_or_else(|| mismatch("a message in a deleted topic"))?;
         let position = topic.incoming.iter().position(|(_, incoming)| incoming == content);
@@ -231,6 +231,7 @@ impl Model {
         let message = Message {
             content: content.clone(),
             appended_ms,
+            seen_ms: self.now_ms,
             is_handled: false,
             is_recorded,
             is_abandoned: false,

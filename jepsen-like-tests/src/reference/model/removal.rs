@@ -15,6 +15,15 @@ const CLOCK_TOLERANCE_MS: u64 = 30_000;
 /// The time in which a removal that has begun before a change must end.
 const REMOVAL_TIME_MS: u64 = 5_000;
 
+impl Topic {
+    /// Whether the topic is compacted, and the message's partition has a later message with the same key.
+    fn is_replaced(&self, place: Place) -> bool {
+        let key = self.messages.get(&place).and_then(|message| message.content.key);
+        let mut later = self.messages_in(place.partition).filter(|(other, _)| **other > place);
+        self.settings.is_compacted && key.is_some() && later.any(|(_, message)| message.content.key == key)
+    }
+}
+
 impl Model {
     pub(super) fn delete_message(&mut self, name: TopicName, position: usize) -> Outcome {
         let place = self.topics.get(&name).and_then(|topic| topic.place_at(position));
@@ -38,7 +47,7 @@ impl Model {
         for place in places {
             self.forget(name, place);
             // A subscription that has never had a subscriber counts every offset that retention removes as lost.
-            let unused = self.subscriptions.values_mut().filter(|it| it.topic == name && !it.has_had_consumer());
+            let unused = self.subscriptions.values_mut().filter(|it| it.topic == name && !it.has_had_consumer);
             unused.for_each(|subscription| subscription.removed_unwanted += 1);
             self.topic_mut(name)?.partitions[place.partition as usize].deleted.insert(place.offset);
         }
@@ -89,8 +98,9 @@ impl Model {
         if !self.records_handled(name) {
             return;
         }
-        let messages = self.topics.get_mut(&name).into_iter().flat_map(|topic| &mut topic.messages);
-        for (place, message) in messages.filter(|(_, message)| !message.is_recorded) {
+        let Some(topic) = self.topics.get_mut(&name) else { return };
+        topic.has_had_record = true;
+        for (place, message) in topic.messages.iter_mut().filter(|(_, message)| !message.is_recorded) {
             let has_handled = |subscription: &Subscription| {
                 let state = subscription.entries.get(place).map(|entry| entry.state);
                 let is_ended = matches!(state, Some(State::Done | State::Dead | State::Expired | State::Cancelled));
@@ -127,6 +137,34 @@ impl Model {
         removable.map(|(place, _)| *place).collect()
     }
 
+    /// Returns a message that the broker must remove by now, and the rule that it breaks otherwise. A compacted topic
+    /// must have been asked to compact.
+    ///
+    /// Each message counts as young as it can be. Retention and queues free whole segments, so only a partition whose
+    /// messages may all go must become empty.
+    pub(crate) fn overdue_removal(&self, name: TopicName) -> Option<(&'static str, Place)> {
+        let mut youngest = self.clone();
+        for message in youngest.topics.get_mut(&name)?.messages.values_mut() {
+            message.appended_ms = message.seen_ms + 2 * CLOCK_TOLERANCE_MS;
+        }
+        let topic = &self.topics[&name];
+        let removable = youngest.removable(name);
+        let messages_beside = |place: &Place| topic.messages_in(place.partition);
+        if let Some(place) = removable.iter().find(|it| messages_beside(it).all(|(other, _)| removable.contains(other)))
+        {
+            let kind = match topic.settings.is_queue {
+                true => "a queue that doesn't free its finished jobs",
+                false => "retention that doesn't remove old messages",
+            };
+            return Some((kind, *place));
+        }
+
+        // A compaction waits until the subscriptions have settled all its messages.
+        let is_settled = |place: &Place| !messages_beside(place).any(|(other, it)| self.is_owed(name, *other, it));
+        let replaced = removable.iter().find(|place| topic.is_replaced(**place) && is_settled(place));
+        replaced.map(|place| ("a compaction that leaves a replaced message", *place))
+    }
+
     /// Notes which messages may be removed just before a change, because a rewrite that has begun doesn't stop for it.
     pub(super) fn note_removable(&mut self, name: TopicName) {
         let removable = self.removable(name);
@@ -141,7 +179,7 @@ impl Model {
     }
 
     /// Says why a message must stay, if it must.
-    fn keeper(&self, name: TopicName, place: Place, message: &Message) -> Option<&'static str> {
+    pub(crate) fn keeper(&self, name: TopicName, place: Place, message: &Message) -> Option<&'static str> {
         let topic = &self.topics[&name];
         let is_under_way = message.last_removable_ms.is_some_and(|ms| self.now_ms < ms + REMOVAL_TIME_MS);
         if is_under_way && !self.is_owed(name, place, message) {
@@ -167,9 +205,7 @@ impl Model {
             return None;
         }
         // A compaction removes the older messages of a key, but every subscription gets every message first.
-        let key = message.content.key;
-        let is_replaced = key.is_some() && in_partition().any(|(other, it)| *other > place && it.content.key == key);
-        match settings.is_compacted && is_replaced {
+        match topic.is_replaced(place) {
             true => self.is_owed(name, place, message).then_some("owed"),
             false => Some("within its retention"),
         }
@@ -181,7 +217,10 @@ impl Model {
         let settings = topic.settings;
         // Acknowledged messages are removed earlier from half of a limit on size.
         let stored = topic.messages_in(place.partition).count() as u64;
-        let stored = stored + topic.partitions[place.partition as usize].deleted.len() as u64;
+        // A removal that the driver has just noticed may have followed the cleanup's decision.
+        let partition = &topic.partitions[place.partition as usize];
+        let just_removed = partition.removals_ms.iter().filter(|ms| self.now_ms < **ms + REMOVAL_TIME_MS);
+        let stored = stored + (partition.deleted.len() + just_removed.count()) as u64;
         let is_short = settings.max_messages.is_some_and(|limit| stored >= limit / 2);
         let is_old = |since_ms: u64| is_short || self.is_older(since_ms, settings.acknowledged_ms);
         let unhandled_ms = match settings.unhandled {
@@ -211,7 +250,9 @@ impl Model {
     pub(crate) fn adopt_removed(&mut self, name: TopicName, places: &[Place]) -> Result<(), Mismatch> {
         for place in places {
             if let Some(keeper) = self.keeper(name, *place, &self.topics[&name].messages[place]) {
-                return Err(Mismatch::new(&format!("a removed message that is {keeper}"), name, place.to_string()));
+                let stored = Vec::from_iter(self.topics[&name].messages.keys().map(Place::to_string));
+                let detail = format!("{place} of {}", stored.join(", "));
+                return Err(Mismatch::new(&format!("a removed message that is {keeper}"), name, detail));
             }
         }
         for place in places.iter().copied() {
@@ -220,7 +261,7 @@ impl Model {
             // Every removal of an unhandled job is counted, and so is a message that a subscription still owed.
             let is_unhandled = !message.is_handled || message.is_abandoned;
             topic.removed_unhandled += u64::from(topic.settings.is_queue && is_unhandled);
-            topic.has_removed_as_log |= !topic.settings.is_queue && message.is_recorded;
+            topic.has_removed_as_log |= !topic.settings.is_queue && topic.has_had_record;
             for subscription in self.subscriptions.values_mut().filter(|it| it.topic == name) {
                 let is_matched = subscription.filter.evaluate(&message.content) == Some(true);
                 match subscription.entries.get(&place).map(|entry| entry.state) {
@@ -229,6 +270,7 @@ impl Model {
                     _ => subscription.removed_unwanted += 1,
                 }
             }
+            topic.partitions[place.partition as usize].removals_ms.push(self.now_ms);
             // The removal of the oldest message also frees the deleted ones before it.
             if topic.messages_in(place.partition).next().is_some_and(|(oldest, _)| *oldest == place) {
                 topic.partitions[place.partition as usize].deleted.retain(|offset| *offset > place.offset);

@@ -1,6 +1,8 @@
 //! The rules of schedules. Each has the same interval, and publishes only the newest occurrence after downtime.
 
-use super::{Answer, HOUR_MS, Model, Outcome, Rejection, Schedule, Sender, TextKind, refuse_if, unspecified_if};
+use super::{
+    Answer, HOUR_MS, Model, Outcome, Rejection, Schedule, Sender, TextKind, only_one_of, refuse_if, unspecified_if,
+};
 use crate::reference::operations::{Caller, MessageOptions, Name, Role, TopicName};
 
 pub(crate) const SCHEDULE_INTERVAL_MS: u64 = HOUR_MS;
@@ -14,8 +16,10 @@ impl Model {
     /// Creates a schedule, or gives it a new message. The caller becomes its owner.
     pub(super) fn put_schedule(&mut self, name: Name, topic: TopicName, by: Option<Caller>) -> Outcome {
         let caller = by.unwrap_or(Caller::Admin);
-        self.check_permission(caller, topic, Role::Publisher)?;
         let old = self.schedules.get(&name);
+        let room = if old.is_some() { Ok(()) } else { self.check_room_for_subscription() };
+        unspecified_if(room.is_err() && !self.topics.contains_key(&topic))?;
+        only_one_of([self.check_permission(caller, topic, Role::Publisher), room])?;
         unspecified_if(old.is_some() && !self.topics.contains_key(&topic))?;
         self.topic(topic)?;
         refuse_if(old.is_some_and(|old| old.topic != topic), "INVALID_ARGUMENT")?;

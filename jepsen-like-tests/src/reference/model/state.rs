@@ -12,9 +12,10 @@ pub(crate) struct Marker(pub(crate) String);
 impl Marker {
     pub(super) const SEPARATOR: char = '-';
 
-    /// Returns the marker in an error text. The broker's own texts aren't promised, so they all count as `None`.
-    pub(crate) fn of_error(text: &str) -> Option<Self> {
-        let is_marker = text.split_once(Self::SEPARATOR).is_some_and(|(number, _)| number.parse::<u32>().is_ok());
+    /// Returns the marker that a text consists of. The broker's own error texts aren't promised, and all give `None`.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (number, unique) = text.split_once(Self::SEPARATOR)?;
+        let is_marker = number.parse::<u32>().is_ok() && unique.len() == 12 && u64::from_str_radix(unique, 16).is_ok();
         is_marker.then(|| Self(text.to_owned()))
     }
 
@@ -100,7 +101,10 @@ pub(crate) struct LetterAttributes {
 #[derive(Clone, Debug)]
 pub(crate) struct Message {
     pub(crate) content: Content,
+    /// The earliest time from which the message's age may count.
     pub(crate) appended_ms: u64,
+    /// When the driver first saw the message, which is the latest such time.
+    pub(crate) seen_ms: u64,
     /// A subscription has acknowledged, expired or cancelled the message, or has published its dead letter.
     pub(crate) is_handled: bool,
     /// The topic has recorded whether the message is handled, so that outlasts the subscription which handled it.
@@ -148,6 +152,8 @@ pub(crate) struct Partition {
     pub(crate) has_pending_gap: bool,
     /// The offsets of the deleted messages that may still take space.
     pub(crate) deleted: BTreeSet<u64>,
+    /// When the driver noticed each removal of a message.
+    pub(crate) removals_ms: Vec<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -164,7 +170,9 @@ pub(crate) struct Topic {
     pub(crate) deduplicates_until_ms: Option<u64>,
     /// The unhandled jobs that the topic has removed while it was a queue.
     pub(crate) removed_unhandled: u64,
-    /// The topic has removed unhandled messages while it was no queue. Its counter may include them.
+    /// The topic has recorded its handled messages at some time.
+    pub(crate) has_had_record: bool,
+    /// Since that time, the topic has removed messages while it was no queue. Its counter may include them.
     pub(crate) has_removed_as_log: bool,
 }
 
@@ -258,7 +266,11 @@ pub(crate) struct Route {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Totals {
     pub(crate) acknowledged: u64,
+    /// The failed attempts that didn't make a dead letter.
+    pub(crate) redelivered: u64,
     pub(crate) dead_lettered: u64,
+    /// The messages that were skipped because the filter or the route failed.
+    pub(crate) failed: u64,
     pub(crate) cancelled: u64,
     pub(crate) expired: u64,
     pub(crate) lost: u64,
@@ -282,8 +294,10 @@ pub(crate) struct Subscription {
     pub(crate) has_backoff: bool,
     pub(crate) is_ordered: bool,
     pub(crate) is_paused: bool,
-    /// When a consumer first asked for messages. The leader may read ahead from then on.
-    pub(crate) first_consumed_ms: Option<u64>,
+    /// A consumer has asked for messages. The leader may read ahead from then on.
+    pub(crate) has_had_consumer: bool,
+    /// When the first pull or cancel came. The leader dates failures by a clock that ignores all later jumps.
+    pub(crate) first_used_ms: Option<u64>,
     /// One entry for each message of the topic.
     pub(crate) entries: BTreeMap<Place, Entry>,
     /// The dead letters that aren't in their topic yet, the oldest first.

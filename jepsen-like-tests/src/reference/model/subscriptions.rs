@@ -56,6 +56,7 @@ impl Model {
         // The broker may find a loop through the existing subscription of this name.
         unspecified_if(self.subscriptions.contains_key(&name) && change.route_to.or(change.dead_letters).is_some())?;
 
+        let runs_by_itself = consumer == Consumer::Push || change.route_to.is_some();
         let mut subscription = Subscription {
             name,
             label: self.next_marker(0),
@@ -70,7 +71,8 @@ impl Model {
             has_backoff: false,
             is_ordered: options.ordered,
             is_paused: options.paused,
-            first_consumed_ms: (consumer == Consumer::Push || change.route_to.is_some()).then_some(self.now_ms),
+            has_had_consumer: runs_by_itself,
+            first_used_ms: runs_by_itself.then_some(self.now_ms),
             entries: BTreeMap::new(),
             unsent_letters: Vec::new(),
             snapshot: None,
@@ -83,6 +85,7 @@ impl Model {
             subscription.destinations().try_for_each(|to| self.check_permission(caller, to, Role::Publisher)),
             refuse_if(self.subscriptions.contains_key(&name), "SUBSCRIPTION_EXISTS"),
             self.check_destinations(&subscription),
+            self.check_room_for_subscription(),
         ])?;
 
         subscription.removed_unwanted = self.topic(topic)?.partitions.iter().map(|it| it.deleted.len() as u64).sum();
@@ -158,11 +161,15 @@ impl Model {
         // A route can't be added after the creation.
         let adds_route = old.route.is_none() && new.route.is_some();
         only_one_of([refuse_if(adds_route, "INVALID_ARGUMENT"), self.check_destinations(&new)])?;
+        // A message that has already used up the new attempts gets one more, but a share group may end it without that.
+        let is_exhausted = |it: &Entry| new.dead_letters.is_some_and(|policy| it.failed_attempts >= policy.attempts);
+        let has_exhausted = new.entries.values().any(|entry| !entry.is_settled() && is_exhausted(entry));
+        unspecified_if(new.consumer == Consumer::ShareGroup && has_exhausted)?;
         let has_new_filter = new.filter != old.filter;
         unspecified_if(has_new_filter && self.depends_on_read_ahead(old, new.filter))?;
 
         // The driver makes sure that a consumer has reached every message before the filter changes.
-        if has_new_filter && old.has_had_consumer() {
+        if has_new_filter && old.has_had_consumer {
             self.reach_messages(name);
         }
         let (subscription, _) = self.subscription_with_topic(name)?;
@@ -184,7 +191,7 @@ impl Model {
     fn depends_on_read_ahead(&self, subscription: &Subscription, new: Filter) -> bool {
         let is_running = self.is_running(subscription);
         let mut open = self.entries_of(subscription).filter(|(_, entry, _)| !entry.is_settled());
-        subscription.has_had_consumer()
+        subscription.has_had_consumer
             && open.any(|(_, _, content)| {
                 let old_result = subscription.filter.evaluate(content);
                 let is_skipped_first = is_running && content.is_due(self.now_ms) && old_result != Some(true);

@@ -6,7 +6,7 @@ use super::{
     Answer, DAY_MS, HOUR_MS, MINUTE_MS, Model, Outcome, Partition, Rejection, Sender, TextKind, Topic, TopicSettings,
     only_one_of, refuse_if, unspecified_if,
 };
-use crate::reference::operations::{TopicChange, TopicName, Unhandled};
+use crate::reference::operations::{Resource, TopicChange, TopicName, Unhandled};
 
 impl TopicSettings {
     /// A new topic keeps its messages for seven days, unless it is keyed or compacted.
@@ -75,6 +75,7 @@ impl Model {
             settings.check(),
             refuse_if(is_taken, "TOPIC_EXISTS"),
             self.check_room_for_partitions(partitions),
+            self.check_quota(Resource::Topics, self.topics.len() + 1),
         ])?;
 
         let topic = Topic {
@@ -86,6 +87,7 @@ impl Model {
             key_partitions: BTreeMap::new(),
             deduplicates_until_ms: None,
             removed_unhandled: 0,
+            has_had_record: false,
             has_removed_as_log: false,
         };
         self.topics.insert(name, topic);
@@ -131,7 +133,7 @@ impl Model {
         unspecified_if(self.has_been_closed && self.setup.partitions_per_node == Some(total))?;
         only_one_of([
             refuse_if(self.setup.partitions_per_node.is_some_and(|limit| total > limit), "TOO_MANY_PARTITIONS"),
-            refuse_if(self.partition_quota.is_some_and(|limit| total > limit), "QUOTA_EXCEEDED"),
+            self.check_quota(Resource::Partitions, total as usize),
         ])
     }
 

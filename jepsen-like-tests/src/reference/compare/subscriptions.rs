@@ -1,0 +1,176 @@
+//! Compares a subscription's settings, its totals and its backlog in each partition with the model.
+//!
+//! The pattern here names every field of the status, so a new field doesn't compile until it is compared, or is left
+//! out with a reason.
+
+use std::collections::BTreeMap;
+
+use quorate_proto::v1 as pb;
+
+use super::Comparison;
+use crate::reference::driver::expected_subscription;
+use crate::reference::mismatch::Mismatch;
+use crate::reference::model::{Content, Entry, Model, Place, State, Subscription};
+
+/// The upper limits of the buckets in the histogram of failed attempts.
+const ATTEMPT_BUCKETS: [u32; 8] = [1, 2, 5, 10, 20, 50, 100, u32::MAX];
+
+/// A subscription's unsettled messages in one partition, without those that its filter excludes.
+type Backlog<'a> = [(Place, &'a Entry, &'a Content)];
+
+pub(super) fn compare_subscription(
+    model: &Model,
+    subscription: &Subscription,
+    shown: &pb::Subscription,
+    mismatches: &mut Vec<Mismatch>,
+) {
+    let earlier_mismatches = mismatches.len();
+    let mut it = Comparison { topic: Some(subscription.topic), subject: subscription.name.to_string(), mismatches };
+    compare_settings(model, subscription, shown, &mut it);
+    compare_sums(model, subscription, &shown.partition_status, &mut it);
+
+    // The remaining figures describe the backlog, so a wrong backlog would only be reported again.
+    if it.mismatches.len() == earlier_mismatches {
+        for status in &shown.partition_status {
+            compare_partition(model, subscription, status, &mut it.of_partition(status.partition));
+        }
+    }
+}
+
+fn compare_settings(model: &Model, subscription: &Subscription, shown: &pb::Subscription, it: &mut Comparison<'_>) {
+    let expected = expected_subscription(subscription);
+    it.equal("a subscription's topic", &expected.topic, &shown.topic);
+    it.equal("a subscription's filter", &expected.filter, &shown.filter);
+    it.equal("a subscription's route", &expected.route, &shown.route);
+    it.equal("a subscription's dead-letter policy", &expected.dead_letter_policy, &shown.dead_letter_policy);
+    it.equal("a subscription's retry policy", &expected.retry_policy, &shown.retry_policy);
+    it.equal("a subscription's labels", &expected.labels, &shown.labels);
+    it.equal("a subscription's pause", expected.paused, shown.paused);
+    it.equal("a subscription's stop", !model.may_send_letters(subscription), !shown.stopped.is_empty());
+    if model.is_closed {
+        it.equal("a subscription's lack of an owner", subscription.lacks_owner(), shown.lacks_owner);
+    }
+}
+
+/// Compares the figures that the model counts over all partitions.
+fn compare_sums(
+    model: &Model,
+    subscription: &Subscription,
+    statuses: &[pb::SubscriptionPartitionStatus],
+    it: &mut Comparison<'_>,
+) {
+    let sum = |figure: fn(&pb::SubscriptionPartitionStatus) -> u64| statuses.iter().map(figure).sum();
+    let unsent_letters = subscription.unsent_letters.len() as u64;
+    it.count("the backlog", model.backlog(subscription).len() as u64, sum(|it| it.backlog_messages));
+    it.count("the count in flight", subscription.held(None).len() as u64, sum(|it| it.in_flight_messages));
+    it.count("the count of unsent letters", unsent_letters, sum(|it| it.dead_letters_waiting));
+
+    let totals = subscription.totals;
+    it.count("the acknowledged total", totals.acknowledged, sum(|it| it.acknowledged_total));
+    it.count("the redelivered total", totals.redelivered, sum(|it| it.redelivered_total));
+    it.count("the dead-lettered total", totals.dead_lettered, sum(|it| it.dead_lettered_total));
+    it.count("the cancelled total", totals.cancelled, sum(|it| it.cancelled_total));
+    it.count("the expired total", totals.expired, sum(|it| it.expired_total));
+    it.count("the failed total", totals.failed, sum(|it| it.failed_total));
+    it.within("the lost total", totals.lost, totals.lost + subscription.removed_unwanted, sum(|it| it.lost_total));
+}
+
+fn compare_partition(
+    model: &Model,
+    subscription: &Subscription,
+    shown: &pb::SubscriptionPartitionStatus,
+    it: &mut Comparison<'_>,
+) {
+    let pb::SubscriptionPartitionStatus {
+        partition,
+        unavailable,
+        depths_partial,
+        end_offset,
+        position_offset,
+        oldest_unacknowledged_age,
+        delayed_messages,
+        attempts,
+        depths,
+        // `compare_sums` compares these.
+        backlog_messages: _,
+        in_flight_messages: _,
+        dead_letters_waiting: _,
+        acknowledged_total: _,
+        redelivered_total: _,
+        dead_lettered_total: _,
+        cancelled_total: _,
+        expired_total: _,
+        failed_total: _,
+        lost_total: _,
+        // It depends on how far the leader has read ahead.
+        filtered_total: _,
+        // They describe the connections, which the driver opens and closes as it needs them.
+        subscribers: _,
+        consumers: _,
+        consumer_count: _,
+        last_error: _,
+        // No step sets a circuit breaker, or reaches a limit of deliveries.
+        breaker_state: _,
+        breaker_open_time: _,
+        reached_limit: _,
+        // They are estimates from recent rates.
+        recently_lost_messages: _,
+        caught_up_in: _,
+        loses_messages_in: _,
+        // A sequence has so few messages that the figures must be right even if they aren't called exact.
+        accuracy: _,
+    } = shown;
+    let Some(log) = model.topics[&subscription.topic].partitions.get(*partition as usize) else {
+        return it.fail("a subscription has an unknown partition", (), partition);
+    };
+    it.equal("the completeness of a subscription's status", (false, false), (*unavailable, *depths_partial));
+    it.count("a subscription's end offset", log.end_offset, *end_offset);
+
+    let places = model.backlog(subscription);
+    let entries = model.entries_of(subscription);
+    let backlog = Vec::from_iter(entries.filter(|(place, ..)| place.partition == *partition && places.contains(place)));
+    compare_position(&backlog, log.end_offset, position_offset.unwrap_or(0), it);
+    compare_depths(&backlog, model.now_ms, depths, it);
+    compare_retries(&backlog, model.now_ms, *delayed_messages, attempts, it);
+    let has_due = backlog.iter().any(|(.., content)| content.is_due(model.now_ms));
+    it.equal("the presence of the oldest message's age", has_due, oldest_unacknowledged_age.is_some());
+}
+
+/// The position is the offset of the oldest unsettled message. One with a priority or a delay needn't hold it back.
+fn compare_position(backlog: &Backlog<'_>, end_offset: u64, position: u64, it: &mut Comparison<'_>) {
+    let oldest = backlog.first().map_or(end_offset, |(place, ..)| place.offset);
+    let mut ordinary = backlog.iter().filter(|(.., content)| content.priority == 0 && content.deliver_at_ms.is_none());
+    let oldest_ordinary = ordinary.next().map_or(end_offset, |(place, ..)| place.offset);
+    it.within("a subscription's position", oldest, oldest_ordinary, position);
+}
+
+fn compare_depths(backlog: &Backlog<'_>, now_ms: u64, shown: &[pb::PriorityDepth], it: &mut Comparison<'_>) {
+    let mut depths = BTreeMap::new();
+    for (.., content) in backlog {
+        let priority = content.priority;
+        let depth = depths.entry(priority).or_insert(pb::PriorityDepth { priority, ready: 0, waiting: 0 });
+        depth.ready += u64::from(content.is_due(now_ms));
+        depth.waiting += u64::from(!content.is_due(now_ms));
+    }
+    it.equal("the backlog by priority", &Vec::from_iter(depths.into_values().rev())[..], shown);
+}
+
+fn compare_retries(
+    backlog: &Backlog<'_>,
+    now_ms: u64,
+    delayed: u64,
+    buckets: &[pb::AttemptsBucket],
+    it: &mut Comparison<'_>,
+) {
+    let entries = || backlog.iter().map(|(_, entry, _)| *entry);
+    let paused = entries().filter(|entry| entry.state == State::Open && entry.retry_at_ms > now_ms);
+    it.count("the count of delayed messages", paused.count() as u64, delayed);
+
+    let mut histogram = BTreeMap::new();
+    for entry in entries().filter(|entry| entry.failed_attempts > 0) {
+        let limit = ATTEMPT_BUCKETS.into_iter().find(|limit| entry.failed_attempts <= *limit).unwrap_or(u32::MAX);
+        *histogram.entry(limit).or_insert(0) += 1;
+    }
+    let shown = buckets.iter().filter(|bucket| bucket.messages > 0).map(|it| (it.attempts_max, it.messages));
+    it.equal("the histogram of attempts", histogram, shown.collect());
+}
