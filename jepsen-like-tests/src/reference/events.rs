@@ -1,7 +1,7 @@
 //! The resources that a step touches, and the changes of state that it causes. A run records these events for the list
 //! of known faults, and the generator looks for rare combinations of them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use tokio::time::Instant;
@@ -174,6 +174,12 @@ impl Events {
         self.note(transition.topic, transition.to_string());
         if self.record_starts.get(&transition.topic).is_some_and(|start| start.elapsed() < NOTICE_TIME) {
             self.note_beginning_record(transition.topic, model);
+        }
+
+        let messages = model.topics.get(&transition.topic).into_iter().flat_map(|topic| topic.messages.values());
+        let priorities = BTreeSet::from_iter(messages.map(|message| message.content.priority));
+        if transition.from == "new" && priorities.len() > 2 {
+            self.note(transition.topic, "three priorities meet".to_owned());
         }
     }
 
