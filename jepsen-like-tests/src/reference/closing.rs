@@ -1,6 +1,8 @@
 //! The steps at the end of every sequence. They show whether each subscription delivers exactly what it owes, whether
 //! each queue has kept exactly its unhandled jobs, and whether the cleanup does its work and then rests.
 
+use std::time::Duration;
+
 use tokio::time::{Instant, sleep};
 
 use super::mismatch::Mismatch;
@@ -10,6 +12,9 @@ use super::run::{AGREEMENT_TIME, NOTICE_TIME, Run};
 
 /// Longer than the longest `acknowledged_minutes`, and than the day for which a queue keeps a reported job.
 const RETENTION_MINUTES: u64 = 1_500;
+
+/// The time without a new log entry that shows a cluster at rest. The cleanup's longest pause is ten seconds.
+const QUIET_TIME: Duration = Duration::from_secs(11);
 
 impl Run {
     pub(super) async fn close(&mut self) -> Result<(), Mismatch> {
@@ -78,13 +83,13 @@ impl Run {
         let began = Instant::now();
         loop {
             let before = self.driver.raft_entries().await;
-            sleep(NOTICE_TIME).await;
+            sleep(QUIET_TIME).await;
             let appended = self.driver.raft_entries().await.saturating_sub(before);
             if appended == 0 {
                 return Ok(());
             }
             if began.elapsed() > AGREEMENT_TIME {
-                let detail = format!("{appended} entries in {NOTICE_TIME:?}");
+                let detail = format!("{appended} entries in {QUIET_TIME:?}");
                 return self.judge(vec![Mismatch::in_cluster("an idle cluster that keeps writing", detail)]);
             }
         }

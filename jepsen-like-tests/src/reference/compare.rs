@@ -18,6 +18,7 @@ use super::run::{AGREEMENT_TIME, NOTICE_TIME, Run};
 
 /// Collects the mismatches of one resource.
 struct Comparison<'a> {
+    run: &'a Run,
     topic: Option<TopicName>,
     subject: String,
     mismatches: &'a mut Vec<Mismatch>,
@@ -27,12 +28,13 @@ impl Comparison<'_> {
     /// The comparison of one of the resource's partitions.
     fn of_partition(&mut self, partition: u32) -> Comparison<'_> {
         let subject = format!("{}, partition {partition}", self.subject);
-        Comparison { topic: self.topic, subject, mismatches: self.mismatches }
+        Comparison { run: self.run, topic: self.topic, subject, mismatches: self.mismatches }
     }
 
-    /// Whether something differs in the topic or in one of its subscriptions.
+    /// Whether something differs in the topic or in one of its subscriptions. A known fault after which the sequence
+    /// continues doesn't count.
     fn has_mismatch_in_topic(&self) -> bool {
-        self.mismatches.iter().any(|mismatch| mismatch.topic == self.topic)
+        self.mismatches.iter().any(|it| it.topic == self.topic && self.run.harmless_fault(it).is_none())
     }
 
     fn fail(&mut self, kind: &str, expected: impl Debug, actual: impl Debug) {
@@ -105,7 +107,7 @@ impl Run {
         for subscription in self.model.subscriptions.values() {
             if !matches!(scope, Scope::SubscriptionsOf(topic) if topic != subscription.topic) {
                 let shown = self.driver.get_subscription(subscription.name).await?;
-                compare_subscription(&self.model, subscription, &shown, &mut mismatches);
+                compare_subscription(self, subscription, &shown, &mut mismatches);
                 self.compare_states(subscription, &mut mismatches).await?;
             }
             if matches!(scope, Scope::Everything) && subscription.consumer == Consumer::ShareGroup {
@@ -114,7 +116,7 @@ impl Run {
         }
         for (name, topic) in self.model.topics.iter().filter(|_| matches!(scope, Scope::Everything)) {
             let shown = self.driver.get_topic(*name).await?;
-            compare_topic(&self.model, *name, topic, &shown, &mut mismatches);
+            compare_topic(self, *name, topic, &shown, &mut mismatches);
         }
         Ok(mismatches)
     }
@@ -123,7 +125,7 @@ impl Run {
     pub(super) async fn compare_progress(&self, name: Name) -> Result<Option<Mismatch>, Mismatch> {
         let Some(subscription) = self.model.subscriptions.get(&name) else { return Ok(None) };
         let mut mismatches = Vec::new();
-        compare_subscription(&self.model, subscription, &self.driver.get_subscription(name).await?, &mut mismatches);
+        compare_subscription(self, subscription, &self.driver.get_subscription(name).await?, &mut mismatches);
         let is_progress =
             |mismatch: &Mismatch| ["the backlog", "the count in flight"].iter().any(|it| mismatch.kind.starts_with(it));
         Ok(mismatches.into_iter().find(|mismatch| is_progress(mismatch) && self.harmless_fault(mismatch).is_none()))
@@ -133,7 +135,7 @@ impl Run {
     async fn compare_resources(&self, mismatches: &mut Vec<Mismatch>) -> Result<(), Mismatch> {
         let model = &self.model;
         let shown = self.driver.list_resources().await?;
-        let mut all = Comparison { topic: None, subject: "the cluster".to_owned(), mismatches };
+        let mut all = Comparison { run: self, topic: None, subject: "the cluster".to_owned(), mismatches };
         all.equal("the list of topics", names(model.topics.keys()), shown.topics);
         all.equal("the list of subscriptions", names(model.subscriptions.keys()), shown.subscriptions);
         all.equal("the list of unexplained posts", Vec::new(), self.driver.unexplained_posts());
@@ -174,7 +176,7 @@ impl Run {
     ) -> Result<(), Mismatch> {
         for (place, shown) in self.driver.message_statuses(subscription).await? {
             let subject = format!("{place} in {}", subscription.name);
-            let mut message = Comparison { topic: Some(subscription.topic), subject, mismatches };
+            let mut message = Comparison { run: self, topic: Some(subscription.topic), subject, mismatches };
             let state = shown.state().as_str_name().trim_start_matches("MESSAGE_STATE_").to_lowercase();
             let expected = self.model.states_of(subscription, place);
             if !expected.contains(&state.as_str()) {
@@ -204,7 +206,7 @@ impl Run {
         mismatches: &mut Vec<Mismatch>,
     ) -> Result<(), Mismatch> {
         let subject = subscription.name.to_string();
-        let mut group = Comparison { topic: Some(subscription.topic), subject, mismatches };
+        let mut group = Comparison { run: self, topic: Some(subscription.topic), subject, mismatches };
         let start_offsets = self.driver.share_start_offsets(subscription).await?;
         let partitions = &self.model.topics[&subscription.topic].partitions;
         group.equal("a share group's list of partitions", partitions.len(), start_offsets.len());

@@ -7,7 +7,7 @@ use std::fmt;
 use tokio::time::Instant;
 
 use super::model::{Message, Model, Place, Topic};
-use super::operations::{Action, Name, Step, TopicName};
+use super::operations::{Name, Step, TopicName};
 use super::run::NOTICE_TIME;
 
 /// The state of each message in each subscription, in the words of [`Model::describe`].
@@ -139,16 +139,9 @@ impl Events {
             None => TopicName::ALL.iter().for_each(|topic| self.note(*topic, step.to_string())),
         }
         self.texts.entry(None).or_default().push(step.to_string());
-
-        // The balancer may move a leader at any time.
-        if let (Step::Settle { action: Action::Abandon | Action::AbandonInTransfer, .. }, Some(topic)) =
-            (step, step.topic(model).filter(|_| model.setup.nodes > 1))
-        {
-            self.note(topic, "leases expire where leaders can move".to_owned());
-        }
     }
 
-    /// Notes what a step has done to the topics' records of handled messages.
+    /// Notes what a step has done to the topics, and to their records of handled messages.
     pub(super) fn note_records(&mut self, before: &Model, after: &Model) {
         for (name, topic) in &after.topics {
             let begins = after.records_handled(*name) && !before.records_handled(*name);
@@ -156,6 +149,10 @@ impl Events {
                 self.record_starts.insert(*name, Instant::now());
                 self.note_beginning_record(*name, after);
             }
+            if before.subscriptions_of(*name).next().is_some() && after.subscriptions_of(*name).next().is_none() {
+                self.note(*name, "the last subscription is deleted".to_owned());
+            }
+            self.note_excluded_delays(*name, after);
             let has_more = |is_counted: fn(&Message) -> bool| {
                 let count = |topic: &Topic| topic.messages.values().filter(|message| is_counted(message)).count();
                 count(topic) > before.topics.get(name).map_or(0, count)
@@ -176,10 +173,21 @@ impl Events {
             self.note_beginning_record(transition.topic, model);
         }
 
+        self.note_excluded_delays(transition.topic, model);
+
         let messages = model.topics.get(&transition.topic).into_iter().flat_map(|topic| topic.messages.values());
         let priorities = BTreeSet::from_iter(messages.map(|message| message.content.priority));
         if transition.from == "new" && priorities.len() > 2 {
             self.note(transition.topic, "three priorities meet".to_owned());
+        }
+    }
+
+    fn note_excluded_delays(&mut self, name: TopicName, model: &Model) {
+        let queue = model.topics.get(&name).filter(|topic| topic.settings.is_queue);
+        let contents = queue.into_iter().flat_map(|topic| topic.messages.values()).map(|message| &message.content);
+        let mut delayed = contents.filter(|content| content.deliver_at_ms.is_some());
+        if delayed.any(|content| model.subscriptions_of(name).any(|it| it.filter.evaluate(content) == Some(false))) {
+            self.note(name, "a filter excludes a delayed job".to_owned());
         }
     }
 

@@ -18,7 +18,7 @@ use super::events::{Events, MessageStates};
 use super::known::KnownFaults;
 use super::mismatch::Mismatch;
 use super::model::{Answer, Delivery, MINUTE_MS, Model, Outcome, Place, Rejection};
-use super::operations::{Consumer, Filter, Name, Step, TopicName};
+use super::operations::{Action, Consumer, Filter, Name, Step, TopicName};
 use super::sequence::Sequence;
 
 /// The time that the broker has to do its background work, or to agree with the model in an audit.
@@ -232,10 +232,12 @@ impl Run {
             {
                 sleep(NOTICE_TIME).await;
             }
-            // A stream or a share group loses its leases when the leadership moves, so no move may be pending.
-            Step::Pull { name, .. } if self.model.setup.nodes > 1 => {
+            // A move of the leadership ends the leases of a stream or a share group, and delays the expiry of others.
+            Step::Pull { name, .. } | Step::Settle { name, action: Action::Abandon, .. }
+                if self.model.setup.nodes > 1 =>
+            {
                 let Some(subscription) = self.model.subscriptions.get(&name) else { return Ok(()) };
-                if !subscription.consumer.keeps_leases() {
+                if !subscription.consumer.keeps_leases() || matches!(step, Step::Settle { .. }) {
                     self.driver.await_preferred_leaders(subscription.topic).await?;
                 }
             }

@@ -2,7 +2,7 @@
 //! one is ordered, and one has a filter and a dead-letter policy. Most messages are acked at once. Others are acked
 //! late, nacked, ignored, or expire, and subscribers disconnect and return. At the end they consume the whole backlog.
 //!
-//! With [`Load::is_queue`], the topic frees settled messages during the run, and must never free another one.
+//! With [`Load::is_queue`], the topic frees settled messages during the run, and must never free an unsettled message.
 //!
 //! To cover another feature of subscriptions, add a file beside [`subscriber`], and a checker.
 

@@ -11,6 +11,7 @@ use super::Comparison;
 use crate::reference::driver::expected_subscription;
 use crate::reference::mismatch::Mismatch;
 use crate::reference::model::{Content, Entry, Model, Place, State, Subscription};
+use crate::reference::run::Run;
 
 /// The upper limits of the buckets in the histogram of failed attempts.
 const ATTEMPT_BUCKETS: [u32; 8] = [1, 2, 5, 10, 20, 50, 100, u32::MAX];
@@ -19,18 +20,19 @@ const ATTEMPT_BUCKETS: [u32; 8] = [1, 2, 5, 10, 20, 50, 100, u32::MAX];
 type Backlog<'a> = [(Place, &'a Entry, &'a Content)];
 
 pub(super) fn compare_subscription(
-    model: &Model,
+    run: &Run,
     subscription: &Subscription,
     shown: &pb::Subscription,
     mismatches: &mut Vec<Mismatch>,
 ) {
-    let earlier_mismatches = mismatches.len();
-    let mut it = Comparison { topic: Some(subscription.topic), subject: subscription.name.to_string(), mismatches };
+    let model = &run.model;
+    let mut it =
+        Comparison { run, topic: Some(subscription.topic), subject: subscription.name.to_string(), mismatches };
     compare_settings(model, subscription, shown, &mut it);
     compare_sums(model, subscription, &shown.partition_status, &mut it);
 
     // The remaining figures describe the backlog, so a wrong backlog would only be reported again.
-    if it.mismatches.len() == earlier_mismatches {
+    if !it.has_mismatch_in_topic() {
         for status in &shown.partition_status {
             compare_partition(model, subscription, status, &mut it.of_partition(status.partition));
         }
@@ -91,6 +93,9 @@ fn compare_partition(
         delayed_messages,
         attempts,
         depths,
+        breaker_state,
+        breaker_open_time,
+        reached_limit,
         // `compare_sums` compares these.
         backlog_messages: _,
         in_flight_messages: _,
@@ -102,18 +107,15 @@ fn compare_partition(
         expired_total: _,
         failed_total: _,
         lost_total: _,
-        // It depends on how far the leader has read ahead.
+        // The number of filtered messages depends on how far the leader has read ahead.
         filtered_total: _,
-        // They describe the connections, which the driver opens and closes as it needs them.
+        // The consumers are connections, which the driver opens and closes as it needs them.
         subscribers: _,
         consumers: _,
         consumer_count: _,
+        // Only the present leader remembers the last error.
         last_error: _,
-        // No step sets a circuit breaker, or reaches a limit of deliveries.
-        breaker_state: _,
-        breaker_open_time: _,
-        reached_limit: _,
-        // They are estimates from recent rates.
+        // Recent losses and forecasts are estimates from recent rates.
         recently_lost_messages: _,
         caught_up_in: _,
         loses_messages_in: _,
@@ -124,6 +126,9 @@ fn compare_partition(
         return it.fail("a subscription has an unknown partition", (), partition);
     };
     it.equal("the completeness of a subscription's status", (false, false), (*unavailable, *depths_partial));
+    // No step sets a circuit breaker, or reaches a limit of deliveries.
+    it.equal("the state of a breaker", (0, None), (*breaker_state, *breaker_open_time));
+    it.equal("the reached limit", &None, reached_limit);
     it.count("a subscription's end offset", log.end_offset, *end_offset);
 
     let places = model.backlog(subscription);

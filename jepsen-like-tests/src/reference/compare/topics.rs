@@ -12,6 +12,7 @@ use crate::reference::driver::{expected_topic, ms_of};
 use crate::reference::mismatch::Mismatch;
 use crate::reference::model::{Message, Model, Place, Topic};
 use crate::reference::operations::{TopicName, Unhandled};
+use crate::reference::run::Run;
 
 /// The model's side of one partition.
 #[derive(Clone, Copy)]
@@ -33,18 +34,18 @@ impl<'a> Expected<'a> {
 }
 
 pub(super) fn compare_topic(
-    model: &Model,
+    run: &Run,
     name: TopicName,
     topic: &Topic,
     shown: &pb::Topic,
     mismatches: &mut Vec<Mismatch>,
 ) {
-    let mut whole = Comparison { topic: Some(name), subject: name.to_string(), mismatches };
+    let mut whole = Comparison { run, topic: Some(name), subject: name.to_string(), mismatches };
     compare_settings(name, topic, shown, &mut whole);
 
     whole.equal("a topic's list of partitions", topic.partitions.len(), shown.partition_status.len());
     for status in shown.partition_status.iter().filter(|status| status.partition < topic.partition_count()) {
-        let expected = Expected { model, name, topic, partition: status.partition };
+        let expected = Expected { model: &run.model, name, topic, partition: status.partition };
         compare_partition(expected, status, &mut whole.of_partition(status.partition));
     }
 
@@ -128,7 +129,8 @@ fn compare_cleanup(expected: Expected<'_>, shown: &pb::CleanupStatus, it: &mut C
     }
     compare_unhandled(expected, &unhandled.unwrap_or_default(), it);
 
-    // The remaining fields follow from the other figures, so a wrong one of those would only be reported again.
+    // The fields below are derived from the other figures. If one of those figures is wrong, these fields would report
+    // the same fault again.
     if it.has_mismatch_in_topic() {
         return;
     }

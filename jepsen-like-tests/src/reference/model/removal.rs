@@ -140,8 +140,8 @@ impl Model {
     /// Returns a message that the broker must remove by now, and the rule that it breaks otherwise. A compacted topic
     /// must have been asked to compact.
     ///
-    /// Each message counts as young as it can be. Retention and queues free whole segments, so only a partition whose
-    /// messages may all go must become empty.
+    /// Ages count from the latest possible time of the append, so that no removal is demanded too early. Retention and
+    /// queues free whole segments, so only a partition whose messages may all go must become empty.
     pub(crate) fn overdue_removal(&self, name: TopicName) -> Option<(&'static str, Place)> {
         let mut youngest = self.clone();
         for message in youngest.topics.get_mut(&name)?.messages.values_mut() {

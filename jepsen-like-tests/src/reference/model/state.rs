@@ -103,7 +103,7 @@ pub(crate) struct Message {
     pub(crate) content: Content,
     /// The earliest time from which the message's age may count.
     pub(crate) appended_ms: u64,
-    /// When the driver first saw the message, which is the latest such time.
+    /// When the driver first saw the message. The message's age counts from this time at the latest.
     pub(crate) seen_ms: u64,
     /// A subscription has acknowledged, expired or cancelled the message, or has published its dead letter.
     pub(crate) is_handled: bool,
@@ -172,7 +172,7 @@ pub(crate) struct Topic {
     pub(crate) removed_unhandled: u64,
     /// The topic has recorded its handled messages at some time.
     pub(crate) has_had_record: bool,
-    /// Since that time, the topic has removed messages while it was no queue. Its counter may include them.
+    /// The topic has removed messages while it was no queue, but after its first record. Its counter may include them.
     pub(crate) has_removed_as_log: bool,
 }
 
