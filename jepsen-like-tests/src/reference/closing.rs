@@ -1,5 +1,5 @@
 //! The steps at the end of every sequence. They show whether each subscription delivers exactly what it owes, whether
-//! each queue has kept exactly its unhandled jobs, and whether the cleanup does its work and then rests.
+//! each queue has kept exactly its unhandled jobs, and whether the cleanup and an erasure do their work and then rest.
 
 use std::time::Duration;
 
@@ -7,7 +7,9 @@ use tokio::time::{Instant, sleep};
 
 use super::mismatch::Mismatch;
 use super::model::{MINUTE_MS, Topic};
-use super::operations::{Action, Consumer, Name, Step, SubscriptionChange, SubscriptionOptions, TopicName};
+use super::operations::{
+    Action, Consumer, Name, Step, SubscriptionChange, SubscriptionOptions, TopicChange, TopicName,
+};
 use super::run::{AGREEMENT_TIME, NOTICE_TIME, Run};
 
 /// Longer than the longest `acknowledged_minutes`, and than the day for which a queue keeps a reported job.
@@ -37,6 +39,13 @@ impl Run {
 
         self.replace_subscriptions_of_queues().await?;
         self.clean_up().await?;
+        self.apply(Step::Erase {}).await?;
+
+        // A queue's record of its jobs must end when the topic is an ordinary one again.
+        for topic in self.topics_with(|topic| topic.settings.is_queue) {
+            let change = TopicChange { queue: Some(false), ..TopicChange::default() };
+            self.apply(Step::UpdateTopic { topic, change }).await?;
+        }
         self.await_rest().await
     }
 

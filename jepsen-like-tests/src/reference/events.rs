@@ -144,8 +144,10 @@ impl Events {
     /// Notes what a step has done to the topics, and to their records of handled messages.
     pub(super) fn note_records(&mut self, before: &Model, after: &Model) {
         for (name, topic) in &after.topics {
-            let begins = after.records_handled(*name) && !before.records_handled(*name);
-            if begins && before.topics.contains_key(name) {
+            // The record of a dead-letter topic is confirmed only when that topic becomes a queue.
+            let Some(old) = before.topics.get(name) else { continue };
+            let becomes_queue = topic.settings.is_queue && !old.settings.is_queue;
+            if becomes_queue || (after.records_handled(*name) && !before.records_handled(*name)) {
                 self.record_starts.insert(*name, Instant::now());
                 self.note_beginning_record(*name, after);
             }
@@ -155,7 +157,7 @@ impl Events {
             self.note_excluded_delays(*name, after);
             let has_more = |is_counted: fn(&Message) -> bool| {
                 let count = |topic: &Topic| topic.messages.values().filter(|message| is_counted(message)).count();
-                count(topic) > before.topics.get(name).map_or(0, count)
+                count(topic) > count(old)
             };
             if has_more(|message| message.is_abandoned) {
                 self.note(*name, "handled jobs are abandoned".to_owned());

@@ -263,7 +263,8 @@ impl Model {
             topic.removed_unhandled += u64::from(topic.settings.is_queue && is_unhandled);
             topic.has_removed_as_log |= !topic.settings.is_queue && topic.has_had_record;
             for subscription in self.subscriptions.values_mut().filter(|it| it.topic == name) {
-                let is_matched = subscription.filter.evaluate(&message.content) == Some(true);
+                let has_letter = subscription.unsent_letters.iter().any(|letter| letter.place == place);
+                let is_matched = has_letter || subscription.filter.evaluate(&message.content) == Some(true);
                 match subscription.entries.get(&place).map(|entry| entry.state) {
                     _ if is_matched && subscription.owes(place, &message.content) => subscription.totals.lost += 1,
                     Some(State::Done | State::Dead | State::Expired) => {}
