@@ -18,6 +18,9 @@ const RETENTION_MINUTES: u64 = 1_500;
 /// The time without a new log entry that shows a cluster at rest. The cleanup's longest pause is ten seconds.
 const QUIET_TIME: Duration = Duration::from_secs(11);
 
+/// The time in which a cluster must come to rest. Single late entries are allowed, such as the expiry of Kafka offsets.
+const REST_TIME_MAX: Duration = Duration::from_secs(90);
+
 impl Run {
     pub(super) async fn close(&mut self) -> Result<(), Mismatch> {
         self.apply(Step::Audit {}).await?;
@@ -97,9 +100,14 @@ impl Run {
             if appended == 0 {
                 return Ok(());
             }
-            if began.elapsed() > AGREEMENT_TIME {
-                let detail = format!("{appended} entries in {QUIET_TIME:?}");
-                return self.judge(vec![Mismatch::in_cluster("an idle cluster that keeps writing", detail)]);
+            if began.elapsed() > REST_TIME_MAX {
+                // The error of a failing task tells one cause from another.
+                let findings = self.driver.findings().await?;
+                let failure =
+                    findings.iter().filter(|it| it.contains("has failed for")).find_map(|it| it.split_once(": "));
+                let cause = failure.map(|(_, error)| format!(", because {error}")).unwrap_or_default();
+                let kind = format!("an idle cluster that keeps writing{cause}");
+                return self.judge(vec![Mismatch::in_cluster(&kind, format!("{appended} entries in {QUIET_TIME:?}"))]);
             }
         }
     }

@@ -247,7 +247,8 @@ impl Run {
         self.driver.erase().await?;
         for text in self.model.texts_to_erase() {
             if self.driver.is_on_disk(&text.marker).await {
-                let kind = format!("an erasure leaves {}", text.kind.describe());
+                let place = if text.was_indexed { " of a keyed topic" } else { "" };
+                let kind = format!("an erasure leaves {}{place}", text.kind.describe());
                 mismatches.push(Mismatch::in_cluster(&kind, text.marker.0.clone()));
             }
         }

@@ -92,6 +92,12 @@ impl Step {
         }
     }
 
+    /// Whether a message that the step names in one model is gone in a later model.
+    pub(super) fn has_lost_target(self, earlier: &Model, later: &Model) -> bool {
+        let topic = self.topic(earlier).and_then(|name| later.topics.get(&name));
+        self.targets(earlier).iter().any(|place| topic.is_some_and(|topic| !topic.messages.contains_key(place)))
+    }
+
     /// The topic that the step acts on. `None`: the step concerns the whole cluster, or names nothing that exists.
     pub(super) fn topic(self, model: &Model) -> Option<TopicName> {
         match self {
@@ -144,12 +150,13 @@ impl Events {
     /// Notes what a step has done to the topics, and to their records of handled messages.
     pub(super) fn note_records(&mut self, before: &Model, after: &Model) {
         for (name, topic) in &after.topics {
+            self.note_if_record_is_beginning(*name, before);
             // The record of a dead-letter topic is confirmed only when that topic becomes a queue.
             let Some(old) = before.topics.get(name) else { continue };
             let becomes_queue = topic.settings.is_queue && !old.settings.is_queue;
             if becomes_queue || (after.records_handled(*name) && !before.records_handled(*name)) {
                 self.record_starts.insert(*name, Instant::now());
-                self.note_beginning_record(*name, after);
+                self.note_if_record_is_beginning(*name, after);
             }
             if before.subscriptions_of(*name).next().is_some() && after.subscriptions_of(*name).next().is_none() {
                 self.note(*name, "the last subscription is deleted".to_owned());
@@ -171,9 +178,7 @@ impl Events {
     /// Notes a change of state. `model` is the state after it.
     pub(super) fn note_transition(&mut self, transition: Transition, model: &Model) {
         self.note(transition.topic, transition.to_string());
-        if self.record_starts.get(&transition.topic).is_some_and(|start| start.elapsed() < NOTICE_TIME) {
-            self.note_beginning_record(transition.topic, model);
-        }
+        self.note_if_record_is_beginning(transition.topic, model);
 
         self.note_excluded_delays(transition.topic, model);
 
@@ -194,7 +199,10 @@ impl Events {
     }
 
     /// Notes the messages that a topic has while its record begins.
-    fn note_beginning_record(&mut self, name: TopicName, model: &Model) {
+    fn note_if_record_is_beginning(&mut self, name: TopicName, model: &Model) {
+        if self.record_starts.get(&name).is_none_or(|start| start.elapsed() >= NOTICE_TIME) {
+            return;
+        }
         let messages = || model.topics.get(&name).into_iter().flat_map(|topic| &topic.messages);
         if messages().any(|(_, message)| !message.is_handled) {
             self.note(name, "record begins with unhandled messages".to_owned());

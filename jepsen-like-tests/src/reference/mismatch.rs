@@ -13,16 +13,27 @@ pub struct Mismatch {
     pub kind: String,
     /// The topic whose events may explain the difference.
     pub(super) topic: Option<TopicName>,
+    /// The topic in which a copy is missing. Its events may explain the difference too, such as a full queue.
+    pub(super) destination: Option<TopicName>,
     detail: String,
 }
 
 impl Mismatch {
     pub(super) fn new(kind: &str, topic: TopicName, detail: String) -> Self {
-        Self { kind: kind.to_owned(), topic: Some(topic), detail }
+        Self { kind: kind.to_owned(), topic: Some(topic), destination: None, detail }
     }
 
     pub(super) fn in_cluster(kind: &str, detail: String) -> Self {
-        Self { kind: kind.to_owned(), topic: None, detail }
+        Self { kind: kind.to_owned(), topic: None, destination: None, detail }
+    }
+
+    /// Extends the kind, so that a known fault can require the remark.
+    pub(super) fn with_remark(self, remark: &str) -> Self {
+        Self { kind: format!("{}, {remark}", self.kind), ..self }
+    }
+
+    pub(super) fn with_destination(self, destination: TopicName) -> Self {
+        Self { destination: Some(destination), ..self }
     }
 }
 

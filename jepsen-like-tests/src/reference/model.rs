@@ -238,7 +238,8 @@ impl Model {
     fn store_text(&mut self, kind: TextKind, owner: Option<&Marker>) -> Marker {
         let marker = self.next_marker(0);
         self.marker_count += 1;
-        self.texts.push(StoredText { kind, marker: marker.clone(), owner: owner.unwrap_or(&marker).clone() });
+        let owner = owner.unwrap_or(&marker).clone();
+        self.texts.push(StoredText { kind, marker: marker.clone(), owner, was_indexed: false });
         marker
     }
 

@@ -71,6 +71,7 @@ pub fn run(sequence: &Sequence, known: &KnownFaults) -> Result<Report, String> {
             busy_subscriptions: BTreeSet::new(),
             awaited_removals: BTreeSet::new(),
             new_posts: VecDeque::new(),
+            failed_total: 0,
             report: Report::default(),
         };
         match run.all_steps(&sequence).await {
@@ -96,6 +97,8 @@ pub(super) struct Run {
     awaited_removals: BTreeSet<(TopicName, Place)>,
     /// The posts that the model hasn't adopted yet, the oldest first.
     new_posts: VecDeque<(Name, Delivery)>,
+    /// The sum of the subscriptions' failed totals, when the run last waited for their ends.
+    failed_total: u64,
     report: Report,
 }
 
@@ -115,15 +118,21 @@ impl Run {
     fn end_at(&mut self, mismatch: Mismatch) {
         self.note_transitions();
         self.note(format!("mismatch: {mismatch}"));
-        match self.known.explain(&mismatch, self.events.of(mismatch.topic)) {
+        match self.explain(&mismatch) {
             Some((name, _)) => drop(self.report.known_faults.insert(name.to_owned())),
             None => self.report.failure = Some(mismatch),
         }
     }
 
+    /// The known fault that explains a mismatch, and whether the sequence can continue after that fault.
+    fn explain(&self, mismatch: &Mismatch) -> Option<(&str, bool)> {
+        let by_events_of = |topic| self.known.explain(mismatch, self.events.of(topic));
+        by_events_of(mismatch.topic).or_else(|| by_events_of(Some(mismatch.destination?)))
+    }
+
     /// The known fault that explains a mismatch, if the sequence can continue after that fault.
     pub(super) fn harmless_fault(&self, mismatch: &Mismatch) -> Option<&str> {
-        let (name, continues) = self.known.explain(mismatch, self.events.of(mismatch.topic))?;
+        let (name, continues) = self.explain(mismatch)?;
         continues.then_some(name)
     }
 
@@ -151,7 +160,7 @@ impl Run {
             }
         }
         // A known fault must not hide a mismatch that nothing explains.
-        others.sort_by_key(|mismatch| self.known.explain(mismatch, self.events.of(mismatch.topic)).is_some());
+        others.sort_by_key(|mismatch| self.explain(mismatch).is_some());
         others.iter().skip(1).for_each(|other| self.note(format!("further mismatch: {other}")));
         others.into_iter().next().map_or(Ok(()), Err)
     }
@@ -264,6 +273,18 @@ impl Run {
             sleep(NOTICE_TIME).await;
         }
 
+        // A deletion or a cancel finds nothing if the cleanup has just removed its message. That removal is judged.
+        if let Reply::Answer(answer @ (Answer::Deleted(0) | Answer::Cancelled(false))) = reply
+            && expected != Ok(answer)
+        {
+            let before = self.model.clone();
+            let observed = self.observe(&Vec::from_iter(step.topic(&before))).await;
+            observed.map_err(|mismatch| mismatch.with_remark("after a step has found nothing"))?;
+            if step.has_lost_target(&before, &self.model) {
+                return Ok(());
+            }
+        }
+
         // Background work may have preceded the step or followed it. The reply tells which, where that matters.
         let is_changing = |topic: &TopicName| overtakes || !self.model.removable(*topic).is_empty();
         let topics = Vec::from_iter(self.model.topics.keys().copied().filter(is_changing));
@@ -340,7 +361,9 @@ impl Run {
                 continue;
             }
             self.adopt_posts()?;
-            let to_pull = self.model.subscriptions.values().filter(|subscription| self.model.needs_pull(subscription));
+            // A pull waits for the awaited copies, because it might get one that the model doesn't know yet.
+            let awaits_copies = self.model.topics.keys().any(|topic| self.model.awaited_in(*topic).is_some());
+            let to_pull = self.model.subscriptions.values().filter(|it| !awaits_copies && self.model.needs_pull(it));
             for name in Vec::from_iter(to_pull.map(|subscription| subscription.name)) {
                 self.pull_and_release(name).await?;
             }
@@ -386,11 +409,8 @@ impl Run {
         for topic in self.model.topics.keys().copied() {
             if let Some((kind, content)) = self.model.awaited_in(topic) {
                 let source = self.model.source_of(topic, &content);
-                return Ok(Some(Mismatch::new(
-                    &format!("a missing {kind}"),
-                    source,
-                    format!("{topic} lacks {content:?}"),
-                )));
+                let missing = Mismatch::new(&format!("a missing {kind}"), source, format!("{topic} lacks {content:?}"));
+                return Ok(Some(missing.with_destination(topic)));
             }
         }
         for subscription in self.model.subscriptions.values().filter(|it| it.consumer == Consumer::Push) {
@@ -445,7 +465,10 @@ impl Run {
 
     /// Waits for the ends that no reply confirms. A leader commits them within a second.
     async fn await_background_ends(&mut self) {
-        if self.note_transitions() {
+        // After a seek, a message can fail again without a change of its state.
+        let failed_total = self.model.subscriptions.values().map(|it| it.totals.failed).sum();
+        let has_failures = std::mem::replace(&mut self.failed_total, failed_total) < failed_total;
+        if self.note_transitions() || has_failures {
             sleep(NOTICE_TIME).await;
         }
     }

@@ -194,7 +194,7 @@ fn compare_oldest_job(expected: Expected<'_>, due_ms: Option<u64>, attempts: u32
 
     let failed_attempts = oldest.and_then(|(place, message)| {
         let owing = expected.model.subscriptions_of(expected.name).filter(|it| it.owes(*place, &message.content));
-        owing.map(|subscription| subscription.entries[place].failed_attempts).max()
+        owing.flat_map(|subscription| subscription.failed_attempts_at(*place)).max()
     });
     it.count("the count of the oldest job's attempts", failed_attempts.unwrap_or(0).into(), attempts.into());
 }

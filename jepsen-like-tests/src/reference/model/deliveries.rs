@@ -55,6 +55,12 @@ impl Subscription {
         self.entries.get(&place).is_some_and(is_open) || self.unsent_letters.iter().any(|it| it.place == place)
     }
 
+    /// The failed attempts of a message, and those of its unsent dead letters, which outlast a seek.
+    pub(crate) fn failed_attempts_at(&self, place: Place) -> impl Iterator<Item = u32> {
+        let letters = self.unsent_letters.iter().filter(move |letter| letter.place == place);
+        letters.map(|letter| letter.attempts).chain(self.entries.get(&place).map(|entry| entry.failed_attempts))
+    }
+
     /// The messages that the consumer holds: all, or only the one at this position, modulo their number.
     pub(crate) fn held(&self, only: Option<usize>) -> Vec<Place> {
         let held = self.entries.iter().filter(|(_, entry)| entry.state == State::Held);
@@ -412,7 +418,9 @@ impl Model {
         let route = subscription.route?;
         let destination = self.topics.get(&route.to)?.settings;
         let copy_of = |(place, _, content): (Place, &Entry, &Content)| {
-            let copy = destination.copy_of(content);
+            // In a closed cluster, a route that changes a dead letter renames the attribute with its source topic.
+            let letter = content.letter.clone().filter(|_| !(route.transforms && self.is_closed));
+            let copy = Content { letter, ..destination.copy_of(content) };
             let is_matched = subscription.filter.evaluate(content).is_some();
             let has_failed =
                 !is_matched || (route.transforms && content.kind.is_none()) || destination.cannot_compact(&copy);

@@ -215,7 +215,8 @@ impl Model {
         let position = topic.incoming.iter().position(|(_, incoming)| incoming == content);
         let sender = position.map(|position| topic.incoming[position].0);
         if sender.is_none() && letter.is_none() {
-            return Err(mismatch("a message that nobody has sent"));
+            let detail = format!("{place} of {name} is {content:?}, and awaited are {:?}", topic.incoming);
+            return Err(Mismatch::new("a message that nobody has sent", source, detail));
         }
         topic.check_place(place, content, sender).map_err(mismatch)?;
 
@@ -241,6 +242,9 @@ impl Model {
             reported_ms: None,
         };
         topic.messages.insert(place, message);
+        if topic.settings.is_keyed {
+            self.texts.iter_mut().filter(|text| text.marker == content.data).for_each(|text| text.was_indexed = true);
+        }
         for subscription in self.subscriptions.values_mut().filter(|it| it.topic == name) {
             subscription.entries.insert(place, Entry::new(State::Open));
         }

@@ -258,15 +258,16 @@ impl Model {
         for place in places.iter().copied() {
             let Some(topic) = self.topics.get_mut(&name) else { continue };
             let Some(message) = topic.messages.get(&place) else { continue };
-            // Every removal of an unhandled job is counted, and so is a message that a subscription still owed.
+            // Every removal of an unhandled job is counted, and so is each message or letter that a subscription owed.
             let is_unhandled = !message.is_handled || message.is_abandoned;
             topic.removed_unhandled += u64::from(topic.settings.is_queue && is_unhandled);
             topic.has_removed_as_log |= !topic.settings.is_queue && topic.has_had_record;
             for subscription in self.subscriptions.values_mut().filter(|it| it.topic == name) {
-                let has_letter = subscription.unsent_letters.iter().any(|letter| letter.place == place);
-                let is_matched = has_letter || subscription.filter.evaluate(&message.content) == Some(true);
+                let letters = subscription.unsent_letters.iter().filter(|letter| letter.place == place);
+                subscription.totals.lost += letters.count() as u64;
+                let is_matched = subscription.filter.evaluate(&message.content) == Some(true);
                 match subscription.entries.get(&place).map(|entry| entry.state) {
-                    _ if is_matched && subscription.owes(place, &message.content) => subscription.totals.lost += 1,
+                    Some(State::Open | State::Held) if is_matched => subscription.totals.lost += 1,
                     Some(State::Done | State::Dead | State::Expired) => {}
                     _ => subscription.removed_unwanted += 1,
                 }

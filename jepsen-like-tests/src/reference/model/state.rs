@@ -46,6 +46,8 @@ pub(crate) struct StoredText {
     pub(crate) marker: Marker,
     /// The data of the message, or the label of the resource, to which the text belongs.
     pub(crate) owner: Marker,
+    /// A keyed topic has stored the text as the data of a message.
+    pub(crate) was_indexed: bool,
 }
 
 /// The place of a message in its topic.

@@ -16,6 +16,11 @@ impl Subscription {
         self.route.map(|route| route.to).into_iter().chain(self.dead_letters.map(|policy| policy.topic))
     }
 
+    /// Whether the subscription takes all messages that a filter matches: it has the same filter, or none.
+    fn covers(&self, filter: Filter) -> bool {
+        self.filter == Filter::None || self.filter == filter
+    }
+
     /// Applies a change. The caller becomes the owner of each destination that the change adds.
     fn change(&mut self, change: SubscriptionChange, owner_of: impl Fn(TopicName) -> Option<Caller>) {
         self.filter = change.filter.unwrap_or(self.filter);
@@ -102,12 +107,19 @@ impl Model {
     fn first_entries(&self, subscription: &Subscription, start: Option<LogEnd>) -> BTreeMap<Place, Entry> {
         let Some(topic) = self.topics.get(&subscription.topic) else { return BTreeMap::new() };
         let is_covered = self.is_covered(subscription.topic, subscription.filter);
+        // A reported job that an older subscription hasn't reached is one that both filters exclude. The new
+        // subscription doesn't get that job, even if its filter is widened later.
+        let is_left_to_older = |place: &Place| {
+            let mut older = self.subscriptions_of(subscription.topic).filter(|it| it.covers(subscription.filter));
+            older.any(|it| it.entries.get(place).is_some_and(|entry| !entry.is_settled()))
+        };
         let entries = topic.messages.iter().map(|(place, message)| {
             let is_given = match start {
                 Some(end) => end == LogEnd::Earliest,
                 None if !topic.settings.is_queue => false,
                 // An abandoned job is handled, so only a seek brings it back.
-                None => !message.is_handled && (!is_covered || message.reported_ms.is_some()),
+                None if message.is_handled => false,
+                None => !is_covered || (message.reported_ms.is_some() && !is_left_to_older(place)),
             };
             (*place, Entry::new(if is_given { State::Open } else { State::Skipped(Skip::Start) }))
         });
@@ -116,7 +128,7 @@ impl Model {
 
     /// Whether a topic has a subscription with this filter or with none. A further one gets only the reported jobs.
     pub(crate) fn is_covered(&self, topic: TopicName, filter: Filter) -> bool {
-        self.subscriptions_of(topic).any(|older| older.filter == Filter::None || older.filter == filter)
+        self.subscriptions_of(topic).any(|older| older.covers(filter))
     }
 
     fn check_destinations(&self, subscription: &Subscription) -> Result<(), Rejection> {
