@@ -112,3 +112,25 @@ async fn a_standby_keeps_its_synced_jobs_and_which_are_handled_until_a_newer_syn
     target.line("subscription create again --topic jobs --from unhandled").ok();
     assert_eq!(target.line("sub again --count 1 -o raw").ok().text(), "second\n");
 }
+
+/// Adds a run as the command of 0.3.0 does.
+async fn back_up_as_older_command(source: &Cluster, location: &str) {
+    let store = Store::create(location).unwrap();
+    backup::create_without_jobs(&source.client(), &store, backup::Options::default()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn diagnose_names_a_caller_that_copies_a_queue_with_an_older_command() {
+    let source = Cluster::start(1);
+    let location = source.user().home().join("b").display().to_string();
+    let notes = || source.line("diagnose backup --watch 0s").ok().err;
+    source.line("topic create events").ok();
+    back_up_as_older_command(&source, &location).await;
+    source.line("topic create jobs --queue").ok();
+    source.line(&format!("backup create {location}")).ok();
+    assert!(!notes().contains("before 0.4.0"), "the older command has copied no queue");
+
+    back_up_as_older_command(&source, &location).await;
+    let printed = notes();
+    assert!(printed.contains("note: the caller at 127.") && printed.contains("copied queue jobs"), "{printed}");
+}

@@ -11,6 +11,7 @@ use quorate_storage::Storage;
 use crate::access::control::AccessControl;
 use crate::delivery::dispatch::Dispatch;
 use crate::features::diagnostics::engine::DiagnosticsEngine;
+use crate::features::diagnostics::engine::exports::RecentExports;
 use crate::features::diagnostics::engine::history::SampleHistory;
 use crate::features::kafka::engine::KafkaEngine;
 use crate::features::kafka::engine::coordinator::Coordinators;
@@ -76,6 +77,7 @@ impl Broker {
             topologies: Topologies::new(Arc::clone(cluster)),
             diagnostics: DiagnosticsEngine {
                 samples: SampleHistory::new(cluster.env.wall_clock_ms()),
+                exports: RecentExports::default(),
                 diagnoses: tokio::sync::Semaphore::new(DIAGNOSES_MAX),
                 settings: settings.shown.clone(),
             },

@@ -1,4 +1,4 @@
-//! A backup that is late or incomplete, or that gets push secrets.
+//! A backup that is late or incomplete, that gets push secrets, or that an older command writes or restores.
 
 use std::time::Duration;
 
@@ -46,4 +46,19 @@ pub(super) fn push_secrets(facts: &Facts) -> Vec<Finding> {
         )
     };
     facts.push_secret_exporters.iter().map(finding).collect()
+}
+
+pub(super) fn older_commands(facts: &Facts) -> Vec<Finding> {
+    let findings = facts.older_exporters.iter().map(|(caller, (queue, age))| {
+        Subject::Topic(queue.clone()).found(
+            Rule::OlderCopyCommand,
+            format!(
+                "{caller} copied queue {queue} {} ago with a command from before 0.4.0, so the copy lacks the record \
+                 of which jobs were handled, and how they ended",
+                duration_text(*age)
+            ),
+            "upgrade the `quorate` that runs this backup or mirror",
+        )
+    });
+    findings.collect()
 }

@@ -75,6 +75,9 @@ pub struct Facts {
     pub held_level: Option<u32>,
     /// The callers whose exports have push secrets that they may not change.
     pub push_secret_exporters: Vec<String>,
+    /// The callers that have lately exported a queue without its record of handled jobs, each with the last such queue
+    /// and the time since that export.
+    pub older_exporters: BTreeMap<String, (String, Duration)>,
     /// The callers that a closed cluster keeps refusing.
     pub refused_callers: Vec<super::RefusalFacts>,
     /// The callers that have lately reached their share of a limit, each with that limit.

@@ -201,6 +201,8 @@ rules! {
     BackupIncomplete = "backup_incomplete", Warning, None;
     /// Backups and mirrors get push secrets with keys that may not change them.
     PushSecretsExported = "push_secrets_exported", Notice, None;
+    /// A `backup` or `mirror` command from before 0.4.0 has copied a queue within 25 hours.
+    OlderCopyCommand = "older_copy_command", Notice, None;
     /// No backup has been complete within the set time.
     BackupLate = "backup_late", Warning, Some("QuorateBackupLate");
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::{Piece, RaftGroup};
+use quorate_model::level::JOBS_LEVEL;
 use quorate_model::limits::{BATCH_RECORDS_MAX, IMPORT_BATCHES_MAX, IMPORT_BYTES, POSITIONS_BYTES_MAX};
 use quorate_model::partition::block::Block;
 use quorate_model::partition::gaps;
@@ -55,6 +56,10 @@ pub(crate) async fn export(
     if let Some(connection) = session.connection.as_ref().filter(|_| request.copy_id == 0) {
         request.copy_id = session.cluster.node.get().rotate_right(16) ^ connection.number();
     }
+    // Only the node that the caller has reached knows who the caller is.
+    if request.positions && !request.reads_jobs && !session.caller.is_system {
+        note_older_caller(session, partition.id.topic);
+    }
     let ask = |leader| async {
         match leader {
             Leader::Local(group) => Exporter { group, label: partition.label() }.run(session, request, deadline).await,
@@ -70,6 +75,21 @@ pub(crate) async fn export(
         session.cluster.metrics.topic_exported(partition.topic.as_str(), super::count_messages(&page.batches));
     }
     Ok(page)
+}
+
+/// Makes `diagnose` name a caller whose copy of a queue lacks the record of handled jobs.
+fn note_older_caller(session: &Session, topic: TopicId) {
+    let map = session.cluster.map.current();
+    if map.writable_level() < JOBS_LEVEL || !map.cleanup(topic).is_queue {
+        return;
+    }
+
+    let caller = match (session.caller.identity(&map), session.caller.address) {
+        (Some(identity), _) => identity.to_string(),
+        (None, Some(address)) => format!("the caller at {address}"),
+        (None, None) => "an unknown caller".to_owned(),
+    };
+    session.broker.diagnostics.exports.note_older(caller, topic);
 }
 
 fn open_transactions(machine: &PartitionMachine) -> Vec<ExportedRange> {

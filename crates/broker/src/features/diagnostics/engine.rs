@@ -1,16 +1,19 @@
 //! The state that a node keeps for diagnostics.
 
+pub(crate) mod exports;
 pub(crate) mod history;
 
 use std::collections::BTreeMap;
 
 use tokio::sync::Semaphore;
 
+use self::exports::RecentExports;
 use self::history::SampleHistory;
 
 /// The figures and settings that this node reports besides its metrics.
 pub(crate) struct DiagnosticsEngine {
     pub(crate) samples: SampleHistory,
+    pub(crate) exports: RecentExports,
     /// Limits the concurrent `Diagnose` calls of callers without `cluster.get`.
     pub(crate) diagnoses: Semaphore,
     /// The settings that operators may see.

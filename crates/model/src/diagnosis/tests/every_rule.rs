@@ -146,6 +146,7 @@ fn provoke(rule: Rule) -> Option<Facts> {
             metrics("backup_age_seconds 1; backup_alert_after_seconds 2; backup_incomplete_partitions 1")
         }
         Rule::PushSecretsExported => with(|it| it.push_secret_exporters.push("key:copier".to_owned())),
+        Rule::OlderCopyCommand => with(|it| it.older_exporters.insert("key:copier".to_owned(), (name(), OLD))),
         Rule::TaskFailing | Rule::TaskPanicked => with(|it| {
             it.tasks.push(crate::diagnosis::TaskFacts {
                 node: it.nodes[0].id,

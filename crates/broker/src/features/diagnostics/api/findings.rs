@@ -12,7 +12,7 @@ use quorate_model::diagnosis::{
 };
 use quorate_model::names::REDRIVE_PREFIX;
 use quorate_model::partition::subscription::deliver::DeliveryLimit;
-use quorate_model::{ClusterMap, NodeId, SubscriptionInfo, SubscriptionName, TopicState};
+use quorate_model::{ClusterMap, NodeId, SubscriptionInfo, SubscriptionName, TopicId, TopicState};
 use quorate_proto::internal::FetchSummariesRequest;
 use quorate_proto::v1;
 
@@ -115,6 +115,7 @@ impl Session {
         if is_whole && self.may(Permission::AccessGet, "") {
             facts.push_secret_exporters = map.push_secret_exporters().iter().map(ToString::to_string).collect();
         }
+        add_exports(&mut facts, &map, &reports);
         facts.dead_letters = dead_letters(&map, &topics, &reports);
         super::dead_letters::add_risks(&mut facts, &map, &subscriptions);
         facts.stuck_sagas = topics.iter().map(|it| (it.name.to_string(), reports.stuck_sagas(it.id))).collect();
@@ -292,6 +293,19 @@ fn metrics_of(reports: &Reports) -> BTreeMap<NodeId, NodeMetrics> {
         Some((*node, NodeMetrics::new(answer.earlier_metrics.as_ref().map(sample), sample(now), now.processors)))
     });
     all.collect()
+}
+
+/// Adds the exports that the nodes remember. If several nodes report the same kind of export, the latest one counts.
+fn add_exports(facts: &mut Facts, map: &ClusterMap, reports: &Reports) {
+    let name_of = |topic_id: u64| map.topic_by_id(TopicId::new(topic_id)).map(|topic| topic.name.to_string());
+
+    for export in reports.answers.by_node.values().flat_map(|answer| &answer.older_exports) {
+        let Some(queue) = name_of(export.topic_id) else { continue };
+        let age = Duration::from_secs(export.age_seconds);
+        if facts.older_exporters.get(&export.caller).is_none_or(|(_, known)| age < *known) {
+            facts.older_exporters.insert(export.caller.clone(), (queue, age));
+        }
+    }
 }
 
 fn tier_facts(topic: &TopicState, reports: &Reports) -> Vec<diagnosis::TierFacts> {

@@ -1,0 +1,94 @@
+//! [`RecentExports`]: the exports that `quorate diagnose` reports. They are kept in memory only.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_model::TopicId;
+use quorate_proto::internal::OlderExport;
+use tokio::time::Instant;
+
+/// How long an export is reported. A daily backup is then reported without a break.
+const REPORTED_FOR: Duration = Duration::from_hours(25);
+
+/// The most exports of one kind that a node remembers.
+const REPORTED_MAX: usize = 1_000;
+
+#[derive(Default)]
+pub(crate) struct RecentExports {
+    /// The queue that each caller has last exported without `reads_jobs`.
+    older: Mutex<Recent<String, TopicId>>,
+}
+
+impl RecentExports {
+    /// Records that a caller has exported a queue without `reads_jobs`.
+    pub(crate) fn note_older(&self, caller: String, queue: TopicId) {
+        self.older.lock().insert(caller, queue);
+    }
+
+    pub(crate) fn older(&self) -> Vec<OlderExport> {
+        let mut older = self.older.lock();
+        let exports = older.current().map(|(caller, queue, age)| OlderExport {
+            caller: caller.clone(),
+            topic_id: queue.get(),
+            age_seconds: age.as_secs(),
+        });
+        exports.collect()
+    }
+}
+
+/// A map whose entries end after [`REPORTED_FOR`]. Beyond [`REPORTED_MAX`] entries, the oldest one is dropped.
+struct Recent<K, V>(BTreeMap<K, (V, Instant)>);
+
+impl<K, V> Default for Recent<K, V> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<K: Ord + Clone, V> Recent<K, V> {
+    fn insert(&mut self, key: K, value: V) {
+        self.0.insert(key, (value, Instant::now()));
+
+        if self.0.len() > REPORTED_MAX
+            && let Some(oldest) = self.oldest()
+        {
+            self.0.remove(&oldest);
+        }
+    }
+
+    fn oldest(&self) -> Option<K> {
+        self.0.iter().min_by_key(|(_, (_, time))| *time).map(|(key, _)| key.clone())
+    }
+
+    /// Drops the entries that have ended, and returns the others with their ages.
+    fn current(&mut self) -> impl Iterator<Item = (&K, &V, Duration)> {
+        self.0.retain(|_, (_, time)| time.elapsed() < REPORTED_FOR);
+        self.0.iter().map(|(key, (value, time))| (key, value, time.elapsed()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_caller_is_reported_until_its_time_ends_or_newer_callers_displace_it() {
+        let exports = RecentExports::default();
+        let is_reported = |caller: &str| exports.older().iter().any(|it| it.caller == caller);
+        exports.note_older("key:first".to_owned(), TopicId::new(1));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+
+        for number in 1..REPORTED_MAX {
+            exports.note_older(format!("key:{number}"), TopicId::new(1));
+        }
+        assert!(is_reported("key:first"));
+
+        exports.note_older("key:last".to_owned(), TopicId::new(1));
+        assert!(is_reported("key:last") && !is_reported("key:first"));
+        assert_eq!(exports.older().len(), REPORTED_MAX);
+
+        tokio::time::sleep(REPORTED_FOR).await;
+        assert!(exports.older().is_empty());
+    }
+}
