@@ -134,3 +134,32 @@ async fn diagnose_names_a_caller_that_copies_a_queue_with_an_older_command() {
     let printed = notes();
     assert!(printed.contains("note: the caller at 127.") && printed.contains("copied queue jobs"), "{printed}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copy_of_an_older_command_has_no_backlog_of_finished_or_cancelled_jobs_in_any_lane() {
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
+    let location = source.user().home().join("b").display().to_string();
+    source.line("topic create jobs --queue").ok();
+    source.line("subscription create workers --topic jobs").ok();
+    source.line("pub jobs reminder --delay 30d").ok();
+    for options in ["", " --priority 5", " --delay 1ms"] {
+        source.line(&format!("pub jobs finished{options}")).ok();
+    }
+    source.line("sub workers --count 3").ok();
+
+    source.line("subscription delete workers --yes").ok();
+    source.line("subscription create workers --topic jobs --from unhandled").ok();
+    for options in ["", " --priority 5", " --delay 1h", " --priority 5 --delay 1h"] {
+        let published = source.line(&format!("pub jobs cancelled{options} -o json")).ok().object();
+        let id = published["message_ids"][0].as_str().unwrap();
+        source.line(&format!("message cancel {id} --subscription workers")).ok();
+    }
+    source.line("pub jobs waiting").ok();
+
+    back_up_as_older_command(&source, &location).await;
+    target.line(&format!("restore {location} --strict")).ok();
+    let numbers = target.client().subscriptions().get("workers").await.unwrap().numbers();
+    assert_eq!(numbers.backlog_messages, 2, "only the reminder and the waiting job are left");
+    assert_eq!(target.line("sub workers --count 1 -o raw").ok().text(), "waiting\n");
+}

@@ -6,6 +6,7 @@ pub(crate) mod export;
 mod push_secrets;
 mod record_backup;
 mod replacement;
+mod skipped;
 
 use std::sync::Arc;
 

@@ -62,3 +62,28 @@ pub(super) fn older_commands(facts: &Facts) -> Vec<Finding> {
     });
     findings.collect()
 }
+
+pub(super) fn limited_exports(facts: &Facts) -> Vec<Finding> {
+    let findings = facts.limited_exports.iter().map(|((topic, reads_jobs), age)| {
+        let subject = Subject::Topic(topic.clone());
+        let cause = format!(
+            "{} ago, an export of topic {topic} couldn't mark all cancelled and skipped messages as settled",
+            duration_text(*age)
+        );
+
+        if *reads_jobs {
+            subject.found(
+                Rule::RestoreNeedsNewCommand,
+                format!("{cause}, so a `restore` from before 0.4.0 may deliver them"),
+                "restore with a command of 0.4.0 or later, into a cluster of such a version",
+            )
+        } else {
+            subject.found(
+                Rule::CopyRepeatsMessages,
+                format!("{cause}, so the copy that a command from before 0.4.0 has made may deliver them"),
+                "upgrade the `quorate` that runs the backup or mirror, and run it again",
+            )
+        }
+    });
+    findings.collect()
+}

@@ -78,6 +78,9 @@ pub struct Facts {
     /// The callers that have lately exported a queue without its record of handled jobs, each with the last such queue
     /// and the time since that export.
     pub older_exporters: BTreeMap<String, (String, Duration)>,
+    /// The time since an export has left cancelled or skipped messages unsettled, by its topic and by whether its
+    /// caller reads the record of those messages.
+    pub limited_exports: BTreeMap<(String, bool), Duration>,
     /// The callers that a closed cluster keeps refusing.
     pub refused_callers: Vec<super::RefusalFacts>,
     /// The callers that have lately reached their share of a limit, each with that limit.

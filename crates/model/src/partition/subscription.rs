@@ -11,6 +11,7 @@ mod exclusions;
 mod outcomes;
 mod redrive;
 mod settled;
+mod skip_settler;
 mod snapshot;
 mod state;
 mod unmatched;
@@ -29,6 +30,7 @@ pub use outcomes::{MessageState, Outcomes, OutcomesBySubscription};
 pub use quorate_types::position::{Lane, LanePosition, Position};
 pub use redrive::{Redrive, RedriveLog, RedriveMessage};
 pub use settled::Settled;
+pub use skip_settler::{SkipSettler, TooManyIntervals};
 pub use snapshot::{Snapshot, SubscriptionSnapshot};
 pub use unmatched::{Unmatched, UnmatchedRange};
 

@@ -19,7 +19,7 @@ use quorate_proto::internal::FetchExportRequest;
 use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch, ExportedRange, SourceMarks};
 use quorate_storage::StoredBatch;
 
-use super::partition_of;
+use super::{partition_of, skipped};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::OUTGOING_CONFIRM_PAUSE;
@@ -211,8 +211,7 @@ impl Exporter {
             let needed = status.needed_offset(&self.group);
             hold(needed, POSITIONS_HOLD);
             page.unsettled_offset = self.group.look(|it| first_unsettled(it, &map)).flatten().map(Offset::get);
-            let until = deadline.within(SENDING_TIME.min(deadline.remaining() / 2));
-            page.positions = self.positions(request.reads_jobs, until).await?;
+            page.positions = self.positions(session, request.reads_jobs, deadline).await?;
             (page.compacting_offset, page.verified_offset) = self.group.look(compaction_ends).unwrap_or_default();
             let destinations = self.group.look(|it| it.transaction_destinations().map(TopicId::get).collect());
             page.transaction_topic_ids = destinations.unwrap_or_default();
@@ -264,8 +263,16 @@ impl Exporter {
         Ok(compacted)
     }
 
-    async fn positions(&self, with_jobs: bool, until: Deadline) -> Result<Bytes, ApiError> {
+    async fn positions(&self, session: &Session, with_jobs: bool, deadline: Deadline) -> Result<Bytes, ApiError> {
+        let halfway = deadline.within(deadline.remaining() / 2);
+        let until = halfway.within(SENDING_TIME);
         let mut positions = self.group.look(PartitionMachine::positions).ok_or_else(ApiError::unexpected_reply)?;
+
+        if !skipped::settle(&self.group, &mut positions, with_jobs, halfway).await {
+            let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
+            session.broker.diagnostics.exports.note_limited(partition.topic, with_jobs);
+        }
+
         while self.group.look(|now| !now.is_importing() && positions.drop_sent(now)) == Some(true) && !until.expired() {
             tokio::time::sleep(OUTGOING_CONFIRM_PAUSE).await;
         }

@@ -147,6 +147,8 @@ fn provoke(rule: Rule) -> Option<Facts> {
         }
         Rule::PushSecretsExported => with(|it| it.push_secret_exporters.push("key:copier".to_owned())),
         Rule::OlderCopyCommand => with(|it| it.older_exporters.insert("key:copier".to_owned(), (name(), OLD))),
+        Rule::CopyRepeatsMessages => with(|it| it.limited_exports.insert((name(), false), OLD)),
+        Rule::RestoreNeedsNewCommand => with(|it| it.limited_exports.insert((name(), true), OLD)),
         Rule::TaskFailing | Rule::TaskPanicked => with(|it| {
             it.tasks.push(crate::diagnosis::TaskFacts {
                 node: it.nodes[0].id,

@@ -306,6 +306,13 @@ fn add_exports(facts: &mut Facts, map: &ClusterMap, reports: &Reports) {
             facts.older_exporters.insert(export.caller.clone(), (queue, age));
         }
     }
+
+    for export in reports.answers.by_node.values().flat_map(|answer| &answer.limited_exports) {
+        let Some(topic) = name_of(export.topic_id) else { continue };
+        let age = Duration::from_secs(export.age_seconds);
+        let known = facts.limited_exports.entry((topic, export.reads_jobs)).or_insert(age);
+        *known = age.min(*known);
+    }
 }
 
 fn tier_facts(topic: &TopicState, reports: &Reports) -> Vec<diagnosis::TierFacts> {

@@ -64,6 +64,7 @@ pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> 
         report.metrics = Some(broker.with_uptime(broker.render_node_metrics()));
         report.earlier_metrics = baseline.map(|baseline| baseline.metrics.clone());
         report.older_exports = broker.diagnostics.exports.older();
+        report.limited_exports = broker.diagnostics.exports.limited();
     }
     report
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_model::TopicId;
-use quorate_proto::internal::OlderExport;
+use quorate_proto::internal::{LimitedExport, OlderExport};
 use tokio::time::Instant;
 
 /// How long an export is reported. A daily backup is then reported without a break.
@@ -18,6 +18,8 @@ const REPORTED_MAX: usize = 1_000;
 pub(crate) struct RecentExports {
     /// The queue that each caller has last exported without `reads_jobs`.
     older: Mutex<Recent<String, TopicId>>,
+    /// The exports that have left skipped messages unsettled, by their topic and their `reads_jobs`.
+    limited: Mutex<Recent<(TopicId, bool), ()>>,
 }
 
 impl RecentExports {
@@ -31,6 +33,21 @@ impl RecentExports {
         let exports = older.current().map(|(caller, queue, age)| OlderExport {
             caller: caller.clone(),
             topic_id: queue.get(),
+            age_seconds: age.as_secs(),
+        });
+        exports.collect()
+    }
+
+    /// Records that an export has reached a limit before it had settled all cancelled and skipped messages.
+    pub(crate) fn note_limited(&self, topic: TopicId, reads_jobs: bool) {
+        self.limited.lock().insert((topic, reads_jobs), ());
+    }
+
+    pub(crate) fn limited(&self) -> Vec<LimitedExport> {
+        let mut limited = self.limited.lock();
+        let exports = limited.current().map(|(&(topic, reads_jobs), _, age)| LimitedExport {
+            topic_id: topic.get(),
+            reads_jobs,
             age_seconds: age.as_secs(),
         });
         exports.collect()
