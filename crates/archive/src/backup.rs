@@ -208,7 +208,8 @@ async fn create_from(source: Cluster, store: &Store, options: Options) -> Result
     run.coordinators = Coordinator::store_all(store, group_offsets, last.as_ref(), &writer.reusable).await?;
     run.access = access.map(|it| AccessSummary { is_included: with_access, ..it });
     run.has_blobs = has_blob_store.is_some();
-    run.hidden_push_secrets = Some(hidden_secrets.clone());
+    // A restore recognizes the run of an older command by the absence of this field.
+    run.hidden_push_secrets = writer.source.reads_jobs.then(|| hidden_secrets.clone());
     let missing_blobs = missing_blobs(store, &run, &map).await?;
     if let Some(ca) = &ca {
         authority::save(store, run.time_ms, ca).await?;

@@ -83,6 +83,9 @@ pub struct Restored {
     pub not_restored: Vec<String>,
     /// The warnings that were reported before the first change.
     pub warnings: Vec<String>,
+    /// Remarks on the backup that are no objection for [`Options::strict`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
     /// Number of blobs of which the cluster now has its own copy.
     pub blobs: u64,
     /// Blobs that restored messages name, and that neither the backup nor the cluster's store has.
@@ -135,6 +138,7 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     }
     // A subscription without its secrets is paused, so `strict` doesn't object to it.
     warnings.extend(restorer.missing_push_secrets(&originals));
+    let older_command_note = restorer.older_command_note().await?;
     let mut not_restored = if options.topics.0.is_empty() { restorer.access_left_out() } else { Vec::new() };
     if options.with_access && !run.access.as_ref().is_some_and(|it| it.is_included) {
         return Err(Error::Refused("--with-access: that run of the backup was created without it".to_owned()));
@@ -219,6 +223,7 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
         ca_awaits_rotation,
         not_restored,
         warnings,
+        notes: Vec::from_iter(older_command_note),
     })
 }
 

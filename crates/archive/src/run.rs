@@ -233,6 +233,12 @@ impl Run {
         self.partitions.values().flat_map(Partition::files).chain(offsets).chain([&self.map])
     }
 
+    /// Whether a command from before 0.4.0 wrote the run. Every later one sets `hidden_push_secrets`, and asks for the
+    /// record of handled jobs.
+    pub(crate) fn is_of_older_command(&self) -> bool {
+        self.hidden_push_secrets.is_none()
+    }
+
     /// The last erasure that every partition includes; 0: none, or unknown.
     pub(crate) fn erasure(&self) -> u64 {
         let is_missing = |it: &Partition| it.stale.as_ref().is_some_and(|stale| stale.as_of_ms.is_none());

@@ -75,7 +75,8 @@ async fn back_up_while_draining(hold_yields: bool) -> (u64, u64) {
             drain();
         });
     });
-    target.line(&format!("restore {location} --strict")).ok();
+    let printed = target.line(&format!("restore {location} --strict")).ok().err;
+    assert!(!printed.contains("before 0.4.0"), "{printed}");
     let numbers = target.client().subscriptions().get("workers").await.unwrap().numbers();
     (numbers.acknowledged_total, numbers.backlog_messages)
 }
@@ -158,7 +159,8 @@ async fn the_copy_of_an_older_command_has_no_backlog_of_finished_or_cancelled_jo
     source.line("pub jobs waiting").ok();
 
     back_up_as_older_command(&source, &location).await;
-    target.line(&format!("restore {location} --strict")).ok();
+    let printed = target.line(&format!("restore {location} --strict")).ok().err;
+    assert!(printed.contains("note: a command from before 0.4.0 wrote this run"), "{printed}");
     let numbers = target.client().subscriptions().get("workers").await.unwrap().numbers();
     assert_eq!(numbers.backlog_messages, 2, "only the reminder and the waiting job are left");
     assert_eq!(target.line("sub workers --count 1 -o raw").ok().text(), "waiting\n");

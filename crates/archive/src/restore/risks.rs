@@ -1,14 +1,15 @@
 //! The ways in which a restored cluster is less safe or less complete than the original.
 
 use quorate_model::ClusterMap;
+use quorate_model::level::JOBS_LEVEL;
 use quorate_model::meta::catalog::Kind;
 
 use super::Restorer;
-use crate::UPGRADE_TARGET;
 use crate::access::AccessSummary;
 use crate::cluster::groups;
 use crate::original::Original;
 use crate::settings::{binding, replication_factor};
+use crate::{Result, UPGRADE_TARGET};
 
 /// Topics or subscriptions that a warning names.
 const NAMES_MAX: usize = 5;
@@ -87,6 +88,19 @@ impl Restorer<'_> {
                 listed(&names, "subscriptions")
             )
         })
+    }
+
+    /// Describes the state that the run lacks, if an older command wrote it from a cluster that had such state.
+    pub(super) async fn older_command_note(&self) -> Result<Option<String>> {
+        let run = self.first_run();
+        if !run.is_of_older_command() || run.map(self.store).await?.writable_level() < JOBS_LEVEL {
+            return Ok(None);
+        }
+
+        let note = "a command from before 0.4.0 wrote this run from a newer cluster, so it has no schedules, no \
+                    setting --unhandled, and no record of which jobs were handled and how they ended; upgrade the \
+                    `quorate` that runs the backup";
+        Ok(Some(note.to_owned()))
     }
 
     /// Lists the access control state that this restore leaves out.

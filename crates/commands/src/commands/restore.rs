@@ -110,6 +110,7 @@ impl Restore {
                  that lacks it (`quorate access ca` prints both), then run `quorate access ca rotate --finish`"
             );
         }
+        done.notes.iter().for_each(|note| notice!("note: {note}"));
         done.not_restored.iter().for_each(|what| notice!("not restored: {what}"));
         report_left_out(&done.left_out);
         missing(&done).map_or(Ok(()), |(what, advice)| Err(Failure::partial(what).advise(advice)))
