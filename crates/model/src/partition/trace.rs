@@ -277,11 +277,14 @@ impl History {
         }
         let settles = |lane: Lane| settlement.settled.get(&lane).is_some_and(|it| it.contains(position.place));
         if let Some((_, letter)) = settlement.dead.iter().find(|(at, _)| *at == position) {
-            // A message for which a route's filter fails becomes a dead letter without a delivery.
-            if letter.attempts > 0 {
+            // A message becomes a dead letter without a new delivery if a route's filter fails for it, or if it has
+            // waited for room in the outbox.
+            let has_waited = (1..=self.attempts).contains(&letter.attempts);
+            if letter.attempts > self.attempts {
                 self.events.push((delivered_ms(TraceOutcome::Returned), Event::Delivered(letter.attempts)));
             }
-            self.end(Some(letter.returned_ms), Event::DeadLettered(letter.error.clone()));
+            let dead_ms = if has_waited { time_ms } else { Some(letter.returned_ms) };
+            self.end(dead_ms, Event::DeadLettered(letter.error.clone()));
         } else if note(TraceOutcome::Acknowledged).is_some() {
             // No delivery time means a late ack for a delivery that had already been returned.
             self.events.extend(

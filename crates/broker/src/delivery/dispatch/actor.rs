@@ -433,6 +433,7 @@ impl DispatchLoop {
         self.subscriptions = subscriptions;
         self.dispatcher.set_limits(limits);
         self.dispatcher.set_dead_letters(dead_letters);
+        self.dispatcher.review_given_up();
     }
 }
 

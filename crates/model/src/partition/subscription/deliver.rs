@@ -23,6 +23,7 @@ mod delivering;
 mod dispatch_limits;
 mod estimated;
 mod excluding;
+mod given_up;
 mod key_queues;
 mod latency;
 mod leases;
@@ -53,6 +54,7 @@ pub use steps::StepAttempt;
 pub use transferring::TransferredLeases;
 
 use self::breaker::Breaker;
+use self::given_up::GivenUp;
 use self::key_queues::KeyQueues;
 use self::leases::Leases;
 use self::pending::{OnCommit, Pending};
@@ -245,6 +247,7 @@ pub struct Dispatcher {
     ready: ReadyQueue,
     /// When messages are due for their next attempt.
     schedule: BTreeSet<(u64, Position)>,
+    given_up: GivenUp,
     leases: Leases,
     /// Lower ids are those of leases that an earlier leader has transferred.
     first_own_lease: LeaseId,
@@ -318,6 +321,7 @@ impl Dispatcher {
             retries: state.retries().clone(),
             ready: ReadyQueue::default(),
             schedule: state.retries().iter().map(|(position, retry)| (retry.due_ms, *position)).collect(),
+            given_up: GivenUp::default(),
             leases: Leases::from(first_lease),
             first_own_lease: LeaseId(0),
             last_leases: BTreeMap::new(),

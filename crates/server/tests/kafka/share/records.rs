@@ -7,10 +7,12 @@ use quorate_kafka_wire::messages::ShareFetchRequest;
 use quorate_kafka_wire::messages::share_fetch_request::FetchPartition;
 use quorate_model::batch::kafka::{KafkaBatch, KafkaRecord};
 use quorate_proto::v1;
+use quorate_proto::v1::subscribe_request::Request;
 
 use super::{ACCEPT, GAP, GROUP, Member, REJECT, RELEASE, RENEW, TOPIC, configure, shown, subscription};
 use crate::kafka::log::produce;
 use crate::kafka::one_node;
+use crate::nodes::stream::{Stream, ids};
 use crate::nodes::{Cluster, eventually, grow, position, publish, read_from, subscriptions, topics};
 
 /// Waits for this many dead letters, and returns the data and the attributes of each.
@@ -222,5 +224,21 @@ async fn a_rejected_record_never_returns_although_too_many_dead_letters_wait() {
     })
     .await;
     assert_eq!(dead_letters(&address, 80).await.len(), 80);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_native_nack_with_the_text_rejected_is_retried() {
+    let (cluster, address, _) = one_node(&[TOPIC]).await;
+    let mut member = Member::join(&cluster, GROUP, "a").await;
+    publish(&address, TOPIC, Some(0), &["card"]).await;
+
+    // The stream has credit for one delivery, so only the member can get the retry.
+    let mut stream = Stream::open(&address, "workers.jobs", 1).await;
+    let ack_ids = ids(&stream.deliveries().await);
+    stream.say(Request::Nack(v1::Nack { ack_ids, error: "rejected".to_owned(), ..Default::default() })).await;
+
+    assert_eq!(member.next_response().await, ["0:card#2"]);
+    stream.close().await;
     cluster.stop().await;
 }

@@ -8,14 +8,12 @@
 //! | `offsets` | describes, moves and deletes a group's subscriptions |
 //! | `sessions` | opens, continues and ends share sessions |
 //! | `fetch`, `acknowledge` | pulls records, and settles them |
-//! | `rejected` | keeps rejected records from members until they are dead letters |
 
 mod acknowledge;
 mod fetch;
 mod linking;
 mod members;
 mod offsets;
-mod rejected;
 mod sessions;
 mod settings;
 

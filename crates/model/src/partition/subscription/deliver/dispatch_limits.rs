@@ -19,7 +19,8 @@ pub struct DispatchLimits {
     pub errors: usize,
     /// Maximum number of messages per priority lane that are read and ready for delivery.
     pub read_ahead: usize,
-    /// Maximum number of unpublished dead letters. At the limit, a message is retried instead of dead-lettered.
+    /// Maximum number of unpublished dead letters. At the limit, a message that its subscriber has given up waits, and
+    /// one that has used up its attempts is retried.
     pub dead_letters: usize,
     /// The limits for ordering keys.
     pub keys: KeyLimits,

@@ -32,9 +32,7 @@ impl Dispatcher {
     pub fn confirmed(&mut self) {
         let Some(OnCommit { scheduled, freed, answers, .. }) = self.proposed.take() else { return };
         for position in scheduled {
-            if let Some(retry) = self.retries.get(&position) {
-                self.schedule.insert((retry.due_ms, position));
-            }
+            self.retry_committed(position);
         }
         for (key, position) in freed {
             self.key_queues.clear_outstanding(key, position);

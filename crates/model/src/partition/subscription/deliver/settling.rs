@@ -119,6 +119,7 @@ impl Dispatcher {
     fn settle_message(&mut self, position: Position, key: Option<KeyHash>) {
         self.last_leases.remove(&position);
         self.failed_at.remove(&position);
+        self.given_up.remove(position);
         self.retries.remove(&position);
         let Position { lane, place } = position;
         self.settled.entry(lane).or_default().insert(place..place.next());
@@ -243,6 +244,7 @@ impl Dispatcher {
         let ready = self.ready.remove(position);
         self.last_leases.remove(&position);
         self.failed_at.remove(&position);
+        self.given_up.remove(position);
         let retry = self.retries.remove(&position);
         if let Some(retry) = &retry {
             self.schedule.remove(&(retry.due_ms, position));
@@ -359,12 +361,14 @@ impl Dispatcher {
             // The breaker may need more time to distinguish this message from an outage.
             let breaker = self.breaker.as_ref().filter(|_| !is_final);
             let from_ms = breaker.map_or(0, |breaker| breaker.dead_letter_from_ms(&held));
+            let offset = position.offset();
+            let letter = DeadLetter { offset, attempts, first_delivered_ms, returned_ms: now_ms, error: error.clone() };
             if from_ms > now_ms {
                 due_ms = from_ms;
             } else if self.can_dead_letter() {
-                let (offset, returned_ms) = (position.offset(), now_ms);
-                let letter = DeadLetter { offset, attempts, first_delivered_ms, returned_ms, error };
                 return self.dead_letter(position, letter, key);
+            } else if is_final {
+                self.given_up.insert(position, letter);
             }
         }
         let error = if self.retries.len() < self.bounds.errors { error } else { String::new() };

@@ -8,7 +8,6 @@ use quorate_model::partition::subscription::deliver::Return;
 use quorate_model::{AckId, Offset, PartitionId, Reason, SubscriptionId};
 use tokio::time::Instant;
 
-use super::rejected::REJECTED;
 use super::{ShareError, ShareRequest};
 use crate::delivery::dispatch::{AckAction, AckOutcome};
 use crate::features::kafka::engine::share_sessions::{Held, SessionState};
@@ -20,6 +19,10 @@ const COMMIT_WAIT: Duration = Duration::from_secs(5);
 
 /// The last error of a record that its member has released.
 pub(super) const RELEASED: &str = "released";
+
+/// The last error of a record that its member has rejected. If a node of 0.4.0 takes over the partition, this text
+/// makes that node keep the record from members.
+const REJECTED: &str = "rejected";
 
 /// The type of a member's acknowledgement of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

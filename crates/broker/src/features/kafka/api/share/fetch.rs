@@ -136,9 +136,8 @@ impl Session {
             let (mut deliveries, is_interrupted) =
                 self.collect_shared(request, &sources, limits, interrupted, &mut fetched).await;
             let delivered_at = Instant::now();
-            let mut unsent = self.take_rejected(&mut deliveries).await;
             let sent = if is_interrupted { 0 } else { select(request, &sources, &mut deliveries, bytes_max).await };
-            unsent.extend(deliveries.drain(sent..).map(|delivery| delivery.ack_id));
+            let mut unsent = Vec::from_iter(deliveries.drain(sent..).map(|delivery| delivery.ack_id));
             let is_held_back = !is_interrupted && sent == 0 && !unsent.is_empty();
             unsent.extend(self.read_shared(request, &sources, deliveries, delivered_at, &mut fetched).await);
             request.session.state.lock().release_memory();
