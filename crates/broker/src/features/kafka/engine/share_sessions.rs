@@ -223,6 +223,11 @@ impl SessionState {
         !self.held.is_empty()
     }
 
+    /// The time since the newest held record was sent; `None` if the member holds no record.
+    pub(crate) fn newest_held_for(&self) -> Option<Duration> {
+        self.held.values().map(|held| held.sent).max().map(|sent| sent.elapsed())
+    }
+
     /// Whether the member holds a record that it has just received.
     pub(crate) fn holds_recent(&self) -> bool {
         let now = Instant::now();

@@ -36,6 +36,9 @@ const LINGER: Duration = Duration::from_millis(2);
 /// The longest wait of a fetch that has an error to report, or may send nothing yet. Clients fetch again at once.
 const PAUSE: Duration = Duration::from_millis(50);
 
+/// The shortest wait of a fetch whose member must first acknowledge a record.
+const ACK_PAUSE_MIN: Duration = Duration::from_millis(1);
+
 /// The longest random delay of a record that goes alone to a member that has acknowledged nothing. After a crash, each
 /// node has such a record ready, and they would reach the next member together.
 const STAGGER_MS_MAX: u64 = 300;
@@ -128,7 +131,7 @@ impl Session {
                 if state.holds_recent_alone() { 0 } else { state.reserve_records(wanted) }
             };
             if records_max == 0 {
-                sleep(limits.wait.min(PAUSE)).await;
+                pause_for_ack(request, limits.wait).await;
                 return fetched;
             }
             let bytes_max = limits.bytes_max.clamp(1, DELIVERIES_BYTES);
@@ -143,7 +146,7 @@ impl Session {
             request.session.state.lock().release_memory();
             return_records(&self.broker, unsent, Return::Untouched).await;
             if is_held_back {
-                sleep(limits.wait.min(PAUSE)).await;
+                pause_for_ack(request, limits.wait).await;
             }
             fetched
         })
@@ -353,5 +356,33 @@ async fn select(request: &ShareRequest, sources: &Sources, deliveries: &mut [Del
             }
             1
         }
+    }
+}
+
+/// Delays the empty response of a fetch that may send nothing until its member acknowledges a record.
+///
+/// The fetch can't wait for the acknowledgement itself: a connection serves one request at a time, and clients send the
+/// acknowledgement only after this response.
+async fn pause_for_ack(request: &ShareRequest, wait: Duration) {
+    let held_for = request.session.state.lock().newest_held_for();
+    sleep(ack_pause(held_for).min(wait)).await;
+}
+
+/// Returns half of the time for which the member has held its newest record. So the acknowledgement of a short job is
+/// hardly delayed, and a long job causes few fetches.
+fn ack_pause(held_for: Option<Duration>) -> Duration {
+    held_for.map_or(PAUSE, |held_for| (held_for / 2).clamp(ACK_PAUSE_MIN, PAUSE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_for_an_ack_grows_with_the_job_and_stays_within_its_limits() {
+        let pause_after = |held_ms: u64| ack_pause(Some(Duration::from_millis(held_ms)));
+
+        assert_eq!([0, 10, 100, 4_000].map(pause_after), [ACK_PAUSE_MIN, Duration::from_millis(5), PAUSE, PAUSE]);
+        assert_eq!(ack_pause(None), PAUSE);
     }
 }
