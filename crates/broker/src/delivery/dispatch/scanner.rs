@@ -38,7 +38,7 @@ pub(super) struct WakeState {
 
 /// The new messages that wake an actor.
 pub(super) enum Interest {
-    /// The subscription has no subscribers.
+    /// The subscription has no subscribers, or is paused or stopped.
     None,
     All,
     /// Those that a filter doesn't reject. With `uses_append_time`, also all of Kafka's producers.

@@ -47,16 +47,19 @@ impl DispatchLoop {
         }
         let Some(want) = self.dispatcher.wants() else { return Ok(false) };
         match want {
+            // A pause or a new filter may precede the unread messages, so the actor follows the map first.
+            NextRead::Lane { .. } if self.map.has_changed().unwrap_or(false) => Ok(true),
             NextRead::Lane { .. } if !self.filtering.is_usable() => Ok(false),
+            // A read ends the messages that the filter excludes, and the operator may be about to correct the filter.
+            NextRead::Lane { .. } if self.is_paused_or_stopped() && !self.dispatcher.is_expiring() => Ok(false),
             NextRead::Lane { from, .. } if self.is_retry_in_tier(from) => {
                 self.dispatcher.offer(from.lane, from.place..from.place.next(), &[]);
                 Ok(true)
             }
             NextRead::Lane { from, upto } => {
                 let filtered = !is_planted(Bug::FilterLostAtFailover) || self.term == 1;
-                // Only a route dead-letters the messages for which its filter fails.
-                let is_route = self.map.borrow().routes.contains_key(&self.subscription);
-                self.filtering.begin_read(self.dispatcher.dead_letter_capacity().filter(|_| is_route));
+                let capacity = self.capacity_for_failed_messages();
+                self.filtering.begin_read(capacity);
                 let (read, candidates) = self.candidates(from, upto, log_start..end, filtered).await?;
                 let (read, excluded) = self.filtering.end_read(read);
                 let now_ms = self.clock.now_ms();
@@ -77,6 +80,23 @@ impl DispatchLoop {
                 Ok(read > from.place)
             }
         }
+    }
+
+    pub(super) fn is_paused_or_stopped(&self) -> bool {
+        self.is_stopped || self.dispatcher.is_paused()
+    }
+
+    /// How many messages for which the filter fails may become dead letters in the next read. The read ends before a
+    /// further one. `None`: all of them are skipped.
+    fn capacity_for_failed_messages(&self) -> Option<usize> {
+        // A paused or stopped subscription reads only to find expired messages, and keeps every failed one.
+        if self.is_paused_or_stopped() {
+            return Some(0);
+        }
+
+        // Only a route dead-letters the messages for which its filter fails.
+        let is_route = self.map.borrow().routes.contains_key(&self.subscription);
+        self.dispatcher.dead_letter_capacity().filter(|_| is_route)
     }
 
     /// Whether a message waits for a retry, and has moved to the tier. Reading it would stop the later messages during

@@ -17,7 +17,7 @@ impl DispatchLoop {
         }
         let from = self.dispatcher.unread();
         let interest = match self.filtering.cheap() {
-            _ if gauges.sessions == 0 => Interest::None,
+            _ if gauges.sessions == 0 || self.is_paused_or_stopped() => Interest::None,
             _ if gauges.ready > 0 || !self.dispatcher.has_read_all() || self.delays.is_suspended() => return,
             Some(filter) => Interest::Matching { filter, uses_append_time: self.records.uses_append_time() },
             None => Interest::All,

@@ -14,6 +14,16 @@ impl Dispatcher {
         }
     }
 
+    /// Whether the subscription is paused.
+    pub fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    /// Whether [`Dispatcher::set_expiring`] has asked to settle the expired messages.
+    pub fn is_expiring(&self) -> bool {
+        self.is_expiring
+    }
+
     /// Schedules a settled message that the state machine has redriven.
     pub fn redrive(&mut self, position: Position, retry: Retry) {
         if position.offset() < self.floor || !self.is_settled(position) {
