@@ -17,8 +17,6 @@ impl Dispatcher {
         if self.sessions.len() == 0 && !self.is_expiring {
             return None;
         }
-        let factor = self.breaker.as_ref().map_or(1, super::Breaker::read_ahead_factor);
-        let has_capacity = |lane| self.ready.len_of(lane) < self.bounds.read_ahead.saturating_mul(factor);
         // At the limit of unsettled messages the ready queue can't drain, so keys with retries may exceed the
         // read-ahead limit.
         let is_stuck = self.leases.len() + self.retries.len() >= self.bounds.unsettled;
@@ -30,17 +28,28 @@ impl Dispatcher {
         // At the limit of settled intervals the ready queue can't drain, so a priority lane's first unsettled message
         // may exceed the read-ahead limit.
         let is_scattered = self.is_scattered();
-        if is_stuck || is_scattered || self.ends.keys().any(|lane| has_capacity(*lane)) {
+        if is_stuck || is_scattered || self.ends.keys().any(|lane| self.may_read_ahead(*lane)) {
             let is_first = |from: Position| from.place <= self.first_unsettled(from.lane, LanePosition::FIRST);
             let may_be = |key, from: Position| {
-                has_capacity(from.lane) || with_retries.contains(&key) || (is_scattered && is_first(from))
+                self.may_read_ahead(from.lane) || with_retries.contains(&key) || (is_scattered && is_first(from))
             };
             if let Some((key, from)) = self.key_queues.wanted(may_be) {
                 return Some(NextRead::Key { key, from, upto: self.read_upto(from.lane) });
             }
         }
+        self.next_lane_read()
+    }
+
+    /// Whether a priority lane's ready messages are below the read-ahead limit.
+    fn may_read_ahead(&self, lane: Lane) -> bool {
+        let factor = self.breaker.as_ref().map_or(1, super::Breaker::read_ahead_factor);
+        self.ready.len_of(lane) < self.bounds.read_ahead.saturating_mul(factor)
+    }
+
+    /// The read of the highest priority lane that has unread messages and room for them.
+    fn next_lane_read(&self) -> Option<NextRead> {
         let full = self.intervals() + self.leases.len() + self.ready.len() >= self.bounds.intervals;
-        let lanes = self.ends.iter().rev().filter(|(lane, _)| has_capacity(**lane));
+        let lanes = self.ends.iter().rev().filter(|(lane, _)| self.may_read_ahead(**lane));
         let mut unread = lanes.filter_map(|(lane, end)| {
             let place = self.first_unsettled(*lane, self.read_upto(*lane));
             // Gaps below an earlier leader's settled or failed messages must be reread even at the limit, or they would
@@ -63,10 +72,13 @@ impl Dispatcher {
         self.intervals() >= self.bounds.intervals
     }
 
-    /// Whether the next read is for a priority lane that ranks above the first ready message.
+    /// Whether a ready message or a retry could overtake the unread messages of a higher priority lane. The lowest one
+    /// counts, because a single call of [`Dispatcher::take`] may deliver them all.
     pub fn wants_higher(&self) -> bool {
-        match (self.wants(), self.ready.first()) {
-            (Some(NextRead::Lane { from, .. }), Some(first)) => from.lane > first.lane,
+        let lowest_retry = self.retries.keys().next().map(|position| position.lane);
+        let lowest = self.ready.lowest_lane().into_iter().chain(lowest_retry).min();
+        match (self.next_lane_read(), lowest) {
+            (Some(NextRead::Lane { from, .. }), Some(lowest)) => from.lane > lowest,
             _ => false,
         }
     }
@@ -207,5 +219,50 @@ impl Dispatcher {
     pub(super) fn is_settled(&self, position: Position) -> bool {
         position.offset() < self.floor
             || self.settled.get(&position.lane).is_some_and(|settled| settled.contains(position.place))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{Offset, SubscriptionId};
+    use crate::partition::subscription::deliver::{DeliverySettings, DispatchLimits, LeaseId};
+    use crate::partition::subscription::{Retry, SubscriptionState};
+    use crate::policy::RetryPolicy;
+
+    /// Reads a priority lane to its end. Its only message has the lane's priority as its offset.
+    fn read_lane(dispatcher: &mut Dispatcher, priority: u8) {
+        let place = LanePosition::at(Offset::new(priority.into()));
+        let candidate = Candidate { place, meta: MessageMeta::default(), key: None };
+        dispatcher.offer(Lane { priority, delayed: false }, LanePosition::FIRST..place.next(), &[candidate]);
+    }
+
+    #[test]
+    fn a_middle_priority_is_read_before_a_lower_ready_message_or_retry_is_delivered() {
+        for is_retry in [false, true] {
+            let mut state = SubscriptionState::new(Offset::ZERO);
+            if is_retry {
+                let error = String::new();
+                let retry =
+                    Retry { attempts: 1, due_ms: 0, first_delivered_ms: 0, bytes: 0, expires_ms: 0, key: None, error };
+                state.retries.insert(Position::at(Offset::ZERO), retry);
+            }
+            let retry = RetryPolicy::Immediate;
+            let rules = DeliverySettings { ack_deadline_ms: 1_000, retry, ordered: false, max_attempts: None };
+            let limits = DispatchLimits::among(1);
+            let mut dispatcher = Dispatcher::new(SubscriptionId::new(1), rules, limits, &state, LeaseId(1));
+            for priority in [0, 3, 7] {
+                let end = LanePosition::at(Offset::new(priority.into())).next();
+                dispatcher.set_end(Lane { priority, delayed: false }, end);
+            }
+
+            read_lane(&mut dispatcher, 0);
+            read_lane(&mut dispatcher, 7);
+            assert_eq!(dispatcher.gauges().ready, if is_retry { 1 } else { 2 });
+            assert!(dispatcher.wants_higher(), "is_retry: {is_retry}");
+
+            read_lane(&mut dispatcher, 3);
+            assert!(!dispatcher.wants_higher(), "is_retry: {is_retry}");
+        }
     }
 }

@@ -48,6 +48,11 @@ impl ReadyQueue {
         self.messages.keys().next().copied().map(position)
     }
 
+    /// The priority lane of the last ready message.
+    pub(super) fn lowest_lane(&self) -> Option<Lane> {
+        self.messages.keys().next_back().map(|rank| position(*rank).lane)
+    }
+
     pub(super) fn insert(&mut self, position: Position, ready: Ready) {
         if self.messages.insert(rank(position), ready).is_none() {
             *self.by_lane.entry(position.lane).or_default() += 1;
