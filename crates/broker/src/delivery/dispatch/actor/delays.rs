@@ -17,6 +17,10 @@ use super::{DispatchLoop, End};
 /// Longest sleep before the next due time is checked again, because the wall clock may be adjusted.
 const SLEEP_MAX: Duration = Duration::from_secs(5);
 
+/// A message that is unreleased this long after its time wasn't noticed by the actor's timer, as after a jump of the
+/// wall clock.
+const OVERDUE_MS: u64 = 1_000;
+
 /// Tracks when the partition's delayed messages are due.
 #[derive(Default)]
 pub(super) struct Delays {
@@ -24,6 +28,10 @@ pub(super) struct Delays {
     lanes: Lanes,
     /// The due time of the first unreleased message.
     due_ms: Option<u64>,
+    /// The due time of the first unreleased message with a priority above 0.
+    prioritized_due_ms: Option<u64>,
+    /// Whether the lanes have been checked since the actor's start or the last seek.
+    is_checked: bool,
     /// The stable offset at which a lane was suspended.
     suspended_at: Option<Offset>,
     /// The release command in flight.
@@ -46,22 +54,45 @@ impl DispatchLoop {
 
     /// Updates the readable end of each lane in the dispatcher, and proposes a release if messages are due.
     pub(super) async fn follow_lanes(&mut self) -> Result<(), End> {
-        let lanes = self.group.look(|machine| machine.lanes().clone()).ok_or(End::NotLeading)?;
-        if lanes != self.delays.lanes {
-            for (lane, end) in lanes.ends() {
-                self.dispatcher.set_end(lane, end);
-            }
-            let from_ms = lanes.released_ms().saturating_add(1);
-            // Reads all lanes at once: on a busy machine, each read takes milliseconds.
-            let first_due = lanes.delayed().map(|lane| self.records.first_due_ms(lane, from_ms));
-            let first_due = try_join_all(first_due).await.map_err(End::Read)?;
-            self.delays.due_ms = first_due.into_iter().flatten().min();
-            self.delays.lanes = lanes;
-        }
+        self.read_lanes().await?;
         let now_ms = self.clock.time_of_day_ms();
+
+        // Lower priorities would overtake an overdue message during its release, so the actor waits for that one. It
+        // doesn't wait for a punctual release, or a steady flow of delayed messages would hold up all deliveries.
+        if let Some(due_ms) = self.delays.overdue_ms(now_ms) {
+            let release = self.siblings.release(due_ms, now_ms);
+            if !release.await {
+                return Err(End::NoQuorum);
+            }
+            self.read_lanes().await?;
+        }
+        self.delays.is_checked = true;
+
         if let Some(due_ms) = self.delays.due_ms.filter(|due_ms| *due_ms <= now_ms && self.delays.releasing.is_none()) {
             self.delays.releasing = Some(self.siblings.release(due_ms, now_ms).boxed());
         }
+        Ok(())
+    }
+
+    /// If the lanes have changed, passes their ends to the dispatcher, and finds the next due times.
+    async fn read_lanes(&mut self) -> Result<(), End> {
+        let lanes = self.group.look(|machine| machine.lanes().clone()).ok_or(End::NotLeading)?;
+        if lanes == self.delays.lanes {
+            return Ok(());
+        }
+        for (lane, end) in lanes.ends() {
+            self.dispatcher.set_end(lane, end);
+        }
+
+        let from_ms = lanes.released_ms().saturating_add(1);
+        // Reads all lanes at once: on a busy machine, each read takes milliseconds.
+        let first_due = lanes.delayed().map(|lane| self.records.first_due_ms(lane, from_ms));
+        let first_due = try_join_all(first_due).await.map_err(End::Read)?;
+
+        let prioritized = lanes.delayed().zip(&first_due).filter(|(lane, _)| lane.priority > 0);
+        self.delays.prioritized_due_ms = prioritized.filter_map(|(_, due_ms)| *due_ms).min();
+        self.delays.due_ms = first_due.into_iter().flatten().min();
+        self.delays.lanes = lanes;
         Ok(())
     }
 
@@ -82,10 +113,35 @@ impl Delays {
         self.suspended_at.is_some()
     }
 
+    /// The due time of a message with a priority whose release should have begun before `now_ms`. At the first check
+    /// that holds for every due message, because no actor may have run at its time.
+    fn overdue_ms(&self, now_ms: u64) -> Option<u64> {
+        let due_ms = self.prioritized_due_ms?;
+        let tolerance_ms = if self.is_checked { OVERDUE_MS } else { 0 };
+        (self.releasing.is_none() && due_ms.saturating_add(tolerance_ms) <= now_ms).then_some(due_ms)
+    }
+
     /// Waits until the release in flight is committed.
     pub(super) async fn released(&mut self) -> Result<(), End> {
         let is_committed = super::finished(&mut self.releasing).await;
         self.releasing = None;
         if is_committed { Ok(()) } else { Err(End::NoQuorum) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_running_actor_waits_only_for_the_release_of_an_overdue_message() {
+        let mut delays = Delays { prioritized_due_ms: Some(50), ..Delays::default() };
+        assert_eq!([49, 50].map(|now_ms| delays.overdue_ms(now_ms)), [None, Some(50)]);
+
+        delays.is_checked = true;
+        assert_eq!([49, 50].map(|now_ms| delays.overdue_ms(now_ms + OVERDUE_MS)), [None, Some(50)]);
+
+        delays.releasing = Some(std::future::pending::<bool>().boxed());
+        assert_eq!(delays.overdue_ms(u64::MAX), None);
     }
 }
