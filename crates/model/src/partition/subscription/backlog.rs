@@ -28,18 +28,22 @@ pub struct BacklogStats {
 }
 
 impl SubscriptionState {
-    /// Computes the statistics over the offsets in `log`. Deleted messages don't count as backlog.
+    /// Computes the statistics over the offsets in `log`. Deleted messages count in no figure, although their retries
+    /// and dead letters stay in the state until a dispatcher drops them.
     pub fn standing(&self, log: Range<Offset>, deleted: &Deleted, now_ms: u64) -> BacklogStats {
-        let mut standing = BacklogStats {
-            dead_letters_waiting: self.outbox.len() as u64,
-            tally: self.tally,
-            ..BacklogStats::default()
-        };
-        for range in self.unsettled(log, deleted) {
+        // A dead letter whose message retention has removed waits until it is counted as lost.
+        let is_deleted = |offset: Offset| offset >= log.start && deleted.contains(offset);
+        let letters = self.outbox.letters().filter(|(_, letter)| !is_deleted(letter.offset));
+        let mut standing =
+            BacklogStats { dead_letters_waiting: letters.count() as u64, tally: self.tally, ..BacklogStats::default() };
+        for range in self.unsettled(log.clone(), deleted) {
             standing.backlog += range.end.checked_since(range.start).unwrap_or_default();
             standing.oldest.get_or_insert(range.start);
         }
-        for retry in self.retries.values().filter(|retry| retry.attempts > 0) {
+
+        let failed =
+            self.retries.iter().filter(|(position, retry)| retry.attempts > 0 && !is_deleted(position.offset()));
+        for (_, retry) in failed {
             standing.delayed += u64::from(retry.due_ms > now_ms);
             let bucket = ATTEMPTS_BUCKETS.into_iter().find(|limit| retry.attempts <= *limit);
             *standing.attempts.entry(bucket.unwrap_or(u32::MAX)).or_default() += 1;
@@ -128,6 +132,16 @@ mod tests {
         assert_eq!(deleted.delete([Offset::new(3)..Offset::new(5), Offset::new(8)..Offset::new(9)], log(0, 10)), Ok(3));
         let standing = state().standing(log(0, 10), &deleted, 0);
         assert_eq!((standing.backlog, standing.oldest), (3, Some(Offset::new(6))));
+    }
+
+    #[test]
+    fn a_deleted_message_counts_neither_as_a_retry_nor_as_a_waiting_letter() {
+        let mut deleted = Deleted::default();
+        assert_eq!(deleted.delete([log(5, 7)], log(0, 10)), Ok(2));
+
+        let standing = state().standing(log(0, 10), &deleted, 10);
+        assert_eq!((standing.delayed, standing.dead_letters_waiting), (0, 0));
+        assert_eq!(standing.attempts, BTreeMap::from([(u32::MAX, 1)]));
     }
 
     #[test]
