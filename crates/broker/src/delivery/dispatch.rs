@@ -8,7 +8,7 @@
 //!
 //! Each subscription has one actor per partition that this node leads, from its first subscriber until leadership is
 //! lost. The model's [`Dispatcher`](quorate_model::partition::subscription::deliver::Dispatcher) makes the decisions;
-//! the actor does the I/O.
+//! the actor does the I/O. [`resuming`] starts the actors that have work without a subscriber.
 
 mod activity;
 mod actor;
@@ -25,6 +25,7 @@ mod oldest;
 mod rate;
 mod records;
 pub(crate) mod redrive;
+pub(crate) mod resuming;
 mod scanner;
 mod session;
 mod siblings;

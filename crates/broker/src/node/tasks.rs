@@ -12,6 +12,7 @@ use crate::control::placement::balance::Balancer;
 use crate::control::placement::{
     disk_space, follow_leaders, preferred_leaders, replica_moves, replica_repair, slow_disk,
 };
+use crate::delivery::dispatch::resuming;
 use crate::features::cleanup::{self, erasure};
 use crate::features::kafka::engine::coordinator::Coordinators;
 use crate::features::retention::{self, idle_producers, subscription_cleanup};
@@ -69,6 +70,7 @@ pub(super) fn start(
     kafka::task::start(&tasks, cluster);
     erasure::start(&tasks, cluster);
     outbox::resume(&tasks, &broker.transactions);
+    resuming::start(&tasks, &broker.dispatch);
 
     let tasks = cluster.background.on(&runtimes.cleanup);
     cleanup::task::start(&tasks, &broker.dispatch, config.limits.rewrite_bytes_per_second);

@@ -25,6 +25,10 @@ use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{ACK_IDS_MAX, LEASE_TRANSFER_TIMEOUT, SETTLEMENT_TIMEOUT};
 
+/// How long received leases are kept after the last of them has expired. Their actor must still find them if it starts
+/// late, because it charges the failed attempts.
+const EXPIRED_LEASES_KEPT: Duration = Duration::from_secs(30);
+
 /// The command queue of an actor that has ended, or wasn't started, because of a transfer.
 pub(super) type Queue = mpsc::Receiver<DispatchCommand>;
 
@@ -70,6 +74,11 @@ impl StoredLeases {
         self.0.lock().get(&(group, term)).is_some_and(|all| all.contains_key(&subscription))
     }
 
+    /// The subscriptions whose leases wait for an actor of the leader of `term`.
+    pub(super) fn subscriptions(&self, group: GroupId, term: u64) -> Vec<SubscriptionId> {
+        self.0.lock().get(&(group, term)).map(|all| all.keys().copied().collect()).unwrap_or_default()
+    }
+
     fn take_all(&self, group: GroupId, term: u64) -> BySubscription {
         self.0.lock().remove(&(group, term)).unwrap_or_default()
     }
@@ -102,7 +111,7 @@ impl Dispatch {
     }
 
     /// Stores the leases that a group's leader has sent. They are dropped when the transfer has failed, when this node
-    /// no longer leads, or when the last of them has expired.
+    /// no longer leads, or some time after the last of them has expired.
     pub(crate) fn receive_leases(
         &self,
         id: GroupId,
@@ -124,7 +133,8 @@ impl Dispatch {
         let expiry = async move {
             let leads = |now: &Leadership| now.is_self && now.term == term;
             if timeout(SETTLEMENT_TIMEOUT, leadership.wait_for(leads)).await.is_ok_and(|it| it.is_ok()) {
-                let _ = timeout(longest, leadership.wait_for(|now| !leads(now))).await.map(drop);
+                let kept = longest.saturating_add(EXPIRED_LEASES_KEPT);
+                let _ = timeout(kept, leadership.wait_for(|now| !leads(now))).await.map(drop);
             }
             stored.take_all(id, term);
         };

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::{DeliveryCounters, Lane, LanePosition, SubscriptionState};
-use crate::ids::Offset;
+use super::{DeliveryCounters, Lane, LanePosition, SubscriptionState, Subscriptions};
+use crate::ids::{Offset, SubscriptionId};
 use crate::partition::Deleted;
 
 /// Inclusive upper limits of the histogram buckets in [`BacklogStats::attempts`].
@@ -70,10 +70,16 @@ impl SubscriptionState {
     }
 }
 
+impl Subscriptions {
+    /// The subscriptions with dead letters that aren't published yet.
+    pub fn with_unsent_letters(&self) -> impl Iterator<Item = SubscriptionId> {
+        self.states.iter().filter(|(_, state)| !state.outbox.is_empty()).map(|(id, _)| *id)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::SubscriptionId;
     use crate::partition::subscription::{DeadLetter, Position, Retry, Settled, Settlement};
 
     fn at(offset: u64) -> LanePosition {

@@ -5,6 +5,7 @@ use quorate_consensus::RaftGroup;
 use quorate_model::partition::subscription::SubscriptionState;
 use quorate_model::partition::subscription::deliver::{DispatchLimits, Dispatcher, LeaseId};
 use quorate_model::{ClusterMap, SubscriptionId, SubscriptionInfo};
+use tokio::time::Instant;
 
 use super::commands::join;
 use super::delays::Delays;
@@ -46,6 +47,8 @@ impl DispatchLoop {
         let time_ms = self.clock.time_of_day_ms();
         self.sessions.values().for_each(|session| join(&mut self.dispatcher, &self.activity, session, time_ms));
         self.proposed = None;
+        // The dropped settlement may have been committed before the seek, with dead letters.
+        self.letters_at.get_or_insert_with(Instant::now);
         self.settle_all_at = None;
         self.cancellers.clear();
         for (_, pending) in std::mem::take(&mut self.waiters) {
