@@ -66,7 +66,7 @@ struct RunningWorker {
     task: JoinHandle<()>,
 }
 
-/// Runs one worker for each push subscription that has a partition led by this node.
+/// Starts one worker for each push subscription that has a partition led by this node.
 pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
     let mut maps = broker.cluster.map.watch();
     let mut workers: BTreeMap<SubscriptionId, RunningWorker> = BTreeMap::new();
@@ -78,7 +78,6 @@ pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
         if broker.push.shutdown.finishing.is_cancelled() {
             return;
         }
-        wanted.retain(|_, (subscription, _)| !led_partitions(&broker, subscription).is_empty());
         workers.retain(|id, running| {
             // A replacement starts only after the old worker has ended, which keeps the limit on requests.
             if wanted.remove(id).is_none_or(|(_, push)| *push != running.push) {
@@ -86,6 +85,7 @@ pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
             }
             !running.task.is_finished()
         });
+        wanted.retain(|_, (subscription, _)| !led_partitions(&broker, subscription).is_empty());
         for (id, (subscription, push)) in wanted {
             match broker.push.policy.check_url(&push.url) {
                 Ok(url) => {

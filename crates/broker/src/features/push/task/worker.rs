@@ -78,6 +78,9 @@ impl Worker {
     }
 
     /// Posts messages until `stopping` is cancelled, then finishes the requests in flight.
+    ///
+    /// A worker without partitions stops itself, but only once it has no open request. A stopped worker takes no new
+    /// partition, and its replacement starts only after those requests.
     pub(super) async fn run(self: Arc<Self>, stopping: CancellationToken) {
         let dispatch = &self.broker.dispatch;
         // The credit is the limit on concurrent requests.
@@ -93,11 +96,17 @@ impl Worker {
             tokio::select! {
                 biased;
                 () = stopping.cancelled() => break,
-                _ = checks.tick() => for partition in led_partitions(&self.broker, &self.subscription) {
-                    if !attached.has(partition.id.index) {
-                        attached.add(partition);
+                _ = checks.tick() => {
+                    let partitions = led_partitions(&self.broker, &self.subscription);
+                    if partitions.is_empty() && posts.is_empty() {
+                        stopping.cancel();
                     }
-                },
+                    for partition in partitions {
+                        if !attached.has(partition.id.index) {
+                            attached.add(partition);
+                        }
+                    }
+                }
                 _ = attached.lost() => {}
                 Some(_) = posts.join_next() => window.put(Credit { messages: 1, bytes: CREDIT_BYTES_MAX }),
                 Some(event) = events.recv() => if let Event::Delivered(deliveries) = event {
