@@ -3,7 +3,7 @@
 use futures::StreamExt;
 use quorate_broker::convert::delivery::{AckRequest, check_count, settlement, settlement_of, to_wire};
 use quorate_broker::convert::packing::{packed, packed_ranges};
-use quorate_broker::limits::{STREAM_RESPONSES, STREAM_STALL};
+use quorate_broker::limits::{ACK_IDS_MAX, STREAM_RESPONSES, STREAM_STALL};
 use quorate_broker::{
     AckAction, AckKind, AckOutcome, AckResult, ApiError, Consumer, ConsumerEvent, Credit, Delivery, DeliveryMemory,
     Lost, Responses, Session, SubscribeOptions,
@@ -40,6 +40,7 @@ pub(crate) async fn serve(
         follows_leases: false,
         partition_errors,
         keeps_leases: open.keeps_leases,
+        answers_recalls: open.recalls,
         consumer_name: open.consumer_name,
     };
     let consumer = session.subscribe(&open.subscription, options).await?;
@@ -102,20 +103,24 @@ impl Stream {
         }
     }
 
-    /// Sends events, the results before the deliveries. Returns the error that ends the stream, if there is one.
+    /// Sends events, the results before the deliveries, and recalls after them. Returns the error that ends the stream,
+    /// if there is one.
     async fn send_events(&mut self, events: Vec<ConsumerEvent>) -> Result<Option<ApiError>, Gone> {
         let (mut deliveries, mut results, mut lost) = (Vec::new(), Vec::new(), Vec::new());
+        let mut recalled = Vec::new();
         for event in events {
             match event {
                 ConsumerEvent::Delivered(more) if deliveries.is_empty() => deliveries = more,
                 ConsumerEvent::Delivered(more) => deliveries.extend(more),
                 ConsumerEvent::AckResult(result) => results.push(result),
+                ConsumerEvent::Recalled(more) => recalled.extend(more),
                 ConsumerEvent::Lost(partition) => lost.push(partition),
                 ConsumerEvent::InFlight(..) => {}
             }
         }
         self.send_results(&results).await?;
         self.send_deliveries(deliveries).await?;
+        self.send_recalls(&recalled).await?;
         for Lost { partition, error, leases_kept } in lost {
             let is_planned = leases_kept && error.reason() == Reason::Draining;
             if !is_planned && !error.is_about_leadership() {
@@ -144,6 +149,14 @@ impl Stream {
             for response in packed(deliveries.into_iter().map(|delivery| to_wire(topic, delivery)).collect()) {
                 self.send_holding(Content::Deliveries(response), memory.clone()).await?;
             }
+        }
+        Ok(())
+    }
+
+    async fn send_recalls(&self, deliveries: &[AckId]) -> Result<(), Gone> {
+        for chunk in deliveries.chunks(ACK_IDS_MAX) {
+            let ack_ids = chunk.iter().map(ToString::to_string).collect();
+            self.send(Content::Recall(v1::Recall { ack_ids })).await?;
         }
         Ok(())
     }
@@ -193,6 +206,9 @@ impl Stream {
             Some(Wire::Credit(more)) => {
                 if more.taken > 0 {
                     self.note_taken(more.taken)?;
+                }
+                if more.ends {
+                    self.consumer.end_credit();
                 }
                 self.consumer.grant(credit(more));
                 return Ok(());

@@ -80,7 +80,7 @@ async fn every_subscription_gets_every_message_and_its_subscribers_share_them() 
     // One subscription has settled everything, the other nothing.
     for id in 1..=3 {
         publish_with_retries(&address(id), "orders", 0, "one more").await;
-        billing[0].say(Request::Credit(v1::Credit { messages: 1, bytes: 1, taken: 0 })).await;
+        billing[0].say(Request::Credit(v1::Credit { messages: 1, bytes: 1, taken: 0, ends: false })).await;
         assert_eq!(texts(&billing[0].at_least(1).await), BTreeSet::from(["one more".to_owned()]));
     }
     assert_eq!(billing[0].settled.len(), 100);
@@ -129,7 +129,7 @@ async fn an_idle_remote_partition_does_not_withhold_a_streams_credit() {
     }
     publish_with_retries(&cluster.place(1).client, "orders", 1, "second").await;
     for mut stream in streams {
-        stream.say(Request::Credit(v1::Credit { messages: 1, bytes: 0, taken: 0 })).await;
+        stream.say(Request::Credit(v1::Credit { messages: 1, bytes: 0, taken: 0, ends: false })).await;
         assert_eq!(texts(&stream.at_least(1).await), BTreeSet::from(["second".to_owned()]));
     }
     cluster.stop().await;

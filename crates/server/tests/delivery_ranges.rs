@@ -154,7 +154,7 @@ async fn a_stream_that_never_reports_consumed_deliveries_is_closed_without_messa
     for _ in 0..LIMIT / 10_000 {
         publish(&address, "orders", Some(0), &vec!["x"; 10_000]).await;
     }
-    let credit = |messages| Request::Credit(v1::Credit { taken: 0, messages, bytes: 1 << 30 });
+    let credit = |messages| Request::Credit(v1::Credit { taken: 0, messages, bytes: 1 << 30, ends: false });
     let mut stream = Stream::open_with_ranges(&address, "billing", 0).await;
     for _ in 0..LIMIT / 1_000 {
         stream.say(credit(1_000)).await;

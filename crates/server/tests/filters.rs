@@ -144,7 +144,7 @@ async fn thousands_of_skipped_messages_cost_no_credit() {
         let deliveries = stream.deliveries().await;
         assert_eq!(deliveries.iter().map(text).collect::<Vec<_>>(), [format!("rare {number}")]);
         acknowledge(&stream, &deliveries).await;
-        stream.say(Request::Credit(v1::Credit { messages: 1, bytes: 1 << 20, taken: 0 })).await;
+        stream.say(Request::Credit(v1::Credit { messages: 1, bytes: 1 << 20, taken: 0, ends: false })).await;
     }
 
     // All skipped messages are counted, including the one on which the filter fails.
@@ -188,7 +188,7 @@ async fn a_filter_change_applies_to_messages_not_yet_reached() {
     let first = stream.deliveries().await;
     assert_eq!(first.iter().map(text).collect::<Vec<_>>(), ["tea 0"]);
     stream.say(Request::Nack(v1::Nack { ack_ids: ids(&first), ..Default::default() })).await;
-    stream.say(Request::Credit(v1::Credit { messages: 1_000, bytes: 1 << 20, taken: 0 })).await;
+    stream.say(Request::Credit(v1::Credit { messages: 1_000, bytes: 1 << 20, taken: 0, ends: false })).await;
     let second = stream.deliveries().await;
     assert_eq!((text(&second[0]), second[0].delivery_attempt), ("tea 0".to_owned(), 2));
 

@@ -38,6 +38,7 @@ mod push;
 mod push_secrets;
 mod quotas;
 mod rebuilds;
+mod recalls;
 mod redrive;
 mod refused_requests;
 mod requests;

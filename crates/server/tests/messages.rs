@@ -265,7 +265,7 @@ async fn deleted_messages_use_no_credit_and_block_no_ordering_key() {
     let request =
         v1::PublishRequest { topic: "orders".to_owned(), partition: None, messages: vec![keyed("new".to_owned())] };
     nodes::publisher(&address).await.publish(request).await.unwrap();
-    stream.say(Request::Credit(v1::Credit { messages: 1, bytes: 1 << 20, taken: 0 })).await;
+    stream.say(Request::Credit(v1::Credit { messages: 1, bytes: 1 << 20, taken: 0, ends: false })).await;
     assert_eq!(texts_of(&stream.at_least(1).await), ["new"]);
     drop(stream);
     cluster.stop().await;

@@ -216,7 +216,7 @@ struct Stream {
 impl Stream {
     async fn open(address: &str, subscription: &str) -> Self {
         let (requests, receiver) = tokio::sync::mpsc::channel(10);
-        let credit = Some(v1::Credit { messages: 100, bytes: 1 << 20, taken: 0 });
+        let credit = Some(v1::Credit { messages: 100, bytes: 1 << 20, taken: 0, ends: false });
         let open = Open { subscription: subscription.to_owned(), partitions: vec![], credit, ..Open::default() };
         requests.send(v1::SubscribeRequest { request: Some(Command::Open(open)) }).await.unwrap();
         let receiver = tokio_stream::wrappers::ReceiverStream::new(receiver);

@@ -38,7 +38,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
-use quorate_model::partition::subscription::deliver::{Gauges, Inspection, Return, SessionId, StepAttempt};
+use quorate_model::partition::subscription::deliver::{CancelMode, Gauges, Inspection, Return, SessionId, StepAttempt};
 use quorate_model::partition::subscription::{KeyHash, Position};
 use quorate_model::{AckId, GroupId, SubscriptionId, SubscriptionInfo};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -138,10 +138,11 @@ pub(crate) enum DispatchCommand {
     Settled(Vec<Position>),
     /// Asks what the dispatcher knows about messages.
     Inspect(Vec<Position>, oneshot::Sender<Vec<Inspection>>),
-    /// Cancels a message, unless it is settled or in flight.
+    /// Cancels a message, unless it is settled, or runs and `mode` spares it.
     Cancel {
         position: Position,
         key: Option<KeyHash>,
+        mode: CancelMode,
         /// `true` once the replicated state shows the result; `false` at the limit of gaps.
         answer: oneshot::Sender<bool>,
     },

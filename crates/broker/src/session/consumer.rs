@@ -51,6 +51,8 @@ pub struct SubscribeOptions {
     /// Whether its messages stay in flight when leadership is transferred, or this node shuts down. A partition that
     /// ends in this way is reported as [`ConsumerEvent::Lost`] with `leases_kept`.
     pub keeps_leases: bool,
+    /// Whether the consumer gets [`ConsumerEvent::Recalled`]. Ignored without `prefetches`.
+    pub answers_recalls: bool,
     /// The consumer's name in the subscription's status.
     pub consumer_name: String,
 }
@@ -59,11 +61,14 @@ pub struct SubscribeOptions {
 pub enum ConsumerEvent {
     /// Messages of one partition, in order.
     Delivered(Vec<Delivery>),
-    /// The result of an action passed to [`Consumer::settle`].
+    /// The result of an action passed to [`Consumer::settle`]. A cancel that ends a lease is reported as the result of
+    /// an extension.
     AckResult(AckResult),
     /// Leases have ended, for any reason and through any node. Gives the partition index and what is still in flight
     /// there.
     InFlight(u32, Credit),
+    /// The client is to return those of these deliveries that it hasn't started.
+    Recalled(Vec<AckId>),
     /// A partition has stopped delivering.
     Lost(Lost),
 }
@@ -109,6 +114,7 @@ impl Session {
             let (mut member, events) =
                 dispatch.session(allowance.window().clone(), options.prefetches.then(PrefetchProgress::default));
             member.follows_leases = options.follows_leases;
+            member.answers_recalls = options.answers_recalls && options.prefetches;
             // An older successor would deliver again what the consumer keeps.
             member.keeps_leases = options.keeps_leases && self.cluster.map.current().writable_level() >= SHARES_LEVEL;
             member.identity = self.consumer_identity(ConsumerKind::Stream, &options.consumer_name)?;
@@ -171,6 +177,11 @@ impl Consumer {
     /// Adds credit.
     pub fn grant(&mut self, credit: Credit) {
         self.allowance.put(credit);
+    }
+
+    /// Drops the unused credit, and all that is granted later. Another node still uses the credit that it has borrowed.
+    pub fn end_credit(&self) {
+        self.member.window.end();
     }
 
     /// Unused bytes of credit, excluding credit lent to other nodes.
@@ -287,6 +298,7 @@ impl Consumer {
                 }
                 Event::AckResult(answered) => events.push(ConsumerEvent::AckResult(answered)),
                 Event::InFlight(partition, credit) => events.push(ConsumerEvent::InFlight(partition, credit)),
+                Event::Recalled(deliveries) => events.push(ConsumerEvent::Recalled(deliveries)),
                 Event::Waiting | Event::Idle => {}
             }
             if count < CONSUMER_EVENTS_AT_ONCE {

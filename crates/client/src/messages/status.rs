@@ -101,7 +101,11 @@ impl Messages {
     /// # Errors
     /// As [`Messages::status`].
     pub async fn cancel(&self, subscription: &str, message_id: impl Into<String>) -> Result<Cancellation, ClientError> {
-        let request = pb::CancelMessageRequest { message_id: message_id.into(), subscription: subscription.to_owned() };
+        let request = pb::CancelMessageRequest {
+            message_id: message_id.into(),
+            subscription: subscription.to_owned(),
+            even_if_running: false,
+        };
         let answered = call(self.client.router(), "CancelMessage", |channel| {
             let request = request.clone();
             Box::pin(async move { MessageServiceClient::new(channel).cancel_message(request).await })

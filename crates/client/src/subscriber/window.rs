@@ -7,7 +7,7 @@ use crate::routing::RoutingMode;
 
 /// Upper limit of the threshold from which credit is granted without delay. It applies however large the window is,
 /// because a node caps the credit that it accepts.
-const SHORT_AT_MAX: pb::Credit = pb::Credit { messages: 256, bytes: 4 << 20, taken: 0 };
+const SHORT_AT_MAX: pb::Credit = pb::Credit { messages: 256, bytes: 4 << 20, taken: 0, ends: false };
 
 #[derive(Debug)]
 pub(super) struct Window {
@@ -24,7 +24,7 @@ impl Window {
         // A forwarding node splits the credit among the leaders, so it may run short at any time.
         let size = if mode == RoutingMode::Direct { size } else { pb::Credit::default() };
         let messages = SHORT_AT_MAX.messages.min(size.messages / 4);
-        let short_at = pb::Credit { messages, bytes: SHORT_AT_MAX.bytes.min(size.bytes / 4), taken: 0 };
+        let short_at = pb::Credit { messages, bytes: SHORT_AT_MAX.bytes.min(size.bytes / 4), taken: 0, ends: false };
         Self { short_at, spent: pb::Credit::default(), freed: pb::Credit::default() }
     }
 
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     fn credit(messages: u32, bytes: u64) -> pb::Credit {
-        pb::Credit { messages, bytes, taken: 0 }
+        pb::Credit { messages, bytes, taken: 0, ends: false }
     }
 
     /// A window in which one message of 10 bytes was delivered and settled.

@@ -204,6 +204,7 @@ impl Worker {
                 taken: 0,
                 messages: (self.settings.outstanding_messages / streams).max(1),
                 bytes: (self.settings.outstanding_bytes / u64::from(streams)).max(1),
+                ends: false,
             };
             let subscription = self.settings.subscription.clone();
             let open = Open {
@@ -214,6 +215,7 @@ impl Worker {
                 ranges: true,
                 partition_errors: true,
                 keeps_leases: true,
+                recalls: false,
                 consumer_name: self.settings.consumer_name.clone(),
             };
             let events = self.event_sender.clone();
@@ -249,6 +251,7 @@ impl Worker {
                 self.lose_partition(id, ended);
                 Ok(())
             }
+            StreamEvent::Response(_, Response::Recall(_)) => Ok(()),
             StreamEvent::Ended(id, error) => {
                 let ended = || ClientError::known(Reason::Draining, "the node ended the stream");
                 self.lose(id, &error.unwrap_or_else(ended))

@@ -44,7 +44,7 @@ impl Stream {
 
     pub async fn open_as(address: &str, subscription: &str, messages: u32, options: Open) -> Self {
         let (requests, receiver) = mpsc::channel(100);
-        let credit = Some(v1::Credit { taken: 0, messages, bytes: 1 << 30 });
+        let credit = Some(v1::Credit { taken: 0, messages, bytes: 1 << 30, ends: false });
         let open = Open { subscription: subscription.to_owned(), credit, ..options };
         requests.send(v1::SubscribeRequest { request: Some(Request::Open(open)) }).await.unwrap();
         let responses = subscribers(address).await.subscribe(ReceiverStream::new(receiver)).await.unwrap();

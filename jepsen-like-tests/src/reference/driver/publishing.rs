@@ -152,8 +152,11 @@ impl Driver {
     pub(super) async fn cancel(&self, name: Name, message: usize, model: &Model) -> Result<Reply, Refusal> {
         let found = model.subscriptions.get(&name).zip(model.place_for(name, message).ok());
         let message_id = found.map(|(subscription, place)| self.message_id(subscription.topic, place));
-        let request =
-            pb::CancelMessageRequest { message_id: message_id.unwrap_or_default(), subscription: name.to_string() };
+        let request = pb::CancelMessageRequest {
+            message_id: message_id.unwrap_or_default(),
+            subscription: name.to_string(),
+            even_if_running: false,
+        };
         let response: pb::CancelMessageResponse = self.connection.call("MessageService/CancelMessage", request).await?;
         Ok(Reply::Answer(Answer::Cancelled(response.cancelled)))
     }

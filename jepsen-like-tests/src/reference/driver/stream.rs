@@ -69,8 +69,12 @@ impl Driver {
     }
 
     pub(super) async fn receive_on_stream(&mut self, name: Name, expected: usize) -> Result<Vec<Delivery>, Refusal> {
-        let credit =
-            pb::Credit { messages: u32::try_from(expected).unwrap_or(u32::MAX), bytes: CREDIT_BYTES, taken: 0 };
+        let credit = pb::Credit {
+            messages: u32::try_from(expected).unwrap_or(u32::MAX),
+            bytes: CREDIT_BYTES,
+            taken: 0,
+            ends: false,
+        };
         let mut stream = self.send_on_stream(name, Request::Credit(credit)).await?;
         let mut deliveries = Vec::new();
         while deliveries.len() < expected {

@@ -240,7 +240,7 @@ impl Misbehaving {
         let publishing = PublisherServiceClient::new(self.channel.clone()).publish_stream(silent).await?;
         self.abandoned.push(Box::new(publishing));
 
-        let credit = v1::Credit { messages: extreme_u32(), bytes: extreme_u64(), taken: extreme_u64() };
+        let credit = v1::Credit { messages: extreme_u32(), bytes: extreme_u64(), taken: extreme_u64(), ends: false };
         let (has_store, ranges) = (fastrand::bool(), fastrand::bool());
         let open = Open {
             subscription: NAME.to_owned(),

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::delivery;
 use crate::delivery::convert::controls;
 use crate::delivery::dispatch::{
-    ConsumerSession, Credit, Delivery, Dispatch, DispatchCommand, Event, Handle, LeaveMode, PrefetchProgress,
+    AckKind, ConsumerSession, Credit, Delivery, Dispatch, DispatchCommand, Event, Handle, LeaveMode, PrefetchProgress,
 };
 use crate::net::framing::{Decoded, for_decoding};
 use crate::platform::deadline::Deadline;
@@ -269,6 +269,7 @@ impl Attachment {
             one_per_key: self.session.one_per_key,
             follows_leases: self.session.follows_leases,
             keeps_leases: self.session.keeps_leases,
+            recalls: self.session.answers_recalls,
             consumer: Some(controls::wire_consumer(&self.session.identity)),
         };
         self.reset();
@@ -351,6 +352,15 @@ impl RemoteStream<'_> {
             Some(Response::InFlight(v1::Credit { messages, bytes, .. })) => {
                 self.session.send(Event::InFlight(self.partition.index, Credit { messages: messages.into(), bytes }));
             }
+            Some(Response::Recall(v1::Recall { ack_ids })) => {
+                let deliveries = ack_ids.iter().filter_map(|ack_id| AckId::parse(ack_id).ok());
+                self.session.send(Event::Recalled(deliveries.collect()));
+            }
+            Some(Response::LostLease(settlement)) => {
+                if let Some(result) = delivery::convert::result_from_wire(&settlement, AckKind::Extend) {
+                    self.session.send(Event::AckResult(result));
+                }
+            }
             Some(Response::Waiting(_)) => self.waiting = true,
             Some(Response::Unspent(v1::Credit { messages, bytes, .. })) => {
                 let unspent =
@@ -381,7 +391,7 @@ impl RemoteStream<'_> {
         self.waiting = false;
         self.lent.messages += messages;
         self.lent.bytes += bytes;
-        let credit = v1::Credit { messages: u32::try_from(messages).unwrap_or(u32::MAX), bytes, taken: 0 };
+        let credit = v1::Credit { messages: u32::try_from(messages).unwrap_or(u32::MAX), bytes, taken: 0, ends: false };
         let _ = self.requests.send(request(Request::Credit(credit))).await;
     }
 }

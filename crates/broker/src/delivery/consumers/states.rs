@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_consensus::RaftGroup;
-use quorate_model::partition::subscription::deliver::Inspection;
+use quorate_model::partition::subscription::deliver::{CancelMode, Inspection};
 use quorate_model::partition::subscription::{KeyHash, Lane, LanePosition, MessageState, Position};
 use quorate_model::{DeliveryOptions, Offset, PartitionMachine, Reason, Record, SubscriptionInfo};
 use quorate_proto::internal::FetchStatusesRequest;
@@ -60,12 +60,17 @@ impl Dispatch {
             lookup.messages.push((message, position));
         }
         if request.cancel {
-            lookup.cancel_first().await?;
+            let mode = if request.even_if_running { CancelMode::EvenIfRunning } else { CancelMode::Unstarted };
+            lookup.cancel_first(mode).await?;
         }
         if request.wait_ms > 0 {
             lookup.wait_for_first(until).await?;
         }
-        let inspections = lookup.inspect().await?;
+        let mut inspections = lookup.inspect().await?;
+        if request.cancel {
+            // A message that its subscriber hasn't returned is running, even if the report of its start is missing.
+            inspections.iter_mut().for_each(|inspection| inspection.is_prefetched = false);
+        }
         Ok(lookup.messages.iter().zip(inspections).map(|(message, it)| lookup.status(message, it)).collect())
     }
 }
@@ -117,13 +122,14 @@ impl Lookup<'_> {
             MessageState::Cancelled => return of(State::Cancelled),
         };
         let now_ms = self.dispatch.cluster.env.wall_clock_ms();
-        let has_expired = (1..=now_ms).contains(&message.expire_at_ms);
+        // A prefetched message can still start until its subscriber has returned it, so it hasn't ended yet.
+        let has_expired = (1..=now_ms).contains(&message.expire_at_ms) && !inspection.is_prefetched;
         // A message with a failed attempt is delivered even if the filter has changed.
-        let is_taken = message.matches || retry.is_some();
+        let is_taken = message.matches || retry.is_some() || inspection.is_prefetched;
         let (attempts, due_ms, last_error) = retry.map(|it| (it.attempts, it.due_ms, it.error)).unwrap_or_default();
         let is_ending = inspection.failed_attempts > attempts || (inspection.is_settled && is_taken && !has_expired);
         let at = |state, due_ms| v1::MessageStatus { next_time: Some(convert::timestamp(due_ms)), ..of(state) };
-        if inspection.in_flight.is_some() || is_ending {
+        if (inspection.in_flight.is_some() && !inspection.is_prefetched) || is_ending {
             v1::MessageStatus { attempts: attempts.saturating_add(1), last_error, ..of(State::Running) }
         } else if !is_taken {
             of(State::Unknown)
@@ -158,7 +164,7 @@ impl Lookup<'_> {
         Ok(has_ended(&self.status(first, self.inspect().await?.first().copied().unwrap_or_default())))
     }
 
-    async fn cancel_first(&self) -> Result<(), ApiError> {
+    async fn cancel_first(&self, mode: CancelMode) -> Result<(), ApiError> {
         let Some((message, Some(position))) = self.messages.first() else { return Ok(()) };
         if self.first_has_ended().await? {
             return Ok(());
@@ -167,7 +173,8 @@ impl Lookup<'_> {
         self.dispatch.cluster.router.groups().raise_level(quorate_model::level::OUTCOMES_LEVEL);
         let (answer, answered) = oneshot::channel();
         if self.group.look(|machine| machine.has_room_for_cancellations()).ok_or_else(|| self.no_leader())? {
-            let command = DispatchCommand::Cancel { position: *position, key: message.key_hash.map(KeyHash), answer };
+            let key = message.key_hash.map(KeyHash);
+            let command = DispatchCommand::Cancel { position: *position, key, mode, answer };
             self.dispatch.of(self.group, self.partition, self.subscription).send(command).await;
             if answered.await.map_err(|_| self.no_leader())? {
                 return Ok(());

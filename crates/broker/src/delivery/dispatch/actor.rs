@@ -11,6 +11,7 @@ mod gathering;
 mod invariants;
 mod proposing;
 mod reading;
+mod recalling;
 mod seeks;
 mod sessions;
 mod settlements;
@@ -310,6 +311,7 @@ impl DispatchLoop {
         self.apply_prefetch_progress();
         let expired = self.dispatcher.expire(now_ms, || fastrand::u64(..));
         self.metrics.leases_lost(self.filtering.subscription(), "expired", expired);
+        self.follow_recalls(now_ms);
         self.follow_lanes().await?;
         let mut more = self.read_ahead().await?;
         // Read higher-priority lanes before delivering from a lower one, as several may have new messages at once.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use quorate_model::partition::subscription::deliver::SessionId;
@@ -27,6 +28,8 @@ pub(crate) struct ConsumerSession {
     pub(crate) one_per_key: bool,
     /// Whether its messages stay in flight when leadership is transferred.
     pub(crate) keeps_leases: bool,
+    /// Whether the session gets [`Event::Recalled`].
+    pub(crate) answers_recalls: bool,
     /// The consumer, as the subscription's status lists it.
     pub(crate) identity: Arc<ConsumerIdentity>,
     events: mpsc::UnboundedSender<Event>,
@@ -62,6 +65,8 @@ pub(crate) enum Event {
     AckResult(AckResult),
     /// Leases have ended, for any reason. Holds the partition's index and what is still in flight there.
     InFlight(u32, Credit),
+    /// The client is to return those of these deliveries that it hasn't started.
+    Recalled(Vec<AckId>),
 }
 
 /// The result of an ack, nack or extension of one delivery.
@@ -126,6 +131,8 @@ pub(crate) struct CreditWindow {
     filled: Arc<watch::Sender<()>>,
     /// Whether the owner gets [`Event::Waiting`] and [`Event::Idle`], and grants credit only on request.
     on_demand: bool,
+    /// Whether the window stays empty. It is read and written only while `credit` is locked.
+    has_ended: Arc<AtomicBool>,
 }
 
 /// Per partition, the last prefetched delivery that the application took.
@@ -188,6 +195,7 @@ impl ConsumerSession {
                 follows_leases: false,
                 one_per_key: false,
                 keeps_leases: false,
+                answers_recalls: false,
                 identity: Arc::default(),
                 events,
             },
@@ -209,7 +217,12 @@ impl ConsumerSession {
 impl CreditWindow {
     /// Creates a window whose owner adds credit without being asked.
     pub(crate) fn new(credit: Credit) -> Self {
-        Self { credit: Arc::new(Mutex::new(credit)), filled: Arc::default(), on_demand: false }
+        Self {
+            credit: Arc::new(Mutex::new(credit)),
+            filled: Arc::default(),
+            on_demand: false,
+            has_ended: Arc::default(),
+        }
     }
 
     /// Creates an empty window whose owner adds credit on request.
@@ -220,10 +233,20 @@ impl CreditWindow {
     /// Adds credit, up to the limits for one stream.
     pub(crate) fn put(&self, more: Credit) {
         let mut credit = self.credit.lock();
+        if self.has_ended.load(Ordering::Relaxed) {
+            return;
+        }
         credit.messages = credit.messages.saturating_add(more.messages).min(CREDIT_MESSAGES_MAX);
         credit.bytes = credit.bytes.saturating_add(more.bytes).min(CREDIT_BYTES_MAX);
         drop(credit);
         self.wake();
+    }
+
+    /// Drops the credit, and all that is added or refunded later.
+    pub(crate) fn end(&self) {
+        let mut credit = self.credit.lock();
+        *credit = Credit::default();
+        self.has_ended.store(true, Ordering::Relaxed);
     }
 
     /// Notifies the watchers.
@@ -321,6 +344,15 @@ mod tests {
         assert_eq!(window.spend(1), None, "no byte is left");
         window.put(spent);
         assert_eq!(window.empty(), credit);
+    }
+
+    #[test]
+    fn credit_that_another_node_returns_does_not_refill_an_ended_window() {
+        let window = CreditWindow::new(Credit { messages: 4, bytes: 100 });
+        let lent = window.split(2);
+        window.end();
+        window.put(lent);
+        assert_eq!(window.empty(), Credit::default());
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub(super) struct Asked {
 #[derive(Clone, Copy)]
 pub(super) enum First {
     Nothing,
-    Cancel,
+    Cancel { even_if_running: bool },
     Wait(Deadline),
 }
 
@@ -67,7 +67,7 @@ fn check_no_saga(partition: &Partition, message_id: &str) -> Result<(), ApiError
 unary_operations! {
     /// Returns the state of a message in a subscription.
     get_message_status(GetMessageStatusRequest) -> GetMessageStatusResponse = handle_get_message_status;
-    /// Settles a message that isn't in flight, in one subscription.
+    /// Ends a message as cancelled, in one subscription.
     cancel_message(CancelMessageRequest) -> CancelMessageResponse = handle_cancel_message;
 }
 
@@ -104,7 +104,8 @@ impl Session {
             check_no_saga(&asked.partition, &request.message_id)?;
             self.cluster.check_open(asked.partition.id.topic).await?;
             self.audit_frequent("messages.cancel", asked.subscription.name.as_str(), request.message_id).await;
-            status = self.statuses(&asked, First::Cancel, deadline).await?.pop().unwrap_or(status);
+            let first = First::Cancel { even_if_running: request.even_if_running };
+            status = self.statuses(&asked, first, deadline).await?.pop().unwrap_or(status);
         }
         Ok(v1::CancelMessageResponse { cancelled: status.state() == MessageState::Cancelled, status: Some(status) })
     }
@@ -162,7 +163,7 @@ impl Session {
         first: First,
         deadline: Deadline,
     ) -> Result<Vec<v1::MessageStatus>, ApiError> {
-        let cancel = matches!(first, First::Cancel);
+        let cancel = matches!(first, First::Cancel { .. });
         let ask = |leader: Leader| async move {
             let wait = if let First::Wait(until) = first { until.remaining() } else { Duration::ZERO };
             let request = FetchStatusesRequest {
@@ -172,6 +173,7 @@ impl Session {
                 subscription_id: subscription.id.get(),
                 messages: messages.clone(),
                 cancel,
+                even_if_running: matches!(first, First::Cancel { even_if_running: true }),
                 wait_ms: wait.as_millis().try_into().unwrap_or(WAIT_MS_MAX),
             };
             match leader {

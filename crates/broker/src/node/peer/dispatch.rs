@@ -46,6 +46,7 @@ impl PeerService {
         session.follows_leases = open.follows_leases;
         session.one_per_key = open.one_per_key;
         session.keeps_leases = open.keeps_leases;
+        session.answers_recalls = open.recalls;
         session.identity = open.consumer.map(controls::consumer).unwrap_or_default();
         handle.send(DispatchCommand::Join(session.clone())).await;
         let (answers, outbound) = mpsc::channel(STREAM_RESPONSES);
@@ -181,9 +182,12 @@ impl RemoteConsumer {
                 // Once messages or bytes run out, return the rest of the credit: other partitions need it.
                 return if self.window.has_credit() { Ok(()) } else { self.return_credit().await };
             }
-            Event::InFlight(_, Credit { messages, bytes }) => {
-                Content::InFlight(v1::Credit { messages: u32::try_from(messages).unwrap_or(u32::MAX), bytes, taken: 0 })
-            }
+            Event::InFlight(_, Credit { messages, bytes }) => Content::InFlight(v1::Credit {
+                messages: u32::try_from(messages).unwrap_or(u32::MAX),
+                bytes,
+                taken: 0,
+                ends: false,
+            }),
             Event::Waiting => {
                 // Large messages use up the bytes first. Bytes are lent only with messages, so return the message
                 // credit.
@@ -193,7 +197,11 @@ impl RemoteConsumer {
                 Content::Waiting(true)
             }
             Event::Idle => return self.return_credit().await,
-            Event::AckResult(_) => return Ok(()),
+            Event::Recalled(deliveries) => {
+                Content::Recall(v1::Recall { ack_ids: deliveries.iter().map(ToString::to_string).collect() })
+            }
+            // The subscriber's own actions come in calls of their own, so it hasn't asked for this result.
+            Event::AckResult(result) => Content::LostLease(settlement(&result)),
         };
         self.send(content).await
     }
@@ -204,7 +212,7 @@ impl RemoteConsumer {
             return Ok(());
         }
         let messages = u32::try_from(messages).unwrap_or(u32::MAX);
-        self.send(Content::Unspent(v1::Credit { messages, bytes, taken: 0 })).await
+        self.send(Content::Unspent(v1::Credit { messages, bytes, taken: 0, ends: false })).await
     }
 
     async fn send(&self, content: Content) -> Result<(), ()> {

@@ -33,6 +33,7 @@ mod pending;
 mod proposing;
 mod reading;
 mod ready;
+mod recalling;
 mod sessions;
 mod settling;
 mod steps;
@@ -49,6 +50,7 @@ pub use excluding::Exclusion;
 pub use latency::AckLatency;
 pub use loans::{Loans, Use};
 pub use pending::{Answer, Outcome};
+pub use recalling::{CancelMode, Notice, NoticeKind};
 pub use sessions::Credits;
 pub use steps::StepAttempt;
 pub use transferring::TransferredLeases;
@@ -240,6 +242,7 @@ pub struct Dispatcher {
     cancelled: OffsetSet,
     /// Those of them that belong to the proposed settlement.
     cancellations: OffsetSet,
+    recalls: recalling::Recalls,
     /// The position up to which each priority lane is readable.
     ends: BTreeMap<Lane, LanePosition>,
     /// The position up to which each priority lane has been read.
@@ -315,6 +318,7 @@ impl Dispatcher {
             skipped: state.skipped().cloned(),
             cancelled: OffsetSet::default(),
             cancellations: OffsetSet::default(),
+            recalls: recalling::Recalls::default(),
             ends: BTreeMap::new(),
             read: BTreeMap::new(),
             settled: state.lanes().clone(),
@@ -405,13 +409,14 @@ impl Dispatcher {
         self.sessions.len() > 0 && (due || self.has_readable()) && self.may_deliver(now_ms)
     }
 
-    /// The time of the next lease expiry, due retry or probe. Ignores retries and probes that are already due at
-    /// `now_ms`, because those wait for a subscriber and not for a timer.
+    /// The time of the next lease expiry, due retry, probe or recall. Ignores retries and probes that are already due
+    /// at `now_ms`, because those wait for a subscriber and not for a timer.
     pub fn next_due_ms(&self, now_ms: u64) -> Option<u64> {
         let later = (now_ms.saturating_add(1), Position::at(Offset::ZERO));
         let due = self.schedule.range(later..).next().map(|(due_ms, _)| *due_ms);
         let probe = self.breaker.as_ref().and_then(Breaker::next_probe_ms).filter(|probe_ms| *probe_ms > now_ms);
-        due.into_iter().chain(probe).chain(self.recheck_ms(now_ms)).chain(self.leases.first_deadline_ms()).min()
+        let others = [probe, self.recheck_ms(now_ms), self.leases.first_deadline_ms(), self.recalls.next_due_ms()];
+        others.into_iter().flatten().chain(due).min()
     }
 
     /// Checks the invariants. Its cost grows with the sessions, and the messages that are ready or in flight.

@@ -22,12 +22,14 @@ impl DispatchLoop {
             DispatchCommand::Barrier(reached) => drop(reached),
             DispatchCommand::Transfer(ended) => self.transfer = Some(ended),
             DispatchCommand::Inspect(positions, answer) => {
+                self.apply_prefetch_progress();
                 _ = answer.send(positions.into_iter().map(|position| self.dispatcher.inspect(position)).collect());
             }
-            DispatchCommand::Cancel { position, key, answer } => {
+            DispatchCommand::Cancel { position, key, mode, answer } => {
+                self.apply_prefetch_progress();
                 self.last_waiter += 1;
                 let waiter = WaiterId(self.last_waiter);
-                if self.dispatcher.cancel(position, key, waiter) {
+                if self.dispatcher.cancel_or_recall(position, key, mode, self.clock.now_ms(), waiter) {
                     self.cancellers.insert(waiter, answer);
                 } else {
                     _ = answer.send(false);
@@ -155,6 +157,9 @@ pub(super) fn join(
         Some(_) if session.follows_leases => dispatcher.join_estimated(session.id),
         Some(_) => dispatcher.join_prefetching(session.id),
         None => dispatcher.join(session.id),
+    }
+    if session.answers_recalls {
+        dispatcher.allow_recalls(session.id);
     }
     if session.keeps_leases {
         let is_stream = session.identity.kind == ConsumerKind::Stream;

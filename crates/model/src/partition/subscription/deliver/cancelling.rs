@@ -9,6 +9,8 @@ use crate::partition::OffsetSet;
 pub struct Inspection {
     /// The attempt and the time of its delivery, if it is in flight.
     pub in_flight: Option<(u32, u64)>,
+    /// Whether it is in flight, but its subscriber hasn't taken it, and would return it on a recall.
+    pub is_prefetched: bool,
     /// The number of its failed attempts. The last one may be uncommitted.
     pub failed_attempts: u32,
     /// Whether it is settled otherwise than by a cancellation. That may be uncommitted.
@@ -20,6 +22,7 @@ impl Dispatcher {
     pub fn inspect(&self, position: Position) -> Inspection {
         Inspection {
             in_flight: self.delivery_of(position),
+            is_prefetched: self.is_recallable_and_untaken(position),
             failed_attempts: self.retries.get(&position).map_or(0, |retry| retry.attempts),
             is_settled: self.is_settled(position) && !self.is_skipped(position.place),
         }
@@ -32,18 +35,26 @@ impl Dispatcher {
             self.answer_after_commit(waiter, Outcome::AlreadySettled);
             return true;
         }
+
+        let is_read = position.place < self.read_upto(position.lane);
+        let borders = self.settled.get(&position.lane).is_none_or(|settled| settled.borders(position.place));
+        if is_read && self.is_scattered() && !borders && !self.is_tracked(position) {
+            return false;
+        }
+
+        self.end_as_cancelled(position, key, waiter);
+        true
+    }
+
+    /// Cancels a message that is neither settled nor in flight.
+    pub(super) fn end_as_cancelled(&mut self, position: Position, key: Option<KeyHash>, waiter: WaiterId) {
         // An unread message is skipped when it is read.
         if position.place < self.read_upto(position.lane) || self.is_tracked(position) {
-            let borders = self.settled.get(&position.lane).is_none_or(|settled| settled.borders(position.place));
-            if self.is_scattered() && !borders && !self.is_tracked(position) {
-                return false;
-            }
             self.settle_deleted(position, key);
         }
         self.cancelled.insert(position.offset());
         self.pending.cancelled.insert(position.offset());
         self.answer_after_commit(waiter, Outcome::Done);
-        true
     }
 
     /// Takes the cancelled messages that belong to the last [`Dispatcher::settlement`].

@@ -274,6 +274,7 @@ impl Dispatcher {
         }
         self.last_leases.remove(&position);
         self.sessions.add_delivery(session, lease, meta.bytes);
+        self.watch_expiry(session, meta, now_ms);
         let mut key_order = KeyOrder::None;
         if let Some(key) = key.filter(|_| self.rules.ordered) {
             key_order = if self.key_queues.is_free(key) { KeyOrder::First } else { KeyOrder::Next };

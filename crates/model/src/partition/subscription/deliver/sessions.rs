@@ -46,6 +46,8 @@ pub(super) struct SessionDeliveries {
     keeps_leases: bool,
     /// Whether the client also reports what it takes of such leases.
     reports_taken: bool,
+    /// Whether the client returns a delivery that it hasn't started, when it is asked to.
+    answers_recalls: bool,
 }
 
 /// The messages in flight to a session.
@@ -100,6 +102,7 @@ impl Sessions {
             is_pull: false,
             keeps_leases: false,
             reports_taken: false,
+            answers_recalls: false,
         });
     }
 
@@ -120,6 +123,14 @@ impl Sessions {
 
     pub(super) fn keeps_leases(&self, session: SessionId) -> bool {
         self.sessions.get(&session).is_some_and(|it| it.keeps_leases)
+    }
+
+    pub(super) fn allow_recalls(&mut self, session: SessionId) {
+        self.sessions.entry(session).and_modify(|it| it.answers_recalls = true);
+    }
+
+    pub(super) fn answers_recalls(&self, session: SessionId) -> bool {
+        self.sessions.get(&session).is_some_and(|it| it.answers_recalls)
     }
 
     /// The leases that a session's client has not reported as taken, if it keeps its leases and reports that.

@@ -151,13 +151,14 @@ impl Dispatcher {
         }
     }
 
-    /// Extends a message's lease until `deadline_ms`.
+    /// Extends a message's lease until `deadline_ms`. The lease of a cancelled message counts as lost, because the SDKs
+    /// tell a handler only of that outcome.
     pub fn extend(&mut self, lease: Option<LeaseId>, position: Position, deadline_ms: u64, waiter: WaiterId) {
         let held = lease.filter(|lease| self.holds(*lease, position));
         if held.is_some_and(|lease| self.leases.extend(lease, deadline_ms)) {
             return self.answer(waiter, Outcome::Done);
         }
-        if self.is_settled(position) {
+        if self.is_settled(position) && !self.is_skipped(position.place) {
             return self.answer_after_commit(waiter, Outcome::AlreadySettled);
         }
         self.answer(waiter, Outcome::LeaseLost);
@@ -329,7 +330,7 @@ impl Dispatcher {
         key
     }
 
-    fn return_message(&mut self, lease: LeaseId, returned: Return, now_ms: u64, chance: u64) {
+    pub(super) fn return_message(&mut self, lease: LeaseId, returned: Return, now_ms: u64, chance: u64) {
         let Some(held) = self.revoke_lease(lease) else { return };
         let Lease { position, attempt: attempts, first_delivered_ms, meta, key, .. } = held;
         let key = key.filter(|_| self.rules.ordered);
