@@ -33,7 +33,7 @@ const (
 	MessageState_MESSAGE_STATE_SCHEDULED MessageState = 1
 	// It is due, and no attempt has failed. A message that was in flight when its leader crashed is waiting again.
 	MessageState_MESSAGE_STATE_WAITING MessageState = 2
-	// A subscriber has it, perhaps only prefetched.
+	// A subscriber has it. On a stream with `Open.recalls`, it is waiting or retrying until it is reported as taken.
 	MessageState_MESSAGE_STATE_RUNNING MessageState = 3
 	// An attempt has failed, and another follows.
 	MessageState_MESSAGE_STATE_RETRYING MessageState = 4
@@ -286,7 +286,11 @@ type CancelMessageRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	MessageId string                 `protobuf:"bytes,1,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// As in GetMessageStatusRequest.
-	Subscription  string `protobuf:"bytes,2,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	Subscription string `protobuf:"bytes,2,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	// Also cancels a running message: no further attempt begins, its subscriber loses the lease, and a later transaction
+	// with its ack is refused. Its handler may still finish, even beside the next message of its ordering key. Older
+	// nodes ignore this, and answer RUNNING.
+	EvenIfRunning bool `protobuf:"varint,3,opt,name=even_if_running,json=evenIfRunning,proto3" json:"even_if_running,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -333,6 +337,13 @@ func (x *CancelMessageRequest) GetSubscription() string {
 		return x.Subscription
 	}
 	return ""
+}
+
+func (x *CancelMessageRequest) GetEvenIfRunning() bool {
+	if x != nil {
+		return x.EvenIfRunning
+	}
+	return false
 }
 
 type CancelMessageResponse struct {
@@ -1281,11 +1292,12 @@ const file_quorate_v1_messages_proto_rawDesc = "" +
 	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12-\n" +
 	"\x04wait\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x04wait\"M\n" +
 	"\x18GetMessageStatusResponse\x121\n" +
-	"\x06status\x18\x01 \x01(\v2\x19.quorate.v1.MessageStatusR\x06status\"Y\n" +
+	"\x06status\x18\x01 \x01(\v2\x19.quorate.v1.MessageStatusR\x06status\"\x81\x01\n" +
 	"\x14CancelMessageRequest\x12\x1d\n" +
 	"\n" +
 	"message_id\x18\x01 \x01(\tR\tmessageId\x12\"\n" +
-	"\fsubscription\x18\x02 \x01(\tR\fsubscription\"h\n" +
+	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12&\n" +
+	"\x0feven_if_running\x18\x03 \x01(\bR\revenIfRunning\"h\n" +
 	"\x15CancelMessageResponse\x12\x1c\n" +
 	"\tcancelled\x18\x01 \x01(\bR\tcancelled\x121\n" +
 	"\x06status\x18\x02 \x01(\v2\x19.quorate.v1.MessageStatusR\x06status\"2\n" +

@@ -54,7 +54,7 @@ type MessageServiceClient interface {
 	// Settles a message that is scheduled, waiting or retrying, so that one subscription doesn't deliver it, even after a
 	// seek. The message stays in its topic. Needs `subscriptions.consume`, or the sender as above. Repeating the
 	// request gives the same answer. TOO_MANY_DELETED: the partition can't record further cancellations for now. The
-	// step of a saga can't be cancelled.
+	// step of a saga can't be cancelled. The call waits up to 1 s for a subscriber to return a prefetched message.
 	CancelMessage(ctx context.Context, in *CancelMessageRequest, opts ...grpc.CallOption) (*CancelMessageResponse, error)
 }
 
@@ -162,7 +162,7 @@ type MessageServiceServer interface {
 	// Settles a message that is scheduled, waiting or retrying, so that one subscription doesn't deliver it, even after a
 	// seek. The message stays in its topic. Needs `subscriptions.consume`, or the sender as above. Repeating the
 	// request gives the same answer. TOO_MANY_DELETED: the partition can't record further cancellations for now. The
-	// step of a saga can't be cancelled.
+	// step of a saga can't be cancelled. The call waits up to 1 s for a subscriber to return a prefetched message.
 	CancelMessage(context.Context, *CancelMessageRequest) (*CancelMessageResponse, error)
 	mustEmbedUnimplementedMessageServiceServer()
 }

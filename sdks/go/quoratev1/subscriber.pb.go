@@ -138,7 +138,8 @@ const (
 	Outcome_OUTCOME_DONE Outcome = 1
 	// The message was already settled: acknowledged with this or another ack id, or dead-lettered.
 	Outcome_OUTCOME_ALREADY_SETTLED Outcome = 2
-	// Nothing changed: the message was nacked or its lease expired, and it was or will be redelivered.
+	// Nothing changed: the message was nacked or its lease expired, and it was or will be redelivered. For an extension,
+	// it may also have been cancelled.
 	Outcome_OUTCOME_LEASE_LOST Outcome = 3
 	// Nothing changed: a seek has moved the subscription since the delivery.
 	Outcome_OUTCOME_SEEKED Outcome = 4
@@ -359,7 +360,11 @@ type Credit struct {
 	Bytes    uint64                 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Only with `Open.has_store`: how many deliveries of this stream the application has received so far, in stream
 	// order. 0: unchanged.
-	Taken         uint64 `protobuf:"varint,3,opt,name=taken,proto3" json:"taken,omitempty"`
+	Taken uint64 `protobuf:"varint,3,opt,name=taken,proto3" json:"taken,omitempty"`
+	// Drops the stream's unused credit, and all that is granted later. A stopping client sends this before it returns its
+	// prefetched deliveries, so that it doesn't get them again. Deliveries that are on their way, or for which another
+	// node holds credit, still arrive. Ignored in `Open`, and by older nodes.
+	Ends          bool `protobuf:"varint,4,opt,name=ends,proto3" json:"ends,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -413,6 +418,13 @@ func (x *Credit) GetTaken() uint64 {
 		return x.Taken
 	}
 	return 0
+}
+
+func (x *Credit) GetEnds() bool {
+	if x != nil {
+		return x.Ends
+	}
+	return false
 }
 
 type Ack struct {
@@ -703,6 +715,7 @@ type SubscribeResponse struct {
 	//	*SubscribeResponse_Ended
 	//	*SubscribeResponse_DeliveryRanges
 	//	*SubscribeResponse_SettlementRanges
+	//	*SubscribeResponse_Recall
 	Response      isSubscribeResponse_Response `protobuf_oneof:"response"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -790,6 +803,15 @@ func (x *SubscribeResponse) GetSettlementRanges() *SettlementRanges {
 	return nil
 }
 
+func (x *SubscribeResponse) GetRecall() *Recall {
+	if x != nil {
+		if x, ok := x.Response.(*SubscribeResponse_Recall); ok {
+			return x.Recall
+		}
+	}
+	return nil
+}
+
 type isSubscribeResponse_Response interface {
 	isSubscribeResponse_Response()
 }
@@ -799,7 +821,8 @@ type SubscribeResponse_Deliveries struct {
 }
 
 type SubscribeResponse_Settlements struct {
-	// The outcomes of acks and nacks, sent once they are final.
+	// The outcomes of acks and nacks, sent once they are final. When a delivery is cancelled although it runs, the
+	// stream gets LEASE_LOST for an extension that it hasn't asked for.
 	Settlements *Settlements `protobuf:"bytes,2,opt,name=settlements,proto3,oneof"`
 }
 
@@ -820,6 +843,11 @@ type SubscribeResponse_SettlementRanges struct {
 	SettlementRanges *SettlementRanges `protobuf:"bytes,5,opt,name=settlement_ranges,json=settlementRanges,proto3,oneof"`
 }
 
+type SubscribeResponse_Recall struct {
+	// Only with `Open.recalls`.
+	Recall *Recall `protobuf:"bytes,6,opt,name=recall,proto3,oneof"`
+}
+
 func (*SubscribeResponse_Deliveries) isSubscribeResponse_Response() {}
 
 func (*SubscribeResponse_Settlements) isSubscribeResponse_Response() {}
@@ -829,6 +857,54 @@ func (*SubscribeResponse_Ended) isSubscribeResponse_Response() {}
 func (*SubscribeResponse_DeliveryRanges) isSubscribeResponse_Response() {}
 
 func (*SubscribeResponse_SettlementRanges) isSubscribeResponse_Response() {}
+
+func (*SubscribeResponse_Recall) isSubscribeResponse_Response() {}
+
+// Asks for deliveries back. The client nacks each one that its application hasn't started as `untouched`, and never
+// starts it afterwards. It ignores the others. A delivery may be recalled more than once.
+type Recall struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	AckIds        []string               `protobuf:"bytes,1,rep,name=ack_ids,json=ackIds,proto3" json:"ack_ids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Recall) Reset() {
+	*x = Recall{}
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Recall) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Recall) ProtoMessage() {}
+
+func (x *Recall) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Recall.ProtoReflect.Descriptor instead.
+func (*Recall) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *Recall) GetAckIds() []string {
+	if x != nil {
+		return x.AckIds
+	}
+	return nil
+}
 
 type PartitionEnded struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -845,7 +921,7 @@ type PartitionEnded struct {
 
 func (x *PartitionEnded) Reset() {
 	*x = PartitionEnded{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[8]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -857,7 +933,7 @@ func (x *PartitionEnded) String() string {
 func (*PartitionEnded) ProtoMessage() {}
 
 func (x *PartitionEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[8]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -870,7 +946,7 @@ func (x *PartitionEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionEnded.ProtoReflect.Descriptor instead.
 func (*PartitionEnded) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{8}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PartitionEnded) GetPartition() uint32 {
@@ -903,7 +979,7 @@ type Deliveries struct {
 
 func (x *Deliveries) Reset() {
 	*x = Deliveries{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[9]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -915,7 +991,7 @@ func (x *Deliveries) String() string {
 func (*Deliveries) ProtoMessage() {}
 
 func (x *Deliveries) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[9]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -928,7 +1004,7 @@ func (x *Deliveries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Deliveries.ProtoReflect.Descriptor instead.
 func (*Deliveries) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{9}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Deliveries) GetDeliveries() []*Delivery {
@@ -955,7 +1031,7 @@ type Delivery struct {
 
 func (x *Delivery) Reset() {
 	*x = Delivery{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[10]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -967,7 +1043,7 @@ func (x *Delivery) String() string {
 func (*Delivery) ProtoMessage() {}
 
 func (x *Delivery) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[10]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -980,7 +1056,7 @@ func (x *Delivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivery.ProtoReflect.Descriptor instead.
 func (*Delivery) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{10}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Delivery) GetMessage() *ReceivedMessage {
@@ -1027,7 +1103,7 @@ type DeliveryRanges struct {
 
 func (x *DeliveryRanges) Reset() {
 	*x = DeliveryRanges{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[11]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1039,7 +1115,7 @@ func (x *DeliveryRanges) String() string {
 func (*DeliveryRanges) ProtoMessage() {}
 
 func (x *DeliveryRanges) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[11]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1052,7 +1128,7 @@ func (x *DeliveryRanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryRanges.ProtoReflect.Descriptor instead.
 func (*DeliveryRanges) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{11}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeliveryRanges) GetRanges() []*DeliveryRange {
@@ -1075,7 +1151,7 @@ type DeliveryRange struct {
 
 func (x *DeliveryRange) Reset() {
 	*x = DeliveryRange{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[12]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1087,7 +1163,7 @@ func (x *DeliveryRange) String() string {
 func (*DeliveryRange) ProtoMessage() {}
 
 func (x *DeliveryRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[12]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1100,7 +1176,7 @@ func (x *DeliveryRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryRange.ProtoReflect.Descriptor instead.
 func (*DeliveryRange) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{12}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DeliveryRange) GetFirst() *Delivery {
@@ -1131,7 +1207,7 @@ type FollowingMessage struct {
 
 func (x *FollowingMessage) Reset() {
 	*x = FollowingMessage{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[13]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1143,7 +1219,7 @@ func (x *FollowingMessage) String() string {
 func (*FollowingMessage) ProtoMessage() {}
 
 func (x *FollowingMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[13]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1156,7 +1232,7 @@ func (x *FollowingMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowingMessage.ProtoReflect.Descriptor instead.
 func (*FollowingMessage) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{13}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *FollowingMessage) GetData() []byte {
@@ -1196,7 +1272,7 @@ type Settlements struct {
 
 func (x *Settlements) Reset() {
 	*x = Settlements{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[14]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1208,7 +1284,7 @@ func (x *Settlements) String() string {
 func (*Settlements) ProtoMessage() {}
 
 func (x *Settlements) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[14]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1221,7 +1297,7 @@ func (x *Settlements) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settlements.ProtoReflect.Descriptor instead.
 func (*Settlements) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{14}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Settlements) GetSettlements() []*Settlement {
@@ -1243,7 +1319,7 @@ type Settlement struct {
 
 func (x *Settlement) Reset() {
 	*x = Settlement{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[15]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1255,7 +1331,7 @@ func (x *Settlement) String() string {
 func (*Settlement) ProtoMessage() {}
 
 func (x *Settlement) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[15]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1268,7 +1344,7 @@ func (x *Settlement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settlement.ProtoReflect.Descriptor instead.
 func (*Settlement) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{15}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Settlement) GetAckId() string {
@@ -1301,7 +1377,7 @@ type SettlementRanges struct {
 
 func (x *SettlementRanges) Reset() {
 	*x = SettlementRanges{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[16]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1313,7 +1389,7 @@ func (x *SettlementRanges) String() string {
 func (*SettlementRanges) ProtoMessage() {}
 
 func (x *SettlementRanges) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[16]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1326,7 +1402,7 @@ func (x *SettlementRanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettlementRanges.ProtoReflect.Descriptor instead.
 func (*SettlementRanges) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{16}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SettlementRanges) GetRanges() []*SettlementRange {
@@ -1348,7 +1424,7 @@ type SettlementRange struct {
 
 func (x *SettlementRange) Reset() {
 	*x = SettlementRange{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[17]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1360,7 +1436,7 @@ func (x *SettlementRange) String() string {
 func (*SettlementRange) ProtoMessage() {}
 
 func (x *SettlementRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[17]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1373,7 +1449,7 @@ func (x *SettlementRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettlementRange.ProtoReflect.Descriptor instead.
 func (*SettlementRange) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{17}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SettlementRange) GetFirst() *Settlement {
@@ -1408,7 +1484,7 @@ type PullRequest struct {
 
 func (x *PullRequest) Reset() {
 	*x = PullRequest{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[18]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1420,7 +1496,7 @@ func (x *PullRequest) String() string {
 func (*PullRequest) ProtoMessage() {}
 
 func (x *PullRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[18]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1433,7 +1509,7 @@ func (x *PullRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullRequest.ProtoReflect.Descriptor instead.
 func (*PullRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{18}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PullRequest) GetSubscription() string {
@@ -1480,7 +1556,7 @@ type PullResponse struct {
 
 func (x *PullResponse) Reset() {
 	*x = PullResponse{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[19]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1492,7 +1568,7 @@ func (x *PullResponse) String() string {
 func (*PullResponse) ProtoMessage() {}
 
 func (x *PullResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[19]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1505,7 +1581,7 @@ func (x *PullResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullResponse.ProtoReflect.Descriptor instead.
 func (*PullResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{19}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PullResponse) GetDeliveries() []*Delivery {
@@ -1526,7 +1602,7 @@ type AcknowledgeRequest struct {
 
 func (x *AcknowledgeRequest) Reset() {
 	*x = AcknowledgeRequest{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[20]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1538,7 +1614,7 @@ func (x *AcknowledgeRequest) String() string {
 func (*AcknowledgeRequest) ProtoMessage() {}
 
 func (x *AcknowledgeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[20]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1551,7 +1627,7 @@ func (x *AcknowledgeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeRequest.ProtoReflect.Descriptor instead.
 func (*AcknowledgeRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{20}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *AcknowledgeRequest) GetSubscription() string {
@@ -1578,7 +1654,7 @@ type AcknowledgeResponse struct {
 
 func (x *AcknowledgeResponse) Reset() {
 	*x = AcknowledgeResponse{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[21]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1590,7 +1666,7 @@ func (x *AcknowledgeResponse) String() string {
 func (*AcknowledgeResponse) ProtoMessage() {}
 
 func (x *AcknowledgeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[21]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1603,7 +1679,7 @@ func (x *AcknowledgeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeResponse.ProtoReflect.Descriptor instead.
 func (*AcknowledgeResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{21}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *AcknowledgeResponse) GetSettlements() []*Settlement {
@@ -1623,7 +1699,7 @@ type ModifyAckDeadlineRequest struct {
 
 func (x *ModifyAckDeadlineRequest) Reset() {
 	*x = ModifyAckDeadlineRequest{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[22]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1635,7 +1711,7 @@ func (x *ModifyAckDeadlineRequest) String() string {
 func (*ModifyAckDeadlineRequest) ProtoMessage() {}
 
 func (x *ModifyAckDeadlineRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[22]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1648,7 +1724,7 @@ func (x *ModifyAckDeadlineRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModifyAckDeadlineRequest.ProtoReflect.Descriptor instead.
 func (*ModifyAckDeadlineRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{22}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ModifyAckDeadlineRequest) GetSubscription() string {
@@ -1674,7 +1750,7 @@ type ModifyAckDeadlineResponse struct {
 
 func (x *ModifyAckDeadlineResponse) Reset() {
 	*x = ModifyAckDeadlineResponse{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[23]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1686,7 +1762,7 @@ func (x *ModifyAckDeadlineResponse) String() string {
 func (*ModifyAckDeadlineResponse) ProtoMessage() {}
 
 func (x *ModifyAckDeadlineResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[23]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1699,7 +1775,7 @@ func (x *ModifyAckDeadlineResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModifyAckDeadlineResponse.ProtoReflect.Descriptor instead.
 func (*ModifyAckDeadlineResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{23}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ModifyAckDeadlineResponse) GetSettlements() []*Settlement {
@@ -1719,7 +1795,7 @@ type NackRequest struct {
 
 func (x *NackRequest) Reset() {
 	*x = NackRequest{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[24]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1731,7 +1807,7 @@ func (x *NackRequest) String() string {
 func (*NackRequest) ProtoMessage() {}
 
 func (x *NackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[24]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1744,7 +1820,7 @@ func (x *NackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NackRequest.ProtoReflect.Descriptor instead.
 func (*NackRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{24}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *NackRequest) GetSubscription() string {
@@ -1770,7 +1846,7 @@ type NackResponse struct {
 
 func (x *NackResponse) Reset() {
 	*x = NackResponse{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[25]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1782,7 +1858,7 @@ func (x *NackResponse) String() string {
 func (*NackResponse) ProtoMessage() {}
 
 func (x *NackResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[25]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1795,7 +1871,7 @@ func (x *NackResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NackResponse.ProtoReflect.Descriptor instead.
 func (*NackResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{25}
+	return file_quorate_v1_subscriber_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *NackResponse) GetSettlements() []*Settlement {
@@ -1828,14 +1904,17 @@ type SubscribeRequest_Open struct {
 	ConsumerName string `protobuf:"bytes,6,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
 	// The deliveries stay in flight when leadership is transferred, or this node shuts down. See
 	// `PartitionEnded.leases_kept`. If false, they are redelivered at once. Ignored by older nodes.
-	KeepsLeases   bool `protobuf:"varint,7,opt,name=keeps_leases,json=keepsLeases,proto3" json:"keeps_leases,omitempty"`
+	KeepsLeases bool `protobuf:"varint,7,opt,name=keeps_leases,json=keepsLeases,proto3" json:"keeps_leases,omitempty"`
+	// The client answers `Recall`. A delivery that isn't reported as taken then counts as waiting, and a cancel or an
+	// expiry reaches it. Ignored without `has_store`, and by older nodes.
+	Recalls       bool `protobuf:"varint,8,opt,name=recalls,proto3" json:"recalls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscribeRequest_Open) Reset() {
 	*x = SubscribeRequest_Open{}
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[26]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1847,7 +1926,7 @@ func (x *SubscribeRequest_Open) String() string {
 func (*SubscribeRequest_Open) ProtoMessage() {}
 
 func (x *SubscribeRequest_Open) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscriber_proto_msgTypes[26]
+	mi := &file_quorate_v1_subscriber_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1919,12 +1998,19 @@ func (x *SubscribeRequest_Open) GetKeepsLeases() bool {
 	return false
 }
 
+func (x *SubscribeRequest_Open) GetRecalls() bool {
+	if x != nil {
+		return x.Recalls
+	}
+	return false
+}
+
 var File_quorate_v1_subscriber_proto protoreflect.FileDescriptor
 
 const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"\n" +
 	"\x1bquorate/v1/subscriber.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\"\xd8\x04\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\"\xf2\x04\n" +
 	"\x10SubscribeRequest\x127\n" +
 	"\x04open\x18\x01 \x01(\v2!.quorate.v1.SubscribeRequest.OpenH\x00R\x04open\x12,\n" +
 	"\x06credit\x18\x02 \x01(\v2\x12.quorate.v1.CreditH\x00R\x06credit\x12#\n" +
@@ -1932,7 +2018,7 @@ const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"\x04nack\x18\x04 \x01(\v2\x10.quorate.v1.NackH\x00R\x04nack\x12,\n" +
 	"\x06extend\x18\x05 \x01(\v2\x12.quorate.v1.ExtendH\x00R\x06extend\x126\n" +
 	"\n" +
-	"ack_ranges\x18\x06 \x01(\v2\x15.quorate.v1.AckRangesH\x00R\tackRanges\x1a\x9e\x02\n" +
+	"ack_ranges\x18\x06 \x01(\v2\x15.quorate.v1.AckRangesH\x00R\tackRanges\x1a\xb8\x02\n" +
 	"\x04Open\x12\"\n" +
 	"\fsubscription\x18\x01 \x01(\tR\fsubscription\x12\x1e\n" +
 	"\n" +
@@ -1943,12 +2029,14 @@ const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"\x06ranges\x18\x05 \x01(\bR\x06ranges\x12)\n" +
 	"\x10partition_errors\x187 \x01(\bR\x0fpartitionErrors\x12#\n" +
 	"\rconsumer_name\x18\x06 \x01(\tR\fconsumerName\x12!\n" +
-	"\fkeeps_leases\x18\a \x01(\bR\vkeepsLeasesB\t\n" +
-	"\arequest\"P\n" +
+	"\fkeeps_leases\x18\a \x01(\bR\vkeepsLeases\x12\x18\n" +
+	"\arecalls\x18\b \x01(\bR\arecallsB\t\n" +
+	"\arequest\"d\n" +
 	"\x06Credit\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\rR\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x14\n" +
-	"\x05taken\x18\x03 \x01(\x04R\x05taken\"\x1e\n" +
+	"\x05taken\x18\x03 \x01(\x04R\x05taken\x12\x12\n" +
+	"\x04ends\x18\x04 \x01(\bR\x04ends\"\x1e\n" +
 	"\x03Ack\x12\x17\n" +
 	"\aack_ids\x18\x01 \x03(\tR\x06ackIds\"9\n" +
 	"\tAckRanges\x12,\n" +
@@ -1965,7 +2053,7 @@ const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"deadLetter\"_\n" +
 	"\x06Extend\x12\x17\n" +
 	"\aack_ids\x18\x01 \x03(\tR\x06ackIds\x12<\n" +
-	"\fack_deadline\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\vackDeadline\"\xde\x02\n" +
+	"\fack_deadline\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\vackDeadline\"\x8c\x03\n" +
 	"\x11SubscribeResponse\x128\n" +
 	"\n" +
 	"deliveries\x18\x01 \x01(\v2\x16.quorate.v1.DeliveriesH\x00R\n" +
@@ -1973,9 +2061,12 @@ const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"\vsettlements\x18\x02 \x01(\v2\x17.quorate.v1.SettlementsH\x00R\vsettlements\x122\n" +
 	"\x05ended\x18\x03 \x01(\v2\x1a.quorate.v1.PartitionEndedH\x00R\x05ended\x12E\n" +
 	"\x0fdelivery_ranges\x18\x04 \x01(\v2\x1a.quorate.v1.DeliveryRangesH\x00R\x0edeliveryRanges\x12K\n" +
-	"\x11settlement_ranges\x18\x05 \x01(\v2\x1c.quorate.v1.SettlementRangesH\x00R\x10settlementRangesB\n" +
+	"\x11settlement_ranges\x18\x05 \x01(\v2\x1c.quorate.v1.SettlementRangesH\x00R\x10settlementRanges\x12,\n" +
+	"\x06recall\x18\x06 \x01(\v2\x12.quorate.v1.RecallH\x00R\x06recallB\n" +
 	"\n" +
-	"\bresponse\"\x7f\n" +
+	"\bresponse\"!\n" +
+	"\x06Recall\x12\x17\n" +
+	"\aack_ids\x18\x01 \x03(\tR\x06ackIds\"\x7f\n" +
 	"\x0ePartitionEnded\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12.\n" +
 	"\x05error\x18\x02 \x01(\v2\x18.quorate.v1.PublishErrorR\x05error\x12\x1f\n" +
@@ -2087,7 +2178,7 @@ func file_quorate_v1_subscriber_proto_rawDescGZIP() []byte {
 }
 
 var file_quorate_v1_subscriber_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_quorate_v1_subscriber_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_quorate_v1_subscriber_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_quorate_v1_subscriber_proto_goTypes = []any{
 	(KeyOrder)(0),                     // 0: quorate.v1.KeyOrder
 	(Action)(0),                       // 1: quorate.v1.Action
@@ -2100,81 +2191,83 @@ var file_quorate_v1_subscriber_proto_goTypes = []any{
 	(*Nack)(nil),                      // 8: quorate.v1.Nack
 	(*Extend)(nil),                    // 9: quorate.v1.Extend
 	(*SubscribeResponse)(nil),         // 10: quorate.v1.SubscribeResponse
-	(*PartitionEnded)(nil),            // 11: quorate.v1.PartitionEnded
-	(*Deliveries)(nil),                // 12: quorate.v1.Deliveries
-	(*Delivery)(nil),                  // 13: quorate.v1.Delivery
-	(*DeliveryRanges)(nil),            // 14: quorate.v1.DeliveryRanges
-	(*DeliveryRange)(nil),             // 15: quorate.v1.DeliveryRange
-	(*FollowingMessage)(nil),          // 16: quorate.v1.FollowingMessage
-	(*Settlements)(nil),               // 17: quorate.v1.Settlements
-	(*Settlement)(nil),                // 18: quorate.v1.Settlement
-	(*SettlementRanges)(nil),          // 19: quorate.v1.SettlementRanges
-	(*SettlementRange)(nil),           // 20: quorate.v1.SettlementRange
-	(*PullRequest)(nil),               // 21: quorate.v1.PullRequest
-	(*PullResponse)(nil),              // 22: quorate.v1.PullResponse
-	(*AcknowledgeRequest)(nil),        // 23: quorate.v1.AcknowledgeRequest
-	(*AcknowledgeResponse)(nil),       // 24: quorate.v1.AcknowledgeResponse
-	(*ModifyAckDeadlineRequest)(nil),  // 25: quorate.v1.ModifyAckDeadlineRequest
-	(*ModifyAckDeadlineResponse)(nil), // 26: quorate.v1.ModifyAckDeadlineResponse
-	(*NackRequest)(nil),               // 27: quorate.v1.NackRequest
-	(*NackResponse)(nil),              // 28: quorate.v1.NackResponse
-	(*SubscribeRequest_Open)(nil),     // 29: quorate.v1.SubscribeRequest.Open
-	nil,                               // 30: quorate.v1.FollowingMessage.AttributesEntry
-	(*durationpb.Duration)(nil),       // 31: google.protobuf.Duration
-	(*PublishError)(nil),              // 32: quorate.v1.PublishError
-	(*ReceivedMessage)(nil),           // 33: quorate.v1.ReceivedMessage
+	(*Recall)(nil),                    // 11: quorate.v1.Recall
+	(*PartitionEnded)(nil),            // 12: quorate.v1.PartitionEnded
+	(*Deliveries)(nil),                // 13: quorate.v1.Deliveries
+	(*Delivery)(nil),                  // 14: quorate.v1.Delivery
+	(*DeliveryRanges)(nil),            // 15: quorate.v1.DeliveryRanges
+	(*DeliveryRange)(nil),             // 16: quorate.v1.DeliveryRange
+	(*FollowingMessage)(nil),          // 17: quorate.v1.FollowingMessage
+	(*Settlements)(nil),               // 18: quorate.v1.Settlements
+	(*Settlement)(nil),                // 19: quorate.v1.Settlement
+	(*SettlementRanges)(nil),          // 20: quorate.v1.SettlementRanges
+	(*SettlementRange)(nil),           // 21: quorate.v1.SettlementRange
+	(*PullRequest)(nil),               // 22: quorate.v1.PullRequest
+	(*PullResponse)(nil),              // 23: quorate.v1.PullResponse
+	(*AcknowledgeRequest)(nil),        // 24: quorate.v1.AcknowledgeRequest
+	(*AcknowledgeResponse)(nil),       // 25: quorate.v1.AcknowledgeResponse
+	(*ModifyAckDeadlineRequest)(nil),  // 26: quorate.v1.ModifyAckDeadlineRequest
+	(*ModifyAckDeadlineResponse)(nil), // 27: quorate.v1.ModifyAckDeadlineResponse
+	(*NackRequest)(nil),               // 28: quorate.v1.NackRequest
+	(*NackResponse)(nil),              // 29: quorate.v1.NackResponse
+	(*SubscribeRequest_Open)(nil),     // 30: quorate.v1.SubscribeRequest.Open
+	nil,                               // 31: quorate.v1.FollowingMessage.AttributesEntry
+	(*durationpb.Duration)(nil),       // 32: google.protobuf.Duration
+	(*PublishError)(nil),              // 33: quorate.v1.PublishError
+	(*ReceivedMessage)(nil),           // 34: quorate.v1.ReceivedMessage
 }
 var file_quorate_v1_subscriber_proto_depIdxs = []int32{
-	29, // 0: quorate.v1.SubscribeRequest.open:type_name -> quorate.v1.SubscribeRequest.Open
+	30, // 0: quorate.v1.SubscribeRequest.open:type_name -> quorate.v1.SubscribeRequest.Open
 	4,  // 1: quorate.v1.SubscribeRequest.credit:type_name -> quorate.v1.Credit
 	5,  // 2: quorate.v1.SubscribeRequest.ack:type_name -> quorate.v1.Ack
 	8,  // 3: quorate.v1.SubscribeRequest.nack:type_name -> quorate.v1.Nack
 	9,  // 4: quorate.v1.SubscribeRequest.extend:type_name -> quorate.v1.Extend
 	6,  // 5: quorate.v1.SubscribeRequest.ack_ranges:type_name -> quorate.v1.AckRanges
 	7,  // 6: quorate.v1.AckRanges.ranges:type_name -> quorate.v1.AckRange
-	31, // 7: quorate.v1.Nack.pause:type_name -> google.protobuf.Duration
-	31, // 8: quorate.v1.Extend.ack_deadline:type_name -> google.protobuf.Duration
-	12, // 9: quorate.v1.SubscribeResponse.deliveries:type_name -> quorate.v1.Deliveries
-	17, // 10: quorate.v1.SubscribeResponse.settlements:type_name -> quorate.v1.Settlements
-	11, // 11: quorate.v1.SubscribeResponse.ended:type_name -> quorate.v1.PartitionEnded
-	14, // 12: quorate.v1.SubscribeResponse.delivery_ranges:type_name -> quorate.v1.DeliveryRanges
-	19, // 13: quorate.v1.SubscribeResponse.settlement_ranges:type_name -> quorate.v1.SettlementRanges
-	32, // 14: quorate.v1.PartitionEnded.error:type_name -> quorate.v1.PublishError
-	13, // 15: quorate.v1.Deliveries.deliveries:type_name -> quorate.v1.Delivery
-	33, // 16: quorate.v1.Delivery.message:type_name -> quorate.v1.ReceivedMessage
-	0,  // 17: quorate.v1.Delivery.key_order:type_name -> quorate.v1.KeyOrder
-	15, // 18: quorate.v1.DeliveryRanges.ranges:type_name -> quorate.v1.DeliveryRange
-	13, // 19: quorate.v1.DeliveryRange.first:type_name -> quorate.v1.Delivery
-	16, // 20: quorate.v1.DeliveryRange.following:type_name -> quorate.v1.FollowingMessage
-	30, // 21: quorate.v1.FollowingMessage.attributes:type_name -> quorate.v1.FollowingMessage.AttributesEntry
-	18, // 22: quorate.v1.Settlements.settlements:type_name -> quorate.v1.Settlement
-	2,  // 23: quorate.v1.Settlement.outcome:type_name -> quorate.v1.Outcome
-	1,  // 24: quorate.v1.Settlement.action:type_name -> quorate.v1.Action
-	20, // 25: quorate.v1.SettlementRanges.ranges:type_name -> quorate.v1.SettlementRange
-	18, // 26: quorate.v1.SettlementRange.first:type_name -> quorate.v1.Settlement
-	31, // 27: quorate.v1.PullRequest.wait:type_name -> google.protobuf.Duration
-	13, // 28: quorate.v1.PullResponse.deliveries:type_name -> quorate.v1.Delivery
-	18, // 29: quorate.v1.AcknowledgeResponse.settlements:type_name -> quorate.v1.Settlement
-	9,  // 30: quorate.v1.ModifyAckDeadlineRequest.extend:type_name -> quorate.v1.Extend
-	18, // 31: quorate.v1.ModifyAckDeadlineResponse.settlements:type_name -> quorate.v1.Settlement
-	8,  // 32: quorate.v1.NackRequest.nack:type_name -> quorate.v1.Nack
-	18, // 33: quorate.v1.NackResponse.settlements:type_name -> quorate.v1.Settlement
-	4,  // 34: quorate.v1.SubscribeRequest.Open.credit:type_name -> quorate.v1.Credit
-	3,  // 35: quorate.v1.SubscriberService.Subscribe:input_type -> quorate.v1.SubscribeRequest
-	21, // 36: quorate.v1.SubscriberService.Pull:input_type -> quorate.v1.PullRequest
-	23, // 37: quorate.v1.SubscriberService.Acknowledge:input_type -> quorate.v1.AcknowledgeRequest
-	25, // 38: quorate.v1.SubscriberService.ModifyAckDeadline:input_type -> quorate.v1.ModifyAckDeadlineRequest
-	27, // 39: quorate.v1.SubscriberService.Nack:input_type -> quorate.v1.NackRequest
-	10, // 40: quorate.v1.SubscriberService.Subscribe:output_type -> quorate.v1.SubscribeResponse
-	22, // 41: quorate.v1.SubscriberService.Pull:output_type -> quorate.v1.PullResponse
-	24, // 42: quorate.v1.SubscriberService.Acknowledge:output_type -> quorate.v1.AcknowledgeResponse
-	26, // 43: quorate.v1.SubscriberService.ModifyAckDeadline:output_type -> quorate.v1.ModifyAckDeadlineResponse
-	28, // 44: quorate.v1.SubscriberService.Nack:output_type -> quorate.v1.NackResponse
-	40, // [40:45] is the sub-list for method output_type
-	35, // [35:40] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	32, // 7: quorate.v1.Nack.pause:type_name -> google.protobuf.Duration
+	32, // 8: quorate.v1.Extend.ack_deadline:type_name -> google.protobuf.Duration
+	13, // 9: quorate.v1.SubscribeResponse.deliveries:type_name -> quorate.v1.Deliveries
+	18, // 10: quorate.v1.SubscribeResponse.settlements:type_name -> quorate.v1.Settlements
+	12, // 11: quorate.v1.SubscribeResponse.ended:type_name -> quorate.v1.PartitionEnded
+	15, // 12: quorate.v1.SubscribeResponse.delivery_ranges:type_name -> quorate.v1.DeliveryRanges
+	20, // 13: quorate.v1.SubscribeResponse.settlement_ranges:type_name -> quorate.v1.SettlementRanges
+	11, // 14: quorate.v1.SubscribeResponse.recall:type_name -> quorate.v1.Recall
+	33, // 15: quorate.v1.PartitionEnded.error:type_name -> quorate.v1.PublishError
+	14, // 16: quorate.v1.Deliveries.deliveries:type_name -> quorate.v1.Delivery
+	34, // 17: quorate.v1.Delivery.message:type_name -> quorate.v1.ReceivedMessage
+	0,  // 18: quorate.v1.Delivery.key_order:type_name -> quorate.v1.KeyOrder
+	16, // 19: quorate.v1.DeliveryRanges.ranges:type_name -> quorate.v1.DeliveryRange
+	14, // 20: quorate.v1.DeliveryRange.first:type_name -> quorate.v1.Delivery
+	17, // 21: quorate.v1.DeliveryRange.following:type_name -> quorate.v1.FollowingMessage
+	31, // 22: quorate.v1.FollowingMessage.attributes:type_name -> quorate.v1.FollowingMessage.AttributesEntry
+	19, // 23: quorate.v1.Settlements.settlements:type_name -> quorate.v1.Settlement
+	2,  // 24: quorate.v1.Settlement.outcome:type_name -> quorate.v1.Outcome
+	1,  // 25: quorate.v1.Settlement.action:type_name -> quorate.v1.Action
+	21, // 26: quorate.v1.SettlementRanges.ranges:type_name -> quorate.v1.SettlementRange
+	19, // 27: quorate.v1.SettlementRange.first:type_name -> quorate.v1.Settlement
+	32, // 28: quorate.v1.PullRequest.wait:type_name -> google.protobuf.Duration
+	14, // 29: quorate.v1.PullResponse.deliveries:type_name -> quorate.v1.Delivery
+	19, // 30: quorate.v1.AcknowledgeResponse.settlements:type_name -> quorate.v1.Settlement
+	9,  // 31: quorate.v1.ModifyAckDeadlineRequest.extend:type_name -> quorate.v1.Extend
+	19, // 32: quorate.v1.ModifyAckDeadlineResponse.settlements:type_name -> quorate.v1.Settlement
+	8,  // 33: quorate.v1.NackRequest.nack:type_name -> quorate.v1.Nack
+	19, // 34: quorate.v1.NackResponse.settlements:type_name -> quorate.v1.Settlement
+	4,  // 35: quorate.v1.SubscribeRequest.Open.credit:type_name -> quorate.v1.Credit
+	3,  // 36: quorate.v1.SubscriberService.Subscribe:input_type -> quorate.v1.SubscribeRequest
+	22, // 37: quorate.v1.SubscriberService.Pull:input_type -> quorate.v1.PullRequest
+	24, // 38: quorate.v1.SubscriberService.Acknowledge:input_type -> quorate.v1.AcknowledgeRequest
+	26, // 39: quorate.v1.SubscriberService.ModifyAckDeadline:input_type -> quorate.v1.ModifyAckDeadlineRequest
+	28, // 40: quorate.v1.SubscriberService.Nack:input_type -> quorate.v1.NackRequest
+	10, // 41: quorate.v1.SubscriberService.Subscribe:output_type -> quorate.v1.SubscribeResponse
+	23, // 42: quorate.v1.SubscriberService.Pull:output_type -> quorate.v1.PullResponse
+	25, // 43: quorate.v1.SubscriberService.Acknowledge:output_type -> quorate.v1.AcknowledgeResponse
+	27, // 44: quorate.v1.SubscriberService.ModifyAckDeadline:output_type -> quorate.v1.ModifyAckDeadlineResponse
+	29, // 45: quorate.v1.SubscriberService.Nack:output_type -> quorate.v1.NackResponse
+	41, // [41:46] is the sub-list for method output_type
+	36, // [36:41] is the sub-list for method input_type
+	36, // [36:36] is the sub-list for extension type_name
+	36, // [36:36] is the sub-list for extension extendee
+	0,  // [0:36] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_subscriber_proto_init() }
@@ -2198,6 +2291,7 @@ func file_quorate_v1_subscriber_proto_init() {
 		(*SubscribeResponse_Ended)(nil),
 		(*SubscribeResponse_DeliveryRanges)(nil),
 		(*SubscribeResponse_SettlementRanges)(nil),
+		(*SubscribeResponse_Recall)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -2205,7 +2299,7 @@ func file_quorate_v1_subscriber_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_subscriber_proto_rawDesc), len(file_quorate_v1_subscriber_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   28,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -265,6 +265,7 @@ from .subscriber_pb2 import AckRange as AckRange
 from .subscriber_pb2 import Nack as Nack
 from .subscriber_pb2 import Extend as Extend
 from .subscriber_pb2 import SubscribeResponse as SubscribeResponse
+from .subscriber_pb2 import Recall as Recall
 from .subscriber_pb2 import PartitionEnded as PartitionEnded
 from .subscriber_pb2 import Deliveries as Deliveries
 from .subscriber_pb2 import Delivery as Delivery

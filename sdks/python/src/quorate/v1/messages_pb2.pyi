@@ -126,15 +126,18 @@ class CancelMessageRequest(google.protobuf.message.Message):
 
     MESSAGE_ID_FIELD_NUMBER: builtins.int
     SUBSCRIPTION_FIELD_NUMBER: builtins.int
+    EVEN_IF_RUNNING_FIELD_NUMBER: builtins.int
     message_id: builtins.str
     subscription: builtins.str
+    even_if_running: builtins.bool
     def __init__(
         self,
         *,
         message_id: builtins.str = ...,
         subscription: builtins.str = ...,
+        even_if_running: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["message_id", b"message_id", "subscription", b"subscription"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["even_if_running", b"even_if_running", "message_id", b"message_id", "subscription", b"subscription"]) -> None: ...
 
 global___CancelMessageRequest = CancelMessageRequest
 

@@ -101,12 +101,14 @@ class SubscribeRequest(google.protobuf.message.Message):
         PARTITION_ERRORS_FIELD_NUMBER: builtins.int
         CONSUMER_NAME_FIELD_NUMBER: builtins.int
         KEEPS_LEASES_FIELD_NUMBER: builtins.int
+        RECALLS_FIELD_NUMBER: builtins.int
         subscription: builtins.str
         has_store: builtins.bool
         ranges: builtins.bool
         partition_errors: builtins.bool
         consumer_name: builtins.str
         keeps_leases: builtins.bool
+        recalls: builtins.bool
         @property
         def partitions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
         @property
@@ -122,9 +124,10 @@ class SubscribeRequest(google.protobuf.message.Message):
             partition_errors: builtins.bool = ...,
             consumer_name: builtins.str = ...,
             keeps_leases: builtins.bool = ...,
+            recalls: builtins.bool = ...,
         ) -> None: ...
         def HasField(self, field_name: typing.Literal["credit", b"credit"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["consumer_name", b"consumer_name", "credit", b"credit", "has_store", b"has_store", "keeps_leases", b"keeps_leases", "partition_errors", b"partition_errors", "partitions", b"partitions", "ranges", b"ranges", "subscription", b"subscription"]) -> None: ...
+        def ClearField(self, field_name: typing.Literal["consumer_name", b"consumer_name", "credit", b"credit", "has_store", b"has_store", "keeps_leases", b"keeps_leases", "partition_errors", b"partition_errors", "partitions", b"partitions", "ranges", b"ranges", "recalls", b"recalls", "subscription", b"subscription"]) -> None: ...
 
     OPEN_FIELD_NUMBER: builtins.int
     CREDIT_FIELD_NUMBER: builtins.int
@@ -167,17 +170,20 @@ class Credit(google.protobuf.message.Message):
     MESSAGES_FIELD_NUMBER: builtins.int
     BYTES_FIELD_NUMBER: builtins.int
     TAKEN_FIELD_NUMBER: builtins.int
+    ENDS_FIELD_NUMBER: builtins.int
     messages: builtins.int
     bytes: builtins.int
     taken: builtins.int
+    ends: builtins.bool
     def __init__(
         self,
         *,
         messages: builtins.int = ...,
         bytes: builtins.int = ...,
         taken: builtins.int = ...,
+        ends: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bytes", b"bytes", "messages", b"messages", "taken", b"taken"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bytes", b"bytes", "ends", b"ends", "messages", b"messages", "taken", b"taken"]) -> None: ...
 
 global___Credit = Credit
 
@@ -291,6 +297,7 @@ class SubscribeResponse(google.protobuf.message.Message):
     ENDED_FIELD_NUMBER: builtins.int
     DELIVERY_RANGES_FIELD_NUMBER: builtins.int
     SETTLEMENT_RANGES_FIELD_NUMBER: builtins.int
+    RECALL_FIELD_NUMBER: builtins.int
     @property
     def deliveries(self) -> global___Deliveries: ...
     @property
@@ -301,6 +308,8 @@ class SubscribeResponse(google.protobuf.message.Message):
     def delivery_ranges(self) -> global___DeliveryRanges: ...
     @property
     def settlement_ranges(self) -> global___SettlementRanges: ...
+    @property
+    def recall(self) -> global___Recall: ...
     def __init__(
         self,
         *,
@@ -309,12 +318,29 @@ class SubscribeResponse(google.protobuf.message.Message):
         ended: global___PartitionEnded | None = ...,
         delivery_ranges: global___DeliveryRanges | None = ...,
         settlement_ranges: global___SettlementRanges | None = ...,
+        recall: global___Recall | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["deliveries", b"deliveries", "delivery_ranges", b"delivery_ranges", "ended", b"ended", "response", b"response", "settlement_ranges", b"settlement_ranges", "settlements", b"settlements"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["deliveries", b"deliveries", "delivery_ranges", b"delivery_ranges", "ended", b"ended", "response", b"response", "settlement_ranges", b"settlement_ranges", "settlements", b"settlements"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["response", b"response"]) -> typing.Literal["deliveries", "settlements", "ended", "delivery_ranges", "settlement_ranges"] | None: ...
+    def HasField(self, field_name: typing.Literal["deliveries", b"deliveries", "delivery_ranges", b"delivery_ranges", "ended", b"ended", "recall", b"recall", "response", b"response", "settlement_ranges", b"settlement_ranges", "settlements", b"settlements"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["deliveries", b"deliveries", "delivery_ranges", b"delivery_ranges", "ended", b"ended", "recall", b"recall", "response", b"response", "settlement_ranges", b"settlement_ranges", "settlements", b"settlements"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["response", b"response"]) -> typing.Literal["deliveries", "settlements", "ended", "delivery_ranges", "settlement_ranges", "recall"] | None: ...
 
 global___SubscribeResponse = SubscribeResponse
+
+@typing.final
+class Recall(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ACK_IDS_FIELD_NUMBER: builtins.int
+    @property
+    def ack_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        ack_ids: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ack_ids", b"ack_ids"]) -> None: ...
+
+global___Recall = Recall
 
 @typing.final
 class PartitionEnded(google.protobuf.message.Message):
