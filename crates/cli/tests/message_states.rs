@@ -2,7 +2,12 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::time::Duration;
+
+use quorate_client::{Delivery, Message, MessageState, Settled};
 use serde_json::json;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{sleep, timeout};
 
 use crate::support::{Cluster, CommandOutput, data, eventually};
 use crate::teams::Teams;
@@ -47,6 +52,54 @@ fn a_cancelled_message_is_delivered_neither_after_a_failover_nor_a_seek_nor_a_re
     restored.line(&format!("restore {backup}")).ok();
     assert_eq!(restored.line("sub work --exit -o raw").ok().text(), "first\n");
     assert_eq!(listed(&restored, "cancelled"), ["second", "later"]);
+}
+
+/// With an ordering key, the worker has taken the later jobs, and they wait behind the running one.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_busy_worker_gives_up_its_prefetched_jobs_and_on_request_its_running_one() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    let messages = client.messages();
+    for (name, flag) in [("plain", ""), ("keyed", " --ordered")] {
+        cluster.line(&format!("topic create {name} --partitions 1")).ok();
+        cluster.line(&format!("subscription create {name} -t {name}{flag}")).ok();
+        let publisher = client.publisher(name).build().await.unwrap();
+        let mut ids = Vec::new();
+        for data in ["running", "prefetched", "last"] {
+            let published = publisher.publish(Message::new(data).ordering_key("k")).await.unwrap();
+            ids.push(published.message_id.to_string());
+        }
+
+        // Each handler passes its job to the test, and runs until the test drops the sender that comes with the job.
+        let (started, mut jobs) = mpsc::unbounded_channel();
+        let mut subscriber = client.subscriber(name).build().await.unwrap();
+        let handler = move |job: Delivery| {
+            let (finish, finished) = oneshot::channel::<()>();
+            started.send((job, finish)).unwrap();
+            finished
+        };
+        let concurrency = if flag.is_empty() { 1 } else { 8 };
+        let worker = tokio::spawn(async move { subscriber.run(concurrency, handler).await });
+        let (running, finish) = jobs.recv().await.unwrap();
+
+        assert!(messages.cancel(name, &ids[1]).await.unwrap().cancelled, "{name}");
+        assert_eq!(messages.cancel(name, &ids[0]).await.unwrap().status.state, MessageState::Running);
+        assert!(!running.lease_lost());
+
+        cluster.line(&format!("message cancel {} --subscription {name} --even-if-running", ids[0])).ok();
+        let noticed = async {
+            while !running.lease_lost() {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(Duration::from_secs(60), noticed).await.unwrap();
+        assert_eq!(running.ack().await.unwrap(), Settled::Already);
+        drop(finish);
+
+        let (next, _finish) = jobs.recv().await.unwrap();
+        assert_eq!(next.message.data, "last");
+        worker.abort();
+    }
 }
 
 #[test]

@@ -13,6 +13,8 @@ mod delivery;
 mod fetch;
 mod in_flight;
 mod key_queues;
+#[cfg(feature = "bus")]
+mod lease_watch;
 mod prefetch;
 mod run;
 mod running;
@@ -22,6 +24,8 @@ mod worker;
 
 pub use delivery::{Delivery, Settled};
 pub(crate) use in_flight::DeliveryRef;
+#[cfg(feature = "bus")]
+pub(crate) use lease_watch::LeaseWatch;
 pub use prefetch::SubscriberControl;
 #[cfg(feature = "bus")]
 pub(crate) use run::within;

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::HandlerOptions;
 use super::saga::SagaCall;
 use crate::requests::{Reply, Request};
-use crate::subscriber::within;
+use crate::subscriber::{LeaseWatch, within};
 use crate::{Delivery, MessageId};
 
 /// A type-erased async handler that returns its output or an error text.
@@ -31,6 +31,16 @@ pub struct MessageCall {
     pub key: String,
     /// The error text of the last failed attempt; empty if there is none.
     pub last_error: String,
+    lease: LeaseWatch,
+}
+
+impl MessageCall {
+    /// As [`Delivery::lease_lost`]. It becomes true when the task is
+    /// [cancelled](super::Bus::cancel_task_even_if_running).
+    #[must_use]
+    pub fn lease_lost(&self) -> bool {
+        self.lease.is_lost()
+    }
 }
 
 /// The failure of a handler of events, tasks or actions. `?` converts any error into one that is retried.
@@ -123,7 +133,8 @@ where
     Arc::new(move |delivery: Delivery| {
         let Delivery { message, attempt, last_error, .. } = &delivery;
         let (message_id, key) = (message.message_id, message.ordering_key().to_owned());
-        let call = MessageCall { message_id, attempt: *attempt, key, last_error: last_error.clone() };
+        let lease = LeaseWatch::of(&delivery);
+        let call = MessageCall { message_id, attempt: *attempt, key, last_error: last_error.clone(), lease };
         let handled = message.json::<I>().map(|input| handler(input, call));
         Box::pin(async move {
             let Err(error) = handled.map_err(|error| error.to_string())?.await else { return Ok(()) };

@@ -75,11 +75,20 @@ impl Bus {
         self.0.client.messages().wait("", id.to_string(), timeout).await
     }
 
-    /// Cancels a task, unless a worker has it or it has ended.
+    /// Cancels a task, unless its handler has started or it has ended.
     ///
     /// # Errors
     /// As [`Messages::status`](crate::Messages::status).
     pub async fn cancel_task(&self, id: MessageId) -> Result<Cancellation, ClientError> {
         self.0.client.messages().cancel("", id.to_string()).await
+    }
+
+    /// Cancels a task, unless it has ended. A running handler may still finish, and can check
+    /// [`MessageCall::lease_lost`](crate::MessageCall::lease_lost).
+    ///
+    /// # Errors
+    /// As [`Messages::status`](crate::Messages::status).
+    pub async fn cancel_task_even_if_running(&self, id: MessageId) -> Result<Cancellation, ClientError> {
+        self.0.client.messages().cancel_even_if_running("", id.to_string()).await
     }
 }

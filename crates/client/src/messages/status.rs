@@ -101,11 +101,29 @@ impl Messages {
     /// # Errors
     /// As [`Messages::status`].
     pub async fn cancel(&self, subscription: &str, message_id: impl Into<String>) -> Result<Cancellation, ClientError> {
-        let request = pb::CancelMessageRequest {
-            message_id: message_id.into(),
-            subscription: subscription.to_owned(),
-            even_if_running: false,
-        };
+        self.send_cancel(subscription.to_owned(), message_id.into(), false).await
+    }
+
+    /// Like [`Messages::cancel`], and also cancels a running message. It gets no further attempt. Its handler may still
+    /// finish, and can check [`Delivery::lease_lost`](crate::Delivery::lease_lost). An older node refuses to cancel it.
+    ///
+    /// # Errors
+    /// As [`Messages::status`].
+    pub async fn cancel_even_if_running(
+        &self,
+        subscription: &str,
+        message_id: impl Into<String>,
+    ) -> Result<Cancellation, ClientError> {
+        self.send_cancel(subscription.to_owned(), message_id.into(), true).await
+    }
+
+    async fn send_cancel(
+        &self,
+        subscription: String,
+        message_id: String,
+        even_if_running: bool,
+    ) -> Result<Cancellation, ClientError> {
+        let request = pb::CancelMessageRequest { message_id, subscription, even_if_running };
         let answered = call(self.client.router(), "CancelMessage", |channel| {
             let request = request.clone();
             Box::pin(async move { MessageServiceClient::new(channel).cancel_message(request).await })

@@ -21,12 +21,14 @@ pub(super) struct Batch {
     pub(super) key_id: Arc<DeliveryNumber>,
     /// Deliveries from this number on are revoked.
     end: AtomicU64,
+    /// The application has started the deliveries before this number. Later ones may be taken, and wait for their key.
+    started: AtomicU64,
     since: Instant,
 }
 
 impl Batch {
     fn new(key_id: Arc<DeliveryNumber>) -> Arc<Self> {
-        Arc::new(Self { key_id, end: AtomicU64::new(u64::MAX), since: Instant::now() })
+        Arc::new(Self { key_id, end: AtomicU64::new(u64::MAX), started: AtomicU64::new(0), since: Instant::now() })
     }
 
     /// Returns true unless this client knows that the delivery is revoked.
@@ -37,6 +39,16 @@ impl Batch {
     /// Revokes a delivery and all later ones of the batch, after a nack or a lost lease.
     pub(super) fn end_at(&self, number: DeliveryNumber) {
         self.end.fetch_min(number.0, Ordering::Relaxed);
+    }
+
+    /// Records that a delivery is about to start. Call it before the delivery is marked as taken: the lock of the
+    /// prefetch then either shows this to a recall, or shows the recall to the application.
+    pub(super) fn note_start(&self, number: DeliveryNumber) {
+        self.started.fetch_max(number.next().0, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_started(&self, number: DeliveryNumber) -> bool {
+        number.0 < self.started.load(Ordering::Relaxed)
     }
 
     /// Returns true if revoked deliveries of the batch may still arrive, so that the batch must be remembered.

@@ -69,6 +69,17 @@ impl Delivery {
         self.envelope.as_deref()
     }
 
+    /// Whether this client knows that the lease has ended: the message was
+    /// [cancelled](crate::Messages::cancel_even_if_running), or another subscriber may get it. A long handler can check
+    /// this between its steps, and stop early.
+    #[must_use]
+    pub fn lease_lost(&self) -> bool {
+        match &self.run {
+            Some(run) => run.is_lease_lost(),
+            None => self.control.as_ref().is_none_or(|control| control.is_lost(self.number, self.batch.as_deref())),
+        }
+    }
+
     /// Acknowledges the message. Resolves once the ack is durable, so that no failure causes a redelivery.
     ///
     /// # Errors
@@ -186,8 +197,16 @@ impl Delivery {
         answered.map(|outcome| outcome.unwrap_or_else(|_| Err(ClientError::closed("subscriber"))))
     }
 
-    /// Marks the delivery as taken by the application. Returns false if it is revoked, or the subscriber is paused.
+    /// Like [`Delivery::mark_taken`], for a delivery that starts now. A recall no longer returns it.
     pub(super) fn is_deliverable(&self, control: &SubscriberControl) -> bool {
+        if let Some(batch) = &self.batch {
+            batch.note_start(self.number);
+        }
+        self.mark_taken(control)
+    }
+
+    /// Marks the delivery as taken by the application. Returns false if it is revoked, or the subscriber is paused.
+    pub(super) fn mark_taken(&self, control: &SubscriberControl) -> bool {
         self.is_valid() && control.take(self.number)
     }
 

@@ -103,6 +103,8 @@ pub(super) struct InFlightDelivery {
     /// Whether the lease has ended, or is left to expire.
     pub(super) is_lost: bool,
     pub(super) is_loss_logged: bool,
+    /// Whether the delivery was returned on a recall. That nack isn't its `sent_action`.
+    pub(super) is_recalled: bool,
     /// Whether the lease outlasts its stream, because the partition has moved in a planned way.
     pub(super) is_kept: bool,
     /// The end of the lease that the application requested with `extend`.
@@ -138,6 +140,7 @@ impl InFlightDelivery {
             extend_until: None,
             is_lost: false,
             is_loss_logged: false,
+            is_recalled: false,
             is_kept: false,
             keep_until,
             extensions,

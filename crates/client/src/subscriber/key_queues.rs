@@ -89,7 +89,7 @@ impl KeyQueues {
         // The node would deliver the first message of a new batch again at once.
         let newest = queue.waiting.back().and_then(|last| last.batch.as_ref()).unwrap_or(&queue.batch);
         let has_room = self.count < self.waiting_max || !Arc::ptr_eq(newest, &batch);
-        if has_room && delivery.is_deliverable(control) {
+        if has_room && delivery.mark_taken(control) {
             self.count += 1;
             queue.waiting.push_back(delivery);
         } else {

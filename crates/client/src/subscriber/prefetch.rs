@@ -42,6 +42,16 @@ impl PrefetchTracker {
         may
     }
 
+    /// Keeps a delivery from starting. Returns false if it has started already.
+    pub(super) fn withdraw(&self, number: DeliveryNumber, batch: Option<&Batch>) -> bool {
+        let mut state = self.state();
+        let has_started = batch.map_or(number < state.taken, |batch| batch.has_started(number));
+        if !has_started {
+            state.lost.insert(number);
+        }
+        !has_started
+    }
+
     pub(super) fn mark_lost(&self, number: DeliveryNumber) {
         self.state().lost.insert(number);
     }
@@ -106,6 +116,13 @@ impl SubscriberControl {
         self.prefetch.state().paused
     }
 
+    /// Whether this client knows that a delivery has lost its lease. All leases end with the worker.
+    pub(super) fn is_lost(&self, number: DeliveryNumber, batch: Option<&Batch>) -> bool {
+        self.commands.is_closed()
+            || batch.is_some_and(|batch| !batch.is_valid(number))
+            || self.prefetch.state().lost.contains(&number)
+    }
+
     /// Like [`PrefetchTracker::take`], and notifies the worker, which reports the taken delivery to the broker.
     pub(super) fn take(&self, number: DeliveryNumber) -> bool {
         let may = self.prefetch.take(number);
@@ -157,5 +174,16 @@ mod tests {
         assert!(prefetch.take(nth(5)));
         assert_eq!(prefetch.recall(nth(6)), nth(6)..nth(6));
         assert_eq!(prefetch.recall(nth(8)), nth(6)..nth(8));
+    }
+
+    #[test]
+    fn a_delivery_either_starts_or_is_withdrawn_but_never_both() {
+        let prefetch = PrefetchTracker::default();
+        assert!(prefetch.take(DeliveryNumber(0)));
+        assert!(!prefetch.withdraw(DeliveryNumber(0), None));
+
+        assert!(prefetch.withdraw(DeliveryNumber(1), None));
+        assert!(!prefetch.take(DeliveryNumber(1)));
+        assert!(prefetch.take(DeliveryNumber(2)));
     }
 }

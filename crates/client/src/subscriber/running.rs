@@ -170,6 +170,15 @@ impl HandlerRun {
         state.redelivery.as_ref().filter(|it| it.generation == self.generation).map_or(self.number, |it| it.number)
     }
 
+    /// Whether the delivery that [`HandlerRun::newest`] returns has lost its lease.
+    pub(super) fn is_lease_lost(&self) -> bool {
+        let state = lock(&self.state);
+        match state.redelivery.as_ref().filter(|it| it.generation == self.generation) {
+            Some(redelivery) => self.control.is_lost(redelivery.number, redelivery.batch.as_deref()),
+            None => self.control.is_lost(self.number, self.batch.as_deref()),
+        }
+    }
+
     /// The attempt of a delivery that [`HandlerRun::newest`] has returned. If the run has adopted another one since,
     /// this is the run's first attempt, so that the new delivery doesn't seem to have used up its time.
     pub(super) fn attempt_of(&self, delivery: DeliveryNumber) -> u32 {

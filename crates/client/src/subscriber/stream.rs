@@ -114,6 +114,11 @@ impl SubscribeStream {
         }
     }
 
+    /// Makes the node drop its unused credit, so that the deliveries that are returned next don't come back.
+    pub(super) fn end_credit(&self) {
+        self.send(Request::Credit(pb::Credit { ends: true, ..pb::Credit::default() }));
+    }
+
     /// Queues an ack for the next flush.
     pub(super) fn ack(&mut self, id: &DeliveryId) {
         if self.acks.len() == ACK_IDS_MAX {

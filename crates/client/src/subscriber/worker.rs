@@ -5,6 +5,7 @@ mod hung_keys;
 mod kept;
 mod leases;
 mod pause;
+mod recalls;
 mod settlements;
 
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -215,7 +216,7 @@ impl Worker {
                 ranges: true,
                 partition_errors: true,
                 keeps_leases: true,
-                recalls: false,
+                recalls: true,
                 consumer_name: self.settings.consumer_name.clone(),
             };
             let events = self.event_sender.clone();
@@ -251,7 +252,10 @@ impl Worker {
                 self.lose_partition(id, ended);
                 Ok(())
             }
-            StreamEvent::Response(_, Response::Recall(_)) => Ok(()),
+            StreamEvent::Response(_, Response::Recall(pb::Recall { ack_ids })) => {
+                self.return_recalled(ack_ids);
+                Ok(())
+            }
             StreamEvent::Ended(id, error) => {
                 let ended = || ClientError::known(Reason::Draining, "the node ended the stream");
                 self.lose(id, &error.unwrap_or_else(ended))
@@ -348,7 +352,10 @@ impl Worker {
     /// ack goes through any node.
     fn handle_command(&mut self, command: SubscriberCommand) {
         let (number, request, answer) = match command {
-            SubscriberCommand::Close(done) => return self.closing = Some(done),
+            SubscriberCommand::Close(done) => {
+                self.assignment.streams_mut().for_each(|stream| stream.end_credit());
+                return self.closing = Some(done);
+            }
             SubscriberCommand::Pause(paused) => return self.set_paused(paused),
             // The command only wakes the worker: the next flush reports the count.
             SubscriberCommand::Taken => return,

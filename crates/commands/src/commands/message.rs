@@ -32,7 +32,13 @@ pub(crate) enum MessageCommand {
         wait: Option<std::time::Duration>,
     },
     /// Keep a subscription from delivering a message, which stays in its topic. Fails if it is running or has ended
-    Cancel(Delivery),
+    Cancel {
+        #[command(flatten)]
+        delivery: Delivery,
+        /// Also cancel a running message. It gets no further attempt, but its handler may still finish
+        #[arg(long)]
+        even_if_running: bool,
+    },
     /// List messages by key, time, partition, filter, or their state in a subscription
     #[command(visible_alias = "list")]
     Ls(List),
@@ -116,7 +122,9 @@ impl MessageCommand {
                 messages::write_details(&mut io::stdout(), &message, output.format)
             }
             MessageCommand::Status { delivery, wait } => delivery.status(&client, *wait, output).await,
-            MessageCommand::Cancel(delivery) => delivery.cancel(&client, output).await,
+            MessageCommand::Cancel { delivery, even_if_running } => {
+                delivery.cancel(&client, *even_if_running, output).await
+            }
             MessageCommand::Ls(list) => list.run(&client, output).await,
             MessageCommand::Delete { message_ids } => {
                 let done = client.delete(message_ids).await?;

@@ -59,6 +59,7 @@ impl Worker {
                 kept.push(*number);
             } else {
                 entry.lose_lease();
+                self.control.prefetch.mark_lost(*number);
             }
         }
         kept.sort_unstable();

@@ -60,7 +60,8 @@ impl Worker {
         entry.extensions.retain(Option::is_some);
         let extensions = entry.extensions.len();
         let time = entry.keep_until.map_or(self.settings.ack_deadline, |until| (until - now).max(EXTENSION_MIN));
-        let settlement = entry.sent_action.map(|action| match action {
+        let sent_action = entry.sent_action.or(entry.is_recalled.then_some(pb::Action::Nack));
+        let settlement = sent_action.map(|action| match action {
             pb::Action::Ack => Request::Ack(pb::Ack { ack_ids: ack_ids.clone() }),
             _ => Request::Nack(pb::Nack { ack_ids: ack_ids.clone(), ..entry.sent_nack() }),
         });

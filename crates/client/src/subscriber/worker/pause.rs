@@ -69,7 +69,7 @@ impl Worker {
         self.return_untouched(stream, &ack_ids);
     }
 
-    fn return_untouched(&mut self, stream: StreamId, ack_ids: &[String]) {
+    pub(super) fn return_untouched(&mut self, stream: StreamId, ack_ids: &[String]) {
         for ack_ids in ack_ids.chunks(ACK_IDS_MAX) {
             let nack = pb::Nack { ack_ids: ack_ids.to_vec(), untouched: true, ..pb::Nack::default() };
             self.send_for(stream, Request::Nack(nack));

@@ -96,8 +96,12 @@ impl Delivery {
         }
     }
 
-    pub(super) async fn cancel(&self, client: &Messages, output: Output) -> Result<(), Failure> {
-        let result = client.cancel(&self.subscription, &self.message_id).await?;
+    pub(super) async fn cancel(&self, client: &Messages, even_if_running: bool, output: Output) -> Result<(), Failure> {
+        let result = if even_if_running {
+            client.cancel_even_if_running(&self.subscription, &self.message_id).await?
+        } else {
+            client.cancel(&self.subscription, &self.message_id).await?
+        };
         output.result(&Row::of(&result.status), || text(&result.status))?;
         if result.cancelled {
             return Ok(());

@@ -1,0 +1,41 @@
+//! [`LeaseWatch`]: shows a lost lease to a handler of the bus, which doesn't get its [`Delivery`].
+
+use std::fmt;
+use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::sync::Arc;
+
+use super::Delivery;
+use super::running::HandlerRun;
+
+/// A field of the public `MessageCall`. It leaves that type's comparison and marker traits as the other fields make
+/// them.
+#[derive(Clone)]
+pub(crate) struct LeaseWatch(Option<Arc<HandlerRun>>);
+
+impl LeaseWatch {
+    pub(crate) fn of(delivery: &Delivery) -> Self {
+        Self(delivery.run.clone())
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        self.0.as_ref().is_some_and(|run| run.is_lease_lost())
+    }
+}
+
+impl fmt::Debug for LeaseWatch {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("LeaseWatch").finish_non_exhaustive()
+    }
+}
+
+impl PartialEq for LeaseWatch {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for LeaseWatch {}
+
+// A watch only reads, so a panic can't leave anything half changed.
+impl UnwindSafe for LeaseWatch {}
+impl RefUnwindSafe for LeaseWatch {}

@@ -1,0 +1,36 @@
+//! Returns the prefetched deliveries that a node asks for, as when their messages are cancelled or have expired.
+//!
+//! A returned [`Delivery`](crate::Delivery) stays in the application's queue, and is released like any lost one when
+//! its turn comes. It keeps its credit until then, so that the queue of a busy application can't grow without limit.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Worker;
+use crate::routing::StreamId;
+use crate::subscriber::ack_ids::DeliveryId;
+
+impl Worker {
+    /// Returns those of the deliveries that haven't started, and keeps them from starting.
+    pub(super) fn return_recalled(&mut self, ack_ids: Vec<String>) {
+        // A redelivery that a handler has adopted is running, although the application has never taken it.
+        let adopted: BTreeSet<_> = self.running.all().iter().map(|run| run.newest()).collect();
+        let mut by_stream: BTreeMap<StreamId, Vec<String>> = BTreeMap::new();
+
+        for id in ack_ids.into_iter().map(DeliveryId::of) {
+            let Some(number) = self.by_ack_id.get(&id).copied() else { continue };
+            let Some(entry) = self.in_flight.get_mut(&number) else { continue };
+            if entry.sent_action.is_some() || adopted.contains(&number) {
+                continue;
+            }
+            if self.control.prefetch.withdraw(number, entry.batch.as_deref()) {
+                entry.revoke(number, &self.control.prefetch);
+                entry.is_recalled = true;
+                by_stream.entry(entry.stream).or_default().push(id.to_string());
+            }
+        }
+
+        for (stream, ack_ids) in by_stream {
+            self.return_untouched(stream, &ack_ids);
+        }
+    }
+}
