@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, publish, status, texts, until
 
-from quorate import AsyncClient, Cancellation, Client, DeadLetter, MessageStatus, PermanentError
+from quorate import AsyncClient, BusCall, Cancellation, Client, DeadLetter, MessageStatus, PermanentError
 
 pytestmark = pytest.mark.usefixtures("jobs")
 
@@ -147,12 +147,31 @@ def test_a_tasks_id_is_enough_to_ask_wait_and_cancel(client: Client) -> None:
     assert handled == ["bob@example.com", "eve"]
 
 
-def test_a_prefetched_task_is_running(client: Client) -> None:
-    bus = client.bus("shop", "till")
-    id = bus.submit_task("mail", 1)
-    with client.subscriber("shop.task.mail"):
-        until(lambda: bus.task_status(id).state == "running")
-        assert not bus.cancel_task(id)
+def test_a_busy_worker_gives_up_its_prefetched_tasks_and_on_request_its_running_one(client: Client) -> None:
+    def send(name: str, call: BusCall) -> None:
+        started.append(name)
+        if name == "running":
+            until(lambda: call.lease_lost)
+
+    bus, started = client.bus("shop", "mailer", concurrency=1), list[str]()
+    running, cancelled, last = (bus.submit_task("mail", it) for it in ("running", "cancelled", "last"))
+    bus.register_task_handler("mail", send)
+    with bus:
+        until(lambda: started and status(client, "shop.task.mail", "in_flight_messages") == 3)
+        assert bus.task_status(cancelled) == MessageStatus("waiting")
+        assert bus.cancel_task(cancelled) == CANCELLED
+        assert bus.cancel_task(running) == Cancellation(False, MessageStatus("running", 1))
+        assert bus.cancel_task(running, even_if_running=True) == CANCELLED
+        assert bus.wait_for_task(last, timeout=TIMEOUT).state == "done"
+    assert started == ["running", "last"]
+
+
+def test_a_prefetched_message_is_returned_after_its_expiry(client: Client) -> None:
+    with client.subscriber("workers") as deliveries:
+        expired = client.publish("jobs", "expired", expire=2).message_id
+        client.publish("jobs", "kept")
+        assert client.messages.wait("workers", expired, timeout=TIMEOUT).state == "expired"
+        assert next(deliveries).text == "kept"
 
 
 @on_event_loop

@@ -204,9 +204,13 @@ class AsyncBus:
         """Returns the state of a task once it has ended. After `TimeoutError`, the task continues."""
         return await self._client.messages.wait("", id, timeout=timeout)
 
-    async def cancel_task(self, id: str) -> Cancellation:
-        """Cancels a task, unless a worker has it or it has ended. The result is true if that was in time."""
-        return await self._client.messages.cancel("", id)
+    async def cancel_task(self, id: str, *, even_if_running: bool = False) -> Cancellation:
+        """Cancels a task, unless its handler has started or it has ended. The result is true if that was in time.
+
+        With `even_if_running`, a started task is cancelled too. Its handler may still finish, and can check
+        `BusCall.lease_lost`.
+        """
+        return await self._client.messages.cancel("", id, even_if_running=even_if_running)
 
     def create_saga(self, name: str, steps: Iterable[Step], *, deadline: Seconds | None = None) -> Saga:
         """Defines a saga. If a step fails for good, it and the earlier steps are compensated in reverse order.

@@ -55,7 +55,7 @@ class BusCall:
 
     @property
     def lease_lost(self) -> bool:
-        """True if another worker may get the message, such as after the handler's timeout."""
+        """True if the task was cancelled, or another worker may get the message, as after the handler's timeout."""
         return self._delivery is not None and self._delivery.lease_lost
 
 

@@ -87,7 +87,7 @@ class Consumer:
             self._lookup.cancel()
         self._prefetched.clear()
         for stream in self._streams:
-            stream.set_granting(False)
+            stream.end_credit()
             for lease in stream.leases.values():
                 if not lease.started:
                     self.release(lease)
@@ -140,6 +140,8 @@ class Consumer:
         """Removes the delivery that `peek` has returned. From now on, a crash costs it an attempt."""
         lease = self._prefetched.popleft()
         lease.stream.take(lease)
+        if lease.withheld_at:
+            lease.withheld_at.grant_withheld(lease)
         return lease
 
     async def announce(self, lease: Lease, timeout: float) -> None:
@@ -208,6 +210,7 @@ class Consumer:
             has_store=True,
             partition_errors=True,
             keeps_leases=True,
+            recalls=True,
         )
         # The process may have been forked since the client was made.
         opening.consumer_name = consumer_name_or_default(self._consumer_name)
@@ -215,7 +218,9 @@ class Consumer:
         request = v1.SubscribeRequest(open=opening)
         async with self.cluster.stream(request, v1.SubscribeResponse, backoff, leader) as call:
             stream = SubscribeStream()
-            stream.set_granting(not self.is_stopping and not self._is_paused)
+            stream.set_granting(not self._is_paused)
+            if self.is_stopping:
+                stream.end_credit()
             self._streams.add(stream)
             writer = self._background.spawn(stream.write_to(call, self._is_busy))
             try:
@@ -223,6 +228,8 @@ class Consumer:
                     response: v1.SubscribeResponse = await read(call)
                     if response.HasField("ended"):
                         self._end_partition(stream, partitions, response.ended)
+                    elif response.HasField("recall"):
+                        self._release_recalled(stream, response.recall.ack_ids)
                     else:
                         self._dispatch(stream, response)
                         backoff.reset()
@@ -252,6 +259,21 @@ class Consumer:
                 for lease in leases:
                     lease.revoke()
             self._assign([ended.partition])
+
+    def _release_recalled(self, stream: SubscribeStream, ack_ids: Iterable[str]) -> None:
+        """Returns the deliveries that the node asks for, unless they have started."""
+        prefetched = set(self._prefetched)
+        for ack_id in ack_ids:
+            lease = stream.leases.get(ack_id)
+            if lease is None or lease.started or lease.action is not None:
+                continue
+            # A redelivery that waits for the handler of its message is running, although it hasn't started itself.
+            if any(worker.is_running(lease) for worker in self.workers):
+                continue
+            if lease in prefetched:
+                # It stays in the queue until its turn. With its credit, a busy worker's queue could grow without limit.
+                stream.withhold_credit(lease)
+            self.release(lease)
 
     def _dispatch(self, stream: SubscribeStream, response: v1.SubscribeResponse) -> None:
         now = time.monotonic()

@@ -34,7 +34,10 @@ class AsyncDelivery(ReceivedMessage):
 
     @property
     def lease_lost(self) -> bool:
-        """True if another worker may get the message. Before a time limit, a redelivery to `run` makes it false."""
+        """True if the message was cancelled, or another worker may get it.
+
+        Before a time limit, a redelivery to `run` makes it false.
+        """
         if self._is_overdue:
             self._may_have_quit = True
             return True

@@ -31,6 +31,9 @@ class KeptLeases(SubscribeStream):
     def send_credit(self) -> None:
         """Does nothing, because only a stream has credit."""
 
+    def end_credit(self) -> None:
+        """Does nothing, because only a stream has credit."""
+
     async def next_request(self) -> v1.SubscribeRequest:
         while not self._requests:
             self._wake.clear()

@@ -40,7 +40,7 @@ class MessageStatus:
     """What has become of a message in a subscription.
 
     Attributes:
-        state: A message is "running" as soon as a subscriber has prefetched it.
+        state: A message that a subscriber has only prefetched is still "waiting" or "retrying".
         attempts: The attempts so far, while it is running, retrying or dead.
         next_time: When it is due, while it is scheduled or retrying.
         last_error: The error of the last failed attempt, while it is running, retrying or dead. Empty: none is known.
@@ -108,12 +108,17 @@ class AsyncMessages:
                     await asyncio.sleep(_RETRY_SECONDS)
         return status
 
-    async def cancel(self, subscription: str, message_id: str) -> Cancellation:
+    async def cancel(self, subscription: str, message_id: str, *, even_if_running: bool = False) -> Cancellation:
         """Keeps a subscription from delivering a message that is scheduled, waiting or retrying, even after a seek.
 
         The message stays in its topic. Repeating the call is safe. `subscription` is as in `status`.
+
+        With `even_if_running`, a running message is cancelled too, except by an older node. It gets no further attempt.
+        Its handler may still finish, and can check `lease_lost`.
         """
-        request = v1.CancelMessageRequest(subscription=subscription, message_id=message_id)
+        request = v1.CancelMessageRequest(
+            subscription=subscription, message_id=message_id, even_if_running=even_if_running
+        )
         response = await self._cluster.call_recent(request, v1.CancelMessageResponse)
         return Cancellation(response.cancelled, _status_of(response.status))
 

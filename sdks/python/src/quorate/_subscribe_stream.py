@@ -81,6 +81,8 @@ class Lease:
     may_crash: bool = False
     is_last_retry: bool = False
     answered: asyncio.Event | None = None
+    # The stream that withholds its credit, because it was recalled and is still in the prefetch queue.
+    withheld_at: "SubscribeStream | None" = None
 
     def is_valid(self) -> bool:
         revoked = self.batch is not None and self.number >= self.batch.revoked_from
@@ -152,6 +154,22 @@ class SubscribeStream:
         self._is_granting = is_granting
         self._wake.set()
 
+    def end_credit(self) -> None:
+        """Makes the node drop its unused credit, so that the deliveries that are released next don't come back."""
+        self._is_granting = False
+        self.send(v1.SubscribeRequest(credit=v1.Credit(ends=True)))
+
+    def withhold_credit(self, lease: Lease) -> None:
+        """Keeps back the credit that a delivery frees when it is settled, until `grant_withheld`."""
+        lease.withheld_at = self
+        self._freed_messages -= 1
+        self._freed_bytes -= lease.size
+
+    def grant_withheld(self, lease: Lease) -> None:
+        self._freed_messages += 1
+        self._freed_bytes += lease.size
+        self._wake.set()
+
     def prune(self) -> None:
         """Drops revoked key batches of which no delivery can arrive any more."""
         oldest = time.monotonic() - _ARRIVAL_SECONDS
@@ -193,7 +211,8 @@ class SubscribeStream:
 
     def send_credit(self) -> None:
         credit, self._taken = v1.Credit(taken=self._taken), 0
-        if self._is_granting:
+        # The sums are negative for a moment if credit is withheld before it is freed.
+        if self._is_granting and self._freed_messages > 0 and self._freed_bytes >= 0:
             credit.messages, credit.bytes = self._freed_messages, self._freed_bytes
             self._freed_messages = self._freed_bytes = 0
         if credit.messages or credit.taken:

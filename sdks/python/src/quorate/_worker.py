@@ -125,6 +125,10 @@ class Worker:
         self._offer_redelivery(run)
         return True
 
+    def is_running(self, lease: Lease) -> bool:
+        """Returns true if the delivery's message has a running handler."""
+        return lease.wire.message.message_id in self._runs
+
     def supervise(self, now: float) -> None:
         """Reports lost leases and hung handlers, and returns the messages whose leases are no longer extended."""
         consumer = self._consumer
