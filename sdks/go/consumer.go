@@ -205,7 +205,9 @@ func (l *lease) isValid() bool {
 
 // dispatch starts handlers for prefetched deliveries. The caller holds mu, as for all methods below but shutDown.
 func (k *consumer) dispatch() {
-	k.isStopping = k.isStopping || k.stop.Err() != nil
+	if k.stop.Err() != nil {
+		k.beginStopping()
+	}
 	for len(k.prefetched) > 0 && (k.isStopping || k.mayStart(k.prefetched[0])) {
 		l := k.prefetched[0]
 		k.prefetched[0], k.prefetched = nil, k.prefetched[1:]
@@ -224,6 +226,17 @@ func (k *consumer) dispatch() {
 		default:
 			k.release(l) // Busy keys must not use up the credit.
 		}
+	}
+}
+
+// beginStopping makes the nodes drop their unused credit, so that the deliveries that are released don't come back.
+func (k *consumer) beginStopping() {
+	if k.isStopping {
+		return
+	}
+	k.isStopping = true
+	for _, s := range k.streams {
+		s.send(&pb.SubscribeRequest{Request: &pb.SubscribeRequest_Credit{Credit: &pb.Credit{Ends: true}}})
 	}
 }
 
@@ -318,7 +331,7 @@ func (k *consumer) shutDown() *Error {
 	timeout := time.After(k.shutdownTimeout)
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.isStopping = true
+	k.beginStopping()
 	for key, queue := range k.busyKeys {
 		for _, l := range queue {
 			k.release(l)

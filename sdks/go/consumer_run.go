@@ -148,6 +148,19 @@ func (k *consumer) adopt(r *handlerRun, l *lease) {
 	k.holdKey(r)
 }
 
+// LeaseLost reports whether the consumer knows that the lease has ended: the message was cancelled by
+// [Client.CancelMessageEvenIfRunning], or another consumer may get it. A long handler can check this between its steps,
+// and stop early. For a delivery of [Client.Fetch], it is always false.
+func (d *Delivery) LeaseLost() bool {
+	r := d.run
+	if r == nil {
+		return false
+	}
+	r.consumer.mu.Lock()
+	defer r.consumer.mu.Unlock()
+	return r.lease == nil || !r.lease.isValid() || !r.first.ackID.SameGeneration(r.lease.ackID)
+}
+
 // ackIDForTransaction returns the ack id of the message's newest delivery.
 func (d *Delivery) ackIDForTransaction() batch.AckID {
 	r := d.run

@@ -84,6 +84,7 @@ func (k *consumer) serve(ctx context.Context, assigned *assignedStream) *Error {
 		Ranges:          true,
 		PartitionErrors: true,
 		KeepsLeases:     true,
+		Recalls:         true,
 		Credit: &pb.Credit{
 			Messages: uint32(max(k.prefetchMessages/assigned.siblings, 1)),
 			Bytes:    uint64(max(k.prefetchBytes/int64(assigned.siblings), 1)),
@@ -194,8 +195,25 @@ func (k *consumer) receive(s *subscribeStream, response *pb.SubscribeResponse) *
 	for _, wire := range settlements {
 		k.settledRange(s, wire.GetFirst(), wire.Following)
 	}
+	for _, ackID := range response.GetRecall().GetAckIds() {
+		k.returnRecalled(s, ackID)
+	}
 	k.dispatch()
 	return nil
+}
+
+// returnRecalled returns a delivery that the node asks for, unless its message has a handler. The delivery stays in its
+// queue, and is released like any lost one when its turn comes. It keeps its credit until then, so that the queue of a
+// busy consumer can't grow without limit.
+func (k *consumer) returnRecalled(s *subscribeStream, ackID string) {
+	id, _ := batch.ParseAckID(ackID)
+	l := s.leases[id]
+	if l == nil || l.sent != pb.Action_ACTION_UNSPECIFIED || k.running[l.message()] != nil {
+		return
+	}
+	l.isLost, l.nack = true, &pb.Nack{Untouched: true}
+	l.revokeChain()
+	s.nack(l)
 }
 
 func (k *consumer) settledRange(s *subscribeStream, first *pb.Settlement, following uint32) {

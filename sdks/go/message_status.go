@@ -24,7 +24,7 @@ const (
 	StateScheduled = pb.MessageState_MESSAGE_STATE_SCHEDULED
 	// StateWaiting means that it is due, and that no attempt has failed.
 	StateWaiting = pb.MessageState_MESSAGE_STATE_WAITING
-	// StateRunning means that a consumer has it, perhaps only prefetched.
+	// StateRunning means that a consumer has it, and hasn't merely prefetched it.
 	StateRunning = pb.MessageState_MESSAGE_STATE_RUNNING
 	// StateRetrying means that an attempt has failed, and that another follows.
 	StateRetrying = pb.MessageState_MESSAGE_STATE_RETRYING
@@ -112,7 +112,17 @@ type Cancellation struct {
 // The message stays in its topic. Being too late is no error, and repeating the call is safe. The arguments and errors
 // are those of [Client.MessageStatus].
 func (c *Client) CancelMessage(ctx context.Context, subscription, id string) (Cancellation, error) {
-	request := &pb.CancelMessageRequest{MessageId: id, Subscription: subscription}
+	return c.cancelMessage(ctx, &pb.CancelMessageRequest{MessageId: id, Subscription: subscription})
+}
+
+// CancelMessageEvenIfRunning is [Client.CancelMessage], but also cancels a running message, except at an older node.
+// The message gets no further attempt. Its handler may still finish, and can check [Delivery.LeaseLost].
+func (c *Client) CancelMessageEvenIfRunning(ctx context.Context, subscription, id string) (Cancellation, error) {
+	request := &pb.CancelMessageRequest{MessageId: id, Subscription: subscription, EvenIfRunning: true}
+	return c.cancelMessage(ctx, request)
+}
+
+func (c *Client) cancelMessage(ctx context.Context, request *pb.CancelMessageRequest) (Cancellation, error) {
 	response, err := c.messageService(0).CancelMessage(ctx, request)
 	if err != nil {
 		return Cancellation{}, err

@@ -66,6 +66,35 @@ func waitsSeen() (quorate.Option, <-chan struct{}) {
 
 func in(state quorate.MessageState) quorate.MessageStatus { return quorate.MessageStatus{State: state} }
 
+func TestABusyConsumerGivesUpItsPrefetchedMessagesAndOnRequestItsRunningOne(t *testing.T) {
+	f := setUp(t)
+	f.topic(quorate.WithPartitions(1))
+	f.subscribe()
+	runningID := f.publishOne(text("running"))
+	prefetchedID := f.publishOne(text("prefetched"))
+	f.publishOne(text("last"))
+	wait, open := f.gate()
+	defer open()
+	started := make(chan *quorate.Delivery, 3)
+	f.consume(func(_ context.Context, d *quorate.Delivery) error {
+		started <- d
+		wait()
+		return nil
+	}, quorate.WithConcurrency(1))
+	running := next(f, started)
+	f.awaitInFlight(3)
+
+	f.equal(f.statusOf(prefetchedID), in(quorate.StateWaiting))
+	f.equal(f.cancel(prefetchedID).Cancelled, true)
+	f.equal(f.cancel(runningID).Status.State, quorate.StateRunning)
+	f.equal(running.LeaseLost(), false)
+
+	f.equal(must(f.client.CancelMessageEvenIfRunning(f.ctx, f.name, runningID)).Cancelled, true)
+	f.eventually("the handler sees its lost lease", running.LeaseLost)
+	open()
+	f.equal(string(next(f, started).Data), "last")
+}
+
 func TestAMessageWaitsRunsAndIsDone(t *testing.T) {
 	f := setUp(t)
 	f.topic()

@@ -39,7 +39,13 @@ func (b *Bus) WaitForTask(ctx context.Context, id string) (quorate.MessageStatus
 	return b.client.WaitForMessage(ctx, "", id)
 }
 
-// CancelTask cancels a task, unless a worker has it or it has ended. See [quorate.Client.CancelMessage].
+// CancelTask cancels a task, unless its handler has started or it has ended. See [quorate.Client.CancelMessage].
 func (b *Bus) CancelTask(ctx context.Context, id string) (quorate.Cancellation, error) {
 	return b.client.CancelMessage(ctx, "", id)
+}
+
+// CancelTaskEvenIfRunning cancels a task, unless it has ended. A running handler may still finish, and can check
+// [quorate.Delivery.LeaseLost] of [DeliveryOf].
+func (b *Bus) CancelTaskEvenIfRunning(ctx context.Context, id string) (quorate.Cancellation, error) {
+	return b.client.CancelMessageEvenIfRunning(ctx, "", id)
 }
