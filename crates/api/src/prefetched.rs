@@ -85,8 +85,12 @@ impl Prefetched {
     /// The delivery that an idle application may have taken just before it died. `None` if it was busy with an earlier
     /// one.
     pub(super) fn first(&self) -> Option<AckId> {
-        let waiting = || self.untaken.iter().filter(|id| self.unsettled.contains(&lease(id)));
-        waiting().next().copied().filter(|_| waiting().count() == self.unsettled.len())
+        self.waiting().next().filter(|_| self.waiting().count() == self.unsettled.len())
+    }
+
+    /// The deliveries that are neither taken nor settled, in the order of the stream.
+    pub(super) fn waiting(&self) -> impl Iterator<Item = AckId> {
+        self.untaken.iter().copied().filter(|id| self.unsettled.contains(&lease(id)))
     }
 }
 

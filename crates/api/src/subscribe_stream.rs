@@ -1,5 +1,7 @@
 //! One subscriber's stream: deliveries and results go out; credit, acks, nacks and extensions come in.
 
+use std::collections::BTreeSet;
+
 use futures::StreamExt;
 use quorate_broker::convert::delivery::{AckRequest, check_count, settlement, settlement_of, to_wire};
 use quorate_broker::convert::packing::{packed, packed_ranges};
@@ -108,18 +110,23 @@ impl Stream {
     async fn send_events(&mut self, events: Vec<ConsumerEvent>) -> Result<Option<ApiError>, Gone> {
         let (mut deliveries, mut results, mut lost) = (Vec::new(), Vec::new(), Vec::new());
         let mut recalled = Vec::new();
+        let mut recalled_partitions = BTreeSet::new();
         for event in events {
             match event {
                 ConsumerEvent::Delivered(more) if deliveries.is_empty() => deliveries = more,
                 ConsumerEvent::Delivered(more) => deliveries.extend(more),
                 ConsumerEvent::AckResult(result) => results.push(result),
                 ConsumerEvent::Recalled(more) => recalled.extend(more),
+                ConsumerEvent::RecalledAll(partition) => _ = recalled_partitions.insert(partition),
                 ConsumerEvent::Lost(partition) => lost.push(partition),
                 ConsumerEvent::InFlight(..) => {}
             }
         }
         self.send_results(&results).await?;
         self.send_deliveries(deliveries).await?;
+        if !recalled_partitions.is_empty() {
+            recalled.extend(self.prefetched.waiting().filter(|id| recalled_partitions.contains(&id.partition)));
+        }
         self.send_recalls(&recalled).await?;
         for Lost { partition, error, leases_kept } in lost {
             let is_planned = leases_kept && error.reason() == Reason::Draining;

@@ -95,6 +95,23 @@ async fn a_cancel_recalls_a_prefetched_delivery_at_any_node() {
     cluster.stop().await;
 }
 
+/// The next leader can't recall a lease that it has taken over, because that lease belongs to no stream.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_leader_recalls_the_untaken_deliveries() {
+    let mut cluster = Cluster::start(3).await;
+    create(&cluster.place(1).client, "jobs", 1).await;
+    publish_with_retries(&cluster.place(1).client, "jobs", 0, "prefetched").await;
+    let request = v1::GetTopicRequest { name: "jobs".to_owned() };
+    let found = nodes::topics(&cluster.place(1).client).await.get_topic(request).await.unwrap().into_inner();
+    let leader = found.topic.unwrap().partition_status[0].leader_node_id;
+    let mut stream = subscribe(&cluster.place(leader % 3 + 1).client, "work").await;
+    let prefetched = ids(&stream.at_least(1).await);
+
+    cluster.stop_node(leader).await;
+    assert_eq!(next_recall(&mut stream).await, prefetched);
+    cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_has_ended_its_credit_does_not_get_a_returned_message_again() {
     let cluster = Cluster::start(1).await;

@@ -51,7 +51,8 @@ pub struct SubscribeOptions {
     /// Whether its messages stay in flight when leadership is transferred, or this node shuts down. A partition that
     /// ends in this way is reported as [`ConsumerEvent::Lost`] with `leases_kept`.
     pub keeps_leases: bool,
-    /// Whether the consumer gets [`ConsumerEvent::Recalled`]. Ignored without `prefetches`.
+    /// Whether the consumer gets [`ConsumerEvent::Recalled`] and [`ConsumerEvent::RecalledAll`]. Ignored without
+    /// `prefetches`.
     pub answers_recalls: bool,
     /// The consumer's name in the subscription's status.
     pub consumer_name: String,
@@ -69,6 +70,9 @@ pub enum ConsumerEvent {
     InFlight(u32, Credit),
     /// The client is to return those of these deliveries that it hasn't started.
     Recalled(Vec<AckId>),
+    /// The client is to return all deliveries of this partition that it hasn't started. Their leases may have gone to
+    /// another leader, which doesn't know their consumer, and so can't recall them.
+    RecalledAll(PartitionId),
     /// A partition has stopped delivering.
     Lost(Lost),
 }
@@ -299,6 +303,7 @@ impl Consumer {
                 Event::AckResult(answered) => events.push(ConsumerEvent::AckResult(answered)),
                 Event::InFlight(partition, credit) => events.push(ConsumerEvent::InFlight(partition, credit)),
                 Event::Recalled(deliveries) => events.push(ConsumerEvent::Recalled(deliveries)),
+                Event::Detached(partition) => events.push(ConsumerEvent::RecalledAll(partition)),
                 Event::Waiting | Event::Idle => {}
             }
             if count < CONSUMER_EVENTS_AT_ONCE {

@@ -163,7 +163,7 @@ impl Stream {
                         if lost.error.reason() == Reason::Draining { Reason::Draining } else { Reason::NoLeader };
                     end = Some(ApiError::new(reason, lost.error.message()));
                 }
-                ConsumerEvent::AckResult(_) | ConsumerEvent::Recalled(_) => {}
+                ConsumerEvent::AckResult(_) | ConsumerEvent::Recalled(_) | ConsumerEvent::RecalledAll(_) => {}
             }
         }
         self.grant(ended);

@@ -184,7 +184,9 @@ impl Attachment {
         let mut attempt = 0;
         loop {
             *has_kept = false;
-            let ended = match self.dispatch.cluster.router.route(self.partition.target(), attempt) {
+            let next_hop = self.dispatch.cluster.router.route(self.partition.target(), attempt);
+            let has_leader = next_hop.is_some();
+            let ended = match next_hop {
                 None => Err(ApiError::no_leader(&self.partition.label())),
                 Some(NextHop::Local(group)) => {
                     let handle = self.dispatch.of(&group, &self.partition, &self.subscription);
@@ -200,6 +202,9 @@ impl Attachment {
             if self.session.follows_leases {
                 // The leases have ended with the attachment.
                 self.session.send(Event::InFlight(self.partition.id.index, Credit::default()));
+            }
+            if self.session.answers_recalls && has_leader {
+                self.session.send(Event::Detached(self.partition.id));
             }
             if self.leaving.is_cancelled() {
                 return ApiError::draining();

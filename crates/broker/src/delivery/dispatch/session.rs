@@ -28,7 +28,7 @@ pub(crate) struct ConsumerSession {
     pub(crate) one_per_key: bool,
     /// Whether its messages stay in flight when leadership is transferred.
     pub(crate) keeps_leases: bool,
-    /// Whether the session gets [`Event::Recalled`].
+    /// Whether the session gets [`Event::Recalled`] and [`Event::Detached`].
     pub(crate) answers_recalls: bool,
     /// The consumer, as the subscription's status lists it.
     pub(crate) identity: Arc<ConsumerIdentity>,
@@ -67,6 +67,8 @@ pub(crate) enum Event {
     InFlight(u32, Credit),
     /// The client is to return those of these deliveries that it hasn't started.
     Recalled(Vec<AckId>),
+    /// The session's attachment to a partition has ended. The next actor can't recall the earlier deliveries.
+    Detached(PartitionId),
 }
 
 /// The result of an ack, nack or extension of one delivery.

@@ -197,6 +197,8 @@ impl RemoteConsumer {
                 Content::Waiting(true)
             }
             Event::Idle => return self.return_credit().await,
+            // Only the subscriber's own node sends this event.
+            Event::Detached(_) => return Ok(()),
             Event::Recalled(deliveries) => {
                 Content::Recall(v1::Recall { ack_ids: deliveries.iter().map(ToString::to_string).collect() })
             }
