@@ -126,7 +126,7 @@ impl Driver {
                 self.publish_when_there_is_room(step, model, expected).await
             }
             Step::Decide { publish } => self.decide(publish, model).await,
-            Step::Cancel { name, message } => self.cancel(name, message, model).await,
+            Step::Cancel { name, message, even_if_running } => self.cancel(name, message, even_if_running, model).await,
             Step::DeleteMessage { topic, message } => self.delete_message(topic, message, model).await,
             Step::Purge { topic } => self.purge(topic).await,
 

@@ -170,7 +170,7 @@ impl Model {
             Step::PublishOnce { topic } => self.publish_once(topic),
             Step::Hold { topic } => self.hold(topic),
             Step::Decide { publish } => self.decide(publish),
-            Step::Cancel { name, message } => self.cancel(name, message),
+            Step::Cancel { name, message, even_if_running } => self.cancel(name, message, even_if_running),
             Step::DeleteMessage { topic, message } => self.delete_message(topic, message),
             Step::Purge { topic } => self.purge(topic),
 

@@ -243,6 +243,8 @@ pub(super) enum Step {
     Cancel {
         name: Name,
         message: usize,
+        #[serde(default, skip_serializing_if = "Not::not")]
+        even_if_running: bool,
     },
     DeleteMessage {
         topic: TopicName,

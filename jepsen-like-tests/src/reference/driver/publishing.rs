@@ -149,15 +149,26 @@ impl Driver {
         self.connection.send("TransactionService/DecideTransaction", request).await.map(|()| DONE)
     }
 
-    pub(super) async fn cancel(&self, name: Name, message: usize, model: &Model) -> Result<Reply, Refusal> {
+    pub(super) async fn cancel(
+        &mut self,
+        name: Name,
+        message: usize,
+        even_if_running: bool,
+        model: &Model,
+    ) -> Result<Reply, Refusal> {
         let found = model.subscriptions.get(&name).zip(model.place_for(name, message).ok());
         let message_id = found.map(|(subscription, place)| self.message_id(subscription.topic, place));
         let request = pb::CancelMessageRequest {
             message_id: message_id.unwrap_or_default(),
             subscription: name.to_string(),
-            even_if_running: false,
+            even_if_running,
         };
         let response: pb::CancelMessageResponse = self.connection.call("MessageService/CancelMessage", request).await?;
+
+        let was_held = found.is_some_and(|(subscription, place)| subscription.held(None).contains(&place));
+        if response.cancelled && was_held {
+            self.await_lost_lease(name).await?;
+        }
         Ok(Reply::Answer(Answer::Cancelled(response.cancelled)))
     }
 

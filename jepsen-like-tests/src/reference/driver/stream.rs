@@ -88,6 +88,16 @@ impl Driver {
         Ok(deliveries)
     }
 
+    /// Waits until a subscription's stream, if it has one, is told that a cancel has ended one of its leases.
+    pub(super) async fn await_lost_lease(&mut self, name: Name) -> Result<(), Refusal> {
+        let Some(stream) = self.streams.get_mut(&name) else { return Ok(()) };
+        let is_lost = |settlement: &pb::Settlement| settlement.outcome() == pb::Outcome::LeaseLost;
+        match stream.next(AGREEMENT_TIME).await? {
+            Some(Response::Settlements(batch)) if batch.settlements.iter().all(is_lost) => Ok(()),
+            other => Err(Refusal::new("an unexpected response", format!("{other:?}"))),
+        }
+    }
+
     /// Sends acks or nacks, and waits for the outcomes of `count` deliveries.
     pub(super) async fn settle_on_stream(
         &mut self,

@@ -36,7 +36,10 @@ const OPERATIONS: &[(u32, Operation)] = &[
     (2, |_, _, topic| Some(Step::PublishOnce { topic })),
     (1, |_, _, topic| Some(Step::Hold { topic })),
     (3, |it, _, _| Some(Step::Decide { publish: it.rng.bool() })),
-    (6, |it, model, topic| Some(Step::Cancel { name: it.subscription(model, topic)?, message: it.position() })),
+    (6, |it, model, topic| {
+        let name = it.subscription(model, topic)?;
+        Some(Step::Cancel { name, message: it.position(), even_if_running: it.rng.bool() })
+    }),
     (3, |it, _, topic| Some(Step::DeleteMessage { topic, message: it.position() })),
     (1, |_, _, topic| Some(Step::Purge { topic })),
     (1, |it, _, topic| Some(Step::PutSchedule { name: it.pick(Name::ALL), topic, by: it.caller() })),

@@ -345,12 +345,17 @@ impl Model {
         Ok(Answer::Done)
     }
 
-    /// A cancel ends a message that is scheduled, waiting or retrying. Repeating it gives the same answer.
-    pub(super) fn cancel(&mut self, name: Name, position: usize) -> Outcome {
+    /// A cancel ends a message that is scheduled, waiting or retrying, and on request one that is running.
+    /// Repeating it gives the same answer.
+    pub(super) fn cancel(&mut self, name: Name, position: usize, even_if_running: bool) -> Outcome {
         let place = self.place_for(name, position)?;
         let subscription = self.subscription(name)?;
         unspecified_if(!self.is_permitted(subscription))?;
-        let is_in_time = matches!(self.states_of(subscription, place), ["scheduled" | "waiting" | "retrying"]);
+        let states = self.states_of(subscription, place);
+        let ends_lease = even_if_running && matches!(states, ["running"]);
+        // The manual doesn't say what a member of a share group learns of a record that it has lost in this way.
+        unspecified_if(ends_lease && subscription.consumer == Consumer::ShareGroup)?;
+        let is_in_time = ends_lease || matches!(states, ["scheduled" | "waiting" | "retrying"]);
 
         let now_ms = self.now_ms;
         let (subscription, topic) = self.subscription_with_topic(name)?;
