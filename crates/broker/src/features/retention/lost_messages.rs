@@ -30,11 +30,12 @@ struct Count {
 }
 
 /// The command that trims the log to `to`, and counts the lost messages. `None` if a plain trim counts them correctly.
+/// That includes a trim to the present log start, which removes the empty log segments that rewrites leave.
 pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option<PartitionCommand>, ApiError> {
     let late = || ApiError::expired_while("the lost messages weren't counted in time");
     let is_needed = |machine: &PartitionMachine| {
         let has_index = machine.lanes().ends().next().is_some() || group.has_aborted() || group.has_blocks();
-        has_index && !machine.subscriptions().is_empty() && !machine.is_importing()
+        has_index && machine.log_start() < to && !machine.subscriptions().is_empty() && !machine.is_importing()
     };
     if group.look(is_needed) != Some(true) {
         return Ok(None);
@@ -49,7 +50,7 @@ pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option
         let counts: Vec<_> = machine.subscriptions().ids().filter_map(|id| Count::of(group, machine, id, to)).collect();
         (machine.log_start(), lanes, counts)
     });
-    let (from, lanes, mut counts) = seen.filter(|(from, ..)| *from < to).ok_or_else(late)?;
+    let Some((from, lanes, mut counts)) = seen.filter(|(from, ..)| *from < to) else { return Ok(None) };
     let mut rows = 0;
     for lane in lanes {
         // A delayed lane is ordered by time, so removed messages can be anywhere in it.
