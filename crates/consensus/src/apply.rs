@@ -224,13 +224,14 @@ impl StateMachine {
             }
             EntryPayload::Normal(Command(bytes)) => {
                 self.unsaved_bytes += bytes.len() as u64;
+                let deleted_before = self.deleted_before(&bytes);
                 let mut machine = self.machine();
                 let Applied { reply, changes, .. } = machine.apply(index, &bytes);
                 // Write the rows under the lock, so that a reader who sees a lane's new end also finds all rows before
                 // it.
                 self.write_rows(&machine, &changes);
                 drop(machine);
-                (Some(self.without_absent(reply)), changes)
+                (Some(self.without_absent(reply, deleted_before.as_ref())), changes)
             }
         };
         for change in changes {

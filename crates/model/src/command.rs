@@ -292,6 +292,11 @@ impl PartitionCommand {
         matches!(encoded.first(), Some(&(TAG_CLEANUP | TAG_REWRITE_KIND)))
     }
 
+    /// Whether an encoded command deletes individual messages.
+    pub fn is_deletion(encoded: &[u8]) -> bool {
+        matches!(encoded.first(), Some(&(TAG_DELETE | TAG_DELETE_TRACKED)))
+    }
+
     /// The block of copies that the command holds, if it has one.
     pub fn into_block(self) -> Option<Block> {
         match self {

@@ -6,9 +6,10 @@
 
 use std::io;
 
+use quorate_model::partition::Deleted;
 use quorate_model::partition::rewrite::Generation;
 use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::{Offset, PartitionMachine, Reply};
+use quorate_model::{Offset, PartitionCommand, PartitionMachine, Reply};
 
 use super::StateMachine;
 use crate::log_store::storage_io;
@@ -189,11 +190,28 @@ impl StateMachine {
         }
     }
 
+    /// The offsets that are deleted before `command` is applied. `None` unless the command is a deletion, and the
+    /// partition may have offsets without records.
+    pub(super) fn deleted_before(&self, command: &[u8]) -> Option<Deleted> {
+        if !PartitionCommand::is_deletion(command) || self.published.blocks.get().is_none() {
+            return None;
+        }
+        self.machine().as_partition().map(|machine| machine.deleted().clone())
+    }
+
     /// Takes the offsets without records out of a deletion's count. The state machine doesn't know them.
-    pub(super) fn without_absent(&mut self, reply: Reply) -> Reply {
+    ///
+    /// Only the newly deleted offsets are looked up. The change of [`Absent::deleted`] would be wrong, because that
+    /// total also grows whenever a reader loads the tier's manifest.
+    pub(super) fn without_absent(&self, reply: Reply, deleted_before: Option<&Deleted>) -> Reply {
         let Reply::Deleted(Ok(count)) = reply else { return reply };
-        let before = self.absent.deleted;
-        self.count_absent();
-        Reply::Deleted(Ok(count.saturating_sub(self.absent.deleted.saturating_sub(before))))
+        let Some(deleted_before) = deleted_before else { return reply };
+        let guard = self.machine();
+        let Some(machine) = guard.as_partition() else { return reply };
+        let Some(blocks) = self.published.blocks.get() else { return reply };
+
+        let newly_deleted = machine.deleted().ranges().flat_map(|range| deleted_before.kept(range));
+        let absent: u64 = newly_deleted.map(|range| blocks.count_absent(range)).sum();
+        Reply::Deleted(Ok(count.saturating_sub(absent)))
     }
 }
