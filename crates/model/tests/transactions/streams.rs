@@ -123,6 +123,23 @@ fn trimming_the_log_deletes_rows_of_the_stream_index() {
 }
 
 #[test]
+fn erasure_needs_a_rewrite_while_the_stream_index_has_rows_before_the_log_start() {
+    let mut leader = Leader::new();
+    for end in 1..50_u64 {
+        leader.publish(&end.to_string(), 1);
+        leader.apply(&PartitionCommand::CloseSegment);
+        leader.apply(&PartitionCommand::TrimTo { offset: Offset::new(end.saturating_sub(10)) });
+
+        let has_removed_rows = leader.rows.iter().any(|(.., offset)| *offset < leader.machine.log_start());
+        assert_eq!(leader.machine.may_store_deleted(), has_removed_rows, "after {end} messages");
+    }
+    assert!(leader.machine.may_store_deleted());
+
+    leader.apply(&PartitionCommand::TrimTo { offset: leader.machine.next_offset() });
+    assert!(!leader.machine.may_store_deleted());
+}
+
+#[test]
 fn formats_of_streams_never_change() {
     let mut leader = Leader::new();
     leader.publish("a", 1);

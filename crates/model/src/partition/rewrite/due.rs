@@ -45,11 +45,17 @@ impl PartitionMachine {
         self.rewrites().failures >= FAILURES_MAX && !requests.is_beyond(self.rewrites().failed_at)
     }
 
-    /// Whether the stored log may hold a message that was deleted.
+    /// Whether the stored log or the stream index may hold a message that was deleted, or that a trim has removed.
     pub fn may_store_deleted(&self) -> bool {
         let rewrites = self.rewrites();
         let has_trimmed_copies = rewrites.copied_from < self.log_start().min(rewrites.finished.end);
-        self.deleted.deletions() > rewrites.erased_deletions || has_trimmed_copies
+        self.deleted.deletions() > rewrites.erased_deletions || has_trimmed_copies || self.has_trimmed_stream_rows()
+    }
+
+    /// Whether a period of the stream index begins before the log start. Its rows have copies of small messages, and a
+    /// trim deletes only whole periods. A rewrite replaces all of them.
+    fn has_trimmed_stream_rows(&self) -> bool {
+        self.partition.topic.is_keyed() && self.index_scope().periods.iter().any(|start| *start < self.log_start())
     }
 
     /// The last erasure after which neither the readable log nor the tier has a message that it covers.
@@ -61,7 +67,7 @@ impl PartitionMachine {
     /// A number that grows whenever an earlier copy of the log may have records that must not be copied again.
     pub fn exported_generation(&self) -> u64 {
         let generation = self.rewrites().finished.index;
-        // An erasure needs no rewrite for the messages that retention has removed, or for those in the tier.
+        // An erasure may need no rewrite for the messages that retention has removed, or for those in the tier.
         let has_removed = generation > 0 || self.log_start() > Offset::ZERO || self.deleted.deletions() > 0;
         let erasure =
             if has_removed && !is_planted(Bug::ErasureKeepsGeneration) { self.completed_erasure() } else { 0 };
