@@ -1,6 +1,5 @@
 //! Removes what has expired: old messages, idle producers, and the state of deleted subscriptions.
 
 pub(crate) mod idle_producers;
-pub(crate) mod lost_messages;
 pub(crate) mod subscription_cleanup;
 pub(crate) mod task;

@@ -134,12 +134,6 @@ impl RaftGroup {
         self.readable(ranges, false)
     }
 
-    /// Whether the partition has had aborted records since the replica was opened.
-    #[must_use]
-    pub fn has_aborted(&self) -> bool {
-        self.published().aborted.get().is_some()
-    }
-
     /// Number of aborted records in the log.
     #[must_use]
     pub fn aborted_count(&self) -> u64 {

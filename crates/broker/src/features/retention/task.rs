@@ -3,11 +3,10 @@
 
 use std::sync::Arc;
 
-use quorate_model::level::{EXCLUSIONS_LEVEL, TRIMMED_DELETIONS_LEVEL};
+use quorate_model::level::TRIMMED_DELETIONS_LEVEL;
 use quorate_model::{PartitionCommand, PartitionMachine, Reply, Retention};
 use tracing::{info, warn};
 
-use super::lost_messages::counted_trim;
 use crate::features::tier::task::closing_for_size;
 use crate::log::led_partition::{LedPartition, PartitionTask, for_led_partitions};
 use crate::platform::background::Background;
@@ -71,12 +70,11 @@ async fn propose(partition: &LedPartition<'_>, command: PartitionCommand) -> Res
         }
         partition.announce_removal(offset).await?;
     }
-    let counts_losses = partition.cluster.router.groups().level() >= EXCLUSIONS_LEVEL;
-    let counted = match command {
-        PartitionCommand::TrimTo { offset } if counts_losses => counted_trim(partition.group, offset).await?,
+    let trim = match command {
+        PartitionCommand::TrimTo { offset } => Some(partition.prepare_trim(offset).await?),
         _ => None,
     };
-    match partition.commit(counted.as_ref().unwrap_or(&command), RETENTION_PROPOSAL_TIME).await? {
+    match partition.commit(trim.as_ref().unwrap_or(&command), RETENTION_PROPOSAL_TIME).await? {
         Reply::LogStart(offset) if matches!(command, PartitionCommand::TrimTo { .. }) => {
             info!(group = %partition.group.id(), log_start = %offset, "retention moved the log start");
             // Under a high load a trim is due in every period, and the open segment would grow to the whole limit.

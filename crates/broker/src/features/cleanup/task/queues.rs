@@ -110,6 +110,7 @@ impl LedPartition<'_> {
         if let Some(Settled { offset, seeks, .. }) = newest.settled_by_any(state).await?
             && let Some(offset) = self.look(|machine| machine.retained().last_end_before(offset.min(free), until_ms))
         {
+            self.begin_subscriptions_before_trim(offset).await?;
             self.announce_removal(offset).await?;
             self.propose(CleanupStep::TrimSettled { offset, seeks }).await?;
             debug!(partition = self.label(), log_start = %offset, "settled messages are freed");

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_model::partition::tier::manifest::{Manifest, Object, ObjectName};
-use quorate_model::{Offset, PartitionCommand, PartitionMachine};
+use quorate_model::{Offset, PartitionMachine};
 use tokio::time::Instant;
 use tracing::error;
 
@@ -150,7 +150,8 @@ impl TierPass<'_> {
         let (led, local_start) = (&self.led, self.led.look(PartitionMachine::local_start));
         if led.look(|it| it.deleted().first_kept(it.log_start())) >= local_start {
             if self.log_start() < local_start {
-                self.propose_retention(PartitionCommand::TrimTo { offset: local_start }).await?;
+                let trim = Box::pin(led.prepare_trim(local_start)).await.map_err(Unfinished::Interrupted)?;
+                self.propose_retention(trim).await?;
             }
             return self.commit(self.state().version, Manifest::default()).await;
         }

@@ -8,7 +8,8 @@ use quorate_model::{Offset, PartitionCommand, PartitionMachine, Reason, Reply};
 use tokio::sync::Semaphore;
 
 use super::{Isolation, LogAdmission, LogRange, NamedLog};
-use crate::features::retention::lost_messages::counted_trim;
+use crate::log::led_partition::LedPartition;
+use crate::log::lost_messages::counted_trim;
 use crate::platform::error::ApiError;
 use crate::platform::partition::Partition;
 use crate::routing::router::Routing;
@@ -159,6 +160,9 @@ impl Session {
         let from = group.look(PartitionMachine::first_offset).unwrap_or_default();
         if !is_needed || to <= from {
             return Ok(to.max(from));
+        }
+        if let Some(led) = LedPartition::of(&self.cluster, &group) {
+            led.begin_subscriptions_before_trim(to).await?;
         }
         let lost = match counted_trim(&group, to).await? {
             Some(PartitionCommand::Account(Accounting::Trim { lost, .. })) => lost,

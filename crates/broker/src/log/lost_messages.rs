@@ -1,19 +1,22 @@
 //! Counts the messages that subscriptions lose when retention moves the log start.
 //!
-//! The state machine can count only messages that are delivered in log order. Those with a priority or a delivery time
-//! are in the index in storage, as are the offsets of aborted and compacted records. So the leader
-//! counts, and proposes the result with the trim.
+//! A plain trim counts every offset that is unsettled in the log's own lane. That is wrong for messages with a priority
+//! or a delivery time, and for offsets without a message: deleted, aborted and compacted ones, and those of gaps. In
+//! these cases the leader counts, and proposes the result with the trim.
 
 use std::ops::Range;
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use quorate_consensus::RaftGroup;
+use quorate_model::level::EXCLUSIONS_LEVEL;
 use quorate_model::partition::subscription::{Accounting, Lane, LanePosition, Lost, Position, SubscriptionState};
 use quorate_model::{Offset, PartitionCommand, PartitionMachine, SubscriptionId};
 use tokio::time::timeout;
 
+use super::led_partition::LedPartition;
 use crate::platform::error::ApiError;
-use crate::platform::limits::DEPTH_ROWS_AT_ONCE;
+use crate::platform::limits::{DEPTH_ROWS_AT_ONCE, RETENTION_PROPOSAL_TIME};
 
 /// The longest wait for one proposal or read. After that, the trim is left to the next period.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,13 +32,62 @@ struct Count {
     lost: Lost,
 }
 
+impl LedPartition<'_> {
+    /// Prepares a trim to `to`, and returns the command for it.
+    pub(crate) async fn prepare_trim(&self, to: Offset) -> Result<PartitionCommand, ApiError> {
+        let plain = PartitionCommand::TrimTo { offset: to };
+        if self.cluster.router.groups().level() < EXCLUSIONS_LEVEL {
+            return Ok(plain);
+        }
+
+        self.begin_subscriptions_before_trim(to).await?;
+        Ok(counted_trim(self.group, to).await?.unwrap_or(plain))
+    }
+
+    /// Begins the subscriptions that have no state in the partition yet, if an offset before `to` has no message. A
+    /// subscription that begins after the trim counts all offsets from its start to the log start as lost.
+    pub(crate) async fn begin_subscriptions_before_trim(&self, to: Offset) -> Result<(), ApiError> {
+        let map = self.cluster.map.current();
+        let is_needed = self.look(|machine| !machine.is_importing() && lacks_messages(self.group, machine, to));
+        if !is_needed || map.is_importing(self.id.topic) {
+            return Ok(());
+        }
+
+        let mut commands = Vec::new();
+        for info in map.subscriptions_of(self.id.topic) {
+            let start = info.start_of(self.id.index);
+            let has_begun = self.look(|machine| machine.subscriptions().get(info.id).is_some());
+            // The cleanup begins a subscription that takes the unhandled jobs, because it knows which those are.
+            if start < to && !has_begun && map.takes_unhandled(info).is_none() {
+                commands.push(self.cluster.router.begin_subscription(&map, info.id, start));
+            }
+        }
+
+        let commits: Vec<_> = commands.iter().map(|command| self.commit(command, RETENTION_PROPOSAL_TIME)).collect();
+        try_join_all(commits).await?;
+        Ok(())
+    }
+}
+
+/// Whether any offset from the partition's first one up to `to` has no message.
+fn lacks_messages(group: &RaftGroup, machine: &PartitionMachine, to: Offset) -> bool {
+    let from = machine.first_offset();
+    if to <= from {
+        return false;
+    }
+
+    let readable = group.without_aborted(machine.deleted().kept(from..to).collect());
+    let messages: u64 = readable.iter().map(|range| group.count_present(range)).sum();
+    messages < to.get() - from.get()
+}
+
 /// The command that trims the log to `to`, and counts the lost messages. `None` if a plain trim counts them correctly.
 /// That includes a trim to the present log start, which removes the empty log segments that rewrites leave.
 pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option<PartitionCommand>, ApiError> {
     let late = || ApiError::expired_while("the lost messages weren't counted in time");
     let is_needed = |machine: &PartitionMachine| {
-        let has_index = machine.lanes().ends().next().is_some() || group.has_aborted() || group.has_blocks();
-        has_index && machine.log_start() < to && !machine.subscriptions().is_empty() && !machine.is_importing()
+        let may_lose = machine.log_start() < to && !machine.subscriptions().is_empty() && !machine.is_importing();
+        may_lose && (machine.lanes().ends().next().is_some() || lacks_messages(group, machine, to))
     };
     if group.look(is_needed) != Some(true) {
         return Ok(None);
