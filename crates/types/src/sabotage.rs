@@ -174,6 +174,30 @@ pub enum Bug {
     DefaultStartIsLatest,
     /// A queue removes unhandled jobs without counting them.
     RemovalUncounted,
+    /// A new record of handled jobs takes all older jobs as handled.
+    RecordAssumesHandled,
+    /// An export doesn't write the skipped and cancelled messages into the settled ranges.
+    ExportLeavesSkippedOpen,
+    /// A queue keeps a scheduled job for a subscription whose filter doesn't match it.
+    LaneFiltersUnevaluated,
+    /// A share group's start offset ignores the messages with a priority or a delay.
+    ShareStartIsPosition,
+    /// The unsent dead letters stay in the outbox when their policy is removed.
+    LettersNotReopened,
+    /// The subscription that marks redriven dead letters counts as a consumer.
+    MarksAreConsumer,
+    /// A route's condition isn't applied to a redriven message.
+    RedriveIgnoresCondition,
+    /// A queue removes an old job as soon as the job has ended.
+    FinishedJobFreedAtOnce,
+    /// A deleted subscription's unfinished jobs stay handled if another consumer has handled them.
+    DeletionAbandonsNothing,
+    /// A message for which a route has failed is recorded like an acknowledged one.
+    FailureUnrecorded,
+    /// A change of a filter doesn't make the earlier ends unknown.
+    FilterChangeUnnoted,
+    /// An erasure leaves the error texts of removed messages.
+    ErrorTextsKept,
     /// The acknowledged jobs behind a needed one count towards a queue's limit.
     SettledCountsTowardsLimit,
     /// A rewrite frees jobs although a subscription has been moved back to them meanwhile.
@@ -216,7 +240,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug.
-    pub const ALL: [Bug; 100] = [
+    pub const ALL: [Bug; 112] = [
         Bug::AckBeforeFsync,
         Bug::VoteNotSynced,
         Bug::FsyncErrorIgnored,
@@ -298,6 +322,18 @@ impl Bug {
         Bug::SkipCountsAsHandled,
         Bug::DefaultStartIsLatest,
         Bug::RemovalUncounted,
+        Bug::RecordAssumesHandled,
+        Bug::ExportLeavesSkippedOpen,
+        Bug::LaneFiltersUnevaluated,
+        Bug::ShareStartIsPosition,
+        Bug::LettersNotReopened,
+        Bug::MarksAreConsumer,
+        Bug::RedriveIgnoresCondition,
+        Bug::FinishedJobFreedAtOnce,
+        Bug::DeletionAbandonsNothing,
+        Bug::FailureUnrecorded,
+        Bug::FilterChangeUnnoted,
+        Bug::ErrorTextsKept,
         Bug::SettledCountsTowardsLimit,
         Bug::RewriteIgnoresSeek,
         Bug::OutrunCutAccepted,

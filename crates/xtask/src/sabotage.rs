@@ -109,6 +109,8 @@ struct SabotageBuild {
     /// Where the output of every process is kept.
     outputs: PathBuf,
     simulation: PathBuf,
+    /// The directory of the reference model's saved sequences.
+    sequences: PathBuf,
     /// Test programs, by the name of their target.
     tests: BTreeMap<String, PathBuf>,
     /// How each test ends without a bug.
@@ -120,7 +122,14 @@ impl SabotageBuild {
         let outputs = workspace.built("sabotage", "");
         fs::create_dir_all(&outputs)
             .map_err(|error| Failure::new(format!("{} could not be made: {error}.", outputs.display()), ""))?;
-        Ok(SabotageBuild { outputs, simulation: PathBuf::new(), tests: BTreeMap::new(), controls: BTreeMap::new() })
+        let sequences = workspace.root.join("jepsen-like-tests/sequences/saved");
+        Ok(SabotageBuild {
+            outputs,
+            sequences,
+            simulation: PathBuf::new(),
+            tests: BTreeMap::new(),
+            controls: BTreeMap::new(),
+        })
     }
 
     fn build(&mut self, workspace: &Workspace) -> Result<Done, Failure> {
@@ -142,6 +151,7 @@ impl SabotageBuild {
             Detector::Test { target, test, .. } => self.test(row, target, test),
             Detector::Simulation { seeds, options } => self.simulate(row, "sim", seeds, options).map(Some),
             Detector::Reference { seeds } => self.simulate(row, "reference", seeds, &REFERENCE_OPTIONS).map(Some),
+            Detector::Saved { sequence } => self.replay(row, sequence).map(Some),
         }
     }
 
@@ -171,6 +181,25 @@ impl SabotageBuild {
         let sabotaged = run(Some(row.bug), &self.outputs)?;
         match judge(&sabotaged, row) {
             Outcome::Caught => Ok(Some(Caught { took: sabotaged.took, seed: None })),
+            other => Err(other.survived(row, &self.outputs)),
+        }
+    }
+
+    /// Replays a saved sequence, which must fail with the bug and pass without it.
+    fn replay(&self, row: &Row, sequence: &str) -> Result<Caught, Failure> {
+        let run = |bug: Option<&str>| {
+            let mut command = Command::new(&self.simulation);
+            command.args(["reference", "--replay"]).arg(self.sequences.join(format!("{sequence}.txt")));
+            let output = self.outputs.join(format!("{sequence}-{}.txt", bug.unwrap_or("honest")));
+            ended(&mut command, bug, row.limit(), &output)
+        };
+        if !run(None).and_then(in_time)?.passed {
+            return Err(Failure::new(format!("{sequence} fails without any bug."), "That is a bug of its own."));
+        }
+
+        let sabotaged = run(Some(row.bug))?;
+        match judge(&sabotaged, row) {
+            Outcome::Caught => Ok(Caught { took: sabotaged.took, seed: None }),
             other => Err(other.survived(row, &self.outputs)),
         }
     }

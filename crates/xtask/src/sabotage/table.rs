@@ -29,6 +29,8 @@ pub(crate) enum Detector {
     Simulation { seeds: &'static [u64], options: &'static [&'static str] },
     /// The reference model, with the drawn sequences of one seed after another until one fails.
     Reference { seeds: &'static [u64] },
+    /// The reference model, with the saved sequence of this name.
+    Saved { sequence: &'static str },
 }
 
 impl Row {
@@ -54,6 +56,7 @@ impl fmt::Display for Detector {
             Detector::Test { tier, target, test } => write!(out, "{tier}, {target}: `{test}`"),
             Detector::Simulation { options, .. } => write!(out, "4, simulation `{}`", options.join(" ")),
             Detector::Reference { .. } => write!(out, "4, reference model"),
+            Detector::Saved { sequence } => write!(out, "4, reference model: `{sequence}`"),
         }
     }
 }
@@ -78,6 +81,11 @@ const fn simulation(
 
 const fn reference(bug: &'static str, mismatch: &'static str) -> Row {
     Row { bug, detector: Detector::Reference { seeds: SEEDS }, caught_by: mismatch, seconds: 240 }
+}
+
+/// A bug that undoes the mend of a fault, and the sequence that was saved for that fault.
+const fn saved(bug: &'static str, sequence: &'static str) -> Row {
+    Row { bug, detector: Detector::Saved { sequence }, caught_by: "mismatch: ", seconds: 60 }
 }
 
 /// In these seeds retention removes the head of the log, so that nodes come back through snapshots.
