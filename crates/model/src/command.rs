@@ -53,6 +53,7 @@ const TAG_CLEANUP: u8 = Tag::Cleanup as u8;
 const TAG_JOBS: u8 = Tag::Jobs as u8;
 const TAG_REWRITE_KIND: u8 = Tag::RewriteKind as u8;
 const TAG_TRACK_STAGED: u8 = Tag::TrackStaged as u8;
+const TAG_ENDS: u8 = Tag::Ends as u8;
 const TAG_BEGIN_RECORDED: u8 = Tag::BeginRecorded as u8;
 const TAG_IMPORT_JOBS: u8 = Tag::ImportJobs as u8;
 const TAG_SKIP_UNMATCHED: u8 = Tag::SkipUnmatched as u8;

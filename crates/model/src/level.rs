@@ -169,6 +169,9 @@ pub const UNPINNING_LEVEL: u32 = 5;
 /// From this feature level on, a topic records since when it has had its number of partitions.
 pub const PARTITIONS_TIME_LEVEL: u32 = 5;
 
+/// From this feature level on, a subscription records which ends are unknown, and its deletion abandons a queue's jobs.
+pub const ENDS_LEVEL: u32 = 6;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -295,6 +298,8 @@ tags! {
     Schedules = 67 since SCHEDULES_LEVEL;
     /// A deletion that the partition remembers after a trim, encoded like [`Tag::Delete`].
     DeleteTracked = 68 since TRIMMED_DELETIONS_LEVEL;
+    /// A step about the ends of messages, encoded like [`Tag::Cleanup`].
+    Ends = 69 since ENDS_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that sets the cluster id, encoded like [`Tag::Meta`].

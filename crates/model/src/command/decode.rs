@@ -120,7 +120,13 @@ impl PartitionCommand {
                 }
                 return Ok(Self::Coordinate(entry));
             }
-            Some(&tag @ (super::TAG_CLEANUP | super::TAG_JOBS | super::TAG_REWRITE_KIND | super::TAG_TRACK_STAGED)) => {
+            Some(
+                &tag @ (super::TAG_CLEANUP
+                | super::TAG_JOBS
+                | super::TAG_REWRITE_KIND
+                | super::TAG_TRACK_STAGED
+                | super::TAG_ENDS),
+            ) => {
                 let step: CleanupStep = codec::decode("cleanup", tag, limit, bytes)?;
                 if step.tag() as u8 != tag {
                     let detail = format!("its tag is {tag}, which belongs to other steps");

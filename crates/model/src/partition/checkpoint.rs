@@ -6,12 +6,13 @@ use serde::de::DeserializeOwned;
 use super::import::Stage;
 use super::parts::Parts;
 use super::producers::Producers;
-use super::{PartitionMachine, Payload};
+use super::subscription::EndsBySubscription;
+use super::{OffsetSet, PartitionMachine, Payload};
 use crate::codec::{self, CodecError};
 use crate::ids::PartitionId;
 use crate::level::{
-    EXCLUSIONS_LEVEL, FIRST_LEVEL, Format, GAPS_LEVEL, IMPORT_LEVEL, JOBS_LEVEL, KAFKA_LEVEL, STREAMS_LEVEL,
-    TRANSACTIONS_LEVEL,
+    ENDS_LEVEL, EXCLUSIONS_LEVEL, FIRST_LEVEL, Format, GAPS_LEVEL, IMPORT_LEVEL, JOBS_LEVEL, KAFKA_LEVEL,
+    STREAMS_LEVEL, TRANSACTIONS_LEVEL,
 };
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::sabotage::{Bug, is_planted};
@@ -30,6 +31,8 @@ const WITH_LEVEL_4_PARTS: Format = Format { version: 11, since: GAPS_LEVEL };
 /// As [`WITH_PARTS`], with the parts of feature level 5, and followed by the subscriptions' skipped messages and
 /// outcomes.
 const WITH_JOBS: Format = Format { version: 12, since: JOBS_LEVEL };
+/// As [`WITH_JOBS`], followed by the subscriptions' records of ends, and the abandoned jobs.
+const WITH_ENDS: Format = Format { version: 13, since: ENDS_LEVEL };
 
 impl PartitionMachine {
     /// The feature level needed to read this state machine's checkpoint.
@@ -39,7 +42,12 @@ impl PartitionMachine {
 
     fn format(&self) -> Format {
         let subscriptions = &self.subscriptions;
-        if self.parts.need_level_5() || !subscriptions.skipped().is_empty() || !subscriptions.outcomes().is_empty() {
+        if subscriptions.has_ends() || !self.abandoned().is_empty() {
+            WITH_ENDS
+        } else if self.parts.need_level_5()
+            || !subscriptions.skipped().is_empty()
+            || !subscriptions.outcomes().is_empty()
+        {
             WITH_JOBS
         } else if self.parts.need_level_4() {
             WITH_LEVEL_4_PARTS
@@ -60,6 +68,10 @@ impl PartitionMachine {
         }
     }
 
+    fn abandoned(&self) -> OffsetSet {
+        self.parts.jobs.handled.as_ref().map(|handled| handled.abandoned.clone()).unwrap_or_default()
+    }
+
     /// Encodes the whole state as a checkpoint.
     pub fn checkpoint(&self) -> Bytes {
         if is_planted(Bug::DedupMissingInCheckpoint) {
@@ -67,15 +79,17 @@ impl PartitionMachine {
         }
         let format = self.format();
         match format {
-            WITH_PARTS | WITH_LEVEL_4_PARTS | WITH_JOBS => {
+            WITH_PARTS | WITH_LEVEL_4_PARTS | WITH_JOBS | WITH_ENDS => {
                 let earlier = (self, &self.outgoing, &self.commits, &self.streams, self.import);
                 let (excluded, redrives) = (&self.subscriptions.excluded, &self.subscriptions.redrives);
                 let with_parts = (earlier, excluded, redrives, self.parts.encode());
+                let of_subscriptions = (self.subscriptions.skipped(), self.subscriptions.outcomes());
                 match format {
-                    WITH_JOBS => {
-                        let of_subscriptions = (self.subscriptions.skipped(), self.subscriptions.outcomes());
-                        codec::encode(format.version, &(with_parts, of_subscriptions))
+                    WITH_ENDS => {
+                        let of_level_6 = (self.subscriptions.ends(), self.abandoned());
+                        codec::encode(format.version, &((with_parts, of_subscriptions), of_level_6))
                     }
+                    WITH_JOBS => codec::encode(format.version, &(with_parts, of_subscriptions)),
                     _ => codec::encode(format.version, &with_parts),
                 }
             }
@@ -96,9 +110,15 @@ impl PartitionMachine {
     /// Restores the state machine from a checkpoint.
     pub fn restore(partition: PartitionId, checkpoint: &Bytes) -> Result<Self, CodecError> {
         let is = |format: Format| checkpoint.first() == Some(&format.version);
-        let with_parts = [WITH_PARTS, WITH_LEVEL_4_PARTS, WITH_JOBS].into_iter().find(|format| is(*format));
+        let with_parts = [WITH_PARTS, WITH_LEVEL_4_PARTS, WITH_JOBS, WITH_ENDS].into_iter().find(|format| is(*format));
         let machine = if with_parts.is_some() || is(WITH_EXCLUSIONS) {
+            let mut of_level_6 = <(EndsBySubscription, OffsetSet)>::default();
             let ((earlier, parts), (skipped, outcomes)): ((_, Vec<Payload>), (_, _)) = match with_parts {
+                Some(WITH_ENDS) => {
+                    let with_jobs;
+                    (with_jobs, of_level_6) = decode(WITH_ENDS, checkpoint)?;
+                    with_jobs
+                }
                 Some(WITH_JOBS) => decode(WITH_JOBS, checkpoint)?,
                 Some(format) => (decode(format, checkpoint)?, Default::default()),
                 None => ((decode(WITH_EXCLUSIONS, checkpoint)?, Vec::new()), Default::default()),
@@ -109,6 +129,12 @@ impl PartitionMachine {
             machine.subscriptions.redrives = redrives;
             machine.subscriptions.set_skipped(skipped);
             machine.subscriptions.set_outcomes(outcomes);
+
+            let (ends, abandoned) = of_level_6;
+            machine.subscriptions.set_ends(ends);
+            if let Some(handled) = &mut machine.parts.jobs.handled {
+                handled.abandoned = abandoned;
+            }
             machine
         } else if is(WITH_IMPORT) {
             let (machine, outgoing, commits, streams, import) = decode(WITH_IMPORT, checkpoint)?;

@@ -15,7 +15,7 @@ use super::jobs::Handled;
 use super::kafka_transactions::{AbortedRange, placeholder};
 use super::rewrite::SourceMarks;
 use super::schedules::ProgressBySchedule;
-use super::subscription::{OutcomesBySubscription, SkippedBySubscription, SubscriptionState};
+use super::subscription::{FilterVersion, OutcomesBySubscription, SkippedBySubscription, SubscriptionState};
 use super::{
     AppendRejected, Appended, LogSegment, OutboxEntry, PartitionMachine, Payload, TransactionOutbox, to_index,
 };
@@ -268,12 +268,18 @@ impl PartitionMachine {
 
     /// The state to export with the log, which ends at the stable offset.
     pub fn positions(&self) -> Positions {
+        self.positions_with(|_| None)
+    }
+
+    /// Like [`PartitionMachine::positions`]. The subscriptions' present filters show which further ends are unknown.
+    pub fn positions_with(&self, filter_of: impl Fn(SubscriptionId) -> Option<FilterVersion>) -> Positions {
+        let states = self.subscriptions.ids().filter_map(|id| Some((id, self.exported_state(id, filter_of(id))?)));
         // A copy may still have the messages that a client has removed, and that retention has freed here.
         let freed = Some(Offset::ZERO..self.removed_before().min(self.log_start())).filter(|it| !it.is_empty());
         Positions {
             end: self.stable_offset(),
             released_ms: self.lanes.released_ms(),
-            subscriptions: self.subscriptions.states().clone(),
+            subscriptions: states.collect(),
             deleted: freed
                 .into_iter()
                 .chain(self.trimmed_deletions())
@@ -282,7 +288,7 @@ impl PartitionMachine {
                 .collect(),
             staged: self.outgoing.staged().map(|(number, batch)| (number, batch.clone())).collect(),
             held: self.commits.held().clone(),
-            handled: self.jobs().handled.clone(),
+            handled: self.jobs().handled.clone().map(Handled::without_abandoned),
             schedules: self.schedules().progress.clone(),
         }
     }

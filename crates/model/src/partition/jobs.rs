@@ -15,6 +15,7 @@ pub use self::timed::TimedOffsets;
 use super::rewrite::Purpose;
 use super::{OffsetSet, PartitionMachine};
 use crate::ids::{Offset, SubscriptionId};
+use crate::meta::ClusterMap;
 
 /// The size of a partition's [`Handled`] from which its leader forgets the oldest messages.
 pub const HANDLED_BYTES_MAX: usize = 1 << 20;
@@ -36,8 +37,8 @@ pub struct Handled {
     /// All earlier messages count as handled.
     floor: Offset,
     offsets: OffsetSet,
-    /// The record began after subscriptions had read up to here. Earlier messages count as handled, until the leader
-    /// has named those that are [still needed](JobsStep::Confirm).
+    /// The record began after subscriptions had read up to here, and the leader hasn't
+    /// [confirmed](JobsStep::Confirm) yet which of the earlier messages are handled. 0 afterwards.
     pub assumed_end: Offset,
     /// The end of the log when the topic stopped being a queue or a dead-letter topic. No later message is announced.
     pub closed_at: Option<Offset>,
@@ -49,6 +50,10 @@ pub struct Handled {
     pub removed: u64,
     /// When the latest of them was announced.
     pub removed_announced_ms: u64,
+    /// The jobs that became unhandled again, because a deleted subscription still owed them. No new subscription gets
+    /// them, because the deleted one may only have watched the queue. Encoded apart, and not copied.
+    #[serde(skip)]
+    pub abandoned: OffsetSet,
 }
 
 /// A step of a partition's leader. A new variant needs a new command tag.
@@ -80,7 +85,7 @@ pub enum JobsStep {
         /// The subscriptions that the leader knew then, sorted.
         subscriptions: Vec<SubscriptionId>,
     },
-    /// Count the messages before [`Handled::assumed_end`] as handled, except these, which subscriptions still need.
+    /// Count the messages before [`Handled::assumed_end`] as handled, except these.
     Confirm(OffsetSet),
 }
 
@@ -104,6 +109,11 @@ impl Handled {
         set.without(&self.offsets)
     }
 
+    /// Whether the record knows which messages were handled before it began.
+    pub fn is_confirmed(&self) -> bool {
+        self.assumed_end == Offset::ZERO
+    }
+
     /// No earlier message is unhandled.
     fn first_unhandled(&self) -> Offset {
         self.floor.max(self.assumed_end)
@@ -111,7 +121,7 @@ impl Handled {
 
     /// The size in a checkpoint.
     pub fn bytes(&self) -> usize {
-        self.offsets.bytes() + self.announced.bytes() + self.failed.bytes()
+        self.offsets.bytes() + self.announced.bytes() + self.failed.bytes() + self.abandoned.bytes()
     }
 
     /// Whether the record shows that nobody has handled a message.
@@ -132,8 +142,14 @@ impl Handled {
     fn forget_before(&mut self, offset: Offset) {
         self.floor = self.floor.max(offset);
         self.offsets.remove_before(offset);
+        self.abandoned.remove_before(offset);
         self.announced.change(|set| set.remove_before(offset));
         self.failed.change(|set| set.remove_before(offset));
+    }
+
+    /// The record for a copy, in which the abandoned jobs are ordinary unhandled ones.
+    pub(super) fn without_abandoned(self) -> Self {
+        Self { abandoned: OffsetSet::default(), ..self }
     }
 
     /// Drops what another log has recorded outside this one.
@@ -150,5 +166,20 @@ impl PartitionMachine {
     /// The state of the partition's jobs.
     pub fn jobs(&self) -> &Jobs {
         &self.parts.jobs
+    }
+
+    /// The deleted subscriptions of a queue whose jobs the leader hasn't [abandoned](Handled::abandoned) yet.
+    pub fn abandoning(&self, map: &ClusterMap) -> impl Iterator<Item = SubscriptionId> {
+        let topic = self.partition.topic;
+        let reports = map.reports_abandoned(topic) && !map.is_importing(topic) && !self.is_importing();
+        self.subscriptions.ids().take_while(move |_| reports).filter(move |id| map.has_ended(*id))
+    }
+
+    /// Whether a new subscription can be told which jobs are unhandled. That is unknown until the leader has confirmed
+    /// a new record, and has abandoned the jobs of deleted subscriptions.
+    pub fn knows_unhandled(&self, map: &ClusterMap) -> bool {
+        let is_confirmed =
+            self.parts.jobs.handled.as_ref().map_or(self.subscriptions.is_empty(), Handled::is_confirmed);
+        is_confirmed && self.abandoning(map).next().is_none()
     }
 }

@@ -76,6 +76,8 @@ pub enum CleanupStep {
     Kind(RewriteKindStep),
     /// Begin to track the messages that the partition stages for others.
     TrackStaged,
+    /// Change the record of how messages have ended.
+    Ends(super::subscription::EndsStep),
 }
 
 impl CleanupStep {
@@ -84,6 +86,7 @@ impl CleanupStep {
             Self::Jobs(_) => Tag::Jobs,
             Self::Kind(_) => Tag::RewriteKind,
             Self::TrackStaged => Tag::TrackStaged,
+            Self::Ends(_) => Tag::Ends,
             _ => Tag::Cleanup,
         }
     }

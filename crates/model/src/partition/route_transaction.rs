@@ -40,8 +40,12 @@ impl PartitionMachine {
             self.subscriptions.check_unsettled(acknowledged)?;
             let dead_letter_ms = dead_letters.then_some(transaction.time_ms);
             self.acknowledge_routed(acknowledged, |position| failures.contains_key(position), dead_letter_ms);
+            let has_failures = !failures.is_empty();
             for failure in acknowledged.positions.iter().filter_map(|position| failures.remove_entry(position)) {
                 self.subscriptions.fail_acknowledged(acknowledged.subscription, failure, dead_letter_ms);
+            }
+            if has_failures && self.subscriptions.has_ends() {
+                self.limit_outcomes();
             }
         }
         Ok(Committed { batches: self.outgoing.commit(transaction), duplicate: false })

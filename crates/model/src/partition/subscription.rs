@@ -7,6 +7,8 @@
 mod backlog;
 mod dead_letters;
 pub mod deliver;
+mod ends;
+mod errors;
 mod exclusions;
 mod outcomes;
 mod redrive;
@@ -25,6 +27,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub use backlog::{ATTEMPTS_BUCKETS, BacklogStats};
 pub use dead_letters::{DeadLetter, DeadLetterOutbox};
+pub(super) use ends::EndsBySubscription;
+pub use ends::{EndsStep, FilterVersion, KnownEnds};
 pub use exclusions::{Accounting, ExclusionCounters, Exclusions, Lost, limited_error};
 pub use outcomes::{MessageState, Outcomes, OutcomesBySubscription};
 pub use quorate_types::position::{Lane, LanePosition, Position};

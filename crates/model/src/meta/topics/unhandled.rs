@@ -3,14 +3,18 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::access::is_redrive;
 use crate::ids::{SubscriptionId, TopicId};
-use crate::level::JOBS_LEVEL;
+use crate::level::{ENDS_LEVEL, JOBS_LEVEL};
 use crate::meta::cleanup::{Cleanup, QUEUE_ACKNOWLEDGED_MS};
 use crate::meta::numbered::Setting;
 use crate::meta::{ClusterMap, SubscriptionInfo};
+use crate::partition::subscription::FilterVersion;
+use crate::sabotage::{Bug, is_planted};
 
 /// For how long an announced message stays.
 pub const UNHANDLED_MS: u64 = 86_400_000;
@@ -67,6 +71,26 @@ impl Cleanup {
 }
 
 impl ClusterMap {
+    /// The subscriptions of a topic that deliver its messages. The subscription in which the broker marks redriven
+    /// dead letters is none of them, so it holds no message back.
+    pub fn consumers_of(&self, topic: TopicId) -> impl Iterator<Item = &Arc<SubscriptionInfo>> {
+        self.subscriptions_of(topic)
+            .iter()
+            .filter(|it| !is_redrive(it.name.as_str()) || is_planted(Bug::MarksAreConsumer))
+    }
+
+    /// Identifies a subscription's present filter.
+    pub fn filter_version(&self, subscription: &SubscriptionInfo) -> FilterVersion {
+        FilterVersion::new(&subscription.filter, self.subscription_updated_ms(subscription) > subscription.created_ms)
+    }
+
+    /// Whether the jobs that a deleted subscription of this topic leaves unfinished are reported, even if another
+    /// consumer has handled them.
+    pub fn reports_abandoned(&self, topic: TopicId) -> bool {
+        let cleanup = self.cleanup(topic);
+        cleanup.is_queue && cleanup.unhandled != Unhandled::Drop && self.writable_level() >= ENDS_LEVEL
+    }
+
     /// The topics that record their handled messages: queues, and the dead-letter topics of their subscriptions. A
     /// topic may come more than once.
     pub fn recording_topics(&self) -> impl Iterator<Item = TopicId> {
@@ -81,11 +105,19 @@ impl ClusterMap {
         self.cleanup(topic).is_queue && self.writable_level() >= JOBS_LEVEL
     }
 
+    /// Whether only a partition's leader may begin this subscription, because it must first know the unhandled jobs.
+    pub fn waits_for_unhandled(&self, subscription: &SubscriptionInfo) -> bool {
+        let topic = subscription.topic;
+        self.setting(subscription.id, Setting::TakesUnhandled).is_some()
+            && !self.is_importing(topic)
+            && (self.starts_at_unhandled(topic) || self.recording_topics().any(|other| other == topic))
+    }
+
     /// If a subscription gets the jobs that were unhandled at its creation, returns the older subscriptions that take
     /// all its messages too. The jobs that those need are left to them.
     pub fn takes_unhandled(&self, subscription: &SubscriptionInfo) -> Option<Vec<SubscriptionId>> {
         self.setting(subscription.id, Setting::TakesUnhandled)?;
-        let older = self.subscriptions_of(subscription.topic).iter().filter(|it| it.id < subscription.id);
+        let older = self.consumers_of(subscription.topic).filter(|it| it.id < subscription.id);
         Some(older.filter(|it| it.filter.is_empty() || it.filter == subscription.filter).map(|it| it.id).collect())
     }
 }

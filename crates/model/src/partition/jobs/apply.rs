@@ -74,13 +74,38 @@ impl PartitionMachine {
             handled.offsets.compress();
             handled.announced.change(|set| *set -= &freed);
             handled.failed.change(|set| *set -= &freed);
+            handled.abandoned -= &freed;
         }
         (self.parts.jobs.freeing, self.parts.jobs.freed) = (None, freed);
         Some(changes)
     }
 
-    /// Starts recording. Nothing tells acks from skips before that, so all that a subscription has read is assumed to
-    /// be handled.
+    /// Applies [`EndsStep::Confirm`](crate::partition::subscription::EndsStep::Confirm).
+    pub(in crate::partition) fn confirm_handled(&mut self, mut earlier: OffsetSet) {
+        let Some(handled) = self.parts.jobs.handled.as_mut().filter(|it| !it.is_confirmed()) else { return };
+
+        // A redrive may have overtaken this command.
+        let retries = self.subscriptions.states().values().flat_map(SubscriptionState::retries);
+        let redriven = retries.filter(|(_, retry)| retry.attempts == 0);
+        redriven.for_each(|(position, _)| earlier.remove_range(&single(position.offset())));
+
+        handled.assumed_end = Offset::ZERO;
+        handled.offsets |= &earlier.within(&(handled.floor..self.next_offset));
+    }
+
+    /// Applies [`EndsStep::Abandon`](crate::partition::subscription::EndsStep::Abandon).
+    pub(in crate::partition) fn abandon(&mut self, subscription: SubscriptionId, mut owed: OffsetSet) {
+        let is_known = self.subscriptions.get(subscription).is_some();
+        if let Some(handled) = self.parts.jobs.handled.as_mut().filter(|_| is_known) {
+            owed &= &handled.offsets;
+            handled.offsets -= &owed;
+            handled.abandoned |= &owed;
+        }
+        self.subscriptions.end(subscription);
+    }
+
+    /// Starts recording. The messages that a subscription has read already are left to the leader, which must read the
+    /// log to tell acks from skips.
     fn record_handled(&mut self) {
         let has_lanes = !self.lanes.end_offsets().is_empty();
         let read_to = |state: &SubscriptionState| {
@@ -146,14 +171,17 @@ impl PartitionMachine {
         changed
     }
 
-    /// Skips the messages before `end` that are handled, or that one of the `others` will get.
+    /// Skips the messages before `end` that are handled or abandoned, or that one of the `others` will get.
     fn handled_before(&self, end: Offset, others: &[SubscriptionId]) -> Option<OffsetFilter> {
         let handled = self.parts.jobs.handled.as_ref()?;
         let range = handled.first_unhandled().max(self.first_offset()).min(end)..end;
         if others.is_empty() {
-            return Some(OffsetFilter { listed: handled.offsets.clone().within(&range), range, skips_listed: true });
+            let mut listed = handled.offsets.clone();
+            listed |= &handled.abandoned;
+            return Some(OffsetFilter { listed: listed.within(&range), range, skips_listed: true });
         }
-        let mut listed = handled.unhandled_of(handled.announced.selected(|_| true)).within(&range);
+        let announced = handled.unhandled_of(handled.announced.selected(|_| true));
+        let mut listed = announced.without(&handled.abandoned).within(&range);
         for state in others.iter().filter_map(|id| self.subscriptions.get(*id)) {
             state.unsettled(range.clone(), &self.deleted).for_each(|unsettled| listed.remove_range(&unsettled));
         }
@@ -169,10 +197,14 @@ impl PartitionMachine {
     ) -> Outcome {
         let dead: Vec<_> = settlement.dead.iter().map(|(_, letter)| (letter.offset, letter.returned_ms)).collect();
         let skipped = settlement.settled.get(&Lane::LOG).filter(|_| is_planted(Bug::SkipCountsAsHandled)).cloned();
+        let subscription = settlement.subscription;
         let changed = match exclusions {
             Some(exclusions) => self.subscriptions.settle_counted(settlement, exclusions),
             None => self.subscriptions.settle(settlement),
         }?;
+        if let Some(exclusions) = exclusions {
+            self.record_filter_failures(subscription, exclusions);
+        }
         if let Some(handled) = &mut self.parts.jobs.handled {
             let skipped = skipped.iter().flat_map(|it| it.intervals()).map(|it| it.start.offset..it.end.offset);
             notes.handled().chain(skipped).for_each(|it| handled.insert(&(it.start..it.end.min(self.next_offset))));
@@ -232,7 +264,10 @@ impl PartitionMachine {
         let changed = self.subscriptions.redrive(redrive, self.next_offset)?;
         if let Some((handled, state)) = self.parts.jobs.handled.as_mut().zip(self.subscriptions.get(id)) {
             let waiting = positions.into_iter().filter(|position| state.retries().contains_key(position));
-            waiting.for_each(|position| handled.offsets.remove_range(&single(position.offset())));
+            for position in waiting {
+                handled.offsets.remove_range(&single(position.offset()));
+                handled.abandoned.remove_range(&single(position.offset()));
+            }
         }
         Ok(changed)
     }

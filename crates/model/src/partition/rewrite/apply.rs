@@ -49,6 +49,7 @@ impl PartitionMachine {
             }
             CleanupStep::Tier(step) => self.apply_tier_step(step).then(Vec::new),
             CleanupStep::Jobs(step) => self.apply_jobs_step(index, step),
+            CleanupStep::Ends(step) => self.apply_ends_step(step).then(Vec::new),
             CleanupStep::Kind(step) => self.apply_kind_step(index, step),
             CleanupStep::TrackStaged => {
                 self.track_staged(index);

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Offset, PartitionId, ProducerId, SubscriptionId};
+use crate::partition::OffsetSet;
 
 /// A message that has used up its delivery attempts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +66,11 @@ impl DeadLetterOutbox {
     /// Drops the dead letters with numbers below `next`, which are published.
     pub(super) fn sent(&mut self, next: u32) {
         self.letters = self.letters.split_off(&next);
+    }
+
+    /// Drops the error texts of the dead letters whose messages are removed.
+    pub(super) fn drop_errors(&mut self, removed: &OffsetSet) {
+        self.letters.values_mut().filter(|it| removed.contains(it.offset)).for_each(|letter| letter.error.clear());
     }
 
     /// The producer id for the dead letters of a subscription in a partition. The highest bit is set, so that it is

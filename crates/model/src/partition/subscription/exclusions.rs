@@ -19,6 +19,9 @@ const ERRORS_MAX: usize = 64;
 /// Maximum number of ranges of failed messages in one settlement. Further failures are only counted.
 const RANGES_MAX: usize = 50_000;
 
+/// The most failed messages that one settlement records. It limits the work of applying a malformed command.
+const FAILED_MESSAGES_MAX: u64 = 1 << 28;
+
 /// A change of a subscription's counters. A new variant needs a new command tag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Accounting {
@@ -92,6 +95,17 @@ impl Exclusions {
     /// Whether no message was excluded.
     pub fn is_empty(&self) -> bool {
         self.counters == ExclusionCounters::default()
+    }
+
+    pub(super) fn has_failures(&self) -> bool {
+        self.counters.failed > 0
+    }
+
+    /// The messages for which the filter has failed; `None` if some of them are only counted.
+    pub(super) fn failed_offsets(&self) -> Option<OffsetSet> {
+        let ranges = || self.failures.values().flatten();
+        let listed = ranges().try_fold(0_u64, |sum, range| sum.checked_add(range.end.checked_since(range.start)?))?;
+        (listed == self.counters.failed && listed <= FAILED_MESSAGES_MAX).then(|| ranges().cloned().collect())
     }
 
     /// Why the filter failed for a message, if it did. The text may be empty.
@@ -200,9 +214,11 @@ impl Subscriptions {
         state.tally.acknowledged = state.tally.acknowledged.wrapping_sub(1);
         let (offset, error) = (position.offset(), limited_error(error));
         let letter = |ms| DeadLetter { offset, attempts: 1, first_delivered_ms: ms, returned_ms: ms, error };
-        if dead_letter_ms.map(letter).is_some_and(|letter| state.outbox.push(letter)) {
+        if let Some(letter) = dead_letter_ms.map(letter).filter(|letter| state.outbox.push(letter.clone())) {
             count(&mut state.tally.dead_lettered, 1);
+            state.record_routed_letter(letter);
         } else {
+            state.ends_mut().into_iter().for_each(|ends| ends.failed.insert(offset));
             count(&mut self.excluded.entry(subscription).or_default().failed, 1);
         }
     }

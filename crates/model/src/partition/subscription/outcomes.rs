@@ -6,8 +6,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DeliveryCounters, Exclusions, Position, Retry, Settlement, SubscriptionChanged, SubscriptionRejected};
-use super::{SubscriptionState, count};
+use super::ends::Ends;
+use super::{
+    DeadLetter, DeliveryCounters, Exclusions, Position, Retry, Settlement, SubscriptionChanged, SubscriptionRejected,
+    SubscriptionState, count,
+};
 use crate::ids::{Offset, SubscriptionId};
 use crate::partition::trace::Notes;
 use crate::partition::{Deleted, OffsetFilter, OffsetSet, PartitionMachine};
@@ -29,15 +32,18 @@ pub type OutcomesBySubscription = BTreeMap<SubscriptionId, Arc<Outcomes>>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcomes {
     /// [`failures`] after the last recorded settlement. Any other value shows that some weren't recorded.
-    failures: u64,
+    pub(super) failures: u64,
     /// Earlier messages may be missing from the sets.
-    complete_from: Offset,
-    dead: OffsetSet,
-    expired: OffsetSet,
-    cancelled: OffsetSet,
+    pub(super) complete_from: Offset,
+    pub(super) dead: OffsetSet,
+    pub(super) expired: OffsetSet,
+    pub(super) cancelled: OffsetSet,
     /// The attempts and the error of the newest dead letters, the oldest first.
-    errors: VecDeque<(Offset, u32, String)>,
+    pub(super) errors: VecDeque<(Offset, u32, String)>,
     cancelled_total: u64,
+    /// `None` until a leader of feature level 6 has begun this part of the record. Encoded apart.
+    #[serde(skip)]
+    pub(super) ends: Option<Ends>,
 }
 
 /// The replicated state of one message in one subscription.
@@ -58,7 +64,7 @@ pub enum MessageState {
 }
 
 /// The number of a subscription's dead letters and expired messages.
-fn failures(tally: DeliveryCounters) -> u64 {
+pub(super) fn failures(tally: DeliveryCounters) -> u64 {
     tally.dead_lettered.wrapping_add(tally.expired)
 }
 
@@ -78,27 +84,42 @@ fn size(set: &OffsetSet) -> usize {
 impl Outcomes {
     fn bytes(&self) -> usize {
         let errors: usize = self.errors.iter().map(|(.., error)| error.len() + size_of::<(u64, u64)>()).sum();
-        self.sets().into_iter().map(size).sum::<usize>() + errors
+        self.sets().map(size).sum::<usize>() + errors
     }
 
     /// The sets that may be forgotten. A seek needs all of `cancelled`.
-    fn sets(&self) -> [&OffsetSet; 2] {
-        [&self.dead, &self.expired]
+    fn sets(&self) -> impl Iterator<Item = &OffsetSet> {
+        [&self.dead, &self.expired].into_iter().chain(self.ends.iter().map(|ends| &ends.failed))
+    }
+
+    fn has_messages_before(&self, end: Offset) -> bool {
+        self.sets().any(|set| set.first().is_some_and(|first| first < end))
+            || self.ends.as_ref().is_some_and(|ends| ends.has_messages_before(end))
     }
 
     fn forget_before(&mut self, end: Offset) {
         self.complete_from = self.complete_from.max(end);
         [&mut self.dead, &mut self.expired].into_iter().for_each(|set| set.remove_before(end));
         self.errors.retain(|(offset, ..)| *offset >= end);
+        self.ends.iter_mut().for_each(|ends| ends.forget_before(end));
+    }
+
+    fn add_dead(&mut self, offset: Offset, attempts: u32, error: String) {
+        self.dead.insert(offset);
+        self.errors.push_back((offset, attempts, error));
+        self.errors.drain(..self.errors.len().saturating_sub(ERRORS_KEPT));
     }
 
     /// Forgets the older half of the errors, or of the largest set if the sets take more room.
     fn shrink(&mut self) {
-        let are_errors_larger = self.bytes() > 2 * self.sets().into_iter().map(size).sum::<usize>();
-        let largest = self.sets().into_iter().max_by_key(|set| size(set)).filter(|_| !are_errors_larger);
+        let are_errors_larger = self.bytes() > 2 * self.sets().map(size).sum::<usize>();
+        let largest = self.sets().max_by_key(|set| size(set)).filter(|_| !are_errors_larger);
         match largest.and_then(|set| set.nth(set.len() / 2)?.checked_add(1)) {
             Some(end) => self.forget_before(end),
-            None if self.errors.is_empty() => (self.dead, self.expired) = Default::default(),
+            None if self.errors.is_empty() => {
+                (self.dead, self.expired) = Default::default();
+                self.ends.iter_mut().for_each(|ends| ends.failed = OffsetSet::default());
+            }
             None => drop(self.errors.drain(..self.errors.len().div_ceil(2))),
         }
     }
@@ -112,7 +133,7 @@ impl SubscriptionState {
 
     /// Adds cancelled messages to the [skipped](Self::skipped) ones. That costs about a bit each, where settling their
     /// positions ahead of the dispatcher would cost an interval each.
-    fn skip(&mut self, offsets: &OffsetSet, deleted: &Deleted) {
+    pub(super) fn skip(&mut self, offsets: &OffsetSet, deleted: &Deleted) {
         let Some((first, end)) = offsets.first().zip(offsets.last().and_then(|last| last.checked_add(1))) else {
             return;
         };
@@ -132,7 +153,7 @@ impl SubscriptionState {
     /// Follows the log start.
     pub(super) fn trim_outcomes(&mut self, log_start: Offset) {
         let is_gone = |set: &OffsetSet| set.first().is_some_and(|first| first < log_start);
-        let outcomes = self.outcomes.as_mut().filter(|it| is_gone(&it.cancelled) || it.sets().into_iter().any(is_gone));
+        let outcomes = self.outcomes.as_mut().filter(|it| is_gone(&it.cancelled) || it.has_messages_before(log_start));
         if let Some(outcomes) = outcomes.map(Arc::make_mut) {
             outcomes.forget_before(log_start);
             outcomes.cancelled.remove_before(log_start);
@@ -143,11 +164,21 @@ impl SubscriptionState {
     }
 
     /// Forgets the outcome of a message that is redriven.
-    pub(super) fn forget_outcome(&mut self, offset: Offset) {
+    pub(super) fn forget_outcome(&mut self, position: Position) {
+        let offset = position.offset();
         if let Some(outcomes) = self.outcomes.as_mut().map(Arc::make_mut) {
             outcomes.dead.remove_range(&(offset..offset.next()));
             outcomes.expired.remove_range(&(offset..offset.next()));
             outcomes.errors.retain(|(other, ..)| *other != offset);
+            outcomes.ends.iter_mut().for_each(|ends| ends.reopen(position));
+        }
+    }
+
+    /// Records a dead letter that a route's transaction has just made. Feature level 5 doesn't record such letters.
+    pub(super) fn record_routed_letter(&mut self, letter: DeadLetter) {
+        if let Some(outcomes) = self.outcomes.as_mut().filter(|it| it.ends.is_some()).map(Arc::make_mut) {
+            count(&mut outcomes.failures, 1);
+            outcomes.add_dead(letter.offset, letter.attempts, letter.error);
         }
     }
 }
@@ -159,6 +190,9 @@ impl PartitionMachine {
         let unbegun = SubscriptionState::begun(start, self.first_offset());
         let state = self.subscriptions.get(subscription).unwrap_or(&unbegun);
         let outcomes = state.outcomes.as_deref().unwrap_or(&none);
+        // Without a record of ends, only a queue's record of handled jobs can show that a settled job was skipped.
+        let is_unhandled = || self.jobs().handled.as_ref().is_some_and(|handled| handled.lacks(offset));
+
         if outcomes.cancelled.contains(offset) {
             MessageState::Cancelled
         } else if offset < state.start || offset >= self.next_offset || self.deleted.contains(offset) {
@@ -174,7 +208,7 @@ impl PartitionMachine {
         } else if outcomes.failures != failures(state.tally)
             || offset < outcomes.complete_from
             || state.skipped.as_ref().is_some_and(|skipped| skipped.skips(offset))
-            || self.jobs().handled.as_ref().is_some_and(|handled| handled.lacks(offset))
+            || outcomes.ends.as_ref().map_or_else(is_unhandled, |ends| ends.denies_acknowledgement(position))
         {
             MessageState::Unknown
         } else {
@@ -200,6 +234,8 @@ impl PartitionMachine {
         let (id, log) = (settlement.subscription, self.log_start()..self.next_offset);
         let before = self.subscriptions.get(id).map_or(0, |state| failures(state.tally));
         let dead = Vec::from_iter(settlement.dead.iter().map(|(_, it)| (it.offset, it.attempts, it.error.clone())));
+        let overtaken = self.subscriptions.get(id).map(|state| state.overtaken_cancels(&settlement, &cancelled));
+        let cancelled = cancelled.without(&overtaken.unwrap_or_default());
         let changed = self.settle(settlement, notes, Some(exclusions).filter(|it| !it.is_empty()))?;
         let cancelled = cancelled.within(&log);
         if let Some(handled) = &mut self.parts.jobs.handled {
@@ -214,9 +250,8 @@ impl PartitionMachine {
         count(&mut outcomes.cancelled_total, cancelled.len());
         outcomes.cancelled |= &cancelled;
         notes.expired().for_each(|it| outcomes.expired.insert_range(&(it.start.max(log.start)..it.end.min(log.end))));
-        for letter in dead.into_iter().filter(|(offset, ..)| log.contains(offset)) {
-            outcomes.dead.insert(letter.0);
-            outcomes.errors.push_back(letter);
+        for (offset, attempts, error) in dead.into_iter().filter(|(offset, ..)| log.contains(offset)) {
+            outcomes.add_dead(offset, attempts, error);
         }
         outcomes.errors.drain(..outcomes.errors.len().saturating_sub(ERRORS_KEPT));
         self.limit_outcomes();
@@ -224,7 +259,7 @@ impl PartitionMachine {
     }
 
     /// Shrinks the largest record while all together are too large.
-    fn limit_outcomes(&mut self) {
+    pub(in crate::partition) fn limit_outcomes(&mut self) {
         let all = self.subscriptions.states.values_mut().filter_map(|state| state.outcomes.as_mut());
         let mut all = Vec::from_iter(all);
         while all.iter().map(|it| it.bytes()).sum::<usize>() > OUTCOMES_BYTES_MAX
@@ -239,11 +274,16 @@ impl PartitionMachine {
     pub(in crate::partition) fn reset_outcomes(&mut self, subscription: SubscriptionId, is_snapshot: bool) {
         let Some(state) = self.subscriptions.states.get_mut(&subscription) else { return };
         let Some(old) = state.outcomes.take() else { return };
-        let Outcomes { cancelled, cancelled_total, .. } = Arc::unwrap_or_clone(old);
+        let Outcomes { cancelled, cancelled_total, ends, .. } = Arc::unwrap_or_clone(old);
         state.skip(&cancelled, &self.deleted);
-        let complete_from = if is_snapshot { self.next_offset } else { Offset::ZERO };
-        let new = Outcomes { failures: failures(state.tally), complete_from, ..Outcomes::default() };
+
+        let ends = ends.as_ref().map(Ends::after_seek);
+        let complete_from = if is_snapshot && ends.is_none() { self.next_offset } else { Offset::ZERO };
+        let new = Outcomes { failures: failures(state.tally), complete_from, ends, ..Outcomes::default() };
         state.outcomes = Some(Arc::new(Outcomes { cancelled, cancelled_total, ..new }));
+        if is_snapshot {
+            state.forget_ends(self.next_offset);
+        }
     }
 }
 

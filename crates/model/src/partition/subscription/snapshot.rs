@@ -105,6 +105,31 @@ impl Snapshot {
         std::iter::once(Offset::ZERO..self.start).chain(intervals.map(|it| it.start.offset..it.end.offset))
     }
 
+    /// An offset from which no message is settled. The positions of a delayed lane don't limit its offsets.
+    pub(super) fn end_offset(&self) -> Offset {
+        let last_intervals =
+            self.lanes.iter().filter_map(|(lane, settled)| Some((lane, settled.intervals().next_back()?)));
+        let ends =
+            last_intervals.map(|(lane, last)| if lane.delayed { Offset::new(u64::MAX) } else { last.end.offset });
+        ends.fold(self.start, Offset::max)
+    }
+
+    /// Marks one message as unsettled, unless it is before the start.
+    pub(super) fn unsettle(&mut self, Position { lane, place }: Position) {
+        self.lanes.entry(lane).and_modify(|settled| settled.remove(place));
+    }
+
+    /// If there are more than `most` intervals, settles the gaps between those of each lane.
+    pub(super) fn limit_intervals(&mut self, most: usize) {
+        if self.intervals() <= most {
+            return;
+        }
+        for settled in self.lanes.values_mut() {
+            let end = settled.intervals().next_back().map_or(LanePosition::FIRST, |last| last.end);
+            settled.insert(LanePosition::FIRST..end);
+        }
+    }
+
     /// The settled intervals, clipped to the priority lanes' `ends`, so that a snapshot can't settle future messages.
     pub(super) fn settled<'a>(
         &'a self,
@@ -122,6 +147,11 @@ impl Snapshot {
 const SKIPPED_RUNS_MAX: usize = 1_000;
 
 impl SubscriptionState {
+    /// Like [`SubscriptionState::snapshot`], without the skipped messages that the dispatcher hasn't read yet.
+    pub(super) fn settled_positions(&self) -> Snapshot {
+        Snapshot { start: self.start, lanes: self.lanes.clone() }
+    }
+
     /// Takes a snapshot of the settled messages.
     pub fn snapshot(&self) -> Snapshot {
         let mut lanes = self.lanes.clone();
