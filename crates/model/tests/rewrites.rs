@@ -1,5 +1,7 @@
 //! The commands of rewrites, and their formats.
 
+#[path = "rewrites/ends.rs"]
+mod ends;
 #[path = "rewrites/jobs.rs"]
 mod jobs;
 #[path = "rewrites/kinds.rs"]

@@ -199,7 +199,7 @@ impl<'de> de::Deserializer<'de> for &mut Generator {
     fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let of_jobs = ["added", "withdrawn", "BeginFreeing", "Confirm", "offsets", "listed", "announced", "failed"];
         let is_set = of_jobs.contains(&self.field)
-            || ["SettleWithOutcomes", "dead", "expired", "cancelled"].contains(&self.field);
+            || ["SettleWithOutcomes", "dead", "expired", "cancelled", "owed", "DropErrors"].contains(&self.field);
         visitor.visit_byte_buf(if is_set { self.offset_set() } else { self.batch().to_vec() })
     }
 

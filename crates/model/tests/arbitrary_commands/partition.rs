@@ -5,6 +5,7 @@ use quorate_model::partition::commit::GroupCommit;
 use quorate_model::partition::import::{ImportStep, ImportedBatch};
 use quorate_model::partition::jobs::JobsStep;
 use quorate_model::partition::rewrite::{CleanupStep, Replaced, RewriteKindStep};
+use quorate_model::partition::subscription::EndsStep;
 use quorate_model::partition::subscription::deliver::{
     Credits, DeliverySettings, DispatchLimits, Dispatcher, LeaseId, SessionId,
 };
@@ -75,6 +76,8 @@ const COMMANDS: &[Make] = &[
     |_| PartitionCommand::Cleanup(CleanupStep::TrackStaged),
     |g| PartitionCommand::BeginRecorded(g.value("")),
     |g| PartitionCommand::Cleanup(CleanupStep::Jobs(g.value(""))),
+    |g| PartitionCommand::Cleanup(CleanupStep::Ends(g.value(""))),
+    note_filter,
     finish_freeing,
     |g| PartitionCommand::SkipUnmatched(g.value("")),
     |g| PartitionCommand::Schedules(g.value("")),
@@ -150,6 +153,12 @@ fn block(g: &mut Generator) -> Block {
 fn finish_rewrite(g: &mut Generator) -> PartitionCommand {
     let (generation, time_ms) = (g.value("rewrite"), g.value("time_ms"));
     PartitionCommand::Cleanup(CleanupStep::Finish { generation, time_ms, tombstones: g.value(""), lost: g.value("") })
+}
+
+/// Other commands write to a subscription's record of ends only once this command has begun it.
+fn note_filter(g: &mut Generator) -> PartitionCommand {
+    let step = EndsStep::NoteFilter { subscription: g.value("subscription"), filter: g.value("") };
+    PartitionCommand::Cleanup(CleanupStep::Ends(step))
 }
 
 fn finish_freeing(g: &mut Generator) -> PartitionCommand {
