@@ -91,6 +91,8 @@ pub struct UnhandledStatus {
     pub removed_messages: u64,
     /// Whether a diagnosis has a notice about them.
     pub reported: bool,
+    /// How many of the messages a deleted subscription has left unfinished. Only a seek delivers these again.
+    pub abandoned_messages: u64,
 }
 
 impl Unhandled {
@@ -212,6 +214,7 @@ impl From<pb::CleanupStatus> for CleanupStatus {
                 removal_time: time(it.removal_time),
                 removed_messages: it.removed_messages,
                 reported: it.reported,
+                abandoned_messages: it.abandoned_messages,
             }),
             oldest_due_time: time(status.oldest_due_time),
             oldest_attempts: status.oldest_attempts,

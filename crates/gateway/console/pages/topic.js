@@ -110,7 +110,10 @@ function unhandledNotice({ name, settings }, statuses) {
     ? `\`quorate subscription create NAME --topic ${name} --from unhandled\` gets the stored jobs.`
     : `Retention removes them within a day. \`quorate dlq redrive ${name}\` delivers them again.`;
   const keep = `\`quorate topic update ${name} ${settings.queue ? "--unhandled keep" : "--queue"}\` keeps later ones.`;
-  return { text, remedy: [stored > 0 && getBack, settings.unhandled !== "keep" && keep].filter(Boolean).join(" ") };
+  const abandoned = sum(parts, (it) => it.abandoned_messages ?? 0);
+  const seek = "`quorate subscription seek NAME --to earliest` delivers the unfinished jobs of a deleted subscription.";
+  const remedies = [stored > abandoned && getBack, abandoned > 0 && seek, settings.unhandled !== "keep" && keep];
+  return { text, remedy: remedies.filter(Boolean).join(" ") };
 }
 
 /**

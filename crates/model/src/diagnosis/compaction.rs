@@ -49,6 +49,8 @@ pub struct UnhandledFacts {
     pub is_queue: bool,
     /// How many are still stored.
     pub waiting: u64,
+    /// How many of the stored jobs a deleted subscription has left unfinished, while another consumer handled them.
+    pub abandoned: u64,
     /// The time until a queue may remove the first of them; `None`: it keeps them.
     pub removed_in: Option<Duration>,
     /// How many were removed.
@@ -77,17 +79,18 @@ fn unhandled(cleanups: &[CleanupFacts]) -> impl Iterator<Item = Finding> {
         *all = UnhandledFacts {
             is_queue: part.is_queue,
             waiting: all.waiting.saturating_add(part.waiting),
+            abandoned: all.abandoned.saturating_add(part.abandoned),
             removed_in: all.removed_in.into_iter().chain(part.removed_in).min(),
             removed: all.removed.saturating_add(part.removed),
         };
     }
-    by_topic.into_iter().map(|(topic, UnhandledFacts { is_queue, waiting, removed_in, removed })| {
+    by_topic.into_iter().map(|(topic, UnhandledFacts { is_queue, waiting, abandoned, removed_in, removed })| {
         let when =
             removed_in.map(|time| format!(", and removes the first in {}", whole_seconds(time))).unwrap_or_default();
         let (stored, get_back, avoid) = match is_queue {
             true => (
                 format!("has jobs that no subscription takes: {waiting}{when}"),
-                format!("`quorate subscription create NAME --topic {topic} --from unhandled` gets them"),
+                recovery_of_jobs(topic, waiting, abandoned),
                 format!("`quorate topic update {topic} --unhandled keep` keeps such jobs"),
             ),
             false => (
@@ -105,6 +108,18 @@ fn unhandled(cleanups: &[CleanupFacts]) -> impl Iterator<Item = Finding> {
             (if is_queue { "queue" } else { "topic" }, remedy + ", and `--unhandled drop` ends this notice");
         Subject::Topic(topic.to_owned()).found(Rule::MessagesUnhandled, format!("{kind} {topic} {cause}"), remedy)
     })
+}
+
+/// Names the commands that deliver a queue's unhandled jobs. A new subscription doesn't get the abandoned ones.
+fn recovery_of_jobs(topic: &str, waiting: u64, abandoned: u64) -> String {
+    let create = format!("`quorate subscription create NAME --topic {topic} --from unhandled` gets");
+    let seek = "`quorate subscription seek NAME --to earliest` delivers the jobs that a deleted subscription has left \
+                unfinished, and all other stored jobs again";
+    match abandoned {
+        0 => format!("{create} them"),
+        _ if abandoned >= waiting => seek.to_owned(),
+        _ => format!("{create} {} of them; {seek}", waiting - abandoned),
+    }
 }
 
 fn whole_seconds(time: Duration) -> String {

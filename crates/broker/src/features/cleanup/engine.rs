@@ -158,9 +158,11 @@ pub(crate) fn has_just_removed(handled: &Handled, now_ms: u64) -> bool {
 fn unhandled_status(handled: &Handled, cleanup: Cleanup, now_ms: u64) -> Option<v1::UnhandledStatus> {
     let waiting = handled.unhandled_of(handled.announced.selected(|_| true));
     let announced_ms = handled.announced.batches().map(|(time_ms, _)| time_ms).min();
+    let abandoned = waiting.len() - waiting.clone().without(&handled.abandoned).len();
     let kept_ms = cleanup.unhandled_ms().filter(|_| cleanup.is_queue);
     (!waiting.is_empty() || handled.removed > 0).then(|| v1::UnhandledStatus {
         messages: waiting.len(),
+        abandoned_messages: abandoned,
         first_offset: waiting.first().map(Offset::get),
         removal_time: announced_ms.zip(kept_ms).map(|(time_ms, kept_ms)| timestamp(time_ms.saturating_add(kept_ms))),
         removed_messages: handled.removed,

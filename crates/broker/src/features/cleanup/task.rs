@@ -4,8 +4,12 @@
 //! Once a second, a leader proposes the commands that are due in each partition. One worker per node copies the
 //! partitions whose rewrite waits for nothing else.
 
+mod abandoning;
+mod confirming;
 mod copying;
+mod error_texts;
 mod filtered;
+mod finished;
 mod freeing;
 mod lags;
 mod needed;
@@ -31,7 +35,10 @@ use quorate_model::{GroupId, Offset, PartitionMachine, SubscriptionId, TopicId};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
+use self::abandoning::DeletedSearch;
+use self::confirming::Confirmation;
 use self::filtered::Unwanted;
+use self::finished::RecentlyUnfinished;
 use self::needed::Needed;
 use self::usage::LaneSearch;
 use super::engine::Blocker;
@@ -66,6 +73,11 @@ struct CleanupState {
     needed: Option<Needed>,
     lanes: Option<LaneSearch>,
     unwanted: BTreeMap<SubscriptionId, Unwanted>,
+    confirmation: Option<Confirmation>,
+    deleted_search: Option<Box<DeletedSearch>>,
+    recently_unfinished: RecentlyUnfinished,
+    /// The subscription that marks the redriven dead letters. It is no consumer, so its deletion abandons no job.
+    redrive_marks: Option<SubscriptionId>,
     /// When the leader last began a rewrite that frees a queue.
     freed: Option<Instant>,
     /// The bytes of unneeded messages that stayed in the last period, because the topic allows no rewrite.
@@ -131,11 +143,14 @@ impl Cleaner {
         let work = async {
             // The topic may have become a queue since `recording` was collected.
             led.keep_record(recording.contains(&led.id.topic) || led.map.starts_at_unhandled(led.id.topic)).await?;
+            led.confirm_record(&mut state).await?;
+            led.abandon_jobs(&mut state).await?;
             if !led.map.cleanup(led.id.topic).is_queue {
                 led.review_dead_letters(&mut state).await?;
             }
             let of_queue = led.free_settled(&mut state).await?;
             led.expire_oldest(&self.dispatch, of_queue.as_ref())?;
+            led.drop_error_texts().await?;
             let blocker = self.advance_rewrite(&led, &mut state).await?.or(of_queue);
             self.cluster.cleanup.update(group.id(), |work| work.block(blocker));
             Ok(())

@@ -185,12 +185,18 @@ pub(super) fn status_lines(details: &TopicDetails) -> Vec<String> {
     let texts = details.cleanup.iter().map(|(partition, status)| (partition, status_text(status)));
     let lines =
         texts.filter(|(_, text)| !text.is_empty()).map(|(partition, text)| format!("partition {partition}: {text}"));
-    let (name, mut unhandled) = (&details.topic.name, details.cleanup.values().filter_map(|it| it.unhandled));
-    let remedy = unhandled.any(|it| it.reported && it.messages > 0).then(|| match details.queue {
+
+    let name = &details.topic.name;
+    let reported = || details.cleanup.values().filter_map(|it| it.unhandled).filter(|it| it.reported);
+    let seek = reported().any(|it| it.abandoned_messages > 0).then(|| {
+        "`quorate subscription seek NAME --to earliest` delivers the unfinished jobs of a deleted subscription"
+            .to_owned()
+    });
+    let remedy = reported().any(|it| it.messages > it.abandoned_messages).then(|| match details.queue {
         true => format!("`quorate subscription create NAME --topic {name} --from unhandled` gets the unhandled jobs"),
         false => format!("`quorate dlq redrive {name}` delivers the unhandled dead letters again"),
     });
-    lines.chain(remedy).collect()
+    lines.chain(remedy).chain(seek).collect()
 }
 
 fn status_text(status: &CleanupStatus) -> String {

@@ -112,7 +112,7 @@ impl LedPartition<'_> {
         };
         let mut wanted = newest.usage(&mut state, &settled).await?.needed;
         if let Some(handled) = self.handled().filter(|_| cleanup.unhandled == Unhandled::Keep) {
-            wanted |= &handled.unhandled_of(freed.clone());
+            wanted |= &handled.unhandled_of(freed.clone()).without(&handled.abandoned);
         }
         wanted &= freed;
         if !wanted.is_empty() {

@@ -15,6 +15,7 @@ use quorate_model::{Offset, PartitionMachine, SubscriptionId};
 use quorate_proto::catalog::Snapshot as StoredSnapshot;
 use tokio::time::Instant;
 
+use super::filtered::Unwanted;
 use super::{CleanupState, LedPartition};
 use crate::access::links::is_snapshot_revoked;
 use crate::features::cleanup::engine::Blocker;
@@ -80,6 +81,27 @@ pub(super) struct Settled {
 }
 
 impl Holder {
+    /// Describes a subscription. `start` is used if the subscription hasn't begun in the partition.
+    pub(super) fn of_subscription(
+        machine: &PartitionMachine,
+        id: SubscriptionId,
+        name: &str,
+        filter: &str,
+        start: Offset,
+    ) -> Self {
+        let state = machine.subscriptions().get(id);
+        let retries = state.iter().flat_map(|it| it.retries()).map(|(at, retry)| (at.offset(), retry.attempts));
+        let letters = state.iter().flat_map(|it| it.outbox().letters()).map(|(_, it)| (it.offset, it.attempts));
+        Self {
+            name: Blocker::Subscription(name.to_owned()),
+            subscription: Some((id, filter.to_owned())),
+            settled: state.map_or_else(|| SubscriptionState::new(start).snapshot(), SubscriptionState::snapshot),
+            failed: retries.filter(|(offset, _)| !machine.deleted().contains(*offset)).chain(letters).collect(),
+            is_filtered: !filter.is_empty() && state.is_some(),
+            unwanted: Vec::from_iter(state.and_then(|it| it.skipped().cloned())),
+        }
+    }
+
     pub(super) fn needs(&self, position: Position) -> bool {
         !self.settled.is_settled(position) && !self.unwanted.iter().any(|it| it.skips(position.offset()))
     }
@@ -106,20 +128,8 @@ impl LedPartition<'_> {
     }
 
     fn holders(&self, machine: &PartitionMachine) -> Vec<Holder> {
-        let subscriptions = self.map.subscriptions_of(self.id.topic).iter().map(|info| {
-            let (name, state) = (Blocker::Subscription(info.name.to_string()), machine.subscriptions().get(info.id));
-            let unbegun = || SubscriptionState::new(info.start_of(self.id.index)).snapshot();
-            let retries = state.iter().flat_map(|it| it.retries()).map(|(at, retry)| (at.offset(), retry.attempts));
-            let retries = retries.filter(|(offset, _)| !machine.deleted().contains(*offset));
-            let letters = state.iter().flat_map(|it| it.outbox().letters()).map(|(_, it)| (it.offset, it.attempts));
-            Holder {
-                name,
-                subscription: Some((info.id, info.filter.clone())),
-                settled: state.map_or_else(unbegun, SubscriptionState::snapshot),
-                failed: retries.chain(letters).collect(),
-                is_filtered: !info.filter.is_empty() && state.is_some(),
-                unwanted: Vec::from_iter(state.and_then(|it| it.skipped().cloned())),
-            }
+        let subscriptions = self.map.consumers_of(self.id.topic).map(|info| {
+            Holder::of_subscription(machine, info.id, info.name.as_str(), &info.filter, info.start_of(self.id.index))
         });
         let snapshots =
             self.map.catalog.all(Kind::Snapshot).filter(|(_, it)| it.owner == Some(Owner::Topic(self.id.topic)));
@@ -147,10 +157,25 @@ impl LedPartition<'_> {
     /// Finds the settled offset. It may be too low while a search of many delayed messages is unfinished.
     pub(super) async fn settled(&self, state: &mut CleanupState) -> Result<Settled, ApiError> {
         self.begin_subscriptions().await?;
+        let settled = self.settled_by(state, |machine| self.holders(machine)).await?;
+
+        // The search of the lanes also evaluates the filters there. A queue runs that search for its usage.
+        if !self.map.cleanup(self.id.topic).is_queue && !state.unwanted.is_empty() {
+            self.needed_in_lanes(state, &settled).await?;
+        }
+        Ok(settled)
+    }
+
+    /// Finds the oldest message that one of these holders needs.
+    pub(super) async fn settled_by(
+        &self,
+        state: &mut CleanupState,
+        holders: impl FnOnce(&PartitionMachine) -> Vec<Holder>,
+    ) -> Result<Settled, ApiError> {
         let (mut holders, seeks, lanes, (start, stable, end)) = self.look(|machine| {
             let lanes: Vec<Lane> = machine.lanes().end_offsets().keys().copied().collect();
             let log = (machine.first_offset(), machine.stable_offset(), machine.next_offset());
-            (self.holders(machine), machine.subscriptions().seeks(), lanes, log)
+            (holders(machine), machine.subscriptions().seeks(), lanes, log)
         });
         let filtered = holders.iter().filter(|it| it.is_filtered).filter_map(|holder| {
             let (id, filter) = holder.subscription.as_ref()?;
@@ -160,7 +185,7 @@ impl LedPartition<'_> {
         let searched_end = state.unwanted.values().map(|it| it.unmatched.range.end).fold(stable, Offset::min);
         for holder in &mut holders {
             let search = holder.subscription.as_ref().and_then(|(id, _)| state.unwanted.get(id));
-            holder.unwanted.extend(search.map(|it| Arc::new(it.unmatched.clone())));
+            holder.unwanted.extend(search.into_iter().flat_map(Unwanted::results).map(Arc::new));
         }
         let mut lowest = (stable, (stable < end).then_some(Blocker::Transaction));
         let mut note = |offset: Offset, holder: Option<&Holder>| {

@@ -7,7 +7,7 @@ use quorate_model::limits::LOG_SEGMENTS_PER_LIMIT;
 use quorate_model::meta::unhandled::Unhandled;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::{Offset, PartitionCommand};
+use quorate_model::{Offset, PartitionCommand, PartitionMachine};
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -45,14 +45,18 @@ impl LedPartition<'_> {
         let until_ms = old_ms.min(self.purgeable_until_ms());
         let stuck_bytes = std::mem::take(&mut state.held_bytes);
         let begun = self.look(|machine| machine.subscriptions().len());
+        let finished_ms = if is_planted(Bug::FinishedJobFreedAtOnce) { 0 } else { kept_ms };
+        if self.has_jobs_to_abandon() {
+            return Ok(None);
+        }
         let Some(settled) = self.settled_by_any(state).await? else {
-            self.count_waiting(state).await?;
-            self.close_segment_if_due(state, Offset::ZERO, kept_ms, false).await?;
+            self.count_waiting(state, finished_ms).await?;
+            self.free_redriven(state, kept_ms, until_ms).await?;
             return Ok((progress.bytes > 0 && !self.is_partial_copy()).then_some(Blocker::NoSubscription));
         };
         let usage = if cleanup.is_queue { Some(self.usage(state, &settled).await?) } else { None };
         let kept = match &usage {
-            Some(usage) => self.review_jobs(state, usage, old_ms).await?,
+            Some(usage) => self.review_jobs(state, usage, old_ms, finished_ms).await?,
             None => Kept::default(),
         };
         let first_unhandled = kept.unhandled.first().unwrap_or(END);
@@ -70,6 +74,8 @@ impl LedPartition<'_> {
         });
         let free = oldest_kept.min(held_from.unwrap_or(END));
         self.close_segment_if_due(state, free, kept_ms, is_short).await?;
+        let after_finished = free;
+        let free = free.min(kept.finished.first().unwrap_or(END));
         let free_end = |offset: Offset, ms| self.look(|machine| machine.retained().last_end_before(offset, ms));
         let held_end = free_end(free, old_ms).filter(|_| free_end(free, until_ms).is_none());
         // Messages that a Pub/Sub subscription retains must count, or nothing would limit them.
@@ -86,16 +92,16 @@ impl LedPartition<'_> {
         } else if held_end.is_some() {
             return Ok(Some(Blocker::Deduplication));
         } else if let Some((usage, unneeded)) = usage.zip(unneeded) {
-            let offsets = unneeded.within(&(Offset::ZERO..held_from.unwrap_or(END)));
+            let offsets = unneeded.without(&kept.finished).within(&(Offset::ZERO..held_from.unwrap_or(END)));
             let held_bytes =
                 self.begin_freeing_if_due(state, &usage, Unneeded { offsets, oldest_kept, old_ms, is_short }).await?;
             state.held_bytes = held_bytes;
             self.cluster.cleanup.update(self.group.id(), |work| work.held_bytes = held_bytes);
         }
-        Ok(match free {
-            _ if free == settled.offset => settled.blocker,
-            _ if free == first_unhandled => Some(Blocker::Unhandled),
-            _ if free < oldest_kept => Some(Blocker::Export),
+        Ok(match after_finished {
+            free if free == settled.offset => settled.blocker,
+            free if free == first_unhandled => Some(Blocker::Unhandled),
+            free if free < oldest_kept => Some(Blocker::Export),
             _ => settled.blocker,
         })
     }
@@ -114,6 +120,30 @@ impl LedPartition<'_> {
             self.announce_removal(offset).await?;
             self.propose(CleanupStep::TrimSettled { offset, seeks }).await?;
             debug!(partition = self.label(), log_start = %offset, "settled messages are freed");
+        }
+        Ok(())
+    }
+
+    /// Frees the oldest handled messages of a queue without a consumer, if a redrive has marked letters there.
+    async fn free_redriven(&self, state: &mut CleanupState, kept_ms: u64, until_ms: u64) -> Result<(), ApiError> {
+        let has_only_marks = |led: &Self| {
+            let topic = led.id.topic;
+            led.map.cleanup(topic).is_queue
+                && !led.map.subscriptions_of(topic).is_empty()
+                && led.map.consumers_of(topic).next().is_none()
+                && !led.has_jobs_to_abandon()
+        };
+        let seeks = self.look(|machine| machine.subscriptions().seeks());
+        let handled = self.handled().filter(|it| has_only_marks(self) && it.is_confirmed() && !self.is_copy());
+        let free = handled.map_or(Offset::ZERO, |it| it.unhandled_of(self.contents().present).first().unwrap_or(END));
+        let free = free.min(self.cluster.cleanup.holds.lowest(self.group.id()).unwrap_or(END));
+        let free = free.min(self.look(PartitionMachine::stable_offset));
+        self.close_segment_if_due(state, free, kept_ms, false).await?;
+
+        if let Some(offset) = self.look(|machine| machine.retained().last_end_before(free, until_ms))
+            && self.with_newest_map().await.is_some_and(|newest| has_only_marks(&newest))
+        {
+            self.propose(CleanupStep::TrimSettled { offset, seeks }).await?;
         }
         Ok(())
     }
@@ -137,13 +167,24 @@ impl LedPartition<'_> {
     }
 
     /// Counts only the unhandled jobs of a queue without a subscription.
-    async fn count_waiting(&self, state: &mut CleanupState) -> Result<(), ApiError> {
+    async fn count_waiting(&self, state: &mut CleanupState, retention_ms: u64) -> Result<(), ApiError> {
         if self.map.cleanup(self.id.topic).is_queue {
             let usage = self.contents();
             let waiting = self.review_waiting(state, &usage).await?;
-            self.set_exempt(Offset::ZERO, Some(usage.counted(&waiting)));
+            // A new subscription may finish these jobs before the next period sees them as owed.
+            state.recently_unfinished.update(&waiting, self.cluster.env.wall_clock_ms(), retention_ms);
+
+            // Redriven letters stay behind a waiting one. They count beyond `held_bytes_max`, which limits them.
+            let held_bytes = usage.bytes_of(&usage.present.clone().without(&waiting));
+            let is_redriven = !self.map.subscriptions_of(self.id.topic).is_empty();
+            let counted = if is_redriven && held_bytes > self.held_bytes_max() { &usage.present } else { &waiting };
+            self.set_exempt(Offset::ZERO, Some(usage.counted(counted)));
         }
-        self.cluster.cleanup.update(self.group.id(), |work| (work.needed, work.held_bytes) = (None, 0));
+        self.cluster.cleanup.update(self.group.id(), |work| {
+            work.needed = None;
+            work.held_bytes = 0;
+            work.oldest = OldestJob::default();
+        });
         Ok(())
     }
 
@@ -205,10 +246,11 @@ impl LedPartition<'_> {
         Ok(())
     }
 
-    /// Like [`LedPartition::settled`], but `None` in a partial copy, and in a topic without a subscription: nothing is
-    /// acknowledged there.
+    /// Like [`LedPartition::settled`], but `None` in a partial copy, and in a topic without a consumer: nothing is
+    /// acknowledged there. Also `None` while a deleted subscription's jobs must stay until they are abandoned.
     pub(super) async fn settled_by_any(&self, state: &mut CleanupState) -> Result<Option<Settled>, ApiError> {
-        if self.map.subscriptions_of(self.id.topic).is_empty() || self.is_partial_copy() {
+        if self.map.consumers_of(self.id.topic).next().is_none() || self.is_partial_copy() || self.has_jobs_to_abandon()
+        {
             return Ok(None);
         }
         self.settled(state).await.map(Some)

@@ -28,6 +28,8 @@ pub(super) struct Kept {
     pub(super) unhandled: OffsetSet,
     /// The dead-lettered jobs that can still be redriven.
     pub(super) failed: OffsetSet,
+    /// The jobs that have ended lately, and whose states clients may still read.
+    pub(super) finished: OffsetSet,
     /// The messages that count towards the queue's limits.
     pub(super) counted: OffsetSet,
 }
@@ -38,7 +40,7 @@ impl LedPartition<'_> {
     }
 
     /// Whether the partition gets the record of its handled messages from a source.
-    fn is_copy(&self) -> bool {
+    pub(super) fn is_copy(&self) -> bool {
         self.map.is_importing(self.id.topic) || self.look(PartitionMachine::is_importing)
     }
 
@@ -139,48 +141,77 @@ impl LedPartition<'_> {
     /// Returns the jobs of a queue without a subscription that wait for one. Those aren't announced.
     pub(super) async fn review_waiting(&self, state: &mut CleanupState, usage: &Usage) -> Result<OffsetSet, ApiError> {
         self.announce(state, &OffsetSet::default(), usage.searched_end).await?;
-        Ok(self.handled().map_or_else(|| usage.present.clone(), |it| it.unhandled_of(usage.present.clone())))
+        let waiting = |handled: Handled| handled.unhandled_of(usage.present.clone()).without(&handled.abandoned);
+        Ok(self.handled().map_or_else(|| usage.present.clone(), waiting))
     }
 
     /// Announces the jobs that no subscription takes. The dead-lettered ones stay if they failed after `old_ms`.
+    /// `retention_ms` is the age from which acknowledged jobs are removed now.
     pub(super) async fn review_jobs(
         &self,
         state: &mut CleanupState,
         usage: &Usage,
         old_ms: u64,
+        retention_ms: u64,
     ) -> Result<Kept, ApiError> {
         // The record is read after the positions, so a job that is acknowledged in between isn't unhandled.
         let Some(handled) = self.handled() else {
             return Ok(Kept { counted: usage.needed.clone(), ..Kept::default() });
         };
-        if handled.assumed_end > Offset::ZERO && handled.assumed_end <= usage.searched_end && !self.is_copy() {
-            let mut needed = usage.needed.clone().within(&(Offset::ZERO..handled.assumed_end));
-            needed.compress();
-            self.propose_jobs(JobsStep::Confirm(needed)).await?;
-        }
         let unneeded = usage.present.clone().without(&usage.needed);
-        let mut unhandled = handled.unhandled_of(unneeded.clone());
-        self.announce(state, &unhandled, usage.searched_end).await?;
-        let mut counted = usage.needed.clone().without(&usage.unsearched);
-        counted |= &handled.unhandled_of(usage.unsearched.clone());
-        match self.map.cleanup(self.id.topic).unhandled_ms() {
-            None => counted |= &unhandled,
-            Some(_) if self.is_copy() => {}
-            Some(kept_ms) => {
-                // A time in the future comes from a wrong clock, and must not keep the jobs until then.
-                let is_over = |time_ms: u64| self.now_ms().map_or(0, |now| now.abs_diff(time_ms)) >= kept_ms;
-                unhandled -= &self.handled().unwrap_or_default().announced.selected(is_over);
-                let (bytes, limit) = (usage.bytes_of(&unhandled), self.held_bytes_max());
-                if bytes > limit {
-                    let excess = (u128::from(unhandled.len()) * u128::from(bytes - limit)).div_ceil(bytes.into());
-                    let first_kept = u64::try_from(excess).ok().and_then(|excess| unhandled.nth(excess));
-                    unhandled.remove_before(first_kept.unwrap_or(Offset::new(u64::MAX)));
-                }
-            }
+        if !handled.is_confirmed() && !self.is_copy() {
+            // Any of these jobs may turn out to be unhandled.
+            return Ok(Kept { unhandled: unneeded, counted: usage.needed.clone(), ..Kept::default() });
         }
+
+        let unhandled = handled.unhandled_of(unneeded.clone());
+        self.announce(state, &unhandled, usage.searched_end).await?;
+
+        let owed = usage.needed.clone().without(&usage.unsearched);
+        let mut unfinished = unhandled.clone();
+        unfinished |= &owed;
+        let mut finished =
+            state.recently_unfinished.update(&unfinished, self.cluster.env.wall_clock_ms(), retention_ms);
+        finished &= &unneeded;
+        finished -= &unhandled;
+
+        let mut counted = owed;
+        counted |= &handled.unhandled_of(usage.unsearched.clone());
+        let unhandled = match self.map.cleanup(self.id.topic).unhandled_ms() {
+            None => {
+                // An abandoned job is handled by another consumer, so it must not fill the queue for good.
+                let for_good = unhandled.clone().without(&handled.abandoned);
+                let mut kept = self.still_reported(unhandled.without(&for_good), usage, UNHANDLED_MS);
+                kept |= &for_good;
+                counted |= &for_good;
+                kept
+            }
+            Some(_) if self.is_copy() => unhandled,
+            Some(kept_ms) => self.still_reported(unhandled, usage, kept_ms),
+        };
+
         let mut failed = handled.failed.selected(|time_ms| time_ms > old_ms);
         failed &= &unneeded;
-        Ok(Kept { unhandled, failed, counted })
+        Ok(Kept { unhandled, failed, finished, counted })
+    }
+
+    /// Selects the announced jobs that stay: those announced less than `kept_ms` ago, as far as their bytes may stay.
+    fn still_reported(&self, mut unhandled: OffsetSet, usage: &Usage, kept_ms: u64) -> OffsetSet {
+        if unhandled.is_empty() {
+            return unhandled;
+        }
+        // A time in the future comes from a wrong clock, and must not keep the jobs until then.
+        let is_over = |time_ms: u64| self.now_ms().map_or(0, |now| now.abs_diff(time_ms)) >= kept_ms;
+        unhandled -= &self.handled().unwrap_or_default().announced.selected(is_over);
+
+        let bytes = usage.bytes_of(&unhandled);
+        let limit = self.held_bytes_max();
+        if bytes > limit {
+            let excess = (u128::from(unhandled.len()) * u128::from(bytes - limit)).div_ceil(bytes.into());
+            let first_kept = u64::try_from(excess).ok().and_then(|excess| unhandled.nth(excess));
+            unhandled.remove_before(first_kept.unwrap_or(Offset::new(u64::MAX)));
+        }
+        unhandled
     }
 
     /// The most bytes that stay for unhandled jobs, and again for exports.

@@ -97,21 +97,31 @@ impl LedPartition<'_> {
 
     /// Finds the messages that the holders of `settled` need.
     pub(super) async fn usage(&self, state: &mut CleanupState, settled: &Settled) -> Result<Usage, ApiError> {
-        let lanes = self.look(|machine| machine.lanes().end_offsets().clone());
-        let lanes_end = lanes.values().max().copied().unwrap_or_default();
-        let (in_lanes, lanes_searched_end) = match lanes_end > settled.offset {
-            true => self.search_lanes(state, settled, lanes.into_keys().collect()).await?,
-            false => (OffsetSet::default(), settled.end),
-        };
+        let (in_lanes, unsearched) = self.needed_in_lanes(state, settled).await?;
         let mut usage = self.contents();
         let after_settled = usage.present.clone().within(&(settled.offset..usage.end));
         let mut needed = after_settled.clone().within(&(settled.end..usage.end));
         needed |= &in_lanes;
         settled.holders.iter().for_each(|holder| needed |= &holder.needed_in_log(&after_settled));
         needed &= &after_settled;
-        usage.unsearched = after_settled.within(&(lanes_searched_end..lanes_end)).without(&needed);
+        usage.unsearched = after_settled.within(&unsearched).without(&needed);
         needed |= &usage.unsearched;
-        Ok(Usage { needed, searched_end: settled.searched_end.min(lanes_searched_end), ..usage })
+        Ok(Usage { needed, searched_end: settled.searched_end.min(unsearched.start), ..usage })
+    }
+
+    /// Returns the needed messages that have a priority or a delay, and the offsets that remain to be searched.
+    pub(super) async fn needed_in_lanes(
+        &self,
+        state: &mut CleanupState,
+        settled: &Settled,
+    ) -> Result<(OffsetSet, Range<Offset>), ApiError> {
+        let lanes = self.look(|machine| machine.lanes().end_offsets().clone());
+        let lanes_end = lanes.values().max().copied().unwrap_or_default();
+        let (needed, searched_end) = match lanes_end > settled.offset {
+            true => self.search_lanes(state, settled, lanes.into_keys().collect()).await?,
+            false => (OffsetSet::default(), settled.end),
+        };
+        Ok((needed, searched_end..lanes_end))
     }
 
     /// Returns the needed messages of the lanes, and the offset up to which they are known.
@@ -144,11 +154,15 @@ impl LedPartition<'_> {
         {
             let first = holders.iter().map(|it| it.settled.first_unsettled(lane, place)).min();
             let places = self.places(lane, first.unwrap_or(place), DEPTH_ROWS_AT_ONCE).await?;
+            let positions = Vec::from_iter(places.iter().map(|place| Position { lane, place: *place }));
+            let Some(needed) = self.needed_of(&mut state.unwanted, holders, &positions, began).await? else {
+                search.rest.push(Position { lane, place });
+                break;
+            };
+
             rows += places.len();
             search.rest.extend(places.get(DEPTH_ROWS_AT_ONCE - 1).map(|last| Position { lane, place: last.next() }));
-            let needed =
-                places.into_iter().filter(|&place| holders.iter().any(|it| it.needs(Position { lane, place })));
-            needed.for_each(|place| search.running.0.insert(place.offset));
+            search.running.0 |= &needed;
         }
         if search.rest.is_empty() {
             search.complete = std::mem::take(&mut search.running);

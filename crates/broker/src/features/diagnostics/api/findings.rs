@@ -156,6 +156,7 @@ impl Session {
             let unhandled = it.unhandled.filter(|it| it.reported).map(|it| diagnosis::UnhandledFacts {
                 is_queue: self.cluster.map.current().cleanup(topic.id).is_queue,
                 waiting: it.messages,
+                abandoned: it.abandoned_messages,
                 removed_in: it.removal_time.map(until),
                 removed: it.removed_messages,
             });
