@@ -121,6 +121,7 @@ pub(crate) fn status(status: PartitionStatus) -> v1::SubscriptionPartitionStatus
     });
     v1::SubscriptionPartitionStatus {
         position_offset: Some(status.position_offset),
+        lowest_owed_offset: Some(status.lowest_owed_offset),
         end_offset: status.end_offset,
         consumers: consumers.collect(),
         consumer_count: u32::try_from(status.consumers.len()).unwrap_or(u32::MAX),

@@ -13,6 +13,7 @@
 mod activity;
 mod actor;
 mod backlog;
+mod beginning;
 mod decoded;
 mod delivery;
 mod depth;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_consensus::RaftGroup;
+use quorate_model::level::ENDS_LEVEL;
 use quorate_model::partition::subscription::deliver::{CancelMode, Inspection};
 use quorate_model::partition::subscription::{KeyHash, Lane, LanePosition, MessageState, Position};
 use quorate_model::{DeliveryOptions, Offset, PartitionMachine, Reason, Record, SubscriptionInfo};
@@ -113,7 +114,7 @@ impl Lookup<'_> {
         let of = |state: State| v1::MessageStatus { state: state.into(), ..Default::default() };
         let retry = match state.unwrap_or(MessageState::Unknown) {
             MessageState::Unsettled(retry) => retry,
-            MessageState::Done if message.matches && !self.may_be_filtered(message) => return of(State::Done),
+            MessageState::Done if message.matches && !self.is_end_unknown(message) => return of(State::Done),
             MessageState::Done | MessageState::Unknown => return of(State::Unknown),
             MessageState::Dead(attempts, last_error) => {
                 return v1::MessageStatus { attempts, last_error, ..of(State::Dead) };
@@ -144,7 +145,18 @@ impl Lookup<'_> {
         }
     }
 
-    /// Whether an earlier filter may have skipped a message. Only a queue records that.
+    /// Whether a settled message may have been skipped, although the record doesn't say so yet.
+    fn is_end_unknown(&self, message: &Message) -> bool {
+        let map = self.dispatch.cluster.map.current();
+        if map.writable_level() < ENDS_LEVEL {
+            return self.may_be_filtered(message);
+        }
+        let filter = map.filter_version(self.subscription);
+        let offset = Offset::new(message.offset);
+        self.group.look(|machine| machine.has_missed_end(self.subscription.id, filter, offset)) != Some(false)
+    }
+
+    /// Whether an earlier filter may have skipped a message. At feature level 5, only a queue records that.
     fn may_be_filtered(&self, message: &Message) -> bool {
         let updated_ms = self.dispatch.cluster.map.current().subscription_updated_ms(self.subscription);
         let has_filtered = |machine: &PartitionMachine| {

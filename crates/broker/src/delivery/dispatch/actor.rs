@@ -7,11 +7,13 @@ mod dead_letters;
 mod delays;
 mod delivering;
 mod figures;
+mod filter_changes;
 mod gathering;
 mod invariants;
 mod proposing;
 mod reading;
 mod recalling;
+mod reopening;
 mod seeks;
 mod sessions;
 mod settlements;
@@ -26,10 +28,10 @@ use futures::future::BoxFuture;
 use quorate_consensus::{Leadership, Progress, ProposeError, RaftGroup};
 use quorate_model::meta::catalog::Kind;
 use quorate_model::meta::numbered::Setting;
-use quorate_model::partition::subscription::SubscriptionRejected;
 use quorate_model::partition::subscription::deliver::{
     BreakerState, DeliveryLimit, DeliverySettings, Dispatcher, Gauges, SessionId, WaiterId,
 };
+use quorate_model::partition::subscription::{Position, SubscriptionRejected};
 use quorate_model::{ClusterMap, Offset, Reply, SubscriptionId, SubscriptionInfo};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -37,9 +39,11 @@ use tracing::{debug, info, warn};
 
 use self::clock::Clock;
 use self::delays::Delays;
+use self::filter_changes::FilterNote;
 use self::gathering::AckBatching;
 use self::proposing::{SettlementGuard, confirmed, propose};
 use super::activity::ConsumerStats;
+use super::beginning::begin_with_unhandled;
 use super::filtering::Filtering;
 use super::rate::Permits;
 use super::records::Records;
@@ -136,6 +140,9 @@ struct DispatchLoop {
     dispatcher: Dispatcher,
     records: Records,
     filtering: Filtering,
+    filter_note: FilterNote,
+    /// The redriven messages of a route to which its condition hasn't been applied yet.
+    unchecked_redrives: Vec<Position>,
     sessions: sessions::Sessions,
     /// Remote sessions with an outstanding request for credit.
     asked: BTreeSet<SessionId>,
@@ -205,6 +212,11 @@ impl DispatchLoop {
         let settlement_guard = actor_lock.enter().await;
         let (leadership, progress) = (group.watch_leadership(), group.progress());
         let term = siblings.term;
+        begin_with_unhandled(&cluster, &group, &partition.label(), subscription).await.map_err(|_| End::NoQuorum)?;
+        // A late ack must not give a deleted subscription a new state, in which all its messages would be unsettled.
+        if cluster.map.current().has_ended(subscription) {
+            return Err(End::Deleted);
+        }
         // Apply all earlier settlements before delivering: those of earlier leaders, and those that an earlier actor
         // left uncommitted. Only a later log entry proves that; a read barrier doesn't.
         propose(group.clone(), cluster.router.begin_subscription(&cluster.map.current(), subscription, start)).await?;
@@ -255,6 +267,8 @@ impl DispatchLoop {
             dispatcher,
             records,
             filtering,
+            filter_note: FilterNote::Check,
+            unchecked_redrives: Vec::new(),
             group,
             partition,
             subscription,
@@ -291,6 +305,7 @@ impl DispatchLoop {
     }
 
     async fn serve(&mut self) -> End {
+        self.recheck_redriven();
         loop {
             if let Err(end) = self.run_once().await {
                 return end;
@@ -319,8 +334,8 @@ impl DispatchLoop {
         let waits = more && self.dispatcher.wants_higher() && self.higher_reads < DISPATCH_READS_AT_ONCE;
         self.higher_reads = if waits { self.higher_reads + 1 } else { 0 };
         self.report_ended_leases();
-        more |= self.dispatcher.expire_ready(now_ms, self.clock.time_of_day_ms()) > 0;
-        if !waits {
+        more |= self.dispatcher.expire_ready(now_ms, self.clock.time_of_day_ms(), |it| self.group.is_deleted(it)) > 0;
+        if !waits && self.check_redriven().await? {
             // Delivering frees buffer space for more reads.
             more |= self.deliver().await?;
         }
@@ -414,7 +429,10 @@ impl DispatchLoop {
             self.filtering.deleted();
             return Err(End::Deleted);
         };
-        self.filtering.follow(info);
+        if self.filtering.follow(info) {
+            self.recheck_redriven();
+        }
+        self.follow_filter();
         self.is_stopped = map.delivery_revoked(info).is_some();
         self.dispatcher.set_settings(rules(info, &map));
         self.permits.set_limit(map.setting(info.id, Setting::MaxDeliveriesPerSecond));

@@ -102,6 +102,11 @@ impl DepthCounter {
         Self { log, skipped, lanes, released_ms: machine.lanes().released_ms(), now_ms }
     }
 
+    /// The lowest offset that counts.
+    pub(super) fn first_offset(&self) -> Offset {
+        self.log.start
+    }
+
     /// Counts with about `rows` index rows, and one more read for each lane. A later count continues from the blocks
     /// that this one stores.
     pub(super) async fn count(&self, group: &RaftGroup, blocks: &LaneBlocks, backlog: &Backlog, rows: usize) -> Depth {

@@ -86,10 +86,10 @@ impl Filtering {
         &self.subscription
     }
 
-    /// Recompiles the filter if it has changed. The new filter applies to messages read from now on.
-    pub(super) fn follow(&mut self, info: &SubscriptionInfo) {
+    /// Recompiles the filter, and returns whether it has changed. The new filter applies to messages read from now on.
+    pub(super) fn follow(&mut self, info: &SubscriptionInfo) -> bool {
         if info.filter == self.text {
-            return;
+            return false;
         }
         self.text.clone_from(&info.filter);
         self.is_costly = false;
@@ -101,6 +101,7 @@ impl Filtering {
                 Rule::Unknown
             }
         };
+        true
     }
 
     fn compile(&self) -> Result<Rule, FilterError> {

@@ -64,7 +64,7 @@ impl Dispatch {
         let (kept, skipped, subscriptions) = state.ok_or_else(|| ApiError::no_leader(&label))?;
         let mut records = Records::new(group.clone(), partition.id, label.clone(), (&self.decoded, false));
         let (mut outcome, mut messages) = (Redriven::default(), Vec::new());
-        // The dispatcher doesn't filter a retry, and a route's dead letter may be one for which its condition failed.
+        // A route's dead letter may be one for which its condition has failed. It would only fail again.
         let is_route = self.cluster.map.current().routes.contains_key(&id);
         let condition = Filter::optional(if is_route { &subscription.filter } else { "" })?;
         for letter in letters {
@@ -73,15 +73,17 @@ impl Dispatch {
                 continue;
             }
             let record = records.record(letter.offset).await?;
-            let matches = match &condition {
-                Some(condition) => condition.evaluate(partition, letter.offset, &record).await.ok(),
-                None => Some(true),
+            let fails_again = match &condition {
+                Some(condition) => condition.evaluate(partition, letter.offset, &record).await.is_err(),
+                None => false,
             };
-            match self.redrivable(group, &label, letter, &record).await?.zip(matches) {
-                Some(((position, Candidate { meta, key, .. }), true)) => {
-                    messages.push(RedriveMessage::new(letter.id, position, meta, key.filter(|_| subscription.ordered)));
-                }
-                Some((_, false)) => _ = outcome.redriven.insert(letter.id),
+            let has_expired = (1..=self.cluster.env.wall_clock_ms()).contains(&record.options.expire_at_ms);
+            let message = match fails_again || has_expired || Letter::content_of(&record) != letter.content {
+                true => None,
+                false => redrive_message(group, partition, subscription, letter.id, letter.offset, &record).await?,
+            };
+            match message {
+                Some(message) => messages.push(message),
                 None => _ = outcome.unavailable.insert(letter.id),
             }
         }
@@ -101,26 +103,27 @@ impl Dispatch {
         outcome.redriven.extend(&asked & &taken);
         Ok(outcome)
     }
+}
 
-    /// The position and metadata of a dead letter's message; `None` if `record` is another message, or has expired.
-    async fn redrivable(
-        &self,
-        group: &RaftGroup,
-        label: &str,
-        letter: &Letter,
-        record: &Record,
-    ) -> Result<Option<(Position, Candidate)>, ApiError> {
-        let has_expired = (1..=self.cluster.env.wall_clock_ms()).contains(&record.options.expire_at_ms);
-        if has_expired || Letter::content_of(record) != letter.content {
-            return Ok(None);
-        }
-        let lane = Lane::of(record).unwrap_or(Lane::LOG);
-        let place = LanePosition { due_ms: record.options.deliver_at_ms, offset: letter.offset };
-        let place = if lane.delayed {
-            group.find_place(lane, place).await.map_err(|error| ApiError::from_read(error, label))?
-        } else {
-            Some(place)
-        };
-        Ok(place.map(|place| (Position { lane, place }, Candidate::of(place, record))))
-    }
+/// Describes the message of a dead letter for a redrive; `None` if its priority lane no longer has it.
+pub(super) async fn redrive_message(
+    group: &RaftGroup,
+    partition: &Partition,
+    subscription: &SubscriptionInfo,
+    letter_id: u64,
+    offset: Offset,
+    record: &Record,
+) -> Result<Option<RedriveMessage>, ApiError> {
+    let lane = Lane::of(record).unwrap_or(Lane::LOG);
+    let place = LanePosition { due_ms: record.options.deliver_at_ms, offset };
+    let place = if lane.delayed {
+        group.find_place(lane, place).await.map_err(|error| ApiError::from_read(error, &partition.label()))?
+    } else {
+        Some(place)
+    };
+
+    Ok(place.map(|place| {
+        let Candidate { meta, key, .. } = Candidate::of(place, record);
+        RedriveMessage::new(letter_id, Position { lane, place }, meta, key.filter(|_| subscription.ordered))
+    }))
 }

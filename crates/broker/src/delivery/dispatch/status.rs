@@ -12,6 +12,7 @@ use quorate_model::{GroupId, Offset, PartitionId, PartitionMachine, Subscription
 use tokio::time::Instant;
 
 use super::backlog::Backlog;
+use super::beginning::begin_with_unhandled;
 use super::depth::{Depth, DepthCounter};
 use super::{Connected, Dispatch};
 use crate::platform::error::ApiError;
@@ -38,6 +39,8 @@ pub(crate) struct PartitionStatus {
     pub(crate) subscribers: u32,
     /// The offset of the oldest unsettled message, or else `end_offset`.
     pub(crate) position_offset: u64,
+    /// The offset of the oldest unsettled message of any priority lane, or else `end_offset`.
+    pub(crate) lowest_owed_offset: u64,
     pub(crate) end_offset: u64,
     /// The attached sessions, and the workers that have pulled lately.
     pub(crate) consumers: Vec<Connected>,
@@ -75,6 +78,8 @@ struct BacklogCount {
     depth: Depth,
     accuracy: Accuracy,
     position: Option<Offset>,
+    /// A lower limit for the offsets of the backlog; `None` if there is no backlog.
+    lowest_owed: Option<Offset>,
     sample: Option<BacklogSample>,
 }
 
@@ -110,7 +115,7 @@ impl Dispatch {
         });
         let (standing, (excluded, cancelled_total), end, unsettled) = looked.unwrap_or_default();
         let (gauges, (consumers, last_error)) = self.observed(group.id(), subscription, now_ms).unwrap_or_default();
-        let BacklogCount { depth, accuracy, position, sample } = match unsettled {
+        let BacklogCount { depth, accuracy, position, lowest_owed, sample } = match unsettled {
             Some(it) => {
                 Box::pin(self.count(group, (partition, subscription), it, end, gauges.in_flight as u64, until)).await
             }
@@ -142,6 +147,7 @@ impl Dispatch {
             dead_letters_waiting: standing.dead_letters_waiting,
             subscribers: u32::try_from(gauges.sessions).unwrap_or(u32::MAX),
             position_offset: position.unwrap_or(end).get(),
+            lowest_owed_offset: lowest_owed.unwrap_or(end).get(),
             end_offset: end.get(),
             consumers,
             is_paused: controls.paused,
@@ -173,7 +179,7 @@ impl Dispatch {
     ) -> BacklogCount {
         let rows = if Instant::now() < until { DEPTH_ROWS } else { 0 };
         let mut depth = counter.count(group, &self.lane_blocks, &backlog, rows).await;
-        let mut in_lanes = std::mem::take(&mut depth.offsets);
+        let mut in_lanes = depth.offsets.clone();
         if depth.accuracy.may_be_more {
             in_lanes.extend(in_lanes.iter().map(|it| it.start).min().map(|lowest| lowest..end));
         }
@@ -200,7 +206,12 @@ impl Dispatch {
         let sample = self.sample(group, due, first.unwrap_or_default(), &depth).await;
         let may_be_more = first.is_err() || sample.is_none();
         let accuracy = depth.accuracy.with(Accuracy { may_be_more, may_be_less: is_evaluated == Some(false) });
-        BacklogCount { depth, accuracy, position, sample }
+
+        // A message that wasn't counted may lie anywhere in the subscription's part of the log.
+        let uncounted = depth.accuracy.may_be_more.then(|| counter.first_offset());
+        let in_lanes = depth.offsets.iter().map(|offsets| offsets.start);
+        let lowest_owed = in_lanes.chain(first.unwrap_or(position)).chain(uncounted).min();
+        BacklogCount { depth, accuracy, position, lowest_owed, sample }
     }
 
     /// Applies a subscription's filter to its backlog. Returns whether it was evaluated for all messages; `None` if
@@ -224,7 +235,8 @@ impl Dispatch {
         Some(self.evaluations.apply((group, partition), filter, backlog, in_lanes, until, is_needed).await)
     }
 
-    /// Takes a snapshot of a subscription's position, after a read barrier.
+    /// Takes a snapshot of a subscription's position, after a read barrier. A subscription that takes the unhandled
+    /// jobs has no position until it has begun, so this begins it.
     pub(crate) async fn snapshot(
         &self,
         group: &RaftGroup,
@@ -233,6 +245,7 @@ impl Dispatch {
         start: Offset,
     ) -> Result<Snapshot, ApiError> {
         group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, what))?;
+        begin_with_unhandled(&self.cluster, group, what, subscription).await?;
         look(group, subscription, start, |_, state| state.snapshot()).ok_or_else(ApiError::unexpected_reply)
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::{Piece, RaftGroup};
-use quorate_model::level::JOBS_LEVEL;
+use quorate_model::level::{ENDS_LEVEL, JOBS_LEVEL};
 use quorate_model::limits::{BATCH_RECORDS_MAX, IMPORT_BATCHES_MAX, IMPORT_BYTES, POSITIONS_BYTES_MAX};
 use quorate_model::partition::block::Block;
 use quorate_model::partition::gaps;
@@ -266,7 +266,11 @@ impl Exporter {
     async fn positions(&self, session: &Session, with_jobs: bool, deadline: Deadline) -> Result<Bytes, ApiError> {
         let halfway = deadline.within(deadline.remaining() / 2);
         let until = halfway.within(SENDING_TIME);
-        let mut positions = self.group.look(PartitionMachine::positions).ok_or_else(ApiError::unexpected_reply)?;
+        let map = session.cluster.map.current();
+        let has_ends = map.writable_level() >= ENDS_LEVEL;
+        let filter_of = |id| map.subscription_by_id(id).filter(|_| has_ends).map(|info| map.filter_version(info));
+        let positions = self.group.look(|machine| machine.positions_with(filter_of));
+        let mut positions = positions.ok_or_else(ApiError::unexpected_reply)?;
 
         if !skipped::settle(&self.group, &mut positions, with_jobs, halfway).await {
             let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;

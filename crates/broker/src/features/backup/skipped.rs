@@ -8,6 +8,7 @@ use quorate_consensus::RaftGroup;
 use quorate_model::Offset;
 use quorate_model::partition::import::Positions;
 use quorate_model::partition::subscription::{Lane, LanePosition, SkipSettler};
+use quorate_model::sabotage::{Bug, is_planted};
 
 use crate::platform::deadline::Deadline;
 use crate::platform::limits::DEPTH_ROWS_AT_ONCE;
@@ -30,7 +31,7 @@ pub(super) async fn settle(group: &RaftGroup, positions: &mut Positions, reads_j
     let subscriptions = positions.subscriptions.len();
     let mut is_complete = true;
 
-    for state in positions.subscriptions.values_mut() {
+    for state in positions.subscriptions.values_mut().filter(|_| !is_planted(Bug::ExportLeavesSkippedOpen)) {
         if let Some(mut settler) = SkipSettler::new(state, positions.end, positions.released_ms, subscriptions) {
             is_complete &= settler.settle_immediate(Lane::LOG, positions.end).is_ok();
             is_complete &= search.settle_lanes(&mut settler, &lane_ends).await;

@@ -43,14 +43,23 @@ impl DispatchLoop {
         let Some((number, letter)) = first.flatten() else { return Ok(()) };
         let map = Arc::clone(&self.map.borrow());
         let info = map.subscription_by_id(subscription).ok_or(End::Deleted)?;
-        // Without a dead-letter policy there is no destination. A change of the cluster map triggers a retry.
-        let topic = info.dead_letter.as_ref().and_then(|policy| map.topic_by_id(policy.topic));
+        let is_lost = letter.offset < self.progress.borrow().log_start;
+        let Some(policy) = &info.dead_letter else {
+            if !is_lost {
+                return self.reopen_dead_letters(info).await;
+            }
+            let done = propose(self.group.clone(), self.dead_letter_command(number, is_lost));
+            self.letter = Some(async { confirmed(done.await?) }.boxed());
+            return Ok(());
+        };
+
+        // A change of the cluster map triggers a retry.
+        let topic = map.topic_by_id(policy.topic);
         let Some(topic) = topic.filter(|topic| !map.is_importing(topic.id)) else { return Ok(()) };
         let is_revoked = |used| map.revoked(subscription, used).is_some();
         if is_revoked(TopicUse::Read(info.topic)) || is_revoked(TopicUse::Publish(topic.id)) {
             return Ok(());
         }
-        let is_lost = letter.offset < self.progress.borrow().log_start;
         let (mut registers, mut probes) = (false, Vec::new());
         let append = if is_lost {
             let (partition, offset) = (self.partition.label(), letter.offset);

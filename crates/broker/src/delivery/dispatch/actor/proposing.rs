@@ -83,7 +83,7 @@ pub(super) async fn beside<T: Send + 'static>(
 
 pub(super) fn confirmed(reply: Reply) -> Result<(), End> {
     match reply {
-        Reply::Subscription(Ok(_)) => Ok(()),
+        Reply::Subscription(Ok(_)) | Reply::CleanedUp(true) => Ok(()),
         Reply::Subscription(Err(rejected)) => Err(End::Refused(rejected.to_string())),
         other => Err(End::Refused(format!("{other:?}"))),
     }

@@ -88,7 +88,7 @@ impl DispatchLoop {
 
     /// How many messages for which the filter fails may become dead letters in the next read. The read ends before a
     /// further one. `None`: all of them are skipped.
-    fn capacity_for_failed_messages(&self) -> Option<usize> {
+    pub(super) fn capacity_for_failed_messages(&self) -> Option<usize> {
         // A paused or stopped subscription reads only to find expired messages, and keeps every failed one.
         if self.is_paused_or_stopped() {
             return Some(0);

@@ -27,10 +27,14 @@ impl DispatchLoop {
             is_unmoved.then(|| (all.redriven_since(subscription, self.redrives), all.redrives().count()))
         });
         let Some((redriven, count)) = unmoved.flatten() else { return self.reset() };
-        self.redrives = count;
+        if std::mem::replace(&mut self.redrives, count) == count {
+            return Ok(());
+        }
+
         for (position, retry) in redriven.ok_or(End::MissedRedrives)? {
             self.dispatcher.redrive(position, retry);
         }
+        self.recheck_redriven();
         Ok(())
     }
 
@@ -51,6 +55,7 @@ impl DispatchLoop {
         self.letters_at.get_or_insert_with(Instant::now);
         self.settle_all_at = None;
         self.cancellers.clear();
+        self.recheck_redriven();
         for (_, pending) in std::mem::take(&mut self.waiters) {
             pending.answer(AckOutcome::Seeked);
         }

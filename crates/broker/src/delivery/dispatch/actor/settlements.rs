@@ -11,7 +11,7 @@ impl DispatchLoop {
     /// Proposes the pending settlement, unless another is being proposed or more acknowledgements are about to arrive.
     pub(super) fn settle(&mut self) {
         let (now, in_flight) = (Instant::now(), self.dispatcher.gauges().in_flight);
-        if self.proposed.is_some() || self.gathering.holds(now, self.waiters.len(), in_flight) {
+        if self.proposed.is_some() || self.note_filter() || self.gathering.holds(now, self.waiters.len(), in_flight) {
             return;
         }
         let all = self.settle_all_at.is_some_and(|at| at <= now);

@@ -62,10 +62,8 @@ impl Session {
             .map(|(partition, command)| async move {
                 // Begins the subscription first, so that a partition that never had a consumer counts what retention
                 // deleted.
-                let start = info.start_of(partition.id.index);
-                let begin = self.cluster.router.begin_subscription(&self.cluster.map.current(), subscription, start);
-                let moved = match self.execute_in(&partition, &begin, deadline).await {
-                    Ok(_) => self.move_in(&partition, &command, deadline).await,
+                let moved = match self.begin_in(&partition, info, deadline).await {
+                    Ok(()) => self.move_in(&partition, &command, deadline).await,
                     Err(error) => Err(error),
                 };
                 (partition.id.index, moved)

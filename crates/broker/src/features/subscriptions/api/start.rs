@@ -1,13 +1,19 @@
 //! The start of a queue's subscription that names none: the jobs that nobody has handled (ADR 0104).
 
+use std::time::Duration;
+
 use futures::stream::{self, StreamExt};
 use quorate_model::meta::numbered::{Setting, SettingsChange};
 use quorate_model::{SubscriptionInfo, TopicId};
 
 use crate::platform::deadline::Deadline;
-use crate::platform::limits::{PEER_CALL_TIMEOUT, PEER_CALLS_AT_ONCE};
+use crate::platform::error::ApiError;
+use crate::platform::limits::PEER_CALLS_AT_ONCE;
 use crate::platform::partition::Partition;
 use crate::session::Session;
+
+/// For how long a creation waits for the leaders. A leader may need one period of its cleanup first.
+const BEGIN_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 impl Session {
     /// The settings of a new subscription of this topic that names no start.
@@ -16,18 +22,32 @@ impl Session {
         is_queue.then_some((Setting::TakesUnhandled, Some(1))).into_iter().collect()
     }
 
-    /// Begins such a subscription in every partition, so that its backlog shows the jobs at once. Each leader's cleanup
+    /// Has each leader begin such a subscription, so that its backlog shows the jobs at once. Each leader's cleanup
     /// does that too, so a failure needs no report.
     pub(crate) async fn take_unhandled(&self, subscription: &SubscriptionInfo, deadline: Deadline) {
-        let (map, deadline) =
-            (self.cluster.map.current(), deadline.within(PEER_CALL_TIMEOUT.min(deadline.remaining() / 2)));
-        let topic = map.topic_by_id(subscription.topic).filter(|_| map.takes_unhandled(subscription).is_some());
+        let map = self.cluster.map.current();
+        let deadline = deadline.within(BEGIN_TIMEOUT.min(deadline.remaining() / 2));
+        let topic = map.topic_by_id(subscription.topic).filter(|_| map.waits_for_unhandled(subscription));
         let partitions = topic.and_then(|topic| Partition::all(topic).ok()).unwrap_or_default();
-        let begin = |partition: Partition| {
-            let start = subscription.start_of(partition.id.index);
-            let command = self.cluster.router.begin_subscription(&map, subscription.id, start);
-            async move { drop(self.execute_in(&partition, &command, deadline).await) }
-        };
+
+        let begin = |partition: Partition| async move { drop(self.begin_in(&partition, subscription, deadline).await) };
         stream::iter(partitions).for_each_concurrent(PEER_CALLS_AT_ONCE, begin).await;
+    }
+
+    /// Begins a subscription in one partition, unless it has begun.
+    pub(super) async fn begin_in(
+        &self,
+        partition: &Partition,
+        subscription: &SubscriptionInfo,
+        deadline: Deadline,
+    ) -> Result<(), ApiError> {
+        let map = self.cluster.map.current();
+        if map.waits_for_unhandled(subscription) {
+            // Only the leader can tell when it knows the unhandled jobs. It begins the subscription before a snapshot.
+            return self.snapshot_in(partition, subscription, deadline).await.map(drop);
+        }
+        let start = subscription.start_of(partition.id.index);
+        let command = self.cluster.router.begin_subscription(&map, subscription.id, start);
+        self.execute_in(partition, &command, deadline).await.map(drop)
     }
 }

@@ -33,26 +33,43 @@ impl Dispatcher {
             return;
         }
         for (place, exclusion) in excluded {
-            let (position, offset) = (Position { lane, place }, place.offset);
+            let position = Position { lane, place };
             // A new leader reads messages again that are settled, or that matched an earlier filter.
             let is_known = self.is_settled(position) || self.is_skipped(place) || self.is_tracked(position);
             if !(begun..read.end).contains(&place) || is_known {
                 continue;
             }
-            match exclusion {
-                Exclusion::Filtered => self.exclusions.add_filtered(1),
-                Exclusion::Failed(error) => self.exclusions.add_failed(offset, limited_error(error)),
-                Exclusion::DeadLetter(error) => {
-                    let error = limited_error(error);
-                    let letter =
-                        DeadLetter { offset, attempts: 0, first_delivered_ms: now_ms, returned_ms: now_ms, error };
-                    self.dead_letter(position, letter, None);
-                    self.pending.urgent = true;
-                }
-            }
+            self.exclude(position, exclusion, now_ms);
         }
         self.pending.urgent |= self.exclusions.is_half_full();
         self.offer(lane, read, candidates);
+    }
+
+    /// The redriven messages that have had no attempt since.
+    pub fn redriven(&self) -> impl Iterator<Item = Position> {
+        self.retries.iter().filter(|(_, retry)| retry.attempts == 0).map(|(position, _)| *position)
+    }
+
+    /// Ends a redriven message that a route's condition excludes, unless the message has been delivered since.
+    pub fn exclude_redriven(&mut self, position: Position, exclusion: Exclusion, now_ms: u64) {
+        let is_waiting = self.leases.at(position).is_none() && !self.is_settled(position);
+        let Some(retry) = self.retries.get(&position).filter(|retry| is_waiting && retry.attempts == 0) else { return };
+        self.settle_deleted(position, retry.key);
+        self.exclude(position, exclusion, now_ms);
+    }
+
+    fn exclude(&mut self, position: Position, exclusion: Exclusion, now_ms: u64) {
+        let offset = position.offset();
+        match exclusion {
+            Exclusion::Filtered => self.exclusions.add_filtered(1),
+            Exclusion::Failed(error) => self.exclusions.add_failed(offset, limited_error(error)),
+            Exclusion::DeadLetter(error) => {
+                let error = limited_error(error);
+                let letter = DeadLetter { offset, attempts: 0, first_delivered_ms: now_ms, returned_ms: now_ms, error };
+                self.dead_letter(position, letter, None);
+                self.pending.urgent = true;
+            }
+        }
     }
 
     /// The offset at which the next read of the log's own lane begins.

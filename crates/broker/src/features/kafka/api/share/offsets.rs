@@ -7,6 +7,7 @@ use futures::future::BoxFuture;
 use quorate_model::access::Permission;
 use quorate_model::coordinator::GroupRejected;
 use quorate_model::meta::share_groups::ShareChange;
+use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{Reason, SubscriptionInfo, TopicId, TopicState};
 use quorate_proto::v1;
 
@@ -47,7 +48,9 @@ impl Session {
             for subscription in self.share_subscriptions(group).into_iter().filter(|it| is_wanted(it.topic)) {
                 self.require_on(Permission::SubscriptionsGet, subscription.name.as_str()).await?;
                 let position = |status: v1::SubscriptionPartitionStatus| {
-                    let start = status.position_offset.unwrap_or(status.end_offset);
+                    // A leader of 0.4.0 reports only the position.
+                    let lowest_owed = status.lowest_owed_offset.filter(|_| !is_planted(Bug::ShareStartIsPosition));
+                    let start = lowest_owed.or(status.position_offset).unwrap_or(status.end_offset);
                     (!status.unavailable).then_some(SharePosition { start, lag: status.backlog_messages })
                 };
                 let status = self.subscription_status(&subscription, self.deadline).await?;

@@ -1,0 +1,74 @@
+//! Keeps a subscription's record of ends in step with its filter (ADR 0119).
+//!
+//! A skip by a filter isn't stored, but derived from the filter. So the record must learn of each change of the filter,
+//! after the last skip of the old one.
+
+use futures::FutureExt;
+use quorate_model::PartitionCommand;
+use quorate_model::level::ENDS_LEVEL;
+use quorate_model::partition::rewrite::CleanupStep;
+use quorate_model::partition::subscription::{EndsStep, FilterVersion};
+
+use super::DispatchLoop;
+
+/// The actor's next step for the record.
+#[derive(Clone, Copy, Default)]
+pub(super) enum FilterNote {
+    /// The record knows the actor's filter, or the cluster keeps no such records yet.
+    #[default]
+    Done,
+    /// The record must be compared with the filter.
+    Check,
+    /// The skips of the old filter must be proposed, before the record learns of this filter.
+    AfterSettlement(FilterVersion),
+    /// The record must learn of this filter.
+    Due(FilterVersion),
+}
+
+impl DispatchLoop {
+    /// The subscription's filter, if the record doesn't know it.
+    fn unnoted_filter(&self) -> Option<FilterVersion> {
+        let map = self.map.borrow().clone();
+        let info = map.subscription_by_id(self.subscription).filter(|_| map.writable_level() >= ENDS_LEVEL)?;
+        let filter = map.filter_version(info);
+        let is_noted = self.group.look(|machine| Some(machine.subscriptions().get(info.id)?.has_noted(filter)))??;
+        (!is_noted).then_some(filter)
+    }
+
+    /// Follows a change of the cluster map, which may have a new filter or feature level.
+    pub(super) fn follow_filter(&mut self) {
+        if matches!(self.filter_note, FilterNote::Done | FilterNote::Check)
+            && let Some(filter) = self.unnoted_filter()
+        {
+            self.filter_note = FilterNote::AfterSettlement(filter);
+        }
+    }
+
+    /// Takes the next step for the record. Returns whether it has proposed a command. No other may be in flight.
+    pub(super) fn note_filter(&mut self) -> bool {
+        let filter = match std::mem::take(&mut self.filter_note) {
+            FilterNote::Done => None,
+            FilterNote::Check => self.unnoted_filter(),
+            FilterNote::AfterSettlement(filter) => {
+                if let Some(settlement) = self.dispatcher.settlement(true) {
+                    self.propose_settlement(settlement);
+                    self.filter_note = FilterNote::Due(filter);
+                    return true;
+                }
+                Some(filter)
+            }
+            FilterNote::Due(filter) => Some(filter),
+        };
+        let Some(filter) = filter else { return false };
+
+        // The map has shown the level. The Raft groups may learn of it a moment later.
+        self.cluster.router.groups().raise_level(ENDS_LEVEL);
+        let step = EndsStep::NoteFilter { subscription: self.subscription, filter };
+        let command = PartitionCommand::Cleanup(CleanupStep::Ends(step)).encode();
+        let group = self.group.clone();
+        self.proposed = Some(self.settlement_guard.clone().settle(async move { group.submit(command).await }).boxed());
+        // The filter may change again while the command is in flight.
+        self.filter_note = FilterNote::Check;
+        true
+    }
+}

@@ -1,0 +1,162 @@
+//! Delivers dead messages again: those whose letters have lost their destination, and a route's redriven ones.
+
+use futures::FutureExt;
+use quorate_model::level::{CONTROLS_LEVEL, ENDS_LEVEL};
+use quorate_model::limits::REDRIVE_MESSAGES_MAX;
+use quorate_model::partition::rewrite::CleanupStep;
+use quorate_model::partition::subscription::deliver::DispatchLimits;
+use quorate_model::partition::subscription::{
+    DeadLetterOutbox, EndsStep, MessageState, Position, Redrive, RedriveMessage,
+};
+use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{Offset, PartitionCommand, Reason, SubscriptionInfo};
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::proposing::{beside, confirmed, propose};
+use super::reading::TIER_RETRY_PAUSE;
+use super::{DispatchLoop, End};
+use crate::delivery::dispatch::redrive::redrive_message;
+use crate::platform::limits::DEAD_LETTER_PAUSE;
+
+impl DispatchLoop {
+    /// Makes the messages of the oldest unsent dead letters unsettled again, and then drops those letters. The
+    /// subscription no longer has a dead-letter policy, so the letters would otherwise wait forever.
+    pub(super) async fn reopen_dead_letters(&mut self, info: &SubscriptionInfo) -> Result<(), End> {
+        // A new feature level changes the cluster map, which triggers a retry.
+        if self.map.borrow().writable_level() < CONTROLS_LEVEL || is_planted(Bug::LettersNotReopened) {
+            return Ok(());
+        }
+
+        // The other half of the limit stays free for new messages.
+        let subscription = self.subscription;
+        let retries_max = DispatchLimits::among(self.subscriptions).unsettled / 2;
+        let retries = self.group.look(|machine| Some(machine.subscriptions().get(subscription)?.retries().len()));
+        if retries.flatten().is_none_or(|retries| retries >= retries_max) {
+            self.letters_at = Some(Instant::now() + DEAD_LETTER_PAUSE);
+            return Ok(());
+        }
+
+        let letters = match self.reopenable_letters(info).await {
+            Err(End::Read(error)) if error.reason() == Reason::TierUnavailable => {
+                self.letters_at = Some(Instant::now() + DEAD_LETTER_PAUSE);
+                return Ok(());
+            }
+            letters => letters?,
+        };
+
+        let retries_max = u32::try_from(retries_max).unwrap_or(u32::MAX);
+        let messages = letters.iter().filter_map(|(_, message)| *message).collect();
+        let redrive = PartitionCommand::Redrive(Redrive { subscription, retries_max, messages });
+        let keeps_unhandled = self.cluster.router.groups().level() >= ENDS_LEVEL;
+        let group = self.group.clone();
+
+        let reopen = async move {
+            confirmed(propose(group.clone(), redrive).await?)?;
+
+            let taken = group.look(|machine| machine.subscriptions().redrives().letters(subscription));
+            let taken = taken.unwrap_or_default();
+            let done = letters.iter().take_while(|(_, message)| message.is_none_or(|it| taken.contains(&it.letter)));
+            let Some(next) = done.last().map(|(number, _)| number + 1) else {
+                return Err(End::Letter("the subscription has too many retries to deliver it again".to_owned()));
+            };
+            let drop_letters = match keeps_unhandled {
+                true => PartitionCommand::Cleanup(CleanupStep::Ends(EndsStep::DropLetters { subscription, next })),
+                false => PartitionCommand::DeadLettersSent { subscription, next },
+            };
+            confirmed(propose(group, drop_letters).await?)
+        };
+        self.letter = Some(beside(reopen).boxed());
+        Ok(())
+    }
+
+    /// The numbers of the oldest unsent dead letters, each with its message. `None`: the message is gone, or was
+    /// skipped or has ended after a seek.
+    async fn reopenable_letters(&mut self, info: &SubscriptionInfo) -> Result<Vec<(u32, Option<RedriveMessage>)>, End> {
+        let offsets = self.group.look(|machine| {
+            let state = machine.subscriptions().get(info.id)?;
+            let is_skipped =
+                |offset: Offset| offset < state.start() || state.skipped().is_some_and(|it| it.skips(offset));
+            let letters = state.outbox().letters().take(REDRIVE_MESSAGES_MAX);
+            Some(Vec::from_iter(letters.map(|(number, it)| (number, Some(it.offset).filter(|at| !is_skipped(*at))))))
+        });
+        let producer = DeadLetterOutbox::producer(info.id, self.partition.id);
+
+        let mut letters = Vec::new();
+        for (number, offset) in offsets.flatten().unwrap_or_default() {
+            let Some(offset) = offset.filter(|offset| self.group.first_kept(*offset) == *offset) else {
+                letters.push((number, None));
+                continue;
+            };
+            let id = xxh3_64_with_seed(&number.to_le_bytes(), producer.get());
+            let record = self.records.record(offset).await.map_err(End::Read)?;
+            let message = redrive_message(&self.group, &self.partition, info, id, offset, &record).await;
+            letters.push((number, message.map_err(End::Read)?.filter(|it| !self.has_ended_anew(it.position))));
+        }
+        Ok(letters)
+    }
+
+    /// Whether a message has ended in another way since its dead letter. A seek keeps the unsent letters.
+    fn has_ended_anew(&self, position: Position) -> bool {
+        let state = self.group.look(|machine| machine.message_state(self.subscription, Offset::ZERO, position));
+        matches!(state, Some(MessageState::Done | MessageState::Expired))
+    }
+
+    /// Makes the actor apply a route's condition to all its redriven messages that have had no attempt yet.
+    pub(super) fn recheck_redriven(&mut self) {
+        let is_route = self.map.borrow().routes.contains_key(&self.subscription);
+        if is_route && !self.filtering.wants_all() && !is_planted(Bug::RedriveIgnoresCondition) {
+            self.unchecked_redrives = self.dispatcher.redriven().collect();
+        }
+    }
+
+    /// Applies a route's condition to its redriven messages, because the dispatcher delivers a retry without a filter.
+    /// Returns whether all messages are checked. Until then the route must get none.
+    pub(super) async fn check_redriven(&mut self) -> Result<bool, End> {
+        if self.unchecked_redrives.is_empty() {
+            return Ok(true);
+        }
+        // Only a delivery would clear these timers, and none follows until the check has ended.
+        self.memory_retry_at = None;
+        if self.delivery_retry_at.take_if(|at| *at <= Instant::now()).is_some() {
+            self.dispatcher.set_unreadable_before(Offset::ZERO);
+        }
+        if self.read_retry_at.is_some() {
+            return Ok(false);
+        }
+
+        let mut waiting = Vec::new();
+        while let Some(position) = self.unchecked_redrives.pop() {
+            match self.check_redriven_message(position).await {
+                Ok(true) => {}
+                Ok(false) => waiting.push(position),
+                Err(End::Read(error)) if error.reason() == Reason::TierUnavailable => {
+                    self.read_retry_at = Some(Instant::now() + TIER_RETRY_PAUSE);
+                    waiting.push(position);
+                    waiting.append(&mut self.unchecked_redrives);
+                }
+                Err(end) => return Err(end),
+            }
+        }
+        self.unchecked_redrives = waiting;
+        Ok(self.unchecked_redrives.is_empty())
+    }
+
+    /// Returns `false` if the condition fails for the message, which can't end now: the route is paused, or has too
+    /// many unsent dead letters.
+    async fn check_redriven_message(&mut self, position: Position) -> Result<bool, End> {
+        let offset = position.offset();
+        if offset < self.log_start || self.group.first_kept(offset) != offset {
+            return Ok(true);
+        }
+        let record = self.records.record(offset).await.map_err(End::Read)?;
+
+        self.filtering.begin_read(self.capacity_for_failed_messages());
+        let is_wanted = self.filtering.wants(position.place, &record).await;
+        let (_, mut excluded) = self.filtering.end_read(position.place);
+        let Some((_, exclusion)) = excluded.pop() else { return Ok(is_wanted) };
+
+        self.dispatcher.exclude_redriven(position, exclusion, self.clock.now_ms());
+        Ok(true)
+    }
+}
