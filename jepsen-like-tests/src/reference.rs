@@ -33,6 +33,7 @@ mod known;
 mod mismatch;
 mod model;
 mod operations;
+mod pauses;
 mod run;
 mod sequence;
 mod surface;

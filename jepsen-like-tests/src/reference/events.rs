@@ -1,14 +1,11 @@
 //! The resources that a step touches, and the changes of state that it causes. A run records these events for the list
 //! of known faults, and the generator looks for rare combinations of them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 
-use tokio::time::Instant;
-
-use super::model::{Message, Model, Place, Topic};
+use super::model::{Model, Place};
 use super::operations::{Name, Step, TopicName};
-use super::run::NOTICE_TIME;
 
 /// The state of each message in each subscription, in the words of [`Model::describe`].
 #[derive(Default)]
@@ -128,95 +125,30 @@ impl Step {
 
 /// The events of each topic since its creation, and those of the whole cluster.
 #[derive(Default)]
-pub(super) struct Events {
-    texts: BTreeMap<Option<TopicName>, Vec<String>>,
-    /// When a step last made each topic record its handled messages. The leader begins that record a little later.
-    record_starts: BTreeMap<TopicName, Instant>,
-}
+pub(super) struct Events(BTreeMap<Option<TopicName>, Vec<String>>);
 
 impl Events {
     /// Notes an accepted step. `model` is the state before the step.
     pub(super) fn note_step(&mut self, step: Step, model: &Model) {
         if let Step::CreateTopic { topic, .. } = step {
-            self.texts.remove(&Some(topic));
+            self.0.remove(&Some(topic));
         }
         match step.topic(model) {
             Some(topic) => self.note(topic, step.to_string()),
             None => TopicName::ALL.iter().for_each(|topic| self.note(*topic, step.to_string())),
         }
-        self.texts.entry(None).or_default().push(step.to_string());
+        self.0.entry(None).or_default().push(step.to_string());
     }
 
-    /// Notes what a step has done to the topics, and to their records of handled messages.
-    pub(super) fn note_records(&mut self, before: &Model, after: &Model) {
-        for (name, topic) in &after.topics {
-            self.note_if_record_is_beginning(*name, before);
-            // The record of a dead-letter topic is confirmed only when that topic becomes a queue.
-            let Some(old) = before.topics.get(name) else { continue };
-            let becomes_queue = topic.settings.is_queue && !old.settings.is_queue;
-            if becomes_queue || (after.records_handled(*name) && !before.records_handled(*name)) {
-                self.record_starts.insert(*name, Instant::now());
-                self.note_if_record_is_beginning(*name, after);
-            }
-            if before.subscriptions_of(*name).next().is_some() && after.subscriptions_of(*name).next().is_none() {
-                self.note(*name, "the last subscription is deleted".to_owned());
-            }
-            self.note_excluded_delays(*name, after);
-            let has_more = |is_counted: fn(&Message) -> bool| {
-                let count = |topic: &Topic| topic.messages.values().filter(|message| is_counted(message)).count();
-                count(topic) > count(old)
-            };
-            if has_more(|message| message.is_abandoned) {
-                self.note(*name, "handled jobs are abandoned".to_owned());
-            }
-            if has_more(|message| message.is_redriven) {
-                self.note(*name, "redrive of its letters".to_owned());
-            }
-        }
-    }
-
-    /// Notes a change of state. `model` is the state after it.
-    pub(super) fn note_transition(&mut self, transition: Transition, model: &Model) {
+    pub(super) fn note_transition(&mut self, transition: Transition) {
         self.note(transition.topic, transition.to_string());
-        self.note_if_record_is_beginning(transition.topic, model);
-
-        self.note_excluded_delays(transition.topic, model);
-
-        let messages = model.topics.get(&transition.topic).into_iter().flat_map(|topic| topic.messages.values());
-        let priorities = BTreeSet::from_iter(messages.map(|message| message.content.priority));
-        if transition.from == "new" && priorities.len() > 2 {
-            self.note(transition.topic, "three priorities meet".to_owned());
-        }
-    }
-
-    fn note_excluded_delays(&mut self, name: TopicName, model: &Model) {
-        let queue = model.topics.get(&name).filter(|topic| topic.settings.is_queue);
-        let contents = queue.into_iter().flat_map(|topic| topic.messages.values()).map(|message| &message.content);
-        let mut delayed = contents.filter(|content| content.deliver_at_ms.is_some());
-        if delayed.any(|content| model.subscriptions_of(name).any(|it| it.filter.evaluate(content) == Some(false))) {
-            self.note(name, "a filter excludes a delayed job".to_owned());
-        }
-    }
-
-    /// Notes the messages that a topic has while its record begins.
-    fn note_if_record_is_beginning(&mut self, name: TopicName, model: &Model) {
-        if self.record_starts.get(&name).is_none_or(|start| start.elapsed() >= NOTICE_TIME) {
-            return;
-        }
-        let messages = || model.topics.get(&name).into_iter().flat_map(|topic| &topic.messages);
-        if messages().any(|(_, message)| !message.is_handled) {
-            self.note(name, "record begins with unhandled messages".to_owned());
-        }
-        if messages().any(|(place, message)| message.is_handled && model.is_owed(name, *place, message)) {
-            self.note(name, "record begins with handled messages that are owed".to_owned());
-        }
     }
 
     fn note(&mut self, topic: TopicName, event: String) {
-        self.texts.entry(Some(topic)).or_default().push(event);
+        self.0.entry(Some(topic)).or_default().push(event);
     }
 
     pub(super) fn of(&self, topic: Option<TopicName>) -> &[String] {
-        self.texts.get(&topic).map_or(&[], Vec::as_slice)
+        self.0.get(&topic).map_or(&[], Vec::as_slice)
     }
 }

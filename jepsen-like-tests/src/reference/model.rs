@@ -133,6 +133,9 @@ impl Model {
 
     /// Applies a step, and returns the answer that the broker must give.
     pub(super) fn apply(&mut self, step: Step) -> Outcome {
+        if self.begins_doubtful_record(step) {
+            return Err(Rejection::Unspecified);
+        }
         let outcome = self.apply_rule(step);
         match outcome {
             // The broker may log a text that it doesn't store, so no later step may use that marker.
@@ -141,6 +144,20 @@ impl Model {
             Ok(_) => self.do_background_work(),
         }
         outcome
+    }
+
+    /// Whether a step begins a record of handled messages that depends on ends which the broker may have lost.
+    fn begins_doubtful_record(&self, step: Step) -> bool {
+        if !matches!(step, Step::UpdateTopic { .. } | Step::CreateSubscription { .. } | Step::UpdateSubscription { .. })
+        {
+            return false;
+        }
+        let doubtful = Vec::from_iter(self.topics.keys().copied().filter(|name| self.has_doubtful_end(*name)));
+        if doubtful.is_empty() {
+            return false;
+        }
+        let mut after = self.clone();
+        after.apply_rule(step).is_ok() && doubtful.into_iter().any(|name| after.records_handled(name))
     }
 
     fn apply_rule(&mut self, step: Step) -> Outcome {
@@ -239,7 +256,7 @@ impl Model {
         let marker = self.next_marker(0);
         self.marker_count += 1;
         let owner = owner.unwrap_or(&marker).clone();
-        self.texts.push(StoredText { kind, marker: marker.clone(), owner, was_indexed: false });
+        self.texts.push(StoredText { kind, marker: marker.clone(), owner, was_cleaned_up: false });
         marker
     }
 

@@ -18,7 +18,8 @@ use super::events::{Events, MessageStates};
 use super::known::KnownFaults;
 use super::mismatch::Mismatch;
 use super::model::{Answer, Delivery, MINUTE_MS, Model, Outcome, Place, Rejection};
-use super::operations::{Action, Consumer, Filter, Name, Step, TopicName};
+use super::operations::{Consumer, Name, Step, TopicName};
+use super::pauses::changes_handled_messages;
 use super::sequence::Sequence;
 
 /// The time that the broker has to do its background work, or to agree with the model in an audit.
@@ -190,15 +191,18 @@ impl Run {
         self.note(format!("{step}: {expected:?}"));
         if expected.is_ok() {
             self.events.note_step(step, &self.model);
-            self.events.note_records(&self.model, &after);
         }
         let topic = step.topic(&self.model);
+        let needs_pause = expected.is_ok() && changes_handled_messages(step, &self.model, &after);
         match step {
             Step::Audit {} => self.audit().await?,
             Step::Erase {} => self.erase().await?,
             Step::Advance { minutes } => self.advance(minutes * MINUTE_MS).await?,
             Step::Wait {} => self.await_retries().await?,
             _ => self.call(step, expected).await?,
+        }
+        if needs_pause {
+            sleep(NOTICE_TIME).await;
         }
         self.await_background_ends().await;
 
@@ -209,60 +213,13 @@ impl Run {
     }
 
     /// Whether a step is sent while dead letters of its subscription are being published, as a script might do.
-    fn overtakes_letters(&self, step: Step) -> bool {
+    pub(super) fn overtakes_letters(&self, step: Step) -> bool {
         let name = match step {
             Step::UpdateSubscription { name, change } if change.attempts.is_some() && change.filter.is_none() => name,
             Step::DeleteSubscription { name } => name,
             _ => return false,
         };
         self.model.subscriptions.get(&name).is_some_and(|it| !it.unsent_letters.is_empty() && !it.runs_by_itself())
-    }
-
-    /// Brings the broker into a state in which the manual determines the result of the step.
-    async fn prepare(&mut self, step: Step) -> Result<(), Mismatch> {
-        let topic = step.topic(&self.model);
-        let is_queue = topic.and_then(|topic| self.model.topics.get(&topic)).is_some_and(|it| it.settings.is_queue);
-        match step {
-            // A new filter applies only to the messages that the subscription hasn't reached.
-            Step::UpdateSubscription { name, change } if change.filter.is_some() => {
-                let Some(subscription) = self.model.subscriptions.get(&name).filter(|it| it.has_had_consumer) else {
-                    return Ok(());
-                };
-                if !subscription.runs_by_itself() && self.model.is_running(subscription) {
-                    self.pull_and_release(name).await?;
-                }
-                sleep(NOTICE_TIME).await;
-            }
-            // Beside an older subscription, a new one gets the jobs that are reported at that moment.
-            Step::CreateSubscription { topic, options, change, .. }
-                if is_queue
-                    && options.start.is_none()
-                    && self.model.is_covered(topic, change.filter.unwrap_or(Filter::None)) =>
-            {
-                sleep(NOTICE_TIME).await;
-            }
-            // A move of the leadership ends the leases of a stream or a share group, and delays the expiry of others.
-            Step::Pull { name, .. } | Step::Settle { name, action: Action::Abandon, .. }
-                if self.model.setup.nodes > 1 =>
-            {
-                let Some(subscription) = self.model.subscriptions.get(&name) else { return Ok(()) };
-                if !subscription.consumer.keeps_leases() || matches!(step, Step::Settle { .. }) {
-                    self.driver.await_preferred_leaders(subscription.topic).await?;
-                }
-            }
-            // The pause after a failed attempt is measured by a leader's own clock.
-            Step::Advance { .. } | Step::Restart {} | Step::Kill {} | Step::TransferLeaders { .. } => {
-                return self.await_retries().await;
-            }
-            Step::Copy { .. } => {
-                self.await_retries().await?;
-                return self.audit().await;
-            }
-            // A queue notices that it is full within a second.
-            _ if self.model.clone().apply(step) == Err(Rejection::Refused("QUEUE_FULL")) => sleep(NOTICE_TIME).await,
-            _ => return Ok(()),
-        }
-        self.catch_up().await
     }
 
     /// Sends a step to the broker, and applies it to the model.
@@ -317,19 +274,24 @@ impl Run {
         }
     }
 
-    async fn await_retries(&mut self) -> Result<(), Mismatch> {
+    pub(super) async fn await_retries(&mut self) -> Result<(), Mismatch> {
         let last_ms = self.model.retry_times_ms().max().unwrap_or(0);
         sleep(Duration::from_millis(last_ms.saturating_sub(self.driver.now_ms()))).await;
         self.catch_up().await
     }
 
-    /// Moves all clocks forward. They stop where a message is due for a route or a push, because that message would
-    /// otherwise race with its own expiry or with retention.
+    /// Moves all clocks forward. They stop where a message is due that the broker ends by itself, because that
+    /// message would otherwise race with its own expiry or with retention.
     async fn advance(&mut self, mut left_ms: u64) -> Result<(), Mismatch> {
         while left_ms > 0 {
             let now_ms = self.driver.now_ms();
-            let subscriptions = self.model.subscriptions.values().filter(|it| it.runs_by_itself());
-            let entries = subscriptions.flat_map(|subscription| self.model.entries_of(subscription));
+            let entries = self.model.subscriptions.values().flat_map(|subscription| {
+                self.model.entries_of(subscription).filter(move |(.., content)| {
+                    let fails_when_read =
+                        subscription.has_had_consumer && subscription.filter.evaluate(content).is_none();
+                    subscription.runs_by_itself() || fails_when_read
+                })
+            });
             let due_times = entries.filter(|(_, entry, _)| !entry.is_settled()).filter_map(|(.., it)| it.deliver_at_ms);
             let next_ms = due_times.filter(|due_ms| *due_ms > now_ms).min();
             let jump_ms = next_ms.map_or(left_ms, |due_ms| left_ms.min((due_ms - now_ms).next_multiple_of(MINUTE_MS)));
@@ -435,8 +397,20 @@ impl Run {
             return Ok(());
         }
         // The logs are read one after another, so one of them may show the effect of something that another lacks.
-        let logs = self.driver.read_logs(&Vec::from_iter(self.model.topics.keys().copied())).await?;
-        adopt_logs(&mut self.model, &logs)
+        let all = Vec::from_iter(self.model.topics.keys().copied());
+        let mut ends = Vec::new();
+        for name in all.iter().copied().filter(|name| self.model.may_receive(*name)) {
+            let statuses = self.driver.get_topic(name).await?.partition_status;
+            ends.extend(statuses.iter().map(|it| (name, Place { partition: it.partition, offset: it.end_offset })));
+        }
+        let logs = self.driver.read_logs(&all).await?;
+        if adopt_logs(&mut self.model, &logs).is_ok() {
+            return Ok(());
+        }
+
+        // A routed copy can also come from a message that its queue has removed before any read showed it.
+        ends.into_iter().try_for_each(|(name, end)| adopt_unseen(&mut self.model, name, end))?;
+        adopt_logs(&mut self.model, &self.driver.read_logs(&all).await?)
     }
 
     fn adopt_posts(&mut self) -> Result<(), Mismatch> {
@@ -478,7 +452,7 @@ impl Run {
         let mut ends_in_background = false;
         for transition in self.states.update(&self.model) {
             self.note(format!("    {transition}"));
-            self.events.note_transition(transition, &self.model);
+            self.events.note_transition(transition);
             if self.model.subscriptions.get(&transition.subscription).is_some_and(|it| it.runs_by_itself()) {
                 self.busy_subscriptions.insert(transition.subscription);
             }

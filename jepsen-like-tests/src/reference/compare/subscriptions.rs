@@ -89,6 +89,7 @@ fn compare_partition(
         depths_partial,
         end_offset,
         position_offset,
+        lowest_owed_offset,
         oldest_unacknowledged_age,
         delayed_messages,
         attempts,
@@ -135,6 +136,8 @@ fn compare_partition(
     let entries = model.entries_of(subscription);
     let backlog = Vec::from_iter(entries.filter(|(place, ..)| place.partition == *partition && places.contains(place)));
     compare_position(&backlog, log.end_offset, position_offset.unwrap_or(0), it);
+    let lowest = backlog.first().map_or(log.end_offset, |(place, ..)| place.offset);
+    it.count("the lowest owed offset", lowest, lowest_owed_offset.unwrap_or(0));
     compare_depths(&backlog, model.now_ms, depths, it);
     compare_retries(&backlog, model.now_ms, *delayed_messages, attempts, it);
     let has_due = backlog.iter().any(|(.., content)| content.is_due(model.now_ms));

@@ -151,6 +151,7 @@ fn compare_cleanup(expected: Expected<'_>, shown: &pb::CleanupStatus, it: &mut C
 fn compare_unhandled(expected: Expected<'_>, shown: &pb::UnhandledStatus, it: &mut Comparison<'_>) {
     let pb::UnhandledStatus {
         messages,
+        abandoned_messages,
         first_offset,
         removal_time,
         reported,
@@ -163,6 +164,9 @@ fn compare_unhandled(expected: Expected<'_>, shown: &pb::UnhandledStatus, it: &m
 
     if !offsets.is_empty() && offsets.len() as u64 == *messages {
         let setting = expected.topic.settings.unhandled;
+        let abandoned =
+            expected.messages().filter(|(_, message)| message.reported_ms.is_some() && message.is_abandoned);
+        it.count("the count of abandoned jobs", abandoned.count() as u64, *abandoned_messages);
         it.equal("the first reported job", offsets.first(), first_offset.as_ref());
         it.equal("the notice of reported jobs", setting != Unhandled::Drop, *reported);
         it.equal("the presence of a removal time", setting != Unhandled::Keep, removal_time.is_some());

@@ -106,7 +106,6 @@ impl Model {
         subscription.owner = owner;
         subscription.route.iter_mut().for_each(|route| route.owner = owner);
         subscription.dead_letters.iter_mut().for_each(|policy| policy.owner = owner);
-        subscription.was_changed = true;
         Ok(Answer::Done)
     }
 

@@ -1,9 +1,11 @@
 //! The rules for restarts, changes of leader, restores and promotions: what a cluster forgets.
 
+use std::collections::BTreeMap;
+
 use quorate_model::inventory::{Copied, Method, State as StateKind};
 
 use super::access::initial_grants;
-use super::{Answer, Model, Outcome, Skip, State, Subscription, unspecified_if};
+use super::{Answer, Entry, Model, Outcome, Place, Rejection, Skip, State, Subscription, unspecified_if};
 use crate::reference::operations::{Consumer, CopyMethod, Name, Role, TopicName};
 
 impl Model {
@@ -19,6 +21,7 @@ impl Model {
     /// A leader's crash ends all its leases.
     pub(super) fn kill(&mut self) -> Outcome {
         self.end_leases(|_| true);
+        self.forget_times_of_ends();
         Ok(Answer::Done)
     }
 
@@ -27,6 +30,7 @@ impl Model {
         let is_alone = self.setup.nodes == 1;
         self.check_planned_change(|subscription| subscription.consumer == Consumer::Push && is_alone)?;
         self.end_leases(|_| is_alone);
+        self.forget_times_of_ends();
         Ok(Answer::Done)
     }
 
@@ -52,10 +56,11 @@ impl Model {
         // The command of 0.3.0 knows no schedules.
         unspecified_if(self.topics.is_empty() || (method == CopyMethod::OlderBackup && !self.schedules.is_empty()))?;
 
-        self.pause_what_is_stopped();
         if method == CopyMethod::OlderBackup {
-            self.forget_records();
+            self.forget_records()?;
         }
+        self.pause_what_is_stopped();
+        self.forget_what_copies_cannot_say();
         let method = if method == CopyMethod::Mirror { Method::Mirror } else { Method::Backup };
         for kind in StateKind::ALL.iter().filter(|kind| kind.copied_by(method) != Copied::Yes) {
             self.leave_out(*kind);
@@ -75,7 +80,6 @@ impl Model {
             subscription.owner = None;
             subscription.route.iter_mut().for_each(|route| route.owner = None);
             subscription.dead_letters.iter_mut().for_each(|policy| policy.owner = None);
-            subscription.was_changed = true;
         }
         for schedule in self.schedules.values_mut() {
             schedule.is_paused |= !source.may_act(schedule.owner, schedule.topic, Role::Publisher);
@@ -83,25 +87,63 @@ impl Model {
         }
     }
 
-    /// An older command copies only which messages are settled. Its copy lacks the records of ends and of handled
-    /// jobs, but must neither deliver a settled message again nor drop an unhandled one uncounted.
-    fn forget_records(&mut self) {
+    /// The format of copies has no abandoned jobs, which become ordinary unhandled ones. It has only one offset for
+    /// the unknown ends of a subscription.
+    fn forget_what_copies_cannot_say(&mut self) {
+        for message in self.topics.values_mut().flat_map(|topic| topic.messages.values_mut()) {
+            message.is_handled &= !std::mem::take(&mut message.is_abandoned);
+        }
         for subscription in self.subscriptions.values_mut() {
-            subscription.totals.cancelled = 0;
-            for entry in subscription.entries.values_mut().filter(|entry| entry.is_settled()) {
-                entry.is_end_uncertain = true;
-                if entry.state == State::Cancelled {
-                    entry.state = State::Skipped(Skip::Start);
-                }
+            let messages = &self.topics[&subscription.topic].messages;
+            for (place, entry) in subscription.entries.iter_mut().filter(|(_, entry)| entry.is_settled()) {
+                let is_contradicted =
+                    entry.state == State::Done && messages.get(place).is_some_and(|it| !it.is_handled);
+                entry.is_end_uncertain |= subscription.has_lost_ends || is_contradicted;
             }
         }
-        for topic in self.topics.values_mut() {
+    }
+
+    /// The messages of a topic that count as handled in a copy without records: a subscription has settled them, and
+    /// its filter matches them. An older command can't tell whether such a message was skipped.
+    fn handled_by_positions(&self, name: TopicName) -> Result<Vec<Place>, Rejection> {
+        let mut handled = Vec::new();
+        for (place, message) in &self.topics[&name].messages {
+            let content = &message.content;
+            let matching = || self.subscriptions_of(name).filter(|it| it.filter.evaluate(content) == Some(true));
+            let is_certain = |it: &Subscription| it.entries.get(place).is_some_and(|entry| !entry.is_end_uncertain);
+            if message.is_redriven || matching().any(|it| it.has_handled(*place, content) && is_certain(it)) {
+                handled.push(*place);
+            } else {
+                let is_skipped = |entry: &Entry| matches!(entry.state, State::Skipped(_)) || entry.is_end_uncertain;
+                unspecified_if(matching().any(|it| it.entries.get(place).is_some_and(is_skipped)))?;
+            }
+        }
+        Ok(handled)
+    }
+
+    /// An older command copies only which messages are settled. Its copy lacks the records of ends and of handled
+    /// jobs, but must neither deliver a settled message again nor drop an unhandled one uncounted.
+    fn forget_records(&mut self) -> Result<(), Rejection> {
+        let recording = self.topics.keys().copied().filter(|name| self.records_handled(*name));
+        let handled = recording.map(|name| Ok((name, self.handled_by_positions(name)?)));
+        let handled: BTreeMap<TopicName, Vec<Place>> = handled.collect::<Result<_, Rejection>>()?;
+
+        for subscription in self.subscriptions.values_mut() {
+            subscription.totals.cancelled = 0;
+            subscription.has_lost_ends = true;
+            for entry in subscription.entries.values_mut().filter(|entry| entry.state == State::Cancelled) {
+                entry.state = State::Skipped(Skip::Start);
+            }
+        }
+        for (name, topic) in &mut self.topics {
             topic.removed_unhandled = 0;
-            for message in topic.messages.values_mut() {
-                message.is_recorded = false;
+            for (place, message) in &mut topic.messages {
+                message.is_recorded = handled.contains_key(name);
+                message.is_handled = handled.get(name).map_or(message.is_handled, |places| places.contains(place));
                 message.is_abandoned = false;
             }
         }
+        Ok(())
     }
 
     /// Forgets one kind of state. The match has no wildcard, so that a new kind can't stay out of the model.

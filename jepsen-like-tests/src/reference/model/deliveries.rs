@@ -36,6 +36,7 @@ impl Topic {
     pub(super) fn mark_handled(&mut self, place: Place) {
         if let Some(message) = self.messages.get_mut(&place) {
             message.is_handled = true;
+            message.is_abandoned = false;
         }
     }
 }
@@ -53,6 +54,18 @@ impl Subscription {
     pub(crate) fn owes(&self, place: Place, content: &Content) -> bool {
         let is_open = |entry: &Entry| !entry.is_settled() && self.takes(entry, content) != Some(false);
         self.entries.get(&place).is_some_and(is_open) || self.unsent_letters.iter().any(|it| it.place == place)
+    }
+
+    /// Whether the broker may have lost a message's end.
+    pub(super) fn may_hide_end(&self, entry: &Entry) -> bool {
+        entry.is_end_uncertain || (entry.state == State::Done && self.has_changed_filter)
+    }
+
+    /// Whether the subscription has acknowledged, expired or cancelled a message, or has published its dead letter.
+    pub(super) fn has_handled(&self, place: Place, content: &Content) -> bool {
+        let state = self.entries.get(&place).map(|entry| entry.state);
+        matches!(state, Some(State::Done | State::Dead | State::Expired | State::Cancelled))
+            && !self.owes(place, content)
     }
 
     /// The failed attempts of a message, and those of its unsent dead letters, which outlast a seek.
@@ -184,8 +197,9 @@ impl Model {
 
     /// The messages that a consumer may get next.
     ///
-    /// In an ordered subscription, a key has one message in flight, and a failed message blocks its key. A message
-    /// waits for the earlier ones of its key, unless a priority, a delay or a redrive overrides the order.
+    /// In an ordered subscription, a key has one message in flight, and a failed message blocks its key, except
+    /// for a higher priority once the retry is due. A message waits for the earlier ones of its key, unless a priority,
+    /// a delay or a redrive overrides the order.
     pub(crate) fn deliverable(&self, subscription: &Subscription) -> Vec<Place> {
         let is_wanted = |entry: &Entry, content: &Content| subscription.takes(entry, content) == Some(true);
         let waits_for_key = |place: Place, entry: &Entry, content: &Content| {
@@ -197,7 +211,10 @@ impl Model {
                 let has_same_lane = other_content.priority == content.priority
                     && other_content.deliver_at_ms.or(content.deliver_at_ms).is_none();
                 let is_in_order = has_same_lane && !entry.is_redriven && !other_entry.is_redriven;
-                let is_begun = other_entry.state == State::Held || other_entry.failed_attempts > entry.failed_attempts;
+                let rank = |it: &Content| (it.priority, it.deliver_at_ms.is_some());
+                let overtakes_retry = other_entry.retry_at_ms <= self.now_ms && rank(content) > rank(other_content);
+                let has_failed = other_entry.failed_attempts > entry.failed_attempts && !overtakes_retry;
+                let is_begun = other_entry.state == State::Held || has_failed;
                 is_begun || (is_in_order && other < place && entry.failed_attempts == 0)
             })
         };
@@ -369,9 +386,7 @@ impl Model {
     /// The state that the API shows for a message. A second one is `unknown`, where the broker may have lost the end.
     pub(crate) fn states_of(&self, subscription: &Subscription, place: Place) -> &'static [&'static str] {
         let Some((entry, content)) = self.entry_at(subscription, place) else { return &["unknown"] };
-        // After a change, the broker can't tell an acknowledged message from one that an earlier filter has skipped.
-        let may_seem_skipped = entry.state == State::Done && subscription.has_had_filter && subscription.was_changed;
-        match (entry.state, entry.is_end_uncertain || may_seem_skipped) {
+        match (entry.state, subscription.may_hide_end(entry)) {
             (State::Open, _) if subscription.takes(entry, content) != Some(true) => &["unknown"],
             (State::Open, _) if content.has_expired(self.now_ms) => &["expired"],
             (State::Open, _) if entry.failed_attempts > 0 => &["retrying"],

@@ -240,11 +240,10 @@ impl Model {
             failed_ms: None,
             last_removable_ms: None,
             reported_ms: None,
+            owed_since_ms: None,
+            last_owed_ms: None,
         };
         topic.messages.insert(place, message);
-        if topic.settings.is_keyed {
-            self.texts.iter_mut().filter(|text| text.marker == content.data).for_each(|text| text.was_indexed = true);
-        }
         for subscription in self.subscriptions.values_mut().filter(|it| it.topic == name) {
             subscription.entries.insert(place, Entry::new(State::Open));
         }

@@ -15,6 +15,9 @@ const CLOCK_TOLERANCE_MS: u64 = 30_000;
 /// The time in which a removal that has begun before a change must end.
 const REMOVAL_TIME_MS: u64 = 5_000;
 
+/// For how long a queue keeps a job after its end, unless its retention is shorter.
+const FINISHED_MS: u64 = 10 * MINUTE_MS;
+
 impl Topic {
     /// Whether the topic is compacted, and the message's partition has a later message with the same key.
     fn is_replaced(&self, place: Place) -> bool {
@@ -72,6 +75,7 @@ impl Model {
     pub(super) fn review_unhandled(&mut self) {
         for name in TopicName::ALL.iter().copied() {
             self.record_handled(name);
+            self.note_owed(name);
             let Some(topic) = self.topics.get(&name) else { continue };
             let reports = topic.settings.is_queue && self.subscriptions_of(name).next().is_some();
             let is_left_over = |(place, message): (&Place, &Message)| {
@@ -101,14 +105,44 @@ impl Model {
         let Some(topic) = self.topics.get_mut(&name) else { return };
         topic.has_had_record = true;
         for (place, message) in topic.messages.iter_mut().filter(|(_, message)| !message.is_recorded) {
-            let has_handled = |subscription: &Subscription| {
-                let state = subscription.entries.get(place).map(|entry| entry.state);
-                let is_ended = matches!(state, Some(State::Done | State::Dead | State::Expired | State::Cancelled));
-                subscription.topic == name && is_ended && !subscription.owes(*place, &message.content)
-            };
+            let has_handled = |it: &Subscription| it.topic == name && it.has_handled(*place, &message.content);
             message.is_handled = message.is_redriven || self.subscriptions.values().any(has_handled);
             message.is_recorded = true;
-            self.subscriptions.values_mut().filter(|it| it.topic == name).for_each(|it| it.forget_end(*place));
+        }
+    }
+
+    /// Whether a topic has a message for which a new record would depend on an end that the broker may have lost.
+    pub(super) fn has_doubtful_end(&self, name: TopicName) -> bool {
+        let mut messages = self.topics.get(&name).into_iter().flat_map(|topic| &topic.messages);
+        messages.any(|(place, message)| {
+            let entries = || self.subscriptions_of(name).filter_map(|it| Some((it, it.entries.get(place)?)));
+            !message.is_recorded
+                && entries().any(|(it, entry)| it.may_hide_end(entry))
+                && !entries().any(|(it, entry)| it.has_handled(*place, &message.content) && !it.may_hide_end(entry))
+        })
+    }
+
+    /// Notes until when each job of a queue was owed. Only a single node is sure to lead without a break.
+    fn note_owed(&mut self, name: TopicName) {
+        let Some(topic) = self.topics.get(&name).filter(|_| self.setup.nodes == 1) else { return };
+        let is_owed =
+            |(place, message): (&Place, &Message)| topic.settings.is_queue && self.is_owed(name, *place, message);
+        let owed = Vec::from_iter(topic.messages.iter().map(is_owed));
+
+        let messages = self.topics.get_mut(&name).into_iter().flat_map(|topic| topic.messages.values_mut());
+        for (message, is_owed) in messages.zip(owed) {
+            message.owed_since_ms = is_owed.then(|| message.owed_since_ms.unwrap_or(self.now_ms));
+            if message.owed_since_ms.is_some_and(|since_ms| since_ms + REMOVAL_TIME_MS <= self.now_ms) {
+                message.last_owed_ms = Some(self.now_ms);
+            }
+        }
+    }
+
+    /// A new leader doesn't know when jobs have ended, and a change of the settings may shorten the time.
+    pub(super) fn forget_times_of_ends(&mut self) {
+        for message in self.topics.values_mut().flat_map(|topic| topic.messages.values_mut()) {
+            message.owed_since_ms = None;
+            message.last_owed_ms = None;
         }
     }
 
@@ -231,7 +265,17 @@ impl Model {
             Unhandled::Drop => Some(0),
         };
 
-        if self.subscriptions_of(name).next().is_none() {
+        // A queue with a limit on size may have been short of space at any time, and then forgets these times.
+        let finished_ms = settings.acknowledged_ms.map(|kept_ms| kept_ms.min(FINISHED_MS));
+        let has_just_ended = message.last_owed_ms.is_some_and(|owed_ms| !self.is_older(owed_ms, finished_ms))
+            && message.is_handled
+            && !message.is_abandoned
+            && settings.max_messages.is_none();
+        let is_freed_by_redrive = topic.has_redrive_marks && message.is_handled && !message.is_abandoned;
+
+        if self.subscriptions_of(name).next().is_none() && is_freed_by_redrive {
+            (!is_old(message.appended_ms)).then_some("within its retention")
+        } else if self.subscriptions_of(name).next().is_none() {
             Some("in a queue without a subscription")
         } else if self.is_owed(name, place, message) {
             Some("owed")
@@ -241,6 +285,8 @@ impl Model {
             Some("within its retention")
         } else if message.failed_ms.is_some_and(|failed_ms| !is_old(failed_ms)) {
             Some("kept for a redrive")
+        } else if has_just_ended {
+            Some("just finished")
         } else {
             None
         }
@@ -258,6 +304,8 @@ impl Model {
         for place in places.iter().copied() {
             let Some(topic) = self.topics.get_mut(&name) else { continue };
             let Some(message) = topic.messages.get(&place) else { continue };
+            let texts = self.texts.iter_mut().filter(|text| text.owner == message.content.data);
+            texts.for_each(|text| text.was_cleaned_up = true);
             // Every removal of an unhandled job is counted, and so is each message or letter that a subscription owed.
             let is_unhandled = !message.is_handled || message.is_abandoned;
             topic.removed_unhandled += u64::from(topic.settings.is_queue && is_unhandled);

@@ -46,8 +46,8 @@ pub(crate) struct StoredText {
     pub(crate) marker: Marker,
     /// The data of the message, or the label of the resource, to which the text belongs.
     pub(crate) owner: Marker,
-    /// A keyed topic has stored the text as the data of a message.
-    pub(crate) was_indexed: bool,
+    /// Retention, a queue or a compaction has removed a message to which the text belongs.
+    pub(crate) was_cleaned_up: bool,
 }
 
 /// The place of a message in its topic.
@@ -121,6 +121,10 @@ pub(crate) struct Message {
     pub(crate) last_removable_ms: Option<u64>,
     /// Since when a queue reports the message as a job that no subscription takes.
     pub(crate) reported_ms: Option<u64>,
+    /// Since when a queue's present leader has had the job as owed without a break.
+    pub(crate) owed_since_ms: Option<u64>,
+    /// The last time at which that leader's cleanup must have seen the job as owed.
+    pub(crate) last_owed_ms: Option<u64>,
 }
 
 /// The sender of a message that isn't in its topic yet.
@@ -176,6 +180,8 @@ pub(crate) struct Topic {
     pub(crate) has_had_record: bool,
     /// The topic has removed messages while it was no queue, but after its first record. Its counter may include them.
     pub(crate) has_removed_as_log: bool,
+    /// A redrive has marked dead letters in the topic.
+    pub(crate) has_redrive_marks: bool,
 }
 
 impl Topic {
@@ -283,15 +289,16 @@ pub(crate) struct Subscription {
     pub(crate) name: Name,
     pub(crate) label: Marker,
     pub(crate) topic: TopicName,
-    /// A setting has been changed since the creation.
-    pub(crate) was_changed: bool,
     /// The caller with whose permissions the topic is read.
     pub(crate) owner: Option<Caller>,
     /// Ignored in a route.
     pub(crate) consumer: Consumer,
     pub(crate) route: Option<Route>,
     pub(crate) filter: Filter,
-    pub(crate) has_had_filter: bool,
+    /// The filter has been changed, so the broker can't tell an acknowledged message from one that was skipped before.
+    pub(crate) has_changed_filter: bool,
+    /// A seek to a snapshot or an older backup has made ends unknown. A copy forgets further ends then.
+    pub(crate) has_lost_ends: bool,
     pub(crate) dead_letters: Option<DeadLetterPolicy>,
     pub(crate) has_backoff: bool,
     pub(crate) is_ordered: bool,

@@ -24,7 +24,6 @@ impl Subscription {
     /// Applies a change. The caller becomes the owner of each destination that the change adds.
     fn change(&mut self, change: SubscriptionChange, owner_of: impl Fn(TopicName) -> Option<Caller>) {
         self.filter = change.filter.unwrap_or(self.filter);
-        self.has_had_filter |= self.filter != Filter::None;
         self.has_backoff = change.backoff.unwrap_or(self.has_backoff);
         if let Some(to) = change.route_to {
             let owner = self.route.filter(|old| old.to == to).map_or(owner_of(to), |old| old.owner);
@@ -69,9 +68,9 @@ impl Model {
             owner: self.owner_for(caller, topic, Role::Reader),
             consumer,
             route: None,
-            was_changed: false,
             filter: Filter::None,
-            has_had_filter: false,
+            has_changed_filter: false,
+            has_lost_ends: false,
             dead_letters: None,
             has_backoff: false,
             is_ordered: options.ordered,
@@ -188,8 +187,8 @@ impl Model {
         subscription.change(change, |_| owner);
         if has_new_filter {
             subscription.snapshot = None;
+            subscription.has_changed_filter = true;
         }
-        subscription.was_changed = true;
         // Law 2: without a policy, the unsent dead letters are delivered again, because no state may lack an exit.
         if subscription.dead_letters.is_none() {
             for letter in std::mem::take(&mut subscription.unsent_letters) {
@@ -214,7 +213,6 @@ impl Model {
     pub(super) fn set_paused(&mut self, name: Name, is_paused: bool) -> Outcome {
         let (subscription, _) = self.subscription_with_topic(name)?;
         subscription.is_paused = is_paused;
-        subscription.was_changed = true;
         Ok(Answer::Done)
     }
 
@@ -238,9 +236,12 @@ impl Model {
     /// `is_later` returns `None` in a partition that isn't moved. A cancellation outlasts a seek.
     fn seek(&mut self, name: Name, is_later: impl Fn(Place) -> Option<bool>) -> Outcome {
         let (subscription, _) = self.subscription_with_topic(name)?;
-        for (place, entry) in subscription.entries.iter_mut().filter(|(_, entry)| entry.state != State::Cancelled) {
-            if let Some(is_later) = is_later(*place) {
-                *entry = Entry::new(if is_later { State::Open } else { State::Skipped(Skip::Start) });
+        for (place, entry) in &mut subscription.entries {
+            match is_later(*place) {
+                None => {}
+                // Only the record of cancellations still has a message before the position. An older backup lacks it.
+                Some(is_later) if entry.state == State::Cancelled => entry.is_end_uncertain = !is_later,
+                Some(is_later) => *entry = Entry::new(if is_later { State::Open } else { State::Skipped(Skip::Start) }),
             }
         }
         Ok(Answer::Done)
@@ -259,6 +260,7 @@ impl Model {
     pub(super) fn seek_to_snapshot(&mut self, name: Name) -> Outcome {
         let subscription = self.subscriptions.get_mut(&name).ok_or(Rejection::Unspecified)?;
         let (settled, partitions) = subscription.snapshot.clone().ok_or(Rejection::Unspecified)?;
+        subscription.has_lost_ends = true;
         for (place, entry) in subscription.entries.iter_mut().filter(|(place, _)| place.partition < partitions) {
             match (entry.state, settled.get(place)) {
                 (State::Cancelled, _) => {}
@@ -303,13 +305,13 @@ impl Model {
         let (subscription, source) = self.subscription_with_topic(name)?;
         for place in redriven.keys() {
             subscription.reopen(*place);
-            source.messages.entry(*place).and_modify(|message| message.is_handled = false);
-        }
-        let source = subscription.topic;
-        for sibling in self.subscriptions.values_mut().filter(|it| it.topic == source) {
-            redriven.keys().for_each(|place| sibling.forget_end(*place));
+            if let Some(message) = source.messages.get_mut(place) {
+                message.is_handled = false;
+                message.is_abandoned = false;
+            }
         }
         let letters = self.topic_mut(policy.topic)?;
+        letters.has_redrive_marks |= !redriven.is_empty();
         for place in redriven.values() {
             letters.mark_handled(*place);
             letters.messages.entry(*place).and_modify(|letter| letter.is_redriven = true);
@@ -339,16 +341,6 @@ impl Subscription {
     fn reopen(&mut self, place: Place) {
         if let Some(entry) = self.entries.get_mut(&place).filter(|entry| entry.state == State::Dead) {
             *entry = Entry { is_redriven: true, ..Entry::new(State::Open) };
-        }
-    }
-
-    /// The broker tells an acknowledged message by the topic's record of handled ones, so a change of that record can
-    /// make the end unknown.
-    pub(super) fn forget_end(&mut self, place: Place) {
-        if let Some(entry) =
-            self.entries.get_mut(&place).filter(|entry| entry.state == State::Done || !entry.is_settled())
-        {
-            entry.is_end_uncertain = true;
         }
     }
 }

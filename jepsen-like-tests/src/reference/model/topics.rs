@@ -88,6 +88,7 @@ impl Model {
             deduplicates_until_ms: None,
             removed_unhandled: 0,
             has_had_record: false,
+            has_redrive_marks: false,
             has_removed_as_log: false,
         };
         self.topics.insert(name, topic);
@@ -116,7 +117,12 @@ impl Model {
         }
 
         self.note_removable(name);
+        self.forget_times_of_ends();
         let topic = self.topic_mut(name)?;
+        // A topic that is no longer a queue forgets its count some time after its last job is gone.
+        if topic.settings.is_queue && !settings.is_queue {
+            topic.has_removed_as_log |= std::mem::take(&mut topic.removed_unhandled) > 0;
+        }
         topic.settings = settings;
         if added > 0 {
             topic.partitions.resize(partitions as usize, Partition::default());

@@ -1,0 +1,96 @@
+//! The pauses before and after a step, without which its result would depend on the timing of the broker's tasks.
+//!
+//! A pause can hide a fault that loses jobs. So each pause is limited to the states that need it.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::mismatch::Mismatch;
+use super::model::{Model, Rejection};
+use super::operations::{Action, CopyMethod, Filter, Step, TopicName};
+use super::run::{NOTICE_TIME, Run};
+
+/// The time after which a partition has forgotten a deleted subscription.
+const DELETION_TIME: Duration = Duration::from_secs(11);
+
+fn has_handled_message(model: &Model, topic: TopicName) -> bool {
+    model.topics.get(&topic).is_some_and(|topic| topic.messages.values().any(|message| message.is_handled))
+}
+
+/// Whether a leader must examine the handled messages after a step, before a further step changes them. `before` and
+/// `after` are the model's states around the step.
+pub(super) fn changes_handled_messages(step: Step, before: &Model, after: &Model) -> bool {
+    match step {
+        Step::DeleteSubscription { .. } => step.topic(before).is_some_and(|topic| {
+            before.topics[&topic].settings.is_queue
+                && (has_handled_message(after, topic) || after.subscriptions_of(topic).next().is_some())
+        }),
+        _ => after.topics.keys().copied().any(|topic| {
+            let had_record = before.records_handled(topic) && step != Step::Copy { method: CopyMethod::OlderBackup };
+            after.records_handled(topic) && !had_record && has_handled_message(after, topic)
+        }),
+    }
+}
+
+impl Run {
+    /// Brings the broker into a state in which the manual determines the result of the step.
+    pub(super) async fn prepare(&mut self, step: Step) -> Result<(), Mismatch> {
+        let topic = step.topic(&self.model);
+        let is_queue = topic.and_then(|topic| self.model.topics.get(&topic)).is_some_and(|it| it.settings.is_queue);
+        let has_handled = |model: &Model| topic.is_some_and(|topic| has_handled_message(model, topic));
+        match step {
+            // A new filter applies only to the messages that the subscription hasn't reached.
+            Step::UpdateSubscription { name, change } if change.filter.is_some() => {
+                let Some(subscription) = self.model.subscriptions.get(&name).filter(|it| it.has_had_consumer) else {
+                    return Ok(());
+                };
+                if !subscription.runs_by_itself() && self.model.is_running(subscription) {
+                    self.pull_and_release(name).await?;
+                }
+                sleep(NOTICE_TIME).await;
+            }
+            // Beside an older subscription, a new one gets the jobs that are reported at that moment.
+            Step::CreateSubscription { topic, options, change, .. }
+                if is_queue
+                    && options.start.is_none()
+                    && self.model.is_covered(topic, change.filter.unwrap_or(Filter::None)) =>
+            {
+                sleep(NOTICE_TIME).await;
+            }
+            // A move of the leadership ends the leases of a stream or a share group, and delays the expiry of others.
+            Step::Pull { name, .. } | Step::Settle { name, action: Action::Abandon, .. }
+                if self.model.setup.nodes > 1 =>
+            {
+                let Some(subscription) = self.model.subscriptions.get(&name) else { return Ok(()) };
+                if !subscription.consumer.keeps_leases() || matches!(step, Step::Settle { .. }) {
+                    self.driver.await_preferred_leaders(subscription.topic).await?;
+                }
+            }
+            // The pause after a failed attempt is measured by a leader's own clock.
+            Step::Advance { .. } | Step::Restart {} | Step::Kill {} | Step::TransferLeaders { .. } => {
+                return self.await_retries().await;
+            }
+            Step::Copy { .. } => {
+                self.await_retries().await?;
+                return self.audit().await;
+            }
+            // A queue's cleanup must know a subscription, to find the jobs that its deletion abandons.
+            Step::DeleteSubscription { .. }
+                if is_queue && has_handled(&self.model) && !self.overtakes_letters(step) =>
+            {
+                sleep(NOTICE_TIME).await;
+            }
+            // A queue would take a subscription that was deleted just before as one of its own.
+            Step::UpdateTopic { change, .. }
+                if (change.queue == Some(true) || change.unhandled.is_some()) && has_handled(&self.model) =>
+            {
+                sleep(DELETION_TIME).await;
+            }
+            // A queue notices that it is full within a second.
+            _ if self.model.clone().apply(step) == Err(Rejection::Refused("QUEUE_FULL")) => sleep(NOTICE_TIME).await,
+            _ => return Ok(()),
+        }
+        self.catch_up().await
+    }
+}
