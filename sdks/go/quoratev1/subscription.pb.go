@@ -1184,8 +1184,11 @@ type SubscriptionPartitionStatus struct {
 	LosesMessagesIn *Forecast `protobuf:"bytes,57,opt,name=loses_messages_in,json=losesMessagesIn,proto3" json:"loses_messages_in,omitempty"`
 	// Messages that were cancelled.
 	CancelledTotal uint64 `protobuf:"varint,58,opt,name=cancelled_total,json=cancelledTotal,proto3" json:"cancelled_total,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The lowest offset in the backlog, also of a message with a priority or a delivery time, or `end_offset` if there is
+	// no backlog. It may be too low while `depths_partial` is set. Absent if the leader runs an older version.
+	LowestOwedOffset *uint64 `protobuf:"varint,59,opt,name=lowest_owed_offset,json=lowestOwedOffset,proto3,oneof" json:"lowest_owed_offset,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *SubscriptionPartitionStatus) Reset() {
@@ -1431,6 +1434,13 @@ func (x *SubscriptionPartitionStatus) GetLosesMessagesIn() *Forecast {
 func (x *SubscriptionPartitionStatus) GetCancelledTotal() uint64 {
 	if x != nil {
 		return x.CancelledTotal
+	}
+	return 0
+}
+
+func (x *SubscriptionPartitionStatus) GetLowestOwedOffset() uint64 {
+	if x != nil && x.LowestOwedOffset != nil {
+		return *x.LowestOwedOffset
 	}
 	return 0
 }
@@ -3628,7 +3638,7 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x10DeadLetterPolicy\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x127\n" +
 	"\x15max_delivery_attempts\x18\x02 \x01(\rH\x00R\x13maxDeliveryAttempts\x88\x01\x01B\x18\n" +
-	"\x16_max_delivery_attempts\"\xe4\v\n" +
+	"\x16_max_delivery_attempts\"\xae\f\n" +
 	"\x1bSubscriptionPartitionStatus\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12)\n" +
 	"\x10backlog_messages\x18\x02 \x01(\x04R\x0fbacklogMessages\x12U\n" +
@@ -3665,8 +3675,10 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\fcaught_up_in\x188 \x01(\v2\x14.quorate.v1.ForecastR\n" +
 	"caughtUpIn\x12@\n" +
 	"\x11loses_messages_in\x189 \x01(\v2\x14.quorate.v1.ForecastR\x0flosesMessagesIn\x12'\n" +
-	"\x0fcancelled_total\x18: \x01(\x04R\x0ecancelledTotalB\x12\n" +
-	"\x10_position_offset\"\xbf\x03\n" +
+	"\x0fcancelled_total\x18: \x01(\x04R\x0ecancelledTotal\x121\n" +
+	"\x12lowest_owed_offset\x18; \x01(\x04H\x01R\x10lowestOwedOffset\x88\x01\x01B\x12\n" +
+	"\x10_position_offsetB\x15\n" +
+	"\x13_lowest_owed_offset\"\xbf\x03\n" +
 	"\bConsumer\x12,\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x18.quorate.v1.ConsumerKindR\x04kind\x12\x16\n" +
 	"\x06caller\x18\x02 \x01(\tR\x06caller\x12\x18\n" +

@@ -744,9 +744,12 @@ type UnhandledStatus struct {
 	// How many such messages the partition has ever removed.
 	RemovedMessages uint64 `protobuf:"varint,4,opt,name=removed_messages,json=removedMessages,proto3" json:"removed_messages,omitempty"`
 	// `Diagnose` has a notice: there are such messages, or some were removed in about the last week. False with `drop`.
-	Reported      bool `protobuf:"varint,5,opt,name=reported,proto3" json:"reported,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Reported bool `protobuf:"varint,5,opt,name=reported,proto3" json:"reported,omitempty"`
+	// How many of `messages` a deleted subscription has left unfinished, while another consumer handled them. A new
+	// subscription doesn't get these jobs, but a seek does.
+	AbandonedMessages uint64 `protobuf:"varint,6,opt,name=abandoned_messages,json=abandonedMessages,proto3" json:"abandoned_messages,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *UnhandledStatus) Reset() {
@@ -812,6 +815,13 @@ func (x *UnhandledStatus) GetReported() bool {
 		return x.Reported
 	}
 	return false
+}
+
+func (x *UnhandledStatus) GetAbandonedMessages() uint64 {
+	if x != nil {
+		return x.AbandonedMessages
+	}
+	return 0
 }
 
 // Limits beyond which the oldest messages may be removed. An absent field sets no limit.
@@ -1692,13 +1702,14 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x0foldest_attempts\x18\x10 \x01(\rR\x0eoldestAttempts\x12\x1d\n" +
 	"\n" +
 	"held_bytes\x18\x11 \x01(\x04R\theldBytesB\x11\n" +
-	"\x0f_settled_offset\"\xec\x01\n" +
+	"\x0f_settled_offset\"\x9b\x02\n" +
 	"\x0fUnhandledStatus\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12&\n" +
 	"\ffirst_offset\x18\x02 \x01(\x04H\x00R\vfirstOffset\x88\x01\x01\x12=\n" +
 	"\fremoval_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\vremovalTime\x12)\n" +
 	"\x10removed_messages\x18\x04 \x01(\x04R\x0fremovedMessages\x12\x1a\n" +
-	"\breported\x18\x05 \x01(\bR\breportedB\x0f\n" +
+	"\breported\x18\x05 \x01(\bR\breported\x12-\n" +
+	"\x12abandoned_messages\x18\x06 \x01(\x04R\x11abandonedMessagesB\x0f\n" +
 	"\r_first_offset\"\x8b\x01\n" +
 	"\tRetention\x12+\n" +
 	"\x03age\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03age\x12\x19\n" +

@@ -559,6 +559,7 @@ class SubscriptionPartitionStatus(google.protobuf.message.Message):
     CAUGHT_UP_IN_FIELD_NUMBER: builtins.int
     LOSES_MESSAGES_IN_FIELD_NUMBER: builtins.int
     CANCELLED_TOTAL_FIELD_NUMBER: builtins.int
+    LOWEST_OWED_OFFSET_FIELD_NUMBER: builtins.int
     partition: builtins.int
     backlog_messages: builtins.int
     in_flight_messages: builtins.int
@@ -582,6 +583,7 @@ class SubscriptionPartitionStatus(google.protobuf.message.Message):
     accuracy: quorate.v1.forecast_pb2.Accuracy.ValueType
     recently_lost_messages: builtins.int
     cancelled_total: builtins.int
+    lowest_owed_offset: builtins.int
     @property
     def oldest_unacknowledged_age(self) -> google.protobuf.duration_pb2.Duration: ...
     @property
@@ -632,9 +634,13 @@ class SubscriptionPartitionStatus(google.protobuf.message.Message):
         caught_up_in: quorate.v1.forecast_pb2.Forecast | None = ...,
         loses_messages_in: quorate.v1.forecast_pb2.Forecast | None = ...,
         cancelled_total: builtins.int = ...,
+        lowest_owed_offset: builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_position_offset", b"_position_offset", "breaker_open_time", b"breaker_open_time", "caught_up_in", b"caught_up_in", "loses_messages_in", b"loses_messages_in", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "position_offset", b"position_offset", "reached_limit", b"reached_limit"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_position_offset", b"_position_offset", "accuracy", b"accuracy", "acknowledged_total", b"acknowledged_total", "attempts", b"attempts", "backlog_messages", b"backlog_messages", "breaker_open_time", b"breaker_open_time", "breaker_state", b"breaker_state", "cancelled_total", b"cancelled_total", "caught_up_in", b"caught_up_in", "consumer_count", b"consumer_count", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters_waiting", b"dead_letters_waiting", "delayed_messages", b"delayed_messages", "depths", b"depths", "depths_partial", b"depths_partial", "end_offset", b"end_offset", "expired_total", b"expired_total", "failed_total", b"failed_total", "filtered_total", b"filtered_total", "in_flight_messages", b"in_flight_messages", "last_error", b"last_error", "loses_messages_in", b"loses_messages_in", "lost_total", b"lost_total", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "partition", b"partition", "position_offset", b"position_offset", "reached_limit", b"reached_limit", "recently_lost_messages", b"recently_lost_messages", "redelivered_total", b"redelivered_total", "subscribers", b"subscribers", "unavailable", b"unavailable"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "breaker_open_time", b"breaker_open_time", "caught_up_in", b"caught_up_in", "loses_messages_in", b"loses_messages_in", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "position_offset", b"position_offset", "reached_limit", b"reached_limit"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "accuracy", b"accuracy", "acknowledged_total", b"acknowledged_total", "attempts", b"attempts", "backlog_messages", b"backlog_messages", "breaker_open_time", b"breaker_open_time", "breaker_state", b"breaker_state", "cancelled_total", b"cancelled_total", "caught_up_in", b"caught_up_in", "consumer_count", b"consumer_count", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters_waiting", b"dead_letters_waiting", "delayed_messages", b"delayed_messages", "depths", b"depths", "depths_partial", b"depths_partial", "end_offset", b"end_offset", "expired_total", b"expired_total", "failed_total", b"failed_total", "filtered_total", b"filtered_total", "in_flight_messages", b"in_flight_messages", "last_error", b"last_error", "loses_messages_in", b"loses_messages_in", "lost_total", b"lost_total", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "partition", b"partition", "position_offset", b"position_offset", "reached_limit", b"reached_limit", "recently_lost_messages", b"recently_lost_messages", "redelivered_total", b"redelivered_total", "subscribers", b"subscribers", "unavailable", b"unavailable"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset"]) -> typing.Literal["lowest_owed_offset"] | None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_position_offset", b"_position_offset"]) -> typing.Literal["position_offset"] | None: ...
 
 global___SubscriptionPartitionStatus = SubscriptionPartitionStatus

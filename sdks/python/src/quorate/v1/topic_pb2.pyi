@@ -353,10 +353,12 @@ class UnhandledStatus(google.protobuf.message.Message):
     REMOVAL_TIME_FIELD_NUMBER: builtins.int
     REMOVED_MESSAGES_FIELD_NUMBER: builtins.int
     REPORTED_FIELD_NUMBER: builtins.int
+    ABANDONED_MESSAGES_FIELD_NUMBER: builtins.int
     messages: builtins.int
     first_offset: builtins.int
     removed_messages: builtins.int
     reported: builtins.bool
+    abandoned_messages: builtins.int
     @property
     def removal_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     def __init__(
@@ -367,9 +369,10 @@ class UnhandledStatus(google.protobuf.message.Message):
         removal_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         removed_messages: builtins.int = ...,
         reported: builtins.bool = ...,
+        abandoned_messages: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_first_offset", b"_first_offset", "first_offset", b"first_offset", "removal_time", b"removal_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_first_offset", b"_first_offset", "first_offset", b"first_offset", "messages", b"messages", "removal_time", b"removal_time", "removed_messages", b"removed_messages", "reported", b"reported"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_first_offset", b"_first_offset", "abandoned_messages", b"abandoned_messages", "first_offset", b"first_offset", "messages", b"messages", "removal_time", b"removal_time", "removed_messages", b"removed_messages", "reported", b"reported"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_first_offset", b"_first_offset"]) -> typing.Literal["first_offset"] | None: ...
 
 global___UnhandledStatus = UnhandledStatus
