@@ -175,6 +175,17 @@ forward! {
         get_message_status "GetMessageStatus" (GetMessageStatusRequest) -> GetMessageStatusResponse;
         cancel_message "CancelMessage" (CancelMessageRequest) -> CancelMessageResponse;
     }
+    others {
+        type WatchMessagesStream = Responses<v1::WatchMessagesResponse>;
+
+        async fn watch_messages(
+            &self,
+            request: Request<Streaming<v1::WatchMessagesRequest>>,
+        ) -> Result<Response<Responses<v1::WatchMessagesResponse>>, Status> {
+            let open = |session: Session, requests| async move { Ok(session.watch_messages(requests)) };
+            grpc::duplex(&self.broker, "WatchMessages", request, open).await
+        }
+    }
 }
 
 forward! {

@@ -48,6 +48,7 @@ const FOR_EVERY_KEY: &[&str] = &[
     "TestFilter",
     "TestPermission",
     "WatchCluster",
+    "WatchMessages",
     "WhoAmI",
 ];
 

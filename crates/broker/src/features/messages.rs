@@ -3,6 +3,7 @@
 mod list;
 mod status;
 pub(crate) mod trace;
+mod watch;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

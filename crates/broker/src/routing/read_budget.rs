@@ -42,7 +42,7 @@ pub(crate) struct Reads {
     /// deliveries, and `retained` may each take as much again.
     pub(crate) bytes_limit: usize,
     decoded: Arc<Semaphore>,
-    /// The tracking of prefetched deliveries, and the members and sessions of share groups.
+    /// The tracking of prefetched deliveries, watched messages, and the members and sessions of share groups.
     pub(crate) retained: MemoryPool,
     caller_limit: CallerLimit,
     /// Only for a stream: a permit for each of its partitions that holds a reservation.

@@ -7,8 +7,8 @@ use quorate_model::level::ENDS_LEVEL;
 use quorate_model::partition::subscription::deliver::{CancelMode, Inspection};
 use quorate_model::partition::subscription::{KeyHash, Lane, LanePosition, MessageState, Position};
 use quorate_model::{DeliveryOptions, Offset, PartitionMachine, Reason, Record, SubscriptionInfo};
-use quorate_proto::internal::FetchStatusesRequest;
 use quorate_proto::internal::fetch_statuses_request::Message;
+use quorate_proto::internal::{FetchStatusesRequest, FetchStatusesResponse};
 use quorate_proto::v1::{self, MessageState as State};
 use tokio::sync::oneshot;
 
@@ -28,10 +28,10 @@ pub(crate) fn described(offset: Offset, record: &Record, matches: bool) -> Messa
     let DeliveryOptions { priority, deliver_at_ms, expire_at_ms } = record.options;
     let key_hash = KeyHash::of(&record.ordering_key).map(|hash| hash.0);
     let (offset, priority, publish_ms) = (offset.get(), priority.into(), record.timestamp_ms);
-    Message { offset, priority, deliver_at_ms, expire_at_ms, key_hash, matches, publish_ms }
+    Message { offset, priority, deliver_at_ms, expire_at_ms, key_hash, matches, publish_ms, place_due_ms: None }
 }
 
-fn has_ended(status: &v1::MessageStatus) -> bool {
+pub(crate) fn has_ended(status: &v1::MessageStatus) -> bool {
     !matches!(status.state(), State::Scheduled | State::Waiting | State::Running | State::Retrying)
 }
 
@@ -52,7 +52,7 @@ impl Dispatch {
         (group, partition): (&RaftGroup, &Partition),
         subscription: &SubscriptionInfo,
         request: FetchStatusesRequest,
-    ) -> Result<Vec<v1::MessageStatus>, ApiError> {
+    ) -> Result<FetchStatusesResponse, ApiError> {
         let until = Deadline::after(Duration::from_millis(request.wait_ms).min(REQUEST_TIME_MAX));
         let mut lookup = Lookup { dispatch: self, group, partition, subscription, messages: Vec::new() };
         lookup.read_barrier().await?;
@@ -72,7 +72,10 @@ impl Dispatch {
             // A message that its subscriber hasn't returned is running, even if the report of its start is missing.
             inspections.iter_mut().for_each(|inspection| inspection.is_prefetched = false);
         }
-        Ok(lookup.messages.iter().zip(inspections).map(|(message, it)| lookup.status(message, it)).collect())
+
+        let statuses = lookup.messages.iter().zip(inspections).map(|(message, it)| lookup.status(message, it));
+        let places_due_ms = lookup.messages.iter().map(|(_, position)| position.map_or(0, |it| it.place.due_ms));
+        Ok(FetchStatusesResponse { statuses: statuses.collect(), places_due_ms: places_due_ms.collect() })
     }
 }
 
@@ -94,6 +97,13 @@ impl Lookup<'_> {
         if !lane.delayed {
             return Ok(Some(Position { lane, place }));
         }
+
+        // A known place can't show that the message was removed, so an end is always confirmed by a read.
+        let known = message.place_due_ms.map(|due_ms| Position { lane, place: LanePosition { due_ms, ..place } });
+        if known.is_some() && !has_ended(&self.status(&(*message, known), Inspection::default())) {
+            return Ok(known);
+        }
+
         let found = self.group.find_place(lane, place).await;
         Ok(found
             .map_err(|error| ApiError::from_read(error, &self.partition.label()))?

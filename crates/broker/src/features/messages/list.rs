@@ -104,7 +104,7 @@ impl Session {
             for run in described.chunk_by(|one, other| one.0 == other.0) {
                 let (partition, messages) =
                     (self.cluster.partition(topic.id, run[0].0).await?, run.iter().map(|it| it.1).collect());
-                let asked = Asked { partition, subscription: Arc::clone(&subscription), messages };
+                let asked = Asked { partition, subscription: Arc::clone(&subscription), messages, is_own_task: false };
                 statuses.extend(self.statuses(&asked, First::Nothing, deadline).await?);
             }
             let is_wanted =

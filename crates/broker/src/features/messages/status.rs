@@ -9,8 +9,8 @@ use quorate_model::access::Permission;
 use quorate_model::level::OUTCOMES_LEVEL;
 use quorate_model::saga::bus_of;
 use quorate_model::{Executed, Reason, Record, SubscriptionInfo, SubscriptionName};
-use quorate_proto::internal::FetchStatusesRequest;
 use quorate_proto::internal::fetch_statuses_request::Message;
+use quorate_proto::internal::{FetchStatusesRequest, FetchStatusesResponse};
 use quorate_proto::v1::{self, MessageState};
 
 use super::message_id;
@@ -32,6 +32,8 @@ pub(super) struct Asked {
     pub(super) partition: Partition,
     pub(super) subscription: Arc<SubscriptionInfo>,
     pub(super) messages: Vec<Message>,
+    /// Whether the messages are tasks that the caller has sent to this subscription.
+    pub(super) is_own_task: bool,
 }
 
 /// The leader's action on the first message, before it returns the states.
@@ -42,7 +44,7 @@ pub(super) enum First {
     Wait(Deadline),
 }
 
-fn unknown() -> v1::MessageStatus {
+pub(super) fn unknown() -> v1::MessageStatus {
     v1::MessageStatus { state: MessageState::Unknown.into(), ..Default::default() }
 }
 
@@ -116,9 +118,22 @@ impl Session {
         found.ok_or_else(|| ApiError::not_yet_supported(OUTCOMES_LEVEL, &self.cluster.map.current()))
     }
 
-    /// Reads a message, and finds its subscription. `None`: there is no such message. Any caller but the sender of a
-    /// task needs `permission` on the subscription.
-    async fn locate(
+    /// Fails unless the caller has `permission` on the subscription, or has sent the task and may still publish.
+    pub(super) async fn check_asker(
+        &self,
+        partition: &Partition,
+        subscription: &SubscriptionName,
+        is_own_task: bool,
+        permission: Permission,
+    ) -> Result<(), ApiError> {
+        if is_own_task && self.may(Permission::TopicsPublish, partition.topic.as_str()) {
+            return Ok(());
+        }
+        self.require(&|needs| needs.on(permission, subscription.as_str())).await
+    }
+
+    /// Reads a message, finds its subscription, and checks the caller. `None`: there is no such message.
+    pub(super) async fn locate(
         &self,
         id: &str,
         subscription: &str,
@@ -142,9 +157,7 @@ impl Session {
         let is_own_task = record.publisher.is_some()
             && record.publisher == self.publisher()
             && subscription_of_task(&partition, &record).is_ok_and(|own| own == name);
-        if !(is_own_task && self.may(Permission::TopicsPublish, partition.topic.as_str())) {
-            self.require(&|needs| needs.on(permission, name.as_str())).await?;
-        }
+        self.check_asker(&partition, &name, is_own_task, permission).await?;
         let subscription = self.cluster.subscription(name.as_str()).await?;
         if subscription.topic != id.topic {
             return Err(ApiError::subscription_not_found(&name));
@@ -153,16 +166,27 @@ impl Session {
             Some(filter) => filter.finds(&partition, id.offset, &record).await,
             None => true,
         };
-        Ok(Some(Asked { partition, subscription, messages: vec![described(id.offset, &record, matches)] }))
+        let messages = vec![described(id.offset, &record, matches)];
+        Ok(Some(Asked { partition, subscription, messages, is_own_task }))
     }
 
     /// Asks the leader for the status of each message.
     pub(super) async fn statuses(
         &self,
-        Asked { partition, subscription, messages }: &Asked,
+        asked: &Asked,
         first: First,
         deadline: Deadline,
     ) -> Result<Vec<v1::MessageStatus>, ApiError> {
+        Ok(self.fetch_statuses(asked, first, deadline).await?.statuses)
+    }
+
+    /// Like [`Session::statuses`], with the leader's whole response.
+    pub(super) async fn fetch_statuses(
+        &self,
+        Asked { partition, subscription, messages, .. }: &Asked,
+        first: First,
+        deadline: Deadline,
+    ) -> Result<FetchStatusesResponse, ApiError> {
         let cancel = matches!(first, First::Cancel { .. });
         let ask = |leader: Leader| async move {
             let wait = if let First::Wait(until) = first { until.remaining() } else { Duration::ZERO };
@@ -182,7 +206,7 @@ impl Session {
                     let mut request = tonic::Request::new(request);
                     request.set_timeout(deadline.remaining());
                     let response = client.fetch_statuses(request).await;
-                    Ok(response.map_err(|status| ApiError::from_peer(leader.node, &status))?.into_inner().statuses)
+                    Ok(response.map_err(|status| ApiError::from_peer(leader.node, &status))?.into_inner())
                 }
             }
         };
