@@ -282,6 +282,259 @@ func (x *GetMessageStatusResponse) GetStatus() *MessageStatus {
 	return nil
 }
 
+type WatchMessagesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 1,000.
+	Add []*MessageWatch `protobuf:"bytes,1,rep,name=add,proto3" json:"add,omitempty"`
+	// The ids of watches whose results are no longer needed. These are removed after `add`. Unknown ids are ignored.
+	Remove        []uint64 `protobuf:"varint,2,rep,packed,name=remove,proto3" json:"remove,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchMessagesRequest) Reset() {
+	*x = WatchMessagesRequest{}
+	mi := &file_quorate_v1_messages_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchMessagesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchMessagesRequest) ProtoMessage() {}
+
+func (x *WatchMessagesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_messages_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchMessagesRequest.ProtoReflect.Descriptor instead.
+func (*WatchMessagesRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *WatchMessagesRequest) GetAdd() []*MessageWatch {
+	if x != nil {
+		return x.Add
+	}
+	return nil
+}
+
+func (x *WatchMessagesRequest) GetRemove() []uint64 {
+	if x != nil {
+		return x.Remove
+	}
+	return nil
+}
+
+type MessageWatch struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Chosen by the client: greater than 0, and than each earlier id on the stream.
+	WatchId   uint64 `protobuf:"varint,1,opt,name=watch_id,json=watchId,proto3" json:"watch_id,omitempty"`
+	MessageId string `protobuf:"bytes,2,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
+	// As in GetMessageStatusRequest.
+	Subscription  string `protobuf:"bytes,3,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MessageWatch) Reset() {
+	*x = MessageWatch{}
+	mi := &file_quorate_v1_messages_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MessageWatch) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MessageWatch) ProtoMessage() {}
+
+func (x *MessageWatch) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_messages_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MessageWatch.ProtoReflect.Descriptor instead.
+func (*MessageWatch) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *MessageWatch) GetWatchId() uint64 {
+	if x != nil {
+		return x.WatchId
+	}
+	return 0
+}
+
+func (x *MessageWatch) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
+}
+
+func (x *MessageWatch) GetSubscription() string {
+	if x != nil {
+		return x.Subscription
+	}
+	return ""
+}
+
+type WatchMessagesResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Results       []*MessageWatchResult  `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchMessagesResponse) Reset() {
+	*x = WatchMessagesResponse{}
+	mi := &file_quorate_v1_messages_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchMessagesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchMessagesResponse) ProtoMessage() {}
+
+func (x *WatchMessagesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_messages_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchMessagesResponse.ProtoReflect.Descriptor instead.
+func (*WatchMessagesResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *WatchMessagesResponse) GetResults() []*MessageWatchResult {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
+type MessageWatchResult struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	WatchId uint64                 `protobuf:"varint,1,opt,name=watch_id,json=watchId,proto3" json:"watch_id,omitempty"`
+	// Types that are valid to be assigned to Outcome:
+	//
+	//	*MessageWatchResult_Status
+	//	*MessageWatchResult_Error
+	Outcome       isMessageWatchResult_Outcome `protobuf_oneof:"outcome"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MessageWatchResult) Reset() {
+	*x = MessageWatchResult{}
+	mi := &file_quorate_v1_messages_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MessageWatchResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MessageWatchResult) ProtoMessage() {}
+
+func (x *MessageWatchResult) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_messages_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MessageWatchResult.ProtoReflect.Descriptor instead.
+func (*MessageWatchResult) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *MessageWatchResult) GetWatchId() uint64 {
+	if x != nil {
+		return x.WatchId
+	}
+	return 0
+}
+
+func (x *MessageWatchResult) GetOutcome() isMessageWatchResult_Outcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return nil
+}
+
+func (x *MessageWatchResult) GetStatus() *MessageStatus {
+	if x != nil {
+		if x, ok := x.Outcome.(*MessageWatchResult_Status); ok {
+			return x.Status
+		}
+	}
+	return nil
+}
+
+func (x *MessageWatchResult) GetError() *PublishError {
+	if x != nil {
+		if x, ok := x.Outcome.(*MessageWatchResult_Error); ok {
+			return x.Error
+		}
+	}
+	return nil
+}
+
+type isMessageWatchResult_Outcome interface {
+	isMessageWatchResult_Outcome()
+}
+
+type MessageWatchResult_Status struct {
+	// The message has ended.
+	Status *MessageStatus `protobuf:"bytes,2,opt,name=status,proto3,oneof"`
+}
+
+type MessageWatchResult_Error struct {
+	// The node no longer watches the message. OVERLOADED: the stream has 50,000 watches, or the node has no memory for
+	// another.
+	Error *PublishError `protobuf:"bytes,3,opt,name=error,proto3,oneof"`
+}
+
+func (*MessageWatchResult_Status) isMessageWatchResult_Outcome() {}
+
+func (*MessageWatchResult_Error) isMessageWatchResult_Outcome() {}
+
 type CancelMessageRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	MessageId string                 `protobuf:"bytes,1,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
@@ -297,7 +550,7 @@ type CancelMessageRequest struct {
 
 func (x *CancelMessageRequest) Reset() {
 	*x = CancelMessageRequest{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[3]
+	mi := &file_quorate_v1_messages_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -309,7 +562,7 @@ func (x *CancelMessageRequest) String() string {
 func (*CancelMessageRequest) ProtoMessage() {}
 
 func (x *CancelMessageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[3]
+	mi := &file_quorate_v1_messages_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -322,7 +575,7 @@ func (x *CancelMessageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelMessageRequest.ProtoReflect.Descriptor instead.
 func (*CancelMessageRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{3}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *CancelMessageRequest) GetMessageId() string {
@@ -357,7 +610,7 @@ type CancelMessageResponse struct {
 
 func (x *CancelMessageResponse) Reset() {
 	*x = CancelMessageResponse{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[4]
+	mi := &file_quorate_v1_messages_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -369,7 +622,7 @@ func (x *CancelMessageResponse) String() string {
 func (*CancelMessageResponse) ProtoMessage() {}
 
 func (x *CancelMessageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[4]
+	mi := &file_quorate_v1_messages_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -382,7 +635,7 @@ func (x *CancelMessageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelMessageResponse.ProtoReflect.Descriptor instead.
 func (*CancelMessageResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{4}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CancelMessageResponse) GetCancelled() bool {
@@ -408,7 +661,7 @@ type GetMessageRequest struct {
 
 func (x *GetMessageRequest) Reset() {
 	*x = GetMessageRequest{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[5]
+	mi := &file_quorate_v1_messages_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -420,7 +673,7 @@ func (x *GetMessageRequest) String() string {
 func (*GetMessageRequest) ProtoMessage() {}
 
 func (x *GetMessageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[5]
+	mi := &file_quorate_v1_messages_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -433,7 +686,7 @@ func (x *GetMessageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMessageRequest.ProtoReflect.Descriptor instead.
 func (*GetMessageRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{5}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GetMessageRequest) GetMessageId() string {
@@ -452,7 +705,7 @@ type GetMessageResponse struct {
 
 func (x *GetMessageResponse) Reset() {
 	*x = GetMessageResponse{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[6]
+	mi := &file_quorate_v1_messages_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -464,7 +717,7 @@ func (x *GetMessageResponse) String() string {
 func (*GetMessageResponse) ProtoMessage() {}
 
 func (x *GetMessageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[6]
+	mi := &file_quorate_v1_messages_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -477,7 +730,7 @@ func (x *GetMessageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMessageResponse.ProtoReflect.Descriptor instead.
 func (*GetMessageResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{6}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GetMessageResponse) GetMessage() *ReceivedMessage {
@@ -498,7 +751,7 @@ type TraceMessageRequest struct {
 
 func (x *TraceMessageRequest) Reset() {
 	*x = TraceMessageRequest{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[7]
+	mi := &file_quorate_v1_messages_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -510,7 +763,7 @@ func (x *TraceMessageRequest) String() string {
 func (*TraceMessageRequest) ProtoMessage() {}
 
 func (x *TraceMessageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[7]
+	mi := &file_quorate_v1_messages_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -523,7 +776,7 @@ func (x *TraceMessageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceMessageRequest.ProtoReflect.Descriptor instead.
 func (*TraceMessageRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{7}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *TraceMessageRequest) GetMessageId() string {
@@ -561,7 +814,7 @@ type TraceMessageResponse struct {
 
 func (x *TraceMessageResponse) Reset() {
 	*x = TraceMessageResponse{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[8]
+	mi := &file_quorate_v1_messages_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -573,7 +826,7 @@ func (x *TraceMessageResponse) String() string {
 func (*TraceMessageResponse) ProtoMessage() {}
 
 func (x *TraceMessageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[8]
+	mi := &file_quorate_v1_messages_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -586,7 +839,7 @@ func (x *TraceMessageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceMessageResponse.ProtoReflect.Descriptor instead.
 func (*TraceMessageResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{8}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *TraceMessageResponse) GetTopic() string {
@@ -666,7 +919,7 @@ type SubscriptionTrace struct {
 
 func (x *SubscriptionTrace) Reset() {
 	*x = SubscriptionTrace{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[9]
+	mi := &file_quorate_v1_messages_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -678,7 +931,7 @@ func (x *SubscriptionTrace) String() string {
 func (*SubscriptionTrace) ProtoMessage() {}
 
 func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[9]
+	mi := &file_quorate_v1_messages_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -691,7 +944,7 @@ func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionTrace.ProtoReflect.Descriptor instead.
 func (*SubscriptionTrace) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{9}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SubscriptionTrace) GetSubscription() string {
@@ -750,7 +1003,7 @@ type TraceCopy struct {
 
 func (x *TraceCopy) Reset() {
 	*x = TraceCopy{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[10]
+	mi := &file_quorate_v1_messages_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -762,7 +1015,7 @@ func (x *TraceCopy) String() string {
 func (*TraceCopy) ProtoMessage() {}
 
 func (x *TraceCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[10]
+	mi := &file_quorate_v1_messages_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -775,7 +1028,7 @@ func (x *TraceCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceCopy.ProtoReflect.Descriptor instead.
 func (*TraceCopy) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{10}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *TraceCopy) GetKind() string {
@@ -819,7 +1072,7 @@ type TraceEvent struct {
 
 func (x *TraceEvent) Reset() {
 	*x = TraceEvent{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[11]
+	mi := &file_quorate_v1_messages_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -831,7 +1084,7 @@ func (x *TraceEvent) String() string {
 func (*TraceEvent) ProtoMessage() {}
 
 func (x *TraceEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[11]
+	mi := &file_quorate_v1_messages_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -844,7 +1097,7 @@ func (x *TraceEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceEvent.ProtoReflect.Descriptor instead.
 func (*TraceEvent) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{11}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *TraceEvent) GetKind() string {
@@ -900,7 +1153,7 @@ type ListMessagesRequest struct {
 
 func (x *ListMessagesRequest) Reset() {
 	*x = ListMessagesRequest{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[12]
+	mi := &file_quorate_v1_messages_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -912,7 +1165,7 @@ func (x *ListMessagesRequest) String() string {
 func (*ListMessagesRequest) ProtoMessage() {}
 
 func (x *ListMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[12]
+	mi := &file_quorate_v1_messages_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -925,7 +1178,7 @@ func (x *ListMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMessagesRequest.ProtoReflect.Descriptor instead.
 func (*ListMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{12}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListMessagesRequest) GetTopic() string {
@@ -1018,7 +1271,7 @@ type ListMessagesResponse struct {
 
 func (x *ListMessagesResponse) Reset() {
 	*x = ListMessagesResponse{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[13]
+	mi := &file_quorate_v1_messages_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1030,7 +1283,7 @@ func (x *ListMessagesResponse) String() string {
 func (*ListMessagesResponse) ProtoMessage() {}
 
 func (x *ListMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[13]
+	mi := &file_quorate_v1_messages_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1043,7 +1296,7 @@ func (x *ListMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMessagesResponse.ProtoReflect.Descriptor instead.
 func (*ListMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{13}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListMessagesResponse) GetMessages() []*ReceivedMessage {
@@ -1078,7 +1331,7 @@ type DeleteMessagesRequest struct {
 
 func (x *DeleteMessagesRequest) Reset() {
 	*x = DeleteMessagesRequest{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[14]
+	mi := &file_quorate_v1_messages_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1090,7 +1343,7 @@ func (x *DeleteMessagesRequest) String() string {
 func (*DeleteMessagesRequest) ProtoMessage() {}
 
 func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[14]
+	mi := &file_quorate_v1_messages_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1103,7 +1356,7 @@ func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{14}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DeleteMessagesRequest) GetMessageIds() []string {
@@ -1125,7 +1378,7 @@ type DeleteMessagesResponse struct {
 
 func (x *DeleteMessagesResponse) Reset() {
 	*x = DeleteMessagesResponse{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[15]
+	mi := &file_quorate_v1_messages_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1137,7 +1390,7 @@ func (x *DeleteMessagesResponse) String() string {
 func (*DeleteMessagesResponse) ProtoMessage() {}
 
 func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[15]
+	mi := &file_quorate_v1_messages_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1150,7 +1403,7 @@ func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{15}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DeleteMessagesResponse) GetDeleted() uint64 {
@@ -1180,7 +1433,7 @@ type PurgeMessagesRequest struct {
 
 func (x *PurgeMessagesRequest) Reset() {
 	*x = PurgeMessagesRequest{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[16]
+	mi := &file_quorate_v1_messages_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1192,7 +1445,7 @@ func (x *PurgeMessagesRequest) String() string {
 func (*PurgeMessagesRequest) ProtoMessage() {}
 
 func (x *PurgeMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[16]
+	mi := &file_quorate_v1_messages_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1205,7 +1458,7 @@ func (x *PurgeMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PurgeMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{16}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PurgeMessagesRequest) GetTopic() string {
@@ -1239,7 +1492,7 @@ type PurgeMessagesResponse struct {
 
 func (x *PurgeMessagesResponse) Reset() {
 	*x = PurgeMessagesResponse{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[17]
+	mi := &file_quorate_v1_messages_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1251,7 +1504,7 @@ func (x *PurgeMessagesResponse) String() string {
 func (*PurgeMessagesResponse) ProtoMessage() {}
 
 func (x *PurgeMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[17]
+	mi := &file_quorate_v1_messages_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1264,7 +1517,7 @@ func (x *PurgeMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PurgeMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{17}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PurgeMessagesResponse) GetDeleted() uint64 {
@@ -1279,7 +1532,7 @@ var File_quorate_v1_messages_proto protoreflect.FileDescriptor
 const file_quorate_v1_messages_proto_rawDesc = "" +
 	"\n" +
 	"\x19quorate/v1/messages.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\x1a\x17quorate/v1/reader.proto\"\xb3\x01\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\x1a\x17quorate/v1/reader.proto\"\xb3\x01\n" +
 	"\rMessageStatus\x12.\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x18.quorate.v1.MessageStateR\x05state\x12\x1a\n" +
 	"\battempts\x18\x02 \x01(\rR\battempts\x127\n" +
@@ -1292,7 +1545,22 @@ const file_quorate_v1_messages_proto_rawDesc = "" +
 	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12-\n" +
 	"\x04wait\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x04wait\"M\n" +
 	"\x18GetMessageStatusResponse\x121\n" +
-	"\x06status\x18\x01 \x01(\v2\x19.quorate.v1.MessageStatusR\x06status\"\x81\x01\n" +
+	"\x06status\x18\x01 \x01(\v2\x19.quorate.v1.MessageStatusR\x06status\"Z\n" +
+	"\x14WatchMessagesRequest\x12*\n" +
+	"\x03add\x18\x01 \x03(\v2\x18.quorate.v1.MessageWatchR\x03add\x12\x16\n" +
+	"\x06remove\x18\x02 \x03(\x04R\x06remove\"l\n" +
+	"\fMessageWatch\x12\x19\n" +
+	"\bwatch_id\x18\x01 \x01(\x04R\awatchId\x12\x1d\n" +
+	"\n" +
+	"message_id\x18\x02 \x01(\tR\tmessageId\x12\"\n" +
+	"\fsubscription\x18\x03 \x01(\tR\fsubscription\"Q\n" +
+	"\x15WatchMessagesResponse\x128\n" +
+	"\aresults\x18\x01 \x03(\v2\x1e.quorate.v1.MessageWatchResultR\aresults\"\xa1\x01\n" +
+	"\x12MessageWatchResult\x12\x19\n" +
+	"\bwatch_id\x18\x01 \x01(\x04R\awatchId\x123\n" +
+	"\x06status\x18\x02 \x01(\v2\x19.quorate.v1.MessageStatusH\x00R\x06status\x120\n" +
+	"\x05error\x18\x03 \x01(\v2\x18.quorate.v1.PublishErrorH\x00R\x05errorB\t\n" +
+	"\aoutcome\"\x81\x01\n" +
 	"\x14CancelMessageRequest\x12\x1d\n" +
 	"\n" +
 	"message_id\x18\x01 \x01(\tR\tmessageId\x12\"\n" +
@@ -1381,7 +1649,7 @@ const file_quorate_v1_messages_proto_rawDesc = "" +
 	"\x12MESSAGE_STATE_DEAD\x10\x06\x12\x1b\n" +
 	"\x17MESSAGE_STATE_CANCELLED\x10\a\x12\x19\n" +
 	"\x15MESSAGE_STATE_EXPIRED\x10\b\x12\x19\n" +
-	"\x15MESSAGE_STATE_UNKNOWN\x10\t2\xf6\x06\n" +
+	"\x15MESSAGE_STATE_UNKNOWN\x10\t2\xd0\a\n" +
 	"\x0eMessageService\x12n\n" +
 	"\n" +
 	"GetMessage\x12\x1d.quorate.v1.GetMessageRequest\x1a\x1e.quorate.v1.GetMessageResponse\"!\x82\xd3\xe4\x93\x02\x1b\x12\x19/v1/messages/{message_id}\x12z\n" +
@@ -1389,7 +1657,8 @@ const file_quorate_v1_messages_proto_rawDesc = "" +
 	"\fListMessages\x12\x1f.quorate.v1.ListMessagesRequest\x1a .quorate.v1.ListMessagesResponse\"#\x82\xd3\xe4\x93\x02\x1d\x12\x1b/v1/topics/{topic}/messages\x12w\n" +
 	"\x0eDeleteMessages\x12!.quorate.v1.DeleteMessagesRequest\x1a\".quorate.v1.DeleteMessagesResponse\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/v1/messages:delete\x12y\n" +
 	"\rPurgeMessages\x12 .quorate.v1.PurgeMessagesRequest\x1a!.quorate.v1.PurgeMessagesResponse\"#\x82\xd3\xe4\x93\x02\x1d:\x01*\"\x18/v1/topics/{topic}:purge\x12\x87\x01\n" +
-	"\x10GetMessageStatus\x12#.quorate.v1.GetMessageStatusRequest\x1a$.quorate.v1.GetMessageStatusResponse\"(\x82\xd3\xe4\x93\x02\"\x12 /v1/messages/{message_id}:status\x12\x81\x01\n" +
+	"\x10GetMessageStatus\x12#.quorate.v1.GetMessageStatusRequest\x1a$.quorate.v1.GetMessageStatusResponse\"(\x82\xd3\xe4\x93\x02\"\x12 /v1/messages/{message_id}:status\x12X\n" +
+	"\rWatchMessages\x12 .quorate.v1.WatchMessagesRequest\x1a!.quorate.v1.WatchMessagesResponse(\x010\x01\x12\x81\x01\n" +
 	"\rCancelMessage\x12 .quorate.v1.CancelMessageRequest\x1a!.quorate.v1.CancelMessageResponse\"+\x82\xd3\xe4\x93\x02%:\x01*\" /v1/messages/{message_id}:cancelBK\n" +
 	"\x16com.example.quorate.v1P\x01Z/example.com/quorate/sdks/go/quoratev1;quoratev1b\x06proto3"
 
@@ -1406,72 +1675,83 @@ func file_quorate_v1_messages_proto_rawDescGZIP() []byte {
 }
 
 var file_quorate_v1_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_quorate_v1_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_quorate_v1_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_quorate_v1_messages_proto_goTypes = []any{
 	(MessageState)(0),                // 0: quorate.v1.MessageState
 	(*MessageStatus)(nil),            // 1: quorate.v1.MessageStatus
 	(*GetMessageStatusRequest)(nil),  // 2: quorate.v1.GetMessageStatusRequest
 	(*GetMessageStatusResponse)(nil), // 3: quorate.v1.GetMessageStatusResponse
-	(*CancelMessageRequest)(nil),     // 4: quorate.v1.CancelMessageRequest
-	(*CancelMessageResponse)(nil),    // 5: quorate.v1.CancelMessageResponse
-	(*GetMessageRequest)(nil),        // 6: quorate.v1.GetMessageRequest
-	(*GetMessageResponse)(nil),       // 7: quorate.v1.GetMessageResponse
-	(*TraceMessageRequest)(nil),      // 8: quorate.v1.TraceMessageRequest
-	(*TraceMessageResponse)(nil),     // 9: quorate.v1.TraceMessageResponse
-	(*SubscriptionTrace)(nil),        // 10: quorate.v1.SubscriptionTrace
-	(*TraceCopy)(nil),                // 11: quorate.v1.TraceCopy
-	(*TraceEvent)(nil),               // 12: quorate.v1.TraceEvent
-	(*ListMessagesRequest)(nil),      // 13: quorate.v1.ListMessagesRequest
-	(*ListMessagesResponse)(nil),     // 14: quorate.v1.ListMessagesResponse
-	(*DeleteMessagesRequest)(nil),    // 15: quorate.v1.DeleteMessagesRequest
-	(*DeleteMessagesResponse)(nil),   // 16: quorate.v1.DeleteMessagesResponse
-	(*PurgeMessagesRequest)(nil),     // 17: quorate.v1.PurgeMessagesRequest
-	(*PurgeMessagesResponse)(nil),    // 18: quorate.v1.PurgeMessagesResponse
-	(*timestamppb.Timestamp)(nil),    // 19: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),      // 20: google.protobuf.Duration
-	(*ReceivedMessage)(nil),          // 21: quorate.v1.ReceivedMessage
-	(*Position)(nil),                 // 22: quorate.v1.Position
-	(*PartitionPosition)(nil),        // 23: quorate.v1.PartitionPosition
+	(*WatchMessagesRequest)(nil),     // 4: quorate.v1.WatchMessagesRequest
+	(*MessageWatch)(nil),             // 5: quorate.v1.MessageWatch
+	(*WatchMessagesResponse)(nil),    // 6: quorate.v1.WatchMessagesResponse
+	(*MessageWatchResult)(nil),       // 7: quorate.v1.MessageWatchResult
+	(*CancelMessageRequest)(nil),     // 8: quorate.v1.CancelMessageRequest
+	(*CancelMessageResponse)(nil),    // 9: quorate.v1.CancelMessageResponse
+	(*GetMessageRequest)(nil),        // 10: quorate.v1.GetMessageRequest
+	(*GetMessageResponse)(nil),       // 11: quorate.v1.GetMessageResponse
+	(*TraceMessageRequest)(nil),      // 12: quorate.v1.TraceMessageRequest
+	(*TraceMessageResponse)(nil),     // 13: quorate.v1.TraceMessageResponse
+	(*SubscriptionTrace)(nil),        // 14: quorate.v1.SubscriptionTrace
+	(*TraceCopy)(nil),                // 15: quorate.v1.TraceCopy
+	(*TraceEvent)(nil),               // 16: quorate.v1.TraceEvent
+	(*ListMessagesRequest)(nil),      // 17: quorate.v1.ListMessagesRequest
+	(*ListMessagesResponse)(nil),     // 18: quorate.v1.ListMessagesResponse
+	(*DeleteMessagesRequest)(nil),    // 19: quorate.v1.DeleteMessagesRequest
+	(*DeleteMessagesResponse)(nil),   // 20: quorate.v1.DeleteMessagesResponse
+	(*PurgeMessagesRequest)(nil),     // 21: quorate.v1.PurgeMessagesRequest
+	(*PurgeMessagesResponse)(nil),    // 22: quorate.v1.PurgeMessagesResponse
+	(*timestamppb.Timestamp)(nil),    // 23: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),      // 24: google.protobuf.Duration
+	(*PublishError)(nil),             // 25: quorate.v1.PublishError
+	(*ReceivedMessage)(nil),          // 26: quorate.v1.ReceivedMessage
+	(*Position)(nil),                 // 27: quorate.v1.Position
+	(*PartitionPosition)(nil),        // 28: quorate.v1.PartitionPosition
 }
 var file_quorate_v1_messages_proto_depIdxs = []int32{
 	0,  // 0: quorate.v1.MessageStatus.state:type_name -> quorate.v1.MessageState
-	19, // 1: quorate.v1.MessageStatus.next_time:type_name -> google.protobuf.Timestamp
-	20, // 2: quorate.v1.GetMessageStatusRequest.wait:type_name -> google.protobuf.Duration
+	23, // 1: quorate.v1.MessageStatus.next_time:type_name -> google.protobuf.Timestamp
+	24, // 2: quorate.v1.GetMessageStatusRequest.wait:type_name -> google.protobuf.Duration
 	1,  // 3: quorate.v1.GetMessageStatusResponse.status:type_name -> quorate.v1.MessageStatus
-	1,  // 4: quorate.v1.CancelMessageResponse.status:type_name -> quorate.v1.MessageStatus
-	21, // 5: quorate.v1.GetMessageResponse.message:type_name -> quorate.v1.ReceivedMessage
-	20, // 6: quorate.v1.TraceMessageRequest.search:type_name -> google.protobuf.Duration
-	12, // 7: quorate.v1.TraceMessageResponse.events:type_name -> quorate.v1.TraceEvent
-	10, // 8: quorate.v1.TraceMessageResponse.subscriptions:type_name -> quorate.v1.SubscriptionTrace
-	12, // 9: quorate.v1.SubscriptionTrace.events:type_name -> quorate.v1.TraceEvent
-	11, // 10: quorate.v1.SubscriptionTrace.copies:type_name -> quorate.v1.TraceCopy
-	19, // 11: quorate.v1.TraceEvent.time:type_name -> google.protobuf.Timestamp
-	22, // 12: quorate.v1.ListMessagesRequest.start:type_name -> quorate.v1.Position
-	19, // 13: quorate.v1.ListMessagesRequest.end_time:type_name -> google.protobuf.Timestamp
-	0,  // 14: quorate.v1.ListMessagesRequest.states:type_name -> quorate.v1.MessageState
-	21, // 15: quorate.v1.ListMessagesResponse.messages:type_name -> quorate.v1.ReceivedMessage
-	1,  // 16: quorate.v1.ListMessagesResponse.statuses:type_name -> quorate.v1.MessageStatus
-	22, // 17: quorate.v1.PurgeMessagesRequest.before:type_name -> quorate.v1.Position
-	23, // 18: quorate.v1.PurgeMessagesRequest.partitions:type_name -> quorate.v1.PartitionPosition
-	6,  // 19: quorate.v1.MessageService.GetMessage:input_type -> quorate.v1.GetMessageRequest
-	8,  // 20: quorate.v1.MessageService.TraceMessage:input_type -> quorate.v1.TraceMessageRequest
-	13, // 21: quorate.v1.MessageService.ListMessages:input_type -> quorate.v1.ListMessagesRequest
-	15, // 22: quorate.v1.MessageService.DeleteMessages:input_type -> quorate.v1.DeleteMessagesRequest
-	17, // 23: quorate.v1.MessageService.PurgeMessages:input_type -> quorate.v1.PurgeMessagesRequest
-	2,  // 24: quorate.v1.MessageService.GetMessageStatus:input_type -> quorate.v1.GetMessageStatusRequest
-	4,  // 25: quorate.v1.MessageService.CancelMessage:input_type -> quorate.v1.CancelMessageRequest
-	7,  // 26: quorate.v1.MessageService.GetMessage:output_type -> quorate.v1.GetMessageResponse
-	9,  // 27: quorate.v1.MessageService.TraceMessage:output_type -> quorate.v1.TraceMessageResponse
-	14, // 28: quorate.v1.MessageService.ListMessages:output_type -> quorate.v1.ListMessagesResponse
-	16, // 29: quorate.v1.MessageService.DeleteMessages:output_type -> quorate.v1.DeleteMessagesResponse
-	18, // 30: quorate.v1.MessageService.PurgeMessages:output_type -> quorate.v1.PurgeMessagesResponse
-	3,  // 31: quorate.v1.MessageService.GetMessageStatus:output_type -> quorate.v1.GetMessageStatusResponse
-	5,  // 32: quorate.v1.MessageService.CancelMessage:output_type -> quorate.v1.CancelMessageResponse
-	26, // [26:33] is the sub-list for method output_type
-	19, // [19:26] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	5,  // 4: quorate.v1.WatchMessagesRequest.add:type_name -> quorate.v1.MessageWatch
+	7,  // 5: quorate.v1.WatchMessagesResponse.results:type_name -> quorate.v1.MessageWatchResult
+	1,  // 6: quorate.v1.MessageWatchResult.status:type_name -> quorate.v1.MessageStatus
+	25, // 7: quorate.v1.MessageWatchResult.error:type_name -> quorate.v1.PublishError
+	1,  // 8: quorate.v1.CancelMessageResponse.status:type_name -> quorate.v1.MessageStatus
+	26, // 9: quorate.v1.GetMessageResponse.message:type_name -> quorate.v1.ReceivedMessage
+	24, // 10: quorate.v1.TraceMessageRequest.search:type_name -> google.protobuf.Duration
+	16, // 11: quorate.v1.TraceMessageResponse.events:type_name -> quorate.v1.TraceEvent
+	14, // 12: quorate.v1.TraceMessageResponse.subscriptions:type_name -> quorate.v1.SubscriptionTrace
+	16, // 13: quorate.v1.SubscriptionTrace.events:type_name -> quorate.v1.TraceEvent
+	15, // 14: quorate.v1.SubscriptionTrace.copies:type_name -> quorate.v1.TraceCopy
+	23, // 15: quorate.v1.TraceEvent.time:type_name -> google.protobuf.Timestamp
+	27, // 16: quorate.v1.ListMessagesRequest.start:type_name -> quorate.v1.Position
+	23, // 17: quorate.v1.ListMessagesRequest.end_time:type_name -> google.protobuf.Timestamp
+	0,  // 18: quorate.v1.ListMessagesRequest.states:type_name -> quorate.v1.MessageState
+	26, // 19: quorate.v1.ListMessagesResponse.messages:type_name -> quorate.v1.ReceivedMessage
+	1,  // 20: quorate.v1.ListMessagesResponse.statuses:type_name -> quorate.v1.MessageStatus
+	27, // 21: quorate.v1.PurgeMessagesRequest.before:type_name -> quorate.v1.Position
+	28, // 22: quorate.v1.PurgeMessagesRequest.partitions:type_name -> quorate.v1.PartitionPosition
+	10, // 23: quorate.v1.MessageService.GetMessage:input_type -> quorate.v1.GetMessageRequest
+	12, // 24: quorate.v1.MessageService.TraceMessage:input_type -> quorate.v1.TraceMessageRequest
+	17, // 25: quorate.v1.MessageService.ListMessages:input_type -> quorate.v1.ListMessagesRequest
+	19, // 26: quorate.v1.MessageService.DeleteMessages:input_type -> quorate.v1.DeleteMessagesRequest
+	21, // 27: quorate.v1.MessageService.PurgeMessages:input_type -> quorate.v1.PurgeMessagesRequest
+	2,  // 28: quorate.v1.MessageService.GetMessageStatus:input_type -> quorate.v1.GetMessageStatusRequest
+	4,  // 29: quorate.v1.MessageService.WatchMessages:input_type -> quorate.v1.WatchMessagesRequest
+	8,  // 30: quorate.v1.MessageService.CancelMessage:input_type -> quorate.v1.CancelMessageRequest
+	11, // 31: quorate.v1.MessageService.GetMessage:output_type -> quorate.v1.GetMessageResponse
+	13, // 32: quorate.v1.MessageService.TraceMessage:output_type -> quorate.v1.TraceMessageResponse
+	18, // 33: quorate.v1.MessageService.ListMessages:output_type -> quorate.v1.ListMessagesResponse
+	20, // 34: quorate.v1.MessageService.DeleteMessages:output_type -> quorate.v1.DeleteMessagesResponse
+	22, // 35: quorate.v1.MessageService.PurgeMessages:output_type -> quorate.v1.PurgeMessagesResponse
+	3,  // 36: quorate.v1.MessageService.GetMessageStatus:output_type -> quorate.v1.GetMessageStatusResponse
+	6,  // 37: quorate.v1.MessageService.WatchMessages:output_type -> quorate.v1.WatchMessagesResponse
+	9,  // 38: quorate.v1.MessageService.CancelMessage:output_type -> quorate.v1.CancelMessageResponse
+	31, // [31:39] is the sub-list for method output_type
+	23, // [23:31] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_messages_proto_init() }
@@ -1480,14 +1760,19 @@ func file_quorate_v1_messages_proto_init() {
 		return
 	}
 	file_quorate_v1_message_proto_init()
+	file_quorate_v1_publisher_proto_init()
 	file_quorate_v1_reader_proto_init()
+	file_quorate_v1_messages_proto_msgTypes[6].OneofWrappers = []any{
+		(*MessageWatchResult_Status)(nil),
+		(*MessageWatchResult_Error)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_messages_proto_rawDesc), len(file_quorate_v1_messages_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   18,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

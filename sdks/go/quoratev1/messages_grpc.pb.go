@@ -25,6 +25,7 @@ const (
 	MessageService_DeleteMessages_FullMethodName   = "/quorate.v1.MessageService/DeleteMessages"
 	MessageService_PurgeMessages_FullMethodName    = "/quorate.v1.MessageService/PurgeMessages"
 	MessageService_GetMessageStatus_FullMethodName = "/quorate.v1.MessageService/GetMessageStatus"
+	MessageService_WatchMessages_FullMethodName    = "/quorate.v1.MessageService/WatchMessages"
 	MessageService_CancelMessage_FullMethodName    = "/quorate.v1.MessageService/CancelMessage"
 )
 
@@ -51,6 +52,10 @@ type MessageServiceClient interface {
 	// The state of a message in one subscription. Needs feature level 5, and `subscriptions.get`. The sender of a
 	// bus's task needs only `topics.publish` for the task's own subscription.
 	GetMessageStatus(ctx context.Context, in *GetMessageStatusRequest, opts ...grpc.CallOption) (*GetMessageStatusResponse, error)
+	// Reports the ends of many messages, each within a second. Each watch is checked and counted like a GetMessageStatus,
+	// and has one result. The first response is empty. After the client's last request, the stream ends with its last
+	// watch. The node forgets the watches of a stream that has ended.
+	WatchMessages(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[WatchMessagesRequest, WatchMessagesResponse], error)
 	// Settles a message that is scheduled, waiting or retrying, so that one subscription doesn't deliver it, even after a
 	// seek. The message stays in its topic. Needs `subscriptions.consume`, or the sender as above. Repeating the
 	// request gives the same answer. TOO_MANY_DELETED: the partition can't record further cancellations for now. The
@@ -126,6 +131,19 @@ func (c *messageServiceClient) GetMessageStatus(ctx context.Context, in *GetMess
 	return out, nil
 }
 
+func (c *messageServiceClient) WatchMessages(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[WatchMessagesRequest, WatchMessagesResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &MessageService_ServiceDesc.Streams[0], MessageService_WatchMessages_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[WatchMessagesRequest, WatchMessagesResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type MessageService_WatchMessagesClient = grpc.BidiStreamingClient[WatchMessagesRequest, WatchMessagesResponse]
+
 func (c *messageServiceClient) CancelMessage(ctx context.Context, in *CancelMessageRequest, opts ...grpc.CallOption) (*CancelMessageResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CancelMessageResponse)
@@ -159,6 +177,10 @@ type MessageServiceServer interface {
 	// The state of a message in one subscription. Needs feature level 5, and `subscriptions.get`. The sender of a
 	// bus's task needs only `topics.publish` for the task's own subscription.
 	GetMessageStatus(context.Context, *GetMessageStatusRequest) (*GetMessageStatusResponse, error)
+	// Reports the ends of many messages, each within a second. Each watch is checked and counted like a GetMessageStatus,
+	// and has one result. The first response is empty. After the client's last request, the stream ends with its last
+	// watch. The node forgets the watches of a stream that has ended.
+	WatchMessages(grpc.BidiStreamingServer[WatchMessagesRequest, WatchMessagesResponse]) error
 	// Settles a message that is scheduled, waiting or retrying, so that one subscription doesn't deliver it, even after a
 	// seek. The message stays in its topic. Needs `subscriptions.consume`, or the sender as above. Repeating the
 	// request gives the same answer. TOO_MANY_DELETED: the partition can't record further cancellations for now. The
@@ -191,6 +213,9 @@ func (UnimplementedMessageServiceServer) PurgeMessages(context.Context, *PurgeMe
 }
 func (UnimplementedMessageServiceServer) GetMessageStatus(context.Context, *GetMessageStatusRequest) (*GetMessageStatusResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method GetMessageStatus not implemented")
+}
+func (UnimplementedMessageServiceServer) WatchMessages(grpc.BidiStreamingServer[WatchMessagesRequest, WatchMessagesResponse]) error {
+	return status.Errorf(codes.Unimplemented, "method WatchMessages not implemented")
 }
 func (UnimplementedMessageServiceServer) CancelMessage(context.Context, *CancelMessageRequest) (*CancelMessageResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method CancelMessage not implemented")
@@ -324,6 +349,13 @@ func _MessageService_GetMessageStatus_Handler(srv interface{}, ctx context.Conte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _MessageService_WatchMessages_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(MessageServiceServer).WatchMessages(&grpc.GenericServerStream[WatchMessagesRequest, WatchMessagesResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type MessageService_WatchMessagesServer = grpc.BidiStreamingServer[WatchMessagesRequest, WatchMessagesResponse]
+
 func _MessageService_CancelMessage_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(CancelMessageRequest)
 	if err := dec(in); err != nil {
@@ -378,6 +410,13 @@ var MessageService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _MessageService_CancelMessage_Handler,
 		},
 	},
-	Streams:  []grpc.StreamDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "WatchMessages",
+			Handler:       _MessageService_WatchMessages_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
+		},
+	},
 	Metadata: "quorate/v1/messages.proto",
 }

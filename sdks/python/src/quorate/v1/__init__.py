@@ -171,6 +171,10 @@ from .key_value_pb2 import WatchPosition as WatchPosition
 from .messages_pb2 import MessageStatus as MessageStatus
 from .messages_pb2 import GetMessageStatusRequest as GetMessageStatusRequest
 from .messages_pb2 import GetMessageStatusResponse as GetMessageStatusResponse
+from .messages_pb2 import WatchMessagesRequest as WatchMessagesRequest
+from .messages_pb2 import MessageWatch as MessageWatch
+from .messages_pb2 import WatchMessagesResponse as WatchMessagesResponse
+from .messages_pb2 import MessageWatchResult as MessageWatchResult
 from .messages_pb2 import CancelMessageRequest as CancelMessageRequest
 from .messages_pb2 import CancelMessageResponse as CancelMessageResponse
 from .messages_pb2 import GetMessageRequest as GetMessageRequest

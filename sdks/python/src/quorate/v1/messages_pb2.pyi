@@ -12,6 +12,7 @@ import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
 import google.protobuf.timestamp_pb2
 import quorate.v1.message_pb2
+import quorate.v1.publisher_pb2
 import quorate.v1.reader_pb2
 import sys
 import typing
@@ -119,6 +120,88 @@ class GetMessageStatusResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["status", b"status"]) -> None: ...
 
 global___GetMessageStatusResponse = GetMessageStatusResponse
+
+@typing.final
+class WatchMessagesRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ADD_FIELD_NUMBER: builtins.int
+    REMOVE_FIELD_NUMBER: builtins.int
+    @property
+    def add(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___MessageWatch]: ...
+    @property
+    def remove(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        add: collections.abc.Iterable[global___MessageWatch] | None = ...,
+        remove: collections.abc.Iterable[builtins.int] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["add", b"add", "remove", b"remove"]) -> None: ...
+
+global___WatchMessagesRequest = WatchMessagesRequest
+
+@typing.final
+class MessageWatch(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    WATCH_ID_FIELD_NUMBER: builtins.int
+    MESSAGE_ID_FIELD_NUMBER: builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: builtins.int
+    watch_id: builtins.int
+    message_id: builtins.str
+    subscription: builtins.str
+    def __init__(
+        self,
+        *,
+        watch_id: builtins.int = ...,
+        message_id: builtins.str = ...,
+        subscription: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["message_id", b"message_id", "subscription", b"subscription", "watch_id", b"watch_id"]) -> None: ...
+
+global___MessageWatch = MessageWatch
+
+@typing.final
+class WatchMessagesResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: builtins.int
+    @property
+    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___MessageWatchResult]: ...
+    def __init__(
+        self,
+        *,
+        results: collections.abc.Iterable[global___MessageWatchResult] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["results", b"results"]) -> None: ...
+
+global___WatchMessagesResponse = WatchMessagesResponse
+
+@typing.final
+class MessageWatchResult(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    WATCH_ID_FIELD_NUMBER: builtins.int
+    STATUS_FIELD_NUMBER: builtins.int
+    ERROR_FIELD_NUMBER: builtins.int
+    watch_id: builtins.int
+    @property
+    def status(self) -> global___MessageStatus: ...
+    @property
+    def error(self) -> quorate.v1.publisher_pb2.PublishError: ...
+    def __init__(
+        self,
+        *,
+        watch_id: builtins.int = ...,
+        status: global___MessageStatus | None = ...,
+        error: quorate.v1.publisher_pb2.PublishError | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["error", b"error", "outcome", b"outcome", "status", b"status"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["error", b"error", "outcome", b"outcome", "status", b"status", "watch_id", b"watch_id"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["outcome", b"outcome"]) -> typing.Literal["status", "error"] | None: ...
+
+global___MessageWatchResult = MessageWatchResult
 
 @typing.final
 class CancelMessageRequest(google.protobuf.message.Message):

@@ -64,6 +64,11 @@ class MessageServiceStub(object):
                 request_serializer=quorate_dot_v1_dot_messages__pb2.GetMessageStatusRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_messages__pb2.GetMessageStatusResponse.FromString,
                 _registered_method=True)
+        self.WatchMessages = channel.stream_stream(
+                '/quorate.v1.MessageService/WatchMessages',
+                request_serializer=quorate_dot_v1_dot_messages__pb2.WatchMessagesRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_messages__pb2.WatchMessagesResponse.FromString,
+                _registered_method=True)
         self.CancelMessage = channel.unary_unary(
                 '/quorate.v1.MessageService/CancelMessage',
                 request_serializer=quorate_dot_v1_dot_messages__pb2.CancelMessageRequest.SerializeToString,
@@ -110,6 +115,12 @@ class MessageServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def WatchMessages(self, request_iterator, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CancelMessage(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -148,6 +159,11 @@ def add_MessageServiceServicer_to_server(servicer, server):
                     servicer.GetMessageStatus,
                     request_deserializer=quorate_dot_v1_dot_messages__pb2.GetMessageStatusRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_messages__pb2.GetMessageStatusResponse.SerializeToString,
+            ),
+            'WatchMessages': grpc.stream_stream_rpc_method_handler(
+                    servicer.WatchMessages,
+                    request_deserializer=quorate_dot_v1_dot_messages__pb2.WatchMessagesRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_messages__pb2.WatchMessagesResponse.SerializeToString,
             ),
             'CancelMessage': grpc.unary_unary_rpc_method_handler(
                     servicer.CancelMessage,
@@ -317,6 +333,33 @@ class MessageService(object):
             '/quorate.v1.MessageService/GetMessageStatus',
             quorate_dot_v1_dot_messages__pb2.GetMessageStatusRequest.SerializeToString,
             quorate_dot_v1_dot_messages__pb2.GetMessageStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WatchMessages(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/quorate.v1.MessageService/WatchMessages',
+            quorate_dot_v1_dot_messages__pb2.WatchMessagesRequest.SerializeToString,
+            quorate_dot_v1_dot_messages__pb2.WatchMessagesResponse.FromString,
             options,
             channel_credentials,
             insecure,
