@@ -27,6 +27,7 @@ import (
 type Client struct {
 	clientSettings
 	router     *router
+	waits      *waits
 	unresolved atomic.Int64 // The publishers' messages without an outcome.
 	// doubtfulStates holds the types for which a skipped snapshot has been logged.
 	doubtfulStates sync.Map
@@ -114,7 +115,7 @@ func WithDialOptions(options ...grpc.DialOption) Option {
 // Connect connects to a cluster. servers lists one or more nodes as host:port, separated by commas; one reachable node
 // is enough. ctx limits only the connecting.
 func Connect(ctx context.Context, servers string, options ...Option) (*Client, error) {
-	c := &Client{clientSettings: clientSettings{
+	c := &Client{waits: newWaits(), clientSettings: clientSettings{
 		requestTimeout: 30 * time.Second,
 		leaderTimeout:  time.Minute,
 		idleTimeout:    readerIdleTimeout,

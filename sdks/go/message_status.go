@@ -90,10 +90,11 @@ func (c *Client) messageStatus(
 
 // WaitForMessage is [Client.MessageStatus], but returns once the message [MessageStatus.HasEnded]. Only ctx limits the
 // wait; if it has no deadline, [WithRequestTimeout] limits an outage. With an error, such as that of an ended ctx, the
-// status is the last one that a node has reported, or else the zero value.
+// status is the last one that a node has reported, or else the zero value. Many concurrent waits of a client share one
+// stream, which reports only ends.
 func (c *Client) WaitForMessage(ctx context.Context, subscription, id string) (last MessageStatus, _ error) {
 	for !last.HasEnded() {
-		status, err := c.messageStatus(ctx, subscription, id, statusWait)
+		status, err := c.nextStatus(ctx, subscription, id)
 		if err != nil {
 			return last, err
 		}

@@ -251,6 +251,32 @@ func TestAWaitAndACancellationSurviveAFailover(t *testing.T) {
 	f.equal(f.statusOf(early), in(quorate.StateCancelled))
 }
 
+func TestManyWaitsLeaveRoomForOtherCalls(t *testing.T) {
+	const waits = 1200 // A connection allows only 1,024 calls.
+	f := setUp(t)
+	f.topic()
+	f.subscribe()
+	ids := []string{f.publishOne(text("due")), f.publishOne(quorate.Message{DeliverAt: time.Now().Add(time.Hour)})}
+	ended := make(chan []any, waits)
+	for i := range waits {
+		go func() {
+			status, err := f.client.WaitForMessage(f.ctx, f.name, ids[i%2])
+			ended <- []any{status, err}
+		}()
+	}
+
+	short, cancel := context.WithTimeout(f.ctx, time.Second)
+	defer cancel()
+	f.equal(errors.Is(errorOf(f.client.WaitForMessage(short, f.name, ids[0])), context.DeadlineExceeded), true)
+	f.fails(errorOf(f.client.WaitForMessage(f.ctx, f.name+"missing", ids[0])), quorate.ErrSubscriptionNotFound)
+	for _, id := range ids {
+		f.equal(f.cancel(id).Cancelled, true)
+	}
+	for range waits {
+		f.equal(next(f, ended), []any{in(quorate.StateCancelled), nil})
+	}
+}
+
 func TestMessagesAreListedByState(t *testing.T) {
 	var pages atomic.Int64
 	f := setUp(t, beforeCalls(func(request any) {

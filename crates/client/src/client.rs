@@ -18,7 +18,7 @@ use crate::connection::TlsSettings;
 use crate::connection::{Authorization, ConnectionSettings, Connector, KeySource, Links, check_address, tcp_connector};
 use crate::consumer_name;
 use crate::error::ClientError;
-use crate::messages::Messages;
+use crate::messages::{Messages, Waits};
 use crate::proxy::Proxy;
 use crate::publisher::PublisherBuilder;
 use crate::reader::ReaderBuilder;
@@ -69,6 +69,7 @@ impl fmt::Debug for WallClock {
 pub struct Client {
     router: Arc<Router>,
     batches: Arc<Batches>,
+    pub(crate) waits: Arc<Waits>,
     clock: WallClock,
     pub(crate) consumer_name: Arc<str>,
 }
@@ -420,7 +421,8 @@ impl ClientBuilder {
         // Clients that were given the same list should not all choose the same node.
         fastrand::shuffle(&mut bootstrap);
         let router = Router::start(bootstrap, links, self.retry, self.startup_timeout, self.spans);
-        Ok(Client { router, batches: Arc::new(Batches::new()), clock, consumer_name: name.into() })
+        let waits = Arc::new(Waits::new());
+        Ok(Client { router, batches: Arc::new(Batches::new()), waits, clock, consumer_name: name.into() })
     }
 
     /// Makes a proxy to these servers instead of a client. It never sends this builder's API key.

@@ -1,6 +1,7 @@
 //! [`Messages`]: looks up, lists, cancels and deletes single messages.
 
 mod status;
+mod waits;
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -10,6 +11,7 @@ use quorate_proto::v1::message_service_client::MessageServiceClient;
 use quorate_types::limits::DELETIONS_MAX;
 
 pub use self::status::{Cancellation, MessageState, MessageStatus};
+pub(crate) use self::waits::Waits;
 use crate::ANSWER_BYTES_MAX;
 use crate::call::call;
 use crate::client::Client;

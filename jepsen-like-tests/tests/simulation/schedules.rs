@@ -160,3 +160,33 @@ fn each_state_of_a_message_outlasts_a_restart_of_all_nodes() {
         assert!(ended.unwrap_err().is(Reason::SubscriptionNotFound) && began.elapsed() < 5 * SECOND);
     });
 }
+
+#[test]
+fn many_waits_leave_room_for_other_calls_and_learn_of_an_end_within_a_second() {
+    simulate(5, |scenario| async move {
+        let client = &scenario.client;
+        let hour = Duration::from_secs(3_600);
+        client.topics().create(TopicSpec::named("jobs")).await.unwrap();
+        client.subscriptions().create(SubscriptionSpec::named("work", "jobs")).await.unwrap();
+        let publisher = client.publisher("jobs").build().await.unwrap();
+        let mut ids = Vec::new();
+        for message in [Message::new("due"), Message::new("delayed").deliver_after(hour)] {
+            ids.push(publisher.publish(message).await.unwrap().message_id.to_string());
+        }
+
+        // A connection allows only 1,024 calls.
+        let messages = client.messages();
+        let waits = (0..1_200).map(|index| messages.wait("work", &ids[index % 2], hour));
+        let (ends, cancelled_at) = tokio::join!(futures::future::join_all(waits), async {
+            let timed_out = messages.wait("work", &ids[0], 10 * SECOND).await.unwrap();
+            assert_eq!(timed_out.state, MessageState::Waiting);
+            for id in &ids {
+                assert!(messages.cancel("work", id).await.unwrap().cancelled);
+            }
+            Instant::now()
+        });
+
+        assert!(cancelled_at.elapsed() < SECOND, "{:?}", cancelled_at.elapsed());
+        assert!(ends.into_iter().all(|end| end.unwrap().state == MessageState::Cancelled));
+    });
+}

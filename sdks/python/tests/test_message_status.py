@@ -185,3 +185,18 @@ async def test_many_callers_wait_longer_than_the_clients_timeout(client: Client)
         id = await bus.submit_task("mail", 1, delay=4)
         ends = await asyncio.gather(*(bus.wait_for_task(id) for _ in range(110)))
     assert set(ends) == {MessageStatus("done")}
+
+
+@on_event_loop
+async def test_many_waits_leave_room_for_other_calls(client: Client) -> None:
+    ids = [client.publish("jobs", "due").message_id, client.publish("jobs", "delayed", delay=3_600).message_id]
+    async with AsyncClient() as aio:
+        # A connection allows only 1,024 calls.
+        waits = asyncio.gather(*(aio.messages.wait("workers", id, timeout=TIMEOUT) for id in ids * 600))
+        with pytest.raises(TimeoutError):
+            await aio.messages.wait("workers", ids[0], timeout=1)
+        with fails("SUBSCRIPTION_NOT_FOUND"):
+            await aio.messages.wait("nobody", ids[0])
+        for id in ids:
+            assert await aio.messages.cancel("workers", id) == CANCELLED
+        assert set(await waits) == {MessageStatus("cancelled")}

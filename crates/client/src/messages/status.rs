@@ -5,8 +5,10 @@ use std::time::{Duration, SystemTime};
 use quorate_proto::v1 as pb;
 pub use quorate_proto::v1::MessageState;
 use quorate_proto::v1::message_service_client::MessageServiceClient;
-use quorate_types::Reason;
+use quorate_types::{Executed, Reason};
+use tokio::time::{sleep, timeout_at};
 
+use super::waits::POLL_PAUSE;
 use super::{MessageQuery, Messages, present};
 use crate::call::{call, call_lasting};
 use crate::details::MessageDetails;
@@ -65,10 +67,12 @@ impl Messages {
         subscription: &str,
         message_id: impl Into<String>,
     ) -> Result<MessageStatus, ClientError> {
-        self.wait(subscription, message_id, Duration::ZERO).await
+        let message_id: String = message_id.into();
+        self.ask(subscription, &message_id, Deadline::after(Duration::ZERO)).await
     }
 
     /// Like [`Messages::status`], once the message [has ended](MessageStatus::has_ended) or `timeout` has passed.
+    /// Many concurrent waits of a client share one stream.
     ///
     /// # Errors
     /// As [`Messages::status`].
@@ -78,21 +82,58 @@ impl Messages {
         message_id: impl Into<String>,
         timeout: Duration,
     ) -> Result<MessageStatus, ClientError> {
-        let (message_id, until) = (message_id.into(), Deadline::after(timeout));
+        let message_id: String = message_id.into();
+        let until = Deadline::after(timeout);
         loop {
-            let answered =
-                call_lasting(self.client.router(), "GetMessageStatus", until.remaining().min(WAIT_MAX), |channel| {
-                    let (message_id, subscription) = (message_id.clone(), subscription.to_owned());
-                    let wait = Some(wire_duration(until.remaining().min(WAIT_MAX)));
-                    let request = pb::GetMessageStatusRequest { message_id, subscription, wait };
-                    Box::pin(async move { MessageServiceClient::new(channel).get_message_status(request).await })
-                });
-            let response = answered.await.into_result().map_err(ClientError::unknown_rpc_as_unsupported)?;
-            let status = MessageStatus::of(response.status.unwrap_or_default());
+            let own_call = self.client.waits.own_calls.try_acquire().ok();
+            let status = match own_call {
+                Some(_) => self.ask(subscription, &message_id, until).await?,
+                None => self.watch_or_poll(subscription, &message_id, until).await?,
+            };
             if status.has_ended() || until.remaining().is_zero() {
                 return Ok(status);
             }
+            if own_call.is_none() {
+                sleep(POLL_PAUSE.min(until.remaining())).await;
+            }
         }
+    }
+
+    /// Waits on the client's stream. If that fails, or `until` passes, this asks for the status.
+    async fn watch_or_poll(
+        &self,
+        subscription: &str,
+        message_id: &str,
+        until: Deadline,
+    ) -> Result<MessageStatus, ClientError> {
+        let waits = &self.client.waits;
+        let router = self.client.router();
+        if !until.remaining().is_zero()
+            && let Ok(Some(end)) = timeout_at(until.instant(), waits.watch(router, subscription, message_id)).await
+        {
+            return Ok(MessageStatus::of(end));
+        }
+
+        let permit = timeout_at(Deadline::after(router.retry().total).instant(), waits.polls.acquire()).await;
+        let permit = permit.map_err(|_| ClientError::deadline("no node told the status in time", Executed::No))?;
+        let status = self.ask(subscription, message_id, Deadline::after(Duration::ZERO)).await?;
+        drop(permit);
+        Ok(status)
+    }
+
+    /// Makes one call, which waits at its node for the message's end, but not beyond `until`.
+    async fn ask(&self, subscription: &str, message_id: &str, until: Deadline) -> Result<MessageStatus, ClientError> {
+        let answered =
+            call_lasting(self.client.router(), "GetMessageStatus", until.remaining().min(WAIT_MAX), |channel| {
+                let request = pb::GetMessageStatusRequest {
+                    message_id: message_id.to_owned(),
+                    subscription: subscription.to_owned(),
+                    wait: Some(wire_duration(until.remaining().min(WAIT_MAX))),
+                };
+                Box::pin(async move { MessageServiceClient::new(channel).get_message_status(request).await })
+            });
+        let response = answered.await.into_result().map_err(ClientError::unknown_rpc_as_unsupported)?;
+        Ok(MessageStatus::of(response.status.unwrap_or_default()))
     }
 
     /// Settles a message that is scheduled, waiting or retrying, so that a subscription doesn't deliver it. It stays in

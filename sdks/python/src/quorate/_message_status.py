@@ -12,6 +12,8 @@ from ._cluster import Cluster
 from ._credentials import log
 from ._errors import QuorateError, check_range
 from ._message import ReceivedMessage, Start, duration, position
+from ._message_watches import POLL_SECONDS, WatchStream
+from ._waiting import time_limit
 
 MessageState = Literal["scheduled", "waiting", "running", "retrying", "done", "dead", "cancelled", "expired", "unknown"]
 """The states from "done" on are ends. "unknown": the message is gone, or the subscription doesn't take it."""
@@ -29,10 +31,11 @@ _WIRE_STATES: dict[MessageState, v1.MessageState.ValueType] = {
 }
 _STATES = {wire: state for state, wire in _WIRE_STATES.items()}
 _PAGE_SIZE_MAX = 1_000
-# Calls of `wait` that wait at the broker. Further ones take turns, so that they don't crowd out the client's others.
-_WAITING_MAX = 100
+# The first waits are calls of their own, which report an end soonest. All further ones share a stream, so that they
+# don't crowd out the client's other calls. If the stream can't report an end, the wait polls.
+_OWN_CALLS_MAX = 32
+_POLLS_MAX = 16
 _WAIT_SECONDS = 2
-_RETRY_SECONDS = 1
 
 
 @dataclass(frozen=True)
@@ -81,7 +84,9 @@ class AsyncMessages:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._waiting = asyncio.Semaphore(_WAITING_MAX)
+        self._own_calls = asyncio.Semaphore(_OWN_CALLS_MAX)
+        self._polls = asyncio.Semaphore(_POLLS_MAX)
+        self._stream: WatchStream | None = None
 
     async def status(self, subscription: str, message_id: str) -> MessageStatus:
         """Returns the state of a message in a subscription. For a task of a bus, `subscription` may be empty."""
@@ -89,23 +94,51 @@ class AsyncMessages:
         return _status_of((await self._cluster.call_recent(request, v1.GetMessageStatusResponse)).status)
 
     async def wait(self, subscription: str, message_id: str, *, timeout: float | None = None) -> MessageStatus:
-        """Like `status`, once the message has ended. Raises `TimeoutError` after `timeout`, which changes nothing."""
-        request = v1.GetMessageStatusRequest(
-            subscription=subscription, message_id=message_id, wait=duration(_WAIT_SECONDS)
-        )
+        """Like `status`, once the message has ended. Raises `TimeoutError` after `timeout`, which changes nothing.
+
+        Many concurrent waits of a client share one stream.
+        """
+        self._cluster.refuse_inherited()
+        # Only after a node's first answer is an outage waited out.
+        was_answered = False
         async with asyncio.timeout(timeout):
-            # A message that has ended needs no turn. Only after this first answer is an outage waited out.
-            status = await self.status(subscription, message_id)
-            while not status.has_ended:
+            while True:
                 try:
-                    async with self._waiting:
-                        response = await self._cluster.call_recent(request, v1.GetMessageStatusResponse)
-                    status = _status_of(response.status)
+                    if self._own_calls.locked():
+                        stream = self._current_stream()
+                        if (end := await stream.watch(subscription, message_id)) is not None:
+                            return _status_of(end)
+                        was_answered |= stream.was_answered
+                        status = await self._poll(subscription, message_id)
+                    else:
+                        status = await self._ask(subscription, message_id, _WAIT_SECONDS if was_answered else 0)
                 except QuorateError as error:
-                    if not error.retryable:
+                    if not (error.retryable and was_answered):
                         raise
                     log.warning("still waiting for message %s after %s", message_id, error)
-                    await asyncio.sleep(_RETRY_SECONDS)
+                    await asyncio.sleep(POLL_SECONDS)
+                    continue
+
+                if status.has_ended:
+                    return status
+                was_answered = True
+
+    def _current_stream(self) -> WatchStream:
+        if self._stream is None or self._stream.is_spent():
+            self._stream = WatchStream(self._cluster)
+        return self._stream
+
+    async def _ask(self, subscription: str, message_id: str, seconds: float) -> MessageStatus:
+        request = v1.GetMessageStatusRequest(subscription=subscription, message_id=message_id, wait=duration(seconds))
+        async with self._own_calls:
+            return _status_of((await self._cluster.call_recent(request, v1.GetMessageStatusResponse)).status)
+
+    async def _poll(self, subscription: str, message_id: str) -> MessageStatus:
+        """Asks for the status, and then pauses unless the message has ended."""
+        async with time_limit(self._cluster.timeout, "asking for the status"), self._polls:
+            status = await self.status(subscription, message_id)
+        if not status.has_ended:
+            await asyncio.sleep(POLL_SECONDS)
         return status
 
     async def cancel(self, subscription: str, message_id: str, *, even_if_running: bool = False) -> Cancellation:
