@@ -49,3 +49,4 @@ mod subscriptions;
 mod three_nodes;
 mod transactions;
 mod upgrade;
+mod watches;

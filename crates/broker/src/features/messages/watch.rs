@@ -3,7 +3,7 @@
 //! The node reads each message and checks the caller once. It then polls the leaders for all states, in batches. A
 //! leader keeps nothing about a watch, so a change of leader needs no handling.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use quorate_proto::internal::fetch_statuses_request::Message;
 use quorate_proto::v1;
 use quorate_proto::v1::message_watch_result::Outcome;
 use tokio::time::{Instant, sleep_until};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::message_id;
 use super::status::{Asked, First, unknown};
@@ -55,6 +56,8 @@ struct Target {
     partition: PartitionId,
     subscription: SubscriptionId,
     is_own_task: bool,
+    /// The hash of the filter that was evaluated for the messages.
+    filter_hash: u64,
 }
 
 #[derive(Default)]
@@ -85,7 +88,9 @@ struct Watcher {
     last_id: u64,
     /// All watches without a result. A watch has a target once its message was read.
     open: BTreeMap<u64, Option<Target>>,
-    unread: BTreeMap<u64, (MessageId, String)>,
+    /// The message and the subscription that each open watch has named.
+    named: BTreeMap<u64, (MessageId, String)>,
+    unread: BTreeSet<u64>,
     reads: FuturesUnordered<BoxFuture<'static, Located>>,
     targets: BTreeMap<Target, TargetWatches>,
     due: VecDeque<Target>,
@@ -107,7 +112,8 @@ impl Session {
             requests: Some(requests),
             last_id: 0,
             open: BTreeMap::new(),
-            unread: BTreeMap::new(),
+            named: BTreeMap::new(),
+            unread: BTreeSet::new(),
             reads: FuturesUnordered::new(),
             targets: BTreeMap::new(),
             due: VecDeque::new(),
@@ -197,13 +203,15 @@ impl Watcher {
         self.memory.resize((self.open.len() + 1) * WATCH_BYTES)?;
 
         self.open.insert(watch.watch_id, None);
-        self.unread.insert(watch.watch_id, (id, watch.subscription));
+        self.named.insert(watch.watch_id, (id, watch.subscription));
+        self.unread.insert(watch.watch_id);
         Ok(())
     }
 
     /// Forgets a watch, and returns whether it was open.
     fn remove(&mut self, watch_id: u64) -> bool {
         let Some(target) = self.open.remove(&watch_id) else { return false };
+        self.named.remove(&watch_id);
         self.unread.remove(&watch_id);
         if let Some(watches) = target.and_then(|target| self.targets.get_mut(&target)) {
             watches.messages.remove(&watch_id);
@@ -219,8 +227,9 @@ impl Watcher {
 
     fn start_reads(&mut self) {
         while self.reads.len() < PEER_CALLS_AT_ONCE
-            && let Some((watch_id, (id, subscription))) = self.unread.pop_first()
+            && let Some(watch_id) = self.unread.pop_first()
         {
+            let Some((id, subscription)) = self.named.get(&watch_id).cloned() else { continue };
             let session = self.session.fork();
             let reading = async move { (watch_id, id.partition_id(), read(&session, id, subscription).await) };
             self.reads.push(Box::pin(reading));
@@ -231,7 +240,12 @@ impl Watcher {
         match found {
             Ok(Some(asked)) => {
                 let Some(open) = self.open.get_mut(&watch_id) else { return };
-                let target = Target { partition, subscription: asked.subscription.id, is_own_task: asked.is_own_task };
+                let target = Target {
+                    partition,
+                    subscription: asked.subscription.id,
+                    is_own_task: asked.is_own_task,
+                    filter_hash: xxh3_64(asked.subscription.filter.as_bytes()),
+                };
                 *open = Some(target);
                 let messages = asked.messages.into_iter().map(|message| (watch_id, message));
                 self.targets.entry(target).or_default().messages.extend(messages);
@@ -241,8 +255,9 @@ impl Watcher {
                 let mut failed = vec![watch_id];
                 // Each further read of this partition would time out too, and delay the reads of other partitions.
                 if error.is_about_leadership() {
-                    let alike = self.unread.iter().filter(|(_, (id, _))| id.partition_id() == partition);
-                    failed.extend(alike.map(|(other, _)| *other));
+                    let is_alike =
+                        |other: &u64| self.named.get(other).is_some_and(|(id, _)| id.partition_id() == partition);
+                    failed.extend(self.unread.iter().copied().filter(is_alike));
                 }
                 self.fail(failed, error);
             }
@@ -288,6 +303,15 @@ impl Watcher {
     fn finish_poll(&mut self, target: Target, polled: Result<Vec<Polled>, ApiError>) {
         let Some(watches) = self.targets.get_mut(&target) else { return };
         watches.is_polled = false;
+
+        // The leader takes a settled message as done if the filter matches it, so a new filter must be evaluated first.
+        let map = self.session.cluster.map.current();
+        let subscription = map.subscription_by_id(target.subscription);
+        if subscription.is_some_and(|it| xxh3_64(it.filter.as_bytes()) != target.filter_hash) {
+            self.unread.extend(std::mem::take(&mut watches.messages).into_keys());
+            return;
+        }
+
         let polled = match polled {
             Ok(polled) => polled,
             Err(error) => {
