@@ -122,8 +122,15 @@ impl Stream {
                 ConsumerEvent::InFlight(..) => {}
             }
         }
+
+        // A cancel can end a lease before its delivery is sent. A client would ignore that result for an unknown id.
+        let is_unsent = |result: &mut AckResult| {
+            result.outcome == AckOutcome::LeaseLost && deliveries.iter().any(|it| it.ack_id == result.delivery)
+        };
+        let early = Vec::from_iter(results.extract_if(.., is_unsent));
         self.send_results(&results).await?;
         self.send_deliveries(deliveries).await?;
+        self.send_results(&early).await?;
         if !recalled_partitions.is_empty() {
             recalled.extend(self.prefetched.waiting().filter(|id| recalled_partitions.contains(&id.partition)));
         }

@@ -5,7 +5,7 @@
 
 use super::leases::Lease;
 use super::pending::Outcome;
-use super::{Dispatcher, KeyHash, LeaseId, MessageMeta, Position, Return, SessionId, WaiterId};
+use super::{Dispatcher, KeyHash, LeaseId, MessageMeta, Position, SessionId, WaiterId};
 
 /// How long a cancel waits for a recalled delivery, before it is too late.
 const RECALL_TIMEOUT_MS: u64 = 1_000;
@@ -91,7 +91,9 @@ impl Dispatcher {
         match mode {
             CancelMode::EvenIfRunning => {
                 self.recalls.notices.push(Notice { session, lease, position, kind: NoticeKind::LeaseLost });
-                self.return_message(lease, Return::Untouched, now_ms, 0);
+                // The key's later leases stay, because a worker that misses the notice goes on to run their messages.
+                self.end_lease(lease);
+                self.settle_deleted(position, key);
                 self.end_as_cancelled(position, key, waiter);
             }
             CancelMode::Unstarted if self.may_be_returned(lease, held) => {

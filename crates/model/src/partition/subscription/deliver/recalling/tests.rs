@@ -159,6 +159,9 @@ fn a_running_message_is_cancelled_on_request_and_its_key_goes_on() {
     worker.cancel(0, CancelMode::EvenIfRunning);
     assert_eq!(worker.notices(), [(0, NoticeKind::LeaseLost)]);
     assert_eq!(worker.answer_to(CANCELLER, 0), Some(Outcome::Done));
+    assert!(worker.redeliveries(0).is_empty(), "the worker still holds the key's later messages");
+    worker.release(1);
+    assert_eq!(worker.answer_to(SUBSCRIBER, 0), Some(Outcome::Done));
     assert_eq!(worker.redeliveries(0), [1, 2]);
 
     let Delivery { lease, position, .. } = worker.deliveries[0];
