@@ -102,12 +102,12 @@ impl Dispatcher {
                 self.forget_message(position);
                 continue;
             }
-            if next.meta.has_expired(time_of_day_ms) {
-                self.settle_expired(position);
-                continue;
-            }
             if is_deleted(position.offset()) {
                 self.settle_deleted(position, next.key);
+                continue;
+            }
+            if next.meta.has_expired(time_of_day_ms) {
+                self.settle_expired(position);
                 continue;
             }
             if next.key.is_some_and(|key| self.key_queues.is_overflowed(key, position)) {
@@ -152,7 +152,7 @@ impl Dispatcher {
     }
 
     /// Settles the ready messages that have expired, if [`Dispatcher::set_expiring`] asks for it. Returns their number.
-    pub fn expire_ready(&mut self, now_ms: u64, time_of_day_ms: u64) -> usize {
+    pub fn expire_ready(&mut self, now_ms: u64, time_of_day_ms: u64, is_deleted: impl Fn(Offset) -> bool) -> usize {
         if !self.is_expiring {
             return 0;
         }
@@ -164,9 +164,11 @@ impl Dispatcher {
             let is_expired = |position, ready: &Ready| {
                 ready.meta.has_expired(time_of_day_ms) && only.is_none_or(|first| first == position)
             };
-            let Some((position, _)) = self.ready.take_first(is_expired) else { return count };
+            let Some((position, ready)) = self.ready.take_first(is_expired) else { return count };
             if self.is_settled(position) {
                 self.forget_message(position);
+            } else if is_deleted(position.offset()) {
+                self.settle_deleted(position, ready.key);
             } else {
                 self.settle_expired(position);
             }
