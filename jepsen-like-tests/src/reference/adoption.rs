@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 
 use super::driver::{Log, Reply};
 use super::mismatch::Mismatch;
-use super::model::{Answer, Model, Place, Rejection};
+use super::model::{Answer, Model, Partition, Place, Rejection};
 use super::operations::{Step, TopicName};
+
+/// The number of offsets that each restore or promotion skips.
+const GAP_OFFSETS: u64 = 100_000;
 
 /// Applies a step to a model, and checks the broker's reply.
 pub(super) fn apply_with_reply(model: &mut Model, step: Step, reply: &Reply) -> Result<(), Mismatch> {
@@ -56,7 +59,11 @@ fn missing_in(model: &Model, topic: TopicName, log: &Log) -> Vec<Place> {
 pub(super) fn adopt_unseen(model: &mut Model, name: TopicName, next: Place) -> Result<(), Mismatch> {
     loop {
         let partition = model.topics.get(&name).and_then(|topic| topic.partitions.get(next.partition as usize));
-        let unseen = partition.filter(|it| !it.has_pending_gap && it.end_offset < next.offset).map(|it| it.end_offset);
+        let first_new = |it: &Partition| match it.has_pending_gap {
+            true => next.offset - next.offset.saturating_sub(it.end_offset) % GAP_OFFSETS,
+            false => it.end_offset,
+        };
+        let unseen = partition.map(first_new).filter(|offset| *offset < next.offset);
         let Some((offset, (_, content))) = unseen.zip(model.awaited_in(name)) else { return Ok(()) };
         model.adopt_appended(name, Place { offset, ..next }, &content)?;
     }

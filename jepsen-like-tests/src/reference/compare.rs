@@ -247,8 +247,8 @@ impl Run {
         self.driver.erase().await?;
         for text in self.model.texts_to_erase() {
             if self.driver.is_on_disk(&text.marker).await {
-                let place = if text.was_indexed { " of a keyed topic" } else { "" };
-                let kind = format!("an erasure leaves {}{place}", text.kind.describe());
+                let cause = if text.was_cleaned_up { ", after the cleanup" } else { "" };
+                let kind = format!("an erasure leaves {}{cause}", text.kind.describe());
                 mismatches.push(Mismatch::in_cluster(&kind, text.marker.0.clone()));
             }
         }

@@ -190,8 +190,12 @@ impl Drawing {
     }
 
     fn update_subscription(&mut self, model: &Model, topic: TopicName) -> Option<Step> {
+        let name = self.subscription(model, topic)?;
+        let is_route = model.subscriptions.get(&name).is_some_and(|subscription| subscription.route.is_some());
+
+        // Only a route accepts a new destination, so a route gets that change more often.
         let mut change = SubscriptionChange::default();
-        match self.rng.u8(..8) {
+        match self.rng.u8(..if is_route { 12 } else { 8 }) {
             0..3 => change.filter = Some(self.pick(Filter::ALL)),
             3 => change.backoff = Some(self.rng.bool()),
             4 => change.attempts = Some(0),
@@ -204,7 +208,7 @@ impl Drawing {
                 change.transforms = self.rng.bool();
             }
         }
-        Some(Step::UpdateSubscription { name: self.subscription(model, topic)?, change })
+        Some(Step::UpdateSubscription { name, change })
     }
 
     fn publish(&mut self, model: &Model, topic: TopicName) -> Option<Step> {
