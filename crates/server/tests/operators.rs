@@ -95,6 +95,7 @@ async fn subscription_status_covers_partitions_on_all_leaders() {
             oldest_unacknowledged_age: Some(age),
             depths: vec![v1::PriorityDepth { priority: 0, ready: 4, waiting: 0 }],
             position_offset: Some(0),
+            lowest_owed_offset: Some(0),
             end_offset: 4,
             accuracy: v1::Accuracy::Exact.into(),
             caught_up_in: status.caught_up_in,
