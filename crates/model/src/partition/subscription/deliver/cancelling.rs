@@ -9,22 +9,26 @@ use crate::partition::OffsetSet;
 pub struct Inspection {
     /// The attempt and the time of its delivery, if it is in flight.
     pub in_flight: Option<(u32, u64)>,
-    /// Whether it is in flight, but its subscriber hasn't taken it, and would return it on a recall.
+    /// Whether it is in flight, but its subscriber hasn't started it, and would return it on a recall.
     pub is_prefetched: bool,
     /// The number of its failed attempts. The last one may be uncommitted.
     pub failed_attempts: u32,
     /// Whether it is settled otherwise than by a cancellation. That may be uncommitted.
     pub is_settled: bool,
+    /// Whether an uncommitted settlement ends it as expired.
+    pub is_expiring: bool,
 }
 
 impl Dispatcher {
     /// Looks a message up.
     pub fn inspect(&self, position: Position) -> Inspection {
+        let mut uncommitted = self.proposed.iter().chain([&self.pending.on_commit]);
         Inspection {
             in_flight: self.delivery_of(position),
-            is_prefetched: self.is_recallable_and_untaken(position),
+            is_prefetched: self.is_recallable_and_unstarted(position),
             failed_attempts: self.retries.get(&position).map_or(0, |retry| retry.attempts),
             is_settled: self.is_settled(position) && !self.is_skipped(position.place),
+            is_expiring: uncommitted.any(|settlement| settlement.expired.contains(position.offset())),
         }
     }
 

@@ -8,7 +8,7 @@ use super::ready::Ready;
 use super::sessions::SessionKind;
 use super::{Credits, Delivery, Dispatcher, KeyHash, KeyOrder, LeaseId, MessageMeta, Position, SessionId, Settled};
 use crate::ids::Offset;
-use crate::partition::trace::{NOTES_MAX, TraceOutcome};
+use crate::partition::trace::NOTES_MAX;
 
 /// The most waiting retries that one round skips, which limits its cost.
 const SKIPPED_MAX: usize = 256;
@@ -228,8 +228,7 @@ impl Dispatcher {
         let Position { lane, place } = position;
         self.settled.entry(lane).or_default().insert(place..place.next());
         self.pending.settle(lane, place..place.next());
-        self.pending.expired += 1;
-        self.pending.observed.push((position.offset(), TraceOutcome::Expired, None));
+        self.pending.expire(position.offset());
     }
 
     /// Picks the session for a message with this key during `session`'s round-robin turn; `None` if the key is blocked.

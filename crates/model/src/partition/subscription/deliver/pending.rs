@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::{KeyHash, Lane, LanePosition, Position, Retry, Settled, WaiterId};
+use crate::ids::Offset;
+use crate::partition::OffsetSet;
 use crate::partition::subscription::DeadLetter;
-use crate::partition::trace::Observation;
+use crate::partition::trace::{Observation, TraceOutcome};
 
 /// The content of the next settlement, and the actions to run when it commits.
 #[derive(Clone, Debug, Default)]
@@ -14,7 +16,7 @@ pub(super) struct Pending {
     pub(super) dead: Vec<(Position, DeadLetter)>,
     pub(super) acknowledged: u64,
     pub(super) expired: u64,
-    pub(super) cancelled: crate::partition::OffsetSet,
+    pub(super) cancelled: OffsetSet,
     pub(super) observed: Vec<Observation>,
     /// Whether a request or a message waits for the commit. Skipped messages alone aren't urgent.
     pub(super) urgent: bool,
@@ -31,6 +33,8 @@ pub(super) struct OnCommit {
     pub(super) answers: Vec<Answer>,
     /// Number of dead letters in the settlement.
     pub(super) dead_letters: usize,
+    /// The messages that the settlement ends as expired. A lookup tells them from those that are acknowledged late.
+    pub(super) expired: OffsetSet,
 }
 
 /// The answer to an ack, nack or lease extension.
@@ -56,6 +60,13 @@ pub enum Outcome {
 impl Pending {
     pub(super) fn settle(&mut self, lane: Lane, places: std::ops::Range<LanePosition>) {
         self.settled.entry(lane).or_default().insert(places);
+    }
+
+    /// Counts and notes a settled message as expired.
+    pub(super) fn expire(&mut self, offset: Offset) {
+        self.expired += 1;
+        self.observed.push((offset, TraceOutcome::Expired, None));
+        self.on_commit.expired.insert(offset);
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -138,12 +138,14 @@ impl Dispatcher {
         }
     }
 
-    /// Whether a message is in flight to a client that answers recalls, and that hasn't reported it as taken.
-    pub(super) fn is_recallable_and_untaken(&self, position: Position) -> bool {
+    /// Whether a message is in flight to a client that answers recalls, and that hasn't started it. The client either
+    /// hasn't reported the message as taken, or still has an earlier message of the same ordering key.
+    pub(super) fn is_recallable_and_unstarted(&self, position: Position) -> bool {
         let Some(lease) = self.leases.at(position) else { return false };
-        self.leases.get(lease).is_some_and(|held| {
-            self.sessions.answers_recalls(held.session) && !self.sessions.has_begun(held.session, lease)
-        })
+        let Some(held) = self.leases.get(lease) else { return false };
+        let waits_for_key = || self.leases_of_key(lease).first().is_some_and(|first| *first < lease);
+        self.sessions.answers_recalls(held.session)
+            && (!self.sessions.has_begun(held.session, lease) || waits_for_key())
     }
 
     /// Whether a recall can succeed. An SDK reports a delivery as taken while it still waits behind its ordering key.

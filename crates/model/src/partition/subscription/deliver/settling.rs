@@ -64,13 +64,12 @@ impl Dispatcher {
             return self.answer(waiter, Outcome::LeaseLost);
         };
         self.settle_message(position, held.key);
-        self.pending.expired += 1;
-        self.pending.observed.push((position.offset(), TraceOutcome::Expired, None));
+        self.pending.expire(position.offset());
         self.answer_after_commit(waiter, Outcome::Done);
     }
 
     /// The leases of all messages in flight with the same ordering key, if order is kept.
-    fn leases_of_key(&self, lease: LeaseId) -> BTreeSet<LeaseId> {
+    pub(super) fn leases_of_key(&self, lease: LeaseId) -> BTreeSet<LeaseId> {
         let key = self.leases.get(lease).and_then(|held| held.key).filter(|_| self.rules.ordered);
         key.into_iter().flat_map(|key| self.key_queues.outstanding(key)).filter_map(|out| self.leases.at(out)).collect()
     }

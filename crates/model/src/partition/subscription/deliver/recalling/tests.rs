@@ -91,6 +91,31 @@ fn an_untaken_delivery_is_prefetched_only_if_its_client_answers_recalls() {
 }
 
 #[test]
+fn a_taken_delivery_is_prefetched_until_the_earlier_ones_of_its_key_have_ended() {
+    let mut worker = BusyWorker::new(KeyHash::of(b"k"), 0, true);
+    worker.dispatcher.begin(SESSION, worker.deliveries[2].lease);
+    let prefetched =
+        |it: &BusyWorker| [0, 1, 2].map(|at| it.dispatcher.inspect(it.deliveries[at].position).is_prefetched);
+    assert_eq!(prefetched(&worker), [false, true, true]);
+
+    worker.dispatcher.acknowledge(Some(worker.deliveries[0].lease), worker.deliveries[0].position, SUBSCRIBER);
+    assert_eq!(prefetched(&worker), [false, false, true]);
+}
+
+#[test]
+fn a_message_that_is_acknowledged_after_its_expiry_is_not_expiring() {
+    let mut worker = BusyWorker::new(None, 1, true);
+    worker.dispatcher.acknowledge(Some(worker.deliveries[0].lease), worker.deliveries[0].position, SUBSCRIBER);
+    worker.release(1);
+    assert!(worker.redeliveries(2).is_empty());
+
+    let expiring = |it: &BusyWorker| [0, 1].map(|at| it.dispatcher.inspect(it.deliveries[at].position).is_expiring);
+    assert_eq!(expiring(&worker), [false, true]);
+    assert!(worker.dispatcher.settlement(true).is_some());
+    assert_eq!(expiring(&worker), [false, true]);
+}
+
+#[test]
 fn a_recalled_message_is_cancelled_when_it_is_returned() {
     let mut worker = BusyWorker::new(None, 0, true);
     worker.cancel(1, CancelMode::Unstarted);
