@@ -65,7 +65,7 @@ use log_segments::Times;
 use parts::Parts;
 use producers::{Producers, Source};
 use streams::{IndexScope, StreamKey, Streams, Unchanged};
-use subscription::{Lane, LanePosition, SubscriptionChanged, SubscriptionRejected, Subscriptions};
+use subscription::{Lane, LanePosition, SettlementDetails, SubscriptionChanged, SubscriptionRejected, Subscriptions};
 
 /// The result of a successful append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -278,11 +278,12 @@ impl PartitionMachine {
             }
             PartitionCommand::Settle(settlement) => {
                 let changes = self.skip(index);
-                subscription_reply(self.subscriptions.settle(settlement), changes)
+                subscription_reply(self.settle(settlement, SettlementDetails::default()), changes)
             }
             PartitionCommand::SettleNoted(settlement, notes) => {
                 let changes = self.skip(index);
-                subscription_reply(self.settle(settlement, &notes, None), changes)
+                let details = SettlementDetails { notes: Some(notes), ..SettlementDetails::default() };
+                subscription_reply(self.settle(settlement, details), changes)
             }
             PartitionCommand::DeadLettersSent { subscription, next } => {
                 let changes = self.skip(index);
@@ -333,7 +334,7 @@ impl PartitionMachine {
             PartitionCommand::Account(accounting) => self.account(index, accounting),
             PartitionCommand::SkipUnmatched(unmatched) => {
                 let changes = self.skip(index);
-                self.subscriptions.skip_unmatched(&unmatched, self.next_offset);
+                self.skip_unmatched(&unmatched);
                 self.log_start_reply(changes)
             }
             PartitionCommand::ExpireProducers { time_ms, idle_ms } => {

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::subscription::{Accounting, Lost};
+use super::subscription::{Accounting, Lost, SettlementDetails};
 use super::{PartitionMachine, subscription_reply};
 use crate::ids::Offset;
 use crate::machine::Applied;
@@ -37,13 +37,15 @@ impl PartitionMachine {
         let mut changes = self.skip(index);
         match accounting {
             Accounting::Settle(settlement, notes, exclusions) => {
-                subscription_reply(self.settle(settlement, &notes, Some(&exclusions)), changes)
+                let details = SettlementDetails { notes: Some(notes), exclusions, cancelled: None };
+                subscription_reply(self.settle(settlement, details), changes)
             }
             Accounting::SettleWithOutcomes(settlement, notes, exclusions, cancelled) => {
-                subscription_reply(self.settle_with_outcomes(settlement, (&notes, &exclusions), cancelled), changes)
+                let details = SettlementDetails { notes: Some(notes), exclusions, cancelled: Some(cancelled) };
+                subscription_reply(self.settle(settlement, details), changes)
             }
             Accounting::DeadLetterLost { subscription, number } => {
-                subscription_reply(self.subscriptions.dead_letter_lost(subscription, number), changes)
+                subscription_reply(self.dead_letter_lost(subscription, number), changes)
             }
             Accounting::Trim { removed, lost } => {
                 let from = self.log_start();

@@ -100,6 +100,13 @@ pub struct BeginRecorded {
     pub takes_unhandled: Option<Vec<SubscriptionId>>,
 }
 
+impl Jobs {
+    /// Whether the last rewrite that freed a queue has left this message out.
+    pub(super) fn has_freed(&self, offset: Offset) -> bool {
+        self.freed.contains(offset)
+    }
+}
+
 impl Handled {
     /// Removes the handled messages from a set.
     #[must_use]
@@ -137,6 +144,17 @@ impl Handled {
         if offsets.start.get().saturating_sub(1) >> 16 != offsets.end.get().saturating_sub(1) >> 16 {
             self.offsets.compress();
         }
+    }
+
+    /// Makes a job unhandled again, because a subscription delivers it once more.
+    pub(super) fn remove(&mut self, offset: Offset) {
+        self.offsets.remove_range(&(offset..offset.next()));
+        self.abandoned.remove_range(&(offset..offset.next()));
+    }
+
+    /// Notes when these jobs became dead letters, because the queue keeps them for a while from then on.
+    pub(super) fn note_failures(&mut self, time_ms: u64, jobs: OffsetSet) {
+        self.failed.add(time_ms, jobs);
     }
 
     fn forget_before(&mut self, offset: Offset) {

@@ -29,7 +29,7 @@ pub struct RouteTransaction {
 impl PartitionMachine {
     /// Runs all checks before the first change, so that a rejection has no effect.
     pub(super) fn transact_route(&mut self, route: RouteTransaction) -> Result<Committed, TransactionRejected> {
-        let RouteTransaction { mut transaction, copies, mut failures, dead_letters } = route;
+        let RouteTransaction { mut transaction, copies, failures, dead_letters } = route;
         if let Some(batches) = self.outgoing.committed(transaction.id) {
             return Ok(Committed { batches, duplicate: true });
         }
@@ -39,14 +39,7 @@ impl PartitionMachine {
         if let Some(acknowledged) = &transaction.acknowledged {
             self.subscriptions.check_unsettled(acknowledged)?;
             let dead_letter_ms = dead_letters.then_some(transaction.time_ms);
-            self.acknowledge_routed(acknowledged, |position| failures.contains_key(position), dead_letter_ms);
-            let has_failures = !failures.is_empty();
-            for failure in acknowledged.positions.iter().filter_map(|position| failures.remove_entry(position)) {
-                self.subscriptions.fail_acknowledged(acknowledged.subscription, failure, dead_letter_ms);
-            }
-            if has_failures && self.subscriptions.has_ends() {
-                self.limit_outcomes();
-            }
+            self.acknowledge_routed(acknowledged, failures, dead_letter_ms);
         }
         Ok(Committed { batches: self.outgoing.commit(transaction), duplicate: false })
     }

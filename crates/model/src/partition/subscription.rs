@@ -4,12 +4,14 @@
 //! leader knows which messages are in flight ([`deliver`]). After a failover, all unsettled messages are delivered,
 //! with the attempt counts recorded here (ADR 0015).
 
+mod apply;
 mod backlog;
 mod dead_letters;
 pub mod deliver;
 mod ends;
 mod errors;
 mod exclusions;
+mod fate;
 mod outcomes;
 mod redrive;
 mod settled;
@@ -25,12 +27,14 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub(super) use apply::SettlementDetails;
 pub use backlog::{ATTEMPTS_BUCKETS, BacklogStats};
 pub use dead_letters::{DeadLetter, DeadLetterOutbox};
 pub(super) use ends::EndsBySubscription;
 pub use ends::{EndsStep, FilterVersion, KnownEnds};
 pub use exclusions::{Accounting, ExclusionCounters, Exclusions, Lost, limited_error};
-pub use outcomes::{MessageState, Outcomes, OutcomesBySubscription};
+pub use fate::{End, Fate, SkipReason};
+pub use outcomes::{Outcomes, OutcomesBySubscription};
 pub use quorate_types::position::{Lane, LanePosition, Position};
 pub use redrive::{Redrive, RedriveLog, RedriveMessage};
 pub use settled::Settled;
@@ -273,17 +277,18 @@ impl Subscriptions {
         SubscriptionChanged { generation: ended.map_or(0, |state| state.generation) }
     }
 
-    /// Applies a settlement, unless its subscription is unknown or its generation is stale.
-    pub(super) fn settle(&mut self, settlement: Settlement) -> Result<SubscriptionChanged, SubscriptionRejected> {
-        let Settlement { subscription, generation: presented, .. } = settlement;
-        let unknown = SubscriptionRejected::Unknown { subscription };
-        let state = self.states.get_mut(&subscription).ok_or(unknown)?;
+    /// The state of a subscription that a command changes. Fails if the command's generation is stale.
+    fn of_generation(
+        &mut self,
+        subscription: SubscriptionId,
+        presented: u32,
+    ) -> Result<&mut SubscriptionState, SubscriptionRejected> {
+        let state = self.states.get_mut(&subscription).ok_or(SubscriptionRejected::Unknown { subscription })?;
         let current = state.generation;
         if current != presented {
             return Err(SubscriptionRejected::Moved { subscription, current, presented });
         }
-        state.settle(settlement);
-        Ok(SubscriptionChanged { generation: current })
+        Ok(state)
     }
 
     /// Fails if a transaction can't settle these deliveries.
@@ -301,18 +306,6 @@ impl Subscriptions {
             Some(position) => Err(TransactionRejected::Settled { position: *position }),
             None => Ok(()),
         }
-    }
-
-    /// Settles deliveries that [`Subscriptions::check_unsettled`] has accepted.
-    pub(super) fn acknowledge(&mut self, Acknowledged { subscription, generation, positions }: &Acknowledged) {
-        let state = self.states.get_mut(subscription).expect("`check_unsettled` found the subscription");
-        assert_eq!(state.generation, *generation, "`check_unsettled` compared the generations");
-        for position in positions {
-            state.retries.remove(position);
-            let Position { lane, place } = *position;
-            state.lanes.entry(lane).or_default().insert(place..place.next());
-        }
-        count(&mut state.tally.acknowledged, positions.len() as u64);
     }
 
     /// Drops the dead letters with numbers below `next`, which are published.

@@ -58,16 +58,10 @@ impl Notes {
         Self { time_ms, notes }
     }
 
-    /// The messages that were acknowledged or have expired.
-    pub(super) fn handled(&self) -> impl Iterator<Item = Range<Offset>> {
-        let handled = self.notes.iter().filter(|note| note.outcome != TraceOutcome::Returned);
-        handled.filter_map(|note| Some(note.first..note.first.checked_add(note.count.into())?))
-    }
-
-    /// The messages that have expired.
-    pub(super) fn expired(&self) -> impl Iterator<Item = Range<Offset>> {
-        let expired = self.notes.iter().filter(|note| note.outcome == TraceOutcome::Expired);
-        expired.filter_map(|note| Some(note.first..note.first.checked_add(note.count.into())?))
+    /// The messages with this outcome.
+    pub(super) fn offsets(&self, outcome: TraceOutcome) -> impl Iterator<Item = Range<Offset>> {
+        let notes = self.notes.iter().filter(move |note| note.outcome == outcome);
+        notes.filter_map(|note| Some(note.first..note.first.checked_add(note.count.into())?))
     }
 
     fn find(&self, offset: Offset, outcome: TraceOutcome) -> Option<&Note> {

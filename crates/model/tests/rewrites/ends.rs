@@ -7,7 +7,7 @@ use quorate_model::level::{ENDS_LEVEL, command_level};
 use quorate_model::partition::import::Positions;
 use quorate_model::partition::jobs::{BeginRecorded, JobsStep};
 use quorate_model::partition::rewrite::CleanupStep;
-use quorate_model::partition::subscription::{EndsStep, FilterVersion, MessageState, Position};
+use quorate_model::partition::subscription::{End, EndsStep, Fate, FilterVersion, Position, SkipReason};
 use quorate_model::partition::{Acknowledged, OffsetSet, RouteTransaction, Transaction};
 use quorate_model::{Machine, Offset, PartitionCommand, Reply, SubscriptionId};
 
@@ -50,8 +50,8 @@ fn route(log: &mut Log, offset: u64, error: Option<&str>, dead_letters: bool) {
     assert!(matches!(log.apply(&PartitionCommand::TransactRoute(route)), Reply::Transacted(Ok(_))));
 }
 
-fn states(log: &Log) -> [MessageState; 3] {
-    [0, 1, 2].map(|offset| log.0.message_state(ARCHIVE, Offset::ZERO, at(offset)))
+fn fates(log: &Log) -> [Fate; 3] {
+    [0, 1, 2].map(|offset| log.0.fate(ARCHIVE, Offset::ZERO, at(offset), true))
 }
 
 #[test]
@@ -63,7 +63,8 @@ fn a_failure_of_a_route_is_never_done_whether_it_precedes_the_record_or_follows_
     log.apply(&note_filter(ARCHIVE, ""));
     route(&mut log, 1, None, false);
     route(&mut log, 2, Some("refused"), false);
-    assert_eq!(states(&log), [MessageState::Unknown, MessageState::Done, MessageState::Unknown]);
+    let failed = Fate::Ended(End::Skipped(SkipReason::Failed));
+    assert_eq!(fates(&log), [Fate::Unknown, Fate::Ended(End::Acknowledged), failed]);
 
     let known = log.0.known_ends(ARCHIVE, FilterVersion::new("", false)).unwrap();
     assert_eq!(known.without_skipped(known.settled_in_log(&set(0..3))), set(1..2));
@@ -75,8 +76,9 @@ fn a_record_that_begins_after_plain_acknowledgements_keeps_them_as_done() {
     route(&mut log, 0, None, false);
     log.apply(&note_filter(ARCHIVE, "priority > 0"));
     route(&mut log, 1, Some("secret"), true);
-    let dead = MessageState::Dead(1, "secret".to_owned());
-    assert_eq!(states(&log), [MessageState::Done, dead, MessageState::Unsettled(None)]);
+    assert_eq!(fates(&log), [Fate::Ended(End::Acknowledged), Fate::Ended(End::Dead), Fate::Open(None)]);
+    let error = log.0.subscriptions().get(ARCHIVE).unwrap().error_of_dead(Offset::new(1));
+    assert_eq!(error, Some((1, "secret".to_owned())));
 
     assert_eq!(log.0.subscriptions().messages_with_errors(), set(1..2));
     log.apply(&step(EndsStep::DropErrors(set(1..2))));

@@ -3,7 +3,7 @@
 use quorate_model::level::{OUTCOMES_LEVEL, SCHEDULES_LEVEL, command_level};
 use quorate_model::partition::OffsetSet;
 use quorate_model::partition::schedules::{ProgressChange, ScheduleProgress, ScheduleStep};
-use quorate_model::partition::subscription::{Accounting, Exclusions, MessageState, Position, Settlement};
+use quorate_model::partition::subscription::{Accounting, End, Exclusions, Fate, Position, Settlement, SkipReason};
 use quorate_model::partition::trace::Notes;
 use quorate_model::{Machine, Offset, PartitionCommand, Reply, SubscriptionId};
 
@@ -60,10 +60,10 @@ fn a_step_of_a_former_leader_or_from_an_older_map_appends_nothing() {
 #[test]
 fn a_cancelled_message_stays_settled_after_a_seek() {
     let mut log = subscribed();
-    let state = |log: &Log, offset| log.0.message_state(WORKERS, Offset::ZERO, Position::at(Offset::new(offset)));
+    let state = |log: &Log, offset| log.0.fate(WORKERS, Offset::ZERO, Position::at(Offset::new(offset)), true);
     assert!(matches!(log.apply(&cancel(&[1, 3])), Reply::Subscription(Ok(_))));
     for request in 1..=2 {
-        let expected = [MessageState::Unsettled(None), MessageState::Cancelled, MessageState::Unknown];
+        let expected = [Fate::Open(None), Fate::Ended(End::Cancelled), Fate::Ended(End::Skipped(SkipReason::Removed))];
         assert_eq!([0, 1, 3].map(|offset| state(&log, offset)), expected);
         let subscription = log.0.subscriptions().get(WORKERS).unwrap();
         assert!(subscription.is_settled(Position::at(Offset::new(1))) && subscription.cancelled_total() == 1);

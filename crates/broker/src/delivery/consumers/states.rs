@@ -5,11 +5,11 @@ use std::time::Duration;
 use quorate_consensus::RaftGroup;
 use quorate_model::level::ENDS_LEVEL;
 use quorate_model::partition::subscription::deliver::{CancelMode, Inspection};
-use quorate_model::partition::subscription::{KeyHash, Lane, LanePosition, MessageState, Position};
+use quorate_model::partition::subscription::{End, Fate, KeyHash, Lane, LanePosition, Position, SkipReason};
 use quorate_model::{DeliveryOptions, Offset, PartitionMachine, Reason, Record, SubscriptionInfo};
 use quorate_proto::internal::fetch_statuses_request::Message;
 use quorate_proto::internal::{FetchStatusesRequest, FetchStatusesResponse};
-use quorate_proto::v1::{self, MessageState as State};
+use quorate_proto::v1::{self, MessageState as State, UnknownReason};
 use tokio::sync::oneshot;
 
 use crate::delivery::dispatch::{Dispatch, DispatchCommand};
@@ -29,6 +29,14 @@ pub(crate) fn described(offset: Offset, record: &Record, matches: bool) -> Messa
     let key_hash = KeyHash::of(&record.ordering_key).map(|hash| hash.0);
     let (offset, priority, publish_ms) = (offset.get(), priority.into(), record.timestamp_ms);
     Message { offset, priority, deliver_at_ms, expire_at_ms, key_hash, matches, publish_ms, place_due_ms: None }
+}
+
+fn of(state: State) -> v1::MessageStatus {
+    v1::MessageStatus { state: state.into(), ..Default::default() }
+}
+
+pub(crate) fn unknown(reason: UnknownReason) -> v1::MessageStatus {
+    v1::MessageStatus { unknown_reason: reason.into(), ..of(State::Unknown) }
 }
 
 pub(crate) fn has_ended(status: &v1::MessageStatus) -> bool {
@@ -120,17 +128,14 @@ impl Lookup<'_> {
     /// Joins the replicated state with what the dispatcher has said before. An uncommitted end counts as running.
     fn status(&self, (message, position): &(Message, Option<Position>), inspection: Inspection) -> v1::MessageStatus {
         let (id, start) = (self.subscription.id, self.subscription.start_of(self.partition.id.index));
-        let state = position.and_then(|position| self.group.look(|machine| machine.message_state(id, start, position)));
-        let of = |state: State| v1::MessageStatus { state: state.into(), ..Default::default() };
-        let retry = match state.unwrap_or(MessageState::Unknown) {
-            MessageState::Unsettled(retry) => retry,
-            MessageState::Done if message.matches && !self.is_end_unknown(message) => return of(State::Done),
-            MessageState::Done | MessageState::Unknown => return of(State::Unknown),
-            MessageState::Dead(attempts, last_error) => {
-                return v1::MessageStatus { attempts, last_error, ..of(State::Dead) };
-            }
-            MessageState::Expired => return of(State::Expired),
-            MessageState::Cancelled => return of(State::Cancelled),
+        let fate = match position {
+            Some(position) => self.group.look(|machine| machine.fate(id, start, *position, message.matches)),
+            None => Some(Fate::Ended(End::Skipped(SkipReason::Removed))),
+        };
+        let retry = match fate.unwrap_or(Fate::Unknown) {
+            Fate::Open(retry) => retry,
+            Fate::Ended(end) => return self.ended(message, end),
+            Fate::Unknown => return unknown(UnknownReason::NotRecorded),
         };
         let now_ms = self.dispatch.cluster.env.wall_clock_ms();
         // A prefetched message can still start until its subscriber has returned it, so it hasn't ended yet.
@@ -138,12 +143,13 @@ impl Lookup<'_> {
         // A message with a failed attempt is delivered even if the filter has changed.
         let is_taken = message.matches || retry.is_some() || inspection.is_prefetched;
         let (attempts, due_ms, last_error) = retry.map(|it| (it.attempts, it.due_ms, it.error)).unwrap_or_default();
-        let is_ending = inspection.failed_attempts > attempts || (inspection.is_settled && is_taken && !has_expired);
+        let is_ending =
+            inspection.failed_attempts > attempts || (inspection.is_settled && is_taken && !inspection.is_expiring);
         let at = |state, due_ms| v1::MessageStatus { next_time: Some(convert::timestamp(due_ms)), ..of(state) };
         if (inspection.in_flight.is_some() && !inspection.is_prefetched) || is_ending {
             v1::MessageStatus { attempts: attempts.saturating_add(1), last_error, ..of(State::Running) }
         } else if !is_taken {
-            of(State::Unknown)
+            unknown(UnknownReason::Filtered)
         } else if has_expired {
             of(State::Expired)
         } else if attempts > 0 {
@@ -152,6 +158,26 @@ impl Lookup<'_> {
             at(State::Scheduled, message.deliver_at_ms)
         } else {
             of(State::Waiting)
+        }
+    }
+
+    fn ended(&self, message: &Message, end: End) -> v1::MessageStatus {
+        match end {
+            End::Acknowledged if self.is_end_unknown(message) => unknown(UnknownReason::NotRecorded),
+            End::Acknowledged => of(State::Done),
+            End::Dead => {
+                let offset = Offset::new(message.offset);
+                let error = self.group.look(|it| it.subscriptions().get(self.subscription.id)?.error_of_dead(offset));
+                let (attempts, last_error) = error.flatten().unwrap_or_default();
+                v1::MessageStatus { attempts, last_error, ..of(State::Dead) }
+            }
+            End::Expired => of(State::Expired),
+            End::Cancelled => of(State::Cancelled),
+            End::Skipped(SkipReason::Filter) => unknown(UnknownReason::Filtered),
+            End::Skipped(SkipReason::Start) => unknown(UnknownReason::BeforeStart),
+            End::Skipped(SkipReason::HandledBefore) => unknown(UnknownReason::HandledBefore),
+            End::Skipped(SkipReason::Failed) => unknown(UnknownReason::Failed),
+            End::Skipped(SkipReason::Removed) => unknown(UnknownReason::NotFound),
         }
     }
 

@@ -14,7 +14,7 @@ use quorate_proto::internal::{FetchStatusesRequest, FetchStatusesResponse};
 use quorate_proto::v1::{self, MessageState};
 
 use super::message_id;
-use crate::delivery::consumers::states::described;
+use crate::delivery::consumers::states::{self, described};
 use crate::log::convert;
 use crate::log::read::filtering::PacedFilter as _;
 use crate::platform::deadline::Deadline;
@@ -44,8 +44,8 @@ pub(super) enum First {
     Wait(Deadline),
 }
 
-pub(super) fn unknown() -> v1::MessageStatus {
-    v1::MessageStatus { state: MessageState::Unknown.into(), ..Default::default() }
+pub(super) fn not_found() -> v1::MessageStatus {
+    states::unknown(v1::UnknownReason::NotFound)
 }
 
 /// The subscription of a bus's task.
@@ -82,7 +82,7 @@ impl Session {
         let wait_ms = request.wait.map_or(Ok(0), |wait| convert::duration_ms(wait, "wait", 0..=WAIT_MS_MAX))?;
         let until = deadline.within(Duration::from_millis(wait_ms).min(deadline.remaining() * 7 / 8));
         let found = self.locate(&request.message_id, &request.subscription, Permission::SubscriptionsGet, deadline);
-        let Some(asked) = found.await? else { return Ok(v1::GetMessageStatusResponse { status: Some(unknown()) }) };
+        let Some(asked) = found.await? else { return Ok(v1::GetMessageStatusResponse { status: Some(not_found()) }) };
         let asking = async {
             loop {
                 match self.statuses(&asked, First::Wait(until), deadline).await {
@@ -101,7 +101,7 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::CancelMessageResponse, ApiError> {
         let found = self.locate(&request.message_id, &request.subscription, Permission::SubscriptionsConsume, deadline);
-        let mut status = unknown();
+        let mut status = not_found();
         if let Some(asked) = found.await? {
             check_no_saga(&asked.partition, &request.message_id)?;
             self.cluster.check_open(asked.partition.id.topic).await?;

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::message_id;
-use super::status::{Asked, First, unknown};
+use super::status::{Asked, First, not_found};
 use crate::delivery::consumers::states::has_ended;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -80,6 +80,9 @@ struct Polled {
     place_due_ms: Option<u64>,
 }
 
+/// The target of a poll, and the leader's answers.
+type PollResult = (Target, Result<Vec<Polled>, ApiError>);
+
 /// The state of one stream. A watch is first in `unread`, then in `reads`, and then in `targets`.
 struct Watcher {
     session: Session,
@@ -94,7 +97,7 @@ struct Watcher {
     reads: FuturesUnordered<BoxFuture<'static, Located>>,
     targets: BTreeMap<Target, TargetWatches>,
     due: VecDeque<Target>,
-    polls: FuturesUnordered<BoxFuture<'static, (Target, Result<Vec<Polled>, ApiError>)>>,
+    polls: FuturesUnordered<BoxFuture<'static, PollResult>>,
     next_poll: Instant,
     /// The results that weren't sent yet. No request is read until they are.
     results: VecDeque<(u64, Result<v1::MessageStatus, Arc<ApiError>>)>,
@@ -250,7 +253,7 @@ impl Watcher {
                 let messages = asked.messages.into_iter().map(|message| (watch_id, message));
                 self.targets.entry(target).or_default().messages.extend(messages);
             }
-            Ok(None) => self.end(watch_id, Ok(unknown())),
+            Ok(None) => self.end(watch_id, Ok(not_found())),
             Err(error) => {
                 let mut failed = vec![watch_id];
                 // Each further read of this partition would time out too, and delay the reads of other partitions.

@@ -6,18 +6,13 @@ use super::{BeginRecorded, Handled, JobsStep};
 use crate::ids::{Offset, SubscriptionId};
 use crate::machine::Change;
 use crate::partition::rewrite::Tombstones;
-use crate::partition::subscription::{
-    Exclusions, Lane, Position, Redrive, Settlement, SubscriptionChanged, SubscriptionRejected, SubscriptionState,
-};
-use crate::partition::trace::Notes;
-use crate::partition::{Acknowledged, OffsetFilter, OffsetSet, PartitionMachine};
+use crate::partition::subscription::{Lane, SubscriptionChanged, SubscriptionState};
+use crate::partition::{OffsetFilter, OffsetSet, PartitionMachine};
 use crate::sabotage::{Bug, is_planted};
 
 /// The most bytes with which the subscriptions of a partition list the handled messages that they skip. A further
 /// subscription gets those again.
 const SKIPPED_BYTES_MAX: usize = 4 << 20;
-
-type Outcome = Result<SubscriptionChanged, SubscriptionRejected>;
 
 fn single(offset: Offset) -> Range<Offset> {
     offset..offset.checked_add(1).unwrap_or(offset)
@@ -186,89 +181,5 @@ impl PartitionMachine {
             state.unsettled(range.clone(), &self.deleted).for_each(|unsettled| listed.remove_range(&unsettled));
         }
         Some(OffsetFilter { range, listed, skips_listed: false })
-    }
-
-    /// Applies a settlement. Its `notes` tell the acknowledged and the expired messages from the skipped ones.
-    pub(in crate::partition) fn settle(
-        &mut self,
-        settlement: Settlement,
-        notes: &Notes,
-        exclusions: Option<&Exclusions>,
-    ) -> Outcome {
-        let dead: Vec<_> = settlement.dead.iter().map(|(_, letter)| (letter.offset, letter.returned_ms)).collect();
-        let skipped = settlement.settled.get(&Lane::LOG).filter(|_| is_planted(Bug::SkipCountsAsHandled)).cloned();
-        let subscription = settlement.subscription;
-        let changed = match exclusions {
-            Some(exclusions) => self.subscriptions.settle_counted(settlement, exclusions),
-            None => self.subscriptions.settle(settlement),
-        }?;
-        if let Some(exclusions) = exclusions {
-            self.record_filter_failures(subscription, exclusions);
-        }
-        if let Some(handled) = &mut self.parts.jobs.handled {
-            let skipped = skipped.iter().flat_map(|it| it.intervals()).map(|it| it.start.offset..it.end.offset);
-            notes.handled().chain(skipped).for_each(|it| handled.insert(&(it.start..it.end.min(self.next_offset))));
-            let failed_ms = dead.iter().map(|(_, time_ms)| *time_ms).max().unwrap_or(0);
-            handled.failed.add(failed_ms, dead.into_iter().map(|(offset, _)| single(offset)).collect());
-        }
-        Ok(changed)
-    }
-
-    /// Settles deliveries that [`check_unsettled`](crate::partition::subscription::Subscriptions) has accepted.
-    pub(in crate::partition) fn acknowledge(&mut self, acknowledged: &Acknowledged) {
-        self.subscriptions.acknowledge(acknowledged);
-        if let Some(handled) = &mut self.parts.jobs.handled {
-            acknowledged.positions.iter().for_each(|position| handled.insert(&single(position.offset())));
-        }
-    }
-
-    /// Like [`PartitionMachine::acknowledge`], but the failed messages of a route aren't handled. With a time, they
-    /// become dead letters.
-    pub(in crate::partition) fn acknowledge_routed(
-        &mut self,
-        acknowledged: &Acknowledged,
-        has_failed: impl Fn(&Position) -> bool,
-        dead_letter_ms: Option<u64>,
-    ) {
-        self.subscriptions.acknowledge(acknowledged);
-        if let Some(handled) = &mut self.parts.jobs.handled {
-            let mut failed = OffsetSet::default();
-            for position in &acknowledged.positions {
-                match has_failed(position) {
-                    true => failed.insert(position.offset()),
-                    false => handled.insert(&single(position.offset())),
-                }
-            }
-            if let Some(time_ms) = dead_letter_ms {
-                handled.failed.add(time_ms, failed);
-            }
-        }
-    }
-
-    /// A dead letter is handled only once it is published, because the unsent ones are deleted with their subscription.
-    pub(in crate::partition) fn dead_letters_sent(&mut self, subscription: SubscriptionId, next: u32) -> Outcome {
-        if let Some((handled, state)) = self.parts.jobs.handled.as_mut().zip(self.subscriptions.get(subscription)) {
-            let sent = state.outbox().letters().take_while(|(number, _)| *number < next);
-            let mut sent: OffsetSet = sent.map(|(_, letter)| single(letter.offset)).collect();
-            // A redrive may have overtaken this command.
-            state.retries().keys().for_each(|position| sent.remove_range(&single(position.offset())));
-            handled.offsets |= &sent.within(&(handled.floor..self.next_offset));
-        }
-        self.subscriptions.dead_letters_sent(subscription, next)
-    }
-
-    /// Applies a redrive. Its messages are unhandled again.
-    pub(in crate::partition) fn redrive(&mut self, mut redrive: Redrive) -> Outcome {
-        redrive.messages.retain(|message| !self.parts.jobs.freed.contains(message.position.offset()));
-        let (id, positions) = (redrive.subscription, Vec::from_iter(redrive.messages.iter().map(|it| it.position)));
-        let changed = self.subscriptions.redrive(redrive, self.next_offset)?;
-        if let Some((handled, state)) = self.parts.jobs.handled.as_mut().zip(self.subscriptions.get(id)) {
-            let waiting = positions.into_iter().filter(|position| state.retries().contains_key(position));
-            for position in waiting {
-                handled.offsets.remove_range(&single(position.offset()));
-                handled.abandoned.remove_range(&single(position.offset()));
-            }
-        }
-        Ok(changed)
     }
 }

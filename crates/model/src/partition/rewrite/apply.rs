@@ -37,7 +37,7 @@ impl PartitionMachine {
                 if running == Some(generation) && self.parts.jobs.freeing.is_none() && !self.is_being_replaced() =>
             {
                 let finished = self.finish_rewrite(index, time_ms, tombstones);
-                lost.iter().filter(|_| finished.is_some()).for_each(|lost| self.subscriptions.count_lost(lost));
+                lost.iter().filter(|_| finished.is_some()).for_each(|lost| self.count_lost(lost));
                 finished
             }
             CleanupStep::Abort { generation, has_failed } if running == Some(generation) => {

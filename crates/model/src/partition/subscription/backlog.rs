@@ -127,7 +127,7 @@ mod tests {
             delayed: 1,
             attempts: BTreeMap::from([(2, 1), (u32::MAX, 1)]),
             dead_letters_waiting: 1,
-            tally: DeliveryCounters { acknowledged: 2, returned: 2, dead_lettered: 1, expired: 0, lost: 0 },
+            tally: DeliveryCounters { returned: 2, ..DeliveryCounters::default() },
         };
         assert_eq!(standing, expected);
     }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::outcomes::failures;
-use super::{Exclusions, Outcomes, Position, Settlement, Snapshot, SubscriptionState, Subscriptions};
+use super::{Outcomes, Position, Settlement, Snapshot, SubscriptionState, Subscriptions};
 use crate::ids::{Offset, SubscriptionId};
 use crate::partition::{OffsetSet, PartitionMachine};
 use crate::sabotage::{Bug, is_planted};
@@ -108,10 +108,14 @@ impl Unrecorded {
 }
 
 impl Ends {
-    /// Whether a settled message was skipped after a failure, or has an unknown end.
-    pub(super) fn denies_acknowledgement(&self, position: Position) -> bool {
-        (self.failed.contains(position.offset()) && !is_planted(Bug::FailureUnrecorded))
-            || self.unrecorded.as_ref().is_some_and(|it| it.covers(position))
+    /// Whether a settled message was skipped after a failure.
+    pub(super) fn has_failed(&self, offset: Offset) -> bool {
+        self.failed.contains(offset) && !is_planted(Bug::FailureUnrecorded)
+    }
+
+    /// Whether a message was settled while the record was incomplete.
+    pub(super) fn is_unrecorded(&self, position: Position) -> bool {
+        self.unrecorded.as_ref().is_some_and(|it| it.covers(position))
     }
 
     /// Forgets the end of a message that is redriven.
@@ -284,19 +288,6 @@ impl PartitionMachine {
     /// Whether the record has missed the end of a settled message. [`EndsStep::NoteFilter`] would make it unknown.
     pub fn has_missed_end(&self, subscription: SubscriptionId, filter: FilterVersion, offset: Offset) -> bool {
         self.missed_ends(subscription, filter).is_some_and(|incomplete| offset < incomplete.end)
-    }
-
-    /// Records the messages of a settlement for which the filter has failed.
-    pub(in crate::partition) fn record_filter_failures(&mut self, subscription: SubscriptionId, of: &Exclusions) {
-        let log = self.log_start()..self.next_offset;
-        let state = self.subscriptions.states.get_mut(&subscription);
-        let Some(state) = state.filter(|it| of.has_failures() && it.ends().is_some()) else { return };
-
-        match (of.failed_offsets(), state.ends_mut()) {
-            (Some(failed), Some(ends)) => ends.failed |= &failed.within(&log),
-            _ => state.forget_ends(log.end),
-        }
-        self.limit_outcomes();
     }
 
     /// Takes a copy of what a subscription's record says about its handled messages.

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DeadLetter, Position, Settlement, SubscriptionChanged, SubscriptionRejected, Subscriptions, count};
+use super::{Settlement, Subscriptions};
 use crate::ids::{Offset, SubscriptionId};
 use crate::level::Tag;
 use crate::limits::RETURN_ERROR_BYTES_MAX;
@@ -97,8 +97,8 @@ impl Exclusions {
         self.counters == ExclusionCounters::default()
     }
 
-    pub(super) fn has_failures(&self) -> bool {
-        self.counters.failed > 0
+    pub(super) fn counters(&self) -> ExclusionCounters {
+        self.counters
     }
 
     /// The messages for which the filter has failed; `None` if some of them are only counted.
@@ -153,34 +153,6 @@ impl Subscriptions {
         self.excluded.get(&subscription).copied().unwrap_or_default()
     }
 
-    /// Applies a settlement, and counts its excluded messages.
-    pub(in crate::partition) fn settle_counted(
-        &mut self,
-        settlement: Settlement,
-        exclusions: &Exclusions,
-    ) -> Result<SubscriptionChanged, SubscriptionRejected> {
-        let subscription = settlement.subscription;
-        let changed = self.settle(settlement)?;
-        let total = self.excluded.entry(subscription).or_default();
-        count(&mut total.filtered, exclusions.counters.filtered);
-        count(&mut total.failed, exclusions.counters.failed);
-        Ok(changed)
-    }
-
-    /// Drops the first pending dead letter and counts it as lost, if it has this number.
-    pub(in crate::partition) fn dead_letter_lost(
-        &mut self,
-        subscription: SubscriptionId,
-        number: u32,
-    ) -> Result<SubscriptionChanged, SubscriptionRejected> {
-        let state = self.states.get_mut(&subscription).ok_or(SubscriptionRejected::Unknown { subscription })?;
-        if state.outbox.letters().next().is_some_and(|(first, _)| first == number) {
-            state.outbox.sent(number.saturating_add(1));
-            count(&mut state.tally.lost, 1);
-        }
-        Ok(SubscriptionChanged { generation: state.generation })
-    }
-
     /// Trims one subscription, with the leader's count of its lost messages. Does nothing after a seek.
     pub(in crate::partition) fn trim_counted(&mut self, lost: &Lost, log_start: Offset) {
         if let Some(state) = self.states.get_mut(&lost.subscription).filter(|it| it.generation == lost.generation) {
@@ -193,33 +165,5 @@ impl Subscriptions {
     /// The count of a trim that removes only settled messages.
     pub(in crate::partition) fn nothing_lost(&self, subscription: SubscriptionId) -> Option<Lost> {
         Some(Lost { subscription, generation: self.states.get(&subscription)?.generation, messages: 0 })
-    }
-
-    /// Counts unsettled messages that compaction has removed.
-    pub(in crate::partition) fn count_lost(&mut self, lost: &Lost) {
-        if let Some(state) = self.states.get_mut(&lost.subscription).filter(|it| it.generation == lost.generation) {
-            count(&mut state.tally.lost, lost.messages);
-        }
-    }
-
-    /// Counts a message that a route's transaction has just acknowledged as failed instead. With `dead_letter_ms`, the
-    /// message becomes a dead letter of that time.
-    pub(in crate::partition) fn fail_acknowledged(
-        &mut self,
-        subscription: SubscriptionId,
-        (position, error): (Position, String),
-        dead_letter_ms: Option<u64>,
-    ) {
-        let Some(state) = self.states.get_mut(&subscription) else { return };
-        state.tally.acknowledged = state.tally.acknowledged.wrapping_sub(1);
-        let (offset, error) = (position.offset(), limited_error(error));
-        let letter = |ms| DeadLetter { offset, attempts: 1, first_delivered_ms: ms, returned_ms: ms, error };
-        if let Some(letter) = dead_letter_ms.map(letter).filter(|letter| state.outbox.push(letter.clone())) {
-            count(&mut state.tally.dead_lettered, 1);
-            state.record_routed_letter(letter);
-        } else {
-            state.ends_mut().into_iter().for_each(|ends| ends.failed.insert(offset));
-            count(&mut self.excluded.entry(subscription).or_default().failed, 1);
-        }
     }
 }

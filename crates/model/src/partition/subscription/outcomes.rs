@@ -7,12 +7,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::ends::Ends;
-use super::{
-    DeadLetter, DeliveryCounters, Exclusions, Position, Retry, Settlement, SubscriptionChanged, SubscriptionRejected,
-    SubscriptionState, count,
-};
+use super::{DeadLetter, DeliveryCounters, End, Position, SkipReason, SubscriptionState, count};
 use crate::ids::{Offset, SubscriptionId};
-use crate::partition::trace::Notes;
 use crate::partition::{Deleted, OffsetFilter, OffsetSet, PartitionMachine};
 
 /// The size of a partition's dead and expired messages from which the oldest are forgotten.
@@ -40,27 +36,10 @@ pub struct Outcomes {
     pub(super) cancelled: OffsetSet,
     /// The attempts and the error of the newest dead letters, the oldest first.
     pub(super) errors: VecDeque<(Offset, u32, String)>,
-    cancelled_total: u64,
+    pub(super) cancelled_total: u64,
     /// `None` until a leader of feature level 6 has begun this part of the record. Encoded apart.
     #[serde(skip)]
     pub(super) ends: Option<Ends>,
-}
-
-/// The replicated state of one message in one subscription.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MessageState {
-    /// It isn't settled. It may have a failed attempt.
-    Unsettled(Option<Retry>),
-    /// It was acknowledged, if the subscription's filter matches it.
-    Done,
-    /// It became a dead letter. The attempts and the error are 0 and empty once they are forgotten.
-    Dead(u32, String),
-    /// It has expired.
-    Expired,
-    /// It was cancelled.
-    Cancelled,
-    /// It is gone, the subscription has skipped it, or its end wasn't recorded.
-    Unknown,
 }
 
 /// The number of a subscription's dead letters and expired messages.
@@ -104,9 +83,32 @@ impl Outcomes {
         self.ends.iter_mut().for_each(|ends| ends.forget_before(end));
     }
 
-    fn add_dead(&mut self, offset: Offset, attempts: u32, error: String) {
-        self.dead.insert(offset);
-        self.errors.push_back((offset, attempts, error));
+    /// Records `messages` ends, of which the log still has these `offsets`.
+    pub(super) fn add(&mut self, end: End, messages: u64, offsets: &OffsetSet) {
+        match end {
+            End::Dead => self.dead |= offsets,
+            End::Expired => self.expired |= offsets,
+            End::Cancelled => self.cancelled |= offsets,
+            End::Skipped(SkipReason::Failed) => self.ends.iter_mut().for_each(|ends| ends.failed |= offsets),
+            // A settled message without an outcome was acknowledged, unless the filter or the log says otherwise.
+            End::Acknowledged | End::Skipped(_) => {}
+        }
+        if matches!(end, End::Dead | End::Expired) {
+            count(&mut self.failures, messages);
+        }
+    }
+
+    /// Forgets the outcome of a message that is redriven.
+    pub(super) fn remove(&mut self, position: Position) {
+        let offset = position.offset();
+        self.dead.remove_range(&(offset..offset.next()));
+        self.expired.remove_range(&(offset..offset.next()));
+        self.errors.retain(|(other, ..)| *other != offset);
+        self.ends.iter_mut().for_each(|ends| ends.reopen(position));
+    }
+
+    pub(super) fn keep_errors(&mut self, letters: Vec<DeadLetter>) {
+        self.errors.extend(letters.into_iter().map(|letter| (letter.offset, letter.attempts, letter.error)));
         self.errors.drain(..self.errors.len().saturating_sub(ERRORS_KEPT));
     }
 
@@ -163,99 +165,31 @@ impl SubscriptionState {
         }
     }
 
-    /// Forgets the outcome of a message that is redriven.
-    pub(super) fn forget_outcome(&mut self, position: Position) {
-        let offset = position.offset();
-        if let Some(outcomes) = self.outcomes.as_mut().map(Arc::make_mut) {
-            outcomes.dead.remove_range(&(offset..offset.next()));
-            outcomes.expired.remove_range(&(offset..offset.next()));
-            outcomes.errors.retain(|(other, ..)| *other != offset);
-            outcomes.ends.iter_mut().for_each(|ends| ends.reopen(position));
+    /// Prepares the outcomes for a settlement that records some. If an older leader has ended messages without
+    /// recording them, no message before `log_end` counts as acknowledged.
+    pub(super) fn resume_outcomes(&mut self, log_end: Offset) {
+        let outcomes = self.outcomes.get_or_insert_default();
+        if outcomes.failures != failures(self.tally) {
+            let outcomes = Arc::make_mut(outcomes);
+            outcomes.failures = failures(self.tally);
+            outcomes.complete_from = log_end;
         }
     }
 
-    /// Records a dead letter that a route's transaction has just made. Feature level 5 doesn't record such letters.
-    pub(super) fn record_routed_letter(&mut self, letter: DeadLetter) {
-        if let Some(outcomes) = self.outcomes.as_mut().filter(|it| it.ends.is_some()).map(Arc::make_mut) {
-            count(&mut outcomes.failures, 1);
-            outcomes.add_dead(letter.offset, letter.attempts, letter.error);
-        }
+    /// The attempts and the error text of a dead message, while the subscription remembers them.
+    pub fn error_of_dead(&self, offset: Offset) -> Option<(u32, String)> {
+        let (_, attempts, error) = self.outcomes.as_ref()?.errors.iter().rfind(|(other, ..)| *other == offset)?;
+        Some((*attempts, error.clone()))
     }
 }
 
 impl PartitionMachine {
-    /// The state of a message in a subscription that starts at `start`.
-    pub fn message_state(&self, subscription: SubscriptionId, start: Offset, position: Position) -> MessageState {
-        let (offset, none) = (position.offset(), Outcomes::default());
-        let unbegun = SubscriptionState::begun(start, self.first_offset());
-        let state = self.subscriptions.get(subscription).unwrap_or(&unbegun);
-        let outcomes = state.outcomes.as_deref().unwrap_or(&none);
-        // Without a record of ends, only a queue's record of handled jobs can show that a settled job was skipped.
-        let is_unhandled = || self.jobs().handled.as_ref().is_some_and(|handled| handled.lacks(offset));
-
-        if outcomes.cancelled.contains(offset) {
-            MessageState::Cancelled
-        } else if offset < state.start || offset >= self.next_offset || self.deleted.contains(offset) {
-            MessageState::Unknown
-        } else if !state.is_settled(position) {
-            MessageState::Unsettled(state.retries.get(&position).cloned())
-        } else if outcomes.dead.contains(offset) {
-            let found = outcomes.errors.iter().rfind(|(other, ..)| *other == offset);
-            let (_, attempts, error) = found.cloned().unwrap_or_default();
-            MessageState::Dead(attempts, error)
-        } else if outcomes.expired.contains(offset) {
-            MessageState::Expired
-        } else if outcomes.failures != failures(state.tally)
-            || offset < outcomes.complete_from
-            || state.skipped.as_ref().is_some_and(|skipped| skipped.skips(offset))
-            || outcomes.ends.as_ref().map_or_else(is_unhandled, |ends| ends.denies_acknowledgement(position))
-        {
-            MessageState::Unknown
-        } else {
-            MessageState::Done
-        }
-    }
-
     /// Whether a further message may be cancelled.
     pub fn has_room_for_cancellations(&self) -> bool {
         let skipped = self.subscriptions.states.values().filter_map(|state| state.skipped.as_ref());
         let outcomes = self.subscriptions.states.values().filter_map(|state| state.outcomes.as_ref());
         skipped.map(|it| it.listed.bytes()).sum::<usize>() < SKIPPED_BYTES_MAX
             && outcomes.map(|it| size(&it.cancelled)).sum::<usize>() < CANCELLED_BYTES_MAX
-    }
-
-    /// Applies a settlement, and records its outcomes. `cancelled` become settled too.
-    pub(in crate::partition) fn settle_with_outcomes(
-        &mut self,
-        settlement: Settlement,
-        (notes, exclusions): (&Notes, &Exclusions),
-        cancelled: OffsetSet,
-    ) -> Result<SubscriptionChanged, SubscriptionRejected> {
-        let (id, log) = (settlement.subscription, self.log_start()..self.next_offset);
-        let before = self.subscriptions.get(id).map_or(0, |state| failures(state.tally));
-        let dead = Vec::from_iter(settlement.dead.iter().map(|(_, it)| (it.offset, it.attempts, it.error.clone())));
-        let overtaken = self.subscriptions.get(id).map(|state| state.overtaken_cancels(&settlement, &cancelled));
-        let cancelled = cancelled.without(&overtaken.unwrap_or_default());
-        let changed = self.settle(settlement, notes, Some(exclusions).filter(|it| !it.is_empty()))?;
-        let cancelled = cancelled.within(&log);
-        if let Some(handled) = &mut self.parts.jobs.handled {
-            cancelled.runs(log.clone()).for_each(|run| handled.insert(&run));
-        }
-        let Some(state) = self.subscriptions.states.get_mut(&id) else { return Ok(changed) };
-        state.skip(&cancelled, &self.deleted);
-        let outcomes = Arc::make_mut(state.outcomes.get_or_insert_default());
-        if std::mem::replace(&mut outcomes.failures, failures(state.tally)) != before {
-            outcomes.complete_from = log.end;
-        }
-        count(&mut outcomes.cancelled_total, cancelled.len());
-        outcomes.cancelled |= &cancelled;
-        notes.expired().for_each(|it| outcomes.expired.insert_range(&(it.start.max(log.start)..it.end.min(log.end))));
-        for (offset, attempts, error) in dead.into_iter().filter(|(offset, ..)| log.contains(offset)) {
-            outcomes.add_dead(offset, attempts, error);
-        }
-        outcomes.errors.drain(..outcomes.errors.len().saturating_sub(ERRORS_KEPT));
-        self.limit_outcomes();
-        Ok(changed)
     }
 
     /// Shrinks the largest record while all together are too large.

@@ -109,7 +109,6 @@ impl Subscriptions {
                     break;
                 }
                 state.lanes.entry(position.lane).or_default().remove(position.place);
-                state.forget_outcome(position);
                 // As a retry, the message is delivered even if the filter has changed.
                 let error = String::new();
                 let retry = Retry { attempts: 0, due_ms: 0, first_delivered_ms: 0, bytes, expires_ms, key, error };

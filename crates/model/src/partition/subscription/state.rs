@@ -99,14 +99,21 @@ impl SubscriptionState {
         self.outbox.sent(later.outbox.letters().next().map_or(u32::MAX, |(number, _)| number));
     }
 
-    pub(super) fn settle(&mut self, settlement: Settlement) {
+    /// Settles one message, and forgets its failed attempts.
+    pub(super) fn settle_position(&mut self, position: Position) {
+        self.retries.remove(&position);
+        let Position { lane, place } = position;
+        self.lanes.entry(lane).or_default().insert(place..place.next());
+    }
+
+    /// Applies the positions and the retries of a settlement. Returns the number of new dead letters.
+    pub(super) fn settle(&mut self, settlement: Settlement) -> u64 {
         // Dead-lettering settles a message, so that it happens only once.
+        let mut dead = 0;
         for (position, letter) in settlement.dead {
             if !self.is_settled(position) && self.outbox.push(letter) {
-                count(&mut self.tally.dead_lettered, 1);
-                self.retries.remove(&position);
-                let Position { lane, place } = position;
-                self.lanes.entry(lane).or_default().insert(place..place.next());
+                dead += 1;
+                self.settle_position(position);
             }
         }
         for (lane, settled) in settlement.settled {
@@ -126,8 +133,7 @@ impl SubscriptionState {
                 count(&mut self.tally.returned, 1);
             }
         }
-        count(&mut self.tally.acknowledged, settlement.acknowledged);
-        count(&mut self.tally.expired, settlement.expired);
+        dead
     }
 
     /// Resets the delivery state to `to`. Keeps the pending dead letters and the counters.

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Lane, LanePosition, Position, Subscriptions, count};
+use super::{Lane, LanePosition, Position, SubscriptionState};
 use crate::ids::{Offset, SubscriptionId};
 
 /// Messages that the filters of some subscriptions don't match.
@@ -25,26 +25,20 @@ pub struct UnmatchedRange {
     pub subscriptions: Vec<(SubscriptionId, u32)>,
 }
 
-impl Subscriptions {
-    /// Settles the messages, and counts them as filtered. A repeated command changes nothing. A message with a failed
-    /// attempt stays, because it has matched another filter of the subscription.
-    pub(in crate::partition) fn skip_unmatched(&mut self, unmatched: &Unmatched, log_end: Offset) {
-        for UnmatchedRange { offsets, subscriptions } in &unmatched.ranges {
-            let (start, end) = (offsets.start, offsets.end.min(log_end));
-            for (id, generation) in subscriptions.iter().filter(|_| start < end) {
-                let Some(state) = self.states.get_mut(id).filter(|it| it.generation == *generation) else { continue };
-                let retried = state.retries.range(Position::at(start)..Position::at(end)).map(|(at, _)| at.place);
-                let (settled, mut from) = (state.lanes.entry(Lane::LOG).or_default(), LanePosition::at(start));
-                for until in retried.chain([LanePosition::at(end)]) {
-                    let gaps = settled.gaps(from..until);
-                    let skipped = gaps.filter_map(|gap| gap.end.offset.checked_since(gap.start.offset)).sum();
-                    settled.insert(from..until);
-                    if skipped > 0 {
-                        count(&mut self.excluded.entry(*id).or_default().filtered, skipped);
-                    }
-                    from = until.next();
-                }
-            }
+impl SubscriptionState {
+    /// Settles messages that the filter doesn't match, and returns how many weren't settled yet. A message with a
+    /// failed attempt stays, because it has matched another filter of the subscription.
+    pub(super) fn settle_unmatched(&mut self, offsets: Range<Offset>) -> u64 {
+        let retries = self.retries.range(Position::at(offsets.start)..Position::at(offsets.end));
+        let settled = self.lanes.entry(Lane::LOG).or_default();
+        let mut from = LanePosition::at(offsets.start);
+        let mut skipped = 0;
+        for until in retries.map(|(position, _)| position.place).chain([LanePosition::at(offsets.end)]) {
+            let gaps = settled.gaps(from..until);
+            skipped += gaps.filter_map(|gap| gap.end.offset.checked_since(gap.start.offset)).sum::<u64>();
+            settled.insert(from..until);
+            from = until.next();
         }
+        skipped
     }
 }

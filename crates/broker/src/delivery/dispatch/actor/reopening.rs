@@ -6,7 +6,7 @@ use quorate_model::limits::REDRIVE_MESSAGES_MAX;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::partition::subscription::deliver::DispatchLimits;
 use quorate_model::partition::subscription::{
-    DeadLetterOutbox, EndsStep, MessageState, Position, Redrive, RedriveMessage,
+    DeadLetterOutbox, End as MessageEnd, EndsStep, Fate, Position, Redrive, RedriveMessage,
 };
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{Offset, PartitionCommand, Reason, SubscriptionInfo};
@@ -98,8 +98,8 @@ impl DispatchLoop {
 
     /// Whether a message has ended in another way since its dead letter. A seek keeps the unsent letters.
     fn has_ended_anew(&self, position: Position) -> bool {
-        let state = self.group.look(|machine| machine.message_state(self.subscription, Offset::ZERO, position));
-        matches!(state, Some(MessageState::Done | MessageState::Expired))
+        let fate = self.group.look(|machine| machine.fate(self.subscription, Offset::ZERO, position, true));
+        matches!(fate, Some(Fate::Ended(MessageEnd::Acknowledged | MessageEnd::Expired)))
     }
 
     /// Makes the actor apply a route's condition to all its redriven messages that have had no attempt yet.
