@@ -119,6 +119,24 @@ fn a_queue_frees_a_cancelled_job_as_handled() {
 }
 
 #[test]
+fn an_unknown_state_has_its_reason() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create events --partitions 1").ok();
+    let early = id(cluster.line("pub events early -o json"));
+    cluster.line("subscription create picky -t events --filter false").ok();
+    let unwanted = id(cluster.line("pub events unwanted -o json"));
+    let deleted = id(cluster.line("pub events deleted -o json"));
+    cluster.line(&format!("message delete {deleted}")).ok();
+
+    for (message, reason) in [(&early, "before_start"), (&unwanted, "filtered"), (&deleted, "not_found")] {
+        let status = cluster.line(&format!("message status {message} --subscription picky -o json")).ok().object();
+        assert_eq!(json!([status["state"], status["unknown_reason"]]), json!(["unknown", reason]));
+    }
+    let shown = cluster.line(&format!("message status {unwanted} --subscription picky")).ok();
+    assert!(shown.err.contains("filter doesn't match"), "{}", shown.err);
+}
+
+#[test]
 fn the_step_of_a_saga_is_not_cancelled() {
     let cluster = Cluster::start(1);
     cluster.line("topic create shop.sagas --keyed --partitions 1").ok();

@@ -138,7 +138,9 @@ pub use envelope::{
 pub use erasure::{Erasure, NodeErasure};
 pub use error::{Cause, ClientError, EnvelopeFault};
 pub use message::{Message, ReceivedMessage};
-pub use messages::{Cancellation, Deletion, MessagePage, MessageQuery, MessageState, MessageStatus, Messages};
+pub use messages::{
+    Cancellation, Deletion, MessagePage, MessageQuery, MessageState, MessageStatus, Messages, UnknownReason,
+};
 pub use placement::replicas::{ClusterReport, DivergedCopy, VerifiedPartition};
 pub use placement::{ClusterStatus, NodeStatus, PartitionCondition, PlannedMove, ReplicaMove};
 pub use proxy::Proxy;

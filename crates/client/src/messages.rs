@@ -10,7 +10,7 @@ use quorate_proto::v1 as pb;
 use quorate_proto::v1::message_service_client::MessageServiceClient;
 use quorate_types::limits::DELETIONS_MAX;
 
-pub use self::status::{Cancellation, MessageState, MessageStatus};
+pub use self::status::{Cancellation, MessageState, MessageStatus, UnknownReason};
 pub(crate) use self::waits::Waits;
 use crate::ANSWER_BYTES_MAX;
 use crate::call::call;

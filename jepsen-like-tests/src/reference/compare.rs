@@ -189,6 +189,15 @@ impl Run {
                 matches!(state.as_str(), "scheduled" | "retrying"),
                 shown.next_time.is_some(),
             );
+            let reason = shown.unknown_reason().as_str_name().trim_start_matches("UNKNOWN_REASON_").to_lowercase();
+            let is_reason_right = match state.as_str() {
+                "unknown" => self.model.is_unknown_because(subscription, place, &reason),
+                _ => reason == "unspecified",
+            };
+            if !is_reason_right {
+                let described = self.model.describe(subscription, place);
+                message.fail(&format!("a message that is {described} has the reason {reason}"), described, &shown);
+            }
             if let "running" | "retrying" | "dead" = state.as_str() {
                 let entry = &subscription.entries[&place];
                 let attempts = entry.failed_attempts + u32::from(entry.state == State::Held);

@@ -29,6 +29,7 @@ mod schedules;
 mod state;
 mod subscriptions;
 mod topics;
+mod unknown;
 
 pub(super) use self::deliveries::{BACKOFF_MS, Delivery};
 pub(super) use self::schedules::SCHEDULE_INTERVAL_MS;

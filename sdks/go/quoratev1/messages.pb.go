@@ -103,6 +103,75 @@ func (MessageState) EnumDescriptor() ([]byte, []int) {
 	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{0}
 }
 
+// Why the state of a message is UNKNOWN.
+type UnknownReason int32
+
+const (
+	// The state is another, or the leader runs 0.4.0.
+	UnknownReason_UNKNOWN_REASON_UNSPECIFIED UnknownReason = 0
+	// The topic doesn't have the message. A queue removes a finished job after its acknowledged retention.
+	UnknownReason_UNKNOWN_REASON_NOT_FOUND UnknownReason = 1
+	// The subscription's present filter doesn't match the message.
+	UnknownReason_UNKNOWN_REASON_FILTERED UnknownReason = 2
+	// The message lies before the subscription's start, or before its last seek.
+	UnknownReason_UNKNOWN_REASON_BEFORE_START UnknownReason = 3
+	// When the subscription was created, the queue's job was finished or belonged to another subscription.
+	UnknownReason_UNKNOWN_REASON_HANDLED_BEFORE UnknownReason = 4
+	// The filter or the route has failed for the message, and has made no dead letter.
+	UnknownReason_UNKNOWN_REASON_FAILED UnknownReason = 5
+	// The message has ended, but the subscription has no record of how.
+	UnknownReason_UNKNOWN_REASON_NOT_RECORDED UnknownReason = 6
+)
+
+// Enum value maps for UnknownReason.
+var (
+	UnknownReason_name = map[int32]string{
+		0: "UNKNOWN_REASON_UNSPECIFIED",
+		1: "UNKNOWN_REASON_NOT_FOUND",
+		2: "UNKNOWN_REASON_FILTERED",
+		3: "UNKNOWN_REASON_BEFORE_START",
+		4: "UNKNOWN_REASON_HANDLED_BEFORE",
+		5: "UNKNOWN_REASON_FAILED",
+		6: "UNKNOWN_REASON_NOT_RECORDED",
+	}
+	UnknownReason_value = map[string]int32{
+		"UNKNOWN_REASON_UNSPECIFIED":    0,
+		"UNKNOWN_REASON_NOT_FOUND":      1,
+		"UNKNOWN_REASON_FILTERED":       2,
+		"UNKNOWN_REASON_BEFORE_START":   3,
+		"UNKNOWN_REASON_HANDLED_BEFORE": 4,
+		"UNKNOWN_REASON_FAILED":         5,
+		"UNKNOWN_REASON_NOT_RECORDED":   6,
+	}
+)
+
+func (x UnknownReason) Enum() *UnknownReason {
+	p := new(UnknownReason)
+	*p = x
+	return p
+}
+
+func (x UnknownReason) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (UnknownReason) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorate_v1_messages_proto_enumTypes[1].Descriptor()
+}
+
+func (UnknownReason) Type() protoreflect.EnumType {
+	return &file_quorate_v1_messages_proto_enumTypes[1]
+}
+
+func (x UnknownReason) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use UnknownReason.Descriptor instead.
+func (UnknownReason) EnumDescriptor() ([]byte, []int) {
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{1}
+}
+
 type MessageStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	State MessageState           `protobuf:"varint,1,opt,name=state,proto3,enum=quorate.v1.MessageState" json:"state,omitempty"`
@@ -112,7 +181,8 @@ type MessageStatus struct {
 	NextTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=next_time,json=nextTime,proto3" json:"next_time,omitempty"`
 	// The error text of the last failed attempt, while RUNNING, RETRYING or DEAD. A partition keeps it for a
 	// subscription's newest 100 dead letters.
-	LastError     string `protobuf:"bytes,4,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
+	LastError     string        `protobuf:"bytes,4,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
+	UnknownReason UnknownReason `protobuf:"varint,5,opt,name=unknown_reason,json=unknownReason,proto3,enum=quorate.v1.UnknownReason" json:"unknown_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -173,6 +243,13 @@ func (x *MessageStatus) GetLastError() string {
 		return x.LastError
 	}
 	return ""
+}
+
+func (x *MessageStatus) GetUnknownReason() UnknownReason {
+	if x != nil {
+		return x.UnknownReason
+	}
+	return UnknownReason_UNKNOWN_REASON_UNSPECIFIED
 }
 
 type GetMessageStatusRequest struct {
@@ -1532,13 +1609,14 @@ var File_quorate_v1_messages_proto protoreflect.FileDescriptor
 const file_quorate_v1_messages_proto_rawDesc = "" +
 	"\n" +
 	"\x19quorate/v1/messages.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\x1a\x17quorate/v1/reader.proto\"\xb3\x01\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\x1a\x17quorate/v1/reader.proto\"\xf5\x01\n" +
 	"\rMessageStatus\x12.\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x18.quorate.v1.MessageStateR\x05state\x12\x1a\n" +
 	"\battempts\x18\x02 \x01(\rR\battempts\x127\n" +
 	"\tnext_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\bnextTime\x12\x1d\n" +
 	"\n" +
-	"last_error\x18\x04 \x01(\tR\tlastError\"\x8b\x01\n" +
+	"last_error\x18\x04 \x01(\tR\tlastError\x12@\n" +
+	"\x0eunknown_reason\x18\x05 \x01(\x0e2\x19.quorate.v1.UnknownReasonR\runknownReason\"\x8b\x01\n" +
 	"\x17GetMessageStatusRequest\x12\x1d\n" +
 	"\n" +
 	"message_id\x18\x01 \x01(\tR\tmessageId\x12\"\n" +
@@ -1649,7 +1727,15 @@ const file_quorate_v1_messages_proto_rawDesc = "" +
 	"\x12MESSAGE_STATE_DEAD\x10\x06\x12\x1b\n" +
 	"\x17MESSAGE_STATE_CANCELLED\x10\a\x12\x19\n" +
 	"\x15MESSAGE_STATE_EXPIRED\x10\b\x12\x19\n" +
-	"\x15MESSAGE_STATE_UNKNOWN\x10\t2\xd0\a\n" +
+	"\x15MESSAGE_STATE_UNKNOWN\x10\t*\xea\x01\n" +
+	"\rUnknownReason\x12\x1e\n" +
+	"\x1aUNKNOWN_REASON_UNSPECIFIED\x10\x00\x12\x1c\n" +
+	"\x18UNKNOWN_REASON_NOT_FOUND\x10\x01\x12\x1b\n" +
+	"\x17UNKNOWN_REASON_FILTERED\x10\x02\x12\x1f\n" +
+	"\x1bUNKNOWN_REASON_BEFORE_START\x10\x03\x12!\n" +
+	"\x1dUNKNOWN_REASON_HANDLED_BEFORE\x10\x04\x12\x19\n" +
+	"\x15UNKNOWN_REASON_FAILED\x10\x05\x12\x1f\n" +
+	"\x1bUNKNOWN_REASON_NOT_RECORDED\x10\x062\xd0\a\n" +
 	"\x0eMessageService\x12n\n" +
 	"\n" +
 	"GetMessage\x12\x1d.quorate.v1.GetMessageRequest\x1a\x1e.quorate.v1.GetMessageResponse\"!\x82\xd3\xe4\x93\x02\x1b\x12\x19/v1/messages/{message_id}\x12z\n" +
@@ -1674,84 +1760,86 @@ func file_quorate_v1_messages_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_messages_proto_rawDescData
 }
 
-var file_quorate_v1_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_quorate_v1_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
 var file_quorate_v1_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_quorate_v1_messages_proto_goTypes = []any{
 	(MessageState)(0),                // 0: quorate.v1.MessageState
-	(*MessageStatus)(nil),            // 1: quorate.v1.MessageStatus
-	(*GetMessageStatusRequest)(nil),  // 2: quorate.v1.GetMessageStatusRequest
-	(*GetMessageStatusResponse)(nil), // 3: quorate.v1.GetMessageStatusResponse
-	(*WatchMessagesRequest)(nil),     // 4: quorate.v1.WatchMessagesRequest
-	(*MessageWatch)(nil),             // 5: quorate.v1.MessageWatch
-	(*WatchMessagesResponse)(nil),    // 6: quorate.v1.WatchMessagesResponse
-	(*MessageWatchResult)(nil),       // 7: quorate.v1.MessageWatchResult
-	(*CancelMessageRequest)(nil),     // 8: quorate.v1.CancelMessageRequest
-	(*CancelMessageResponse)(nil),    // 9: quorate.v1.CancelMessageResponse
-	(*GetMessageRequest)(nil),        // 10: quorate.v1.GetMessageRequest
-	(*GetMessageResponse)(nil),       // 11: quorate.v1.GetMessageResponse
-	(*TraceMessageRequest)(nil),      // 12: quorate.v1.TraceMessageRequest
-	(*TraceMessageResponse)(nil),     // 13: quorate.v1.TraceMessageResponse
-	(*SubscriptionTrace)(nil),        // 14: quorate.v1.SubscriptionTrace
-	(*TraceCopy)(nil),                // 15: quorate.v1.TraceCopy
-	(*TraceEvent)(nil),               // 16: quorate.v1.TraceEvent
-	(*ListMessagesRequest)(nil),      // 17: quorate.v1.ListMessagesRequest
-	(*ListMessagesResponse)(nil),     // 18: quorate.v1.ListMessagesResponse
-	(*DeleteMessagesRequest)(nil),    // 19: quorate.v1.DeleteMessagesRequest
-	(*DeleteMessagesResponse)(nil),   // 20: quorate.v1.DeleteMessagesResponse
-	(*PurgeMessagesRequest)(nil),     // 21: quorate.v1.PurgeMessagesRequest
-	(*PurgeMessagesResponse)(nil),    // 22: quorate.v1.PurgeMessagesResponse
-	(*timestamppb.Timestamp)(nil),    // 23: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),      // 24: google.protobuf.Duration
-	(*PublishError)(nil),             // 25: quorate.v1.PublishError
-	(*ReceivedMessage)(nil),          // 26: quorate.v1.ReceivedMessage
-	(*Position)(nil),                 // 27: quorate.v1.Position
-	(*PartitionPosition)(nil),        // 28: quorate.v1.PartitionPosition
+	(UnknownReason)(0),               // 1: quorate.v1.UnknownReason
+	(*MessageStatus)(nil),            // 2: quorate.v1.MessageStatus
+	(*GetMessageStatusRequest)(nil),  // 3: quorate.v1.GetMessageStatusRequest
+	(*GetMessageStatusResponse)(nil), // 4: quorate.v1.GetMessageStatusResponse
+	(*WatchMessagesRequest)(nil),     // 5: quorate.v1.WatchMessagesRequest
+	(*MessageWatch)(nil),             // 6: quorate.v1.MessageWatch
+	(*WatchMessagesResponse)(nil),    // 7: quorate.v1.WatchMessagesResponse
+	(*MessageWatchResult)(nil),       // 8: quorate.v1.MessageWatchResult
+	(*CancelMessageRequest)(nil),     // 9: quorate.v1.CancelMessageRequest
+	(*CancelMessageResponse)(nil),    // 10: quorate.v1.CancelMessageResponse
+	(*GetMessageRequest)(nil),        // 11: quorate.v1.GetMessageRequest
+	(*GetMessageResponse)(nil),       // 12: quorate.v1.GetMessageResponse
+	(*TraceMessageRequest)(nil),      // 13: quorate.v1.TraceMessageRequest
+	(*TraceMessageResponse)(nil),     // 14: quorate.v1.TraceMessageResponse
+	(*SubscriptionTrace)(nil),        // 15: quorate.v1.SubscriptionTrace
+	(*TraceCopy)(nil),                // 16: quorate.v1.TraceCopy
+	(*TraceEvent)(nil),               // 17: quorate.v1.TraceEvent
+	(*ListMessagesRequest)(nil),      // 18: quorate.v1.ListMessagesRequest
+	(*ListMessagesResponse)(nil),     // 19: quorate.v1.ListMessagesResponse
+	(*DeleteMessagesRequest)(nil),    // 20: quorate.v1.DeleteMessagesRequest
+	(*DeleteMessagesResponse)(nil),   // 21: quorate.v1.DeleteMessagesResponse
+	(*PurgeMessagesRequest)(nil),     // 22: quorate.v1.PurgeMessagesRequest
+	(*PurgeMessagesResponse)(nil),    // 23: quorate.v1.PurgeMessagesResponse
+	(*timestamppb.Timestamp)(nil),    // 24: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),      // 25: google.protobuf.Duration
+	(*PublishError)(nil),             // 26: quorate.v1.PublishError
+	(*ReceivedMessage)(nil),          // 27: quorate.v1.ReceivedMessage
+	(*Position)(nil),                 // 28: quorate.v1.Position
+	(*PartitionPosition)(nil),        // 29: quorate.v1.PartitionPosition
 }
 var file_quorate_v1_messages_proto_depIdxs = []int32{
 	0,  // 0: quorate.v1.MessageStatus.state:type_name -> quorate.v1.MessageState
-	23, // 1: quorate.v1.MessageStatus.next_time:type_name -> google.protobuf.Timestamp
-	24, // 2: quorate.v1.GetMessageStatusRequest.wait:type_name -> google.protobuf.Duration
-	1,  // 3: quorate.v1.GetMessageStatusResponse.status:type_name -> quorate.v1.MessageStatus
-	5,  // 4: quorate.v1.WatchMessagesRequest.add:type_name -> quorate.v1.MessageWatch
-	7,  // 5: quorate.v1.WatchMessagesResponse.results:type_name -> quorate.v1.MessageWatchResult
-	1,  // 6: quorate.v1.MessageWatchResult.status:type_name -> quorate.v1.MessageStatus
-	25, // 7: quorate.v1.MessageWatchResult.error:type_name -> quorate.v1.PublishError
-	1,  // 8: quorate.v1.CancelMessageResponse.status:type_name -> quorate.v1.MessageStatus
-	26, // 9: quorate.v1.GetMessageResponse.message:type_name -> quorate.v1.ReceivedMessage
-	24, // 10: quorate.v1.TraceMessageRequest.search:type_name -> google.protobuf.Duration
-	16, // 11: quorate.v1.TraceMessageResponse.events:type_name -> quorate.v1.TraceEvent
-	14, // 12: quorate.v1.TraceMessageResponse.subscriptions:type_name -> quorate.v1.SubscriptionTrace
-	16, // 13: quorate.v1.SubscriptionTrace.events:type_name -> quorate.v1.TraceEvent
-	15, // 14: quorate.v1.SubscriptionTrace.copies:type_name -> quorate.v1.TraceCopy
-	23, // 15: quorate.v1.TraceEvent.time:type_name -> google.protobuf.Timestamp
-	27, // 16: quorate.v1.ListMessagesRequest.start:type_name -> quorate.v1.Position
-	23, // 17: quorate.v1.ListMessagesRequest.end_time:type_name -> google.protobuf.Timestamp
-	0,  // 18: quorate.v1.ListMessagesRequest.states:type_name -> quorate.v1.MessageState
-	26, // 19: quorate.v1.ListMessagesResponse.messages:type_name -> quorate.v1.ReceivedMessage
-	1,  // 20: quorate.v1.ListMessagesResponse.statuses:type_name -> quorate.v1.MessageStatus
-	27, // 21: quorate.v1.PurgeMessagesRequest.before:type_name -> quorate.v1.Position
-	28, // 22: quorate.v1.PurgeMessagesRequest.partitions:type_name -> quorate.v1.PartitionPosition
-	10, // 23: quorate.v1.MessageService.GetMessage:input_type -> quorate.v1.GetMessageRequest
-	12, // 24: quorate.v1.MessageService.TraceMessage:input_type -> quorate.v1.TraceMessageRequest
-	17, // 25: quorate.v1.MessageService.ListMessages:input_type -> quorate.v1.ListMessagesRequest
-	19, // 26: quorate.v1.MessageService.DeleteMessages:input_type -> quorate.v1.DeleteMessagesRequest
-	21, // 27: quorate.v1.MessageService.PurgeMessages:input_type -> quorate.v1.PurgeMessagesRequest
-	2,  // 28: quorate.v1.MessageService.GetMessageStatus:input_type -> quorate.v1.GetMessageStatusRequest
-	4,  // 29: quorate.v1.MessageService.WatchMessages:input_type -> quorate.v1.WatchMessagesRequest
-	8,  // 30: quorate.v1.MessageService.CancelMessage:input_type -> quorate.v1.CancelMessageRequest
-	11, // 31: quorate.v1.MessageService.GetMessage:output_type -> quorate.v1.GetMessageResponse
-	13, // 32: quorate.v1.MessageService.TraceMessage:output_type -> quorate.v1.TraceMessageResponse
-	18, // 33: quorate.v1.MessageService.ListMessages:output_type -> quorate.v1.ListMessagesResponse
-	20, // 34: quorate.v1.MessageService.DeleteMessages:output_type -> quorate.v1.DeleteMessagesResponse
-	22, // 35: quorate.v1.MessageService.PurgeMessages:output_type -> quorate.v1.PurgeMessagesResponse
-	3,  // 36: quorate.v1.MessageService.GetMessageStatus:output_type -> quorate.v1.GetMessageStatusResponse
-	6,  // 37: quorate.v1.MessageService.WatchMessages:output_type -> quorate.v1.WatchMessagesResponse
-	9,  // 38: quorate.v1.MessageService.CancelMessage:output_type -> quorate.v1.CancelMessageResponse
-	31, // [31:39] is the sub-list for method output_type
-	23, // [23:31] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	24, // 1: quorate.v1.MessageStatus.next_time:type_name -> google.protobuf.Timestamp
+	1,  // 2: quorate.v1.MessageStatus.unknown_reason:type_name -> quorate.v1.UnknownReason
+	25, // 3: quorate.v1.GetMessageStatusRequest.wait:type_name -> google.protobuf.Duration
+	2,  // 4: quorate.v1.GetMessageStatusResponse.status:type_name -> quorate.v1.MessageStatus
+	6,  // 5: quorate.v1.WatchMessagesRequest.add:type_name -> quorate.v1.MessageWatch
+	8,  // 6: quorate.v1.WatchMessagesResponse.results:type_name -> quorate.v1.MessageWatchResult
+	2,  // 7: quorate.v1.MessageWatchResult.status:type_name -> quorate.v1.MessageStatus
+	26, // 8: quorate.v1.MessageWatchResult.error:type_name -> quorate.v1.PublishError
+	2,  // 9: quorate.v1.CancelMessageResponse.status:type_name -> quorate.v1.MessageStatus
+	27, // 10: quorate.v1.GetMessageResponse.message:type_name -> quorate.v1.ReceivedMessage
+	25, // 11: quorate.v1.TraceMessageRequest.search:type_name -> google.protobuf.Duration
+	17, // 12: quorate.v1.TraceMessageResponse.events:type_name -> quorate.v1.TraceEvent
+	15, // 13: quorate.v1.TraceMessageResponse.subscriptions:type_name -> quorate.v1.SubscriptionTrace
+	17, // 14: quorate.v1.SubscriptionTrace.events:type_name -> quorate.v1.TraceEvent
+	16, // 15: quorate.v1.SubscriptionTrace.copies:type_name -> quorate.v1.TraceCopy
+	24, // 16: quorate.v1.TraceEvent.time:type_name -> google.protobuf.Timestamp
+	28, // 17: quorate.v1.ListMessagesRequest.start:type_name -> quorate.v1.Position
+	24, // 18: quorate.v1.ListMessagesRequest.end_time:type_name -> google.protobuf.Timestamp
+	0,  // 19: quorate.v1.ListMessagesRequest.states:type_name -> quorate.v1.MessageState
+	27, // 20: quorate.v1.ListMessagesResponse.messages:type_name -> quorate.v1.ReceivedMessage
+	2,  // 21: quorate.v1.ListMessagesResponse.statuses:type_name -> quorate.v1.MessageStatus
+	28, // 22: quorate.v1.PurgeMessagesRequest.before:type_name -> quorate.v1.Position
+	29, // 23: quorate.v1.PurgeMessagesRequest.partitions:type_name -> quorate.v1.PartitionPosition
+	11, // 24: quorate.v1.MessageService.GetMessage:input_type -> quorate.v1.GetMessageRequest
+	13, // 25: quorate.v1.MessageService.TraceMessage:input_type -> quorate.v1.TraceMessageRequest
+	18, // 26: quorate.v1.MessageService.ListMessages:input_type -> quorate.v1.ListMessagesRequest
+	20, // 27: quorate.v1.MessageService.DeleteMessages:input_type -> quorate.v1.DeleteMessagesRequest
+	22, // 28: quorate.v1.MessageService.PurgeMessages:input_type -> quorate.v1.PurgeMessagesRequest
+	3,  // 29: quorate.v1.MessageService.GetMessageStatus:input_type -> quorate.v1.GetMessageStatusRequest
+	5,  // 30: quorate.v1.MessageService.WatchMessages:input_type -> quorate.v1.WatchMessagesRequest
+	9,  // 31: quorate.v1.MessageService.CancelMessage:input_type -> quorate.v1.CancelMessageRequest
+	12, // 32: quorate.v1.MessageService.GetMessage:output_type -> quorate.v1.GetMessageResponse
+	14, // 33: quorate.v1.MessageService.TraceMessage:output_type -> quorate.v1.TraceMessageResponse
+	19, // 34: quorate.v1.MessageService.ListMessages:output_type -> quorate.v1.ListMessagesResponse
+	21, // 35: quorate.v1.MessageService.DeleteMessages:output_type -> quorate.v1.DeleteMessagesResponse
+	23, // 36: quorate.v1.MessageService.PurgeMessages:output_type -> quorate.v1.PurgeMessagesResponse
+	4,  // 37: quorate.v1.MessageService.GetMessageStatus:output_type -> quorate.v1.GetMessageStatusResponse
+	7,  // 38: quorate.v1.MessageService.WatchMessages:output_type -> quorate.v1.WatchMessagesResponse
+	10, // 39: quorate.v1.MessageService.CancelMessage:output_type -> quorate.v1.CancelMessageResponse
+	32, // [32:40] is the sub-list for method output_type
+	24, // [24:32] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_messages_proto_init() }
@@ -1771,7 +1859,7 @@ func file_quorate_v1_messages_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_messages_proto_rawDesc), len(file_quorate_v1_messages_proto_rawDesc)),
-			NumEnums:      1,
+			NumEnums:      2,
 			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,

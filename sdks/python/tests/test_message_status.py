@@ -49,6 +49,7 @@ def test_a_message_is_scheduled_expired_or_unknown(client: Client) -> None:
     assert client.messages.status("workers", later) == MessageStatus("scheduled", next_time=due)
     assert client.messages.wait("workers", client.publish("jobs", "brief", expire=0.5).message_id).state == "expired"
     assert client.messages.wait("nobody", later) == MessageStatus("unknown")
+    assert client.messages.status("nobody", later).unknown_reason == "filtered"
     assert client.messages.cancel("nobody", later) == Cancellation(False, MessageStatus("unknown"))
 
 

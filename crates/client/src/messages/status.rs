@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use quorate_proto::v1 as pb;
-pub use quorate_proto::v1::MessageState;
 use quorate_proto::v1::message_service_client::MessageServiceClient;
+pub use quorate_proto::v1::{MessageState, UnknownReason};
 use quorate_types::{Executed, Reason};
 use tokio::time::{sleep, timeout_at};
 
@@ -31,6 +31,8 @@ pub struct MessageStatus {
     pub next_time: Option<SystemTime>,
     /// The error text of the last failed attempt, while it is running, retrying or dead. Empty: none is known.
     pub last_error: String,
+    /// Why the state is unknown. `None`: the state is another, or the node runs 0.4.0.
+    pub unknown_reason: Option<UnknownReason>,
 }
 
 /// The result of a cancellation.
@@ -53,7 +55,8 @@ impl MessageStatus {
 
     fn of(wire: pb::MessageStatus) -> Self {
         let (state, next_time) = (wire.state(), wire.next_time.and_then(|time| time.try_into().ok()));
-        Self { state, attempts: wire.attempts, next_time, last_error: wire.last_error }
+        let unknown_reason = Some(wire.unknown_reason()).filter(|reason| *reason != UnknownReason::Unspecified);
+        Self { state, attempts: wire.attempts, next_time, last_error: wire.last_error, unknown_reason }
     }
 }
 

@@ -43,7 +43,7 @@ impl Topic {
 
 impl Subscription {
     /// The filter's result for an unsettled message. A message that was attempted before is delivered regardless.
-    fn takes(&self, entry: &Entry, content: &Content) -> Option<bool> {
+    pub(super) fn takes(&self, entry: &Entry, content: &Content) -> Option<bool> {
         let was_attempted = entry.state == State::Held || entry.failed_attempts > 0;
         let is_exempt = was_attempted || (entry.is_redriven && self.route.is_none());
         if is_exempt { Some(true) } else { self.filter.evaluate(content) }
@@ -131,7 +131,11 @@ impl Model {
         messages.filter_map(|(place, message)| Some((*place, subscription.entries.get(place)?, &message.content)))
     }
 
-    fn entry_at<'a>(&'a self, subscription: &'a Subscription, place: Place) -> Option<(&'a Entry, &'a Content)> {
+    pub(super) fn entry_at<'a>(
+        &'a self,
+        subscription: &'a Subscription,
+        place: Place,
+    ) -> Option<(&'a Entry, &'a Content)> {
         let message = self.topics.get(&subscription.topic)?.messages.get(&place)?;
         Some((subscription.entries.get(&place)?, &message.content))
     }

@@ -3,7 +3,7 @@
 import asyncio
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Literal
 
@@ -30,6 +30,9 @@ _WIRE_STATES: dict[MessageState, v1.MessageState.ValueType] = {
     "unknown": v1.MessageState.MESSAGE_STATE_UNKNOWN,
 }
 _STATES = {wire: state for state, wire in _WIRE_STATES.items()}
+_UNKNOWN_REASONS = {
+    wire: name.removeprefix("UNKNOWN_REASON_").lower() for name, wire in v1.UnknownReason.items() if wire
+}
 _PAGE_SIZE_MAX = 1_000
 # The first waits are calls of their own, which report an end soonest. All further ones share a stream, so that they
 # don't crowd out the client's other calls. If the stream can't report an end, the wait polls.
@@ -47,12 +50,15 @@ class MessageStatus:
         attempts: The attempts so far, while it is running, retrying or dead.
         next_time: When it is due, while it is scheduled or retrying.
         last_error: The error of the last failed attempt, while it is running, retrying or dead. Empty: none is known.
+        unknown_reason: Why the state is "unknown", such as "not_found" or "filtered". Empty: the state is another, or
+            the node runs 0.4.0. Comparisons ignore it.
     """
 
     state: MessageState
     attempts: int = 0
     next_time: datetime | None = None
     last_error: str = ""
+    unknown_reason: str = field(default="", compare=False)
 
     @property
     def has_ended(self) -> bool:
@@ -190,4 +196,5 @@ def _wire_states(states: Sequence[MessageState]) -> Iterable[v1.MessageState.Val
 
 def _status_of(wire: v1.MessageStatus) -> MessageStatus:
     next_time = wire.next_time.ToDatetime(UTC) if wire.HasField("next_time") else None
-    return MessageStatus(_STATES.get(wire.state, "unknown"), wire.attempts, next_time, wire.last_error)
+    reason = _UNKNOWN_REASONS.get(wire.unknown_reason, "")
+    return MessageStatus(_STATES.get(wire.state, "unknown"), wire.attempts, next_time, wire.last_error, reason)

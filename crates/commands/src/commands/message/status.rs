@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use quorate_client::{MessageState, MessageStatus, Messages};
+use quorate_client::{MessageState, MessageStatus, Messages, UnknownReason};
 use serde::Serialize;
 
 use crate::commands::schedule::shown;
 use crate::commands::subscription::details::time_text;
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::terminal::notice;
 
 #[derive(Debug, Args)]
 pub(crate) struct Delivery {
@@ -56,12 +57,18 @@ pub(super) struct Row<'a> {
     attempts: u32,
     next_time: Option<String>,
     last_error: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unknown_reason: Option<String>,
 }
 
 impl<'a> Row<'a> {
     pub(super) fn of(status: &'a MessageStatus) -> Self {
         let last_error = Some(status.last_error.as_str()).filter(|error| !error.is_empty());
-        Self { state: name(status), attempts: status.attempts, next_time: status.next_time.map(time_text), last_error }
+        let next_time = status.next_time.map(time_text);
+        let unknown_reason = status
+            .unknown_reason
+            .map(|reason| reason.as_str_name().trim_start_matches("UNKNOWN_REASON_").to_lowercase());
+        Self { state: name(status), attempts: status.attempts, next_time, last_error, unknown_reason }
     }
 }
 
@@ -79,6 +86,21 @@ fn text(status: &MessageStatus) -> String {
     Vec::from_iter(parts.into_iter().flatten()).join("; ")
 }
 
+/// Says why the state of a message is unknown.
+fn explanation(reason: UnknownReason) -> Option<&'static str> {
+    Some(match reason {
+        UnknownReason::Unspecified => return None,
+        UnknownReason::NotFound => {
+            "the topic doesn't have the message; a queue removes finished jobs after --retention-acknowledged"
+        }
+        UnknownReason::Filtered => "the subscription's filter doesn't match the message",
+        UnknownReason::BeforeStart => "the message lies before the subscription's start or its last seek",
+        UnknownReason::HandledBefore => "the job was finished or had another subscription when this one was created",
+        UnknownReason::Failed => "the subscription's filter or route has failed for the message",
+        UnknownReason::NotRecorded => "the message has ended, but the subscription has no record of how",
+    })
+}
+
 impl Delivery {
     pub(super) async fn status(
         &self,
@@ -88,6 +110,9 @@ impl Delivery {
     ) -> Result<(), Failure> {
         let status = client.wait(&self.subscription, &self.message_id, wait.unwrap_or_default()).await?;
         output.result(&Row::of(&status), || text(&status))?;
+        if let Some(explanation) = status.unknown_reason.and_then(explanation).filter(|_| !output.is_json()) {
+            notice!("{explanation}");
+        }
         match wait.filter(|_| !status.has_ended()) {
             Some(wait) => {
                 Err(Failure::new(format!("the message hasn't ended within {}", humantime::format_duration(wait))))

@@ -191,6 +191,7 @@ from .messages_pb2 import DeleteMessagesResponse as DeleteMessagesResponse
 from .messages_pb2 import PurgeMessagesRequest as PurgeMessagesRequest
 from .messages_pb2 import PurgeMessagesResponse as PurgeMessagesResponse
 from .messages_pb2 import MessageState as MessageState
+from .messages_pb2 import UnknownReason as UnknownReason
 from .request_pb2 import SendRequestRequest as SendRequestRequest
 from .request_pb2 import SendRequestResponse as SendRequestResponse
 from .request_pb2 import BatchSendRequestsRequest as BatchSendRequestsRequest

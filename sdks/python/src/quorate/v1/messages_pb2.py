@@ -29,59 +29,61 @@ from quorate.v1 import publisher_pb2 as quorate_dot_v1_dot_publisher__pb2
 from quorate.v1 import reader_pb2 as quorate_dot_v1_dot_reader__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quorate/v1/messages.proto\x12\nquorate.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\x1a\x17quorate/v1/reader.proto\"\xb3\x01\n\rMessageStatus\x12.\n\x05state\x18\x01 \x01(\x0e\x32\x18.quorate.v1.MessageStateR\x05state\x12\x1a\n\x08\x61ttempts\x18\x02 \x01(\rR\x08\x61ttempts\x12\x37\n\tnext_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x08nextTime\x12\x1d\n\nlast_error\x18\x04 \x01(\tR\tlastError\"\x8b\x01\n\x17GetMessageStatusRequest\x12\x1d\n\nmessage_id\x18\x01 \x01(\tR\tmessageId\x12\"\n\x0csubscription\x18\x02 \x01(\tR\x0csubscription\x12-\n\x04wait\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x04wait\"M\n\x18GetMessageStatusResponse\x12\x31\n\x06status\x18\x01 \x01(\x0b\x32\x19.quorate.v1.MessageStatusR\x06status\"Z\n\x14WatchMessagesRequest\x12*\n\x03\x61\x64\x64\x18\x01 \x03(\x0b\x32\x18.quorate.v1.MessageWatchR\x03\x61\x64\x64\x12\x16\n\x06remove\x18\x02 \x03(\x04R\x06remove\"l\n\x0cMessageWatch\x12\x19\n\x08watch_id\x18\x01 \x01(\x04R\x07watchId\x12\x1d\n\nmessage_id\x18\x02 \x01(\tR\tmessageId\x12\"\n\x0csubscription\x18\x03 \x01(\tR\x0csubscription\"Q\n\x15WatchMessagesResponse\x12\x38\n\x07results\x18\x01 \x03(\x0b\x32\x1e.quorate.v1.MessageWatchResultR\x07results\"\xa1\x01\n\x12MessageWatchResult\x12\x19\n\x08watch_id\x18\x01 \x01(\x04R\x07watchId\x12\x33\n\x06status\x18\x02 \x01(\x0b\x32\x19.quorate.v1.MessageStatusH\x00R\x06status\x12\x30\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x18.quorate.v1.PublishErrorH\x00R\x05\x65rrorB\t\n\x07outcome\"\x81\x01\n\x14\x43\x61ncelMessageRequest\x12\x1d\n\nmessage_id\x18\x01 \x01(\tR\tmessageId\x12\"\n\x0csubscription\x18\x02 \x01(\tR\x0csubscription\x12&\n\x0f\x65ven_if_running\x18\x03 \x01(\x08R\revenIfRunning\"h\n\x15\x43\x61ncelMessageResponse\x12\x1c\n\tcancelled\x18\x01 \x01(\x08R\tcancelled\x12\x31\n\x06status\x18\x02 \x01(\x0b\x32\x19.quorate.v1.MessageStatusR\x06status\"2\n\x11GetMessageRequest\x12\x1d\n\nmessage_id\x18\x01 \x01(\tR\tmessageId\"K\n\x12GetMessageResponse\x12\x35\n\x07message\x18\x01 \x01(\x0b\x32\x1b.quorate.v1.ReceivedMessageR\x07message\"g\n\x13TraceMessageRequest\x12\x1d\n\nmessage_id\x18\x01 \x01(\tR\tmessageId\x12\x31\n\x06search\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\x06search\"\xbf\x02\n\x14TraceMessageResponse\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12\x16\n\x06offset\x18\x03 \x01(\x04R\x06offset\x12\x14\n\x05\x62ytes\x18\x04 \x01(\x04R\x05\x62ytes\x12!\n\x0cordering_key\x18\x05 \x01(\tR\x0borderingKey\x12.\n\x06\x65vents\x18\x06 \x03(\x0b\x32\x16.quorate.v1.TraceEventR\x06\x65vents\x12\x43\n\rsubscriptions\x18\x07 \x03(\x0b\x32\x1d.quorate.v1.SubscriptionTraceR\rsubscriptions\x12-\n\x12unsearched_entries\x18\x08 \x01(\x04R\x11unsearchedEntries\"\xeb\x01\n\x11SubscriptionTrace\x12\"\n\x0csubscription\x18\x01 \x01(\tR\x0csubscription\x12\x14\n\x05state\x18\x02 \x01(\tR\x05state\x12\x16\n\x06\x64\x65tail\x18\x03 \x01(\tR\x06\x64\x65tail\x12.\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x16.quorate.v1.TraceEventR\x06\x65vents\x12-\n\x06\x63opies\x18\x05 \x03(\x0b\x32\x15.quorate.v1.TraceCopyR\x06\x63opies\x12%\n\x0eomitted_copies\x18\x06 \x01(\x04R\romittedCopies\"r\n\tTraceCopy\x12\x12\n\x04kind\x18\x01 \x01(\tR\x04kind\x12\x14\n\x05topic\x18\x02 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x03 \x01(\rR\tpartition\x12\x1d\n\nmessage_id\x18\x04 \x01(\tR\tmessageId\"h\n\nTraceEvent\x12\x12\n\x04kind\x18\x01 \x01(\tR\x04kind\x12.\n\x04time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x04time\x12\x16\n\x06\x64\x65tail\x18\x03 \x01(\tR\x06\x64\x65tail\"\x9e\x03\n\x13ListMessagesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n\npartitions\x18\x02 \x03(\rR\npartitions\x12*\n\x05start\x18\x03 \x01(\x0b\x32\x14.quorate.v1.PositionR\x05start\x12\x35\n\x08\x65nd_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x07\x65ndTime\x12!\n\x0cordering_key\x18\x05 \x01(\tR\x0borderingKey\x12\x16\n\x06\x66ilter\x18\x06 \x01(\tR\x06\x66ilter\x12!\n\x0cwithout_data\x18\x07 \x01(\x08R\x0bwithoutData\x12\x1b\n\tpage_size\x18\x08 \x01(\rR\x08pageSize\x12\x1d\n\npage_token\x18\t \x01(\tR\tpageToken\x12\"\n\x0csubscription\x18\n \x01(\tR\x0csubscription\x12\x30\n\x06states\x18\x0b \x03(\x0e\x32\x18.quorate.v1.MessageStateR\x06states\"\xae\x01\n\x14ListMessagesResponse\x12\x37\n\x08messages\x18\x01 \x03(\x0b\x32\x1b.quorate.v1.ReceivedMessageR\x08messages\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x35\n\x08statuses\x18\x03 \x03(\x0b\x32\x19.quorate.v1.MessageStatusR\x08statuses\"8\n\x15\x44\x65leteMessagesRequest\x12\x1f\n\x0bmessage_ids\x18\x01 \x03(\tR\nmessageIds\"J\n\x16\x44\x65leteMessagesResponse\x12\x18\n\x07\x64\x65leted\x18\x01 \x01(\x04R\x07\x64\x65leted\x12\x16\n\x06\x61\x62sent\x18\x02 \x01(\x04R\x06\x61\x62sent\"\x99\x01\n\x14PurgeMessagesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n\x06\x62\x65\x66ore\x18\x02 \x01(\x0b\x32\x14.quorate.v1.PositionR\x06\x62\x65\x66ore\x12=\n\npartitions\x18\x03 \x03(\x0b\x32\x1d.quorate.v1.PartitionPositionR\npartitions\"1\n\x15PurgeMessagesResponse\x12\x18\n\x07\x64\x65leted\x18\x01 \x01(\x04R\x07\x64\x65leted*\x9f\x02\n\x0cMessageState\x12\x1d\n\x19MESSAGE_STATE_UNSPECIFIED\x10\x00\x12\x1b\n\x17MESSAGE_STATE_SCHEDULED\x10\x01\x12\x19\n\x15MESSAGE_STATE_WAITING\x10\x02\x12\x19\n\x15MESSAGE_STATE_RUNNING\x10\x03\x12\x1a\n\x16MESSAGE_STATE_RETRYING\x10\x04\x12\x16\n\x12MESSAGE_STATE_DONE\x10\x05\x12\x16\n\x12MESSAGE_STATE_DEAD\x10\x06\x12\x1b\n\x17MESSAGE_STATE_CANCELLED\x10\x07\x12\x19\n\x15MESSAGE_STATE_EXPIRED\x10\x08\x12\x19\n\x15MESSAGE_STATE_UNKNOWN\x10\t2\xc1\x05\n\x0eMessageService\x12K\n\nGetMessage\x12\x1d.quorate.v1.GetMessageRequest\x1a\x1e.quorate.v1.GetMessageResponse\x12Q\n\x0cTraceMessage\x12\x1f.quorate.v1.TraceMessageRequest\x1a .quorate.v1.TraceMessageResponse\x12Q\n\x0cListMessages\x12\x1f.quorate.v1.ListMessagesRequest\x1a .quorate.v1.ListMessagesResponse\x12W\n\x0e\x44\x65leteMessages\x12!.quorate.v1.DeleteMessagesRequest\x1a\".quorate.v1.DeleteMessagesResponse\x12T\n\rPurgeMessages\x12 .quorate.v1.PurgeMessagesRequest\x1a!.quorate.v1.PurgeMessagesResponse\x12]\n\x10GetMessageStatus\x12#.quorate.v1.GetMessageStatusRequest\x1a$.quorate.v1.GetMessageStatusResponse\x12X\n\rWatchMessages\x12 .quorate.v1.WatchMessagesRequest\x1a!.quorate.v1.WatchMessagesResponse(\x01\x30\x01\x12T\n\rCancelMessage\x12 .quorate.v1.CancelMessageRequest\x1a!.quorate.v1.CancelMessageResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quorate/v1/messages.proto\x12\nquorate.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\x1a\x17quorate/v1/reader.proto\"\xf5\x01\n\rMessageStatus\x12.\n\x05state\x18\x01 \x01(\x0e\x32\x18.quorate.v1.MessageStateR\x05state\x12\x1a\n\x08\x61ttempts\x18\x02 \x01(\rR\x08\x61ttempts\x12\x37\n\tnext_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x08nextTime\x12\x1d\n\nlast_error\x18\x04 \x01(\tR\tlastError\x12@\n\x0eunknown_reason\x18\x05 \x01(\x0e\x32\x19.quorate.v1.UnknownReasonR\runknownReason\"\x8b\x01\n\x17GetMessageStatusRequest\x12\x1d\n\nmessage_id\x18\x01 \x01(\tR\tmessageId\x12\"\n\x0csubscription\x18\x02 \x01(\tR\x0csubscription\x12-\n\x04wait\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x04wait\"M\n\x18GetMessageStatusResponse\x12\x31\n\x06status\x18\x01 \x01(\x0b\x32\x19.quorate.v1.MessageStatusR\x06status\"Z\n\x14WatchMessagesRequest\x12*\n\x03\x61\x64\x64\x18\x01 \x03(\x0b\x32\x18.quorate.v1.MessageWatchR\x03\x61\x64\x64\x12\x16\n\x06remove\x18\x02 \x03(\x04R\x06remove\"l\n\x0cMessageWatch\x12\x19\n\x08watch_id\x18\x01 \x01(\x04R\x07watchId\x12\x1d\n\nmessage_id\x18\x02 \x01(\tR\tmessageId\x12\"\n\x0csubscription\x18\x03 \x01(\tR\x0csubscription\"Q\n\x15WatchMessagesResponse\x12\x38\n\x07results\x18\x01 \x03(\x0b\x32\x1e.quorate.v1.MessageWatchResultR\x07results\"\xa1\x01\n\x12MessageWatchResult\x12\x19\n\x08watch_id\x18\x01 \x01(\x04R\x07watchId\x12\x33\n\x06status\x18\x02 \x01(\x0b\x32\x19.quorate.v1.MessageStatusH\x00R\x06status\x12\x30\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x18.quorate.v1.PublishErrorH\x00R\x05\x65rrorB\t\n\x07outcome\"\x81\x01\n\x14\x43\x61ncelMessageRequest\x12\x1d\n\nmessage_id\x18\x01 \x01(\tR\tmessageId\x12\"\n\x0csubscription\x18\x02 \x01(\tR\x0csubscription\x12&\n\x0f\x65ven_if_running\x18\x03 \x01(\x08R\revenIfRunning\"h\n\x15\x43\x61ncelMessageResponse\x12\x1c\n\tcancelled\x18\x01 \x01(\x08R\tcancelled\x12\x31\n\x06status\x18\x02 \x01(\x0b\x32\x19.quorate.v1.MessageStatusR\x06status\"2\n\x11GetMessageRequest\x12\x1d\n\nmessage_id\x18\x01 \x01(\tR\tmessageId\"K\n\x12GetMessageResponse\x12\x35\n\x07message\x18\x01 \x01(\x0b\x32\x1b.quorate.v1.ReceivedMessageR\x07message\"g\n\x13TraceMessageRequest\x12\x1d\n\nmessage_id\x18\x01 \x01(\tR\tmessageId\x12\x31\n\x06search\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\x06search\"\xbf\x02\n\x14TraceMessageResponse\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12\x16\n\x06offset\x18\x03 \x01(\x04R\x06offset\x12\x14\n\x05\x62ytes\x18\x04 \x01(\x04R\x05\x62ytes\x12!\n\x0cordering_key\x18\x05 \x01(\tR\x0borderingKey\x12.\n\x06\x65vents\x18\x06 \x03(\x0b\x32\x16.quorate.v1.TraceEventR\x06\x65vents\x12\x43\n\rsubscriptions\x18\x07 \x03(\x0b\x32\x1d.quorate.v1.SubscriptionTraceR\rsubscriptions\x12-\n\x12unsearched_entries\x18\x08 \x01(\x04R\x11unsearchedEntries\"\xeb\x01\n\x11SubscriptionTrace\x12\"\n\x0csubscription\x18\x01 \x01(\tR\x0csubscription\x12\x14\n\x05state\x18\x02 \x01(\tR\x05state\x12\x16\n\x06\x64\x65tail\x18\x03 \x01(\tR\x06\x64\x65tail\x12.\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x16.quorate.v1.TraceEventR\x06\x65vents\x12-\n\x06\x63opies\x18\x05 \x03(\x0b\x32\x15.quorate.v1.TraceCopyR\x06\x63opies\x12%\n\x0eomitted_copies\x18\x06 \x01(\x04R\romittedCopies\"r\n\tTraceCopy\x12\x12\n\x04kind\x18\x01 \x01(\tR\x04kind\x12\x14\n\x05topic\x18\x02 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x03 \x01(\rR\tpartition\x12\x1d\n\nmessage_id\x18\x04 \x01(\tR\tmessageId\"h\n\nTraceEvent\x12\x12\n\x04kind\x18\x01 \x01(\tR\x04kind\x12.\n\x04time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x04time\x12\x16\n\x06\x64\x65tail\x18\x03 \x01(\tR\x06\x64\x65tail\"\x9e\x03\n\x13ListMessagesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n\npartitions\x18\x02 \x03(\rR\npartitions\x12*\n\x05start\x18\x03 \x01(\x0b\x32\x14.quorate.v1.PositionR\x05start\x12\x35\n\x08\x65nd_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x07\x65ndTime\x12!\n\x0cordering_key\x18\x05 \x01(\tR\x0borderingKey\x12\x16\n\x06\x66ilter\x18\x06 \x01(\tR\x06\x66ilter\x12!\n\x0cwithout_data\x18\x07 \x01(\x08R\x0bwithoutData\x12\x1b\n\tpage_size\x18\x08 \x01(\rR\x08pageSize\x12\x1d\n\npage_token\x18\t \x01(\tR\tpageToken\x12\"\n\x0csubscription\x18\n \x01(\tR\x0csubscription\x12\x30\n\x06states\x18\x0b \x03(\x0e\x32\x18.quorate.v1.MessageStateR\x06states\"\xae\x01\n\x14ListMessagesResponse\x12\x37\n\x08messages\x18\x01 \x03(\x0b\x32\x1b.quorate.v1.ReceivedMessageR\x08messages\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x35\n\x08statuses\x18\x03 \x03(\x0b\x32\x19.quorate.v1.MessageStatusR\x08statuses\"8\n\x15\x44\x65leteMessagesRequest\x12\x1f\n\x0bmessage_ids\x18\x01 \x03(\tR\nmessageIds\"J\n\x16\x44\x65leteMessagesResponse\x12\x18\n\x07\x64\x65leted\x18\x01 \x01(\x04R\x07\x64\x65leted\x12\x16\n\x06\x61\x62sent\x18\x02 \x01(\x04R\x06\x61\x62sent\"\x99\x01\n\x14PurgeMessagesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n\x06\x62\x65\x66ore\x18\x02 \x01(\x0b\x32\x14.quorate.v1.PositionR\x06\x62\x65\x66ore\x12=\n\npartitions\x18\x03 \x03(\x0b\x32\x1d.quorate.v1.PartitionPositionR\npartitions\"1\n\x15PurgeMessagesResponse\x12\x18\n\x07\x64\x65leted\x18\x01 \x01(\x04R\x07\x64\x65leted*\x9f\x02\n\x0cMessageState\x12\x1d\n\x19MESSAGE_STATE_UNSPECIFIED\x10\x00\x12\x1b\n\x17MESSAGE_STATE_SCHEDULED\x10\x01\x12\x19\n\x15MESSAGE_STATE_WAITING\x10\x02\x12\x19\n\x15MESSAGE_STATE_RUNNING\x10\x03\x12\x1a\n\x16MESSAGE_STATE_RETRYING\x10\x04\x12\x16\n\x12MESSAGE_STATE_DONE\x10\x05\x12\x16\n\x12MESSAGE_STATE_DEAD\x10\x06\x12\x1b\n\x17MESSAGE_STATE_CANCELLED\x10\x07\x12\x19\n\x15MESSAGE_STATE_EXPIRED\x10\x08\x12\x19\n\x15MESSAGE_STATE_UNKNOWN\x10\t*\xea\x01\n\rUnknownReason\x12\x1e\n\x1aUNKNOWN_REASON_UNSPECIFIED\x10\x00\x12\x1c\n\x18UNKNOWN_REASON_NOT_FOUND\x10\x01\x12\x1b\n\x17UNKNOWN_REASON_FILTERED\x10\x02\x12\x1f\n\x1bUNKNOWN_REASON_BEFORE_START\x10\x03\x12!\n\x1dUNKNOWN_REASON_HANDLED_BEFORE\x10\x04\x12\x19\n\x15UNKNOWN_REASON_FAILED\x10\x05\x12\x1f\n\x1bUNKNOWN_REASON_NOT_RECORDED\x10\x06\x32\xc1\x05\n\x0eMessageService\x12K\n\nGetMessage\x12\x1d.quorate.v1.GetMessageRequest\x1a\x1e.quorate.v1.GetMessageResponse\x12Q\n\x0cTraceMessage\x12\x1f.quorate.v1.TraceMessageRequest\x1a .quorate.v1.TraceMessageResponse\x12Q\n\x0cListMessages\x12\x1f.quorate.v1.ListMessagesRequest\x1a .quorate.v1.ListMessagesResponse\x12W\n\x0e\x44\x65leteMessages\x12!.quorate.v1.DeleteMessagesRequest\x1a\".quorate.v1.DeleteMessagesResponse\x12T\n\rPurgeMessages\x12 .quorate.v1.PurgeMessagesRequest\x1a!.quorate.v1.PurgeMessagesResponse\x12]\n\x10GetMessageStatus\x12#.quorate.v1.GetMessageStatusRequest\x1a$.quorate.v1.GetMessageStatusResponse\x12X\n\rWatchMessages\x12 .quorate.v1.WatchMessagesRequest\x1a!.quorate.v1.WatchMessagesResponse(\x01\x30\x01\x12T\n\rCancelMessage\x12 .quorate.v1.CancelMessageRequest\x1a!.quorate.v1.CancelMessageResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorate.v1.messages_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_MESSAGESTATE']._serialized_start=3227
-  _globals['_MESSAGESTATE']._serialized_end=3514
+  _globals['_MESSAGESTATE']._serialized_start=3293
+  _globals['_MESSAGESTATE']._serialized_end=3580
+  _globals['_UNKNOWNREASON']._serialized_start=3583
+  _globals['_UNKNOWNREASON']._serialized_end=3817
   _globals['_MESSAGESTATUS']._serialized_start=186
-  _globals['_MESSAGESTATUS']._serialized_end=365
-  _globals['_GETMESSAGESTATUSREQUEST']._serialized_start=368
-  _globals['_GETMESSAGESTATUSREQUEST']._serialized_end=507
-  _globals['_GETMESSAGESTATUSRESPONSE']._serialized_start=509
-  _globals['_GETMESSAGESTATUSRESPONSE']._serialized_end=586
-  _globals['_WATCHMESSAGESREQUEST']._serialized_start=588
-  _globals['_WATCHMESSAGESREQUEST']._serialized_end=678
-  _globals['_MESSAGEWATCH']._serialized_start=680
-  _globals['_MESSAGEWATCH']._serialized_end=788
-  _globals['_WATCHMESSAGESRESPONSE']._serialized_start=790
-  _globals['_WATCHMESSAGESRESPONSE']._serialized_end=871
-  _globals['_MESSAGEWATCHRESULT']._serialized_start=874
-  _globals['_MESSAGEWATCHRESULT']._serialized_end=1035
-  _globals['_CANCELMESSAGEREQUEST']._serialized_start=1038
-  _globals['_CANCELMESSAGEREQUEST']._serialized_end=1167
-  _globals['_CANCELMESSAGERESPONSE']._serialized_start=1169
-  _globals['_CANCELMESSAGERESPONSE']._serialized_end=1273
-  _globals['_GETMESSAGEREQUEST']._serialized_start=1275
-  _globals['_GETMESSAGEREQUEST']._serialized_end=1325
-  _globals['_GETMESSAGERESPONSE']._serialized_start=1327
-  _globals['_GETMESSAGERESPONSE']._serialized_end=1402
-  _globals['_TRACEMESSAGEREQUEST']._serialized_start=1404
-  _globals['_TRACEMESSAGEREQUEST']._serialized_end=1507
-  _globals['_TRACEMESSAGERESPONSE']._serialized_start=1510
-  _globals['_TRACEMESSAGERESPONSE']._serialized_end=1829
-  _globals['_SUBSCRIPTIONTRACE']._serialized_start=1832
-  _globals['_SUBSCRIPTIONTRACE']._serialized_end=2067
-  _globals['_TRACECOPY']._serialized_start=2069
-  _globals['_TRACECOPY']._serialized_end=2183
-  _globals['_TRACEEVENT']._serialized_start=2185
-  _globals['_TRACEEVENT']._serialized_end=2289
-  _globals['_LISTMESSAGESREQUEST']._serialized_start=2292
-  _globals['_LISTMESSAGESREQUEST']._serialized_end=2706
-  _globals['_LISTMESSAGESRESPONSE']._serialized_start=2709
-  _globals['_LISTMESSAGESRESPONSE']._serialized_end=2883
-  _globals['_DELETEMESSAGESREQUEST']._serialized_start=2885
-  _globals['_DELETEMESSAGESREQUEST']._serialized_end=2941
-  _globals['_DELETEMESSAGESRESPONSE']._serialized_start=2943
-  _globals['_DELETEMESSAGESRESPONSE']._serialized_end=3017
-  _globals['_PURGEMESSAGESREQUEST']._serialized_start=3020
-  _globals['_PURGEMESSAGESREQUEST']._serialized_end=3173
-  _globals['_PURGEMESSAGESRESPONSE']._serialized_start=3175
-  _globals['_PURGEMESSAGESRESPONSE']._serialized_end=3224
-  _globals['_MESSAGESERVICE']._serialized_start=3517
-  _globals['_MESSAGESERVICE']._serialized_end=4222
+  _globals['_MESSAGESTATUS']._serialized_end=431
+  _globals['_GETMESSAGESTATUSREQUEST']._serialized_start=434
+  _globals['_GETMESSAGESTATUSREQUEST']._serialized_end=573
+  _globals['_GETMESSAGESTATUSRESPONSE']._serialized_start=575
+  _globals['_GETMESSAGESTATUSRESPONSE']._serialized_end=652
+  _globals['_WATCHMESSAGESREQUEST']._serialized_start=654
+  _globals['_WATCHMESSAGESREQUEST']._serialized_end=744
+  _globals['_MESSAGEWATCH']._serialized_start=746
+  _globals['_MESSAGEWATCH']._serialized_end=854
+  _globals['_WATCHMESSAGESRESPONSE']._serialized_start=856
+  _globals['_WATCHMESSAGESRESPONSE']._serialized_end=937
+  _globals['_MESSAGEWATCHRESULT']._serialized_start=940
+  _globals['_MESSAGEWATCHRESULT']._serialized_end=1101
+  _globals['_CANCELMESSAGEREQUEST']._serialized_start=1104
+  _globals['_CANCELMESSAGEREQUEST']._serialized_end=1233
+  _globals['_CANCELMESSAGERESPONSE']._serialized_start=1235
+  _globals['_CANCELMESSAGERESPONSE']._serialized_end=1339
+  _globals['_GETMESSAGEREQUEST']._serialized_start=1341
+  _globals['_GETMESSAGEREQUEST']._serialized_end=1391
+  _globals['_GETMESSAGERESPONSE']._serialized_start=1393
+  _globals['_GETMESSAGERESPONSE']._serialized_end=1468
+  _globals['_TRACEMESSAGEREQUEST']._serialized_start=1470
+  _globals['_TRACEMESSAGEREQUEST']._serialized_end=1573
+  _globals['_TRACEMESSAGERESPONSE']._serialized_start=1576
+  _globals['_TRACEMESSAGERESPONSE']._serialized_end=1895
+  _globals['_SUBSCRIPTIONTRACE']._serialized_start=1898
+  _globals['_SUBSCRIPTIONTRACE']._serialized_end=2133
+  _globals['_TRACECOPY']._serialized_start=2135
+  _globals['_TRACECOPY']._serialized_end=2249
+  _globals['_TRACEEVENT']._serialized_start=2251
+  _globals['_TRACEEVENT']._serialized_end=2355
+  _globals['_LISTMESSAGESREQUEST']._serialized_start=2358
+  _globals['_LISTMESSAGESREQUEST']._serialized_end=2772
+  _globals['_LISTMESSAGESRESPONSE']._serialized_start=2775
+  _globals['_LISTMESSAGESRESPONSE']._serialized_end=2949
+  _globals['_DELETEMESSAGESREQUEST']._serialized_start=2951
+  _globals['_DELETEMESSAGESREQUEST']._serialized_end=3007
+  _globals['_DELETEMESSAGESRESPONSE']._serialized_start=3009
+  _globals['_DELETEMESSAGESRESPONSE']._serialized_end=3083
+  _globals['_PURGEMESSAGESREQUEST']._serialized_start=3086
+  _globals['_PURGEMESSAGESREQUEST']._serialized_end=3239
+  _globals['_PURGEMESSAGESRESPONSE']._serialized_start=3241
+  _globals['_PURGEMESSAGESRESPONSE']._serialized_end=3290
+  _globals['_MESSAGESERVICE']._serialized_start=3820
+  _globals['_MESSAGESERVICE']._serialized_end=4525
 # @@protoc_insertion_point(module_scope)

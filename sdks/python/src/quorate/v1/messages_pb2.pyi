@@ -55,6 +55,31 @@ MESSAGE_STATE_EXPIRED: MessageState.ValueType  # 8
 MESSAGE_STATE_UNKNOWN: MessageState.ValueType  # 9
 global___MessageState = MessageState
 
+class _UnknownReason:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _UnknownReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_UnknownReason.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    UNKNOWN_REASON_UNSPECIFIED: _UnknownReason.ValueType  # 0
+    UNKNOWN_REASON_NOT_FOUND: _UnknownReason.ValueType  # 1
+    UNKNOWN_REASON_FILTERED: _UnknownReason.ValueType  # 2
+    UNKNOWN_REASON_BEFORE_START: _UnknownReason.ValueType  # 3
+    UNKNOWN_REASON_HANDLED_BEFORE: _UnknownReason.ValueType  # 4
+    UNKNOWN_REASON_FAILED: _UnknownReason.ValueType  # 5
+    UNKNOWN_REASON_NOT_RECORDED: _UnknownReason.ValueType  # 6
+
+class UnknownReason(_UnknownReason, metaclass=_UnknownReasonEnumTypeWrapper): ...
+
+UNKNOWN_REASON_UNSPECIFIED: UnknownReason.ValueType  # 0
+UNKNOWN_REASON_NOT_FOUND: UnknownReason.ValueType  # 1
+UNKNOWN_REASON_FILTERED: UnknownReason.ValueType  # 2
+UNKNOWN_REASON_BEFORE_START: UnknownReason.ValueType  # 3
+UNKNOWN_REASON_HANDLED_BEFORE: UnknownReason.ValueType  # 4
+UNKNOWN_REASON_FAILED: UnknownReason.ValueType  # 5
+UNKNOWN_REASON_NOT_RECORDED: UnknownReason.ValueType  # 6
+global___UnknownReason = UnknownReason
+
 @typing.final
 class MessageStatus(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -63,9 +88,11 @@ class MessageStatus(google.protobuf.message.Message):
     ATTEMPTS_FIELD_NUMBER: builtins.int
     NEXT_TIME_FIELD_NUMBER: builtins.int
     LAST_ERROR_FIELD_NUMBER: builtins.int
+    UNKNOWN_REASON_FIELD_NUMBER: builtins.int
     state: global___MessageState.ValueType
     attempts: builtins.int
     last_error: builtins.str
+    unknown_reason: global___UnknownReason.ValueType
     @property
     def next_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     def __init__(
@@ -75,9 +102,10 @@ class MessageStatus(google.protobuf.message.Message):
         attempts: builtins.int = ...,
         next_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         last_error: builtins.str = ...,
+        unknown_reason: global___UnknownReason.ValueType = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["next_time", b"next_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["attempts", b"attempts", "last_error", b"last_error", "next_time", b"next_time", "state", b"state"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["attempts", b"attempts", "last_error", b"last_error", "next_time", b"next_time", "state", b"state", "unknown_reason", b"unknown_reason"]) -> None: ...
 
 global___MessageStatus = MessageStatus
 
