@@ -45,6 +45,37 @@ func TestTheTaskOfAScheduleReachesAWorker(t *testing.T) {
 	f.equal(must(sender.WaitForTask(f.ctx, first)), in(quorate.StateDone))
 }
 
+func TestAHandlerSeesThePlannedTimeOfItsTask(t *testing.T) {
+	f := setUp(t)
+	type call struct {
+		attribute string
+		planned   time.Time
+		ok        bool
+	}
+	b, calls := f.openBus("worker"), make(chan call, 1)
+	f.ok(bus.RegisterTaskHandler(b, "report", func(ctx context.Context, _ string) error {
+		planned, ok := bus.PlannedTime(ctx)
+		calls <- call{bus.DeliveryOf(ctx).Attributes[quorate.PlannedTimeAttribute], planned, ok}
+		return nil
+	}))
+	f.ok(b.Start(f.ctx))
+
+	schedule := must(b.ScheduleTask(f.ctx, "yearly", "report", "sales", seldom()))
+	must(f.client.RunSchedule(f.ctx, schedule.Name))
+	got := next(f, calls)
+	f.equal([]any{got.planned.Format(time.RFC3339), got.ok}, []any{got.attribute, true})
+	f.equal(got.planned.Location(), time.UTC)
+
+	f.ok(b.SubmitTask(f.ctx, "report", "sales"))
+	f.equal(next(f, calls), call{})
+	noTime := func(m *quorate.Message) { m.Attributes[quorate.PlannedTimeAttribute] = "tonight" }
+	f.ok(b.SubmitTask(f.ctx, "report", "sales", noTime))
+	f.equal(next(f, calls), call{attribute: "tonight"})
+
+	_, ok := bus.PlannedTime(f.ctx)
+	f.equal(ok, false)
+}
+
 func TestAWrongScheduleOfATaskIsRefused(t *testing.T) {
 	f := setUp(t)
 	b := f.openBus("sender")

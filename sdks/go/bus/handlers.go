@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"sync/atomic"
+	"time"
 
 	quorate "example.com/quorate/sdks/go"
 )
@@ -79,6 +80,19 @@ type deliveryKey struct{}
 func DeliveryOf(ctx context.Context) *quorate.Delivery {
 	delivery, _ := ctx.Value(deliveryKey{}).(*quorate.Delivery)
 	return delivery
+}
+
+// PlannedTime returns the time for which a schedule planned the task that a handler's context belongs to, in UTC. It
+// stays the same however late the task runs. After [quorate.Client.RunSchedule], it is the time of that call. For a
+// task without a schedule, ok is false.
+func PlannedTime(ctx context.Context) (planned time.Time, ok bool) {
+	delivery := DeliveryOf(ctx)
+	if delivery == nil {
+		return time.Time{}, false
+	}
+	// Any publisher can set the attribute, so a value that isn't a time counts as absent.
+	planned, err := time.Parse(time.RFC3339, delivery.Attributes[quorate.PlannedTimeAttribute])
+	return planned, err == nil
 }
 
 func decoding[In any](handle func(context.Context, In) error) quorate.Handler {

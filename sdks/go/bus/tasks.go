@@ -10,7 +10,8 @@ import (
 
 // ScheduleTask makes the broker submit a task at each occurrence of a schedule. It puts the schedule
 // BUS.schedule.SCHEDULE with [quorate.Client.PutSchedule], so every instance of a service can call it at its start. To
-// pause, run or delete the schedule, pass the result's Name to the client.
+// pause, run or delete the schedule, pass the result's Name to the client. The handler gets the time of each
+// occurrence from [PlannedTime].
 //
 // Of the options, a schedule can have [WithPriority] and [WithKey]. The others fail with [quorate.ErrInvalidArgument].
 func (b *Bus) ScheduleTask(

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from datetime import UTC, datetime
 from queue import Queue
 from typing import Any
 
@@ -42,6 +43,31 @@ def test_a_task_has_an_id_a_key_and_an_expiry(client: Client) -> None:
     bus.submit_task("print", 1)
     with fails("SUBSCRIPTION_EXISTS"):
         client.bus("shop", "till", ordered_tasks=["print"]).submit_task("print", 2)
+
+
+def test_a_handler_sees_the_time_for_which_a_schedule_planned_its_task(client: Client) -> None:
+    bus, calls = client.bus("shop", "office"), Queue[quorate.BusCall]()
+    bus.register_task_handler("report", lambda _, call: calls.put(call))
+    with bus:
+        bus.submit_task("report", None)
+        assert calls.get(timeout=TIMEOUT).planned_time is None
+        for text in ("tonight", "2027-03-01T02:00:00"):
+            client.publish("shop.tasks", b"null", attributes={"task": "report", "quorate.planned_time": text})
+            assert calls.get(timeout=TIMEOUT).planned_time is None
+
+        bus.schedule_task("often", "report", interval=1)
+        call = calls.get(timeout=TIMEOUT)
+    stored = next(it for it in client.reader("shop.tasks") if it.message_id == call.message_id)
+    assert call.planned_time is not None
+    assert call.planned_time.tzinfo == UTC
+    assert f"{call.planned_time:%Y-%m-%dT%H:%M:%SZ}" == stored.attributes["quorate.planned_time"]
+
+
+def test_the_planned_time_is_no_part_of_a_calls_equality_hash_or_positional_fields() -> None:
+    plain = quorate.BusCall("id", 1, "ann", "")
+    planned = quorate.BusCall("id", 1, "ann", "", planned_time=datetime(2027, 3, 1, 2, tzinfo=UTC))
+    assert (planned, hash(planned)) == (plain, hash(plain))
+    assert list(quorate.BusCall.__match_args__) == ["message_id", "attempt", "key", "last_error", "_delivery"]
 
 
 @on_event_loop

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
 use serde::Serialize;
@@ -14,13 +14,16 @@ use super::HandlerOptions;
 use super::saga::SagaCall;
 use crate::requests::{Reply, Request};
 use crate::subscriber::{LeaseWatch, within};
-use crate::{Delivery, MessageId};
+use crate::{Delivery, MessageId, ReceivedMessage};
+
+/// The attribute in which the broker gives a schedule's message the time of its occurrence, in RFC 3339.
+const PLANNED_TIME_ATTRIBUTE: &str = "quorate.planned_time";
 
 /// A type-erased async handler that returns its output or an error text.
 pub(super) type Handler<I, O, E = String> = Arc<dyn Fn(I) -> BoxFuture<'static, Result<O, E>> + Send + Sync>;
 
 /// The message of an event or a task, as its handler sees it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct MessageCall {
     /// An idempotency key: each attempt has the same one. [`Bus::submit`](super::Bus::submit) returns it.
@@ -31,8 +34,21 @@ pub struct MessageCall {
     pub key: String,
     /// The error text of the last failed attempt; empty if there is none.
     pub last_error: String,
+    /// The time for which a [schedule](super::Bus::schedule_task) planned this task; `None` without a schedule. It
+    /// stays the same however late the task runs. If a caller [ran](crate::Schedules::run) the schedule, it is the time
+    /// of that call. Comparisons of calls ignore this field.
+    pub planned_time: Option<SystemTime>,
     lease: LeaseWatch,
 }
+
+impl PartialEq for MessageCall {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { message_id, attempt, key, last_error, planned_time: _, lease: _ } = self;
+        (message_id, attempt, key, last_error) == (&other.message_id, &other.attempt, &other.key, &other.last_error)
+    }
+}
+
+impl Eq for MessageCall {}
 
 impl MessageCall {
     /// As [`Delivery::lease_lost`]. It becomes true when the task is
@@ -132,9 +148,14 @@ where
 {
     Arc::new(move |delivery: Delivery| {
         let Delivery { message, attempt, last_error, .. } = &delivery;
-        let (message_id, key) = (message.message_id, message.ordering_key().to_owned());
-        let lease = LeaseWatch::of(&delivery);
-        let call = MessageCall { message_id, attempt: *attempt, key, last_error: last_error.clone(), lease };
+        let call = MessageCall {
+            message_id: message.message_id,
+            attempt: *attempt,
+            key: message.ordering_key().to_owned(),
+            last_error: last_error.clone(),
+            planned_time: planned_time(message),
+            lease: LeaseWatch::of(&delivery),
+        };
         let handled = message.json::<I>().map(|input| handler(input, call));
         Box::pin(async move {
             let Err(error) = handled.map_err(|error| error.to_string())?.await else { return Ok(()) };
@@ -145,6 +166,12 @@ where
             Err(error.text)
         })
     })
+}
+
+/// Any publisher can set the attribute, so a value that isn't a time counts as absent, and doesn't fail the task.
+fn planned_time(message: &ReceivedMessage) -> Option<SystemTime> {
+    let time: prost_types::Timestamp = message.attribute(PLANNED_TIME_ATTRIBUTE)?.parse().ok()?;
+    SystemTime::try_from(time).ok()
 }
 
 pub(super) fn of_step<I, O, E, F>(

@@ -104,7 +104,7 @@ impl Bus {
     }
 
     /// Like [`register_task_handler`](Self::register_task_handler), with options. The handler also gets the
-    /// message's id and attempt, and can fail [permanently](HandlerError::permanent).
+    /// message's id, attempt and planned time, and can fail [permanently](HandlerError::permanent).
     ///
     /// # Errors
     /// As [`register_request_handler`](Self::register_request_handler); `INVALID_SETTING` for an option.

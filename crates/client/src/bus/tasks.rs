@@ -39,7 +39,8 @@ impl ScheduleOptions {
 
 impl Bus {
     /// Has the broker submit a task at each occurrence of a schedule. This [puts](crate::Schedules::put) the schedule
-    /// `BUS.schedule.SCHEDULE`, so every instance of a service can call it at its start.
+    /// `BUS.schedule.SCHEDULE`, so every instance of a service can call it at its start. The handler gets the time
+    /// of each occurrence in [`MessageCall::planned_time`](crate::MessageCall::planned_time).
     ///
     /// # Errors
     /// As [`Schedules::put`](crate::Schedules::put); `INVALID_JSON`.

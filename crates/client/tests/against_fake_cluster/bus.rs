@@ -1,10 +1,13 @@
 //! A bus against a cluster in memory.
 #![allow(clippy::unwrap_used)]
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use crate::fake_cluster::FakeCluster;
-use quorate_client::{Bus, BusOptions, BusSettings, Executed, HandlerError, HandlerOptions, Reason, SubmitOptions};
+use quorate_client::{
+    Bus, BusOptions, BusSettings, Executed, HandlerError, HandlerOptions, Message, Reason, SubmitOptions,
+};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 #[tokio::test(start_paused = true)]
@@ -82,6 +85,40 @@ async fn a_handler_has_its_own_options_the_message_id_and_a_permanent_error() {
     assert_eq!(failures, [(false, "the handler was cancelled after 3s".into()), (true, format!("{} 1", id.offset))]);
     let policy = cluster.subscribed().remove(0).subscription.unwrap().dead_letter_policy.unwrap();
     assert_eq!(policy.max_delivery_attempts, Some(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_sees_the_planned_time_and_comparisons_of_calls_ignore_it() {
+    let cluster = FakeCluster::start(1, 1);
+    let client = cluster.client(&[1]);
+    let bus = Bus::open(client.clone(), "shop", "orders").await.unwrap();
+    let (sender, mut calls) = mpsc::unbounded_channel();
+    let registered = bus.register_task_handler_with("report", HandlerOptions::default(), move |_: u32, call| {
+        sender.send(call).unwrap();
+        async { Ok(()) }
+    });
+    registered.unwrap();
+    bus.start().await.unwrap();
+    let publisher = client.publisher("shop.tasks").build().await.unwrap();
+
+    let task = || Message::new("1").attribute("task", "report");
+    let night = UNIX_EPOCH + Duration::from_secs(1_803_866_400);
+    let cases = [
+        (task().attribute("quorate.planned_time", "2027-03-01T02:00:00Z"), Some(night)),
+        (task().attribute("quorate.planned_time", "tonight"), None),
+        (task(), None),
+    ];
+    for (message, expected) in cases {
+        publisher.publish(message).await.unwrap();
+        let call = tokio::time::timeout(Duration::from_secs(60), calls.recv()).await.unwrap().unwrap();
+        assert_eq!(call.planned_time, expected);
+
+        let mut changed = call.clone();
+        changed.planned_time = Some(UNIX_EPOCH);
+        assert_eq!(changed, call);
+        changed.attempt += 1;
+        assert_ne!(changed, call);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -184,7 +184,8 @@ class AsyncBus:
         """Has the broker submit a task at each occurrence of a schedule. `priority` and `key` are as in `submit_task`.
 
         This puts `BUS.schedule.SCHEDULE` into `client.schedules`, so every instance of a service can call it at its
-        start. The schedule stays until it is deleted there.
+        start. The schedule stays until it is deleted there. The handler gets the time of each occurrence in
+        `BusCall.planned_time`.
         """
         if unknown := timing.keys() - ScheduleTiming.__optional_keys__:
             raise TypeError(f"unknown schedule setting {min(unknown)!r}")

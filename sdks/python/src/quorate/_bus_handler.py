@@ -4,6 +4,7 @@ import inspect
 import typing
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any, TypedDict
 
 from . import v1
@@ -45,6 +46,9 @@ class BusCall:
         attempt: 1 for the first attempt.
         key: The task's ordering key, or "".
         last_error: The error of the previous attempt, if any.
+        planned_time: The time for which a schedule planned this task, in UTC, or `None` without a schedule. It stays
+            the same however late the task runs. After `client.schedules.run`, it is the time of that call. Comparisons
+            and hashes of calls ignore it.
     """
 
     message_id: str
@@ -52,6 +56,7 @@ class BusCall:
     key: str = ""
     last_error: str = ""
     _delivery: AsyncDelivery | None = field(default=None, repr=False, compare=False)
+    planned_time: datetime | None = field(default=None, compare=False, kw_only=True)
 
     @property
     def lease_lost(self) -> bool:
@@ -83,9 +88,7 @@ class BusHandler:
     async def handle(self, delivery: AsyncDelivery) -> None:
         arguments = [from_json(delivery.data, self._type)]
         if self._takes_call:
-            arguments.append(
-                BusCall(delivery.message_id, delivery.attempt, delivery.ordering_key, delivery.last_error, delivery)
-            )
+            arguments.append(_call_of(delivery))
         await self._handler(*arguments)
 
     def changes_to(self, subscription: v1.Subscription, failed_topic: str) -> SubscriptionSettings:
@@ -110,6 +113,26 @@ def has_policy(subscription: v1.Subscription, retry: Retry) -> bool:
             found.exponential.maximum,
         )
     return wanted == found
+
+
+def _call_of(delivery: AsyncDelivery) -> BusCall:
+    return BusCall(
+        delivery.message_id,
+        delivery.attempt,
+        delivery.ordering_key,
+        delivery.last_error,
+        delivery,
+        planned_time=_planned_time(delivery),
+    )
+
+
+def _planned_time(message: Payload) -> datetime | None:
+    """Any publisher can set the attribute, so a value that isn't a time with an offset counts as absent."""
+    try:
+        time = datetime.fromisoformat(message.attributes["quorate.planned_time"])
+    except (KeyError, ValueError):
+        return None
+    return time if time.tzinfo else None
 
 
 def _requires_call(function: Callable[..., object], is_allowed: bool) -> bool:

@@ -252,7 +252,11 @@ fn filtered(
 pub(super) fn received(partition: u32, offset: u64, record: Record) -> pb::ReceivedMessage {
     pb::ReceivedMessage {
         publisher_id: String::new(),
-        message: Some(pb::Message { data: record.data, ..Default::default() }),
+        message: Some(pb::Message {
+            data: record.data,
+            attributes: record.attributes.into_iter().collect(),
+            ..Default::default()
+        }),
         message_id: MessageId { topic: TopicId::new(TOPIC_ID), partition, offset: Offset::new(offset) }.to_string(),
         topic: TOPIC.to_owned(),
         partition,
