@@ -59,6 +59,8 @@ func WithDelay(delay time.Duration) TaskOption {
 
 // WithDeduplicationID makes it safe to submit a task again. Within the topic's window, ten minutes by default, the bus
 // stores one task with this id and key, whatever its name. [Bus.Submit] returns the id of that task.
+//
+// That also holds if the task was cancelled, and then nothing runs. To replace a cancelled task, use a new id.
 func WithDeduplicationID(id string) TaskOption {
 	return func(m *quorate.Message) { m.DeduplicationID = id }
 }

@@ -41,6 +41,7 @@ func (b *Bus) WaitForTask(ctx context.Context, id string) (quorate.MessageStatus
 }
 
 // CancelTask cancels a task, unless its handler has started or it has ended. See [quorate.Client.CancelMessage].
+// The task keeps its id from [WithDeduplicationID], so a task that replaces it needs a new one.
 func (b *Bus) CancelTask(ctx context.Context, id string) (quorate.Cancellation, error) {
 	return b.client.CancelMessage(ctx, "", id)
 }

@@ -45,6 +45,15 @@ def test_a_task_has_an_id_a_key_and_an_expiry(client: Client) -> None:
         client.bus("shop", "till", ordered_tasks=["print"]).submit_task("print", 2)
 
 
+def test_a_cancelled_task_keeps_its_deduplication_id(client: Client) -> None:
+    bus = client.bus("shop", "office")
+    first = bus.submit_task("remind", 17, deduplication_id="remind-17")
+    assert bus.cancel_task(first)
+    assert bus.submit_task("remind", 17, deduplication_id="remind-17") == first
+    replacement = bus.submit_task("remind", 17, deduplication_id="remind-17-v2")
+    assert [bus.task_status(id).state for id in (first, replacement)] == ["cancelled", "waiting"]
+
+
 def test_a_handler_sees_the_time_for_which_a_schedule_planned_its_task(client: Client) -> None:
     bus, calls = client.bus("shop", "office"), Queue[quorate.BusCall]()
     bus.register_task_handler("report", lambda _, call: calls.put(call))

@@ -76,7 +76,8 @@ impl Bus {
         self.0.client.messages().wait("", id.to_string(), timeout).await
     }
 
-    /// Cancels a task, unless its handler has started or it has ended.
+    /// Cancels a task, unless its handler has started or it has ended. The task keeps its
+    /// [deduplication id](super::SubmitOptions::deduplication_id), so a task that replaces it needs a new one.
     ///
     /// # Errors
     /// As [`Messages::status`](crate::Messages::status).

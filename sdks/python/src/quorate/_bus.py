@@ -158,6 +158,8 @@ class AsyncBus:
             expire: The task is dropped if it still waits then.
             key: The ordering key, which chooses the partition. For order, see `ordered_tasks` of `client.bus`.
             deduplication_id: Within ten minutes, the bus stores one task with this id and key, whatever its name.
+                A repeat returns the first task's message id. That also holds if the first task was cancelled, and
+                then nothing runs. To replace a cancelled task, use a new id.
             timeout: Replaces the client's.
         """
         message = Message(
@@ -210,6 +212,8 @@ class AsyncBus:
 
         With `even_if_running`, a started task is cancelled too. Its handler may still finish, and can check
         `BusCall.lease_lost`.
+
+        The task keeps its `deduplication_id`, so a task that replaces it needs a new one.
         """
         return await self._client.messages.cancel("", id, even_if_running=even_if_running)
 
