@@ -7,8 +7,7 @@ use std::sync::Arc;
 use super::Delivery;
 use super::running::HandlerRun;
 
-/// A field of the public `MessageCall`. It leaves that type's comparison and marker traits as the other fields make
-/// them.
+/// A field of the public `MessageCall`. It leaves that type's marker traits as the other fields make them.
 #[derive(Clone)]
 pub(crate) struct LeaseWatch(Option<Arc<HandlerRun>>);
 
@@ -27,14 +26,6 @@ impl fmt::Debug for LeaseWatch {
         out.debug_struct("LeaseWatch").finish_non_exhaustive()
     }
 }
-
-impl PartialEq for LeaseWatch {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for LeaseWatch {}
 
 // A watch only reads, so a panic can't leave anything half changed.
 impl UnwindSafe for LeaseWatch {}
