@@ -179,3 +179,22 @@ fn a_sender_may_ask_about_and_cancel_only_its_own_tasks() {
     teams.by("b.lead", "access revoke key:a.lead publisher --on b.tasks").ok();
     ask("status", &own).fails(1, &["PERMISSION_DENIED"]);
 }
+
+#[test]
+fn an_operator_and_a_worker_are_told_to_name_the_subscription_of_a_task() {
+    let teams = Teams::start(1);
+    teams.by("b.lead", "topic create b.tasks").ok();
+    teams.by("b.lead", "subscription create b.task.mail -t b.tasks").ok();
+    let task = id(teams.by("b.lead", "pub b.tasks {} -H task=mail -o json"));
+    for (role, names, command, permission) in [
+        ("operator", "*", "status", "subscriptions.get"),
+        ("subscriber", "b.task.mail", "cancel", "subscriptions.consume"),
+    ] {
+        let file = teams.file(role);
+        teams.by("admin", &format!("access key create {role} --role {role} --on {names} --file {file}")).ok();
+        let line = format!("message {command} {task}");
+        let refused = teams.by(role, &line).fails(1, &["PERMISSION_DENIED", "add `--subscription NAME`", permission]);
+        assert!(!refused.err.contains("b.task"), "the refusal reveals the topic or the subscription: {}", refused.err);
+        teams.by(role, &format!("{line} --subscription b.task.mail")).ok();
+    }
+}

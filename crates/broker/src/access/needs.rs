@@ -22,6 +22,9 @@ enum On {
     Name(String),
     /// The topic of a message, if it exists. Errors don't reveal the topic's name.
     Message { id: String, topic: String },
+    /// Like `Message`, for a request about a task that names no subscription. If the request named one, the permission
+    /// `on_subscription` would be enough, and the error says so.
+    Task { id: String, topic: String, on_subscription: Permission },
     /// A topic given by id, if it exists. Callers who may not see it are told that it doesn't exist.
     Topic { id: TopicId, name: String },
     /// The topic of a subscription that doesn't exist.
@@ -97,13 +100,15 @@ impl<'a> Needs<'a> {
 
     /// A permission on a subscription, or that to publish to the topic of a message. The handler checks whether the
     /// message is a task that the caller has sent.
-    pub(crate) fn on_delivery(&mut self, permission: Permission, subscription: &str, message_id: &String) {
-        if subscription.is_empty() {
-            return self.on_messages(Permission::TopicsPublish, [message_id]);
-        }
+    pub(crate) fn on_delivery(&mut self, permission: Permission, subscription: &str, message_id: &str) {
         let topic = MessageId::parse(message_id).ok().and_then(|id| self.map.topic_by_id(id.topic));
-        let topics = Vec::from_iter(topic.map(|it| it.name.to_string()));
-        self.on_either((permission, subscription), (Permission::TopicsPublish, topics));
+        let topic = topic.map(|it| it.name.to_string());
+        if subscription.is_empty() {
+            let topic = topic.unwrap_or_default();
+            let on = On::Task { id: message_id.to_owned(), topic, on_subscription: permission };
+            return self.all.push(Need { permission: Permission::TopicsPublish, on });
+        }
+        self.on_either((permission, subscription), (Permission::TopicsPublish, Vec::from_iter(topic)));
     }
 
     fn on_either(&mut self, (permission, name): (Permission, &str), (instead, topics): (Permission, Vec<String>)) {
@@ -161,9 +166,8 @@ impl On {
     fn name(&self) -> &str {
         match self {
             On::Cluster | On::Missing { .. } => "",
-            On::Name(name) | On::Attached { name, .. } | On::Topic { name, .. } | On::Message { topic: name, .. } => {
-                name
-            }
+            On::Name(name) | On::Attached { name, .. } | On::Topic { name, .. } => name,
+            On::Message { topic, .. } | On::Task { topic, .. } => topic,
         }
     }
 }
@@ -301,6 +305,15 @@ impl From<Refusal> for ApiError {
             On::Message { id, .. } => {
                 denied(format!("{caller} lacks {permission} on the topic of message {id}. {}", grant("TOPIC")))
                     .with("message_id", &id)
+            }
+            On::Task { id, on_subscription, .. } => {
+                let text = format!(
+                    "{caller} lacks {permission} on the topic of message {id}. If you have {on_subscription} on the \
+                     message's subscription, name that subscription: add `--subscription NAME`, where NAME is \
+                     BUS.task.TASK for a task. A task's sender can leave it out, but needs {permission}. {}",
+                    grant("TOPIC")
+                );
+                denied(text).with("message_id", &id)
             }
             On::Topic { id, .. } => {
                 let text = format!("there is no topic {id} on which {caller} has {permission}");
