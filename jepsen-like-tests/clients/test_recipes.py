@@ -212,6 +212,8 @@ def test_celery_retries_a_task_and_repeats_that_of_a_killed_worker(user: User) -
     second = user.start("second", f"{export}\n{work}")
     second.wait_until(lambda: "stuck" in sent())
     second.wait_until(lambda: user.subscription("shop.kombu-celery")["backlog_messages"] == 0)
+    # A broadcast would have left a subscription that nobody reads, and `diagnose` would report its backlog.
+    assert [it["name"] for it in user.cluster.json("subscription", "ls")] == ["shop.kombu-celery"]
 
 
 class Prometheus:
