@@ -260,6 +260,12 @@ async fn a_snapshot_that_cannot_be_built_does_not_stop_the_group() {
     assert_eq!(contents(&group).await, records(20..25));
 }
 
+fn register(n: u64) -> MetaCommand {
+    let (client_address, peer_address) = (format!("a:{n}"), format!("b:{n}"));
+    let info = NodeInfo { client_address, peer_address, store_id: 7, zone: String::new(), level: 1 };
+    MetaCommand::Node(NodeCommand::Register { node: NodeId::new(1 + n % 5), info })
+}
+
 /// The metadata log is purged by entry count, and a returning voter gets a snapshot of the current state.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_metadata_log_is_purged_by_entry_count() {
@@ -267,11 +273,6 @@ async fn the_metadata_log_is_purged_by_entry_count() {
     let leader = cluster.leader().await;
     let away = NODES.into_iter().find(|node| *node != leader).unwrap();
     cluster.kill(away);
-    let register = |n: u64| {
-        let (client_address, peer_address) = (format!("a:{n}"), format!("b:{n}"));
-        let info = NodeInfo { client_address, peer_address, store_id: 7, zone: String::new(), level: 1 };
-        MetaCommand::Node(NodeCommand::Register { node: NodeId::new(1 + n % 5), info })
-    };
     let mut in_progress = Vec::new();
     for n in 0..5_200 {
         in_progress.push(cluster.group(leader).submit(register(n).encode()).await.unwrap());
@@ -285,6 +286,38 @@ async fn the_metadata_log_is_purged_by_entry_count() {
     let (back, leading) = (cluster.group(away), cluster.group(leader));
     assert_eq!(state(&back, &leading).await, state(&leading, &back).await);
     assert!(cluster.purged(away).await >= Some(purged));
+}
+
+/// An erasure leaves the metadata log empty. The group must still restart, elect a leader, and update an absent voter.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_metadata_group_continues_after_its_whole_log_is_purged() {
+    let mut cluster = Cluster::start_metadata().await;
+    let leader = cluster.leader().await;
+    let away = NODES.into_iter().find(|node| *node != leader).unwrap();
+    cluster.kill(away);
+    cluster.group(leader).propose(register(1).encode()).await.unwrap();
+    let index = cluster.group(leader).progress().borrow().applied_index.unwrap();
+
+    for node in NODES.into_iter().filter(|node| *node != away) {
+        let group = cluster.group(node);
+        state(&group, &cluster.group(leader)).await;
+        let purging = async {
+            while !group.purge_metadata_log(index).await {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(TEST_TIMEOUT, purging).await.expect("the log is not purged");
+        assert!(cluster.purged(node).await >= Some(index), "node {node}");
+    }
+
+    cluster.kill(leader);
+    cluster.start_node(leader, 100 + leader).await;
+    cluster.start_node(away, 100 + away).await;
+    let leading = cluster.group(cluster.leader().await);
+    leading.propose(register(2).encode()).await.unwrap();
+    let back = cluster.group(away);
+    assert_eq!(state(&back, &leading).await, state(&leading, &back).await);
+    assert!(cluster.purged(away).await >= Some(index));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,10 +9,11 @@ use openraft::{Config, SnapshotPolicy};
 use openraft_rt::WatchReceiver as _;
 use parking_lot::Mutex;
 use quorate_model::limits::CHECKPOINT_BYTES_MAX;
-use quorate_model::{Offset, PartitionCommand, Retention, RetentionInputs};
+use quorate_model::{Offset, PartitionCommand, PartitionMachine, Retention, RetentionInputs};
+use quorate_storage::ReadRecordsError;
 use tokio::sync::watch;
 
-use crate::group::RaftGroup;
+use crate::group::{RaftGroup, ReadError};
 use crate::network::FRAME_BYTES_MAX;
 use crate::types::{Raft, Types};
 
@@ -25,7 +26,7 @@ const META_SNAPSHOT_ENTRIES: u64 = 4096;
 const META_ENTRIES_KEPT: u64 = 1024;
 
 /// Derives the metadata group's configuration. Its state holds everything that its log does, so the log is purged by
-/// entry count.
+/// entry count, and for an erasure.
 pub(crate) fn metadata_config(partitions: &Config) -> Config {
     Config {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(META_SNAPSHOT_ENTRIES),
@@ -93,7 +94,46 @@ async fn purge_up_to(raft: &Raft, target: Option<u64>) -> Result<bool, Fatal<Typ
     }
 }
 
+/// Like [`purge_up_to`], for the metadata group. Its snapshots leave [`META_ENTRIES_KEPT`] entries in the log, so the
+/// purge needs a request of its own once the snapshot exists.
+async fn snapshot_and_purge(raft: &Raft, target: Option<u64>) -> Result<bool, Fatal<Types>> {
+    if raft.metrics().borrow_watched().snapshot.map(|id| id.index) < target {
+        raft.trigger().snapshot().await?;
+    }
+    let exists = move |metrics: &openraft::RaftMetrics<Types>| metrics.snapshot.map(|id| id.index) >= target;
+    if raft.wait(Some(PURGE_RETRY)).metrics(exists, "snapshot for an erasure").await.is_err() {
+        return Ok(false);
+    }
+    purge_up_to(raft, target).await
+}
+
 impl RaftGroup {
+    /// Deletes the log entries of a metadata replica up to the applied entry `index`, and its earlier checkpoints.
+    /// Returns whether they are gone. If not, call it again: a leader keeps the entries that it is sending.
+    ///
+    /// It does nothing in a partition, whose log holds the messages.
+    pub async fn purge_metadata_log(&self, index: u64) -> bool {
+        let is_purged = || self.running().log.bounds().purged.is_some_and(|id| id.index >= index);
+        if self.published().map.is_some() && !is_purged() {
+            // If Raft has stopped, the supervisor starts it again before a later call.
+            let raft = self.raft();
+            let _ = Box::pin(snapshot_and_purge(&raft, Some(index))).await;
+        }
+        is_purged()
+    }
+
+    /// Reads a partition's state from the checkpoint that is retained after the entry `index`. Returns `None` if there
+    /// is no such checkpoint, or if it can't be decoded.
+    ///
+    /// # Errors
+    /// If the storage can't be read.
+    pub async fn retained_state(&self, index: u64) -> Result<Option<PartitionMachine>, ReadError> {
+        let Some(partition) = self.look(PartitionMachine::partition) else { return Ok(None) };
+        let store = self.running().store.clone();
+        let checkpoint = store.kept_checkpoint(index).await.map_err(ReadRecordsError::from)?;
+        Ok(checkpoint.and_then(|checkpoint| PartitionMachine::restore(partition, &checkpoint.machine).ok()))
+    }
+
     /// Whether the replica has purged all entries that retention and rewrites have made obsolete.
     #[must_use]
     pub fn is_purged(&self) -> bool {

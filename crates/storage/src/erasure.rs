@@ -6,8 +6,8 @@ use crate::storage::Storage;
 use crate::{keys, numbers};
 
 impl Storage {
-    /// Replaces every file that may hold a deleted log entry or state row, and then records `number`. That rewrites all
-    /// messages of the node.
+    /// Replaces every file that may hold a deleted log entry, a deleted state row or an earlier cluster map, and then
+    /// records `number`. That rewrites all messages of the node.
     pub async fn erase(&self, number: u64) -> Result<(), StorageError> {
         self.commit(Vec::new()).await?;
         self.control().erase().await?;

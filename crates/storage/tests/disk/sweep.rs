@@ -93,22 +93,25 @@ async fn an_erasure_leaves_no_file_with_a_purged_entry_or_a_deleted_row() {
     append(&storage, &log, 3..60, "kept").await;
     let value = "deleted-row".into();
     storage.commit(vec![RowOp::Put { table: Table::State, key: key.clone(), value }]).await.unwrap();
+    storage.save_cluster_map("earlier-map".into()).await.unwrap();
     erase(&storage, 1).await;
     append(&storage, &log, 60..63, "kept").await;
     storage.close().await;
 
     let (storage, log) = open().await;
-    let texts = ["purged-entry", "deleted-row"];
+    let texts = ["purged-entry", "deleted-row", "earlier-map"];
     assert!(texts.iter().all(|text| !files_with(dir.path(), text).is_empty()));
     append(&storage, &log, 63..66, "purged-entry").await;
     append(&storage, &log, 66..120, "kept").await;
     log.purge(id(65));
     storage.commit(vec![RowOp::Delete { table: Table::State, key }]).await.unwrap();
+    storage.save_cluster_map("present-map".into()).await.unwrap();
     erase(&storage, 2).await;
     for text in texts {
         assert_eq!(files_with(dir.path(), text), [""; 0].map(PathBuf::from), "a file still has the {text}");
     }
     assert_eq!(storage.load_erasure().await.unwrap(), 2);
+    assert_eq!(storage.load_cluster_map().await.unwrap().unwrap(), "present-map");
     assert!(log.read(66..120, u64::MAX).await.unwrap().into_iter().eq((66..120).map(|index| entry(index, "kept"))));
     storage.close().await;
 }

@@ -35,6 +35,13 @@ pub(crate) struct Reconciler {
 /// A replica on this node's disk, and its group.
 type LocalReplica = (ReplicaId, GroupId);
 
+/// The parts of the cluster map whose change makes the node save the map again.
+#[derive(PartialEq, Eq)]
+struct SavedMap {
+    rejoin_state: Vec<u8>,
+    erasure: u64,
+}
+
 /// Why a replica couldn't be opened or deleted.
 #[derive(Debug, thiserror::Error)]
 enum ReconcileError {
@@ -101,12 +108,14 @@ impl Reconciler {
 
     /// Saves the map if the node needs it to rejoin its cluster, or is about to delete replicas. With an older map, a
     /// restart would recreate those replicas empty, and they could bootstrap their group a second time.
-    async fn save_map(&self, map: &ClusterMap, kept: &mut Option<Vec<u8>>, deletes: bool) -> bool {
+    ///
+    /// Also saves it for each erasure, because an older map may have the settings of deleted resources.
+    async fn save_map(&self, map: &ClusterMap, kept: &mut Option<SavedMap>, deletes: bool) -> bool {
         if map.version == 0 {
             return true;
         }
-        let rejoin_state = map.rejoin_state();
-        if kept.as_ref() == Some(&rejoin_state) && !deletes {
+        let current = SavedMap { rejoin_state: map.rejoin_state(), erasure: map.erasure().number };
+        if kept.as_ref() == Some(&current) && !deletes {
             return true;
         }
         let failure = self.storage.save_cluster_map(map.encode()).await.err().map(|error| error.to_string());
@@ -114,7 +123,7 @@ impl Reconciler {
         if failure.is_some() {
             return false;
         }
-        *kept = Some(rejoin_state);
+        *kept = Some(current);
         true
     }
 

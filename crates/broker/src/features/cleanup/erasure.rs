@@ -1,5 +1,7 @@
-//! A node's part of an erasure (ADR 0091): it waits until its replicas are rewritten and purged, and then replaces its
-//! files. The metadata leader also starts the regular erasures.
+//! A node's part of an erasure (ADR 0091): it drops the history of the metadata, waits until its replicas are rewritten
+//! and purged, and then replaces its files. The metadata leader also starts the regular erasures.
+
+mod metadata;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,11 +11,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_model::meta::cleanup::{CleanupCommand, Erasure};
 use quorate_model::partition::tier::Tier;
-use quorate_model::{ClusterMap, GroupId, MetaCommand};
+use quorate_model::{ClusterMap, GroupId, MetaCommand, ReplicaId};
 use quorate_proto::v1::NodeErasure;
 use tokio::time::Instant;
 use tracing::info;
 
+use self::metadata::MetadataErasure;
 use crate::platform::background::{Background, report_cause};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -50,15 +53,21 @@ async fn start_regular(cluster: &Cluster) -> Result<(), ApiError> {
 async fn erase(cluster: &Cluster) {
     let storage = cluster.router.groups().storage();
     let mut erased = storage.load_erasure().await.unwrap_or(0);
-    let (mut status, mut pursued) = (NodeErasure { erased, prepared: erased, ..NodeErasure::default() }, None);
+    let mut status = NodeErasure { erased, prepared: erased, ..NodeErasure::default() };
+    let mut pursued: Option<(Arc<ClusterMap>, MetadataErasure)> = None;
     let mut counted: Option<Instant> = None;
     loop {
         let map = cluster.map.current();
         let number = map.erasure().number;
         if number > erased {
             // Newer requests must not keep the node from finishing an older one.
-            let (number, map) = pursued.get_or_insert((number, map)).clone();
-            let waiting = match unprepared(cluster, &map).await {
+            let (map, metadata) = pursued.get_or_insert_with(|| (map, MetadataErasure::new(number)));
+            let (number, map) = (map.erasure().number, Arc::clone(map));
+            let unfinished = match metadata.advance(cluster).await {
+                Ok(()) => unprepared(cluster, &map).await,
+                Err(why) => Some(why),
+            };
+            let waiting = match unfinished {
                 Some(why) => Some(why),
                 None => {
                     (status.prepared, status.uncompacted_partitions) = (number, uncompacted(cluster, number));
@@ -120,10 +129,16 @@ async fn unprepared(cluster: &Cluster, requested: &ClusterMap) -> Option<String>
         return Some("keeps a diverged copy, which an operator must delete first".to_owned());
     }
     let placed: BTreeSet<_> = map.replicas_on(cluster.node).map(|local| local.replica).collect();
+    let is_obsolete = |replica: ReplicaId, group: Option<GroupId>| {
+        if group == Some(GroupId::METADATA) {
+            map.is_replica_removed(GroupId::METADATA, replica)
+        } else {
+            !placed.contains(&replica)
+        }
+    };
     match groups.storage().replicas_with_groups().await {
         Ok(stored) => {
-            let has_obsolete =
-                stored.iter().any(|(id, group)| *group != Some(GroupId::METADATA) && !placed.contains(id));
+            let has_obsolete = stored.iter().any(|(replica, group)| is_obsolete(*replica, *group));
             has_obsolete.then(|| "waits until its replicas of deleted topics and finished moves are removed".to_owned())
         }
         Err(error) => Some(format!("can't list its replicas: {error}")),

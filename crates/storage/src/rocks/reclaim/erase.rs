@@ -38,7 +38,7 @@ fn replace_files(pass: &Pass<'_>) -> Result<(), StorageError> {
     let journal_files =
         journal::plan(db, files, Goal { garbage_share_max: 0.0, is_for_each_file: true, sweep_bytes: u64::MAX })?.files;
     flush(db)?;
-    let mut old = files_with_messages(db)?;
+    let mut old = files_with_user_data(db)?;
     // Tables come first. The entries that then move from the journal into blob files needn't move again.
     rewrite_tables(pass, &old)?;
     for usage in journal_files.iter().filter(|_| !is_planted(Bug::ErasureSkipsJournal)) {
@@ -55,7 +55,7 @@ fn replace_files(pass: &Pass<'_>) -> Result<(), StorageError> {
     // A file that was still being written at the beginning has a table only now.
     rewrite_tables(pass, &old)?;
     for _ in 0..CHECKS_MAX {
-        let present = files_with_messages(db)?;
+        let present = files_with_user_data(db)?;
         old.retain(|name| present.contains(name));
         if old.is_empty() {
             return Ok(());
@@ -65,13 +65,13 @@ fn replace_files(pass: &Pass<'_>) -> Result<(), StorageError> {
     Err(StorageError::Io { detail: format!("the database still uses the older files {old:?}") })
 }
 
-/// The tables that hold messages.
+/// The tables that hold users' data. The table `node` has the cluster map, with the settings of all resources.
 fn tables() -> impl Iterator<Item = Table> {
-    [Table::State, Table::Log].into_iter().skip(usize::from(is_planted(Bug::ErasureSkipsState)))
+    [Table::State, Table::Log, Table::Node].into_iter().skip(usize::from(is_planted(Bug::ErasureSkipsState)))
 }
 
-/// The names of the database's files that may hold messages, including those that it is about to delete.
-fn files_with_messages(db: &DB) -> Result<BTreeSet<String>, StorageError> {
+/// The names of the database's files that may hold users' data, including those that it is about to delete.
+fn files_with_user_data(db: &DB) -> Result<BTreeSet<String>, StorageError> {
     let failed = |error: std::io::Error| StorageError::Io { detail: error.to_string() };
     let mut names = BTreeSet::new();
     for file in std::fs::read_dir(db.path()).map_err(failed)? {
@@ -81,8 +81,8 @@ fn files_with_messages(db: &DB) -> Result<BTreeSet<String>, StorageError> {
     // The newest write-ahead log began with the flush.
     let open_log = names.iter().rfind(|name| is_of(name, "log")).cloned();
     let live = db.live_files()?;
-    let has_messages = |table: &str| tables().any(|it| it.name() == table);
-    let harmless = live.iter().filter(|file| !has_messages(&file.column_family_name));
+    let has_user_data = |table: &str| tables().any(|it| it.name() == table);
+    let harmless = live.iter().filter(|file| !has_user_data(&file.column_family_name));
     let harmless: BTreeSet<_> =
         harmless.map(|file| file.name.trim_start_matches('/')).chain(open_log.as_deref()).collect();
     names.retain(|name| {
