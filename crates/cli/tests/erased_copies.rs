@@ -84,6 +84,7 @@ fn after_a_new_run_and_a_prune_no_file_of_a_backup_has_an_erased_message() {
         verified.contains("may hold messages that were erased") && verified.contains("before erasure 1"),
         "{verified}"
     );
+    assert_eq!(cluster.metric("quorate_rewrites_finished_total"), 0, "a log without error texts is rewritten");
     let verified = run("quorate backup prune b --keep 0s >&2; quorate backup verify b");
     assert!(!verified.contains("may hold"), "{verified}");
     assert_eq!(found(&backup, &marks), [].into(), "the backup has an erased message");

@@ -166,7 +166,7 @@ pub struct Positions {
 pub struct JobPositions {
     handled: Option<Handled>,
     skipped: SkippedBySubscription,
-    outcomes: OutcomesBySubscription,
+    pub(super) outcomes: OutcomesBySubscription,
     schedules: ProgressBySchedule,
 }
 

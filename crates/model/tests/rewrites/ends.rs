@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use quorate_model::level::{ENDS_LEVEL, command_level};
-use quorate_model::partition::import::Positions;
+use quorate_model::partition::import::{ImportStep, Positions};
 use quorate_model::partition::jobs::{BeginRecorded, JobsStep};
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::partition::subscription::{End, EndsStep, Fate, FilterVersion, Position, SkipReason};
@@ -83,6 +83,23 @@ fn a_record_that_begins_after_plain_acknowledgements_keeps_them_as_done() {
     assert_eq!(log.0.subscriptions().messages_with_errors(), set(1..2));
     log.apply(&step(EndsStep::DropErrors(set(1..2))));
     assert!(!log.0.checkpoint().windows(6).any(|bytes| bytes == b"secret"));
+}
+
+#[test]
+fn a_command_names_the_messages_whose_error_texts_it_holds() {
+    let mut log = subscribed();
+    log.apply(&note_filter(ARCHIVE, ""));
+    route(&mut log, 1, Some("secret"), true);
+    let mut positions = log.0.positions();
+    let import = |positions: &Positions| PartitionCommand::ImportStep(ImportStep::Positions(positions.clone()));
+    assert_eq!(import(&positions).messages_with_errors(), Some(set(1..2)));
+    positions.subscriptions.remove(&ARCHIVE);
+    assert_eq!(import(&positions).messages_with_errors(), Some(OffsetSet::default()));
+
+    let transaction = Transaction { id: 9, time_ms: 1, acknowledged: None, batches: Vec::new() };
+    let failures = BTreeMap::from([(at(2), "secret".to_owned())]);
+    let failed = RouteTransaction { transaction, copies: Vec::new(), failures, dead_letters: false };
+    assert_eq!(PartitionCommand::TransactRoute(failed).messages_with_errors(), Some(set(2..3)));
 }
 
 #[test]

@@ -37,6 +37,7 @@ use tokio::time::{Instant, timeout};
 
 use self::abandoning::DeletedSearch;
 use self::confirming::Confirmation;
+use self::error_texts::ErrorSearch;
 use self::filtered::Unwanted;
 use self::finished::RecentlyUnfinished;
 use self::needed::Needed;
@@ -75,6 +76,7 @@ struct CleanupState {
     unwanted: BTreeMap<SubscriptionId, Unwanted>,
     confirmation: Option<Confirmation>,
     deleted_search: Option<Box<DeletedSearch>>,
+    error_search: Option<ErrorSearch>,
     recently_unfinished: RecentlyUnfinished,
     /// The subscription that marks the redriven dead letters. It is no consumer, so its deletion abandons no job.
     redrive_marks: Option<SubscriptionId>,

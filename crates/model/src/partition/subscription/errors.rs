@@ -3,9 +3,11 @@
 
 use std::sync::Arc;
 
-use super::{SubscriptionState, Subscriptions};
+use super::{Accounting, Settlement, SubscriptionState, Subscriptions};
+use crate::command::PartitionCommand;
 use crate::ids::Offset;
 use crate::partition::OffsetSet;
+use crate::partition::import::{ImportStep, Positions};
 
 impl SubscriptionState {
     /// The messages for which a retry, an unsent dead letter or an outcome holds an error text.
@@ -34,4 +36,42 @@ impl Subscriptions {
         offsets.for_each(|offset| messages.insert(offset));
         messages
     }
+}
+
+impl PartitionCommand {
+    /// The messages for which the command's log entry may hold an error text. `None`: it has texts, but doesn't list
+    /// all of their messages.
+    pub fn messages_with_errors(&self) -> Option<OffsetSet> {
+        let mut messages = OffsetSet::default();
+        match self {
+            Self::Settle(settlement) | Self::SettleNoted(settlement, _) => add_settlement(&mut messages, settlement),
+            Self::Account(
+                Accounting::Settle(settlement, _, exclusions)
+                | Accounting::SettleWithOutcomes(settlement, _, exclusions, _),
+            ) => {
+                messages = exclusions.failed_offsets()?;
+                add_settlement(&mut messages, settlement);
+            }
+            Self::TransactRoute(route) => route.failures.keys().for_each(|position| messages.insert(position.offset())),
+            Self::ImportStep(ImportStep::Positions(positions)) => add_positions(&mut messages, positions),
+            Self::ImportStep(ImportStep::PositionsWithJobs(positions, jobs)) => {
+                add_positions(&mut messages, positions);
+                let errors = jobs.outcomes.values().flat_map(|outcomes| &outcomes.errors);
+                errors.filter(|(.., error)| !error.is_empty()).for_each(|(offset, ..)| messages.insert(*offset));
+            }
+            _ => {}
+        }
+        Some(messages)
+    }
+}
+
+fn add_settlement(messages: &mut OffsetSet, settlement: &Settlement) {
+    let of_retries = settlement.retries.iter().map(|(position, retry)| (position.offset(), &retry.error));
+    let of_letters = settlement.dead.iter().map(|(_, letter)| (letter.offset, &letter.error));
+    of_retries.chain(of_letters).filter(|(_, error)| !error.is_empty()).for_each(|(offset, _)| messages.insert(offset));
+}
+
+fn add_positions(messages: &mut OffsetSet, positions: &Positions) {
+    let offsets = positions.subscriptions.values().flat_map(SubscriptionState::messages_with_errors);
+    offsets.for_each(|offset| messages.insert(offset));
 }

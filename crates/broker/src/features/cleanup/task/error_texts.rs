@@ -1,13 +1,46 @@
-//! Drops the error texts of removed messages from a partition's state. A text often quotes its message, and a rewrite
-//! would carry the text into the new log's first checkpoint.
+//! Lets an erasure remove the error texts of removed messages. A text often quotes its message.
+//!
+//! The leader drops such texts from the partition's state, because a rewrite would carry them into the new log's first
+//! checkpoint. It also searches the stored log for them: a text is in a later entry than its message, so it can stay
+//! when the message's log segment is removed.
 
+use std::ops::Range;
+use std::time::Duration;
+
+use quorate_consensus::ReadError;
 use quorate_model::level::ENDS_LEVEL;
+use quorate_model::partition::OffsetSet;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::partition::subscription::EndsStep;
 use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{Offset, PartitionMachine};
+use tokio::time::Instant;
 
-use super::LedPartition;
+use super::{CleanupState, LedPartition};
 use crate::platform::error::ApiError;
+
+/// The time for which a search reads the log in one period of the cleanup.
+const SEARCH_TIME_PER_PERIOD: Duration = Duration::from_millis(200);
+
+/// The progress of a search for the error texts of removed messages.
+#[derive(Clone)]
+pub(super) struct ErrorSearch {
+    /// The erasure for which the search began. A newer one doesn't restart it, or it might never end.
+    erasure: u64,
+    /// The log entries that remain to be searched.
+    indices: Range<u64>,
+    /// The offset from which the offset index tells which of those entries are appends. Appends aren't read.
+    appends: Option<Offset>,
+}
+
+pub(super) enum SearchResult {
+    /// The search continues in the next period.
+    Unfinished,
+    /// The log or a checkpoint may hold such a text, so the erasure needs a rewrite.
+    Found,
+    /// The partition stores no text that the erasure with this number covers.
+    NoneFor(u64),
+}
 
 impl LedPartition<'_> {
     /// Drops the texts if an erasure or a compaction was requested. Otherwise they go with their log segments.
@@ -25,5 +58,79 @@ impl LedPartition<'_> {
             return Ok(());
         }
         self.propose(CleanupStep::Ends(EndsStep::DropErrors(removed))).await
+    }
+
+    /// Begins or continues the search for the error texts of removed messages. Call it after a read barrier, and only
+    /// if the partition stores no deleted message.
+    pub(super) async fn search_error_texts(
+        &self,
+        erasure: u64,
+        state: &mut CleanupState,
+    ) -> Result<SearchResult, ApiError> {
+        if self.look(|machine| machine.first_offset() == Offset::ZERO && machine.rewrites().count == 0) {
+            // Neither a trim nor a rewrite has ever removed a message.
+            return Ok(SearchResult::NoneFor(erasure));
+        }
+        let fulfilled = self.look(|machine| machine.rewrites().fulfilled.erasure);
+        let end = self.look(PartitionMachine::last_index).map_or(0, |last| last + 1);
+        state.error_search.take_if(|search| search.erasure <= fulfilled);
+        let search = state.error_search.get_or_insert(ErrorSearch { erasure, indices: 0..end, appends: None });
+
+        let result = self.continue_search(search).await.map_err(|error| ApiError::from_read(error, &self.label()))?;
+        if !matches!(result, SearchResult::Unfinished) {
+            state.error_search = None;
+        }
+        Ok(result)
+    }
+
+    async fn continue_search(&self, search: &mut ErrorSearch) -> Result<SearchResult, ReadError> {
+        let began = Instant::now();
+        while !search.indices.is_empty() {
+            if began.elapsed() >= SEARCH_TIME_PER_PERIOD {
+                return Ok(SearchResult::Unfinished);
+            }
+            if self.search_next_entries(search).await? {
+                return Ok(SearchResult::Found);
+            }
+            tokio::task::consume_budget().await;
+        }
+
+        // The checkpoint at the log start has the texts of the purged entries, and later checkpoints have no others.
+        // It is read last, because retention may have passed the search.
+        let Some(index) = self.trimmed_index() else { return Ok(SearchResult::NoneFor(search.erasure)) };
+        let oldest = self.group.retained_state(index).await?;
+        let is_found = oldest.is_none_or(|machine| self.has_removed(machine.subscriptions().messages_with_errors()));
+        Ok(if is_found { SearchResult::Found } else { SearchResult::NoneFor(search.erasure) })
+    }
+
+    /// Reads the next entries of a search. Returns whether one may hold the error text of a removed message.
+    async fn search_next_entries(&self, search: &mut ErrorSearch) -> Result<bool, ReadError> {
+        let first_stored = self.trimmed_index().map_or(0, |index| index + 1);
+        search.indices.start = search.indices.start.max(first_stored).min(search.indices.end);
+
+        // The offset index has no rows for removed messages, for those in the tier, and for the copies of a rewrite.
+        let progress = *self.group.progress().borrow();
+        let indexed_from = self.look(|machine| machine.local_start().max(machine.rewrites().moved_below));
+        search.appends = search.appends.max(Some(indexed_from.max(progress.log_start)));
+        let Some(open) = progress.open_index_block else { return Ok(true) };
+
+        let records = self.group.records();
+        let commands = records.commands(&mut search.indices, &mut search.appends, &open).await?;
+        Ok(commands.iter().any(|command| command.messages_with_errors().is_none_or(|set| self.has_removed(set))))
+    }
+
+    /// The last log entry that replicas may purge.
+    fn trimmed_index(&self) -> Option<u64> {
+        self.look(|machine| machine.retained().log_segments.trimmed_index())
+    }
+
+    /// Whether any of these messages is no longer in the log.
+    fn has_removed(&self, messages: OffsetSet) -> bool {
+        let Some((first, last)) = messages.first().zip(messages.last()) else { return false };
+        let log = self.look(|machine| machine.first_offset()..machine.next_offset());
+        if !log.contains(&first) || !log.contains(&last) {
+            return true;
+        }
+        !messages.without(&self.group.kept_set(first..last.next())).is_empty()
     }
 }

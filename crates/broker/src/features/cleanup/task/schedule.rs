@@ -13,6 +13,7 @@ use quorate_model::{NodeId, Offset, PartitionMachine};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
+use super::error_texts::SearchResult;
 use super::{Cleaner, CleanupState, LedPartition};
 use crate::features::cleanup::engine::Blocker;
 use crate::platform::error::ApiError;
@@ -172,12 +173,20 @@ impl LedPartition<'_> {
         let keeps_replaced = self.map.kafka_settings(self.id.topic).is_compacted()
             && !compacts
             && self.look(PartitionMachine::uncompacted_bytes) > 0;
-        let requests = Requests {
+        let mut requests = Requests {
             erasure: requests.erasure,
             compaction: if compacts || !has_replaced { requests.compaction } else { 0 },
             erasure_without_compaction: if erases && keeps_replaced { requests.erasure } else { 0 },
         };
-        if compacts || needs_ranges || (erases && has_deleted) || has_staged {
+        let mut needs_rewrite = compacts || needs_ranges || (erases && has_deleted) || has_staged;
+        if erases && !needs_rewrite {
+            match self.search_error_texts(requests.erasure, state).await? {
+                SearchResult::Unfinished => return Ok(()),
+                SearchResult::Found => needs_rewrite = true,
+                SearchResult::NoneFor(erasure) => requests.erasure = erasure,
+            }
+        }
+        if needs_rewrite {
             let expired = now_ms.map(|now| self.look(|machine| machine.tombstones_expire_before(&rules, now)));
             let tombstones_before =
                 if is_planted(Bug::TombstoneGoesAtOnce) { Some(Offset::new(u64::MAX)) } else { expired };
