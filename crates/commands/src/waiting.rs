@@ -34,6 +34,10 @@ pub(crate) struct Progress<T> {
 }
 
 impl Wait {
+    pub(crate) fn is_asked(&self) -> bool {
+        self.wait
+    }
+
     /// Polls until nothing is pending, and returns the last result; `None` without `--wait`.
     pub(crate) async fn until_done<T>(
         &self,

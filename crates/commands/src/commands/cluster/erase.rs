@@ -15,7 +15,13 @@ use crate::terminal::notice;
 use crate::values::{Limit, age_limit, counted};
 use crate::waiting::{Progress, Wait};
 
-/// Remove all messages that were deleted so far from the files of every node. Backups and mirrors keep their copies
+/// The feature level from which an erasure covers deleted resources. Nodes of a lower level finish it without them.
+const RESOURCES_LEVEL: u32 = 6;
+
+const RESOURCES_LEFT: &str = "the cluster isn't fully upgraded, so the settings of deleted resources and the error \
+    texts of removed messages may stay; finish the upgrade, and erase again";
+
+/// Remove all deleted messages and resources from the files of every node. Backups and mirrors keep their copies
 #[derive(Debug, Args)]
 pub(crate) struct Erase {
     #[command(flatten)]
@@ -23,7 +29,7 @@ pub(crate) struct Erase {
     /// Also erase at this interval from now on, such as 7d, or `never`
     #[arg(long, value_name = "DURATION", value_parser = interval)]
     every: Option<Duration>,
-    /// Exit with 3 if the erasure had to leave replaced values or blobs
+    /// Exit with 3 if the erasure had to leave data, such as replaced values or blobs
     #[arg(long, requires = "wait")]
     strict: bool,
 }
@@ -39,6 +45,8 @@ fn interval(text: &str) -> Result<Duration, String> {
 impl Erase {
     pub(super) async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
         let cluster = client.cluster();
+        // The level is read first: it never decreases, so every node then has it during the whole erasure.
+        let may_leave_resources = self.wait.is_asked() && cluster.report().await?.feature_level < Some(RESOURCES_LEVEL);
         let number = cluster.erase(self.every).await?;
         let progress = async || {
             let erasure = cluster.erasure().await?;
@@ -47,13 +55,15 @@ impl Erase {
             Ok(Progress { pending: unfinished.map(|node| node_text(node, number)).collect(), result: erasure })
         };
         let done = self.wait.until_done(&format!("erasure {number}"), progress).await?;
-        let left = done.as_ref().map(left_by).unwrap_or_default();
+        let mut left = done.as_ref().map(left_by).unwrap_or_default();
+        left.extend(may_leave_resources.then(|| RESOURCES_LEFT.to_owned()));
         left.iter().filter(|_| !self.strict).for_each(|what| notice!("warning: {what}"));
         let object = json!({
             "number": number,
             "done": done.is_some(),
             "uncompacted_partitions": Vec::from_iter(done.iter().flat_map(uncompacted)),
             "unused_blobs": done.as_ref().map_or(0, unused_blobs),
+            "may_leave_resources": may_leave_resources,
         });
         output.result(&object, || match done {
             Some(_) if left.is_empty() => {
