@@ -24,6 +24,7 @@ mod disasters;
 mod durability;
 mod envelope;
 mod erased_copies;
+mod erased_resources;
 mod erasure;
 mod examples;
 mod failing_workers;

@@ -8,7 +8,7 @@ use std::process::Command;
 use quorate_jepsen::reference::{KnownFaults, Report};
 
 /// The headers that name no test, and their numbers of parts. `not erased yet` must be empty at a release.
-const PARTS_WITHOUT_TEST: [(&str, usize); 3] = [("output only", 11), ("not updatable", 10), ("not erased yet", 48)];
+const PARTS_WITHOUT_TEST: [(&str, usize); 3] = [("output only", 11), ("not updatable", 10), ("not erased yet", 0)];
 
 /// The headers of `erasure.txt` for the fields that an erasure needn't cover. The file explains them.
 const CLASSES_OF_TEXT: [&str; 3] = ["not stored", "name or setting", "documented to stay"];
