@@ -60,6 +60,8 @@ const TAG_SKIP_UNMATCHED: u8 = Tag::SkipUnmatched as u8;
 const TAG_EXPIRE_PRODUCERS: u8 = Tag::ExpireProducers as u8;
 const TAG_ACCOUNT_OUTCOMES: u8 = Tag::AccountOutcomes as u8;
 const TAG_SCHEDULES: u8 = Tag::Schedules as u8;
+const TAG_SCHEDULES_WITH_DETAILS: u8 = Tag::SchedulesWithDetails as u8;
+const TAG_IMPORT_SCHEDULE_DETAILS: u8 = Tag::ImportScheduleDetails as u8;
 const TAG_APPEND_SCOPED: u8 = Tag::AppendScoped as u8;
 const TAG_WINDOWED_COMMIT: u8 = Tag::WindowedCommit as u8;
 const TAG_COMMIT_WITH_OUTPUTS: u8 = Tag::CommitWithOutputs as u8;
@@ -273,6 +275,7 @@ impl PartitionCommand {
                     | TAG_COMMIT_WITH_OUTPUTS
                     | TAG_APPEND_OUTBOX_BATCH
                     | TAG_SCHEDULES
+                    | TAG_SCHEDULES_WITH_DETAILS
                     | TAG_IMPORT_BATCH)
             )
         )

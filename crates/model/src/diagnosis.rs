@@ -127,6 +127,7 @@ impl Symptom {
                 nodes::versions(facts),
                 nodes::held_upgrade(facts),
                 schedules::failing(facts),
+                schedules::time_zones(facts),
             ]
             .concat(),
             Self::Latency => nodes::latency(facts),

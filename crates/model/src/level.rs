@@ -160,6 +160,10 @@ pub const EPOCH_BASES_LEVEL: u32 = 5;
 /// From this feature level on, a cluster has schedules.
 pub const SCHEDULES_LEVEL: u32 = 5;
 
+/// From this feature level on, an interval can have a start, and the progress of a schedule has
+/// [details](crate::partition::schedules::ProgressDetails).
+pub const SCHEDULE_DETAILS_LEVEL: u32 = 6;
+
 /// From this feature level on, messages can be cancelled, and a subscription records which have died or expired.
 pub const OUTCOMES_LEVEL: u32 = 5;
 
@@ -300,6 +304,10 @@ tags! {
     DeleteTracked = 68 since TRIMMED_DELETIONS_LEVEL;
     /// A step about the ends of messages, encoded like [`Tag::Cleanup`].
     Ends = 69 since ENDS_LEVEL;
+    /// As [`Tag::Schedules`], followed by the details of the progress.
+    SchedulesWithDetails = 75 since SCHEDULE_DETAILS_LEVEL;
+    /// Imported positions with the details of the schedules' progress, encoded like [`Tag::ImportStep`].
+    ImportScheduleDetails = 76 since SCHEDULE_DETAILS_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that sets the cluster id, encoded like [`Tag::Meta`].
@@ -354,6 +362,8 @@ tags! {
     MetaAssigned = 170 since ASSIGNMENTS_LEVEL;
     /// A metadata command about schedules, encoded like [`Tag::Meta`].
     MetaSchedule = 171 since SCHEDULES_LEVEL;
+    /// A metadata command with the start of an interval or the time of a pause, encoded like [`Tag::Meta`].
+    MetaScheduleTimes = 175 since SCHEDULE_DETAILS_LEVEL;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.

@@ -29,6 +29,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+pub use self::formats::later_settings::LaterSettings;
 pub use self::formats::supplement::{Level5Settings, MapSupplement, decode_owners, encode_owners};
 pub use self::formats::{details, difference};
 pub use self::nodes::certificates::CertificateCommand;
@@ -290,6 +291,7 @@ impl MetaMachine {
             self.prune_owners();
             self.prune_details();
             self.prune_schedules();
+            self.prune_ended_periods();
         }
         let mut effects = Vec::new();
         if self.version > before {

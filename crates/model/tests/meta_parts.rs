@@ -6,13 +6,17 @@ use quorate_model::meta::cleanup::{CleanupChange, CleanupCommand};
 use quorate_model::meta::deduplication::TopicCommand;
 use quorate_model::meta::hints::{HintCommand, StepSet};
 use quorate_model::meta::import::{ImportChange, ImportCommand};
+use quorate_model::meta::schedules::{
+    Definition, EndedPeriod, Missed, Schedule, ScheduleChange, ScheduleCommand, Template, Timing,
+};
 use quorate_model::meta::share_groups::{ShareChange, ShareCommand};
 use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::meta::zones::ZonesChange;
+use quorate_model::meta::{LaterSettings, Level5Settings};
 use quorate_model::{
-    AccessChange, AccessCommand, ClusterMap, GroupId, MetaCommand, MetaMachine, MetaRejected, NewSubscription,
-    NewTopic, NodeCommand, NodeId, NodeInfo, Offset, PartitionId, Reply, Retention, RetryPolicy, SubscriptionId,
-    TopicChange, TopicId,
+    AccessChange, AccessCommand, ClusterMap, GroupId, MapSupplement, MetaCommand, MetaMachine, MetaRejected,
+    NewSubscription, NewTopic, NodeCommand, NodeId, NodeInfo, Offset, PartitionId, Reply, Retention, RetryPolicy,
+    SubscriptionId, TopicChange, TopicId,
 };
 
 const JOBS: TopicId = TopicId::new(1);
@@ -276,21 +280,25 @@ fn the_formats_of_share_groups_and_assignments_have_level_5_and_never_change() {
     insta::assert_snapshot!(lines.iter().map(|bytes| format!("{bytes:x}")).collect::<Vec<_>>().join("\n"));
 }
 
+fn schedule(timing: Timing, missed: Missed) -> Schedule {
+    let attributes = [("a".to_owned(), "b".to_owned())].into();
+    let message = Template { data: vec![7], attributes, ordering_key: "k".to_owned(), priority: 3 };
+    let definition = Definition { topic: JOBS, timing, missed, message };
+    Schedule { definition, partition: 0, created_ms: 1, since_ms: 2, is_paused: false, owner: None }
+}
+
+fn change_schedule(name: &str, change: ScheduleChange) -> MetaCommand {
+    MetaCommand::Schedule(Box::new(ScheduleCommand { name: name.parse().unwrap(), change }))
+}
+
+fn put_timing(name: &str, timing: Timing, since_ms: u64) -> MetaCommand {
+    let new = Box::new(Schedule { since_ms, ..schedule(timing, Missed::Latest) });
+    change_schedule(name, ScheduleChange::Put { new, create_only: false })
+}
+
 #[test]
 fn the_formats_of_schedules_have_level_5_and_never_change() {
-    use quorate_model::meta::schedules::{
-        Definition, Missed, Schedule, ScheduleChange, ScheduleCommand, Template, Timing,
-    };
-
-    let schedule = |timing, missed| {
-        let attributes = [("a".to_owned(), "b".to_owned())].into();
-        let message = Template { data: vec![7], attributes, ordering_key: "k".to_owned(), priority: 3 };
-        let definition = Definition { topic: JOBS, timing, missed, message };
-        Schedule { definition, partition: 0, created_ms: 1, since_ms: 2, is_paused: false, owner: None }
-    };
-    let change =
-        |name: &str, change| MetaCommand::Schedule(Box::new(ScheduleCommand { name: name.parse().unwrap(), change }));
-    let put = |name, new| change(name, ScheduleChange::Put { new: Box::new(new), create_only: true });
+    let put = |name, new| change_schedule(name, ScheduleChange::Put { new: Box::new(new), create_only: true });
     let cron = Timing::Cron { expression: "@daily".to_owned(), zone: "UTC".to_owned() };
     let (mut machine, mut lines) = (cluster_with_parts(), Vec::new());
     register_both(&mut machine, 5);
@@ -298,9 +306,9 @@ fn the_formats_of_schedules_have_level_5_and_never_change() {
         put("a", schedule(cron, Missed::Latest)),
         put("b", schedule(Timing::Interval(1_000), Missed::All(9))),
         put("c", schedule(Timing::Interval(2_000), Missed::Skip)),
-        change("a", ScheduleChange::Pause),
-        change("b", ScheduleChange::Resume(3)),
-        change("c", ScheduleChange::Delete),
+        change_schedule("a", ScheduleChange::Pause),
+        change_schedule("b", ScheduleChange::Resume(3)),
+        change_schedule("c", ScheduleChange::Delete),
     ] {
         lines.push(command.encode());
         apply(&mut machine, MetaCommand::decode(&command.encode()).unwrap());
@@ -314,4 +322,92 @@ fn the_formats_of_schedules_have_level_5_and_never_change() {
     assert_eq!(machine.cluster_map().encode_for_export(true)[0], 11);
     apply(&mut machine, MetaCommand::DeleteTopic { request_id: String::new(), name: "jobs".parse().unwrap() });
     assert!(machine.cluster_map().schedules().is_empty());
+}
+
+const STARTED: Timing = Timing::IntervalFrom { interval_ms: 2_000, start_ms: 7_000 };
+
+#[test]
+fn the_formats_of_starts_and_ended_periods_have_level_6_and_never_change() {
+    let mut machine = cluster_with_parts();
+    register_both(&mut machine, 6);
+    let imported = ImportChange::Schedules(vec![("a".parse().unwrap(), Some(schedule(STARTED, Missed::Skip)))]);
+    let commands = [
+        put_timing("a", STARTED, 2),
+        change_schedule("a", ScheduleChange::PauseAt(3)),
+        MetaCommand::Import(Box::new(ImportCommand::Change(JOBS, imported))),
+    ];
+    let mut lines = Vec::from_iter(commands.iter().map(MetaCommand::encode));
+    for (command, encoded) in commands.into_iter().zip(&lines) {
+        assert_eq!((command_level(encoded), MetaCommand::decode(encoded).as_ref()), (6, Ok(&command)));
+        machine.apply(command);
+    }
+    assert_eq!(MetaMachine::restore(&machine.checkpoint()).as_ref(), Ok(&machine));
+    lines.extend([machine.cluster_map().encode(), machine.cluster_map().supplement().later.encode()]);
+    insta::assert_snapshot!(lines.iter().map(|bytes| format!("{bytes:x}")).collect::<Vec<_>>().join("\n"));
+}
+
+#[test]
+fn a_copy_keeps_a_start_and_that_of_a_released_command_is_paused() {
+    let mut machine = cluster_with_parts();
+    register_both(&mut machine, 6);
+    apply(&mut machine, put_timing("a", STARTED, 2));
+    let map = machine.cluster_map();
+    let copied = |later: LaterSettings| {
+        let level_5 = Level5Settings::decode(&map.supplement().level_5.encode()).unwrap();
+        let exported = ClusterMap::decode(&map.encode_for_export(false)).unwrap();
+        let copy = exported.with_supplement(MapSupplement { level_5, later, ..map.supplement() });
+        let schedule = &copy.schedules()["a"];
+        (schedule.definition.timing.clone(), schedule.is_paused)
+    };
+    assert_eq!(copied(LaterSettings::decode(&map.supplement().later.encode()).unwrap()), (STARTED, false));
+    assert_eq!(copied(LaterSettings::default()), (Timing::Interval(2_000), true));
+}
+
+#[test]
+fn a_new_timing_or_a_pause_ends_a_period_from_level_6_on() {
+    let periods = |machine: &MetaMachine| machine.cluster_map().ended_periods(&"a".parse().unwrap()).to_vec();
+    let mut machine = cluster_with_parts();
+    register_both(&mut machine, 5);
+    apply(&mut machine, put_timing("a", Timing::Interval(5_000), 1));
+    apply(&mut machine, put_timing("a", Timing::Interval(1_000), 2));
+    assert!(periods(&machine).is_empty());
+
+    register_both(&mut machine, 6);
+    for command in [
+        put_timing("a", Timing::Interval(1_000), 3),
+        put_timing("a", STARTED, 4),
+        change_schedule("a", ScheduleChange::PauseAt(5)),
+        change_schedule("a", ScheduleChange::PauseAt(6)),
+        put_timing("a", Timing::Interval(1_000), 7),
+    ] {
+        apply(&mut machine, command);
+    }
+    let first = EndedPeriod { timing: Timing::Interval(1_000), since_ms: 2, until_ms: 4 };
+    assert_eq!(periods(&machine), [first, EndedPeriod { timing: STARTED, since_ms: 4, until_ms: 5 }]);
+
+    apply(&mut machine, change_schedule("a", ScheduleChange::Delete));
+    assert!(periods(&machine).is_empty());
+}
+
+#[test]
+fn only_the_last_periods_of_the_last_schedules_are_remembered() {
+    let mut machine = cluster_with_parts();
+    register_both(&mut machine, 6);
+    let ends = |machine: &MetaMachine, name: &str| {
+        let map = machine.cluster_map();
+        Vec::from_iter(map.ended_periods(&name.parse().unwrap()).iter().map(|it| it.until_ms))
+    };
+    for time_ms in 1..=6 {
+        apply(&mut machine, put_timing("first", Timing::Interval(time_ms * 1_000), time_ms));
+    }
+    for number in 0..500 {
+        if number == 499 {
+            assert_eq!(ends(&machine, "first"), [3, 4, 5, 6]);
+        }
+        let name = format!("other-{number}");
+        apply(&mut machine, put_timing(&name, STARTED, 7));
+        apply(&mut machine, change_schedule(&name, ScheduleChange::PauseAt(8)));
+    }
+    assert!(ends(&machine, "first").is_empty());
+    assert_eq!(ends(&machine, "other-0"), [8]);
 }

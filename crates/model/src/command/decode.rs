@@ -18,6 +18,7 @@ use crate::partition::block::BLOCK_BYTES_MAX;
 use crate::partition::commit::GroupCommit;
 use crate::partition::import::{ImportStep, ImportedBatch};
 use crate::partition::rewrite::CleanupStep;
+use crate::partition::schedules::ScheduleStep;
 use crate::partition::{KafkaAppend, MergedAppend};
 
 /// Bytes of an encoded [`PartitionCommand::TrimTo`], [`PartitionCommand::EndSubscription`] or
@@ -156,6 +157,10 @@ impl PartitionCommand {
             Some(&tag @ super::TAG_SCHEDULES) => {
                 return codec::decode("step of schedules", tag, limit, bytes).map(Self::Schedules);
             }
+            Some(&tag @ super::TAG_SCHEDULES_WITH_DETAILS) => {
+                let (step, details): (ScheduleStep, _) = codec::decode("step of schedules", tag, limit, bytes)?;
+                return Ok(Self::Schedules(ScheduleStep { details, ..step }));
+            }
             Some(&TAG_TRANSACT_ROUTE) => {
                 return codec::decode("transaction", TAG_TRANSACT_ROUTE, limit, bytes).map(Self::TransactRoute);
             }
@@ -196,7 +201,12 @@ impl PartitionCommand {
                     batch: bytes.slice(FOUR_NUMBERS_BYTES..),
                 }));
             }
-            Some(&tag @ (TAG_IMPORT_STEP | super::TAG_IMPORT_GAP_STEP | super::TAG_IMPORT_JOBS)) => {
+            Some(
+                &tag @ (TAG_IMPORT_STEP
+                | super::TAG_IMPORT_GAP_STEP
+                | super::TAG_IMPORT_JOBS
+                | super::TAG_IMPORT_SCHEDULE_DETAILS),
+            ) => {
                 let step: ImportStep = codec::decode("import", tag, limit, bytes)?;
                 if step.tag() as u8 != tag {
                     let detail = format!("its tag is {tag}, which belongs to other steps");

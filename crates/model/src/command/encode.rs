@@ -107,6 +107,9 @@ impl PartitionCommand {
             }
             PartitionCommand::Redrive(redrive) => return codec::encode(TAG_REDRIVE, redrive),
             PartitionCommand::Account(accounting) => return codec::encode(accounting.tag() as u8, accounting),
+            PartitionCommand::Schedules(step) if !step.details.is_empty() => {
+                return codec::encode(super::TAG_SCHEDULES_WITH_DETAILS, &(step, &step.details));
+            }
             PartitionCommand::Schedules(step) => return codec::encode(super::TAG_SCHEDULES, step),
             PartitionCommand::GroupCommit(commit) if !commit.outputs.is_empty() => {
                 let parts = (commit, &commit.unchanged, commit.window_ms, &commit.outputs);

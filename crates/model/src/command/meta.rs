@@ -14,6 +14,7 @@ use crate::meta::deduplication::WindowCommand;
 use crate::meta::details::ControlsCommand;
 use crate::meta::import::{ImportChange, ImportCommand};
 use crate::meta::numbered::Setting;
+use crate::meta::schedules::Schedule;
 use crate::meta::topic_options::OptionsCommand;
 use crate::meta::{
     AccessChange, AccessCommand, Attribution, AuditNote, AuditedCommand, CertificateCommand, NewSubscription, NewTopic,
@@ -48,6 +49,7 @@ const TAG_META_ERASE_ONCE: u8 = Tag::MetaEraseOnce as u8;
 const TAG_META_SHARE_GROUP: u8 = Tag::MetaShareGroup as u8;
 const TAG_META_ASSIGNED: u8 = Tag::MetaAssigned as u8;
 const TAG_META_SCHEDULE: u8 = Tag::MetaSchedule as u8;
+const TAG_META_SCHEDULE_TIMES: u8 = Tag::MetaScheduleTimes as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
@@ -169,6 +171,7 @@ impl MetaCommand {
                 | TAG_META_ERASE_ONCE
                 | TAG_META_ASSIGNED
                 | TAG_META_SCHEDULE
+                | TAG_META_SCHEDULE_TIMES
                 | TAG_META_SHARE_GROUP
                 | TAG_META_EXTENDED_NAME),
             ) => tag,
@@ -317,6 +320,7 @@ impl MetaCommand {
             MetaCommand::Access(AccessCommand { change: AccessChange::SetPassword { .. }, .. }) => TAG_META_PASSWORD,
             MetaCommand::ShareGroup(_) => TAG_META_SHARE_GROUP,
             MetaCommand::Assigned(_) => TAG_META_ASSIGNED,
+            MetaCommand::Schedule(command) if command.change.needs_level_6() => TAG_META_SCHEDULE_TIMES,
             MetaCommand::Schedule(_) => TAG_META_SCHEDULE,
             MetaCommand::SkipIds => TAG_META_SKIP_IDS,
             MetaCommand::RestrictPushSecrets => TAG_META_PUSH_SECRETS,
@@ -335,6 +339,11 @@ impl MetaCommand {
                 ImportCommand::Change(_, ImportChange::ControlsWithUnseenSecret(..)) => TAG_META_PUSH_SECRETS,
                 ImportCommand::Change(_, ImportChange::ShareGroup(..) | ImportChange::ShareSettings(..)) => {
                     TAG_META_SHARE_GROUP
+                }
+                ImportCommand::Change(_, ImportChange::Schedules(ref changes))
+                    if changes.iter().any(|(_, new)| new.as_ref().is_some_and(Schedule::has_start)) =>
+                {
+                    TAG_META_SCHEDULE_TIMES
                 }
                 ImportCommand::Change(_, ImportChange::Schedules(_)) => TAG_META_SCHEDULE,
                 _ => TAG_META_IMPORT,

@@ -59,6 +59,8 @@ pub struct Facts {
     pub deleted_schemas: Vec<String>,
     /// The schedules that can't publish.
     pub schedules: Vec<super::ScheduleFacts>,
+    /// The version of each node's time zone database, if a schedule has a time zone.
+    pub time_zone_versions: BTreeMap<NodeId, String>,
     /// The topics with a replication factor of 2.
     pub two_replicas: Vec<String>,
     /// The topics with one replica, if the cluster has at least three nodes.

@@ -141,6 +141,8 @@ rules! {
     SchemaDeleted = "schema_deleted", Warning, Some("QuorateSchemaDeleted");
     /// A schedule can't publish.
     ScheduleFailing = "schedule_failing", Warning, Some("QuorateScheduleFailing");
+    /// The nodes use different versions of the time zone database, and a schedule has a time zone.
+    TimeZonesDiffer = "time_zones_differ", Notice, None;
     /// A partition of a queue refuses publishers.
     QueueFull = "queue_full", Critical, Some("QuorateQueueFull");
     /// A queue has jobs that no subscription takes, or a dead-letter topic has letters that retention soon removes.

@@ -1,4 +1,6 @@
-//! Schedules that can't publish.
+//! Schedules that can't publish, or whose times depend on the node.
+
+use std::collections::BTreeSet;
 
 use super::{Facts, Finding, Rule, Subject};
 
@@ -26,4 +28,15 @@ pub(super) fn failing(facts: &Facts) -> Vec<Finding> {
         Subject::Topic(topic.clone()).found(Rule::ScheduleFailing, cause, remedy)
     };
     facts.schedules.iter().map(finding).collect()
+}
+
+pub(super) fn time_zones(facts: &Facts) -> Vec<Finding> {
+    let versions = &facts.time_zone_versions;
+    if BTreeSet::from_iter(versions.values()).len() < 2 {
+        return Vec::new();
+    }
+    let nodes = Vec::from_iter(versions.iter().map(|(node, version)| format!("{version} at node {node}"))).join(", ");
+    let cause = format!("the nodes use different time zone databases, so a failover can move a schedule: {nodes}");
+    let remedy = "install the same versions of Quorate and of the package tzdata on all nodes";
+    vec![Subject::Cluster.found(Rule::TimeZonesDiffer, cause, remedy)]
 }

@@ -5,6 +5,7 @@
 
 pub mod details;
 pub mod difference;
+pub(super) mod later_settings;
 pub(super) mod parts;
 pub(super) mod supplement;
 

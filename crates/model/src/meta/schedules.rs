@@ -1,10 +1,14 @@
 //! The definitions of schedules. Their [progress](crate::partition::schedules) is in their partitions (ADR 0116).
 
+mod periods;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::periods::EndedPeriod;
+pub(super) use self::periods::PeriodsBySchedule;
 use super::caller_limits::SharedLimit;
 use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Owner, Revoked};
 use crate::access::{AccessMode, Caller, Permission};
@@ -15,6 +19,7 @@ use crate::reason::Reason;
 /// Allowances for the numbers and lengths of an encoded schedule, and of each of its attributes.
 const SCHEDULE_BYTES: usize = 64;
 const ATTRIBUTE_BYTES: usize = 6;
+const START_BYTES: usize = 9;
 
 /// All schedules by name. Other changes of the metadata share them.
 pub type Schedules = Arc<BTreeMap<ScheduleName, Arc<Schedule>>>;
@@ -61,6 +66,13 @@ pub enum Timing {
     },
     /// The multiples of this number of milliseconds.
     Interval(u64),
+    /// A start, and the times that follow it at an interval. It needs feature level 6.
+    IntervalFrom {
+        /// The time between two occurrences.
+        interval_ms: u64,
+        /// The first occurrence.
+        start_ms: u64,
+    },
 }
 
 /// The occurrences that a schedule publishes after downtime. A new variant needs a new command tag.
@@ -112,6 +124,8 @@ pub enum ScheduleChange {
     Resume(u64),
     /// Deletes it.
     Delete,
+    /// Pauses it at this time, so that the occurrences which are still due can be counted. It needs feature level 6.
+    PauseAt(u64),
 }
 
 /// Why the metadata group rejected a change of a schedule.
@@ -174,10 +188,16 @@ impl Schedule {
         let timing = match timing {
             Timing::Cron { expression, zone } => expression.len() + zone.len(),
             Timing::Interval(_) => 0,
+            Timing::IntervalFrom { .. } => START_BYTES,
         };
         let owner: usize = self.callers().map(Caller::name_bytes).sum();
         let message = message.bytes() + ATTRIBUTE_BYTES * message.attributes.len();
         (SCHEDULE_BYTES + name.as_str().len() + timing + owner + message) as u64
+    }
+
+    /// Whether its interval has a start, which only feature level 6 can store.
+    pub fn has_start(&self) -> bool {
+        matches!(self.definition.timing, Timing::IntervalFrom { .. })
     }
 
     fn callers(&self) -> impl Iterator<Item = &Caller> {
@@ -201,6 +221,17 @@ impl Schedule {
     }
 }
 
+impl ScheduleChange {
+    /// Whether a replica of feature level 5 couldn't decode the change.
+    pub(crate) fn needs_level_6(&self) -> bool {
+        match self {
+            Self::Put { new, .. } => new.has_start(),
+            Self::PauseAt(_) => true,
+            Self::Pause | Self::Resume(_) | Self::Delete => false,
+        }
+    }
+}
+
 impl ScheduleCommand {
     /// Action, name and detail for the audit log.
     pub(super) fn described(&self) -> (&'static str, String, String) {
@@ -209,10 +240,13 @@ impl ScheduleCommand {
                 let timing = match &new.definition.timing {
                     Timing::Cron { expression, zone } => format!("{expression} in {zone}"),
                     Timing::Interval(ms) => format!("every {} s", ms / 1_000),
+                    Timing::IntervalFrom { interval_ms, start_ms } => {
+                        format!("every {} s from Unix time {}", interval_ms / 1_000, start_ms / 1_000)
+                    }
                 };
                 ("schedules.put", format!("{timing}; topic id {}", new.definition.topic))
             }
-            ScheduleChange::Pause => ("schedules.pause", String::new()),
+            ScheduleChange::Pause | ScheduleChange::PauseAt(_) => ("schedules.pause", String::new()),
             ScheduleChange::Resume(_) => ("schedules.resume", String::new()),
             ScheduleChange::Delete => ("schedules.delete", String::new()),
         };
@@ -257,6 +291,7 @@ impl MetaMachine {
     pub(super) fn change_schedule(&mut self, command: ScheduleCommand) -> Result<MetaReply, MetaRejected> {
         let ScheduleCommand { name, change } = command;
         let old = self.parts.schedules.get(&name).map(|old| Schedule::clone(old));
+        let ended = old.as_ref().and_then(|old| self.period_ended_by(&change, old));
         let new = match (change, old) {
             (ScheduleChange::Put { new, .. }, None) => Some(*new),
             (ScheduleChange::Put { new, create_only: true }, Some(old)) if old.definition != new.definition => {
@@ -264,14 +299,20 @@ impl MetaMachine {
             }
             (ScheduleChange::Put { new, .. }, Some(old)) => Some(old.replaced_by(&name, *new, self.stops(&old))?),
             (_, None) => return Err(ScheduleRejected::NotFound(name).into()),
-            (ScheduleChange::Pause, Some(old)) => Some(Schedule { is_paused: true, ..old }),
+            (ScheduleChange::Pause | ScheduleChange::PauseAt(_), Some(old)) => {
+                Some(Schedule { is_paused: true, ..old })
+            }
             (ScheduleChange::Resume(since_ms), Some(old)) if old.is_paused => {
                 Some(Schedule { is_paused: false, since_ms, ..old })
             }
             (ScheduleChange::Resume(_), old) => old,
             (ScheduleChange::Delete, Some(_)) => None,
         };
-        self.store_schedules(vec![(name, new)])
+        let reply = self.store_schedules(vec![(name.clone(), new)])?;
+        if let Some(period) = ended {
+            self.remember_period(name, period);
+        }
+        Ok(reply)
     }
 
     fn stops(&self, schedule: &Schedule) -> bool {

@@ -31,7 +31,8 @@ const WITH_LEVEL_4_PARTS: Format = Format { version: 11, since: GAPS_LEVEL };
 /// As [`WITH_PARTS`], with the parts of feature level 5, and followed by the subscriptions' skipped messages and
 /// outcomes.
 const WITH_JOBS: Format = Format { version: 12, since: JOBS_LEVEL };
-/// As [`WITH_JOBS`], followed by the subscriptions' records of ends, and the abandoned jobs.
+/// As [`WITH_JOBS`], with the parts of feature level 6, and followed by the subscriptions' records of ends, and the
+/// abandoned jobs.
 const WITH_ENDS: Format = Format { version: 13, since: ENDS_LEVEL };
 
 impl PartitionMachine {
@@ -42,7 +43,7 @@ impl PartitionMachine {
 
     fn format(&self) -> Format {
         let subscriptions = &self.subscriptions;
-        if subscriptions.has_ends() || !self.abandoned().is_empty() {
+        if subscriptions.has_ends() || !self.abandoned().is_empty() || !self.parts.schedule_details.is_empty() {
             WITH_ENDS
         } else if self.parts.need_level_5()
             || !subscriptions.skipped().is_empty()

@@ -14,7 +14,7 @@ use super::commit::HalfMessage;
 use super::jobs::Handled;
 use super::kafka_transactions::{AbortedRange, placeholder};
 use super::rewrite::SourceMarks;
-use super::schedules::ProgressBySchedule;
+use super::schedules::{DetailsBySchedule, ProgressBySchedule};
 use super::subscription::{FilterVersion, OutcomesBySubscription, SkippedBySubscription, SubscriptionState};
 use super::{
     AppendRejected, Appended, LogSegment, OutboxEntry, PartitionMachine, Payload, TransactionOutbox, to_index,
@@ -31,6 +31,8 @@ use crate::reply::Reply;
 const POSITIONS_VERSION: u8 = 1;
 /// As [`POSITIONS_VERSION`], followed by [`JobPositions`].
 const POSITIONS_WITH_JOBS_VERSION: u8 = 2;
+/// As [`POSITIONS_WITH_JOBS_VERSION`], followed by the details of the schedules' progress.
+const POSITIONS_WITH_DETAILS_VERSION: u8 = 3;
 const JOB_POSITIONS_VERSION: u8 = 1;
 
 /// The highest offset at which an import starts, or a gap ends. It leaves enough offsets for all later messages.
@@ -120,6 +122,8 @@ pub enum ImportStep {
     Source(SourceMarks),
     /// Like [`ImportStep::Positions`], with the handled messages.
     PositionsWithJobs(Positions, Box<JobPositions>),
+    /// Like [`ImportStep::PositionsWithJobs`], with the details of the schedules' progress.
+    PositionsWithDetails(Positions, Box<JobPositions>, DetailsBySchedule),
 }
 
 impl ImportStep {
@@ -134,6 +138,7 @@ impl ImportStep {
             | Self::Block { .. }
             | Self::Source(_) => Tag::ImportGapStep,
             Self::PositionsWithJobs(..) => Tag::ImportJobs,
+            Self::PositionsWithDetails(..) => Tag::ImportScheduleDetails,
         }
     }
 }
@@ -159,6 +164,9 @@ pub struct Positions {
     /// The progress of schedules. Encoded apart, as [`JobPositions`].
     #[serde(skip)]
     pub schedules: ProgressBySchedule,
+    /// The details of that progress. Encoded apart, because they need feature level 6.
+    #[serde(skip)]
+    pub schedule_details: DetailsBySchedule,
 }
 
 /// The part of [`Positions`] that needs feature level 5. Backups contain it.
@@ -186,6 +194,9 @@ impl Positions {
     /// Encodes the state for backups and for the wire.
     pub fn encode(&self) -> Bytes {
         match self.jobs() {
+            jobs if !self.schedule_details.is_empty() => {
+                codec::encode(POSITIONS_WITH_DETAILS_VERSION, &(self, jobs.unwrap_or_default(), &self.schedule_details))
+            }
             Some(jobs) => codec::encode(POSITIONS_WITH_JOBS_VERSION, &(self, jobs)),
             None => codec::encode(POSITIONS_VERSION, self),
         }
@@ -199,7 +210,7 @@ impl Positions {
         Some(jobs).filter(|jobs| *jobs != JobPositions::default())
     }
 
-    /// Removes the part that released versions can't decode.
+    /// Removes the part that needs feature level 5.
     pub fn take_jobs(&mut self) -> Option<JobPositions> {
         let jobs = self.jobs();
         self.set_jobs(JobPositions::default());
@@ -217,7 +228,11 @@ impl Positions {
     /// Decodes the result of [`Positions::encode`]. Rejects dead letters whose numbers later ones would reuse.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let what = "positions";
-        let (mut positions, jobs): (Self, _) = match bytes.first() {
+        let (mut positions, jobs): (Self, JobPositions) = match bytes.first() {
+            Some(&version @ POSITIONS_WITH_DETAILS_VERSION) => {
+                let (positions, jobs, schedule_details) = codec::decode(what, version, POSITIONS_BYTES_MAX, bytes)?;
+                (Self { schedule_details, ..positions }, jobs)
+            }
             Some(&version @ POSITIONS_WITH_JOBS_VERSION) => codec::decode(what, version, POSITIONS_BYTES_MAX, bytes)?,
             _ => (codec::decode(what, POSITIONS_VERSION, POSITIONS_BYTES_MAX, bytes)?, JobPositions::default()),
         };
@@ -290,6 +305,7 @@ impl PartitionMachine {
             held: self.commits.held().clone(),
             handled: self.jobs().handled.clone().map(Handled::without_abandoned),
             schedules: self.schedules().progress.clone(),
+            schedule_details: self.schedule_details().clone(),
         }
     }
 
@@ -355,6 +371,9 @@ impl PartitionMachine {
             }
             ImportStep::Positions(positions) => self.import_positions(positions, JobPositions::default()),
             ImportStep::PositionsWithJobs(positions, jobs) => self.import_positions(positions, *jobs),
+            ImportStep::PositionsWithDetails(positions, jobs, schedule_details) => {
+                self.import_positions(Positions { schedule_details, ..positions }, *jobs)
+            }
             ImportStep::Finish { series, time_ms } => {
                 self.finish_import(series, time_ms, 0);
                 Ok(())
@@ -458,7 +477,7 @@ impl PartitionMachine {
         self.begin_import(if positions.end <= self.append_offset() { Offset::ZERO } else { positions.end })?;
         positions.set_jobs(jobs);
         let Positions { released_ms, subscriptions, deleted, staged, held, mut handled, schedules, .. } = positions;
-        self.parts.schedules.import(schedules);
+        self.import_schedules(schedules, positions.schedule_details);
         handled.iter_mut().for_each(|handled| handled.clip(&(self.log_start()..self.next_offset)));
         self.parts.jobs.handled = handled;
         self.lanes.release(released_ms);

@@ -35,5 +35,6 @@ classify!(Parts {
     rewrite_kind: Statistics,
     staged: Statistics,
     schedules: Schedules,
+    schedule_details: Schedules,
     trimmed_deletions: Deletions,
 });

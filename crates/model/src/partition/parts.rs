@@ -64,6 +64,8 @@ parts! {
     11 => schedules: super::schedules::ScheduleLog;
     /// The deletions before the log start. `None`: they aren't tracked.
     12 => trimmed_deletions: Option<super::trimmed_deletions::TrimmedDeletions>;
+    /// The details of the schedules' progress.
+    15 => schedule_details: super::schedules::DetailsBySchedule;
 }
 
 impl Parts {

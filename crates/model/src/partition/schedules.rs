@@ -17,6 +17,9 @@ use crate::reply::Reply;
 /// The progress of each schedule that has had an occurrence.
 pub type ProgressBySchedule = BTreeMap<ScheduleName, ScheduleProgress>;
 
+/// The details of each schedule that has any. They end with its progress.
+pub type DetailsBySchedule = BTreeMap<ScheduleName, ProgressDetails>;
+
 /// The state of a partition's schedules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleLog {
@@ -45,6 +48,27 @@ pub struct ScheduleProgress {
     pub is_imported: bool,
 }
 
+/// The part of a schedule's progress that needs feature level 6.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProgressDetails {
+    /// The number of occurrences that were already due when a pause or a new timing dropped them.
+    pub dropped: u64,
+    /// The number of times of day that got no occurrence of their own, because the clocks were put forward.
+    pub clock_skipped: u64,
+    /// `None`: the schedule has no times of day.
+    pub local: Option<LocalProgress>,
+}
+
+/// How far a schedule has come on the clocks of its time zone. A leader with another time zone database may put that
+/// time of day at a later instant, and must not publish it again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalProgress {
+    /// As [`Schedule::since_ms`](crate::meta::schedules::Schedule::since_ms), which changes with the zone.
+    pub since_ms: u64,
+    /// [`ScheduleProgress::through_ms`] plus the zone's offset at that time.
+    pub through_ms: u64,
+}
+
 /// A step of a partition's leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleStep {
@@ -58,6 +82,9 @@ pub struct ScheduleStep {
     pub changes: Vec<ProgressChange>,
     /// The occurrences.
     pub batch: Option<Payload>,
+    /// The details that change with the progress. Encoded apart, because they need feature level 6.
+    #[serde(skip)]
+    pub details: DetailsBySchedule,
 }
 
 /// The new progress of one schedule.
@@ -73,7 +100,7 @@ pub struct ProgressChange {
 
 impl ScheduleLog {
     /// Replaces the progress by that of another cluster's partition.
-    pub(super) fn import(&mut self, mut progress: ProgressBySchedule) {
+    fn import(&mut self, mut progress: ProgressBySchedule) {
         if !progress.is_empty() || !self.progress.is_empty() {
             progress.values_mut().for_each(|it| it.is_imported = true);
             (self.steps, self.progress) = (self.steps.wrapping_add(1), progress);
@@ -87,9 +114,21 @@ impl PartitionMachine {
         &self.parts.schedules
     }
 
+    /// The details of the schedules' progress.
+    pub fn schedule_details(&self) -> &DetailsBySchedule {
+        &self.parts.schedule_details
+    }
+
+    /// Replaces the progress and its details by those of another cluster's partition.
+    pub(super) fn import_schedules(&mut self, progress: ProgressBySchedule, mut details: DetailsBySchedule) {
+        details.retain(|name, _| progress.contains_key(name));
+        self.parts.schedule_details = details;
+        self.parts.schedules.import(progress);
+    }
+
     /// Replies with [`Reply::CleanedUp`], unless the step appends its batch or fails to.
     pub(super) fn apply_schedule_step(&mut self, index: u64, step: ScheduleStep) -> Applied {
-        let ScheduleStep { time_ms, seen, map_version, changes, batch } = step;
+        let ScheduleStep { time_ms, seen, map_version, changes, batch, details } = step;
         let (log, base) = (&self.parts.schedules, self.append_offset());
         let is_current = seen == log.steps && map_version >= log.map_version;
         let applied = match batch.filter(|_| is_current) {
@@ -103,11 +142,16 @@ impl PartitionMachine {
         (log.steps, log.map_version) = (log.steps.wrapping_add(1), map_version);
         for ProgressChange { name, progress, appended } in changes {
             let at = |(planned_ms, position): (u64, u32)| Some((planned_ms, base.checked_add(position.into())?));
+            // The details of a deleted schedule don't pass to a new one with its name.
+            if log.progress.get(&name).map(|old| old.created_ms) != progress.map(|new| new.created_ms) {
+                self.parts.schedule_details.remove(&name);
+            }
             match progress {
                 Some(new) => log.progress.insert(name, ScheduleProgress { last: appended.map_or(new.last, at), ..new }),
                 None => log.progress.remove(&name),
             };
         }
+        self.parts.schedule_details.extend(details.into_iter().filter(|(name, _)| log.progress.contains_key(name)));
         applied
     }
 }

@@ -5,6 +5,7 @@ use quorate_model::partition::commit::GroupCommit;
 use quorate_model::partition::import::{ImportStep, ImportedBatch};
 use quorate_model::partition::jobs::JobsStep;
 use quorate_model::partition::rewrite::{CleanupStep, Replaced, RewriteKindStep};
+use quorate_model::partition::schedules::ScheduleStep;
 use quorate_model::partition::subscription::EndsStep;
 use quorate_model::partition::subscription::deliver::{
     Credits, DeliverySettings, DispatchLimits, Dispatcher, LeaseId, SessionId,
@@ -81,6 +82,7 @@ const COMMANDS: &[Make] = &[
     finish_freeing,
     |g| PartitionCommand::SkipUnmatched(g.value("")),
     |g| PartitionCommand::Schedules(g.value("")),
+    |g| PartitionCommand::Schedules(ScheduleStep { details: g.value(""), ..g.value("") }),
     |g| PartitionCommand::ExpireProducers { time_ms: g.value("time_ms"), idle_ms: g.pick(&[0, 1, u64::MAX]) },
 ];
 
@@ -90,6 +92,7 @@ const IMPORT_COMMANDS: &[Make] = &[
     |g| PartitionCommand::ImportStep(ImportStep::StartAt(g.value("offset"))),
     |g| PartitionCommand::ImportStep(ImportStep::Positions(g.value(""))),
     |g| PartitionCommand::ImportStep(ImportStep::PositionsWithJobs(g.value(""), g.value(""))),
+    |g| PartitionCommand::ImportStep(ImportStep::PositionsWithDetails(g.value(""), g.value(""), g.value(""))),
     |g| PartitionCommand::ImportStep(ImportStep::Gap(g.value("offset")..g.value("offset"))),
     |g| PartitionCommand::ImportStep(ImportStep::SkipTo(g.value("offset"))),
     |g| PartitionCommand::ImportStep(ImportStep::RemoveBefore(g.value("offset"))),

@@ -2,25 +2,36 @@
 
 use quorate_model::level::{OUTCOMES_LEVEL, SCHEDULES_LEVEL, command_level};
 use quorate_model::partition::OffsetSet;
-use quorate_model::partition::schedules::{ProgressChange, ScheduleProgress, ScheduleStep};
+use quorate_model::partition::import::{ImportStep, Positions};
+use quorate_model::partition::schedules::{
+    DetailsBySchedule, LocalProgress, ProgressChange, ProgressDetails, ScheduleProgress, ScheduleStep,
+};
 use quorate_model::partition::subscription::{Accounting, End, Exclusions, Fate, Position, Settlement, SkipReason};
 use quorate_model::partition::trace::Notes;
-use quorate_model::{Machine, Offset, PartitionCommand, Reply, SubscriptionId};
+use quorate_model::{Machine, Offset, PartitionCommand, PartitionMachine, Reply, SubscriptionId};
 
 use super::{Log, record};
 
 const WORKERS: SubscriptionId = SubscriptionId::new(7);
 
-fn occurrence(seen: u64, map_version: u64) -> PartitionCommand {
+fn step(seen: u64, map_version: u64) -> ScheduleStep {
     let progress = ScheduleProgress { created_ms: 1, through_ms: 2, published: 3, missed: 4, ..Default::default() };
     let change = ProgressChange { name: "nightly".parse().unwrap(), progress: Some(progress), appended: Some((2, 0)) };
-    PartitionCommand::Schedules(ScheduleStep {
-        time_ms: 5,
-        seen,
-        map_version,
-        changes: vec![change],
-        batch: Some(record()),
-    })
+    let details = DetailsBySchedule::new();
+    ScheduleStep { time_ms: 5, seen, map_version, changes: vec![change], batch: Some(record()), details }
+}
+
+fn occurrence(seen: u64, map_version: u64) -> PartitionCommand {
+    PartitionCommand::Schedules(step(seen, map_version))
+}
+
+fn details() -> DetailsBySchedule {
+    let local = Some(LocalProgress { since_ms: 8, through_ms: 9 });
+    [("nightly".parse().unwrap(), ProgressDetails { dropped: 6, clock_skipped: 7, local })].into()
+}
+
+fn occurrence_with_details() -> PartitionCommand {
+    PartitionCommand::Schedules(ScheduleStep { details: details(), ..step(0, 9) })
 }
 
 fn cancel(offsets: &[u64]) -> PartitionCommand {
@@ -79,6 +90,44 @@ fn the_formats_of_progress_and_outcomes_never_change() {
         log.apply(&command);
         assert_eq!(Machine::Partition(log.0.clone()).level(), level);
         lines.extend([command.encode(), log.0.checkpoint(), log.0.positions().encode()]);
+    }
+    insta::assert_snapshot!(lines.iter().map(|bytes| format!("{bytes:x}")).collect::<Vec<_>>().join("\n"));
+}
+
+#[test]
+fn details_stay_until_their_schedule_is_deleted_or_created_again() {
+    for successor in [None, Some(ScheduleProgress { created_ms: 2, ..Default::default() })] {
+        let mut log = Log::new();
+        log.apply(&occurrence_with_details());
+        log.apply(&occurrence(1, 9));
+        assert_eq!(log.0.schedule_details(), &details());
+
+        let change = ProgressChange { name: "nightly".parse().unwrap(), progress: successor, appended: None };
+        log.apply(&PartitionCommand::Schedules(ScheduleStep { changes: vec![change], batch: None, ..step(2, 9) }));
+        assert!(log.0.schedule_details().is_empty());
+    }
+}
+
+#[test]
+fn the_formats_of_details_have_level_6_and_never_change() {
+    let mut log = Log::new();
+    log.apply(&occurrence_with_details());
+    assert_eq!(Machine::Partition(log.0.clone()).level(), 6);
+
+    let exported = log.0.positions().encode();
+    let mut positions = Positions { end: Offset::ZERO, ..Positions::decode(&exported).unwrap() };
+    let jobs = Box::new(positions.take_jobs().unwrap());
+    let exported_details = std::mem::take(&mut positions.schedule_details);
+    let import = PartitionCommand::ImportStep(ImportStep::PositionsWithDetails(positions, jobs, exported_details));
+    let mut copy = Log(PartitionMachine::new(log.0.partition()));
+    copy.apply(&import);
+    assert_eq!(copy.0.schedule_details(), &details());
+
+    let mut lines = vec![log.0.checkpoint(), exported];
+    for command in [occurrence_with_details(), import] {
+        let encoded = command.encode();
+        assert_eq!((command_level(&encoded), PartitionCommand::decode(&encoded)), (6, Ok(command)));
+        lines.push(encoded);
     }
     insta::assert_snapshot!(lines.iter().map(|bytes| format!("{bytes:x}")).collect::<Vec<_>>().join("\n"));
 }

@@ -92,6 +92,8 @@ parts! {
     15 => schedules: crate::meta::schedules::Schedules, Schedules;
     /// For each updated topic, a time since which it has had its number of partitions.
     16 => partitions_since_ms: BTreeMap<TopicId, u64>, Statistics;
+    /// The periods of schedules that a pause or a new timing has ended.
+    20 => ended_periods: crate::meta::schedules::PeriodsBySchedule, Statistics;
 }
 
 impl Parts {

@@ -11,6 +11,7 @@ use crate::limits::{CHECKPOINT_BYTES_MAX, DEDUPLICATION_MS};
 use crate::meta::cleanup::{Cleanup, CleanupByTopic};
 use crate::meta::deduplication::DeduplicationWindows;
 use crate::meta::details::{Controls, Details};
+use crate::meta::formats::later_settings::LaterSettings;
 use crate::meta::formats::parts::Parts;
 use crate::meta::kafka_export::KafkaTopics;
 use crate::meta::kafka_settings::SettingsByTopic;
@@ -34,12 +35,13 @@ pub struct MapSupplement {
     pub cleanup: CleanupByTopic,
     /// The settings that the released commands can't decode. The fields above lack them.
     pub level_5: Level5Settings,
+    /// The settings of higher feature levels.
+    pub later: LaterSettings,
 }
 
 /// The settings of feature level 5. Backups contain them.
 ///
-/// This format is closed. Export a later setting as a tagged part, as `parts.rs` stores it, and not in a struct for
-/// each level.
+/// This format is closed. Export a later setting as a part of [`LaterSettings`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Level5Settings {
     subscriptions: SettingsBySubscription,
@@ -119,6 +121,8 @@ impl ClusterMap {
                 all.entry(*id).or_default().insert(*setting, *value);
             }
         }
+        let mut schedules = self.schedules_for_export();
+        let later = LaterSettings::take_from(&mut schedules);
         MapSupplement {
             deduplication_windows,
             delivery_controls: self.details.controls.clone(),
@@ -129,8 +133,9 @@ impl ClusterMap {
                 subscriptions: newer,
                 unhandled: self.parts.unhandled.clone(),
                 share_groups: self.parts.share_groups.clone(),
-                schedules: self.schedules_for_export(),
+                schedules,
             },
+            later,
         }
     }
 
@@ -144,6 +149,7 @@ impl ClusterMap {
             subscription_settings,
             cleanup,
             level_5,
+            later,
         } = supplement;
         let mut details = Details::of(delivery_controls);
         let mut parts = Parts { subscription_settings, ..Parts::default() };
@@ -155,6 +161,7 @@ impl ClusterMap {
         parts.unhandled = level_5.unhandled;
         parts.share_groups = level_5.share_groups;
         parts.schedules = level_5.schedules;
+        later.add_to(&mut parts.schedules);
         for (id, settings) in level_5.subscriptions {
             parts.subscription_settings.entry(id).or_default().extend(settings);
         }

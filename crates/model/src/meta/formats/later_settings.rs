@@ -1,0 +1,99 @@
+//! [`LaterSettings`]: the exported settings that need feature level 6 or a higher one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::codec::{self, CodecError};
+use crate::limits::CHECKPOINT_BYTES_MAX;
+use crate::meta::schedules::{Schedules, Timing};
+use crate::names::ScheduleName;
+use crate::partition::Payload;
+
+const WHAT: &str = "later settings";
+const VERSION: u8 = 1;
+
+/// The tags of the parts. They are never reused.
+const INTERVAL_STARTS: u8 = 1;
+
+/// The settings that the commands of 0.4.0 can't decode. Backups contain them.
+///
+/// They are encoded as a list of tagged parts. A reader skips the tags that it doesn't know, so that a released command
+/// can still copy a newer cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LaterSettings {
+    interval_starts: BTreeMap<ScheduleName, IntervalStart>,
+}
+
+/// The fields of a schedule with a start that differ from its form for feature level 5.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct IntervalStart {
+    start_ms: u64,
+    is_paused: bool,
+}
+
+impl LaterSettings {
+    /// Encodes the settings for a backup or a mirror. Empty if there are none.
+    pub fn encode(&self) -> Bytes {
+        if self.interval_starts.is_empty() {
+            return Bytes::new();
+        }
+        let parts = vec![Payload(codec::encode(INTERVAL_STARTS, &self.interval_starts))];
+        codec::encode(VERSION, &parts)
+    }
+
+    /// Decodes [`LaterSettings::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        let mut settings = Self::default();
+        if bytes.is_empty() {
+            return Ok(settings);
+        }
+        let parts: Vec<Payload> = codec::decode(WHAT, VERSION, CHECKPOINT_BYTES_MAX, bytes)?;
+        for Payload(part) in &parts {
+            if part.first() == Some(&INTERVAL_STARTS) {
+                settings.interval_starts = codec::decode(WHAT, INTERVAL_STARTS, CHECKPOINT_BYTES_MAX, part)?;
+            }
+        }
+        Ok(settings)
+    }
+
+    /// Takes the starts out of exported schedules. It also pauses those schedules, because the copy of a command that
+    /// doesn't know the start would publish at other times.
+    pub(super) fn take_from(schedules: &mut Schedules) -> Self {
+        let mut interval_starts = BTreeMap::new();
+        for (name, schedule) in Arc::make_mut(schedules) {
+            let Timing::IntervalFrom { interval_ms, start_ms } = schedule.definition.timing else { continue };
+            interval_starts.insert(name.clone(), IntervalStart { start_ms, is_paused: schedule.is_paused });
+
+            let schedule = Arc::make_mut(schedule);
+            schedule.definition.timing = Timing::Interval(interval_ms);
+            schedule.is_paused = true;
+        }
+        Self { interval_starts }
+    }
+
+    /// Undoes [`LaterSettings::take_from`].
+    pub(super) fn add_to(self, schedules: &mut Schedules) {
+        for (name, IntervalStart { start_ms, is_paused }) in self.interval_starts {
+            let Some(schedule) = Arc::make_mut(schedules).get_mut(&name) else { continue };
+            let Timing::Interval(interval_ms) = schedule.definition.timing else { continue };
+
+            let schedule = Arc::make_mut(schedule);
+            schedule.definition.timing = Timing::IntervalFrom { interval_ms, start_ms };
+            schedule.is_paused = is_paused;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_part_of_a_newer_version_is_skipped() {
+        let parts = vec![Payload(codec::encode(200, &"unknown"))];
+        assert_eq!(LaterSettings::decode(&codec::encode(VERSION, &parts)), Ok(LaterSettings::default()));
+    }
+}
