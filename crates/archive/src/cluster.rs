@@ -10,7 +10,7 @@ use quorate_model::level::GAPS_LEVEL;
 use quorate_model::meta::details::Details;
 use quorate_model::meta::import::{ImportChange, ImportCommand};
 use quorate_model::meta::kafka_export::KafkaTopics;
-use quorate_model::meta::{Level5Settings, decode_owners};
+use quorate_model::meta::{LaterSettings, Level5Settings, decode_owners};
 use quorate_model::partition::import::Positions;
 use quorate_model::{
     AccessChange, AccessCommand, ClusterMap, GroupId, MapSupplement, MetaCommand, Reason, RecordBatch, TopicId,
@@ -97,6 +97,7 @@ impl Cluster {
             positions: true,
             reads_blocks: true,
             reads_jobs: self.reads_jobs,
+            reads_schedule_details: self.reads_jobs,
             ..Default::default()
         }
     }
@@ -125,6 +126,7 @@ impl Cluster {
             kafka_topics: KafkaTopics::decode(&answer.kafka_topics)?,
             cleanup: quorate_model::meta::cleanup::import(&answer.cleanup_settings)?,
             level_5: Level5Settings::decode(&answer.level_5_settings)?,
+            later: LaterSettings::decode(&answer.later_settings)?,
         };
         let mut map = ClusterMap::decode(&answer.cluster_map)?.with_supplement(supplement);
         map.exported_owners = decode_owners(&answer.owners)?.map(Arc::new);

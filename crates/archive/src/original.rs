@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_model::access::is_redrive;
-use quorate_model::level::{JOBS_LEVEL, PUBLISHERS_LEVEL};
+use quorate_model::level::{JOBS_LEVEL, PUBLISHERS_LEVEL, SCHEDULE_DETAILS_LEVEL};
 use quorate_model::meta::import::Origin;
 use quorate_model::partition::import::Positions;
 use quorate_model::{ClusterMap, RecordBatch, SubscriptionInfo, TopicId, TopicName, TopicState};
@@ -167,6 +167,9 @@ impl Original {
         }
         if target.writable_level() < JOBS_LEVEL {
             positions.take_jobs();
+        }
+        if target.writable_level() < SCHEDULE_DETAILS_LEVEL {
+            positions.schedule_details.clear();
         }
         positions.encode()
     }

@@ -13,8 +13,9 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use prost::Message;
-use quorate_model::meta::{ExportedOwners, Level5Settings};
+use quorate_model::meta::{ExportedOwners, LaterSettings, Level5Settings};
 use quorate_model::partition::import::{JobPositions, Positions};
+use quorate_model::partition::schedules::DetailsBySchedule;
 use quorate_model::{ClusterId, ClusterMap, GroupId, MapSupplement, PartitionId, RecordBatch, TopicName};
 use quorate_proto::v1::ExportedBatch;
 use serde::{Deserialize, Serialize};
@@ -62,6 +63,9 @@ pub(crate) struct Run {
     /// The settings that version 0.3 can't decode.
     #[serde(default, skip_serializing_if = "Level5Settings::is_empty")]
     level_5_settings: Level5Settings,
+    /// The settings that version 0.4 can't decode, in base64.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    later_settings: String,
     /// The committed offsets of consumer groups, by coordinator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) coordinators: BTreeMap<u32, groups::Coordinator>,
@@ -86,6 +90,9 @@ pub(crate) struct Partition {
     /// The handled messages of a queue, in base64. Kept out of that file, so that version 0.3 can restore the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) jobs: Option<String>,
+    /// The details of the schedules' progress. Kept out of `jobs`, so that version 0.4 can restore the run.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) schedule_details: DetailsBySchedule,
     /// Consecutive, up to `end`. The first may begin before `start`.
     pub(crate) segments: Vec<Segment>,
     /// Set if the partition couldn't be read up to the time of the run.
@@ -167,6 +174,7 @@ impl Run {
             subscription_settings,
             cleanup,
             level_5,
+            later,
         } = map.supplement();
         let has_additions =
             |it: &Partition| it.blobs.is_some() || it.append_offset > 0 || it.segments.iter().any(Segment::is_sparse);
@@ -188,6 +196,7 @@ impl Run {
             kafka_topics,
             cleanup,
             level_5_settings: level_5,
+            later_settings: BASE64_STANDARD.encode(later.encode()),
             coordinators: BTreeMap::new(),
             owners: map.exported_owners.clone(),
             has_blobs: false,
@@ -260,6 +269,8 @@ impl Run {
         let content = store.get(&self.map).await?;
         let mut map = ClusterMap::decode(&content).map_err(|error| Error::damaged(&self.map, &error))?;
         map.exported_owners.clone_from(&self.owners);
+        let later = BASE64_STANDARD.decode(&self.later_settings).map_err(|error| Error::damaged(&self.map, &error))?;
+        let later = LaterSettings::decode(&later).map_err(|error| Error::damaged(&self.map, &error))?;
         Ok(Arc::new(map.with_supplement(MapSupplement {
             deduplication_windows: self.deduplication_windows.clone(),
             delivery_controls: self.delivery_controls.clone(),
@@ -267,6 +278,7 @@ impl Run {
             kafka_topics: self.kafka_topics.clone(),
             cleanup: self.cleanup.clone(),
             level_5: self.level_5_settings.clone(),
+            later,
         })))
     }
 }
@@ -279,6 +291,7 @@ impl Partition {
             end: offsets.end,
             positions,
             jobs: None,
+            schedule_details: DetailsBySchedule::new(),
             segments,
             stale: None,
             append_offset: 0,
@@ -344,14 +357,16 @@ impl Partition {
             let jobs = BASE64_STANDARD.decode(jobs).map_err(|error| damaged(&error))?;
             positions.set_jobs(JobPositions::decode(&jobs).map_err(|error| damaged(&error))?);
         }
+        positions.schedule_details.clone_from(&self.schedule_details);
         Ok(positions)
     }
 }
 
-/// Splits positions into the content of their file, and [`Partition::jobs`].
-pub(crate) fn split_positions(mut positions: Positions) -> (Bytes, Option<String>) {
+/// Splits positions into the content of their file, [`Partition::jobs`] and [`Partition::schedule_details`].
+pub(crate) fn split_positions(mut positions: Positions) -> (Bytes, Option<String>, DetailsBySchedule) {
     let jobs = positions.take_jobs().map(|jobs| BASE64_STANDARD.encode(jobs.encode()));
-    (positions.encode(), jobs)
+    let schedule_details = std::mem::take(&mut positions.schedule_details);
+    (positions.encode(), jobs, schedule_details)
 }
 
 impl Segment {

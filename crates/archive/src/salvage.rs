@@ -190,11 +190,17 @@ async fn copy(
     writer.skip_to(end);
     let mut segments = writer.finish().await?;
     segments.retain(|it| it.end > start);
-    let (positions, jobs) = crate::run::split_positions(positions);
+    let (positions, jobs, schedule_details) = crate::run::split_positions(positions);
     let positions = store.put(&format!("{DATA}/{group}/positions"), positions).await?;
     let stale = damage.map(|why| Stale { as_of_ms: newest_ms, why });
     let append_offset = if append_offset > end { append_offset } else { 0 };
-    let partition =
-        Partition { stale, jobs, append_offset, removed_before, ..Partition::new(id, start..end, positions, segments) };
+    let partition = Partition {
+        stale,
+        jobs,
+        schedule_details,
+        append_offset,
+        removed_before,
+        ..Partition::new(id, start..end, positions, segments)
+    };
     Ok((partition, committed_end, open_transactions))
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_model::level::{CONTROLS_LEVEL, JOBS_LEVEL, SCHEDULES_LEVEL, SHARE_GROUPS_LEVEL, TOPIC_OPTIONS_LEVEL};
+use quorate_model::level::{
+    CONTROLS_LEVEL, JOBS_LEVEL, SCHEDULE_DETAILS_LEVEL, SCHEDULES_LEVEL, SHARE_GROUPS_LEVEL, TOPIC_OPTIONS_LEVEL,
+};
 use quorate_model::limits::META_COMMAND_BYTES_MAX;
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner, ResourceChange};
 use quorate_model::meta::import::{ImportChange, ImportCommand};
@@ -197,6 +199,9 @@ fn schedules(original: &Original, target: &ClusterMap, copy: TopicId) -> Result<
         .chain(changed.map(|(name, it)| (name.clone(), Some((**it).clone()))));
     let (mut commands, mut bytes) = (Vec::<Vec<_>>::new(), 0);
     for (name, schedule) in changes {
+        if schedule.as_ref().is_some_and(|it| it.has_start()) && target.writable_level() < SCHEDULE_DETAILS_LEVEL {
+            return Err(Error::Refused(format!("the interval of schedule {name} has a start; {UPGRADE_TARGET}")));
+        }
         if commands.is_empty() || bytes > META_COMMAND_BYTES_MAX as u64 / 2 {
             commands.push(Vec::new());
             bytes = 0;

@@ -123,8 +123,10 @@ type ExportMetadataResponse struct {
 	HiddenPushSecrets []string `protobuf:"bytes,25,rep,name=hidden_push_secrets,json=hiddenPushSecrets,proto3" json:"hidden_push_secrets,omitempty"`
 	// The settings of topics and subscriptions that need feature level 5. Empty: there are none.
 	Level_5Settings []byte `protobuf:"bytes,26,opt,name=level_5_settings,json=level5Settings,proto3" json:"level_5_settings,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The settings that need a higher feature level. Empty: there are none.
+	LaterSettings []byte `protobuf:"bytes,27,opt,name=later_settings,json=laterSettings,proto3" json:"later_settings,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExportMetadataResponse) Reset() {
@@ -244,6 +246,13 @@ func (x *ExportMetadataResponse) GetHiddenPushSecrets() []string {
 func (x *ExportMetadataResponse) GetLevel_5Settings() []byte {
 	if x != nil {
 		return x.Level_5Settings
+	}
+	return nil
+}
+
+func (x *ExportMetadataResponse) GetLaterSettings() []byte {
+	if x != nil {
+		return x.LaterSettings
 	}
 	return nil
 }
@@ -384,9 +393,12 @@ type ExportPartitionRequest struct {
 	// copy's last positions need, or that follow its last `from_offset`.
 	CopyId uint64 `protobuf:"fixed64,11,opt,name=copy_id,json=copyId,proto3" json:"copy_id,omitempty"`
 	// The call ends that hold, and sets none.
-	HoldsNothing  bool `protobuf:"varint,12,opt,name=holds_nothing,json=holdsNothing,proto3" json:"holds_nothing,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	HoldsNothing bool `protobuf:"varint,12,opt,name=holds_nothing,json=holdsNothing,proto3" json:"holds_nothing,omitempty"`
+	// With `reads_jobs`: the caller decodes `positions` with the part of a schedule's progress that needs feature
+	// level 6. Otherwise that part is left out.
+	ReadsScheduleDetails bool `protobuf:"varint,13,opt,name=reads_schedule_details,json=readsScheduleDetails,proto3" json:"reads_schedule_details,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *ExportPartitionRequest) Reset() {
@@ -499,6 +511,13 @@ func (x *ExportPartitionRequest) GetCopyId() uint64 {
 func (x *ExportPartitionRequest) GetHoldsNothing() bool {
 	if x != nil {
 		return x.HoldsNothing
+	}
+	return false
+}
+
+func (x *ExportPartitionRequest) GetReadsScheduleDetails() bool {
+	if x != nil {
+		return x.ReadsScheduleDetails
 	}
 	return false
 }
@@ -2263,7 +2282,7 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"withAccess\x12\x17\n" +
 	"\awith_ca\x18\x02 \x01(\bR\x06withCa\x12!\n" +
 	"\freads_owners\x18\x03 \x01(\bR\vreadsOwners\x12'\n" +
-	"\x0freads_passwords\x18\x04 \x01(\bR\x0ereadsPasswords\"\xd4\x04\n" +
+	"\x0freads_passwords\x18\x04 \x01(\bR\x0ereadsPasswords\"\xfb\x04\n" +
 	"\x16ExportMetadataResponse\x12\x1f\n" +
 	"\vcluster_map\x18\x01 \x01(\fR\n" +
 	"clusterMap\x12\x17\n" +
@@ -2279,14 +2298,15 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x0ehas_blob_store\x18\x17 \x01(\bH\x00R\fhasBlobStore\x88\x01\x01\x12)\n" +
 	"\x10cleanup_settings\x18\x18 \x01(\fR\x0fcleanupSettings\x12.\n" +
 	"\x13hidden_push_secrets\x18\x19 \x03(\tR\x11hiddenPushSecrets\x12(\n" +
-	"\x10level_5_settings\x18\x1a \x01(\fR\x0elevel5SettingsB\x11\n" +
+	"\x10level_5_settings\x18\x1a \x01(\fR\x0elevel5Settings\x12%\n" +
+	"\x0elater_settings\x18\x1b \x01(\fR\rlaterSettingsB\x11\n" +
 	"\x0f_has_blob_store\"H\n" +
 	"\x0eExportedWindow\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\x04R\atopicId\x12\x1b\n" +
 	"\twindow_ms\x18\x02 \x01(\x04R\bwindowMs\"J\n" +
 	"\x14CertificateAuthority\x12 \n" +
 	"\vcertificate\x18\x01 \x01(\fR\vcertificate\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\fR\x03key\"\xcd\x03\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\"\x83\x04\n" +
 	"\x16ExportPartitionRequest\x12\x19\n" +
 	"\bgroup_id\x18\x01 \x01(\x04R\agroupId\x12$\n" +
 	"\vfrom_offset\x18\x02 \x01(\x04H\x00R\n" +
@@ -2304,7 +2324,8 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"reads_jobs\x18\n" +
 	" \x01(\bR\treadsJobs\x12\x17\n" +
 	"\acopy_id\x18\v \x01(\x06R\x06copyId\x12#\n" +
-	"\rholds_nothing\x18\f \x01(\bR\fholdsNothingB\x0e\n" +
+	"\rholds_nothing\x18\f \x01(\bR\fholdsNothing\x124\n" +
+	"\x16reads_schedule_details\x18\r \x01(\bR\x14readsScheduleDetailsB\x0e\n" +
 	"\f_from_offset\"\xdb\t\n" +
 	"\x17ExportPartitionResponse\x12(\n" +
 	"\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\x12\x1d\n" +

@@ -115,11 +115,12 @@ impl Writer<'_> {
             }
         }
         let (end, segments) = (writer.cursor.offset, writer.finish().await?);
-        let (positions, jobs) = split_positions(Positions::decode(&cut.positions)?);
+        let (positions, jobs, schedule_details) = split_positions(Positions::decode(&cut.positions)?);
         let positions = self.put(&format!("{DATA}/{group}/positions"), positions).await?;
         named.0.retain(|_, offset| *offset >= Some(start));
         Ok(Some(Partition {
             jobs,
+            schedule_details,
             append_offset: cut.append_offset.unwrap_or_default(),
             removed_before: cut.removed_before_offset,
             open_from: open.keys().next().copied(),

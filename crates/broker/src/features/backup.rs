@@ -62,6 +62,7 @@ impl Session {
             subscription_settings,
             cleanup,
             level_5,
+            later,
         } = map.supplement();
         // A copy without owners would resume what a revoked permission has stopped.
         for stopped in map.subscriptions.values().filter(|it| !request.reads_owners && map.any_revoked(it).is_some()) {
@@ -82,6 +83,7 @@ impl Session {
             subscription_settings: quorate_model::meta::numbered::export(&subscription_settings),
             cleanup_settings: quorate_model::meta::cleanup::export(&cleanup),
             level_5_settings: level_5.encode(),
+            later_settings: later.encode(),
             has_access: request.with_access,
             ca,
             owners: encode_owners(&map.owners_for_export()),

@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
-use quorate_model::level::{GAPS_LEVEL, JOBS_LEVEL, KAFKA_LEVEL, PUBLISHERS_LEVEL, TRIMMED_DELETIONS_LEVEL};
+use quorate_model::level::{
+    GAPS_LEVEL, JOBS_LEVEL, KAFKA_LEVEL, PUBLISHERS_LEVEL, SCHEDULE_DETAILS_LEVEL, TRIMMED_DELETIONS_LEVEL,
+};
 use quorate_model::limits::{IMPORT_BATCHES_MAX, IMPORT_BLOCKS_MAX, MESSAGE_BYTES_CAP};
 use quorate_model::partition::block::Block;
 use quorate_model::partition::import::{ImportStep, ImportedBatch, Positions};
@@ -68,7 +70,12 @@ pub(super) fn of(
         if !positions.deleted.is_empty() && map.writable_level() >= TRIMMED_DELETIONS_LEVEL {
             commands.push(PartitionCommand::DeleteTracked { ranges: Vec::new() });
         }
+        let details = std::mem::take(&mut positions.schedule_details);
         commands.push(step(match positions.take_jobs() {
+            Some(jobs) if !details.is_empty() => {
+                require_level(SCHEDULE_DETAILS_LEVEL, map)?;
+                ImportStep::PositionsWithDetails(positions, jobs.into(), details)
+            }
             Some(jobs) => {
                 require_level(JOBS_LEVEL, map).map(|()| ImportStep::PositionsWithJobs(positions, jobs.into()))?
             }

@@ -211,7 +211,7 @@ impl Exporter {
             let needed = status.needed_offset(&self.group);
             hold(needed, POSITIONS_HOLD);
             page.unsettled_offset = self.group.look(|it| first_unsettled(it, &map)).flatten().map(Offset::get);
-            page.positions = self.positions(session, request.reads_jobs, deadline).await?;
+            page.positions = self.positions(session, request, deadline).await?;
             (page.compacting_offset, page.verified_offset) = self.group.look(compaction_ends).unwrap_or_default();
             let destinations = self.group.look(|it| it.transaction_destinations().map(TopicId::get).collect());
             page.transaction_topic_ids = destinations.unwrap_or_default();
@@ -263,7 +263,13 @@ impl Exporter {
         Ok(compacted)
     }
 
-    async fn positions(&self, session: &Session, with_jobs: bool, deadline: Deadline) -> Result<Bytes, ApiError> {
+    async fn positions(
+        &self,
+        session: &Session,
+        request: ExportPartitionRequest,
+        deadline: Deadline,
+    ) -> Result<Bytes, ApiError> {
+        let with_jobs = request.reads_jobs;
         let halfway = deadline.within(deadline.remaining() / 2);
         let until = halfway.within(SENDING_TIME);
         let map = session.cluster.map.current();
@@ -282,6 +288,9 @@ impl Exporter {
         }
         if !with_jobs {
             positions.take_jobs();
+        }
+        if !(with_jobs && request.reads_schedule_details) {
+            positions.schedule_details.clear();
         }
         let encoded = positions.encode();
         if encoded.len() > POSITIONS_BYTES_MAX {

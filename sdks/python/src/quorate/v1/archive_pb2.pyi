@@ -53,6 +53,7 @@ class ExportMetadataResponse(google.protobuf.message.Message):
     CLEANUP_SETTINGS_FIELD_NUMBER: builtins.int
     HIDDEN_PUSH_SECRETS_FIELD_NUMBER: builtins.int
     LEVEL_5_SETTINGS_FIELD_NUMBER: builtins.int
+    LATER_SETTINGS_FIELD_NUMBER: builtins.int
     cluster_map: builtins.bytes
     time_ms: builtins.int
     has_access: builtins.bool
@@ -63,6 +64,7 @@ class ExportMetadataResponse(google.protobuf.message.Message):
     has_blob_store: builtins.bool
     cleanup_settings: builtins.bytes
     level_5_settings: builtins.bytes
+    later_settings: builtins.bytes
     @property
     def ca(self) -> global___CertificateAuthority: ...
     @property
@@ -85,9 +87,10 @@ class ExportMetadataResponse(google.protobuf.message.Message):
         cleanup_settings: builtins.bytes = ...,
         hidden_push_secrets: collections.abc.Iterable[builtins.str] | None = ...,
         level_5_settings: builtins.bytes = ...,
+        later_settings: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "has_blob_store", b"has_blob_store"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "cleanup_settings", b"cleanup_settings", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "has_blob_store", b"has_blob_store", "hidden_push_secrets", b"hidden_push_secrets", "kafka_topics", b"kafka_topics", "level_5_settings", b"level_5_settings", "owners", b"owners", "subscription_settings", b"subscription_settings", "time_ms", b"time_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "cleanup_settings", b"cleanup_settings", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "has_blob_store", b"has_blob_store", "hidden_push_secrets", b"hidden_push_secrets", "kafka_topics", b"kafka_topics", "later_settings", b"later_settings", "level_5_settings", b"level_5_settings", "owners", b"owners", "subscription_settings", b"subscription_settings", "time_ms", b"time_ms"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_has_blob_store", b"_has_blob_store"]) -> typing.Literal["has_blob_store"] | None: ...
 
 global___ExportMetadataResponse = ExportMetadataResponse
@@ -144,6 +147,7 @@ class ExportPartitionRequest(google.protobuf.message.Message):
     READS_JOBS_FIELD_NUMBER: builtins.int
     COPY_ID_FIELD_NUMBER: builtins.int
     HOLDS_NOTHING_FIELD_NUMBER: builtins.int
+    READS_SCHEDULE_DETAILS_FIELD_NUMBER: builtins.int
     group_id: builtins.int
     from_offset: builtins.int
     released_ms: builtins.int
@@ -156,6 +160,7 @@ class ExportPartitionRequest(google.protobuf.message.Message):
     reads_jobs: builtins.bool
     copy_id: builtins.int
     holds_nothing: builtins.bool
+    reads_schedule_details: builtins.bool
     def __init__(
         self,
         *,
@@ -171,9 +176,10 @@ class ExportPartitionRequest(google.protobuf.message.Message):
         reads_jobs: builtins.bool = ...,
         copy_id: builtins.int = ...,
         holds_nothing: builtins.bool = ...,
+        reads_schedule_details: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "copy_id", b"copy_id", "from_offset", b"from_offset", "group_id", b"group_id", "holds_nothing", b"holds_nothing", "positions", b"positions", "reads_blocks", b"reads_blocks", "reads_gaps", b"reads_gaps", "reads_jobs", b"reads_jobs", "reads_kafka_batches", b"reads_kafka_batches", "released_ms", b"released_ms", "seen_compacted_offset", b"seen_compacted_offset", "uncommitted", b"uncommitted"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "copy_id", b"copy_id", "from_offset", b"from_offset", "group_id", b"group_id", "holds_nothing", b"holds_nothing", "positions", b"positions", "reads_blocks", b"reads_blocks", "reads_gaps", b"reads_gaps", "reads_jobs", b"reads_jobs", "reads_kafka_batches", b"reads_kafka_batches", "reads_schedule_details", b"reads_schedule_details", "released_ms", b"released_ms", "seen_compacted_offset", b"seen_compacted_offset", "uncommitted", b"uncommitted"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_from_offset", b"_from_offset"]) -> typing.Literal["from_offset"] | None: ...
 
 global___ExportPartitionRequest = ExportPartitionRequest
