@@ -5,3 +5,4 @@ pub(crate) mod convert;
 pub(crate) mod engine;
 pub(crate) mod status;
 pub(crate) mod task;
+mod warnings;

@@ -10,6 +10,7 @@ use quorate_model::diagnosis::{
     self, Facts, Finding, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, RuleInfo, Severity, Subject,
     SubscriptionFacts, Symptom, UncommittedFacts,
 };
+use quorate_model::meta::schedules::Timing;
 use quorate_model::names::REDRIVE_PREFIX;
 use quorate_model::partition::subscription::deliver::DeliveryLimit;
 use quorate_model::{ClusterMap, NodeId, SubscriptionInfo, SubscriptionName, TopicId, TopicState};
@@ -76,6 +77,7 @@ impl Session {
         let (reports, (), refused_callers, schedules) =
             tokio::join!(self.reports(&map, asked, deadline), adding, refused, schedules);
         facts.schedules = schedules.unwrap_or_default();
+        facts.time_zone_versions = time_zone_versions(&map, &reports);
         facts.metrics = metrics_of(&reports);
         for topic in topics.iter().filter(|topic| topic.partition_count() > 1) {
             facts.growth.extend(reports.growth(topic).map(|growth| (topic.name.to_string(), growth)));
@@ -294,6 +296,16 @@ fn metrics_of(reports: &Reports) -> BTreeMap<NodeId, NodeMetrics> {
         Some((*node, NodeMetrics::new(answer.earlier_metrics.as_ref().map(sample), sample(now), now.processors)))
     });
     all.collect()
+}
+
+/// The versions of the nodes' time zone databases. They matter only if a schedule has a time zone.
+fn time_zone_versions(map: &ClusterMap, reports: &Reports) -> BTreeMap<NodeId, String> {
+    let has_zone = |timing: &Timing| matches!(timing, Timing::Cron { zone, .. } if zone != "UTC");
+    if !map.schedules().values().any(|it| has_zone(&it.definition.timing)) {
+        return BTreeMap::new();
+    }
+    let versions = reports.answers.by_node.iter().map(|(node, answer)| (*node, answer.time_zone_version.clone()));
+    versions.filter(|(_, version)| !version.is_empty()).collect()
 }
 
 /// Adds the exports that the nodes remember. If several nodes report the same kind of export, the latest one counts.

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::delivery;
 use crate::features::kafka::engine::coordinator::consumer_groups;
+use crate::features::schedules::engine::time_zone_version;
 use crate::platform::limits::{PEER_CALLS_AT_ONCE, STATUS_TIMEOUT};
 use crate::routing::status::offsets;
 use crate::session::broker::Broker;
@@ -65,6 +66,7 @@ pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> 
         report.earlier_metrics = baseline.map(|baseline| baseline.metrics.clone());
         report.older_exports = broker.diagnostics.exports.older();
         report.limited_exports = broker.diagnostics.exports.limited();
+        report.time_zone_version = time_zone_version();
     }
     report
 }

@@ -1,30 +1,23 @@
 //! [`Times`]: the occurrences of a schedule, and those of them that are due.
 
 use croner::Cron;
-use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use jiff::Timestamp;
-use jiff::tz::{TimeZone, TimeZoneDatabase};
-use quorate_model::Reason;
+use jiff::tz::TimeZone;
 use quorate_model::meta::schedules::{Missed, Timing};
 
+use super::{cron, zones};
 use crate::platform::error::ApiError;
 
 /// An occurrence that is later than this shows downtime. A failover or a restart takes less.
 pub(crate) const LATE_AFTER_MS: u64 = 60_000;
 
-/// The most missed occurrences of a cron expression that one step counts.
+/// The most missed or dropped occurrences of a cron expression that one step counts.
 const COUNTED_MAX: usize = 1_000;
-
-const EXPRESSION_BYTES_MAX: usize = 200;
-const ZONE_BYTES_MAX: usize = 64;
-
-const FIELDS: [&str; 5] =
-    ["minute (0 to 59)", "hour (0 to 23)", "day (1 to 31)", "month (1 to 12, or JAN)", "weekday (0 to 7, or MON)"];
 
 /// The times of a schedule's occurrences, in ms since 1970.
 pub(crate) enum Times {
     Cron(Box<Cron>, TimeZone),
-    Interval(u64),
+    Interval { interval_ms: u64, start_ms: u64 },
 }
 
 /// The occurrences that one step handles.
@@ -41,16 +34,24 @@ pub(crate) struct Due {
 impl Times {
     pub(crate) fn of(timing: &Timing) -> Result<Self, ApiError> {
         match timing {
-            Timing::Cron { expression, zone } => Ok(Self::Cron(Box::new(cron(expression)?), time_zone(zone)?)),
-            // Only an import can have a shorter interval.
-            Timing::Interval(ms) => Ok(Self::Interval((*ms).max(1_000))),
+            Timing::Cron { expression, zone } => Ok(Self::Cron(Box::new(cron::parse(expression)?), zones::find(zone)?)),
+            Timing::Interval(interval_ms) => Ok(Self::interval(*interval_ms, 0)),
+            Timing::IntervalFrom { interval_ms, start_ms } => Ok(Self::interval(*interval_ms, *start_ms)),
         }
+    }
+
+    fn interval(interval_ms: u64, start_ms: u64) -> Self {
+        // Only an import can have a shorter interval.
+        Self::Interval { interval_ms: interval_ms.max(1_000), start_ms }
     }
 
     /// The first occurrence after a time.
     pub(crate) fn after(&self, time_ms: u64) -> Option<u64> {
         match self {
-            Self::Interval(ms) => (time_ms / ms).checked_add(1)?.checked_mul(*ms),
+            Self::Interval { interval_ms, start_ms } => {
+                let Some(passed_ms) = time_ms.checked_sub(*start_ms) else { return Some(*start_ms) };
+                (passed_ms / interval_ms).checked_add(1)?.checked_mul(*interval_ms)?.checked_add(*start_ms)
+            }
             Self::Cron(cron, zone) => {
                 let start = Timestamp::from_second(i64::try_from(time_ms / 1_000).ok()?).ok()?;
                 let next = cron.find_next_occurrence(&start.to_zoned_datetime(zone.clone()), false).ok()?;
@@ -82,9 +83,9 @@ impl Times {
             Missed::All(limit) => limit.clamp(1, quorate_model::limits::MISSED_OCCURRENCES_MAX) as usize,
         };
         let mut missed = 0;
-        if let Self::Interval(ms) = self {
-            missed = (now_ms / ms - through_ms / ms).saturating_sub(kept as u64);
-            through_ms += missed * ms;
+        if let Self::Interval { interval_ms, .. } = self {
+            missed = ((now_ms - first_ms) / interval_ms + 1).saturating_sub(kept as u64);
+            through_ms = first_ms + missed * interval_ms - 1;
         }
         // With three more occurrences of an expression, the next step still finds a late one first.
         let most = COUNTED_MAX + kept + 2;
@@ -97,51 +98,64 @@ impl Times {
         times.retain(|planned_ms| policy != Missed::Skip || !is_late(*planned_ms));
         Some(Due { missed: missed + (all - times.len()) as u64, published: times, through_ms })
     }
-}
 
-fn cron(expression: &str) -> Result<Cron, ApiError> {
-    let invalid = |expected: &str| ApiError::invalid(Reason::InvalidArgument, "cron", expression, expected);
-    if expression.len() > EXPRESSION_BYTES_MAX {
-        return Err(invalid(&format!("at most {EXPRESSION_BYTES_MAX} bytes")).with("limit", &EXPRESSION_BYTES_MAX));
-    }
-    let fields = Vec::from_iter(expression.split_whitespace());
-    if !expression.is_ascii() || !(fields.len() == 5 || matches!(fields[..], [name] if name.starts_with('@'))) {
-        return Err(invalid(
-            "five fields (minute, hour, day, month, weekday), such as `30 2 * * *`, or a name like `@daily`",
-        ));
-    }
-    // An expression for every hour names no time of day, so it continues through a change of the clocks.
-    let is_hourly = matches!(fields[..], [_, "*" | "*/1" | "0-23", ..]) || fields[0].eq_ignore_ascii_case("@hourly");
-    let rule = if is_hourly { FixedTimeRule::NoWildcard } else { FixedTimeRule::All };
-    // Other schedulers read `5/15` as every 15 minutes from minute 5 on.
-    let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).sloppy_ranges(true);
-    let parser = parser.fixed_time_rule(rule).build();
-    parser.parse(&fields.join(" ")).map_err(|_| {
-        // The library's errors don't name the field.
-        let is_wrong = |nth: &usize| {
-            let alone = (0..FIELDS.len()).map(|at| fields.get(at).filter(|_| at == *nth).copied().unwrap_or("*"));
-            fields.len() > 1 && parser.parse(&Vec::from_iter(alone).join(" ")).is_err()
-        };
-        match (0..FIELDS.len()).find(is_wrong) {
-            Some(nth) => invalid(&format!("a valid {}, not `{}`", FIELDS[nth], fields[nth])),
-            None => invalid("five fields, or one of @hourly, @daily, @weekly, @monthly and @yearly"),
+    /// Counts the occurrences after `after_ms` and up to `until_ms`, and returns the count and the last one. `None`:
+    /// there is none. Of a cron expression, only the first [`COUNTED_MAX`] are counted.
+    pub(crate) fn count(&self, after_ms: u64, until_ms: u64) -> Option<(u64, u64)> {
+        if let Self::Interval { interval_ms, .. } = self {
+            let first_ms = self.after(after_ms)?;
+            let further = until_ms.checked_sub(first_ms)? / interval_ms;
+            return Some((further + 1, first_ms + further * interval_ms));
         }
-    })
+        let times = Vec::from_iter(self.all_after(after_ms).take_while(|it| *it <= until_ms).take(COUNTED_MAX));
+        Some((times.len() as u64, *times.last()?))
+    }
+
+    /// Counts the times of day that get no occurrence of their own, because the clocks are put forward after `after_ms`
+    /// and up to `until_ms`. All times in the skipped hour, and the time at its end, share one occurrence.
+    pub(crate) fn skipped_by_clocks(&self, after_ms: u64, until_ms: u64) -> u64 {
+        let (Some((cron, zone)), Some(start)) = (self.times_of_day(), timestamp(after_ms)) else { return 0 };
+        let skipped_at = |change_ms: u64| {
+            let last_before_ms = on_clocks_of(zone, change_ms - 1)?;
+            let first_after_ms = on_clocks_of(zone, change_ms)?;
+            let without_changes = Self::Cron(Box::new(cron.clone()), TimeZone::UTC);
+            let (matching, _) = without_changes.count(last_before_ms, first_after_ms)?;
+            let occurs = self.after(change_ms - 1) == Some(change_ms);
+            Some(matching - u64::from(occurs))
+        };
+        let changes = zone.following(start).map(|change| change.timestamp().as_millisecond().unsigned_abs());
+        changes.take_while(|change_ms| *change_ms <= until_ms).filter_map(skipped_at).sum()
+    }
+
+    /// The time that the clocks of the schedule's zone show at an instant. `None`: it has no times of day.
+    pub(crate) fn local_time(&self, time_ms: u64) -> Option<u64> {
+        let (_, zone) = self.times_of_day()?;
+        on_clocks_of(zone, time_ms)
+    }
+
+    /// The instant of a [local time](Self::local_time), by this node's time zone database.
+    pub(crate) fn instant_of(&self, local_ms: u64) -> Option<u64> {
+        let (_, zone) = self.times_of_day()?;
+        let instant = zone.to_timestamp(TimeZone::UTC.to_datetime(timestamp(local_ms)?)).ok()?;
+        u64::try_from(instant.as_millisecond()).ok()
+    }
+
+    fn times_of_day(&self) -> Option<(&Cron, &TimeZone)> {
+        match self {
+            Self::Cron(parsed, zone) if cron::has_times_of_day(parsed) => Some((parsed.as_ref(), zone)),
+            _ => None,
+        }
+    }
 }
 
-fn time_zone(name: &str) -> Result<TimeZone, ApiError> {
-    // The system's database may be newer, but may lack names that other nodes accept.
-    let find = || TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).ok();
-    let found = (name.len() <= ZONE_BYTES_MAX).then(find).flatten();
-    // Some systems list their own setting as a zone, which would differ between nodes.
-    found.filter(|zone| !zone.is_unknown() && !name.eq_ignore_ascii_case("localtime")).ok_or_else(|| {
-        ApiError::invalid(
-            Reason::InvalidArgument,
-            "time_zone",
-            name,
-            "a name of the IANA database, such as Europe/Berlin",
-        )
-    })
+fn timestamp(time_ms: u64) -> Option<Timestamp> {
+    Timestamp::from_millisecond(i64::try_from(time_ms).ok()?).ok()
+}
+
+/// The time that the clocks of a zone show at an instant, written as if it were in UTC.
+fn on_clocks_of(zone: &TimeZone, time_ms: u64) -> Option<u64> {
+    let offset = zone.to_offset(timestamp(time_ms)?);
+    time_ms.checked_add_signed(i64::from(offset.seconds()) * 1_000)
 }
 
 #[cfg(test)]
@@ -160,10 +174,13 @@ mod tests {
         Times::of(&Timing::Cron { expression: expression.to_owned(), zone: zone.to_owned() })
     }
 
+    fn ms(time: &str) -> u64 {
+        time.parse::<Timestamp>().unwrap().as_millisecond().try_into().unwrap()
+    }
+
     fn next(expression: &str, zone: &str, after: &str, count: usize) -> String {
-        let after_ms = after.parse::<Timestamp>().unwrap().as_millisecond().try_into().unwrap();
         let times = parsed(expression, zone).unwrap();
-        Vec::from_iter(times.all_after(after_ms).take(count).map(|it| time_text(it)[5..16].to_owned())).join(" ")
+        Vec::from_iter(times.all_after(ms(after)).take(count).map(|it| time_text(it)[5..16].to_owned())).join(" ")
     }
 
     #[test]
@@ -180,7 +197,7 @@ mod tests {
 
     #[test]
     fn an_expression_for_every_hour_continues_through_a_change_of_the_clocks() {
-        for expression in ["0 * * * *", "@hourly"] {
+        for expression in ["0 * * * *", "@hourly", "0 */1 * * *", "0 0-23 * * *", "0 0-11,12-23 * * *"] {
             let hours = |after| next(expression, "Europe/Berlin", after, 3);
             assert_eq!(hours("2027-10-30T23:30Z"), "10-31T00:00 10-31T01:00 10-31T02:00");
             assert_eq!(hours("2027-03-27T23:30Z"), "03-28T00:00 03-28T01:00 03-28T02:00");
@@ -196,6 +213,45 @@ mod tests {
         assert_eq!(utc("0 0 L * *", 2), "01-31T00:00 02-28T00:00");
         assert_eq!(utc("5/20 * * * *", 3), "01-01T00:05 01-01T00:25 01-01T00:45");
         assert_eq!([utc("0 0 29 2 *", 1), utc("0 0 30 2 *", 1)], ["02-29T00:00", ""]);
+    }
+
+    #[test]
+    fn the_day_fields_combine_as_the_guide_says() {
+        // 1 January 2027 is a Friday.
+        for (expression, expected) in [
+            ("0 0 */1 * MON", "01-04T00:00 01-11T00:00"),
+            ("0 0 1 * */1", "02-01T00:00 03-01T00:00"),
+            ("0 0 */2 * MON", "01-03T00:00 01-04T00:00"),
+            ("0 0 1-7 * +MON", "01-04T00:00 02-01T00:00"),
+            ("0 0 * * MON#1", "01-04T00:00 02-01T00:00"),
+            ("0 0 * * FRI#L", "01-29T00:00 02-26T00:00"),
+            ("0 0 16W * *", "01-15T00:00 02-16T00:00"),
+            ("0 0 LW * *", "01-29T00:00 02-26T00:00"),
+        ] {
+            assert_eq!(next(expression, "UTC", "2027-01-01T00:00Z", 2), expected, "{expression}");
+        }
+    }
+
+    #[test]
+    fn times_of_day_that_share_an_occurrence_in_spring_are_counted_once() {
+        let skipped = |expression: &str, after: &str, until: &str| {
+            parsed(expression, "Europe/Berlin").unwrap().skipped_by_clocks(ms(after), ms(until))
+        };
+        let in_2027 = |expression: &str| skipped(expression, "2027-01-01T00:00Z", "2028-01-01T00:00Z");
+        let expressions = ["0,30 2 * * *", "0 2,3 * * *", "*/15 1-3 * * *", "30 2 * * *", "0 3 * * *", "*/15 * * * *"];
+        assert_eq!(expressions.map(in_2027), [1, 1, 4, 0, 0, 0]);
+        assert_eq!(skipped("0,30 2 * * *", "2027-03-27T01:30Z", "2027-03-28T01:00Z"), 1);
+        assert_eq!(skipped("0,30 2 * * *", "2027-03-28T01:00Z", "2027-03-29T00:00Z"), 0);
+    }
+
+    #[test]
+    fn an_interval_has_no_occurrence_before_its_start() {
+        let times = Times::interval(10 * MINUTE, 93 * MINUTE);
+        assert_eq!(Vec::from_iter(times.all_after(0).take(2)), [93 * MINUTE, 103 * MINUTE]);
+        assert_eq!(times.due(0, 92 * MINUTE, Missed::Latest), None);
+        let late = Due { published: vec![113 * MINUTE], missed: 2, through_ms: 113 * MINUTE };
+        assert_eq!(times.due(0, 120 * MINUTE, Missed::Latest), Some(late));
+        assert_eq!([times.count(0, 92 * MINUTE), times.count(0, 120 * MINUTE)], [None, Some((3, 113 * MINUTE))]);
     }
 
     #[test]
@@ -217,12 +273,13 @@ mod tests {
 
     #[test]
     fn the_policy_applies_only_after_a_minute() {
-        let due = |now_ms, policy| Times::Interval(20_000).due(0, now_ms, policy).map(|it| (it.published, it.missed));
+        let due =
+            |now_ms, policy| Times::interval(20_000, 0).due(0, now_ms, policy).map(|it| (it.published, it.missed));
         assert_eq!(due(19_999, Missed::Latest), None);
         assert_eq!(due(80_000, Missed::Skip), Some((vec![20_000, 40_000, 60_000, 80_000], 0)));
         assert_eq!(due(80_001, Missed::Latest), Some((vec![80_000], 3)));
         assert_eq!(due(80_001, Missed::All(2)), Some((vec![60_000, 80_000], 2)));
-        let hourly = |now_ms| Times::Interval(60 * MINUTE).due(0, now_ms, Missed::Skip).unwrap();
+        let hourly = |now_ms| Times::interval(60 * MINUTE, 0).due(0, now_ms, Missed::Skip).unwrap();
         assert_eq!(hourly(125 * MINUTE), Due { published: vec![], missed: 2, through_ms: 120 * MINUTE });
         assert_eq!(hourly(121 * MINUTE).published, [120 * MINUTE]);
     }
@@ -247,7 +304,7 @@ mod tests {
                 all = Due { missed: all.missed + step.missed, ..step };
             }
             prop_assert_eq!(all.published.len() as u64 + all.missed, minutes);
-            prop_assert_eq!(Some(all), Times::Interval(MINUTE).due(0, now_ms, policy));
+            prop_assert_eq!(Some(all), Times::interval(MINUTE, 0).due(0, now_ms, policy));
         }
 
         #[test]

@@ -1,0 +1,107 @@
+//! Warns of timings that are valid, but probably don't mean what their user intended.
+
+use quorate_model::meta::schedules::Timing;
+
+const DAY_SECONDS: u64 = 86_400;
+const INTERVAL_SECONDS_MAX: u64 = 366 * DAY_SECONDS;
+
+/// The lengths that the command line and `apply` give to `1month` and `1year`: 30.44 and 365.25 days.
+const MONTH_SECONDS: u64 = 2_630_016;
+const YEAR_SECONDS: u64 = 31_557_600;
+
+/// A field of a cron expression.
+struct Field {
+    name: &'static str,
+    /// The number of its values.
+    size: u64,
+    /// How often its first value comes round.
+    cycle: &'static str,
+    /// The unit of its steps, as the suffix of an interval, and in seconds.
+    unit: &'static str,
+    unit_seconds: u64,
+}
+
+const FIELDS: [Field; 5] = [
+    Field { name: "minute", size: 60, cycle: "every 60 minutes", unit: "m", unit_seconds: 60 },
+    Field { name: "hour", size: 24, cycle: "every 24 hours", unit: "h", unit_seconds: 3_600 },
+    Field { name: "day", size: 31, cycle: "once a month", unit: "d", unit_seconds: DAY_SECONDS },
+    Field { name: "month", size: 12, cycle: "once a year", unit: "M", unit_seconds: MONTH_SECONDS },
+    Field { name: "weekday", size: 7, cycle: "once a week", unit: "d", unit_seconds: DAY_SECONDS },
+];
+
+pub(super) fn of(timing: &Timing) -> Vec<String> {
+    match timing {
+        Timing::Cron { expression, .. } => {
+            let fields = expression.split_whitespace().zip(&FIELDS);
+            fields.filter_map(|(text, field)| text.split(',').find_map(|item| long_step(item, field))).collect()
+        }
+        Timing::Interval(interval_ms) | Timing::IntervalFrom { interval_ms, .. } => {
+            Vec::from_iter(calendar_interval(interval_ms / 1_000))
+        }
+    }
+}
+
+/// A step starts again with each cycle of its field, so one that is longer than the field matches only once.
+fn long_step(item: &str, field: &Field) -> Option<String> {
+    let Field { name, size, cycle, unit, unit_seconds } = *field;
+    let (_, step) = item.split_once('/')?;
+    let step = step.parse::<u64>().ok().filter(|step| *step > size)?;
+    let advice = if step.saturating_mul(unit_seconds) <= INTERVAL_SECONDS_MAX {
+        format!("you probably meant the interval `{step}{unit}` instead of a cron expression")
+    } else {
+        "an interval is no alternative, because it can be at most 366 days".to_owned()
+    };
+    Some(format!("the step of `{item}` is longer than the {name} field, so it matches {cycle}; {advice}"))
+}
+
+fn calendar_interval(seconds: u64) -> Option<String> {
+    let expression = match (seconds / MONTH_SECONDS, seconds % MONTH_SECONDS) {
+        _ if seconds == YEAR_SECONDS => "0 0 1 1 *".to_owned(),
+        (1, 0) => "0 0 1 * *".to_owned(),
+        (months @ 2.., 0) => format!("0 0 1 */{months} *"),
+        _ => return None,
+    };
+    let days = seconds as f64 / DAY_SECONDS as f64;
+    Some(format!(
+        "an interval doesn't follow the calendar: this one is {days:.2} days, so its day and hour drift; you probably \
+         meant the cron expression `{expression}`"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn cron(expression: &str) -> Timing {
+        Timing::Cron { expression: expression.to_owned(), zone: "UTC".to_owned() }
+    }
+
+    fn every(interval: &str) -> Timing {
+        Timing::Interval(humantime::parse_duration(interval).unwrap().as_secs() * 1_000)
+    }
+
+    #[test]
+    fn a_warning_has_the_real_interval_and_the_timing_that_was_probably_meant() {
+        for (timing, real, meant) in [
+            (cron("*/90 * * * *"), "every 60 minutes", "`90m`"),
+            (cron("0 1,2/48 * * *"), "every 24 hours", "`48h`"),
+            (cron("0 0 */45 * *"), "once a month", "`45d`"),
+            (cron("0 0 1 */18 *"), "once a year", "366 days"),
+            (cron("0 0 * * */14"), "once a week", "`14d`"),
+            (every("1month"), "30.44 days", "`0 0 1 * *`"),
+            (every("3months"), "91.32 days", "`0 0 1 */3 *`"),
+            (every("1year"), "365.25 days", "`0 0 1 1 *`"),
+        ] {
+            let warnings = of(&timing);
+            assert!(matches!(&warnings[..], [text] if text.contains(real) && text.contains(meant)), "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn a_timing_that_means_what_it_says_has_no_warning() {
+        for timing in [cron("*/60 */24 */31 */12 */7"), cron("@monthly"), every("30d"), every("1s")] {
+            assert!(of(&timing).is_empty(), "{timing:?}");
+        }
+    }
+}
