@@ -93,12 +93,15 @@ type Schedule struct {
 	Cron string `protobuf:"bytes,3,opt,name=cron,proto3" json:"cron,omitempty"`
 	// Only with `cron`: a name of the IANA database, such as `Europe/Berlin`. Empty: `UTC`.
 	TimeZone string `protobuf:"bytes,4,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`
-	// Whole seconds, from 1 s to 366 days. The occurrences are its multiples since 1970, in UTC.
+	// Whole seconds, from 1 s to 366 days. The occurrences are its multiples since `start_time`, or else since 1970.
 	Interval *durationpb.Duration `protobuf:"bytes,5,opt,name=interval,proto3" json:"interval,omitempty"`
+	// Only with `interval`: the first occurrence, in the years 1970 to 2999. It is rounded down to a whole second.
+	// Occurrences before the put are neither published nor counted. Needs feature level 6.
+	StartTime *timestamppb.Timestamp `protobuf:"bytes,15,opt,name=start_time,json=startTime,proto3" json:"start_time,omitempty"`
 	// At most 64 KiB with its attributes and key; without `deliver_at`, `expire_at` and `deduplication_id`. The ordering
 	// key can't change. Each occurrence gets the attributes `quorate.schedule`, with the name, and
 	// `quorate.planned_time`, as in `2027-03-01T02:00:00Z`. Absent in a response if the caller may neither change the
-	// schedule nor read its topic.
+	// schedule nor read its topic. A task of a bus that has no data is published with the data `null`.
 	Message *Message     `protobuf:"bytes,6,opt,name=message,proto3" json:"message,omitempty"`
 	Missed  MissedPolicy `protobuf:"varint,7,opt,name=missed,proto3,enum=quorate.v1.MissedPolicy" json:"missed,omitempty"`
 	// Only with MISSED_POLICY_ALL: 1 to 100. 0: 100.
@@ -110,10 +113,12 @@ type Schedule struct {
 	CreateTime *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
 	// The partition of all occurrences. It stays when the topic grows.
 	Partition uint32 `protobuf:"varint,12,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The next five occurrences. Empty during a pause.
+	// The next five occurrences. Empty during a pause, in a standby, and while its owner may not publish.
 	NextTimes []*timestamppb.Timestamp `protobuf:"bytes,13,rep,name=next_times,json=nextTimes,proto3" json:"next_times,omitempty"`
 	// Absent if the partition's leader didn't answer.
-	Status        *ScheduleStatus `protobuf:"bytes,14,opt,name=status,proto3" json:"status,omitempty"`
+	Status *ScheduleStatus `protobuf:"bytes,14,opt,name=status,proto3" json:"status,omitempty"`
+	// Sentences for the user, if the timing probably doesn't mean what was intended, as with `*/90 * * * *`.
+	Warnings      []string `protobuf:"bytes,16,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -183,6 +188,13 @@ func (x *Schedule) GetInterval() *durationpb.Duration {
 	return nil
 }
 
+func (x *Schedule) GetStartTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.StartTime
+	}
+	return nil
+}
+
 func (x *Schedule) GetMessage() *Message {
 	if x != nil {
 		return x.Message
@@ -246,18 +258,31 @@ func (x *Schedule) GetStatus() *ScheduleStatus {
 	return nil
 }
 
+func (x *Schedule) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
 type ScheduleStatus struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	PublishedTotal uint64                 `protobuf:"varint,1,opt,name=published_total,json=publishedTotal,proto3" json:"published_total,omitempty"`
-	// The occurrences that the policy has left out.
+	// The occurrences that the policy has left out after downtime.
 	MissedTotal uint64 `protobuf:"varint,2,opt,name=missed_total,json=missedTotal,proto3" json:"missed_total,omitempty"`
 	// Of the last published occurrence.
 	LastPlannedTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=last_planned_time,json=lastPlannedTime,proto3" json:"last_planned_time,omitempty"`
 	LastMessageId   string                 `protobuf:"bytes,4,opt,name=last_message_id,json=lastMessageId,proto3" json:"last_message_id,omitempty"`
 	// Why the schedule can't publish. Empty: it can.
-	Problem       string `protobuf:"bytes,5,opt,name=problem,proto3" json:"problem,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Problem string `protobuf:"bytes,5,opt,name=problem,proto3" json:"problem,omitempty"`
+	// The occurrences that were already due when a pause or a new timing dropped them. They are counted a moment after
+	// that change, and from feature level 6 on.
+	DroppedTotal uint64 `protobuf:"varint,6,opt,name=dropped_total,json=droppedTotal,proto3" json:"dropped_total,omitempty"`
+	// The times of day that got no occurrence of their own, because the clocks were put forward. They are counted from
+	// feature level 6 on.
+	ClockSkippedTotal uint64 `protobuf:"varint,7,opt,name=clock_skipped_total,json=clockSkippedTotal,proto3" json:"clock_skipped_total,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ScheduleStatus) Reset() {
@@ -323,6 +348,20 @@ func (x *ScheduleStatus) GetProblem() string {
 		return x.Problem
 	}
 	return ""
+}
+
+func (x *ScheduleStatus) GetDroppedTotal() uint64 {
+	if x != nil {
+		return x.DroppedTotal
+	}
+	return 0
+}
+
+func (x *ScheduleStatus) GetClockSkippedTotal() uint64 {
+	if x != nil {
+		return x.ClockSkippedTotal
+	}
+	return 0
 }
 
 type PutScheduleRequest struct {
@@ -1001,13 +1040,15 @@ var File_quorate_v1_schedule_proto protoreflect.FileDescriptor
 const file_quorate_v1_schedule_proto_rawDesc = "" +
 	"\n" +
 	"\x19quorate/v1/schedule.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\"\x98\x04\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\"\xef\x04\n" +
 	"\bSchedule\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04cron\x18\x03 \x01(\tR\x04cron\x12\x1b\n" +
 	"\ttime_zone\x18\x04 \x01(\tR\btimeZone\x125\n" +
-	"\binterval\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\binterval\x12-\n" +
+	"\binterval\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\binterval\x129\n" +
+	"\n" +
+	"start_time\x18\x0f \x01(\v2\x1a.google.protobuf.TimestampR\tstartTime\x12-\n" +
 	"\amessage\x18\x06 \x01(\v2\x13.quorate.v1.MessageR\amessage\x120\n" +
 	"\x06missed\x18\a \x01(\x0e2\x18.quorate.v1.MissedPolicyR\x06missed\x12!\n" +
 	"\fmissed_limit\x18\b \x01(\rR\vmissedLimit\x12\x16\n" +
@@ -1019,13 +1060,16 @@ const file_quorate_v1_schedule_proto_rawDesc = "" +
 	"\tpartition\x18\f \x01(\rR\tpartition\x129\n" +
 	"\n" +
 	"next_times\x18\r \x03(\v2\x1a.google.protobuf.TimestampR\tnextTimes\x122\n" +
-	"\x06status\x18\x0e \x01(\v2\x1a.quorate.v1.ScheduleStatusR\x06status\"\xe6\x01\n" +
+	"\x06status\x18\x0e \x01(\v2\x1a.quorate.v1.ScheduleStatusR\x06status\x12\x1a\n" +
+	"\bwarnings\x18\x10 \x03(\tR\bwarnings\"\xbb\x02\n" +
 	"\x0eScheduleStatus\x12'\n" +
 	"\x0fpublished_total\x18\x01 \x01(\x04R\x0epublishedTotal\x12!\n" +
 	"\fmissed_total\x18\x02 \x01(\x04R\vmissedTotal\x12F\n" +
 	"\x11last_planned_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x0flastPlannedTime\x12&\n" +
 	"\x0flast_message_id\x18\x04 \x01(\tR\rlastMessageId\x12\x18\n" +
-	"\aproblem\x18\x05 \x01(\tR\aproblem\"\x8c\x01\n" +
+	"\aproblem\x18\x05 \x01(\tR\aproblem\x12#\n" +
+	"\rdropped_total\x18\x06 \x01(\x04R\fdroppedTotal\x12.\n" +
+	"\x13clock_skipped_total\x18\a \x01(\x04R\x11clockSkippedTotal\"\x8c\x01\n" +
 	"\x12PutScheduleRequest\x120\n" +
 	"\bschedule\x18\x01 \x01(\v2\x14.quorate.v1.ScheduleR\bschedule\x12\x1f\n" +
 	"\vcreate_only\x18\x02 \x01(\bR\n" +
@@ -1112,42 +1156,43 @@ var file_quorate_v1_schedule_proto_goTypes = []any{
 	(*DeleteScheduleRequest)(nil),  // 15: quorate.v1.DeleteScheduleRequest
 	(*DeleteScheduleResponse)(nil), // 16: quorate.v1.DeleteScheduleResponse
 	(*durationpb.Duration)(nil),    // 17: google.protobuf.Duration
-	(*Message)(nil),                // 18: quorate.v1.Message
-	(*timestamppb.Timestamp)(nil),  // 19: google.protobuf.Timestamp
+	(*timestamppb.Timestamp)(nil),  // 18: google.protobuf.Timestamp
+	(*Message)(nil),                // 19: quorate.v1.Message
 }
 var file_quorate_v1_schedule_proto_depIdxs = []int32{
 	17, // 0: quorate.v1.Schedule.interval:type_name -> google.protobuf.Duration
-	18, // 1: quorate.v1.Schedule.message:type_name -> quorate.v1.Message
-	0,  // 2: quorate.v1.Schedule.missed:type_name -> quorate.v1.MissedPolicy
-	19, // 3: quorate.v1.Schedule.create_time:type_name -> google.protobuf.Timestamp
-	19, // 4: quorate.v1.Schedule.next_times:type_name -> google.protobuf.Timestamp
-	2,  // 5: quorate.v1.Schedule.status:type_name -> quorate.v1.ScheduleStatus
-	19, // 6: quorate.v1.ScheduleStatus.last_planned_time:type_name -> google.protobuf.Timestamp
-	1,  // 7: quorate.v1.PutScheduleRequest.schedule:type_name -> quorate.v1.Schedule
-	1,  // 8: quorate.v1.PutScheduleResponse.schedule:type_name -> quorate.v1.Schedule
-	1,  // 9: quorate.v1.GetScheduleResponse.schedule:type_name -> quorate.v1.Schedule
-	1,  // 10: quorate.v1.ListSchedulesResponse.schedules:type_name -> quorate.v1.Schedule
-	1,  // 11: quorate.v1.PauseScheduleResponse.schedule:type_name -> quorate.v1.Schedule
-	1,  // 12: quorate.v1.ResumeScheduleResponse.schedule:type_name -> quorate.v1.Schedule
-	3,  // 13: quorate.v1.ScheduleService.PutSchedule:input_type -> quorate.v1.PutScheduleRequest
-	5,  // 14: quorate.v1.ScheduleService.GetSchedule:input_type -> quorate.v1.GetScheduleRequest
-	7,  // 15: quorate.v1.ScheduleService.ListSchedules:input_type -> quorate.v1.ListSchedulesRequest
-	9,  // 16: quorate.v1.ScheduleService.PauseSchedule:input_type -> quorate.v1.PauseScheduleRequest
-	11, // 17: quorate.v1.ScheduleService.ResumeSchedule:input_type -> quorate.v1.ResumeScheduleRequest
-	13, // 18: quorate.v1.ScheduleService.RunSchedule:input_type -> quorate.v1.RunScheduleRequest
-	15, // 19: quorate.v1.ScheduleService.DeleteSchedule:input_type -> quorate.v1.DeleteScheduleRequest
-	4,  // 20: quorate.v1.ScheduleService.PutSchedule:output_type -> quorate.v1.PutScheduleResponse
-	6,  // 21: quorate.v1.ScheduleService.GetSchedule:output_type -> quorate.v1.GetScheduleResponse
-	8,  // 22: quorate.v1.ScheduleService.ListSchedules:output_type -> quorate.v1.ListSchedulesResponse
-	10, // 23: quorate.v1.ScheduleService.PauseSchedule:output_type -> quorate.v1.PauseScheduleResponse
-	12, // 24: quorate.v1.ScheduleService.ResumeSchedule:output_type -> quorate.v1.ResumeScheduleResponse
-	14, // 25: quorate.v1.ScheduleService.RunSchedule:output_type -> quorate.v1.RunScheduleResponse
-	16, // 26: quorate.v1.ScheduleService.DeleteSchedule:output_type -> quorate.v1.DeleteScheduleResponse
-	20, // [20:27] is the sub-list for method output_type
-	13, // [13:20] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	18, // 1: quorate.v1.Schedule.start_time:type_name -> google.protobuf.Timestamp
+	19, // 2: quorate.v1.Schedule.message:type_name -> quorate.v1.Message
+	0,  // 3: quorate.v1.Schedule.missed:type_name -> quorate.v1.MissedPolicy
+	18, // 4: quorate.v1.Schedule.create_time:type_name -> google.protobuf.Timestamp
+	18, // 5: quorate.v1.Schedule.next_times:type_name -> google.protobuf.Timestamp
+	2,  // 6: quorate.v1.Schedule.status:type_name -> quorate.v1.ScheduleStatus
+	18, // 7: quorate.v1.ScheduleStatus.last_planned_time:type_name -> google.protobuf.Timestamp
+	1,  // 8: quorate.v1.PutScheduleRequest.schedule:type_name -> quorate.v1.Schedule
+	1,  // 9: quorate.v1.PutScheduleResponse.schedule:type_name -> quorate.v1.Schedule
+	1,  // 10: quorate.v1.GetScheduleResponse.schedule:type_name -> quorate.v1.Schedule
+	1,  // 11: quorate.v1.ListSchedulesResponse.schedules:type_name -> quorate.v1.Schedule
+	1,  // 12: quorate.v1.PauseScheduleResponse.schedule:type_name -> quorate.v1.Schedule
+	1,  // 13: quorate.v1.ResumeScheduleResponse.schedule:type_name -> quorate.v1.Schedule
+	3,  // 14: quorate.v1.ScheduleService.PutSchedule:input_type -> quorate.v1.PutScheduleRequest
+	5,  // 15: quorate.v1.ScheduleService.GetSchedule:input_type -> quorate.v1.GetScheduleRequest
+	7,  // 16: quorate.v1.ScheduleService.ListSchedules:input_type -> quorate.v1.ListSchedulesRequest
+	9,  // 17: quorate.v1.ScheduleService.PauseSchedule:input_type -> quorate.v1.PauseScheduleRequest
+	11, // 18: quorate.v1.ScheduleService.ResumeSchedule:input_type -> quorate.v1.ResumeScheduleRequest
+	13, // 19: quorate.v1.ScheduleService.RunSchedule:input_type -> quorate.v1.RunScheduleRequest
+	15, // 20: quorate.v1.ScheduleService.DeleteSchedule:input_type -> quorate.v1.DeleteScheduleRequest
+	4,  // 21: quorate.v1.ScheduleService.PutSchedule:output_type -> quorate.v1.PutScheduleResponse
+	6,  // 22: quorate.v1.ScheduleService.GetSchedule:output_type -> quorate.v1.GetScheduleResponse
+	8,  // 23: quorate.v1.ScheduleService.ListSchedules:output_type -> quorate.v1.ListSchedulesResponse
+	10, // 24: quorate.v1.ScheduleService.PauseSchedule:output_type -> quorate.v1.PauseScheduleResponse
+	12, // 25: quorate.v1.ScheduleService.ResumeSchedule:output_type -> quorate.v1.ResumeScheduleResponse
+	14, // 26: quorate.v1.ScheduleService.RunSchedule:output_type -> quorate.v1.RunScheduleResponse
+	16, // 27: quorate.v1.ScheduleService.DeleteSchedule:output_type -> quorate.v1.DeleteScheduleResponse
+	21, // [21:28] is the sub-list for method output_type
+	14, // [14:21] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_schedule_proto_init() }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use quorate_model::access::{AccessMode, Permission};
 use quorate_model::batch::kafka::partition_for_record;
-use quorate_model::level::SCHEDULES_LEVEL;
+use quorate_model::level::{SCHEDULE_DETAILS_LEVEL, SCHEDULES_LEVEL};
 use quorate_model::meta::Owner;
-use quorate_model::meta::schedules::{Definition, Schedule, ScheduleChange, ScheduleCommand, ScheduleRejected};
+use quorate_model::meta::schedules::{Definition, Schedule, ScheduleChange, ScheduleCommand, ScheduleRejected, Timing};
 use quorate_model::{ClusterMap, MetaCommand, MetaRejected, Reason, ScheduleName, TopicName, TopicState};
 use quorate_proto::v1;
 
@@ -63,10 +63,14 @@ impl Session {
         let now_ms = self.certain_time(deadline).await?;
         // This comes first, so that a file's schedules can be checked before their topics are created.
         let (timing, missed, message) = convert::definition(schedule)?;
+        if matches!(timing, Timing::IntervalFrom { .. }) && map.writable_level() < SCHEDULE_DETAILS_LEVEL {
+            return Err(ApiError::not_yet_supported(SCHEDULE_DETAILS_LEVEL, &map).with("field", &"start_time"));
+        }
         let topic = self.cluster.topic(topic.as_str()).await?;
         self.cluster.check_open(topic.id).await?;
         let definition = Definition { topic: topic.id, timing, missed, message };
-        let (record, count) = (manual_run(&name, &definition.message, now_ms), topic.partition_count());
+        let record = manual_run(&name, topic.name.as_str(), &definition.message, now_ms);
+        let count = topic.partition_count();
         let key = if record.ordering_key.is_empty() { name.as_str().as_bytes() } else { &record.ordering_key };
         let by_record = partition_for_record(topic.id, &record, count).filter(|_| !record.ordering_key.is_empty());
         let partition = by_record.unwrap_or_else(|| topic.id.partition_for_key(key, count));
@@ -126,7 +130,11 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::PauseScheduleResponse, ApiError> {
         let (name, _) = self.changeable(&request.name, deadline).await?;
-        self.change_schedule(name.clone(), ScheduleChange::Pause, deadline).await?;
+        // A pause must also work while the clocks disagree. Without its time, what it drops isn't counted.
+        let has_time =
+            self.cluster.map.current().writable_level() >= SCHEDULE_DETAILS_LEVEL && !self.is_time_uncertain();
+        let pause = if has_time { ScheduleChange::PauseAt(self.now_ms()) } else { ScheduleChange::Pause };
+        self.change_schedule(name.clone(), pause, deadline).await?;
         Ok(v1::PauseScheduleResponse { schedule: Some(self.described(name, deadline).await?) })
     }
 
@@ -154,8 +162,8 @@ impl Session {
         }
         let (name, schedule) = self.changeable(&name, deadline).await?;
         let partition = self.cluster.partition(schedule.definition.topic, schedule.partition).await?;
-        let (topic, record) =
-            (partition.topic.to_string(), manual_run(&name, &schedule.definition.message, self.now_ms()));
+        let topic = partition.topic.to_string();
+        let record = manual_run(&name, &topic, &schedule.definition.message, self.now_ms());
         self.may_publish(&topic).await?;
         self.audit("schedules.run", name.as_str(), String::new(), deadline).await?;
         // The same id for another schedule is another request.

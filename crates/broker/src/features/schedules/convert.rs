@@ -9,11 +9,15 @@ use quorate_model::{ClusterMap, Reason, Record};
 use quorate_proto::v1::{self, MissedPolicy};
 
 use super::engine::{MANUAL_ATTRIBUTE, NAME_ATTRIBUTE, Named, PLANNED_ATTRIBUTE, Times};
+use super::warnings;
 use crate::log::convert;
 use crate::platform::error::ApiError;
 use crate::session::Session;
 
 const INTERVAL_MS: std::ops::RangeInclusive<u64> = 1_000..=366 * 86_400_000;
+
+/// The years 1970 to 2999.
+const START_SECONDS: std::ops::Range<i64> = 0..32_503_680_000;
 
 /// The number of attributes that a manual run adds.
 const ADDED_ATTRIBUTES: usize = 3;
@@ -45,10 +49,13 @@ pub(super) fn definition(schedule: v1::Schedule) -> Result<(Timing, Missed, Temp
     Ok((timing, missed, template(schedule.message.unwrap_or_default())?))
 }
 
-fn timing(v1::Schedule { cron, time_zone, interval, .. }: &v1::Schedule) -> Result<Timing, ApiError> {
+fn timing(v1::Schedule { cron, time_zone, interval, start_time, .. }: &v1::Schedule) -> Result<Timing, ApiError> {
     match interval {
         None if cron.is_empty() => Err(invalid("cron", cron, "an expression such as `30 2 * * *`, or an `interval`")),
         None => {
+            if let Some(start_time) = start_time {
+                return Err(invalid("start_time", &format!("{} s", start_time.seconds), "none together with `cron`"));
+            }
             let zone = if time_zone.is_empty() { "UTC" } else { time_zone }.to_owned();
             Ok(Timing::Cron { expression: Vec::from_iter(cron.split_whitespace()).join(" "), zone })
         }
@@ -57,9 +64,20 @@ fn timing(v1::Schedule { cron, time_zone, interval, .. }: &v1::Schedule) -> Resu
         Some(interval) => {
             let ms = convert::duration_ms(*interval, "interval", INTERVAL_MS).ok().filter(|_| interval.nanos == 0);
             let value = convert::non_negative(*interval).map_or("negative".to_owned(), |it| format!("{it:?}"));
-            ms.map(Timing::Interval).ok_or_else(|| invalid("interval", &value, "whole seconds, from 1 s to 366 days"))
+            let interval_ms = ms.ok_or_else(|| invalid("interval", &value, "whole seconds, from 1 s to 366 days"))?;
+            Ok(match start_time {
+                Some(start_time) => Timing::IntervalFrom { interval_ms, start_ms: start_ms(start_time.seconds)? },
+                None => Timing::Interval(interval_ms),
+            })
         }
     }
+}
+
+fn start_ms(seconds: i64) -> Result<u64, ApiError> {
+    if !START_SECONDS.contains(&seconds) {
+        return Err(invalid("start_time", &format!("{seconds} s after 1970"), "a time in the years 1970 to 2999"));
+    }
+    Ok(seconds.unsigned_abs() * 1_000)
 }
 
 fn template(message: v1::Message) -> Result<Template, ApiError> {
@@ -109,7 +127,8 @@ impl Session {
         mut status: Option<v1::ScheduleStatus>,
     ) -> v1::Schedule {
         let Definition { topic, timing, missed, message } = &schedule.definition;
-        let is_running = !schedule.is_paused && !map.is_importing(*topic);
+        let revoked = map.schedule_revoked(schedule);
+        let is_running = !schedule.is_paused && !map.is_importing(*topic) && revoked.is_none();
         let topic = map.topic_by_id(*topic).map(|it| it.name.to_string()).unwrap_or_default();
         let may_read =
             self.may(Permission::SubscriptionsUpdate, name.as_str()) || self.may(Permission::TopicsRead, &topic);
@@ -121,14 +140,18 @@ impl Session {
             ..Default::default()
         });
         // The leader notices a revocation only at the next occurrence.
-        if let Some((status, revoked)) = status.as_mut().zip(map.schedule_revoked(schedule)) {
+        if let Some((status, revoked)) = status.as_mut().zip(revoked) {
             status.problem = revoked.to_string();
         }
         let times = Times::of(timing).ok().filter(|_| is_running);
         let next_times = times.iter().flat_map(|it| it.all_after(self.now_ms())).take(NEXT_TIMES);
-        let (cron, time_zone, interval) = match timing {
-            Timing::Cron { expression, zone } => (expression.clone(), zone.clone(), None),
-            Timing::Interval(ms) => (String::new(), String::new(), Duration::from_millis(*ms).try_into().ok()),
+        let duration = |ms: u64| prost_types::Duration::try_from(Duration::from_millis(ms)).ok();
+        let (cron, time_zone, interval, start_time) = match timing {
+            Timing::Cron { expression, zone } => (expression.clone(), zone.clone(), None, None),
+            Timing::Interval(ms) => (String::new(), String::new(), duration(*ms), None),
+            Timing::IntervalFrom { interval_ms, start_ms } => {
+                (String::new(), String::new(), duration(*interval_ms), Some(convert::timestamp(*start_ms)))
+            }
         };
         let (missed, missed_limit) = match missed {
             Missed::Latest => (MissedPolicy::Latest, 0),
@@ -141,6 +164,7 @@ impl Session {
             cron,
             time_zone,
             interval,
+            start_time,
             message,
             missed: missed.into(),
             missed_limit,
@@ -150,6 +174,7 @@ impl Session {
             partition: schedule.partition,
             next_times: next_times.map(convert::timestamp).collect(),
             status,
+            warnings: warnings::of(timing),
         }
     }
 }

@@ -1,17 +1,20 @@
 //! Schedules: when their occurrences are, what they publish, and which of them this node has to look at (ADR 0116).
 
+mod cron;
 mod times;
 mod timetable;
+mod zones;
 
 use std::sync::Arc;
 
 use jiff::Timestamp;
 use quorate_model::meta::schedules::{Schedule, Template};
-use quorate_model::partition::schedules::ScheduleProgress;
+use quorate_model::partition::schedules::{ProgressDetails, ScheduleProgress};
 use quorate_model::{DeliveryOptions, PartitionMachine, Record, ScheduleName};
 
 pub(crate) use self::times::{LATE_AFTER_MS, Times};
 pub(crate) use self::timetable::{Timetable, Visit, Visited};
+pub(crate) use self::zones::time_zone_version;
 
 /// The attribute with the name of the schedule.
 pub(crate) const NAME_ATTRIBUTE: &str = "quorate.schedule";
@@ -24,16 +27,22 @@ pub(crate) const MANUAL_ATTRIBUTE: &str = "quorate.manual";
 pub(crate) type Named = (ScheduleName, Arc<Schedule>);
 
 /// Builds the message of an occurrence.
-pub(crate) fn occurrence(name: &ScheduleName, message: &Template, planned_ms: u64, now_ms: u64) -> Record {
+pub(crate) fn occurrence(name: &ScheduleName, topic: &str, message: &Template, planned_ms: u64, now_ms: u64) -> Record {
     let added = [(NAME_ATTRIBUTE.to_owned(), name.to_string()), (PLANNED_ATTRIBUTE.to_owned(), time_text(planned_ms))];
     let attributes = message.attributes.clone().into_iter().chain(added);
     let options = DeliveryOptions { priority: message.priority, ..DeliveryOptions::default() };
-    Record { options, ..Record::new(now_ms, message.ordering_key.clone(), attributes, message.data.clone()) }
+    Record { options, ..Record::new(now_ms, message.ordering_key.clone(), attributes, data_of(topic, message)) }
+}
+
+/// The workers of a bus read a task's data as JSON, so a task without data gets `null`.
+fn data_of(topic: &str, message: &Template) -> Vec<u8> {
+    let is_task = topic.ends_with(".tasks") && message.attributes.contains_key("task");
+    if is_task && message.data.is_empty() { b"null".to_vec() } else { message.data.clone() }
 }
 
 /// Builds the message that a caller has asked for.
-pub(crate) fn manual_run(name: &ScheduleName, message: &Template, now_ms: u64) -> Record {
-    let mut record = occurrence(name, message, now_ms / 1_000 * 1_000, now_ms);
+pub(crate) fn manual_run(name: &ScheduleName, topic: &str, message: &Template, now_ms: u64) -> Record {
+    let mut record = occurrence(name, topic, message, now_ms / 1_000 * 1_000, now_ms);
     record.attributes.push((MANUAL_ATTRIBUTE.to_owned(), true.to_string()));
     record.attributes.sort();
     record
@@ -53,11 +62,18 @@ pub(crate) fn time_text(time_ms: u64) -> String {
     time.unwrap_or(Timestamp::MAX).to_string()
 }
 
-/// A schedule's progress in its partition. No occurrence up to its `through_ms` is pending.
-pub(crate) fn progress(machine: &PartitionMachine, name: &ScheduleName, schedule: &Schedule) -> ScheduleProgress {
+/// A schedule's progress in its partition, with its details. It may be from before the schedule's `since_ms`.
+pub(crate) fn progress(
+    machine: &PartitionMachine,
+    name: &ScheduleName,
+    schedule: &Schedule,
+) -> (ScheduleProgress, ProgressDetails) {
     let created_ms = schedule.created_ms;
-    let stored = machine.schedules().progress.get(name).filter(|it| it.created_ms == created_ms).copied();
-    let stored =
-        stored.unwrap_or(ScheduleProgress { created_ms, is_imported: machine.is_imported(), ..Default::default() });
-    ScheduleProgress { through_ms: stored.through_ms.max(schedule.since_ms), ..stored }
+    match machine.schedules().progress.get(name).filter(|it| it.created_ms == created_ms) {
+        Some(stored) => (*stored, machine.schedule_details().get(name).copied().unwrap_or_default()),
+        None => {
+            let first = ScheduleProgress { created_ms, is_imported: machine.is_imported(), ..Default::default() };
+            (first, ProgressDetails::default())
+        }
+    }
 }

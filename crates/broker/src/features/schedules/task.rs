@@ -1,6 +1,7 @@
 //! Publishes the occurrences of schedules in the partitions that this node leads, and drops the progress of deleted
 //! schedules (ADR 0116).
 
+mod pending;
 mod step;
 
 use std::collections::BTreeSet;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_model::PartitionCommand;
 use quorate_model::level::SCHEDULES_LEVEL;
-use quorate_model::partition::schedules::{ProgressChange, ScheduleStep};
+use quorate_model::partition::schedules::{DetailsBySchedule, ProgressChange, ScheduleStep};
 
 use super::engine::LATE_AFTER_MS;
 use crate::log::led_partition::{LedPartition, PartitionTask, for_led_partitions};
@@ -93,7 +94,13 @@ fn cleanup(partition: &LedPartition<'_>) -> Option<PartitionCommand> {
         let changes = deleted.map(|(name, _)| ProgressChange { name: name.clone(), progress: None, appended: None });
         (machine.schedules().steps, changes.collect())
     });
-    let step =
-        ScheduleStep { time_ms: cluster.env.wall_clock_ms(), seen, map_version: map.version, changes, batch: None };
+    let step = ScheduleStep {
+        time_ms: cluster.env.wall_clock_ms(),
+        seen,
+        map_version: map.version,
+        changes,
+        batch: None,
+        details: DetailsBySchedule::new(),
+    };
     (!step.changes.is_empty()).then_some(PartitionCommand::Schedules(step))
 }

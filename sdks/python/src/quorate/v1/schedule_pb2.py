@@ -27,47 +27,47 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from quorate.v1 import message_pb2 as quorate_dot_v1_dot_message__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quorate/v1/schedule.proto\x12\nquorate.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\"\x98\x04\n\x08Schedule\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n\x05topic\x18\x02 \x01(\tR\x05topic\x12\x12\n\x04\x63ron\x18\x03 \x01(\tR\x04\x63ron\x12\x1b\n\ttime_zone\x18\x04 \x01(\tR\x08timeZone\x12\x35\n\x08interval\x18\x05 \x01(\x0b\x32\x19.google.protobuf.DurationR\x08interval\x12-\n\x07message\x18\x06 \x01(\x0b\x32\x13.quorate.v1.MessageR\x07message\x12\x30\n\x06missed\x18\x07 \x01(\x0e\x32\x18.quorate.v1.MissedPolicyR\x06missed\x12!\n\x0cmissed_limit\x18\x08 \x01(\rR\x0bmissedLimit\x12\x16\n\x06paused\x18\t \x01(\x08R\x06paused\x12\x14\n\x05owner\x18\n \x01(\tR\x05owner\x12;\n\x0b\x63reate_time\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.TimestampR\ncreateTime\x12\x1c\n\tpartition\x18\x0c \x01(\rR\tpartition\x12\x39\n\nnext_times\x18\r \x03(\x0b\x32\x1a.google.protobuf.TimestampR\tnextTimes\x12\x32\n\x06status\x18\x0e \x01(\x0b\x32\x1a.quorate.v1.ScheduleStatusR\x06status\"\xe6\x01\n\x0eScheduleStatus\x12\'\n\x0fpublished_total\x18\x01 \x01(\x04R\x0epublishedTotal\x12!\n\x0cmissed_total\x18\x02 \x01(\x04R\x0bmissedTotal\x12\x46\n\x11last_planned_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x0flastPlannedTime\x12&\n\x0flast_message_id\x18\x04 \x01(\tR\rlastMessageId\x12\x18\n\x07problem\x18\x05 \x01(\tR\x07problem\"\x8c\x01\n\x12PutScheduleRequest\x12\x30\n\x08schedule\x18\x01 \x01(\x0b\x32\x14.quorate.v1.ScheduleR\x08schedule\x12\x1f\n\x0b\x63reate_only\x18\x02 \x01(\x08R\ncreateOnly\x12#\n\rvalidate_only\x18\x03 \x01(\x08R\x0cvalidateOnly\"a\n\x13PutScheduleResponse\x12\x30\n\x08schedule\x18\x01 \x01(\x0b\x32\x14.quorate.v1.ScheduleR\x08schedule\x12\x18\n\x07\x63hanged\x18\x02 \x01(\x08R\x07\x63hanged\"(\n\x12GetScheduleRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"G\n\x13GetScheduleResponse\x12\x30\n\x08schedule\x18\x01 \x01(\x0b\x32\x14.quorate.v1.ScheduleR\x08schedule\"h\n\x14ListSchedulesRequest\x12\x1b\n\tpage_size\x18\x01 \x01(\rR\x08pageSize\x12\x1d\n\npage_token\x18\x02 \x01(\tR\tpageToken\x12\x14\n\x05topic\x18\x03 \x01(\tR\x05topic\"s\n\x15ListSchedulesResponse\x12\x32\n\tschedules\x18\x01 \x03(\x0b\x32\x14.quorate.v1.ScheduleR\tschedules\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"*\n\x14PauseScheduleRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"I\n\x15PauseScheduleResponse\x12\x30\n\x08schedule\x18\x01 \x01(\x0b\x32\x14.quorate.v1.ScheduleR\x08schedule\"+\n\x15ResumeScheduleRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"J\n\x16ResumeScheduleResponse\x12\x30\n\x08schedule\x18\x01 \x01(\x0b\x32\x14.quorate.v1.ScheduleR\x08schedule\"G\n\x12RunScheduleRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n\nrequest_id\x18\x02 \x01(\tR\trequestId\"4\n\x13RunScheduleResponse\x12\x1d\n\nmessage_id\x18\x01 \x01(\tR\tmessageId\"+\n\x15\x44\x65leteScheduleRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x18\n\x16\x44\x65leteScheduleResponse*v\n\x0cMissedPolicy\x12\x1d\n\x19MISSED_POLICY_UNSPECIFIED\x10\x00\x12\x18\n\x14MISSED_POLICY_LATEST\x10\x01\x12\x16\n\x12MISSED_POLICY_SKIP\x10\x02\x12\x15\n\x11MISSED_POLICY_ALL\x10\x03\x32\xdf\x04\n\x0fScheduleService\x12N\n\x0bPutSchedule\x12\x1e.quorate.v1.PutScheduleRequest\x1a\x1f.quorate.v1.PutScheduleResponse\x12N\n\x0bGetSchedule\x12\x1e.quorate.v1.GetScheduleRequest\x1a\x1f.quorate.v1.GetScheduleResponse\x12T\n\rListSchedules\x12 .quorate.v1.ListSchedulesRequest\x1a!.quorate.v1.ListSchedulesResponse\x12T\n\rPauseSchedule\x12 .quorate.v1.PauseScheduleRequest\x1a!.quorate.v1.PauseScheduleResponse\x12W\n\x0eResumeSchedule\x12!.quorate.v1.ResumeScheduleRequest\x1a\".quorate.v1.ResumeScheduleResponse\x12N\n\x0bRunSchedule\x12\x1e.quorate.v1.RunScheduleRequest\x1a\x1f.quorate.v1.RunScheduleResponse\x12W\n\x0e\x44\x65leteSchedule\x12!.quorate.v1.DeleteScheduleRequest\x1a\".quorate.v1.DeleteScheduleResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quorate/v1/schedule.proto\x12\nquorate.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\"\xef\x04\n\x08Schedule\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n\x05topic\x18\x02 \x01(\tR\x05topic\x12\x12\n\x04\x63ron\x18\x03 \x01(\tR\x04\x63ron\x12\x1b\n\ttime_zone\x18\x04 \x01(\tR\x08timeZone\x12\x35\n\x08interval\x18\x05 \x01(\x0b\x32\x19.google.protobuf.DurationR\x08interval\x12\x39\n\nstart_time\x18\x0f \x01(\x0b\x32\x1a.google.protobuf.TimestampR\tstartTime\x12-\n\x07message\x18\x06 \x01(\x0b\x32\x13.quorate.v1.MessageR\x07message\x12\x30\n\x06missed\x18\x07 \x01(\x0e\x32\x18.quorate.v1.MissedPolicyR\x06missed\x12!\n\x0cmissed_limit\x18\x08 \x01(\rR\x0bmissedLimit\x12\x16\n\x06paused\x18\t \x01(\x08R\x06paused\x12\x14\n\x05owner\x18\n \x01(\tR\x05owner\x12;\n\x0b\x63reate_time\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.TimestampR\ncreateTime\x12\x1c\n\tpartition\x18\x0c \x01(\rR\tpartition\x12\x39\n\nnext_times\x18\r \x03(\x0b\x32\x1a.google.protobuf.TimestampR\tnextTimes\x12\x32\n\x06status\x18\x0e \x01(\x0b\x32\x1a.quorate.v1.ScheduleStatusR\x06status\x12\x1a\n\x08warnings\x18\x10 \x03(\tR\x08warnings\"\xbb\x02\n\x0eScheduleStatus\x12\'\n\x0fpublished_total\x18\x01 \x01(\x04R\x0epublishedTotal\x12!\n\x0cmissed_total\x18\x02 \x01(\x04R\x0bmissedTotal\x12\x46\n\x11last_planned_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x0flastPlannedTime\x12&\n\x0flast_message_id\x18\x04 \x01(\tR\rlastMessageId\x12\x18\n\x07problem\x18\x05 \x01(\tR\x07problem\x12#\n\rdropped_total\x18\x06 \x01(\x04R\x0c\x64roppedTotal\x12.\n\x13\x63lock_skipped_total\x18\x07 \x01(\x04R\x11\x63lockSkippedTotal\"\x8c\x01\n\x12PutScheduleRequest\x12\x30\n\x08schedule\x18\x01 \x01(\x0b\x32\x14.quorate.v1.ScheduleR\x08schedule\x12\x1f\n\x0b\x63reate_only\x18\x02 \x01(\x08R\ncreateOnly\x12#\n\rvalidate_only\x18\x03 \x01(\x08R\x0cvalidateOnly\"a\n\x13PutScheduleResponse\x12\x30\n\x08schedule\x18\x01 \x01(\x0b\x32\x14.quorate.v1.ScheduleR\x08schedule\x12\x18\n\x07\x63hanged\x18\x02 \x01(\x08R\x07\x63hanged\"(\n\x12GetScheduleRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"G\n\x13GetScheduleResponse\x12\x30\n\x08schedule\x18\x01 \x01(\x0b\x32\x14.quorate.v1.ScheduleR\x08schedule\"h\n\x14ListSchedulesRequest\x12\x1b\n\tpage_size\x18\x01 \x01(\rR\x08pageSize\x12\x1d\n\npage_token\x18\x02 \x01(\tR\tpageToken\x12\x14\n\x05topic\x18\x03 \x01(\tR\x05topic\"s\n\x15ListSchedulesResponse\x12\x32\n\tschedules\x18\x01 \x03(\x0b\x32\x14.quorate.v1.ScheduleR\tschedules\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"*\n\x14PauseScheduleRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"I\n\x15PauseScheduleResponse\x12\x30\n\x08schedule\x18\x01 \x01(\x0b\x32\x14.quorate.v1.ScheduleR\x08schedule\"+\n\x15ResumeScheduleRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"J\n\x16ResumeScheduleResponse\x12\x30\n\x08schedule\x18\x01 \x01(\x0b\x32\x14.quorate.v1.ScheduleR\x08schedule\"G\n\x12RunScheduleRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n\nrequest_id\x18\x02 \x01(\tR\trequestId\"4\n\x13RunScheduleResponse\x12\x1d\n\nmessage_id\x18\x01 \x01(\tR\tmessageId\"+\n\x15\x44\x65leteScheduleRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x18\n\x16\x44\x65leteScheduleResponse*v\n\x0cMissedPolicy\x12\x1d\n\x19MISSED_POLICY_UNSPECIFIED\x10\x00\x12\x18\n\x14MISSED_POLICY_LATEST\x10\x01\x12\x16\n\x12MISSED_POLICY_SKIP\x10\x02\x12\x15\n\x11MISSED_POLICY_ALL\x10\x03\x32\xdf\x04\n\x0fScheduleService\x12N\n\x0bPutSchedule\x12\x1e.quorate.v1.PutScheduleRequest\x1a\x1f.quorate.v1.PutScheduleResponse\x12N\n\x0bGetSchedule\x12\x1e.quorate.v1.GetScheduleRequest\x1a\x1f.quorate.v1.GetScheduleResponse\x12T\n\rListSchedules\x12 .quorate.v1.ListSchedulesRequest\x1a!.quorate.v1.ListSchedulesResponse\x12T\n\rPauseSchedule\x12 .quorate.v1.PauseScheduleRequest\x1a!.quorate.v1.PauseScheduleResponse\x12W\n\x0eResumeSchedule\x12!.quorate.v1.ResumeScheduleRequest\x1a\".quorate.v1.ResumeScheduleResponse\x12N\n\x0bRunSchedule\x12\x1e.quorate.v1.RunScheduleRequest\x1a\x1f.quorate.v1.RunScheduleResponse\x12W\n\x0e\x44\x65leteSchedule\x12!.quorate.v1.DeleteScheduleRequest\x1a\".quorate.v1.DeleteScheduleResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorate.v1.schedule_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_MISSEDPOLICY']._serialized_start=1922
-  _globals['_MISSEDPOLICY']._serialized_end=2040
+  _globals['_MISSEDPOLICY']._serialized_start=2094
+  _globals['_MISSEDPOLICY']._serialized_end=2212
   _globals['_SCHEDULE']._serialized_start=133
-  _globals['_SCHEDULE']._serialized_end=669
-  _globals['_SCHEDULESTATUS']._serialized_start=672
-  _globals['_SCHEDULESTATUS']._serialized_end=902
-  _globals['_PUTSCHEDULEREQUEST']._serialized_start=905
-  _globals['_PUTSCHEDULEREQUEST']._serialized_end=1045
-  _globals['_PUTSCHEDULERESPONSE']._serialized_start=1047
-  _globals['_PUTSCHEDULERESPONSE']._serialized_end=1144
-  _globals['_GETSCHEDULEREQUEST']._serialized_start=1146
-  _globals['_GETSCHEDULEREQUEST']._serialized_end=1186
-  _globals['_GETSCHEDULERESPONSE']._serialized_start=1188
-  _globals['_GETSCHEDULERESPONSE']._serialized_end=1259
-  _globals['_LISTSCHEDULESREQUEST']._serialized_start=1261
-  _globals['_LISTSCHEDULESREQUEST']._serialized_end=1365
-  _globals['_LISTSCHEDULESRESPONSE']._serialized_start=1367
-  _globals['_LISTSCHEDULESRESPONSE']._serialized_end=1482
-  _globals['_PAUSESCHEDULEREQUEST']._serialized_start=1484
-  _globals['_PAUSESCHEDULEREQUEST']._serialized_end=1526
-  _globals['_PAUSESCHEDULERESPONSE']._serialized_start=1528
-  _globals['_PAUSESCHEDULERESPONSE']._serialized_end=1601
-  _globals['_RESUMESCHEDULEREQUEST']._serialized_start=1603
-  _globals['_RESUMESCHEDULEREQUEST']._serialized_end=1646
-  _globals['_RESUMESCHEDULERESPONSE']._serialized_start=1648
-  _globals['_RESUMESCHEDULERESPONSE']._serialized_end=1722
-  _globals['_RUNSCHEDULEREQUEST']._serialized_start=1724
-  _globals['_RUNSCHEDULEREQUEST']._serialized_end=1795
-  _globals['_RUNSCHEDULERESPONSE']._serialized_start=1797
-  _globals['_RUNSCHEDULERESPONSE']._serialized_end=1849
-  _globals['_DELETESCHEDULEREQUEST']._serialized_start=1851
-  _globals['_DELETESCHEDULEREQUEST']._serialized_end=1894
-  _globals['_DELETESCHEDULERESPONSE']._serialized_start=1896
-  _globals['_DELETESCHEDULERESPONSE']._serialized_end=1920
-  _globals['_SCHEDULESERVICE']._serialized_start=2043
-  _globals['_SCHEDULESERVICE']._serialized_end=2650
+  _globals['_SCHEDULE']._serialized_end=756
+  _globals['_SCHEDULESTATUS']._serialized_start=759
+  _globals['_SCHEDULESTATUS']._serialized_end=1074
+  _globals['_PUTSCHEDULEREQUEST']._serialized_start=1077
+  _globals['_PUTSCHEDULEREQUEST']._serialized_end=1217
+  _globals['_PUTSCHEDULERESPONSE']._serialized_start=1219
+  _globals['_PUTSCHEDULERESPONSE']._serialized_end=1316
+  _globals['_GETSCHEDULEREQUEST']._serialized_start=1318
+  _globals['_GETSCHEDULEREQUEST']._serialized_end=1358
+  _globals['_GETSCHEDULERESPONSE']._serialized_start=1360
+  _globals['_GETSCHEDULERESPONSE']._serialized_end=1431
+  _globals['_LISTSCHEDULESREQUEST']._serialized_start=1433
+  _globals['_LISTSCHEDULESREQUEST']._serialized_end=1537
+  _globals['_LISTSCHEDULESRESPONSE']._serialized_start=1539
+  _globals['_LISTSCHEDULESRESPONSE']._serialized_end=1654
+  _globals['_PAUSESCHEDULEREQUEST']._serialized_start=1656
+  _globals['_PAUSESCHEDULEREQUEST']._serialized_end=1698
+  _globals['_PAUSESCHEDULERESPONSE']._serialized_start=1700
+  _globals['_PAUSESCHEDULERESPONSE']._serialized_end=1773
+  _globals['_RESUMESCHEDULEREQUEST']._serialized_start=1775
+  _globals['_RESUMESCHEDULEREQUEST']._serialized_end=1818
+  _globals['_RESUMESCHEDULERESPONSE']._serialized_start=1820
+  _globals['_RESUMESCHEDULERESPONSE']._serialized_end=1894
+  _globals['_RUNSCHEDULEREQUEST']._serialized_start=1896
+  _globals['_RUNSCHEDULEREQUEST']._serialized_end=1967
+  _globals['_RUNSCHEDULERESPONSE']._serialized_start=1969
+  _globals['_RUNSCHEDULERESPONSE']._serialized_end=2021
+  _globals['_DELETESCHEDULEREQUEST']._serialized_start=2023
+  _globals['_DELETESCHEDULEREQUEST']._serialized_end=2066
+  _globals['_DELETESCHEDULERESPONSE']._serialized_start=2068
+  _globals['_DELETESCHEDULERESPONSE']._serialized_end=2092
+  _globals['_SCHEDULESERVICE']._serialized_start=2215
+  _globals['_SCHEDULESERVICE']._serialized_end=2822
 # @@protoc_insertion_point(module_scope)

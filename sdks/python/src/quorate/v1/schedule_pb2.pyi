@@ -50,6 +50,7 @@ class Schedule(google.protobuf.message.Message):
     CRON_FIELD_NUMBER: builtins.int
     TIME_ZONE_FIELD_NUMBER: builtins.int
     INTERVAL_FIELD_NUMBER: builtins.int
+    START_TIME_FIELD_NUMBER: builtins.int
     MESSAGE_FIELD_NUMBER: builtins.int
     MISSED_FIELD_NUMBER: builtins.int
     MISSED_LIMIT_FIELD_NUMBER: builtins.int
@@ -59,6 +60,7 @@ class Schedule(google.protobuf.message.Message):
     PARTITION_FIELD_NUMBER: builtins.int
     NEXT_TIMES_FIELD_NUMBER: builtins.int
     STATUS_FIELD_NUMBER: builtins.int
+    WARNINGS_FIELD_NUMBER: builtins.int
     name: builtins.str
     topic: builtins.str
     cron: builtins.str
@@ -71,6 +73,8 @@ class Schedule(google.protobuf.message.Message):
     @property
     def interval(self) -> google.protobuf.duration_pb2.Duration: ...
     @property
+    def start_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    @property
     def message(self) -> quorate.v1.message_pb2.Message: ...
     @property
     def create_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
@@ -78,6 +82,8 @@ class Schedule(google.protobuf.message.Message):
     def next_times(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[google.protobuf.timestamp_pb2.Timestamp]: ...
     @property
     def status(self) -> global___ScheduleStatus: ...
+    @property
+    def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     def __init__(
         self,
         *,
@@ -86,6 +92,7 @@ class Schedule(google.protobuf.message.Message):
         cron: builtins.str = ...,
         time_zone: builtins.str = ...,
         interval: google.protobuf.duration_pb2.Duration | None = ...,
+        start_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         message: quorate.v1.message_pb2.Message | None = ...,
         missed: global___MissedPolicy.ValueType = ...,
         missed_limit: builtins.int = ...,
@@ -95,9 +102,10 @@ class Schedule(google.protobuf.message.Message):
         partition: builtins.int = ...,
         next_times: collections.abc.Iterable[google.protobuf.timestamp_pb2.Timestamp] | None = ...,
         status: global___ScheduleStatus | None = ...,
+        warnings: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["create_time", b"create_time", "interval", b"interval", "message", b"message", "status", b"status"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["create_time", b"create_time", "cron", b"cron", "interval", b"interval", "message", b"message", "missed", b"missed", "missed_limit", b"missed_limit", "name", b"name", "next_times", b"next_times", "owner", b"owner", "partition", b"partition", "paused", b"paused", "status", b"status", "time_zone", b"time_zone", "topic", b"topic"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["create_time", b"create_time", "interval", b"interval", "message", b"message", "start_time", b"start_time", "status", b"status"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["create_time", b"create_time", "cron", b"cron", "interval", b"interval", "message", b"message", "missed", b"missed", "missed_limit", b"missed_limit", "name", b"name", "next_times", b"next_times", "owner", b"owner", "partition", b"partition", "paused", b"paused", "start_time", b"start_time", "status", b"status", "time_zone", b"time_zone", "topic", b"topic", "warnings", b"warnings"]) -> None: ...
 
 global___Schedule = Schedule
 
@@ -110,10 +118,14 @@ class ScheduleStatus(google.protobuf.message.Message):
     LAST_PLANNED_TIME_FIELD_NUMBER: builtins.int
     LAST_MESSAGE_ID_FIELD_NUMBER: builtins.int
     PROBLEM_FIELD_NUMBER: builtins.int
+    DROPPED_TOTAL_FIELD_NUMBER: builtins.int
+    CLOCK_SKIPPED_TOTAL_FIELD_NUMBER: builtins.int
     published_total: builtins.int
     missed_total: builtins.int
     last_message_id: builtins.str
     problem: builtins.str
+    dropped_total: builtins.int
+    clock_skipped_total: builtins.int
     @property
     def last_planned_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     def __init__(
@@ -124,9 +136,11 @@ class ScheduleStatus(google.protobuf.message.Message):
         last_planned_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         last_message_id: builtins.str = ...,
         problem: builtins.str = ...,
+        dropped_total: builtins.int = ...,
+        clock_skipped_total: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["last_planned_time", b"last_planned_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["last_message_id", b"last_message_id", "last_planned_time", b"last_planned_time", "missed_total", b"missed_total", "problem", b"problem", "published_total", b"published_total"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["clock_skipped_total", b"clock_skipped_total", "dropped_total", b"dropped_total", "last_message_id", b"last_message_id", "last_planned_time", b"last_planned_time", "missed_total", b"missed_total", "problem", b"problem", "published_total", b"published_total"]) -> None: ...
 
 global___ScheduleStatus = ScheduleStatus
 

@@ -80,7 +80,9 @@ impl Timetable {
         }
         *source = Arc::clone(map.schedules());
         let mut old = std::mem::take(partitions);
-        for (name, schedule) in source.iter().filter(|(_, it)| !it.is_paused) {
+        // A paused schedule is visited once, to count the occurrences that the pause has dropped.
+        for (name, schedule) in source.iter().filter(|(name, it)| !it.is_paused || !map.ended_periods(name).is_empty())
+        {
             let Some((id, group)) = partition_of(map, schedule) else { continue };
             let known =
                 old.get_mut(&group).and_then(|it| it.entries.remove(name)).filter(|it| it.schedule == *schedule);
@@ -104,7 +106,7 @@ impl Timetable {
         }
     }
 
-    /// Whether no schedule runs.
+    /// Whether no schedule needs visits.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.lock().1.is_empty()
     }
@@ -144,7 +146,7 @@ impl Timetable {
         for Visited { named: (name, schedule), wake_ms, problem, is_passing } in visited {
             if let Some(entry) = partition.entries.get_mut(&name).filter(|it| it.schedule == schedule) {
                 entry.retries = if is_passing { entry.retries.saturating_add(1) } else { 0 };
-                let is_reported = !is_passing || entry.retries > RETRIES_UNREPORTED;
+                let is_reported = !schedule.is_paused && (!is_passing || entry.retries > RETRIES_UNREPORTED);
                 (entry.wake_ms, entry.problem) = (wake_ms, if is_reported { problem } else { String::new() });
             }
         }
@@ -166,12 +168,14 @@ impl Timetable {
             let (name, schedule) = map.schedules().get_key_value(name)?;
             let (id, group) = partition_of(&map, schedule)?;
             let led = led(cluster, group).filter(RaftGroup::has_working_leader)?;
-            let progress = led.look(|machine| progress(machine, name, schedule))?;
+            let (progress, details) = led.look(|machine| progress(machine, name, schedule))?;
             let table = self.0.lock();
             let entry = table.1.get(&group).and_then(|it| it.entries.get(name)).filter(|it| it.schedule == *schedule);
             let status = v1::ScheduleStatus {
                 published_total: progress.published,
                 missed_total: progress.missed,
+                dropped_total: details.dropped,
+                clock_skipped_total: details.clock_skipped,
                 last_planned_time: progress.last.map(|(planned_ms, _)| convert::timestamp(planned_ms)),
                 last_message_id: progress.last.map(|(_, offset)| convert::message_id(id, offset)).unwrap_or_default(),
                 problem: entry.map(|it| it.problem.clone()).unwrap_or_default(),

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use futures::TryStreamExt;
 use quorate_consensus::RaftGroup;
 use quorate_model::access::AccessMode;
+use quorate_model::level::SCHEDULE_DETAILS_LEVEL;
 use quorate_model::partition::Payload;
-use quorate_model::partition::schedules::{ProgressChange, ScheduleProgress, ScheduleStep};
+use quorate_model::partition::schedules::{DetailsBySchedule, ProgressChange, ScheduleStep};
 use quorate_model::{ClusterMap, GroupId, PartitionCommand, PartitionId, Reason, Record, Reply};
 
+use super::pending::{Advance, Pending};
 use crate::access::caller::Caller;
 use crate::delivery::dispatch::content_bytes;
-use crate::features::schedules::engine::{
-    LATE_AFTER_MS, Named, Times, Visit, Visited, occurrence, planned, progress, time_text,
-};
+use crate::features::schedules::engine::{LATE_AFTER_MS, Named, Visit, Visited, occurrence, planned, progress};
 use crate::log::append::append_reply;
 use crate::log::read::{Fetched, Start};
 use crate::log::rules::{Origin, TopicRules};
@@ -29,19 +29,9 @@ use crate::session::broker::Broker;
 const RETRY_MS: u64 = 250;
 const PROBLEM_RETRY_MS: u64 = 5_000;
 
-/// Progress that is this far ahead comes from a wrong clock.
-const AHEAD_MS_MAX: u64 = 60 * 60_000;
-
 /// A step takes no further schedule from this many messages or bytes on.
 const STEP_MESSAGES: usize = 1_000;
 const STEP_BYTES: usize = 1 << 20;
-
-/// A schedule with an occurrence that is due.
-struct Pending {
-    named: Named,
-    times: Times,
-    progress: ScheduleProgress,
-}
 
 /// A step that is being built.
 struct Step<'a> {
@@ -50,6 +40,7 @@ struct Step<'a> {
     partition: Partition,
     now_ms: u64,
     changes: Vec<ProgressChange>,
+    details: DetailsBySchedule,
     records: Vec<Record>,
     bytes: usize,
     missed: u64,
@@ -75,16 +66,25 @@ pub(super) async fn visit(broker: &Broker, Visit { group, partition, schedules }
     let Some((seen, progresses)) = looked else {
         return (group.id(), schedules.into_iter().map(|named| visited(named, now_ms + RETRY_MS)).collect());
     };
+    let map = broker.cluster.map.current();
     let (mut results, mut pending) = (Vec::new(), Vec::new());
-    for (named, progress) in schedules.into_iter().zip(progresses) {
-        match times_of(&named, &progress, now_ms) {
-            Ok(times) => match times.after(progress.through_ms).unwrap_or(u64::MAX) {
-                next_ms if next_ms <= now_ms => pending.push(Pending { named, times, progress }),
-                next_ms => results.push(visited(named, next_ms)),
+    for (named, stored) in schedules.into_iter().zip(progresses) {
+        match Pending::of(&named, stored, map.ended_periods(&named.0), now_ms) {
+            Ok(Some(next)) => match next.first_ms() {
+                first_ms if first_ms <= now_ms => pending.push(next),
+                first_ms => results.push(visited(named, first_ms)),
             },
+            Ok(None) => results.push(visited(named, u64::MAX)),
             Err(error) => results.push(failed(named, &error, now_ms)),
         }
         tokio::task::consume_budget().await;
+    }
+    drop(map);
+
+    // Dropped occurrences are counted in a step without messages, because a full queue accepts only such a step. The
+    // other schedules get no result, and so stay due.
+    if pending.iter().any(|it| it.dropped_until_ms.is_some()) {
+        pending.retain(|it| it.dropped_until_ms.is_some());
     }
     if !pending.is_empty() {
         let names = Vec::from_iter(pending.iter().map(|it| it.named.clone()));
@@ -97,15 +97,6 @@ pub(super) async fn visit(broker: &Broker, Visit { group, partition, schedules }
         }
     }
     (group.id(), results)
-}
-
-fn times_of((_, schedule): &Named, progress: &ScheduleProgress, now_ms: u64) -> Result<Times, ApiError> {
-    if progress.through_ms > now_ms.saturating_add(AHEAD_MS_MAX) {
-        let time = time_text(progress.through_ms);
-        let text = format!("a clock was wrong, so it has no occurrence before {time}; delete it and create it again");
-        return Err(ApiError::new(Reason::ResourceUnusable, text));
-    }
-    Times::of(&schedule.definition.timing)
 }
 
 /// Commits one step. A schedule that doesn't fit into it has no result, and so stays due.
@@ -130,8 +121,8 @@ async fn publish(
     if cluster.env.is_time_uncertain() || !group.leadership().is_self {
         return Err(ApiError::no_leader(&partition.label()));
     }
-    let (changes, records) = Default::default();
-    let mut step = Step { broker, map, partition, now_ms, changes, records, bytes: 0, missed: 0 };
+    let (changes, details, records) = Default::default();
+    let mut step = Step { broker, map, partition, now_ms, changes, details, records, bytes: 0, missed: 0 };
     let (mut results, mut included) = (Vec::new(), Vec::new());
     for pending in pending {
         let (name, schedule) = &pending.named;
@@ -182,23 +173,23 @@ async fn find_imported(broker: &Broker, partition: &Partition, pending: &mut [Pe
 }
 
 impl Step<'_> {
-    /// Adds the due occurrences of a schedule, and returns the time of its next one.
-    async fn add(&mut self, Pending { named, times, progress }: &Pending) -> Result<u64, ApiError> {
-        let ((name, schedule), mut progress, mut appended) = (named, *progress, None);
-        if let Some(revoked) = self.map.schedule_revoked(schedule) {
+    /// Adds the due occurrences of a schedule, and returns the time of its next visit.
+    async fn add(&mut self, pending: &Pending) -> Result<u64, ApiError> {
+        let (name, schedule) = &pending.named;
+        if let Some(revoked) = self.map.schedule_revoked(schedule).filter(|_| pending.dropped_until_ms.is_none()) {
             return Err(ApiError::new(Reason::PermissionDenied, revoked.to_string()));
         }
-        if let Some(due) = times.due(progress.through_ms, self.now_ms, schedule.definition.missed) {
-            self.append(named, &due.published).await?;
-            let position = u32::try_from(self.records.len().saturating_sub(1)).unwrap_or(u32::MAX);
-            appended = due.published.last().map(|planned_ms| (*planned_ms, position));
-            self.missed += due.missed;
-            progress.through_ms = due.through_ms;
-            progress.published = progress.published.saturating_add(due.published.len() as u64);
-            progress.missed = progress.missed.saturating_add(due.missed);
-        }
+        let Advance { published, progress, details, wake_ms } = pending.advance(self.now_ms);
+        self.append(&pending.named, &published).await?;
+
+        let position = u32::try_from(self.records.len().saturating_sub(1)).unwrap_or(u32::MAX);
+        let appended = published.last().map(|planned_ms| (*planned_ms, position));
+        self.missed += progress.missed - pending.progress.missed;
         self.changes.push(ProgressChange { name: name.clone(), progress: Some(progress), appended });
-        Ok(times.after(progress.through_ms).unwrap_or(u64::MAX))
+        if details != pending.details && self.map.writable_level() >= SCHEDULE_DETAILS_LEVEL {
+            self.details.insert(name.clone(), details);
+        }
+        Ok(wake_ms)
     }
 
     /// Checks the messages of occurrences as those of their owner, and adds them.
@@ -207,7 +198,7 @@ impl Step<'_> {
         let publisher = owner.filter(|_| self.map.access.mode != AccessMode::Open).map(|it| Arc::from(it.to_string()));
         let message = |planned_ms: &u64| Record {
             publisher: publisher.clone(),
-            ..occurrence(name, &schedule.definition.message, *planned_ms, self.now_ms)
+            ..occurrence(name, self.partition.topic.as_str(), &schedule.definition.message, *planned_ms, self.now_ms)
         };
         let records = Vec::from_iter(planned.iter().map(message));
         let Some(first) = records.first() else { return Ok(()) };
@@ -223,14 +214,14 @@ impl Step<'_> {
     }
 
     async fn commit(self, seen: u64, map_version: u64) -> Result<(), ApiError> {
-        let Self { broker, partition, now_ms, changes, records, missed, .. } = self;
+        let Self { broker, partition, now_ms, changes, details, records, missed, .. } = self;
         if changes.is_empty() {
             return Ok(());
         }
         let (cluster, published) = (&broker.cluster, records.len() as u64);
         let batch = (published > 0).then(|| Payload::of(partition.id, records)).transpose()?;
         let header = batch.as_ref().map(Payload::batch).transpose()?.map(|batch| *batch.header());
-        let step = ScheduleStep { time_ms: now_ms, seen, map_version, changes, batch };
+        let step = ScheduleStep { time_ms: now_ms, seen, map_version, changes, batch, details };
         let (command, deadline) = (PartitionCommand::Schedules(step).encode(), Deadline::after(SETTLEMENT_TIMEOUT));
         let executed = cluster.router.execute(partition.target(), command, Routing::Direct, deadline).await;
         match executed.map_err(|error| cluster.route_error(error, &partition, Routing::Direct))? {

@@ -1,0 +1,216 @@
+//! [`Pending`]: the occurrences of one schedule that are neither published nor counted yet, and the progress past them.
+
+use quorate_model::Reason;
+use quorate_model::meta::schedules::EndedPeriod;
+use quorate_model::partition::schedules::{LocalProgress, ProgressDetails, ScheduleProgress};
+
+use crate::features::schedules::engine::{Named, Times, time_text};
+use crate::platform::error::ApiError;
+
+/// Progress that is this far ahead comes from a wrong clock.
+const AHEAD_MS_MAX: u64 = 60 * 60_000;
+
+/// The occurrences of `times` after `progress.through_ms`.
+pub(super) struct Pending {
+    pub(super) named: Named,
+    pub(super) times: Times,
+    pub(super) progress: ScheduleProgress,
+    pub(super) details: ProgressDetails,
+    /// Set if a pause or a new timing has dropped the occurrences. Those up to this time are only counted.
+    pub(super) dropped_until_ms: Option<u64>,
+}
+
+/// The result of handling the occurrences that are due.
+pub(super) struct Advance {
+    /// The planned times to publish, the oldest first.
+    pub(super) published: Vec<u64>,
+    pub(super) progress: ScheduleProgress,
+    pub(super) details: ProgressDetails,
+    /// The time of the schedule's next visit.
+    pub(super) wake_ms: u64,
+}
+
+impl Pending {
+    /// Returns the dropped occurrences of an ended period, or else the occurrences of the present timing. The dropped
+    /// ones come first, because later progress would pass them. `None`: the schedule is paused, and has none.
+    pub(super) fn of(
+        named: &Named,
+        (stored, details): (ScheduleProgress, ProgressDetails),
+        periods: &[EndedPeriod],
+        now_ms: u64,
+    ) -> Result<Option<Self>, ApiError> {
+        let (_, schedule) = named;
+        let pending = |times: Times, through_ms: u64, dropped_until_ms: Option<u64>| {
+            let progress = ScheduleProgress { through_ms, ..stored };
+            Self { named: named.clone(), times, progress, details, dropped_until_ms }
+        };
+
+        // A wrong clock can have put the end of a period into the future. It must not drop occurrences of the present.
+        let latest_end_ms = if schedule.is_paused { now_ms } else { now_ms.min(schedule.since_ms) };
+        for period in periods.iter().filter(|period| period.until_ms > stored.through_ms) {
+            let Ok(times) = Times::of(&period.timing) else { continue };
+            let through_ms = stored.through_ms.max(period.since_ms);
+            let until_ms = period.until_ms.min(latest_end_ms);
+            if times.after(through_ms).is_some_and(|first_ms| first_ms <= until_ms) {
+                return Ok(Some(pending(times, through_ms, Some(until_ms))));
+            }
+        }
+        if schedule.is_paused {
+            return Ok(None);
+        }
+
+        let through_ms = stored.through_ms.max(schedule.since_ms);
+        if through_ms > now_ms.saturating_add(AHEAD_MS_MAX) {
+            let time = time_text(through_ms);
+            let text =
+                format!("a clock was wrong, so it has no occurrence before {time}; delete it and create it again");
+            return Err(ApiError::new(Reason::ResourceUnusable, text));
+        }
+
+        // This node's time zone database may put the last handled time of day later than its leader's did.
+        let times = Times::of(&schedule.definition.timing)?;
+        let local = details.local.filter(|local| local.since_ms == schedule.since_ms);
+        let handled_ms = local.and_then(|local| times.instant_of(local.through_ms)).unwrap_or_default();
+        Ok(Some(pending(times, through_ms.max(handled_ms), None)))
+    }
+
+    /// The time of the first occurrence.
+    pub(super) fn first_ms(&self) -> u64 {
+        self.times.after(self.progress.through_ms).unwrap_or(u64::MAX)
+    }
+
+    /// Decides on the occurrences that are due.
+    pub(super) fn advance(&self, now_ms: u64) -> Advance {
+        let (_, schedule) = &self.named;
+        let mut next =
+            Advance { published: Vec::new(), progress: self.progress, details: self.details, wake_ms: now_ms };
+        let before_ms = self.progress.through_ms;
+
+        if let Some(until_ms) = self.dropped_until_ms {
+            let (count, last_ms) = self.times.count(before_ms, until_ms).unwrap_or((0, before_ms));
+            next.progress.through_ms = last_ms;
+            next.details.dropped = next.details.dropped.saturating_add(count);
+        } else {
+            if let Some(due) = self.times.due(before_ms, now_ms, schedule.definition.missed) {
+                next.progress.through_ms = due.through_ms;
+                next.progress.published = next.progress.published.saturating_add(due.published.len() as u64);
+                next.progress.missed = next.progress.missed.saturating_add(due.missed);
+                next.published = due.published;
+            }
+            let local_ms = self.times.local_time(next.progress.through_ms);
+            next.details.local = local_ms.map(|through_ms| LocalProgress { since_ms: schedule.since_ms, through_ms });
+            next.wake_ms = self.times.after(next.progress.through_ms).unwrap_or(u64::MAX);
+        }
+
+        let skipped = self.times.skipped_by_clocks(before_ms, next.progress.through_ms);
+        next.details.clock_skipped = next.details.clock_skipped.saturating_add(skipped);
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::sync::Arc;
+
+    use quorate_model::TopicId;
+    use quorate_model::meta::schedules::{Definition, Missed, Schedule, Template, Timing};
+
+    use super::*;
+
+    const MINUTE: u64 = 60_000;
+    const HOUR: u64 = 60 * MINUTE;
+    /// 2027-03-27T00:00Z, the day before the clocks are put forward in Berlin.
+    const DAY: u64 = 1_806_105_600_000;
+
+    fn cron(expression: &str, zone: &str) -> Timing {
+        Timing::Cron { expression: expression.to_owned(), zone: zone.to_owned() }
+    }
+
+    fn schedule(timing: Timing, since_ms: u64) -> Schedule {
+        let definition =
+            Definition { topic: TopicId::new(1), timing, missed: Missed::All(100), message: Template::default() };
+        Schedule { definition, partition: 0, created_ms: 0, since_ms, is_paused: false, owner: None }
+    }
+
+    /// The progress in a partition.
+    #[derive(Default)]
+    struct Stored {
+        progress: ScheduleProgress,
+        details: ProgressDetails,
+    }
+
+    impl Stored {
+        /// Takes steps until nothing is due. Returns the published times.
+        fn visit(&mut self, schedule: Schedule, periods: &[EndedPeriod], now_ms: u64) -> Vec<u64> {
+            let named: Named = ("report".parse().unwrap(), Arc::new(schedule));
+            let mut published = Vec::new();
+            loop {
+                let pending = Pending::of(&named, (self.progress, self.details), periods, now_ms).unwrap();
+                let Some(pending) = pending.filter(|it| it.first_ms() <= now_ms) else { return published };
+                let next = pending.advance(now_ms);
+                published.extend(next.published);
+                (self.progress, self.details) = (next.progress, next.details);
+            }
+        }
+    }
+
+    #[test]
+    fn a_pause_counts_the_occurrences_that_were_due_and_none_during_it() {
+        let running = schedule(cron("* * * * *", "UTC"), DAY);
+        let mut stored = Stored::default();
+        assert_eq!(stored.visit(running.clone(), &[], DAY + MINUTE), [DAY + MINUTE]);
+
+        let periods =
+            [EndedPeriod { timing: running.definition.timing.clone(), since_ms: DAY, until_ms: DAY + 20 * HOUR }];
+        assert!(stored.visit(Schedule { is_paused: true, ..running.clone() }, &periods, DAY + 21 * HOUR).is_empty());
+        assert_eq!(stored.details.dropped, 20 * 60 - 1);
+
+        let next_ms = DAY + 22 * HOUR + MINUTE;
+        assert_eq!(stored.visit(Schedule { since_ms: DAY + 22 * HOUR, ..running }, &periods, next_ms), [next_ms]);
+        assert_eq!((stored.details.dropped, stored.progress.missed), (20 * 60 - 1, 0));
+    }
+
+    #[test]
+    fn a_new_timing_counts_the_due_occurrences_of_the_earlier_ones_before_it_publishes() {
+        let periods = [
+            EndedPeriod { timing: Timing::Interval(MINUTE), since_ms: DAY, until_ms: DAY + 3 * MINUTE },
+            EndedPeriod {
+                timing: Timing::Interval(10 * MINUTE),
+                since_ms: DAY + 25 * MINUTE,
+                until_ms: DAY + 45 * MINUTE,
+            },
+        ];
+        let mut stored = Stored::default();
+        let hourly = schedule(Timing::Interval(HOUR), DAY + 45 * MINUTE);
+        assert_eq!(stored.visit(hourly, &periods, DAY + HOUR), [DAY + HOUR]);
+        assert_eq!((stored.details.dropped, stored.progress.missed), (3 + 2, 0));
+    }
+
+    #[test]
+    fn a_period_that_a_wrong_clock_has_ended_drops_no_later_occurrence() {
+        let periods = [EndedPeriod { timing: Timing::Interval(HOUR), since_ms: DAY, until_ms: DAY + 1_000 * HOUR }];
+        let resumed = schedule(Timing::Interval(HOUR), DAY + MINUTE);
+        assert_eq!(Stored::default().visit(resumed, &periods, DAY + HOUR), [DAY + HOUR]);
+    }
+
+    #[test]
+    fn a_time_of_day_that_the_clocks_skip_is_counted_and_not_as_missed() {
+        let mut stored = Stored::default();
+        let nightly = schedule(cron("0,30 2 * * *", "Europe/Berlin"), DAY + 12 * HOUR);
+        assert_eq!(stored.visit(nightly, &[], DAY + 30 * HOUR), [DAY + 25 * HOUR]);
+        assert_eq!((stored.details.clock_skipped, stored.progress.missed), (1, 0));
+    }
+
+    #[test]
+    fn a_time_of_day_is_not_published_again_when_another_database_puts_it_later() {
+        // The two zones stand for one zone in two databases. Lagos is an hour ahead of UTC.
+        let daily = |zone: &str, since_ms: u64| schedule(cron("0 9 * * *", zone), since_ms);
+        let mut stored = Stored::default();
+        assert_eq!(stored.visit(daily("Africa/Lagos", DAY), &[], DAY + 8 * HOUR), [DAY + 8 * HOUR]);
+        assert!(stored.visit(daily("UTC", DAY), &[], DAY + 9 * HOUR).is_empty());
+
+        let changed_by_user = daily("UTC", DAY + 8 * HOUR);
+        assert_eq!(stored.visit(changed_by_user, &[], DAY + 9 * HOUR), [DAY + 9 * HOUR]);
+    }
+}
