@@ -29,6 +29,12 @@ func (c call) checkSettings(request any) *Error {
 		request = required
 	case *pb.ListMessagesRequest:
 		request = &pb.ListMessagesRequest{Subscription: put.GetSubscription()}
+	case *pb.PutScheduleRequest:
+		start := put.GetSchedule().GetStartTime()
+		if start == nil {
+			return nil
+		}
+		request = &pb.PutScheduleRequest{Schedule: &pb.Schedule{StartTime: start}}
 	default:
 		return nil
 	}

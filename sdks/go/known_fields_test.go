@@ -20,7 +20,7 @@ import (
 // olderNodes removes some fields from the nodes' reflection. That first fails with each of failures.
 func olderNodes(failures ...codes.Code) quorate.Option {
 	unknown := []string{"queue", "bytes", "max_deliveries_per_second", "weight", "pauses", "schemas", "unhandled",
-		"descriptor_set", "message_name", "compatibility"}
+		"descriptor_set", "message_name", "compatibility", "start_time"}
 	var answers atomic.Int64
 	return afterResponses(func(response any) error {
 		answer, ok := response.(*reflection.ServerReflectionResponse)
@@ -84,6 +84,7 @@ func TestASettingThatTheNodeWouldIgnoreFailsUnsent(t *testing.T) {
 	refuses("compatibility", put(quorate.WithCompatibility(quorate.CompatibilityBackward)))
 	forward := quorate.WithCompatibility(quorate.CompatibilityForward)
 	refuses("compatibility", errorOf(c.CheckSchema(f.ctx, name, quorate.SchemaJSON, "{}", forward)))
+	refuses("start_time", errorOf(c.PutSchedule(f.ctx, f.schedule(quorate.EveryFrom(time.Hour, time.Now())))))
 	f.equal(sent.Load(), int64(0))
 }
 

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "example.com/quorate/sdks/go/quoratev1"
 )
@@ -20,13 +21,14 @@ const (
 	ManualAttribute = "quorate.manual"
 )
 
-// Timing says when a schedule publishes. Get one from [Cron] or [Every].
+// Timing says when a schedule publishes. Get one from [Cron], [Every] or [EveryFrom].
 //
 // An occurrence is missed if downtime makes it more than a minute late. By default, the schedule then publishes only
 // the newest occurrence, and counts the others in its status.
 type Timing struct {
 	cron, timeZone string
 	interval       *durationpb.Duration
+	start          *timestamppb.Timestamp
 	missed         pb.MissedPolicy
 	missedLimit    uint32
 }
@@ -37,6 +39,12 @@ func Cron(expression, timeZone string) Timing { return Timing{cron: expression, 
 
 // Every is the multiples of an interval since 1970. It must be whole seconds, from 1 s to 366 days.
 func Every(interval time.Duration) Timing { return Timing{interval: durationpb.New(interval)} }
+
+// EveryFrom is start, and the times that follow it at an interval. Occurrences before the put are left out. Give a
+// fixed time, because another start is another timing. It needs feature level 6.
+func EveryFrom(interval time.Duration, start time.Time) Timing {
+	return Timing{interval: durationpb.New(interval), start: timestamppb.New(start)}
+}
 
 // SkipMissed returns a timing that publishes no missed occurrence.
 func (t Timing) SkipMissed() Timing {
@@ -72,7 +80,8 @@ func (c *Client) scheduleService() pb.ScheduleServiceClient {
 // nothing, and ends no pause. The schedule publishes with the permissions of the caller who has last changed it.
 //
 // It fails with [ErrInvalidArgument] for a wrong timing, whose field is in the error's Metadata["field"], and with
-// [ErrNotYetSupported] until all nodes are upgraded.
+// [ErrNotYetSupported] until all nodes are upgraded. The result's Warnings say if the timing probably doesn't mean what
+// was intended.
 func (c *Client) PutSchedule(ctx context.Context, spec ScheduleSpec) (*pb.Schedule, error) {
 	return c.putSchedule(ctx, spec, &pb.PutScheduleRequest{})
 }
@@ -100,7 +109,8 @@ func (c *Client) putSchedule(
 	}
 	request.Schedule = &pb.Schedule{
 		Name: spec.Name, Topic: spec.Topic, Message: spec.Message.toWire(), Paused: spec.Paused,
-		Cron: t.cron, TimeZone: t.timeZone, Interval: t.interval, Missed: t.missed, MissedLimit: t.missedLimit,
+		Cron: t.cron, TimeZone: t.timeZone, Interval: t.interval, StartTime: t.start,
+		Missed: t.missed, MissedLimit: t.missedLimit,
 	}
 	response, err := c.scheduleService().PutSchedule(ctx, request)
 	return response.GetSchedule(), err
@@ -128,7 +138,8 @@ func (c *Client) Schedules(ctx context.Context, topic string) ([]*pb.Schedule, e
 	}
 }
 
-// PauseSchedule pauses a schedule. The occurrences during a pause are neither published nor counted as missed.
+// PauseSchedule pauses a schedule. The occurrences during a pause are neither published nor counted as missed. Those
+// that were already due are dropped, and counted in DroppedTotal of its status.
 func (c *Client) PauseSchedule(ctx context.Context, name string) (*pb.Schedule, error) {
 	response, err := c.scheduleService().PauseSchedule(ctx, &pb.PauseScheduleRequest{Name: name})
 	return response.GetSchedule(), err

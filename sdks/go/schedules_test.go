@@ -76,6 +76,14 @@ func TestAScheduleIsPreviewedCreatedReplacedAndDeleted(t *testing.T) {
 	}
 }
 
+func TestAnIntervalCountsFromItsStart(t *testing.T) {
+	f := setUp(t)
+	f.topic()
+	start, interval := time.Date(2900, time.March, 1, 9, 0, 0, 0, time.UTC), 14*24*time.Hour
+	next := must(f.client.PutSchedule(f.ctx, f.schedule(quorate.EveryFrom(interval, start)))).NextTimes
+	f.equal([]time.Time{next[0].AsTime(), next[1].AsTime()}, []time.Time{start, start.Add(interval)})
+}
+
 func TestAScheduleOnceResumedPublishesEachOccurrence(t *testing.T) {
 	f := setUp(t)
 	f.topic(quorate.WithPartitions(3))

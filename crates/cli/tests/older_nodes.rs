@@ -85,3 +85,14 @@ fn a_start_at_unhandled_jobs_says_how_to_reach_feature_level_5() {
     let create = format!("subscription create workers --topic jobs --from unhandled --server {}", node.address);
     cluster.line(&create).fails(1, &["feature level 5", "finish-upgrade"]);
 }
+
+#[test]
+fn a_start_of_an_interval_is_not_sent_to_a_node_that_would_ignore_it() {
+    let cluster = Cluster::start(1);
+    let node = OlderNode::in_front_of(&cluster, "1877a60");
+    cluster.line("topic create bills").ok();
+    let create = format!("schedule create billing --topic bills --every 14d --server {}", node.address);
+    cluster.line(&format!("{create} --start 2027-03-01T09:00:00Z")).fails(1, &["NOT_YET_SUPPORTED", "start_time"]);
+    cluster.line("schedule get billing").fails(1, &["there is no schedule"]);
+    cluster.line(&create).ok();
+}

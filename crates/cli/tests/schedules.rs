@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::disasters::wait_for_sync;
 use crate::http::curl;
-use crate::support::{Cluster, at_least, eventually};
+use crate::support::{Cluster, at_least, data, eventually};
 use crate::teams::Teams;
 
 /// The planned times in a topic, as seconds.
@@ -129,6 +129,7 @@ fn a_schedule_publishes_as_its_owner_and_stops_at_a_revocation() {
     assert!(eventually("the schedule is a finding", finding).contains("topics.publish"));
     let stopped = teams.by("a.lead", "schedule get a.tick -o json").ok().object();
     assert_eq!(json!([stopped["state"], stopped["published_total"]]), json!(["failing", read().len()]));
+    assert_eq!(stopped["next_times"], json!([]));
     teams.by("a.lead", "schedule run a.tick").fails(1, &["topics.publish"]);
     teams.by("b.lead", "schedule update a.tick --data mine").fails(1, &["PERMISSION_DENIED"]);
 
@@ -158,4 +159,77 @@ fn a_restored_and_a_promoted_schedule_continue_without_a_gap_or_a_repetition() {
     assert_continues(&mirror);
     restored.line(&format!("restore {backup}")).ok();
     assert_continues(&restored);
+}
+
+#[test]
+fn an_interval_counts_from_its_start_until_that_is_removed() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create bills").ok();
+    let first_two = |line: &str| {
+        let schedule = cluster.line(&format!("schedule {line} -o json")).ok().object();
+        [0_usize, 1].map(|nth| schedule["next_times"][nth].as_str().unwrap()[..16].to_owned())
+    };
+    let create = "create billing --topic bills --every 14d --start 2900-03-01T09:00:00Z";
+    assert_eq!(first_two(create), ["2900-03-01T09:00", "2900-03-15T09:00"]);
+    assert_eq!(first_two("update billing --every 7d"), ["2900-03-01T09:00", "2900-03-08T09:00"]);
+    assert!(first_two("update billing --start 2020-01-06T07:30:00Z")[0].ends_with("T07:30"));
+    assert!(first_two("update billing --start=")[0].ends_with("T00:00"));
+
+    cluster.line("schedule update billing --start 3000-01-01T00:00:00Z").fails(1, &["start_time", "2999"]);
+    cluster.line("schedule update billing --cron @daily").ok();
+    cluster.line("schedule update billing --start 2900-03-01T09:00:00Z").fails(2, &["needs `every`"]);
+}
+
+#[test]
+fn a_misleading_timing_works_with_a_warning_and_a_repeated_apply_changes_nothing() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create bills").ok();
+    let monthly = cluster.line("schedule create monthly --topic bills --every 1month --dry-run").ok();
+    assert!(monthly.err.contains("warning") && monthly.err.contains("`0 0 1 * *`"), "{}", monthly.err);
+    assert!(monthly.text().contains("every 30days 10h 33m 36s"), "{}", monthly.text());
+
+    let file = "[[schedule]]\nname = 'a'\ntopic = 'bills'\ncron = '*/90 * * * *'\ntime_zone = ''\n\
+                [[schedule]]\nname = 'b'\ntopic = 'bills'\nevery = '14d'\nstart = '2020-01-06T07:30:00.5Z'";
+    let apply = || cluster.user().run_with_input(&["apply", "-f", "-"], file.as_bytes()).ok();
+    assert!(apply().err.contains("warning: schedule a"));
+    assert_eq!(apply().text().trim(), "nothing to change");
+}
+
+#[test]
+fn a_task_without_data_is_published_as_null_from_any_front_end() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create shop.tasks").ok();
+    let message = json!({ "attributes": { "task": "report" } });
+    let schedule = json!({ "name": "report", "topic": "shop.tasks", "interval": "1s", "message": message });
+    curl(&cluster.node(1).client, "schedules", &["-d", &json!({ "schedule": schedule }).to_string()]);
+    cluster.line("schedule run report").ok();
+
+    let read = || cluster.line("read shop.tasks --from earliest --exit -o json").ok().objects();
+    assert!(at_least("tasks", 2, read).iter().all(|task| data(task) == b"null"));
+}
+
+#[test]
+fn a_pause_counts_what_a_full_queue_has_held_up_and_copies_keep_the_count_and_the_start() {
+    let (source, mirror, restored) = (Cluster::start(1), Cluster::start(1), Cluster::start(1));
+    source.line("topic create ticks --partitions 1 --queue --retention-messages 1").ok();
+    source.line("subscription create workers --topic ticks").ok();
+    source.line("schedule create tick --topic ticks --every 1s --start 2020-01-06T07:30:00Z").ok();
+    let get = |cluster: &Cluster| cluster.line("schedule get tick -o json").ok().object();
+    eventually("the queue refuses an occurrence", || (get(&source)["state"] == "failing").then_some(()));
+
+    source.line("schedule pause tick").ok();
+    let paused = eventually("it is counted", || Some(get(&source)).filter(|it| it["dropped_total"].as_u64() > Some(0)));
+    assert_eq!(paused["missed_total"], 0);
+
+    let backup = source.user().home().join("backup").display().to_string();
+    source.line(&format!("backup create {backup}")).ok();
+    restored.line(&format!("restore {backup}")).ok();
+    mirror.line(&format!("context set source {}", source.servers().join(","))).ok();
+    let _running = mirror.background("mirror run --from source --sync-every 1s", "mirror.log");
+    wait_for_sync(&mirror, "ticks");
+    for copy in [&restored, &mirror] {
+        let copied = eventually("the copy has a status", || Some(get(copy)).filter(|it| it["dropped_total"].is_u64()));
+        assert_eq!(copied["dropped_total"], paused["dropped_total"]);
+        assert_eq!(copied["start_time"], "2020-01-06T07:30:00.000Z");
+    }
 }

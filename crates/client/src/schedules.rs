@@ -10,6 +10,7 @@ use quorate_types::{MessageId, Reason};
 
 use crate::call::{Answered, call};
 use crate::error::Cause;
+use crate::known_fields::call_with_settings;
 use crate::wire::{duration, request_id, wire_duration};
 use crate::{Client, ClientError};
 
@@ -41,6 +42,13 @@ pub enum Timing {
     },
     /// At the multiples of this many whole seconds, counted from 1970.
     Every(Duration),
+    /// At a start, and then at an interval. It needs feature level 6.
+    EveryFrom {
+        /// Whole seconds.
+        interval: Duration,
+        /// The first occurrence, rounded down to a whole second. Occurrences before the put are left out.
+        start: SystemTime,
+    },
 }
 
 /// The catch-up policy of a schedule. It applies when an occurrence is more than a minute late.
@@ -95,10 +103,12 @@ pub struct Schedule {
     pub create_time: Option<SystemTime>,
     /// The partition of its messages.
     pub partition: u32,
-    /// The next five occurrences; none during a pause.
+    /// The next five occurrences; none during a pause, in a standby, and while its owner may not publish.
     pub next_times: Vec<SystemTime>,
     /// `None`: the partition's leader didn't answer.
     pub status: Option<ScheduleStatus>,
+    /// Sentences for the user, if the timing probably doesn't mean what was intended.
+    pub warnings: Vec<String>,
 }
 
 /// The counters, the last occurrence and the current error of a schedule.
@@ -109,6 +119,10 @@ pub struct ScheduleStatus {
     pub published: u64,
     /// The number of occurrences that were left out after downtime.
     pub missed: u64,
+    /// The number of occurrences that were already due when a pause or a new timing dropped them.
+    pub dropped: u64,
+    /// The number of times of day that got no occurrence of their own, because the clocks were put forward.
+    pub clock_skipped: u64,
     /// The planned time of the last published one.
     pub last_planned_time: Option<SystemTime>,
     /// The id of its message.
@@ -151,9 +165,12 @@ impl ScheduleSpec {
 
     fn to_wire(&self) -> Result<pb::Schedule, ClientError> {
         let Self { name, topic, timing, missed, data, attributes, ordering_key, priority, paused } = self.clone();
-        let (cron, time_zone, interval) = match timing {
-            Timing::Cron { expression, time_zone } => (expression, time_zone, None),
-            Timing::Every(interval) => (String::new(), String::new(), Some(wire_duration(interval))),
+        let (cron, time_zone, interval, start_time) = match timing {
+            Timing::Cron { expression, time_zone } => (expression, time_zone, None, None),
+            Timing::Every(interval) => (String::new(), String::new(), Some(wire_duration(interval)), None),
+            Timing::EveryFrom { interval, start } => {
+                (String::new(), String::new(), Some(wire_duration(interval)), Some(prost_types::Timestamp::from(start)))
+            }
         };
         let (missed, missed_limit) = match missed {
             Missed::Latest => (pb::MissedPolicy::Latest, 0),
@@ -173,6 +190,7 @@ impl ScheduleSpec {
             cron,
             time_zone,
             interval,
+            start_time,
             message,
             missed,
             missed_limit,
@@ -191,8 +209,11 @@ impl From<pb::Schedule> for Schedule {
             pb::MissedPolicy::Skip => Missed::Skip,
             pb::MissedPolicy::All => Missed::All(wire.missed_limit),
         };
-        let timing =
-            wire.interval.map_or_else(|| Timing::cron(wire.cron, wire.time_zone), |it| Timing::Every(duration(it)));
+        let timing = match (wire.interval.map(duration), wire.start_time.and_then(time)) {
+            (Some(interval), Some(start)) => Timing::EveryFrom { interval, start },
+            (Some(interval), None) => Timing::Every(interval),
+            (None, _) => Timing::cron(wire.cron, wire.time_zone),
+        };
         let is_message_hidden = wire.message.is_none();
         let pb::Message { data, attributes, ordering_key, priority, .. } = wire.message.unwrap_or_default();
         let (name, topic, priority, paused) =
@@ -207,10 +228,13 @@ impl From<pb::Schedule> for Schedule {
             status: wire.status.map(|status| ScheduleStatus {
                 published: status.published_total,
                 missed: status.missed_total,
+                dropped: status.dropped_total,
+                clock_skipped: status.clock_skipped_total,
                 last_planned_time: status.last_planned_time.and_then(time),
                 last_message_id: MessageId::parse(&status.last_message_id).ok(),
                 problem: text(status.problem),
             }),
+            warnings: wire.warnings,
         }
     }
 }
@@ -266,8 +290,21 @@ impl Schedules {
     }
 
     async fn send(&self, spec: &ScheduleSpec, create_only: bool, validate_only: bool) -> Result<Schedule, ClientError> {
-        let request = pb::PutScheduleRequest { schedule: Some(spec.to_wire()?), create_only, validate_only };
-        present(ask!(self, put_schedule, "PutSchedule", request).into_result()?.schedule)
+        let schedule = spec.to_wire()?;
+        let start_time = schedule.start_time;
+        let request = pb::PutScheduleRequest { schedule: Some(schedule), create_only, validate_only };
+        if start_time.is_none() {
+            return present(ask!(self, put_schedule, "PutSchedule", request).into_result()?.schedule);
+        }
+
+        // A node of 0.4.0 would ignore the start, and publish at other times.
+        let schedule = Some(pb::Schedule { start_time, ..Default::default() });
+        let required = pb::PutScheduleRequest { schedule, ..Default::default() };
+        let answered = call_with_settings(self.client.router(), "PutSchedule", &required, |channel| {
+            let request = request.clone();
+            Box::pin(async move { ScheduleServiceClient::new(channel).put_schedule(request).await })
+        });
+        present(answered.await.into_result().map_err(ClientError::unknown_rpc_as_unsupported)?.schedule)
     }
 
     /// Returns a schedule with its next times and its status.
@@ -297,7 +334,8 @@ impl Schedules {
         }
     }
 
-    /// Pauses a schedule. The occurrences during a pause are neither published nor counted.
+    /// Pauses a schedule. The occurrences during a pause are neither published nor counted. Those that were
+    /// already due are dropped, and counted in [`ScheduleStatus::dropped`].
     ///
     /// # Errors
     /// `RESOURCE_NOT_FOUND`.

@@ -9,6 +9,7 @@ from itertools import islice, pairwise
 from pathlib import Path
 from queue import Queue
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 from opentelemetry import trace
@@ -58,6 +59,19 @@ def test_a_preview_has_the_next_times_in_the_zone_and_creates_nothing(client: Cl
     assert [it.seconds % (7 * 3600) for it in shown.next_times] == [0] * 5
     assert shown.missed == v1.MissedPolicy.MISSED_POLICY_SKIP
     assert client.schedules.list() == []
+
+
+def test_a_time_zone_can_be_a_zone_info(client: Client) -> None:
+    shown = client.schedules.preview("nightly", "jobs", cron="@daily", time_zone=ZoneInfo("Asia/Tokyo"))
+    assert shown.time_zone == "Asia/Tokyo"
+    with pytest.raises(TypeError, match="time_zone is 9; it must be"):
+        client.schedules.preview("nightly", "jobs", cron="@daily", time_zone=9)  # type: ignore[arg-type]
+
+
+def test_an_interval_counts_from_its_start(client: Client) -> None:
+    start, interval = datetime(2900, 3, 1, 9, tzinfo=ZoneInfo("Asia/Tokyo")), timedelta(days=14)
+    schedule = client.bus("shop", "till").schedule_task("billing", "bill", interval=interval, start=start)
+    assert [it.ToDatetime(UTC) for it in schedule.next_times[:2]] == [start, start + interval]
 
 
 def test_a_put_replaces_a_definition_and_ends_no_pause(client: Client) -> None:
@@ -116,6 +130,8 @@ async def test_a_list_has_all_pages_and_a_schedule_ends_with_its_topic(client: C
         ("time_zone", {"cron": "@daily", "time_zone": "Berlin"}),
         ("time_zone", {"interval": 60, "time_zone": "UTC"}),
         ("interval", {"interval": 1.5}),
+        ("start_time", {"cron": "@daily", "start": datetime(2027, 3, 1, tzinfo=UTC)}),
+        ("start_time", {"interval": 60, "start": datetime(1969, 12, 31, tzinfo=UTC)}),
         ("missed_limit", {"cron": "@daily", "missed_limit": 5}),
         ("message.attributes", {"cron": "@daily", "attributes": {"quorate.schedule": "other"}}),
         ("message.ordering_key", {"cron": "@yearly", "ordering_key": "changed"}),

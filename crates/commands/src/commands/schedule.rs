@@ -14,6 +14,7 @@ use super::subscription::details::time_text;
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::terminal::notice;
 use crate::values::{pairs, shown_time};
 
 #[derive(Debug, Subcommand)]
@@ -57,7 +58,7 @@ pub(crate) enum ScheduleCommand {
         #[arg(long)]
         topic: Option<String>,
     },
-    /// Stop publishing. The occurrences during a pause are neither published nor counted
+    /// Stop publishing. Occurrences that are already due, or fall into the pause, are dropped
     Pause {
         /// Name of the schedule
         name: String,
@@ -94,16 +95,16 @@ impl ScheduleCommand {
                 let mut spec = settings.new_schedule(name, topic).map_err(Failure::usage)?;
                 (spec.ordering_key, spec.paused) = (key.clone(), *paused);
                 if *dry_run {
-                    described(schedules.preview(&spec).await?)
+                    described(with_warnings_shown(schedules.preview(&spec).await?))
                 } else {
-                    done(schedules.create(&spec).await?, "created")
+                    done(with_warnings_shown(schedules.create(&spec).await?), "created")
                 }
             }
             Self::Update { name, settings } => {
                 let spec = settings.applied_to(schedules.get(name).await?.spec).map_err(Failure::usage)?;
-                done(schedules.put(&spec).await?, "updated")
+                done(with_warnings_shown(schedules.put(&spec).await?), "updated")
             }
-            Self::Get { name } => described(schedules.get(name).await?),
+            Self::Get { name } => described(with_warnings_shown(schedules.get(name).await?)),
             Self::Ls { topic } => {
                 let all = schedules.list(topic.as_deref()).await?;
                 if output.is_json() {
@@ -124,6 +125,14 @@ impl ScheduleCommand {
             }
         }
     }
+}
+
+/// Prints the node's warnings about a schedule's timing to standard error.
+pub(crate) fn with_warnings_shown(schedule: Schedule) -> Schedule {
+    for warning in &schedule.warnings {
+        notice!("warning: schedule {}: {warning}", schedule.spec.name);
+    }
+    schedule
 }
 
 /// Formats a time in the local zone.
@@ -159,6 +168,9 @@ fn lines(schedule: &Schedule, is_preview: bool) -> Vec<String> {
         "unknown" => "unknown: the leader of its partition doesn't answer",
         state => state,
     };
+    let count = |count: Option<u64>, why: &str| {
+        count.filter(|count| *count > 0).map(|count| format!("{count}, {why}")).unwrap_or_default()
+    };
     let mut fields = vec![
         ("name", spec.name.clone()),
         ("topic", format!("{}, partition {}", spec.topic, schedule.partition)),
@@ -172,6 +184,8 @@ fn lines(schedule: &Schedule, is_preview: bool) -> Vec<String> {
         ("state", state_text.to_owned()),
         ("problem", status.and_then(|it| it.problem.clone()).unwrap_or_default()),
         ("published", status.map(|it| format!("{}, and {} missed", it.published, it.missed)).unwrap_or_default()),
+        ("dropped", count(status.map(|it| it.dropped), "already due at a pause or a new timing")),
+        ("skipped", count(status.map(|it| it.clock_skipped), "because the clocks were put forward")),
         ("last", last.map(|(time, id)| format!("{}, message {id}", shown(time))).unwrap_or_default()),
     ];
     fields.extend(
@@ -193,9 +207,12 @@ fn object(schedule: &Schedule) -> Value {
         "next_times": Vec::from_iter(schedule.next_times.iter().copied().map(time_text)),
         "published_total": status.map(|it| it.published),
         "missed_total": status.map(|it| it.missed),
+        "dropped_total": status.map(|it| it.dropped),
+        "clock_skipped_total": status.map(|it| it.clock_skipped),
         "last_planned_time": status.and_then(|it| it.last_planned_time).map(time_text),
         "last_message_id": status.and_then(|it| it.last_message_id).map(|id| id.to_string()),
         "problem": status.and_then(|it| it.problem.as_ref()),
+        "warnings": schedule.warnings,
     });
     let mut set = |key: &str, value: Value| object[key] = value;
     if let Timing::Cron { expression, time_zone } = &spec.timing {
@@ -203,6 +220,9 @@ fn object(schedule: &Schedule) -> Value {
         set("time_zone", json!(time_zone));
     } else if let Timing::Every(interval) = spec.timing {
         set("every_seconds", json!(interval.as_secs()));
+    } else if let Timing::EveryFrom { interval, start } = spec.timing {
+        set("every_seconds", json!(interval.as_secs()));
+        set("start_time", json!(time_text(start)));
     }
     if let Missed::All(limit) = spec.missed {
         set("missed_limit", json!(limit));

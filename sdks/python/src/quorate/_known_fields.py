@@ -26,6 +26,7 @@ REQUESTS_WITH_SETTINGS = (
     v1.SetQuotaRequest,
     v1.PutSchemaRequest,
     v1.ListMessagesRequest,
+    v1.PutScheduleRequest,
 )
 
 _METHOD = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
@@ -52,6 +53,10 @@ def _required(request: Message) -> Message:
     """Returns the part of a request that its node must know."""
     if isinstance(request, v1.ListMessagesRequest):
         return v1.ListMessagesRequest(subscription=request.subscription, states=request.states)
+    if isinstance(request, v1.PutScheduleRequest):
+        if not request.schedule.HasField("start_time"):
+            return v1.PutScheduleRequest()
+        return v1.PutScheduleRequest(schedule=v1.Schedule(start_time=request.schedule.start_time))
     if not isinstance(request, v1.PutSchemaRequest):
         return request
     required = v1.PutSchemaRequest(descriptor_set=request.descriptor_set, message_name=request.message_name)

@@ -1,7 +1,9 @@
 """Schedules: messages that the broker publishes by a cron expression, or at an interval."""
 
 from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
 from typing import Literal, TypedDict, Unpack
+from zoneinfo import ZoneInfo
 
 from . import v1
 from ._admin import request_id
@@ -23,8 +25,10 @@ class ScheduleTiming(TypedDict, total=False):
 
     Attributes:
         cron: Five fields, as in "30 2 * * *", or a name such as "@daily".
-        time_zone: For `cron`: a name of the IANA database, such as "Europe/Berlin". Default "UTC".
-        interval: Whole seconds, from 1 s to 366 days. The occurrences are its multiples since 1970.
+        time_zone: For `cron`: a name of the IANA database, such as "Europe/Berlin", or a `ZoneInfo`. Default "UTC".
+        interval: Whole seconds, from 1 s to 366 days. The occurrences are its multiples since `start`, or else 1970.
+        start: For `interval`: the first occurrence. Those before the put are left out. Give a fixed time, because
+            another start is another timing. It needs feature level 6.
         missed: What is published after downtime, which is when an occurrence is more than a minute late. "latest", the
             default, is the newest occurrence, "skip" that one unless it is late too, and "all" the newest
             `missed_limit`.
@@ -32,8 +36,9 @@ class ScheduleTiming(TypedDict, total=False):
     """
 
     cron: str
-    time_zone: str
+    time_zone: str | ZoneInfo
     interval: Seconds | None
+    start: datetime | None
     missed: Literal["latest", "skip", "all"]
     missed_limit: int | None
 
@@ -57,8 +62,8 @@ class ScheduleSettings(ScheduleTiming, total=False):
 class AsyncSchedules:
     """Administers schedules, which publish each occurrence exactly once. This is `client.schedules`.
 
-    Results are the messages of `quorate.v1`. `RESOURCE_NOT_FOUND`: there is no such schedule. `NOT_YET_SUPPORTED`: the
-    node or its cluster is too old.
+    Results are the messages of `quorate.v1`. Their `warnings` say if a timing probably doesn't mean what was intended.
+    `RESOURCE_NOT_FOUND`: there is no such schedule. `NOT_YET_SUPPORTED`: the node or its cluster is too old.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -102,7 +107,10 @@ class AsyncSchedules:
             request.page_token = page.next_page_token
 
     async def pause(self, name: str) -> v1.Schedule:
-        """Stops publishing until `resume`. The occurrences during a pause are neither published nor counted."""
+        """Stops publishing until `resume`. The occurrences during a pause are neither published nor counted.
+
+        Those that were already due are dropped, and counted in `status.dropped_total`.
+        """
         request = v1.PauseScheduleRequest(name=name)
         return (await self._cluster.call_recent(request, v1.PauseScheduleResponse)).schedule
 
@@ -144,14 +152,29 @@ def definition(name: str, topic: str, data: object, settings: ScheduleSettings) 
     )
     # With the caller's trace, each put would change the definition, and all occurrences would join that trace.
     message.attributes = dict(attributes)
-    return v1.Schedule(
+    schedule = v1.Schedule(
         name=name,
         topic=topic,
         cron=settings.get("cron", ""),
-        time_zone=settings.get("time_zone", ""),
+        time_zone=_zone_name(settings.get("time_zone")),
         interval=duration(interval),
         message=to_wire(message),
         missed=_POLICIES[missed],
         missed_limit=missed_limit or 0,
         paused=settings.get("paused", False),
     )
+    if (start := settings.get("start")) is not None:
+        if not isinstance(start, datetime):
+            raise TypeError(f"start is {start!r:.80}; it must be a datetime")
+        schedule.start_time.FromDatetime(start.astimezone(UTC))
+    return schedule
+
+
+def _zone_name(zone: object) -> str:
+    if zone is None or isinstance(zone, str):
+        return zone or ""
+    if zone is UTC:
+        return "UTC"
+    if isinstance(zone, ZoneInfo) and zone.key:
+        return zone.key
+    raise TypeError(f"time_zone is {zone!r:.80}; it must be a name such as 'Europe/Berlin', or a ZoneInfo with a key")

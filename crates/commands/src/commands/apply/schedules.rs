@@ -6,8 +6,9 @@ use quorate_client::{Client, ClientError, Reason, ScheduleSpec};
 use serde::Deserialize;
 
 use super::plan::{Operation, Settings as Shown, Step, unchangeable};
-use super::values::{Period, pairs};
+use super::values::{IntervalStart, Period, pairs};
 use crate::commands::schedule::settings::{Policy, Settings, missed_text, timing_text};
+use crate::commands::schedule::with_warnings_shown;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -17,6 +18,7 @@ pub(super) struct DeclaredSchedule {
     cron: Option<String>,
     time_zone: Option<String>,
     every: Option<Period>,
+    start: Option<IntervalStart>,
     data: Option<String>,
     task: Option<String>,
     attributes: Option<BTreeMap<String, String>>,
@@ -44,6 +46,7 @@ impl DeclaredSchedule {
             cron: self.cron.clone(),
             time_zone: self.time_zone.clone(),
             every: self.every.as_ref().map(|period| period.0),
+            start: self.start.as_ref().map(|start| start.0),
             data: self.data.clone(),
             task: self.task.clone(),
             attributes: self.attributes.clone().map(Vec::from_iter),
@@ -95,7 +98,7 @@ pub(super) async fn put(client: &Client, spec: &ScheduleSpec, was_paused: Option
     if was_paused == Some(false) && spec.paused {
         schedules.pause(&spec.name).await?;
     }
-    schedules.put(spec).await?;
+    with_warnings_shown(schedules.put(spec).await?);
     if was_paused == Some(true) && !spec.paused {
         schedules.resume(&spec.name).await?;
     }

@@ -8,6 +8,7 @@ use quorate_client::{PushFormat, RetryPolicy, Start};
 use serde::de::{Deserialize, Deserializer, Error, Visitor};
 
 use crate::commands::route::{By, destination};
+use crate::commands::schedule::settings as schedule;
 use crate::commands::subscription::{controls, retry};
 use crate::commands::topic::settings::acknowledged_limit;
 pub(super) use crate::values::pairs;
@@ -55,11 +56,19 @@ parsed! {
     CountLimit(Limit<u64>) = values::count_limit;
     MessageSize(u64) = values::size_up_to::<u64>(16 << 20);
     Period(Duration) = humantime::parse_duration;
+    IntervalStart(schedule::Start) = interval_start;
     Position(Start) = values::position;
     Retry(RetryPolicy) = retry::policy;
     Destination((String, u32)) = destination;
     Format(PushFormat) = controls::push_format;
     Strategy(By) = strategy;
+}
+
+fn interval_start(text: &str) -> Result<schedule::Start, String> {
+    if text.ends_with(" ago") {
+        return Err("this start would change at every run; write a time such as 2027-03-01T09:00:00Z".to_owned());
+    }
+    schedule::start(text)
 }
 
 fn strategy(text: &str) -> Result<By, String> {

@@ -1,16 +1,22 @@
 //! The settings of a schedule, which the command line and a file of resources share.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::{Args, ValueEnum, value_parser};
 use quorate_client::{Missed, ScheduleSpec, Timing};
 use quorate_model::limits::MISSED_OCCURRENCES_MAX;
 use serde::Deserialize;
 
-use crate::values::pair;
+use crate::values::{pair, time};
 
 /// The attribute that names the handler of a task.
 const TASK: &str = "task";
+
+const DAY_SECONDS: u64 = 86_400;
+
+/// The start of an interval. `None` removes it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Start(Option<SystemTime>);
 
 /// A setting that is left out keeps its value.
 #[derive(Debug, Default, Args)]
@@ -21,9 +27,12 @@ pub(crate) struct Settings {
     /// Time zone of the expression, such as Europe/Berlin [default: UTC]
     #[arg(long, value_name = "ZONE", conflicts_with = "every")]
     pub(crate) time_zone: Option<String>,
-    /// Interval in whole seconds, such as 90s or 6h. The occurrences are its multiples since 1970
+    /// Interval in whole seconds, such as 90s or 6h. It counts from --start, or else from 1970
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(crate) every: Option<Duration>,
+    /// First occurrence of the interval, such as '2027-03-01 09:00' (local); '' removes it
+    #[arg(long, value_name = "TIME", value_parser = start, conflicts_with = "cron")]
+    pub(crate) start: Option<Start>,
     /// Data of the message; for a task, JSON [default: none; for a task, null]
     #[arg(long, allow_hyphen_values = true)]
     pub(crate) data: Option<String>,
@@ -64,18 +73,7 @@ impl Settings {
     }
 
     pub(crate) fn applied_to(&self, mut spec: ScheduleSpec) -> Result<ScheduleSpec, String> {
-        spec.timing = match (self.cron.clone(), self.time_zone.clone(), self.every, spec.timing) {
-            (None, None, Some(interval), _) => Timing::Every(interval),
-            (.., Some(_), _) => return Err("`every` goes with neither `cron` nor `time_zone`".to_owned()),
-            (cron, zone, None, Timing::Cron { expression, time_zone }) => {
-                Timing::cron(cron.unwrap_or(expression), zone.unwrap_or(time_zone))
-            }
-            (Some(cron), zone, None, _) => Timing::cron(cron, zone.unwrap_or_else(|| "UTC".to_owned())),
-            (None, Some(_), None, _) => {
-                return Err("`time_zone` needs `cron`; this schedule has an interval".to_owned());
-            }
-            (None, None, None, timing) => timing,
-        };
+        spec.timing = self.timing(spec.timing)?;
         spec.missed = match (self.missed, self.missed_limit, spec.missed) {
             (Some(Policy::All), Some(limit), _) | (None, Some(limit), Missed::All(_)) => Missed::All(limit),
             (_, Some(_), _) => return Err("`missed_limit` needs `missed` to be `all`".to_owned()),
@@ -95,14 +93,52 @@ impl Settings {
                 return Err(format!("a task goes to the topic BUS.tasks of its bus, not to {}", spec.topic));
             }
             spec.attributes.insert(TASK.to_owned(), task.clone());
-            spec.data = if spec.data.is_empty() { "null".into() } else { spec.data };
         }
         if spec.topic.ends_with(".tasks") && spec.attributes.contains_key(TASK) {
+            // A node of 0.4.0 would publish the empty data, which a worker can't read.
+            spec.data = if spec.data.is_empty() { "null".into() } else { spec.data };
             let parsed = serde_json::from_slice::<serde::de::IgnoredAny>(&spec.data);
             parsed.map_err(|why| format!("the data of a task must be JSON: {why}"))?;
         }
         Ok(spec)
     }
+
+    fn timing(&self, old: Timing) -> Result<Timing, String> {
+        let (old_interval, old_start) = match old {
+            Timing::Every(interval) => (Some(interval), None),
+            Timing::EveryFrom { interval, start } => (Some(interval), Some(start)),
+            _ => (None, None),
+        };
+        let start = self.start.map_or(old_start, |Start(time)| time);
+        let with_start = |interval: Duration| match start {
+            Some(start) => Timing::EveryFrom { interval, start },
+            None => Timing::Every(interval),
+        };
+        // The node stores an empty zone as UTC. With the empty text, `apply` would see a change at every run.
+        let zone = self.time_zone.clone().map(|zone| if zone.is_empty() { "UTC".to_owned() } else { zone });
+
+        let timing = match (self.cron.clone(), zone, self.every, old) {
+            (None, None, Some(interval), _) => with_start(interval),
+            (.., Some(_), _) => return Err("`every` goes with neither `cron` nor `time_zone`".to_owned()),
+            (cron, zone, None, Timing::Cron { expression, time_zone }) => {
+                Timing::cron(cron.unwrap_or(expression), zone.unwrap_or(time_zone))
+            }
+            (Some(cron), zone, None, _) => Timing::cron(cron, zone.unwrap_or_else(|| "UTC".to_owned())),
+            (None, Some(_), None, _) => {
+                return Err("`time_zone` needs `cron`; this schedule has an interval".to_owned());
+            }
+            (None, None, None, old) => old_interval.map_or(old, with_start),
+        };
+        if matches!(timing, Timing::Cron { .. }) && matches!(self.start, Some(Start(Some(_)))) {
+            return Err("`start` needs `every`; this schedule has a cron expression".to_owned());
+        }
+        Ok(timing)
+    }
+}
+
+/// Parses a time, or an empty text.
+pub(crate) fn start(text: &str) -> Result<Start, String> {
+    if text.is_empty() { Ok(Start(None)) } else { time(text).map(|time| Start(Some(time))) }
 }
 
 pub(crate) fn timing_text(timing: &Timing) -> String {
@@ -110,8 +146,22 @@ pub(crate) fn timing_text(timing: &Timing) -> String {
         Timing::Cron { expression, time_zone } => {
             format!("{} in {time_zone}", Vec::from_iter(expression.split_whitespace()).join(" "))
         }
-        Timing::Every(interval) => format!("every {}", humantime::format_duration(*interval)),
+        Timing::Every(interval) => format!("every {}", interval_text(*interval)),
+        Timing::EveryFrom { interval, start } => {
+            format!("every {} from {}", interval_text(*interval), super::shown(*start))
+        }
         other => format!("{other:?}"),
+    }
+}
+
+/// Formats an interval without months and years, because it doesn't follow the calendar.
+fn interval_text(interval: Duration) -> String {
+    let days = interval.as_secs() / DAY_SECONDS;
+    let rest = interval - Duration::from_secs(days * DAY_SECONDS);
+    match days {
+        0 | 1 => humantime::format_duration(interval).to_string(),
+        _ if rest.is_zero() => format!("{days}days"),
+        _ => format!("{days}days {}", humantime::format_duration(rest)),
     }
 }
 
