@@ -143,9 +143,12 @@ impl Run {
 
         let schedules = model.schedules.iter().map(|(name, it)| {
             let owner = it.owner.map(|owner| format!("key:{owner}")).unwrap_or_default();
-            (name.to_string(), it.topic.to_string(), it.is_paused, owner)
+            (name.to_string(), it.topic.to_string(), it.is_paused, owner, it.start_ms)
         });
-        let shown_schedules = shown.schedules.into_iter().map(|it| (it.name, it.topic, it.paused, it.owner));
+        let shown_schedules = shown.schedules.into_iter().map(|it| {
+            let start_ms = it.start_time.map(|time| time.seconds.unsigned_abs() * 1_000);
+            (it.name, it.topic, it.paused, it.owner, start_ms)
+        });
         all.equal("the list of schedules", Vec::from_iter(schedules), Vec::from_iter(shown_schedules));
 
         for (name, group) in model.consumer_groups.iter().filter(|(_, group)| !group.offsets.is_empty()) {

@@ -133,7 +133,7 @@ impl Driver {
             Step::Pull { name, count } => self.pull(name, count, model, expected).await,
             Step::Settle { name, action, only } => self.settle(name, action, only, model).await,
 
-            Step::PutSchedule { name, topic, by } => self.put_schedule(name, topic, by, model).await,
+            Step::PutSchedule { name, topic, by, start } => self.put_schedule(name, topic, by, start, model).await,
             Step::PauseSchedule { name } => self.pause_schedule(name).await,
             Step::ResumeSchedule { name } => self.resume_schedule(name).await,
             Step::DeleteSchedule { name } => self.delete_schedule(name).await,

@@ -195,7 +195,7 @@ impl Model {
             Step::Pull { name, count } => self.pull(name, count),
             Step::Settle { name, action, only } => self.settle(name, action, only),
 
-            Step::PutSchedule { name, topic, by } => self.put_schedule(name, topic, by),
+            Step::PutSchedule { name, topic, by, start } => self.put_schedule(name, topic, by, start),
             Step::PauseSchedule { name } => self.set_schedule_paused(name, true),
             Step::ResumeSchedule { name } => self.set_schedule_paused(name, false),
             Step::RunSchedule { name } => self.run_schedule(name),

@@ -102,6 +102,11 @@ names! {
     Resource: Topics "topics", Partitions "partitions", Subscriptions "subscriptions"
 }
 
+names! {
+    /// The start of a schedule's interval, seen from the step that sets it.
+    IntervalStart: Past "past", Future "future"
+}
+
 /// The settings that a step gives to a topic. An absent setting stays as it is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TopicChange {
@@ -269,6 +274,7 @@ pub(super) enum Step {
         name: Name,
         topic: TopicName,
         by: Option<Caller>,
+        start: Option<IntervalStart>,
     },
     PauseSchedule {
         name: Name,

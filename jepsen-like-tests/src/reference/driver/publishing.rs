@@ -15,7 +15,7 @@ use crate::reference::model::{Answer, Content, Model, Outcome};
 use crate::reference::operations::{MessageOptions, Name, Protocol, Step, TopicName};
 use crate::reference::run::AGREEMENT_TIME;
 
-fn timestamp(ms: u64) -> Timestamp {
+pub(super) fn timestamp(ms: u64) -> Timestamp {
     Timestamp::from(std::time::UNIX_EPOCH + Duration::from_millis(ms))
 }
 

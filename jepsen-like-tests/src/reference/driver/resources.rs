@@ -8,13 +8,13 @@ use quorate_proto::v1 as pb;
 use tokio::time::sleep;
 
 use super::connection::Refusal;
-use super::publishing::message_of;
+use super::publishing::{message_of, timestamp};
 use super::push::url_of;
 use super::{DONE, Driver, Reply};
 use crate::reference::model::{Answer, BACKOFF_MS, Marker, Model, SCHEDULE_INTERVAL_MS, Subscription, TopicSettings};
 use crate::reference::operations::{
-    Caller, Consumer, Filter, LogEnd, MessageOptions, Name, Resource, Role, SubscriptionChange, SubscriptionOptions,
-    TopicChange, TopicName,
+    Caller, Consumer, Filter, IntervalStart, LogEnd, MessageOptions, Name, Resource, Role, SubscriptionChange,
+    SubscriptionOptions, TopicChange, TopicName,
 };
 use crate::reference::run::NOTICE_TIME;
 
@@ -305,12 +305,14 @@ impl Driver {
         name: Name,
         topic: TopicName,
         by: Option<Caller>,
+        start: Option<IntervalStart>,
         model: &Model,
     ) -> Result<Reply, Refusal> {
         let schedule = pb::Schedule {
             name: name.to_string(),
             topic: topic.to_string(),
             interval: Some(duration(SCHEDULE_INTERVAL_MS)),
+            start_time: start.map(|start| timestamp(model.interval_start_ms(start))),
             message: Some(message_of(&model.next_content(MessageOptions::PLAIN, 0))),
             missed: pb::MissedPolicy::Latest.into(),
             ..Default::default()

@@ -4,8 +4,8 @@ use fastrand::Rng;
 
 use crate::reference::model::Model;
 use crate::reference::operations::{
-    Action, Caller, Consumer, CopyMethod, Filter, Key, Kind, LogEnd, MessageOptions, Name, Protocol, Resource, Role,
-    Step, SubscriptionChange, SubscriptionOptions, TopicChange, TopicName, Unhandled,
+    Action, Caller, Consumer, CopyMethod, Filter, IntervalStart, Key, Kind, LogEnd, MessageOptions, Name, Protocol,
+    Resource, Role, Step, SubscriptionChange, SubscriptionOptions, TopicChange, TopicName, Unhandled,
 };
 
 /// Draws a step at a topic. `None`: the model has nothing that the operation could act on.
@@ -42,7 +42,10 @@ const OPERATIONS: &[(u32, Operation)] = &[
     }),
     (3, |it, _, topic| Some(Step::DeleteMessage { topic, message: it.position() })),
     (1, |_, _, topic| Some(Step::Purge { topic })),
-    (1, |it, _, topic| Some(Step::PutSchedule { name: it.pick(Name::ALL), topic, by: it.caller() })),
+    (1, |it, _, topic| {
+        let start = it.sometimes(2, IntervalStart::ALL);
+        Some(Step::PutSchedule { name: it.pick(Name::ALL), topic, by: it.caller(), start })
+    }),
     (1, |it, model, _| Some(Step::PauseSchedule { name: it.schedule(model)? })),
     (1, |it, model, _| Some(Step::ResumeSchedule { name: it.schedule(model)? })),
     (1, |it, model, _| Some(Step::RunSchedule { name: it.schedule(model)? })),

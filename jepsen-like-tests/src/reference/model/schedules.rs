@@ -1,20 +1,40 @@
 //! The rules of schedules. Each has the same interval, and publishes only the newest occurrence after downtime.
 
 use super::{
-    Answer, HOUR_MS, Model, Outcome, Rejection, Schedule, Sender, TextKind, only_one_of, refuse_if, unspecified_if,
+    Answer, HOUR_MS, MINUTE_MS, Model, Outcome, Rejection, Schedule, Sender, TextKind, only_one_of, refuse_if,
+    unspecified_if,
 };
-use crate::reference::operations::{Caller, MessageOptions, Name, Role, TopicName};
+use crate::reference::operations::{Caller, IntervalStart, MessageOptions, Name, Role, TopicName};
 
 pub(crate) const SCHEDULE_INTERVAL_MS: u64 = HOUR_MS;
 
-/// An interval's occurrences are its multiples since 1970.
-fn occurrence_after(time_ms: u64) -> u64 {
-    (time_ms / SCHEDULE_INTERVAL_MS + 1) * SCHEDULE_INTERVAL_MS
+/// An interval's occurrences are its multiples since its start, or else since 1970.
+fn occurrence_after(time_ms: u64, start_ms: Option<u64>) -> u64 {
+    let start_ms = start_ms.unwrap_or(0);
+    match time_ms.checked_sub(start_ms) {
+        Some(passed_ms) => start_ms + (passed_ms / SCHEDULE_INTERVAL_MS + 1) * SCHEDULE_INTERVAL_MS,
+        None => start_ms,
+    }
 }
 
 impl Model {
-    /// Creates a schedule, or gives it a new message. The caller becomes its owner.
-    pub(super) fn put_schedule(&mut self, name: Name, topic: TopicName, by: Option<Caller>) -> Outcome {
+    /// The time of a start. The odd minutes keep its occurrences away from the times to which a sequence advances.
+    pub(crate) fn interval_start_ms(&self, start: IntervalStart) -> u64 {
+        let now_ms = self.now_ms / 1_000 * 1_000;
+        match start {
+            IntervalStart::Past => now_ms.saturating_sub(17 * MINUTE_MS),
+            IntervalStart::Future => now_ms + 137 * MINUTE_MS,
+        }
+    }
+
+    /// Creates a schedule, or gives it a new message and start. The caller becomes its owner.
+    pub(super) fn put_schedule(
+        &mut self,
+        name: Name,
+        topic: TopicName,
+        by: Option<Caller>,
+        start: Option<IntervalStart>,
+    ) -> Outcome {
         let caller = by.unwrap_or(Caller::Admin);
         let old = self.schedules.get(&name);
         let room = if old.is_some() { Ok(()) } else { self.check_room_for_subscription() };
@@ -28,8 +48,9 @@ impl Model {
         let is_paused = old.is_some_and(|old| old.is_paused);
         let content = self.store_content(MessageOptions::PLAIN, TextKind::ScheduleData);
         let owner = self.owner_for(caller, topic, Role::Publisher);
-        self.schedules
-            .insert(name, Schedule { topic, content, owner, is_paused, next_ms: occurrence_after(self.now_ms) });
+        let start_ms = start.map(|start| self.interval_start_ms(start));
+        let next_ms = occurrence_after(self.now_ms, start_ms);
+        self.schedules.insert(name, Schedule { topic, content, owner, is_paused, start_ms, next_ms });
         Ok(Answer::Done)
     }
 
@@ -49,10 +70,9 @@ impl Model {
         self.schedule(name)?;
         unspecified_if(self.has_overdue_occurrence(name))?;
 
-        let next_ms = occurrence_after(self.now_ms);
         if let Some(schedule) = self.schedules.get_mut(&name) {
             schedule.is_paused = is_paused;
-            schedule.next_ms = next_ms;
+            schedule.next_ms = occurrence_after(self.now_ms, schedule.start_ms);
         }
         Ok(Answer::Done)
     }
@@ -83,7 +103,7 @@ impl Model {
                 topic.incoming.retain(|(sender, _)| *sender != Sender::Schedule(name));
                 topic.incoming.push((Sender::Schedule(name), schedule.content.clone()));
             }
-            let next_ms = occurrence_after(self.now_ms);
+            let next_ms = occurrence_after(self.now_ms, schedule.start_ms);
             self.schedules.entry(name).and_modify(|schedule| schedule.next_ms = next_ms);
         }
     }

@@ -325,6 +325,8 @@ pub(crate) struct Schedule {
     pub(crate) content: Content,
     pub(crate) owner: Option<Caller>,
     pub(crate) is_paused: bool,
+    /// The start of its interval. Without one, the interval counts from 1970.
+    pub(crate) start_ms: Option<u64>,
     /// The earliest occurrence that is neither published nor dropped.
     pub(crate) next_ms: u64,
 }
