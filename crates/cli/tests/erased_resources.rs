@@ -128,11 +128,12 @@ fn no_file_and_no_later_backup_holds_a_text_of_a_deleted_resource() {
 }
 
 #[test]
-fn a_strict_erasure_fails_while_an_older_node_may_keep_deleted_resources() {
+fn an_erasure_warns_while_an_older_node_may_keep_deleted_resources() {
     let cluster = Cluster::start(1);
     let older = OlderNode::in_front_of(&cluster, "a5b0f98");
     let erase = format!("--server {} cluster erase --wait", older.address);
 
     assert_eq!(cluster.line(&format!("{erase} -o json")).ok().object()["may_leave_resources"], true);
-    cluster.line(&format!("{erase} --strict")).fails(3, &["finish the upgrade, and erase again"]);
+    let strict = cluster.line(&format!("{erase} --strict")).ok();
+    assert!(strict.err.contains("finish the upgrade, and erase again"), "{}", strict.err);
 }

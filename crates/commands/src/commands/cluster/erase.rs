@@ -46,7 +46,8 @@ impl Erase {
     pub(super) async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
         let cluster = client.cluster();
         // The level is read first: it never decreases, so every node then has it during the whole erasure.
-        let may_leave_resources = self.wait.is_asked() && cluster.report().await?.feature_level < Some(RESOURCES_LEVEL);
+        let report = if self.wait.is_asked() { Some(cluster.report().await?) } else { None };
+        let may_leave_resources = report.map(|report| report.feature_level < Some(RESOURCES_LEVEL));
         let number = cluster.erase(self.every).await?;
         let progress = async || {
             let erasure = cluster.erasure().await?;
@@ -55,8 +56,10 @@ impl Erase {
             Ok(Progress { pending: unfinished.map(|node| node_text(node, number)).collect(), result: erasure })
         };
         let done = self.wait.until_done(&format!("erasure {number}"), progress).await?;
-        let mut left = done.as_ref().map(left_by).unwrap_or_default();
-        left.extend(may_leave_resources.then(|| RESOURCES_LEFT.to_owned()));
+        if may_leave_resources == Some(true) {
+            notice!("warning: {RESOURCES_LEFT}");
+        }
+        let left = done.as_ref().map(left_by).unwrap_or_default();
         left.iter().filter(|_| !self.strict).for_each(|what| notice!("warning: {what}"));
         let object = json!({
             "number": number,

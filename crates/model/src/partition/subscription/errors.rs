@@ -54,7 +54,9 @@ impl PartitionCommand {
             }
             Self::TransactRoute(route) => route.failures.keys().for_each(|position| messages.insert(position.offset())),
             Self::ImportStep(ImportStep::Positions(positions)) => add_positions(&mut messages, positions),
-            Self::ImportStep(ImportStep::PositionsWithJobs(positions, jobs)) => {
+            Self::ImportStep(
+                ImportStep::PositionsWithJobs(positions, jobs) | ImportStep::PositionsWithDetails(positions, jobs, _),
+            ) => {
                 add_positions(&mut messages, positions);
                 let errors = jobs.outcomes.values().flat_map(|outcomes| &outcomes.errors);
                 errors.filter(|(.., error)| !error.is_empty()).for_each(|(offset, ..)| messages.insert(*offset));
