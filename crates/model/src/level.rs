@@ -164,6 +164,9 @@ pub const SCHEDULES_LEVEL: u32 = 5;
 /// [details](crate::partition::schedules::ProgressDetails).
 pub const SCHEDULE_DETAILS_LEVEL: u32 = 6;
 
+/// From this feature level on, a restore or a promotion can open a topic with its schedules and pushes paused.
+pub const FINISH_PAUSED_LEVEL: u32 = 6;
+
 /// From this feature level on, messages can be cancelled, and a subscription records which have died or expired.
 pub const OUTCOMES_LEVEL: u32 = 5;
 
@@ -364,6 +367,8 @@ tags! {
     MetaSchedule = 171 since SCHEDULES_LEVEL;
     /// A metadata command with the start of an interval or the time of a pause, encoded like [`Tag::Meta`].
     MetaScheduleTimes = 175 since SCHEDULE_DETAILS_LEVEL;
+    /// The end of an import that pauses the topic's schedules and push subscriptions, encoded like [`Tag::Meta`].
+    MetaFinishPaused = 176 since FINISH_PAUSED_LEVEL;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.

@@ -13,6 +13,7 @@ pub mod import;
 mod inventory;
 mod labels;
 mod nodes;
+pub mod owned;
 mod rejected;
 mod requests;
 pub mod schedules;

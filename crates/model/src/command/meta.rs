@@ -50,6 +50,7 @@ const TAG_META_SHARE_GROUP: u8 = Tag::MetaShareGroup as u8;
 const TAG_META_ASSIGNED: u8 = Tag::MetaAssigned as u8;
 const TAG_META_SCHEDULE: u8 = Tag::MetaSchedule as u8;
 const TAG_META_SCHEDULE_TIMES: u8 = Tag::MetaScheduleTimes as u8;
+const TAG_META_FINISH_PAUSED: u8 = Tag::MetaFinishPaused as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
@@ -172,6 +173,7 @@ impl MetaCommand {
                 | TAG_META_ASSIGNED
                 | TAG_META_SCHEDULE
                 | TAG_META_SCHEDULE_TIMES
+                | TAG_META_FINISH_PAUSED
                 | TAG_META_SHARE_GROUP
                 | TAG_META_EXTENDED_NAME),
             ) => tag,
@@ -346,6 +348,7 @@ impl MetaCommand {
                     TAG_META_SCHEDULE_TIMES
                 }
                 ImportCommand::Change(_, ImportChange::Schedules(_)) => TAG_META_SCHEDULE,
+                ImportCommand::FinishPaused(..) => TAG_META_FINISH_PAUSED,
                 _ => TAG_META_IMPORT,
             },
             MetaCommand::Route(command) => match &**command {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::catalog::{CatalogCommand, ResourceChange};
 use super::cleanup::CleanupChange;
 use super::kafka_settings::KafkaSettings;
+use super::owned::OwnedKind;
 use super::topic_options::TopicOptions;
 use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, NewTopic, RouteCommand};
 use crate::controls::DeliveryControls;
@@ -60,6 +61,9 @@ pub enum ImportCommand {
     /// Open a topic to clients. The number counts the partitions that have finished importing, and must equal the
     /// topic's partition count.
     Finish(TopicId, u32),
+    /// Like [`ImportCommand::Finish`], and pause the topic's [senders](OwnedKind::is_sender). A running mirror could
+    /// undo a pause before the opening, and a pause after the opening would come too late. It needs feature level 6.
+    FinishPaused(TopicId, u32),
 }
 
 /// A change to the settings of an imported topic. A new variant needs a new command tag.
@@ -112,6 +116,7 @@ impl ImportCommand {
             Self::Change(id, _) => ("topics.import", id.to_string(), "settings".to_owned()),
             Self::Synced(..) => ("topics.import", String::new(), String::new()),
             Self::Finish(id, _) => ("topics.promote", id.to_string(), String::new()),
+            Self::FinishPaused(id, _) => ("topics.promote", id.to_string(), "paused".to_owned()),
         }
     }
 }
@@ -169,16 +174,37 @@ impl MetaMachine {
             ImportCommand::Synced(topics, time_ms) => {
                 Ok(self.change_imports(&topics, |it| it.synced_ms = it.synced_ms.max(time_ms)))
             }
-            ImportCommand::Finish(topic, partitions)
+            ImportCommand::Finish(topic, partitions) | ImportCommand::FinishPaused(topic, partitions)
                 if self.topics.values().any(|it| it.id == topic && it.partition_count() != partitions) =>
             {
                 Err(MetaRejected::ImportRefused {
                     why: format!("topic {topic} has got more partitions meanwhile; try again"),
                 })
             }
-            ImportCommand::Finish(topic, _) => {
-                self.drop_unknown_schedule_owners(topic);
-                Ok(self.change_imports(&[topic], |it| it.is_finished = true))
+            ImportCommand::Finish(topic, _) => Ok(self.finish_import(topic)),
+            ImportCommand::FinishPaused(topic, _) => {
+                self.pause_imported_senders(topic);
+                Ok(self.finish_import(topic))
+            }
+        }
+    }
+
+    fn finish_import(&mut self, topic: TopicId) -> MetaReply {
+        self.drop_unknown_schedule_owners(topic);
+        self.change_imports(&[topic], |it| it.is_finished = true)
+    }
+
+    /// Does nothing once the import is finished, so that a late retry can't undo a resumption.
+    fn pause_imported_senders(&mut self, topic: TopicId) {
+        let map = self.cluster_map();
+        if !map.is_importing(topic) {
+            return;
+        }
+        for resource in map.owned_resources(Some(topic)) {
+            match resource.kind {
+                OwnedKind::Schedule => self.pause_imported_schedule(&resource.name),
+                OwnedKind::PushSubscription => self.pause_subscription(&resource.name),
+                OwnedKind::Route | OwnedKind::Subscription => {}
             }
         }
     }

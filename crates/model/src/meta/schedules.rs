@@ -277,9 +277,13 @@ impl ClusterMap {
     }
 
     /// The schedules for a backup or a mirror. A stopped one is paused, because a copy may not know its owner.
+    ///
+    /// A schedule that is still being imported stays as it is. Its owner belongs to the source, and the importing
+    /// command compares the schedule with the source's.
     pub(super) fn schedules_for_export(&self) -> Schedules {
+        let is_stopped = |it: &Schedule| !self.is_importing(it.definition.topic) && self.schedule_revoked(it).is_some();
         let mut all = Arc::clone(self.schedules());
-        for (name, stopped) in self.schedules().iter().filter(|(_, it)| self.schedule_revoked(it).is_some()) {
+        for (name, stopped) in self.schedules().iter().filter(|(_, it)| is_stopped(it)) {
             let paused = Schedule { is_paused: true, ..Schedule::clone(stopped) };
             Arc::make_mut(&mut all).insert(name.clone(), Arc::new(paused));
         }
@@ -335,6 +339,13 @@ impl MetaMachine {
             }
         }
         self.store_schedules(changes)
+    }
+
+    /// Pauses a schedule that has never run in this cluster, and so has no period to end.
+    pub(super) fn pause_imported_schedule(&mut self, name: &str) {
+        if let Some(schedule) = Arc::make_mut(&mut Arc::make_mut(&mut self.parts).schedules).get_mut(name) {
+            Arc::make_mut(schedule).is_paused = true;
+        }
     }
 
     /// At the end of an import from another cluster: drops the owners that mean nothing here, and would stop their

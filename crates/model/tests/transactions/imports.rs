@@ -3,6 +3,7 @@
 use quorate_model::access::Caller;
 use quorate_model::level::command_level;
 use quorate_model::meta::import::{ImportChange, ImportCommand, Origin};
+use quorate_model::meta::schedules::{Definition, Missed, Schedule, ScheduleChange, ScheduleCommand, Template, Timing};
 use quorate_model::meta::{ExportedOwner, Owner, encode_owners};
 use quorate_model::partition::import::{ImportStep, ImportedBatch, Positions};
 use quorate_model::{
@@ -181,4 +182,31 @@ fn formats_of_owners_and_leader_epochs_never_change() {
     assert_eq!(commands.each_ref().map(|command| command_level(command)), [4, 4]);
     let others = [encode_owners(&[(SubscriptionId::new(3), owners)].into()), machine.checkpoint(), map.encode()];
     insta::assert_snapshot!(commands.iter().chain(&others).map(|bytes| format!("{bytes:x}\n")).collect::<String>());
+}
+
+#[test]
+fn a_paused_finish_has_level_6_and_outlasts_a_late_sync_and_a_retry() {
+    let finish = MetaCommand::Import(Box::new(ImportCommand::FinishPaused(ID, 1)));
+    assert_eq!(format!("{:x}", finish.encode()), "b01104fc0500010001");
+    assert_eq!((command_level(&finish.encode()), MetaCommand::decode(&finish.encode()).as_ref()), (6, Ok(&finish)));
+
+    let definition =
+        Definition { topic: ID, timing: Timing::Interval(1_000), missed: Missed::Latest, message: Template::default() };
+    let running = Schedule { definition, partition: 0, created_ms: 1, since_ms: 1, is_paused: false, owner: None };
+    let change = ImportChange::Schedules(vec![("tick".parse().unwrap(), Some(running))]);
+    let sync = MetaCommand::Import(Box::new(ImportCommand::Change(ID, change)));
+    let resume = ScheduleCommand { name: "tick".parse().unwrap(), change: ScheduleChange::Resume(2) };
+
+    let mut machine = cluster();
+    for (command, is_importing, is_paused) in [
+        (sync.clone(), true, false),
+        (finish.clone(), false, true),
+        (sync, false, true),
+        (MetaCommand::Schedule(Box::new(resume)), false, false),
+        (finish, false, false),
+    ] {
+        machine.apply(command);
+        let map = machine.cluster_map();
+        assert_eq!((map.is_importing(ID), map.schedules()["tick"].is_paused), (is_importing, is_paused));
+    }
 }

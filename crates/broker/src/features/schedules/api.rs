@@ -186,7 +186,7 @@ impl Session {
     }
 
     /// Whether a list shows a schedule. The owner of a topic sees all that publish to it.
-    pub(super) fn sees_schedule(&self, map: &ClusterMap, name: &ScheduleName, schedule: &Schedule) -> bool {
+    pub(crate) fn sees_schedule(&self, map: &ClusterMap, name: &ScheduleName, schedule: &Schedule) -> bool {
         let topic = map.topic_by_id(schedule.definition.topic);
         self.may(Permission::SubscriptionsGet, name.as_str())
             || topic.is_some_and(|topic| self.may(Permission::TopicsDelete, topic.name.as_str()))

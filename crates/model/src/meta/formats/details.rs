@@ -231,6 +231,14 @@ impl MetaMachine {
         Ok(self.reply_with_version(is_changed))
     }
 
+    /// Pauses a subscription, and keeps its other controls.
+    pub(in crate::meta) fn pause_subscription(&mut self, name: &str) {
+        if let Some(subscription) = self.subscriptions.by_name.get(name) {
+            let controls = DeliveryControls { paused: true, ..self.details.controls_of(subscription.id).clone() };
+            self.set_controls(name, controls, self.version);
+        }
+    }
+
     /// Validates a change of a subscription, or of a new one, and returns the controls after it.
     fn checked_controls(
         &self,

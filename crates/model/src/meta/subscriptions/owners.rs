@@ -100,6 +100,15 @@ impl ClusterMap {
         uses(subscription, &self.routes)
     }
 
+    /// The uses without which a subscription delivers nothing: reading its topic, and publishing for its route.
+    pub(in crate::meta) fn delivery_uses_of<'a>(
+        &'a self,
+        subscription: &'a SubscriptionInfo,
+    ) -> impl Iterator<Item = TopicUse> + 'a {
+        let count = 1 + self.routes.get(&subscription.id).map_or(0, |route| route.to.len());
+        self.uses_of(subscription).take(count)
+    }
+
     /// The caller with whose permission a subscription accesses a topic.
     pub fn owner_of(&self, subscription: SubscriptionId, used: TopicUse) -> Option<&Owner> {
         self.owners.get(&subscription)?.get(&used)
@@ -156,8 +165,7 @@ impl ClusterMap {
     /// The lost permission that blocks a subscription's deliveries: to read its topic, or to publish to a destination
     /// of its route.
     pub fn delivery_revoked(&self, subscription: &SubscriptionInfo) -> Option<Revoked> {
-        let count = 1 + self.routes.get(&subscription.id).map_or(0, |route| route.to.len());
-        self.uses_of(subscription).take(count).find_map(|used| self.revoked(subscription.id, used))
+        self.delivery_uses_of(subscription).find_map(|used| self.revoked(subscription.id, used))
     }
 
     /// The lost permission that blocks a subscription's deliveries, or else its dead letters.
