@@ -310,9 +310,17 @@ impl Cluster {
         each(groups(topic).map(|group| self.finish(group, 0))).await.map(drop)
     }
 
-    /// Opens a fenced topic to clients.
-    pub(crate) async fn open(&self, topic: &TopicState) -> Result<()> {
-        self.change(ImportCommand::Finish(topic.id, topic.partition_count())).await
+    /// Opens a fenced topic to clients. With `paused`, the same command pauses its schedules and push subscriptions.
+    pub(crate) async fn open(&self, topic: &TopicState, paused: bool) -> Result<()> {
+        let (id, partitions) = (topic.id, topic.partition_count());
+        let command =
+            if paused { ImportCommand::FinishPaused(id, partitions) } else { ImportCommand::Finish(id, partitions) };
+        self.change(command).await
+    }
+
+    /// The newest map, or else `earlier`. It is only for the report on finished work, which must not fail a command.
+    pub(crate) async fn map_for_report(&self, earlier: &Arc<ClusterMap>) -> Arc<ClusterMap> {
+        self.map().await.map_or_else(|_| Arc::clone(earlier), |(map, _)| map)
     }
 
     pub(crate) async fn import(&self, group: GroupId, request: ImportPartitionRequest) -> Result<()> {

@@ -28,6 +28,7 @@ pub mod restore;
 mod run;
 pub mod salvage;
 mod segments;
+mod senders;
 mod settings;
 mod skipping;
 mod store;
@@ -39,6 +40,7 @@ pub use blobs::MissingBlob;
 pub use original::Selection;
 pub use placeholders::SKIP_OFFSETS_MAX;
 pub use quorate_objects::notify_with;
+pub use senders::{Sender, SenderState};
 pub use store::Store;
 
 /// Partitions that are copied at the same time. Each holds one file in memory.

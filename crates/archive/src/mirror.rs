@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use self::consumer_groups::WrittenOffsets;
 use self::follower::{Abilities, Follower, Link, Pair};
 use self::pending::{Followers, PendingSync};
-pub use self::promotion::{Promoted, promote, promotions};
+pub use self::promotion::{Promoted, PromotionOptions, promote, promotions};
 use self::replacing::Written;
 pub use self::status::{Status, copies, status};
 use crate::blobs::Named;

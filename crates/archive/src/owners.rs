@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use quorate_model::level::GAPS_LEVEL;
 use quorate_model::meta::ExportedOwner;
 use quorate_model::meta::import::{ImportChange, ImportCommand};
-use quorate_model::{ClusterMap, SubscriptionId, SubscriptionInfo, SubscriptionName, TopicUse};
+use quorate_model::meta::owned::OwnedResource;
+use quorate_model::{ClusterMap, SubscriptionId, SubscriptionInfo, TopicId, TopicUse};
 
 use crate::Result;
 use crate::cluster::Cluster;
@@ -84,11 +85,13 @@ impl SentOwners {
     }
 }
 
-/// The subscriptions that have lost an owner in the copy.
-pub(crate) fn without_owner(originals: &[Original], target: &ClusterMap) -> Vec<SubscriptionName> {
-    let lacking = pairs(originals, target)
-        .filter(|(original, it, copy)| owners_in(target, copy.id).len() < owners_in(&original.map, it.id).len());
-    lacking.map(|(_, it, _)| it.name.clone()).collect()
+/// The resources of a topic's copy that have lost an owner. A schedule loses its owner only when the copy is opened.
+pub(crate) fn lost(original: &Original, copy: TopicId, target: &ClusterMap) -> Vec<OwnedResource> {
+    let at_source = original.map.owned_resources(Some(original.topic.id));
+    let owned_uses = BTreeMap::from_iter(at_source.into_iter().map(|it| ((it.kind, it.name), it.owned_uses)));
+    let mut copied = target.owned_resources(Some(copy));
+    copied.retain(|it| owned_uses.get(&(it.kind, it.name.clone())).is_some_and(|before| it.owned_uses < *before));
+    copied
 }
 
 /// Describes the copied subscriptions that a revoked permission stops, here or at the source.

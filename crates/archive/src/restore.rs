@@ -20,7 +20,9 @@ use crate::backup::{self, Incomplete};
 use crate::cluster::{Cluster, groups};
 use crate::original::Original;
 use crate::owners::{self, SentOwners};
-use crate::{Error, MissingBlob, Result, Selection, Store, access, authority, catalog, each, settings};
+use crate::{
+    Error, MissingBlob, Result, Selection, Sender, Store, access, authority, catalog, each, senders, settings,
+};
 
 /// The part of a backup to restore.
 #[derive(Clone, Debug, Default)]
@@ -43,6 +45,8 @@ pub struct Options {
     /// Refuses to open closed data, to lower a replication factor, or to restore an incomplete partition or without
     /// blobs.
     pub strict: bool,
+    /// Pauses the schedules and push subscriptions before they can run.
+    pub paused: bool,
 }
 
 /// The result of [`restore`].
@@ -92,6 +96,9 @@ pub struct Restored {
     pub missing_blobs: Vec<MissingBlob>,
     /// The subscriptions that deliver nothing, because an owner has lost a permission.
     pub stopped: Vec<String>,
+    /// The schedules and push subscriptions of the restored topics.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub senders: Vec<Sender>,
     /// The kinds of state that this restore doesn't copy.
     pub left_out: Vec<&'static str>,
 }
@@ -113,7 +120,8 @@ pub struct Damage {
     pub is_of_blob: bool,
 }
 
-/// Restores topics, and then opens the complete ones to clients. Calls `warn` before it changes anything.
+/// Restores topics, and then opens the complete ones to clients. Calls `warn` with the risks before it changes
+/// anything, and with the schedules and push subscriptions that will start before it imports any message.
 ///
 /// # Errors
 /// If a name is taken, the run or its cluster map is damaged, or the cluster fails. Incomplete topics stay closed.
@@ -122,6 +130,9 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     let (run, target) = (restorer.first_run(), &restorer.target);
     let (exported, access) = (target.export(false).await?, target.access().await?);
     let mut map = Arc::clone(&exported.map);
+    if options.paused {
+        senders::check_can_pause(&map)?;
+    }
     let (originals, skipped) = unfinished(restorer.select(&map).await?, &map)?;
     let blobs = restorer.find_blobs(&originals, &exported).await?;
     let mut warnings =
@@ -157,14 +168,12 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
         access::restore_mode(target, wanted.mode).await?;
     }
     map = copy_settings(target, &originals).await?;
-    let unowned: Vec<_> = owners::without_owner(&originals, &map).iter().map(ToString::to_string).collect();
-    if !unowned.is_empty() {
-        let names = risks::listed(&unowned, "subscriptions");
-        not_restored.push(format!(
-            "the owners of {names}: they lack their grants in this cluster, or its upgrade is unfinished"
-        ));
-    }
     let copies = || originals.iter().filter_map(|original| Some((original, original.importing_in(&map)?)));
+    if !options.paused
+        && let Some(warning) = risks::starting_senders(copies().map(|(_, copy)| copy.id), &map)
+    {
+        warn(&warning);
+    }
     if let Some((_, copy)) = copies().next().filter(|_| options.topics.0.is_empty()) {
         not_restored.extend(catalog::copy_unowned(target, &*run.map(store).await?, copy.id).await?);
     }
@@ -192,7 +201,12 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     not_restored.extend(originals.iter().filter_map(|it| risks::dropped_schema(it, &newest)));
     each(complete().map(|(_, copy)| catalog::restart_clocks(target, &newest, copy, now_ms))).await?;
     each(complete().map(|(_, copy)| target.fence(copy))).await?;
-    each(complete().map(|(_, copy)| target.open(copy))).await?;
+    each(complete().map(|(_, copy)| target.open(copy, options.paused))).await?;
+    let opened = target.map_for_report(&newest).await;
+    let unowned = Vec::from_iter(copies().flat_map(|(original, copy)| owners::lost(original, copy.id, &opened)));
+    not_restored.extend(risks::lost_owners(&unowned));
+    let senders = complete().flat_map(|(_, copy)| senders::of_opened(copy.id, &newest, &opened, options.paused));
+    let senders = Vec::from_iter(senders);
     let names = |is_listed: &dyn Fn(&Original) -> bool| -> Vec<TopicName> {
         complete().filter(|(it, _)| is_listed(it)).map(|(it, _)| it.name.clone()).collect()
     };
@@ -203,6 +217,7 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
         blobs: blobs.imported,
         missing_blobs: blobs.missing,
         stopped: owners::stopped(&originals, &map),
+        senders,
         left_out: backup::left_out(run, &flags),
         time_ms: time_ms.unwrap_or_default(),
         topics: names(&|_| true),

@@ -80,6 +80,7 @@ mod stream_deletion;
 mod streams;
 mod subscribe;
 mod support;
+mod switches;
 mod teams;
 mod telemetry;
 mod terminal;

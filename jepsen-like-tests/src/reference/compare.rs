@@ -161,12 +161,20 @@ impl Run {
             );
         }
 
-        // Law 4: a closed cluster names what publishes without anybody's rights.
-        let ownerless = model.schedules.iter().filter(|(_, it)| model.is_closed && it.owner.is_none() && !it.is_paused);
-        for (name, _) in ownerless {
+        // Law 4: a closed cluster names what acts without anybody's rights.
+        let schedules =
+            model.schedules.iter().filter(|(_, it)| it.owner.is_none()).map(|(name, _)| ("schedule", *name));
+        let subscriptions = model.subscriptions.values().filter(|it| it.lacks_owner());
+        let subscriptions =
+            subscriptions.map(|it| (if it.route.is_some() { "route" } else { "subscription" }, it.name));
+        let ownerless = Vec::from_iter(schedules.chain(subscriptions));
+        if model.is_closed && !ownerless.is_empty() {
             let findings = self.driver.findings().await?;
-            if !findings.iter().any(|text| text.contains("schedule") && text.contains(&name.to_string())) {
-                all.fail("no finding names a schedule without an owner", name, findings);
+            for (kind, name) in ownerless {
+                let wanted = format!("{kind} {name} lacks an owner");
+                if !findings.iter().any(|text| text.contains(&wanted)) {
+                    all.fail(&format!("no finding names a {kind} without an owner"), name, &findings);
+                }
             }
         }
         Ok(())

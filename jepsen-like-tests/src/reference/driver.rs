@@ -149,7 +149,7 @@ impl Driver {
             Step::Restart {} => return self.restart().await,
             Step::Kill {} => return self.kill().await,
             Step::TransferLeaders { topic } => return self.transfer_leaders(topic).await,
-            Step::Copy { method } => return self.continue_in_copy(method).await,
+            Step::Copy { method, paused } => return self.continue_in_copy(method, paused).await,
 
             // The run does these itself, because each needs several comparisons.
             Step::Erase {} | Step::Wait {} | Step::Advance { .. } | Step::Audit {} => Ok(DONE),

@@ -180,7 +180,7 @@ fn operation_of(step: Step) -> u64 {
         Step::CreateSubscription { options, .. } => hash_of(&options.start),
         Step::Settle { action, .. } => hash_of(&action),
         Step::Seek { to, .. } => hash_of(&to),
-        Step::Copy { method } => hash_of(&method),
+        Step::Copy { method, paused } => hash_of(&(method, paused)),
         _ => 0,
     };
     hash_of(&(discriminant(&step), detail))

@@ -212,7 +212,7 @@ impl Model {
             Step::Restart {} => self.restart(),
             Step::Kill {} => self.kill(),
             Step::TransferLeaders { topic } => self.transfer_leaders(topic),
-            Step::Copy { method } => self.continue_in_copy(method),
+            Step::Copy { method, paused } => self.continue_in_copy(method, paused),
 
             // An erasure changes nothing that can be read, and the passing of time reaches the model by `advance_to`.
             Step::Erase {} | Step::Wait {} | Step::Advance { .. } | Step::Audit {} => Ok(Answer::Done),

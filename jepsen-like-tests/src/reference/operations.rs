@@ -326,6 +326,9 @@ pub(super) enum Step {
     /// Copies the cluster, and continues in the copy.
     Copy {
         method: CopyMethod,
+        /// Whether the schedules and push subscriptions start paused.
+        #[serde(default, skip_serializing_if = "Not::not")]
+        paused: bool,
     },
 
     /// Lets the pause after a failed attempt pass.

@@ -27,7 +27,8 @@ pub(super) fn changes_handled_messages(step: Step, before: &Model, after: &Model
                 && (has_handled_message(after, topic) || after.subscriptions_of(topic).next().is_some())
         }),
         _ => after.topics.keys().copied().any(|topic| {
-            let had_record = before.records_handled(topic) && step != Step::Copy { method: CopyMethod::OlderBackup };
+            let loses_record = matches!(step, Step::Copy { method: CopyMethod::OlderBackup, .. });
+            let had_record = before.records_handled(topic) && !loses_record;
             after.records_handled(topic) && !had_record && has_handled_message(after, topic)
         }),
     }

@@ -16,7 +16,19 @@ use crate::original::Original;
 use crate::owners::owners_in;
 use crate::placeholders::{Placeholders, last_gap};
 use crate::skipping::{self, Skip, Times};
-use crate::{Error, Result, Selection, catalog, each};
+use crate::{Error, Result, Selection, Sender, catalog, each, senders};
+
+/// How topics are promoted.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PromotionOptions {
+    /// Also promotes topics whose initial copy is incomplete.
+    pub force: bool,
+    /// Leaves this many offsets unused in each partition. `None`: an estimate of those that the source has used since
+    /// the last sync.
+    pub skip_offsets: Option<u64>,
+    /// Pauses the schedules and push subscriptions before they can run.
+    pub paused: bool,
+}
 
 /// The result of [`promote`].
 #[derive(Debug, Default)]
@@ -33,6 +45,8 @@ pub struct Promoted {
     pub unrecorded: Vec<TopicName>,
     /// The subscriptions that deliver nothing, because they are paused or an owner lacks a permission.
     pub stopped: Vec<SubscriptionName>,
+    /// The schedules and push subscriptions of the topics.
+    pub senders: Vec<Sender>,
 }
 
 /// The content of a promotion's catalog document, as JSON.
@@ -64,15 +78,18 @@ pub async fn promotions(target: &Client) -> Result<Vec<Status>> {
 }
 
 /// Permanently opens mirrored topics to publishers and subscribers, along with the destinations of their routes and
-/// dead letters, and the check topics of their half messages. Leaves `skip_offsets` offsets unused in each partition;
-/// `None`: an estimate of those that the source has used since the last sync.
+/// dead letters, and the check topics of their half messages.
 ///
 /// # Errors
 /// Without `force`, if a topic's initial copy is incomplete; then none is promoted. After any other error, call it
 /// again.
-pub async fn promote(target: &Client, topics: &Selection, force: bool, skip_offsets: Option<u64>) -> Result<Promoted> {
+pub async fn promote(target: &Client, topics: &Selection, options: PromotionOptions) -> Result<Promoted> {
+    let PromotionOptions { force, skip_offsets, paused } = options;
     let cluster = Cluster::new(target);
     let (map, _) = cluster.map().await?;
+    if paused {
+        senders::check_can_pause(&map)?;
+    }
     let all = Original::all(&map, None);
     topics.check("topic", all.iter().map(|it| &it.name))?;
     let mirrored = select(&cluster, topics.clone(), &all).await?;
@@ -112,9 +129,12 @@ pub async fn promote(target: &Client, topics: &Selection, force: bool, skip_offs
             Err(Error::Cluster(error)) if error.is(Reason::EtagMismatch) => {}
             outcome => outcome?,
         }
-        cluster.open(topic).await?;
+        cluster.open(topic, paused).await?;
         promoted.topics.push(row);
     }
+
+    let opened = cluster.map_for_report(&map).await;
+    promoted.senders = mirrored.iter().flat_map(|it| senders::of_opened(it.topic.id, &map, &opened, paused)).collect();
     Ok(promoted)
 }
 

@@ -1,15 +1,18 @@
 //! The ways in which a restored cluster is less safe or less complete than the original.
 
-use quorate_model::ClusterMap;
+use std::collections::BTreeMap;
+
 use quorate_model::level::JOBS_LEVEL;
 use quorate_model::meta::catalog::Kind;
+use quorate_model::meta::owned::OwnedResource;
+use quorate_model::{ClusterMap, TopicId};
 
 use super::Restorer;
 use crate::access::AccessSummary;
 use crate::cluster::groups;
 use crate::original::Original;
 use crate::settings::{binding, replication_factor};
-use crate::{Result, UPGRADE_TARGET};
+use crate::{Result, UPGRADE_TARGET, senders};
 
 /// Topics or subscriptions that a warning names.
 const NAMES_MAX: usize = 5;
@@ -134,7 +137,34 @@ pub(super) fn dropped_schema(original: &Original, target: &ClusterMap) -> Option
     Some(format!("the schema {} of the original; {remedy} {}", schema.name, original.name))
 }
 
-pub(super) fn listed(names: &[String], kind: &str) -> String {
+/// Warns of the schedules and push subscriptions that will start when these topics are opened.
+pub(super) fn starting_senders(topics: impl Iterator<Item = TopicId>, target: &ClusterMap) -> Option<String> {
+    let starting = topics.flat_map(|topic| senders::of_topic(topic, target)).filter(|it| !it.is_paused);
+    let names = Vec::from_iter(starting.map(|it| format!("{} {}", it.kind.noun(), it.name)));
+    (!names.is_empty()).then(|| {
+        format!(
+            "the end of this restore starts {}; if the original still runs, interrupt this command and run it again \
+             with --paused",
+            listed(&names, "schedules and push subscriptions")
+        )
+    })
+}
+
+/// Describes the owners that weren't restored. Each command that shows such resources gets a line of its own.
+pub(super) fn lost_owners(resources: &[OwnedResource]) -> Vec<String> {
+    let mut names = BTreeMap::<&str, Vec<String>>::new();
+    for OwnedResource { kind, name, .. } in resources {
+        let shown = if kind.is_subscription() { name.clone() } else { format!("{} {name}", kind.noun()) };
+        names.entry(kind.command()).or_default().push(shown);
+    }
+    let lines = names.into_iter().map(|(command, names)| {
+        let names = listed(&names, &format!("{command}s"));
+        format!("the owners of {names}: they lack their grants in this cluster, or its upgrade is unfinished")
+    });
+    lines.collect()
+}
+
+fn listed(names: &[String], kind: &str) -> String {
     let more = names.len().checked_sub(NAMES_MAX).filter(|more| *more > 0);
     names[..names.len().min(NAMES_MAX)].join(", ")
         + &more.map(|more| format!(" and {more} more {kind}")).unwrap_or_default()

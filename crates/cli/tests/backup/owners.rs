@@ -113,3 +113,23 @@ fn a_restored_pull_subscription_runs_although_its_creators_name_has_fewer_rights
     assert!(restored.err.contains("a.route is stopped") && !restored.err.contains("a.workers is"), "{}", restored.err);
     assert_eq!(target.by("a.lead", "sub a.workers --count 1 -o raw").ok().text(), "job\n");
 }
+
+#[test]
+fn a_closed_target_names_the_schedules_that_lose_their_owner_or_are_stopped() {
+    let (source, target) = (Teams::start(1), Teams::start(1));
+    for (key, team) in [("a.lead", "a"), ("b.lead", "b")] {
+        source.by(key, &format!("topic create {team}.reports --partitions 1")).ok();
+        source.by(key, &format!("schedule create {team}.yearly --topic {team}.reports --cron @yearly")).ok();
+    }
+    let backup = source.0.user().home().join("b").display().to_string();
+    source.by("admin", &format!("backup create {backup}")).ok();
+    // The target doesn't know the first owner, and knows the second without its permission.
+    for line in ["access revoke key:a.lead", "access key revoke a.lead", "access revoke key:b.lead"] {
+        target.by("admin", line).ok();
+    }
+
+    let notes = target.by("admin", &format!("restore {backup} --strict")).ok().err;
+    for text in ["the owners of schedule a.yearly:", "a.yearly now runs here", "b.yearly is paused or stopped"] {
+        assert!(notes.contains(text), "{notes}");
+    }
+}

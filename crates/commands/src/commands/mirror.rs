@@ -1,7 +1,7 @@
 //! `quorate mirror`: copies of another cluster's topics in this one.
 
 use super::backup::report_left_out;
-use super::restore::report_skipping;
+use super::restore::{report_senders, report_skipping};
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::Output;
@@ -9,7 +9,7 @@ use crate::stop;
 use crate::terminal::notice;
 use crate::values::exact_time;
 use clap::{Subcommand, value_parser};
-use quorate_archive::mirror::{self, Options, Status};
+use quorate_archive::mirror::{self, Options, PromotionOptions, Status};
 use quorate_archive::{SKIP_OFFSETS_MAX, Selection};
 use quorate_model::inventory::{Method, left_out};
 use std::collections::BTreeSet;
@@ -60,6 +60,9 @@ pub(crate) enum MirrorCommand {
         /// mirrored; 0 continues without a gap [default: 100,000 and twice the estimated loss]
         #[arg(long, value_name = "COUNT", value_parser = value_parser!(u64).range(..=SKIP_OFFSETS_MAX))]
         skip_offsets: Option<u64>,
+        /// Pause the topics' schedules and push subscriptions before they can run, because the source still runs them
+        #[arg(long)]
+        paused: bool,
     },
 }
 
@@ -93,9 +96,9 @@ impl MirrorCommand {
                     rows => show(&rows?, "topic", output),
                 }
             }
-            Self::Promote { topics, force, skip_offsets } => {
-                let done =
-                    mirror::promote(&connect.client()?, &Selection(topics.clone()), *force, *skip_offsets).await?;
+            Self::Promote { topics, force, skip_offsets, paused } => {
+                let options = PromotionOptions { force: *force, skip_offsets: *skip_offsets, paused: *paused };
+                let done = mirror::promote(&connect.client()?, &Selection(topics.clone()), options).await?;
                 show(&done.topics, "promoted", output)?;
                 for topic in &done.unrecorded {
                     notice!("warning: the catalog is full; note the end offsets of {topic}, which a failback needs");
@@ -108,6 +111,7 @@ impl MirrorCommand {
                         "note: subscription {name} is paused or stopped; `quorate subscription get {name}` says why"
                     );
                 }
+                report_senders(&done.senders);
                 report_left_out(&left_out(Method::Mirror, &[]));
                 report_skipping(done.skipped_offsets, &done.reusing_ids, *skip_offsets);
                 Ok(())

@@ -8,7 +8,7 @@ use crate::terminal::notice;
 use crate::values::{self, counted, exact_time};
 use clap::{Args, value_parser};
 use quorate_archive::restore::{self, Damage, Restored};
-use quorate_archive::{SKIP_OFFSETS_MAX, Selection, Store};
+use quorate_archive::{SKIP_OFFSETS_MAX, Selection, Sender, SenderState, Store};
 use quorate_client::TopicName;
 use std::time::Instant;
 
@@ -47,6 +47,9 @@ pub(crate) struct Restore {
     /// or if the run is incomplete or lacks blobs
     #[arg(long, conflicts_with = "skip_damaged")]
     strict: bool,
+    /// Pause the restored schedules and push subscriptions before they can run, as in a trial beside the original
+    #[arg(long)]
+    paused: bool,
 }
 
 impl Restore {
@@ -60,6 +63,7 @@ impl Restore {
             with_access: self.with_access,
             with_ca: self.with_ca,
             strict: self.strict,
+            paused: self.paused,
         };
         let (began, store) = (Instant::now(), self.from.open(Store::open).await?);
         let warn = |warning: &str| notice!("warning: {warning}");
@@ -91,6 +95,7 @@ impl Restore {
             notice!("note: restored {}", counted(done.blobs, "blob"));
         }
         done.stopped.iter().for_each(|what| notice!("note: subscription {what}"));
+        report_senders(&done.senders);
         for topic in &done.incomplete {
             notice!(
                 "warning: topic {topic} may lack messages of that time: it was deleted or trimmed before the next run"
@@ -114,6 +119,27 @@ impl Restore {
         done.not_restored.iter().for_each(|what| notice!("not restored: {what}"));
         report_left_out(&done.left_out);
         missing(&done).map_or(Ok(()), |(what, advice)| Err(Failure::partial(what).advise(advice)))
+    }
+}
+
+/// Names the schedules and push subscriptions of a copy, each with the command that its operator may need next.
+pub(super) fn report_senders(senders: &[Sender]) {
+    for Sender { kind, name, state } in senders {
+        let (noun, command) = (kind.noun(), kind.command());
+        match state {
+            SenderState::Started => notice!(
+                "note: {noun} {name} now runs here; if the original still runs, stop it there with \
+                 `quorate {command} pause {name}`"
+            ),
+            SenderState::Paused => {
+                notice!("note: {noun} {name} is paused; `quorate {command} resume {name}` starts it");
+            }
+            // The stopped subscriptions of all kinds have notes of their own.
+            SenderState::Stopped if kind.is_subscription() => {}
+            SenderState::Stopped => {
+                notice!("note: {noun} {name} is paused or stopped; `quorate {command} get {name}` says which");
+            }
+        }
     }
 }
 

@@ -222,7 +222,7 @@ impl Driver {
     }
 
     /// Copies the cluster into a new one, and kills the old one before the copy is opened.
-    pub(super) async fn continue_in_copy(&mut self, method: CopyMethod) -> Result<Reply, Mismatch> {
+    pub(super) async fn continue_in_copy(&mut self, method: CopyMethod, paused: bool) -> Result<Reply, Mismatch> {
         let (source, source_nodes) = (self.sdk_client()?, self.nodes());
         let topic_count = self.topic_names().await?.len();
         let access = self
@@ -238,7 +238,8 @@ impl Driver {
         let names = if method == CopyMethod::Mirror {
             self.mirror_until_synced(&source, &target, topic_count).await?;
             self.kill_nodes(source_nodes).await;
-            let promoted = Box::pin(mirror::promote(&target, &Selection::default(), false, None)).await;
+            let options = mirror::PromotionOptions { paused, ..mirror::PromotionOptions::default() };
+            let promoted = Box::pin(mirror::promote(&target, &Selection::default(), options)).await;
             format!("{:?}", promoted.map_err(|error| failure("a promotion that fails", error))?)
         } else {
             let (store, options) = (Store::in_memory(), backup::Options::default());
@@ -250,7 +251,8 @@ impl Driver {
             self.kill_nodes(source_nodes).await;
             let warnings = RefCell::new(String::new());
             let warn = |warning: &str| warnings.borrow_mut().push_str(warning);
-            let restored = Box::pin(restore::restore(&store, &target, &restore::Options::default(), warn)).await;
+            let options = restore::Options { paused, ..restore::Options::default() };
+            let restored = Box::pin(restore::restore(&store, &target, &options, warn)).await;
             format!("{:?} {}", restored.map_err(|error| failure("a restore that fails", error))?, warnings.borrow())
         };
         self.await_leaders().await?;

@@ -64,7 +64,7 @@ const OPERATIONS: &[(u32, Operation)] = &[
     (1, |_, _, _| Some(Step::Restart {})),
     (1, |_, _, _| Some(Step::Kill {})),
     (4, |_, _, topic| Some(Step::TransferLeaders { topic })),
-    (1, |it, _, _| Some(Step::Copy { method: it.pick(CopyMethod::ALL) })),
+    (1, |it, _, _| Some(Step::Copy { method: it.pick(CopyMethod::ALL), paused: it.one_in(3) })),
     (4, |_, model, _| model.retry_times_ms().any(|due_ms| due_ms > model.now_ms).then_some(Step::Wait {})),
     (5, |it, _, _| Some(Step::Advance { minutes: it.pick(&[30, 30, 120, 120, 1_500, 1_500, 11_520]) })),
 ];

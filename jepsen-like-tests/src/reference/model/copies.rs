@@ -49,7 +49,7 @@ impl Model {
     }
 
     /// Continues in a new, open cluster of one node. It has everything but the state that the inventory leaves out.
-    pub(super) fn continue_in_copy(&mut self, method: CopyMethod) -> Outcome {
+    pub(super) fn continue_in_copy(&mut self, method: CopyMethod, starts_paused: bool) -> Outcome {
         // The copy of a message that waits for a full queue may be published twice.
         unspecified_if(TopicName::ALL.iter().any(|topic| self.may_receive(*topic)))?;
         unspecified_if(Name::ALL.iter().any(|name| self.has_overdue_occurrence(*name)))?;
@@ -60,6 +60,9 @@ impl Model {
             self.forget_records()?;
         }
         self.pause_what_is_stopped();
+        if starts_paused {
+            self.pause_senders();
+        }
         self.forget_what_copies_cannot_say();
         let method = if method == CopyMethod::Mirror { Method::Mirror } else { Method::Backup };
         for kind in StateKind::ALL.iter().filter(|kind| kind.copied_by(method) != Copied::Yes) {
@@ -70,6 +73,13 @@ impl Model {
         }
         self.subscriptions.values_mut().for_each(|subscription| subscription.snapshot = None);
         self.kill()
+    }
+
+    /// `--paused` pauses the schedules and the push subscriptions, and nothing else.
+    fn pause_senders(&mut self) {
+        self.schedules.values_mut().for_each(|schedule| schedule.is_paused = true);
+        let pushes = self.subscriptions.values_mut().filter(|it| it.consumer == Consumer::Push);
+        pushes.for_each(|subscription| subscription.is_paused = true);
     }
 
     /// A subscription or schedule that a revocation has stopped is copied as paused. An open target keeps no owner.

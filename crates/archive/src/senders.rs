@@ -1,0 +1,68 @@
+//! The *senders* of a copy: its schedules and push subscriptions. They start without any client when their topic is
+//! opened, so their work is done twice while the original still runs.
+
+use std::collections::BTreeSet;
+
+use quorate_model::level::FINISH_PAUSED_LEVEL;
+use quorate_model::meta::owned::{OwnedKind, OwnedResource};
+use quorate_model::{ClusterMap, TopicId};
+use serde::Serialize;
+
+use crate::{Error, Result, UPGRADE_TARGET};
+
+/// A schedule or a push subscription of a restored or promoted topic.
+#[derive(Clone, Debug, Serialize)]
+pub struct Sender {
+    /// Its kind.
+    pub kind: OwnedKind,
+    /// Its name.
+    pub name: String,
+    /// Whether it runs.
+    pub state: SenderState,
+}
+
+/// The state of a [`Sender`] after its topic was opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SenderState {
+    /// It runs.
+    Started,
+    /// The restore or the promotion has paused it, as it was asked to.
+    Paused,
+    /// It was copied as paused, or its owner lacks a permission.
+    Stopped,
+}
+
+/// Fails if the target can't open a topic with its senders paused.
+pub(crate) fn check_can_pause(target: &ClusterMap) -> Result<()> {
+    let level = target.writable_level();
+    if level < FINISH_PAUSED_LEVEL {
+        let why = format!("--paused needs feature level {FINISH_PAUSED_LEVEL}, and this cluster has {level}");
+        return Err(Error::Refused(format!("{why}; {UPGRADE_TARGET}")));
+    }
+    Ok(())
+}
+
+pub(crate) fn of_topic(topic: TopicId, map: &ClusterMap) -> Vec<OwnedResource> {
+    let mut resources = map.owned_resources(Some(topic));
+    resources.retain(|it| it.kind.is_sender());
+    resources
+}
+
+/// Describes the senders of a topic that was opened between two maps. `paused`: the opening has paused them.
+pub(crate) fn of_opened(topic: TopicId, before: &ClusterMap, after: &ClusterMap, paused: bool) -> Vec<Sender> {
+    let copied_as_paused = of_topic(topic, before).into_iter().filter(|it| it.is_paused);
+    let copied_as_paused = BTreeSet::from_iter(copied_as_paused.map(|it| (it.kind, it.name)));
+
+    let senders = of_topic(topic, after).into_iter().map(|it| {
+        let state = if paused && !copied_as_paused.contains(&(it.kind, it.name.clone())) {
+            SenderState::Paused
+        } else if it.is_paused || it.is_stopped {
+            SenderState::Stopped
+        } else {
+            SenderState::Started
+        };
+        Sender { kind: it.kind, name: it.name, state }
+    });
+    senders.collect()
+}

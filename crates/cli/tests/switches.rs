@@ -1,0 +1,149 @@
+//! Schedules and pushes in a planned switch to a mirror, and in a copy that starts beside its original.
+
+#![allow(clippy::unwrap_used)]
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use crate::disasters::wait_for_sync;
+use crate::support::{Cluster, Running, at_least, eventually};
+
+/// A push endpoint that remembers the planned time of each post.
+struct Webhook {
+    url: String,
+    times: Arc<Mutex<Vec<i64>>>,
+    _runtime: Runtime,
+}
+
+impl Webhook {
+    fn start() -> Self {
+        let runtime = Runtime::new().unwrap();
+        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let url = format!("http://{}/", listener.local_addr().unwrap());
+
+        let times = Arc::new(Mutex::new(Vec::new()));
+        let received = Arc::clone(&times);
+        let app = axum::Router::new().fallback(|body: String| async move {
+            let post: Value = serde_json::from_str(&body).unwrap();
+            received.lock().push(planned_second(&post["message"]));
+        });
+        runtime.spawn(async { axum::serve(listener, app).await });
+        Self { url, times, _runtime: runtime }
+    }
+
+    fn times(&self) -> Vec<i64> {
+        self.times.lock().clone()
+    }
+}
+
+fn planned_second(message: &Value) -> i64 {
+    message["attributes"]["quorate.planned_time"].as_str().unwrap().parse::<jiff::Timestamp>().unwrap().as_second()
+}
+
+fn planned(cluster: &Cluster, topic: &str) -> Vec<i64> {
+    let messages = cluster.line(&format!("read {topic} --from earliest --exit -o json")).ok().objects();
+    messages.iter().map(planned_second).collect()
+}
+
+/// A cluster whose schedule `billing` feeds the push subscription `hook` and the route `forward`, once a second.
+fn source(webhook: &Webhook) -> Cluster {
+    let cluster = Cluster::start(1);
+    for line in [
+        "topic create ticks --partitions 1",
+        "topic create routed --partitions 1",
+        &format!("subscription create hook --topic ticks --push {}", webhook.url),
+        "route create forward --from ticks --to routed",
+        "schedule create billing --topic ticks --every 1s --missed all",
+    ] {
+        cluster.line(line).ok();
+    }
+    at_least("posts", 1, || webhook.times());
+    cluster
+}
+
+fn start_mirror(source: &Cluster, copy: &Cluster) -> Running {
+    copy.background(&format!("mirror run --sync-every 1s --from {}", source.servers().join(",")), "mirror.log")
+}
+
+/// Waits until `read` returns all of these seconds, and checks that it returns each of them once.
+#[track_caller]
+fn assert_each_once(expected: &[i64], read: impl Fn() -> Vec<i64>) {
+    let has_all = |times: &Vec<i64>| expected.iter().all(|second| times.contains(second));
+    let mut times = eventually("all occurrences arrive", || Some(read()).filter(has_all));
+    times.retain(|second| expected.contains(second));
+    times.sort_unstable();
+    assert_eq!(times, expected);
+}
+
+/// Follows the steps of docs/operating/mirrors.md.
+#[test]
+fn a_planned_switch_neither_repeats_nor_loses_an_occurrence() {
+    let webhook = Webhook::start();
+    let (old, new) = (source(&webhook), Cluster::start(1));
+    let mirror = start_mirror(&old, &new);
+
+    for name in ["hook", "forward"] {
+        old.line(&format!("subscription pause {name}")).ok();
+        let status = || old.line(&format!("subscription get {name} -o json")).ok().object();
+        eventually("nothing is in flight", || (status()["in_flight_messages"] == 0).then_some(()));
+    }
+    wait_for_sync(&new, "ticks");
+    wait_for_sync(&new, "routed");
+
+    let notes = new.line("mirror promote ticks --skip-offsets 0").ok().err;
+    assert!(notes.contains("schedule billing now runs here") && notes.contains("schedule pause billing"), "{notes}");
+    assert!(notes.contains("subscription hook is paused") && notes.contains("forward is paused"), "{notes}");
+    drop(mirror);
+
+    // An operator may be slow, so that both clusters publish the same occurrence.
+    let promoted_count = planned(&old, "ticks").len();
+    at_least("occurrences at the source", promoted_count + 1, || planned(&old, "ticks"));
+    old.line("schedule pause billing").ok();
+    new.line("subscription resume hook").ok();
+    new.line("subscription resume forward").ok();
+
+    let at_source = planned(&old, "ticks");
+    let expected = Vec::from_iter(at_source[0]..=at_source[at_source.len() - 1] + 1);
+    assert_each_once(&expected, || planned(&new, "ticks"));
+    assert_each_once(&expected, || planned(&new, "routed"));
+    assert_each_once(&expected, || webhook.times());
+}
+
+#[test]
+fn a_copy_names_its_schedules_and_pushes_and_can_start_them_paused() {
+    let webhook = Webhook::start();
+    let (original, promoted, restored) = (source(&webhook), Cluster::start(1), Cluster::start(1));
+    let backup = original.user().home().join("backup").display().to_string();
+    original.line(&format!("backup create {backup}")).ok();
+    let _mirror = start_mirror(&original, &promoted);
+    wait_for_sync(&promoted, "ticks");
+    wait_for_sync(&promoted, "routed");
+
+    let restore = format!("restore {backup} --strict");
+    for (copy, command) in [(&promoted, "mirror promote *"), (&restored, restore.as_str())] {
+        let notes = copy.line(&format!("{command} --paused")).ok().err;
+        assert!(notes.contains("schedule resume billing") && notes.contains("subscription resume hook"), "{notes}");
+        assert!(!notes.contains("now runs here") && !notes.contains("forward"), "{notes}");
+        assert_eq!(copy.line("schedule get billing -o json").ok().object()["state"], "paused");
+        assert_eq!(copy.line("subscription get hook -o json").ok().object()["paused"], true);
+    }
+    let copied = [&promoted, &restored].map(|copy| planned(copy, "ticks"));
+    let count = planned(&original, "ticks").len();
+    let expected = at_least("occurrences", count + 2, || planned(&original, "ticks"));
+    assert_each_once(&expected, || webhook.times());
+    assert_eq!([&promoted, &restored].map(|copy| planned(copy, "ticks")), copied);
+
+    let running = Cluster::start(1);
+    let output = running.line(&format!("{restore} -o json")).ok();
+    let started = json!([
+        { "kind": "schedule", "name": "billing", "state": "started" },
+        { "kind": "push_subscription", "name": "hook", "state": "started" },
+    ]);
+    assert_eq!(output.object()["senders"], started);
+    for text in ["starts schedule billing, push subscription hook", "`quorate subscription pause hook`"] {
+        assert!(output.err.contains(text), "{}", output.err);
+    }
+}
