@@ -140,6 +140,33 @@ fn a_schedule_publishes_as_its_owner_and_stops_at_a_revocation() {
 }
 
 #[test]
+fn closing_and_diagnose_name_what_has_no_owner_and_a_take_over_changes_only_the_owner() {
+    let cluster = Cluster::start(1);
+    for line in [
+        "topic create bills --partitions 1",
+        "subscription create billing --topic bills",
+        "schedule create billing --topic bills --every 14d --start 2900-03-01T09:00:00Z --paused --key k --data due \
+         -H from=test --priority 3 --missed all --missed-limit 7",
+    ] {
+        cluster.line(line).ok();
+    }
+    let get = || cluster.line("schedule get billing -o json").ok().object();
+    let mut expected = eventually("it has a status", || Some(get()).filter(|it| it["published_total"].is_u64()));
+    let teams = Teams::close(cluster);
+    let remedies = ["`quorate schedule update billing`", "`quorate subscription adopt billing`"];
+    let named_by = |command: &str| {
+        let notes = teams.by("admin", command).ok().err;
+        remedies.map(|remedy| notes.contains(remedy))
+    };
+    assert_eq!(named_by("access mode closed"), [true, true]);
+    assert_eq!(named_by("diagnose backlog --watch 1s"), [true, true]);
+
+    expected["owner"] = json!("key:admin");
+    assert_eq!(teams.by("admin", "schedule update billing -o json").ok().object(), expected);
+    assert_eq!(named_by("access mode closed"), [false, true]);
+}
+
+#[test]
 fn a_restored_and_a_promoted_schedule_continue_without_a_gap_or_a_repetition() {
     let (source, mirror, restored) = (ticking(1), Cluster::start(1), Cluster::start(1));
     let backup = source.user().home().join("backup").display().to_string();

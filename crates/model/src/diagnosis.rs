@@ -13,6 +13,7 @@ mod hardware;
 mod losses;
 mod nodes;
 mod open_transactions;
+mod owners;
 mod refusals;
 mod replicas;
 mod rule;
@@ -29,6 +30,7 @@ pub use self::compaction::{CleanupFacts, UnhandledFacts};
 pub use self::consumers::stopped;
 pub use self::facts::{Facts, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, SubscriptionFacts};
 pub use self::groups::UncommittedFacts;
+pub use self::owners::OwnerlessFacts;
 pub use self::refusals::RefusalFacts;
 pub use self::replicas::TWO_REPLICAS_WARNING;
 pub use self::rule::{Rule, RuleInfo, Severity};
@@ -144,6 +146,7 @@ impl Symptom {
                 settings::risky_dead_letters(facts),
                 nodes::omitted_series(facts),
                 consumers::dead_letters(facts),
+                owners::missing(facts),
             ]
             .concat(),
             Self::Duplicates => consumers::duplicates(facts),

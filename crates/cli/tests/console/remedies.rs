@@ -5,6 +5,7 @@ use serde_json::json;
 use super::browser::Browser;
 use super::{HOSTILE, get, open_as, post};
 use crate::support::Cluster;
+use crate::teams::Teams;
 
 const FINDINGS: &str = ".findings";
 
@@ -111,4 +112,28 @@ fn a_caller_without_the_role_gets_the_remedy_as_text() {
     cluster.line("access grant key:watcher owner --on workers").ok();
     browser.wait_for_buttons(FINDINGS, &["Resume"]);
     browser.assert_intact();
+}
+
+#[test]
+fn a_schedule_and_a_subscription_without_an_owner_are_taken_over() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create bills --partitions 1").ok();
+    cluster.line("subscription create workers --topic bills").ok();
+    cluster.line("schedule create billing --topic bills --every 14d --start 2900-03-01T09:00:00Z").ok();
+    let teams = Teams::close(cluster);
+    let browser = Browser::open(&teams.0.node(1).client, "");
+    browser.fill(&[("secret", teams.key("admin").as_str())]);
+    browser.press("Sign in");
+
+    // Findings of one kind share a line, which shows the first of them.
+    browser.wait_for("Schedule billing lacks an owner");
+    browser.submit("Take over", &[], "Take over");
+    browser.wait_for_buttons(FINDINGS, &["Take over"]);
+    browser.submit("Take over", &[], "Take over");
+    browser.wait_for("Nothing needs attention");
+    browser.assert_intact();
+
+    let schedule = teams.by("admin", "schedule get billing -o json").ok().object();
+    assert_eq!(json!([schedule["owner"], schedule["start_time"]]), json!(["key:admin", "2900-03-01T09:00:00.000Z"]));
+    assert_eq!(teams.by("admin", "subscription get workers -o json").ok().object()["owners"], json!(["key:admin"]));
 }

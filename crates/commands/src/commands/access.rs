@@ -1,5 +1,6 @@
 //! `quorate access`: API keys, grants, quotas and the access mode.
 
+mod owners;
 mod password;
 
 use crate::arguments::one_of;
@@ -185,7 +186,8 @@ struct UnavailableRow {
 
 impl AccessCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
-        let access = connect.client()?.access();
+        let client = connect.client()?;
+        let access = client.access();
         match self {
             AccessCommand::Mode { mode: None } => {
                 let row = ModeRow { mode: named(access.who_am_i().await?.mode) };
@@ -195,6 +197,7 @@ impl AccessCommand {
                 access.set_mode(*mode).await?;
                 if *mode == AccessMode::Closed {
                     warn_of_remaining_risks(&access).await?;
+                    owners::note_missing_owners(&client).await;
                 }
                 output.result(&ModeRow { mode: mode.to_string() }, || format!("the cluster is {mode}"))
             }

@@ -133,7 +133,7 @@ impl Diagnose {
                      `quorate topic compact {largest}` starts its compaction"
                 );
             }
-            let stopped = if is_asked { owners::stopped(&client).await } else { Vec::new() };
+            let stopped = if is_asked { owners::stopped(&client, seen.of_nodes.as_ref()).await } else { Vec::new() };
             let is_shown = |name: &str| self.symptom.is_none() || Symptom::from_str(name, false).ok() == self.symptom;
             for found in seen.of_nodes.iter().flat_map(|it| &it.notices).filter(|it| is_shown(&it.symptom)) {
                 notice!("note: {}; {}", found.cause, found.remedy);

@@ -38,7 +38,8 @@ pub(crate) enum ScheduleCommand {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Change a schedule. It then publishes with your permissions; a stopped one does so even without a change
+    /// Change a schedule, which then publishes with your permissions. Without options, take over a schedule that is
+    /// stopped or has no owner
     Update {
         /// Name of the schedule
         name: String,
@@ -99,6 +100,15 @@ impl ScheduleCommand {
                 } else {
                     done(with_warnings_shown(schedules.create(&spec).await?), "created")
                 }
+            }
+            Self::Update { name, settings } if settings.is_empty() => {
+                // Unlike a put, this fails instead of undoing a change that somebody else has made meanwhile.
+                let schedule = with_warnings_shown(schedules.create(&schedules.get(name).await?.spec).await?);
+                match &schedule.owner {
+                    Some(owner) => notice!("note: schedule {name} belongs to {owner}"),
+                    None => notice!("note: schedule {name} has no owner; use a key that may publish to its topic"),
+                }
+                done(schedule, "updated")
             }
             Self::Update { name, settings } => {
                 let spec = settings.applied_to(schedules.get(name).await?.spec).map_err(Failure::usage)?;

@@ -89,7 +89,7 @@ const grantRole = (access) => ({
  */
 const revokeRole = ({ caller, role, pattern }) => ({
   title: "Revoke a role",
-  text: `${caller} loses the role ${role} on ${pattern}. Its subscriptions and routes stop if they need that role.`,
+  text: `${caller} loses the role ${role} on ${pattern}. Its subscriptions, routes and schedules stop if they need it.`,
   submit: "Revoke",
   danger: true,
   async run() {

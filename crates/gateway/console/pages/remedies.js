@@ -1,5 +1,6 @@
 // Shows a finding with a button for each of its remedies that the console has a form for.
 
+import { path, request } from "../api/client.js";
 import { html } from "../preact.js";
 import { can, canAny } from "../state/caller.js";
 import { cluster } from "../state/cluster.js";
@@ -38,6 +39,20 @@ const PAGES_WITH_FORMS = new Map([
 const advises = ({ remedy }, words) => words.test(remedy);
 
 /**
+ * Makes the caller the only owner of a subscription or route.
+ * @param {string} name
+ * @returns {import("../ui/dialog.js").Form}
+ */
+const takeOverSubscription = (name) => ({
+  title: `Take over ${name}`,
+  text: "You become its only owner, and it reads and publishes with your permissions.",
+  submit: "Take over",
+  async run() {
+    await request(path`subscriptions/${name}`, { method: "PATCH", query: { adopt: true }, body: {} });
+  },
+});
+
+/**
  * @param {Finding} finding
  * @returns {Remedy[]}
  */
@@ -50,6 +65,11 @@ function subscriptionRemedies(finding) {
     SUBSCRIPTION_SETTINGS.includes(finding.kind) || advises(finding, /subscription update|change the URL/i);
   return [
     [finding.kind === "paused" && settings.paused && mayUpdate, "Resume", () => pauseOrResume(subscription)],
+    [
+      advises(finding, /subscription adopt/) && mayUpdate && can("topics.read", settings.topic),
+      "Take over",
+      () => takeOverSubscription(name),
+    ],
     [needsEdit && mayUpdate, "Edit subscription", () => editSubscription(subscription)],
     [
       advises(finding, /subscription delete/) && can("subscriptions.delete", name),
@@ -112,7 +132,11 @@ function scheduleRemedies(finding) {
   if (!name) return [];
   return [
     [advises(finding, /schedule update/) && mayPut(name, topic), "Take over", () => takeOverSchedule(name)],
-    [can("subscriptions.update", name), "Pause schedule", () => pauseOrResumeSchedule(name, false)],
+    [
+      finding.kind === "schedule_failing" && can("subscriptions.update", name),
+      "Pause schedule",
+      () => pauseOrResumeSchedule(name, false),
+    ],
   ];
 }
 

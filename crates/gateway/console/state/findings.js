@@ -18,14 +18,17 @@ import { cluster, workingSubscriptions } from "./cluster.js";
  * @property {number} [omitted] the number of those that the broker left out
  */
 
+/** The kinds of findings that can be about a schedule. */
+const SCHEDULE_KINDS = ["schedule_failing", "no_owner"];
+
 /**
- * The subject of `schedule_failing` is the topic. The command in its remedy names the schedule; unlike the cause, the
- * remedy holds no text that a client chose.
+ * The subject of a schedule's finding is the topic. The command in its remedy names the schedule; unlike the cause,
+ * the remedy holds no text that a client chose.
  * @param {Json} finding
  * @returns {string | undefined}
  */
 const scheduleOf = ({ kind, remedy }) =>
-  kind === "schedule_failing" ? remedy.match(/`quorate schedule \w+ ([^\s`]+)`/)?.[1] : undefined;
+  SCHEDULE_KINDS.includes(kind) ? remedy.match(/`quorate schedule \w+ ([^\s`]+)`/)?.[1] : undefined;
 
 /** @param {Json} finding */
 function linkOf(finding) {

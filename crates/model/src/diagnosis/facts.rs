@@ -57,6 +57,8 @@ pub struct Facts {
     pub ineffective_settings: BTreeMap<String, BTreeMap<String, String>>,
     /// The topics that enforce a schema which was deleted.
     pub deleted_schemas: Vec<String>,
+    /// The resources of a closed cluster that lack an owner.
+    pub ownerless: Vec<super::OwnerlessFacts>,
     /// The schedules that can't publish.
     pub schedules: Vec<super::ScheduleFacts>,
     /// The version of each node's time zone database, if a schedule has a time zone.

@@ -75,6 +75,8 @@ rules! {
     DeadLettersAtRisk = "dead_letters_at_risk", Notice, None;
     /// A closed cluster has refused a caller at least 10 times, the last time within 5 minutes.
     CallerRefused = "caller_refused", Notice, None;
+    /// In a closed cluster, a subscription, route or schedule has no owner, so no revocation stops it.
+    NoOwner = "no_owner", Notice, None;
     /// A caller has reached its share of a limit within the last 5 minutes.
     ShareReached = "share_reached", Notice, None;
     /// A group would lose its majority with one zone.

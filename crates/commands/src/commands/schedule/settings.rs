@@ -65,6 +65,25 @@ pub(crate) enum Policy {
 }
 
 impl Settings {
+    /// Whether no setting is given.
+    pub(crate) fn is_empty(&self) -> bool {
+        matches!(
+            self,
+            Self {
+                cron: None,
+                time_zone: None,
+                every: None,
+                start: None,
+                data: None,
+                task: None,
+                attributes: None,
+                priority: None,
+                missed: None,
+                missed_limit: None,
+            }
+        )
+    }
+
     pub(crate) fn new_schedule(&self, name: &str, topic: &str) -> Result<ScheduleSpec, String> {
         if self.cron.is_none() && self.every.is_none() {
             return Err("a schedule needs `cron`, such as '30 2 * * *', or `every`, such as 15m".to_owned());

@@ -125,6 +125,10 @@ fn provoke(rule: Rule) -> Option<Facts> {
             with(|it| it.time_zone_versions.extend([(NODE, "2026f".to_owned()), (NodeId::new(2), "2027a".to_owned())]))
         }
         Rule::ScheduleFailing => with(|it| it.schedules.push(crate::diagnosis::ScheduleFacts::default())),
+        Rule::NoOwner => with(|it| {
+            let kind = crate::meta::owned::OwnedKind::Schedule;
+            it.ownerless.push(crate::diagnosis::OwnerlessFacts { kind, name: name(), topic: name() });
+        }),
         Rule::SchemaDeleted => with(|it| it.deleted_schemas.push(name())),
         Rule::SeriesOmitted => with(|it| it.omitted_series.insert(NODE, 1)),
         Rule::LeasesExpired => metrics(r#"leases_lost_total{cause="expired",subscription="a"} 1"#),

@@ -7,9 +7,10 @@ use std::time::Duration;
 use futures::future::{FutureExt, OptionFuture};
 use quorate_model::access::{AccessMode, Permission};
 use quorate_model::diagnosis::{
-    self, Facts, Finding, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, RuleInfo, Severity, Subject,
-    SubscriptionFacts, Symptom, UncommittedFacts,
+    self, Facts, Finding, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, OwnerlessFacts, PendingFacts, RuleInfo,
+    Severity, Subject, SubscriptionFacts, Symptom, UncommittedFacts,
 };
+use quorate_model::meta::owned::{OwnedKind, OwnedResource};
 use quorate_model::meta::schedules::Timing;
 use quorate_model::names::REDRIVE_PREFIX;
 use quorate_model::partition::subscription::deliver::DeliveryLimit;
@@ -77,6 +78,7 @@ impl Session {
         let (reports, (), refused_callers, schedules) =
             tokio::join!(self.reports(&map, asked, deadline), adding, refused, schedules);
         facts.schedules = schedules.unwrap_or_default();
+        facts.ownerless = self.ownerless_facts(&map, &subscriptions, is_whole);
         facts.time_zone_versions = time_zone_versions(&map, &reports);
         facts.metrics = metrics_of(&reports);
         for topic in topics.iter().filter(|topic| topic.partition_count() > 1) {
@@ -145,6 +147,37 @@ impl Session {
         let name = SubscriptionName::parse(subscription)?;
         let found = map.subscription(name.as_str()).ok_or_else(|| ApiError::subscription_not_found(&name))?;
         Ok((Vec::new(), vec![found]))
+    }
+
+    /// The resources of a closed cluster that lack an owner: among the examined subscriptions, and with `is_whole`
+    /// among the others that the caller may see. Those of a standby don't run, and can't be taken over yet.
+    fn ownerless_facts(
+        &self,
+        map: &ClusterMap,
+        subscriptions: &[&Arc<SubscriptionInfo>],
+        is_whole: bool,
+    ) -> Vec<OwnerlessFacts> {
+        if map.access.mode != AccessMode::Closed {
+            return Vec::new();
+        }
+        let examined = BTreeSet::from_iter(subscriptions.iter().map(|it| it.name.as_str()));
+        let is_shown = |it: &OwnedResource| match it.kind {
+            OwnedKind::Schedule => {
+                let schedule = map.schedules().get_key_value(it.name.as_str());
+                is_whole && schedule.is_some_and(|(name, schedule)| self.sees_schedule(map, name, schedule))
+            }
+            OwnedKind::PushSubscription | OwnedKind::Route | OwnedKind::Subscription => {
+                examined.contains(it.name.as_str())
+            }
+        };
+
+        let only_topic = subscriptions.first().filter(|_| !is_whole).map(|it| it.topic);
+        let mut resources = map.owned_resources(only_topic);
+        resources.retain(|it| it.lacks_owner && !map.is_importing(it.topic) && is_shown(it));
+        let facts = resources.into_iter().filter_map(|OwnedResource { kind, name, topic, .. }| {
+            Some(OwnerlessFacts { kind, name, topic: map.topic_by_id(topic)?.name.to_string() })
+        });
+        facts.collect()
     }
 
     fn cleanup_facts(&self, topic: &TopicState, reports: &Reports) -> Vec<diagnosis::CleanupFacts> {
