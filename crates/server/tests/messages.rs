@@ -196,6 +196,107 @@ async fn messages_are_listed_by_search_criteria() {
     cluster.stop().await;
 }
 
+/// Publishes the numbers below `count`, each with a later publish time than the one before. Returns their ids.
+async fn publish_numbers(address: &str, count: u32, partition_of: fn(u32) -> u32) -> Vec<String> {
+    let mut ids = Vec::new();
+    for number in 0..count {
+        let sent = publish(address, "orders", Some(partition_of(number)), &[number.to_string().as_str()]).await;
+        ids.push(sent[0].message_id.clone());
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    ids
+}
+
+fn descending(numbers: std::ops::Range<u32>) -> Vec<String> {
+    numbers.rev().map(|number| number.to_string()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_are_listed_newest_first_across_partitions() {
+    let cluster = Cluster::start(3).await;
+    let address = cluster.place(1).client;
+    create(&address, "orders", 4).await;
+    subscribe(&address, "billing").await;
+    // Partition 0 gets most messages, partition 2 only the oldest, and partition 3 none.
+    let partition_of = |number: u32| if number < 3 { 2 } else { u32::from(number % 5 == 4) };
+    let ids = publish_numbers(&address, 40, partition_of).await;
+
+    let all = v1::ListMessagesRequest { topic: "orders".to_owned(), newest_first: true, ..Default::default() };
+    let data = async |request: v1::ListMessagesRequest| texts(&list(&address, &request).await.unwrap());
+    let with = || all.clone();
+    for page_size in [1, 7, 1_000] {
+        assert_eq!(data(v1::ListMessagesRequest { page_size, ..with() }).await, descending(0..40));
+    }
+    let filter = "offset == 0".to_owned();
+    assert_eq!(data(v1::ListMessagesRequest { filter, page_size: 1, ..with() }).await, ["4", "3", "0"]);
+    let start = position(Position::Offset(6));
+    assert_eq!(data(v1::ListMessagesRequest { start, partitions: vec![1, 2], ..with() }).await, ["39", "34"]);
+    let start = position(Position::Time(get(&address, &ids[10]).await.unwrap().publish_time.unwrap()));
+    let end_time = get(&address, &ids[20]).await.unwrap().publish_time;
+    assert_eq!(data(v1::ListMessagesRequest { start, end_time, page_size: 3, ..with() }).await, descending(10..20));
+
+    // Each status stays with its message, although the partitions alternate.
+    let mut client = messages(&address).await;
+    let subscription = "billing".to_owned();
+    let cancel = v1::CancelMessageRequest {
+        message_id: ids[34].clone(),
+        subscription: subscription.clone(),
+        even_if_running: false,
+    };
+    assert!(client.cancel_message(cancel).await.unwrap().into_inner().cancelled);
+    let states = vec![i32::from(v1::MessageState::Cancelled)];
+    assert_eq!(data(v1::ListMessagesRequest { subscription, states, ..with() }).await, ["34"]);
+
+    // Later messages and partitions don't change the rest of a list.
+    let first = client.list_messages(v1::ListMessagesRequest { page_size: 5, ..with() }).await.unwrap().into_inner();
+    assert!(first.newest_first);
+    nodes::grow(&address, "orders", 5).await;
+    publish_with_retries(&address, "orders", 3, "later").await;
+    publish_with_retries(&address, "orders", 4, "later").await;
+    let page_token = first.next_page_token;
+    assert_eq!(data(v1::ListMessagesRequest { page_token, ..with() }).await, descending(0..35));
+
+    let reason = async |request: v1::ListMessagesRequest| refusal(&list(&address, &request).await.unwrap_err()).1;
+    for token in ["at:0:1", "below:", "below:x", "below:ffffff", "below:0.0.0.0.0.0"] {
+        let page_token = token.to_owned();
+        assert_eq!(reason(v1::ListMessagesRequest { page_token, ..with() }).await, "INVALID_PAGE_TOKEN", "{token}");
+    }
+    let start = position(Position::Last(3));
+    assert_eq!(reason(v1::ListMessagesRequest { start, ..with() }).await, "INVALID_POSITION");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_newest_first_crosses_deleted_messages_and_limits_its_pages() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "orders", 1).await;
+    let numbers = Vec::from_iter((0..900).map(|number: u32| number.to_string()));
+    let sent = publish(&address, "orders", Some(0), &Vec::from_iter(numbers.iter().map(String::as_str))).await;
+    let ids = Vec::from_iter(sent.into_iter().map(|it| it.message_id));
+    assert_eq!(delete(&address, &ids[200..898]).await.unwrap(), (698, 0));
+    let before = position(Position::Offset(50));
+    let purge = v1::PurgeMessagesRequest { topic: "orders".to_owned(), before, partitions: Vec::new() };
+    let mut client = messages(&address).await;
+    client.purge_messages(purge).await.unwrap();
+
+    let all = v1::ListMessagesRequest { topic: "orders".to_owned(), newest_first: true, ..Default::default() };
+    assert_eq!(texts(&list(&address, &all).await.unwrap()), [descending(898..900), descending(50..200)].concat());
+
+    // Two of these messages fit into the 1 MiB of a page.
+    let large = "x".repeat(400 << 10);
+    for _ in 0..3 {
+        publish(&address, "orders", Some(0), &[large.as_str()]).await;
+    }
+    let mut request = all;
+    for newest in [vec![902, 901], vec![900, 899, 898, 199]] {
+        let page = client.list_messages(request.clone()).await.unwrap().into_inner();
+        assert_eq!(Vec::from_iter(page.messages.iter().take(4).map(|it| it.offset)), newest);
+        request.page_token = page.next_page_token;
+    }
+    cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_messages_are_removed_from_subscription_backlogs() {
     let cluster = Cluster::start(3).await;

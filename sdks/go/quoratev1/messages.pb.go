@@ -1223,7 +1223,12 @@ type ListMessagesRequest struct {
 	// `subscriptions.get` too, and feature level 5.
 	Subscription string `protobuf:"bytes,10,opt,name=subscription,proto3" json:"subscription,omitempty"`
 	// With `subscription`: only messages in one of these states. Empty: all.
-	States        []MessageState `protobuf:"varint,11,rep,packed,name=states,proto3,enum=quorate.v1.MessageState" json:"states,omitempty"`
+	States []MessageState `protobuf:"varint,11,rep,packed,name=states,proto3,enum=quorate.v1.MessageState" json:"states,omitempty"`
+	// Lists each partition from its end back to `start`, which can't be `last`, and merges the partitions by publish
+	// time. A partition's messages keep the order of their offsets, even where their producers' clocks disagree. With
+	// `end_time`, a partition's list begins below its first message of that time or later. Older nodes ignore this
+	// field, so check `newest_first` in the response.
+	NewestFirst   bool `protobuf:"varint,12,opt,name=newest_first,json=newestFirst,proto3" json:"newest_first,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1335,13 +1340,22 @@ func (x *ListMessagesRequest) GetStates() []MessageState {
 	return nil
 }
 
+func (x *ListMessagesRequest) GetNewestFirst() bool {
+	if x != nil {
+		return x.NewestFirst
+	}
+	return false
+}
+
 type ListMessagesResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Messages []*ReceivedMessage     `protobuf:"bytes,1,rep,name=messages,proto3" json:"messages,omitempty"`
 	// Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// With `subscription`: the status of each of `messages`.
-	Statuses      []*MessageStatus `protobuf:"bytes,3,rep,name=statuses,proto3" json:"statuses,omitempty"`
+	Statuses []*MessageStatus `protobuf:"bytes,3,rep,name=statuses,proto3" json:"statuses,omitempty"`
+	// Whether the node has listed the messages newest first.
+	NewestFirst   bool `protobuf:"varint,4,opt,name=newest_first,json=newestFirst,proto3" json:"newest_first,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1395,6 +1409,13 @@ func (x *ListMessagesResponse) GetStatuses() []*MessageStatus {
 		return x.Statuses
 	}
 	return nil
+}
+
+func (x *ListMessagesResponse) GetNewestFirst() bool {
+	if x != nil {
+		return x.NewestFirst
+	}
+	return false
 }
 
 type DeleteMessagesRequest struct {
@@ -1682,7 +1703,7 @@ const file_quorate_v1_messages_proto_rawDesc = "" +
 	"TraceEvent\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12.\n" +
 	"\x04time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x12\x16\n" +
-	"\x06detail\x18\x03 \x01(\tR\x06detail\"\x9e\x03\n" +
+	"\x06detail\x18\x03 \x01(\tR\x06detail\"\xc1\x03\n" +
 	"\x13ListMessagesRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n" +
 	"\n" +
@@ -1698,11 +1719,13 @@ const file_quorate_v1_messages_proto_rawDesc = "" +
 	"page_token\x18\t \x01(\tR\tpageToken\x12\"\n" +
 	"\fsubscription\x18\n" +
 	" \x01(\tR\fsubscription\x120\n" +
-	"\x06states\x18\v \x03(\x0e2\x18.quorate.v1.MessageStateR\x06states\"\xae\x01\n" +
+	"\x06states\x18\v \x03(\x0e2\x18.quorate.v1.MessageStateR\x06states\x12!\n" +
+	"\fnewest_first\x18\f \x01(\bR\vnewestFirst\"\xd1\x01\n" +
 	"\x14ListMessagesResponse\x127\n" +
 	"\bmessages\x18\x01 \x03(\v2\x1b.quorate.v1.ReceivedMessageR\bmessages\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x125\n" +
-	"\bstatuses\x18\x03 \x03(\v2\x19.quorate.v1.MessageStatusR\bstatuses\"8\n" +
+	"\bstatuses\x18\x03 \x03(\v2\x19.quorate.v1.MessageStatusR\bstatuses\x12!\n" +
+	"\fnewest_first\x18\x04 \x01(\bR\vnewestFirst\"8\n" +
 	"\x15DeleteMessagesRequest\x12\x1f\n" +
 	"\vmessage_ids\x18\x01 \x03(\tR\n" +
 	"messageIds\"J\n" +

@@ -40,7 +40,7 @@ type MessageServiceClient interface {
 	// Returns the history of a message in each subscription that the caller may see. The history is derived from the log,
 	// so it lasts as long as the message.
 	TraceMessage(ctx context.Context, in *TraceMessageRequest, opts ...grpc.CallOption) (*TraceMessageResponse, error)
-	// Lists the messages that match the request, partition by partition, in offset order.
+	// Lists the messages that match the request, partition by partition in offset order, or else newest first.
 	ListMessages(ctx context.Context, in *ListMessagesRequest, opts ...grpc.CallOption) (*ListMessagesResponse, error)
 	// Deletes messages. After the response, no subscription and no new read from a leader returns their data, even after
 	// a failover. A follower stops returning them once it has replicated the deletion. Messages already in flight to a
@@ -165,7 +165,7 @@ type MessageServiceServer interface {
 	// Returns the history of a message in each subscription that the caller may see. The history is derived from the log,
 	// so it lasts as long as the message.
 	TraceMessage(context.Context, *TraceMessageRequest) (*TraceMessageResponse, error)
-	// Lists the messages that match the request, partition by partition, in offset order.
+	// Lists the messages that match the request, partition by partition in offset order, or else newest first.
 	ListMessages(context.Context, *ListMessagesRequest) (*ListMessagesResponse, error)
 	// Deletes messages. After the response, no subscription and no new read from a leader returns their data, even after
 	// a failover. A follower stops returning them once it has replicated the deletion. Messages already in flight to a

@@ -1,5 +1,9 @@
 //! Lists the messages that match a query, in pages.
 
+mod cursor;
+mod newest;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -36,6 +40,13 @@ struct Wanted {
     without_data: bool,
 }
 
+/// A message as a page holds it.
+struct Listed {
+    message: v1::ReceivedMessage,
+    /// The fields from which the leader derives its state.
+    described: Message,
+}
+
 /// A page that is being filled.
 struct Page {
     size_max: usize,
@@ -58,7 +69,8 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::ListMessagesResponse, ApiError> {
         let size_max = paging::size_of(request.page_size)?;
-        let resume = resume(&request.page_token)?;
+        let newest_first = request.newest_first;
+        let resume = if newest_first { None } else { resume(&request.page_token)? };
         let start = convert::start_or_earliest(request.start, "start")?;
         let (topic, subscription) = self.listed(&request.topic, &request.subscription, &request.states).await?;
         self.check_audit(&topic.name)?;
@@ -82,7 +94,12 @@ impl Session {
             without_data: request.without_data,
         };
         let mut page = Page { size_max, scanned: 0, bytes: 0, messages: Vec::new(), described: Vec::new() };
+        let page_token = request.page_token.as_str();
         let reading = async {
+            if newest_first {
+                let filling = self.fill_newest_first(&mut page, partitions, &wanted, start, page_token, deadline);
+                return Box::pin(filling).await;
+            }
             for partition in partitions {
                 let fetch = match resume {
                     Some((index, _)) if partition.id.index < index => continue,
@@ -99,20 +116,28 @@ impl Session {
         };
         let next_page_token = deadline.limit(reading).await.map_err(|_| ApiError::expired())??;
         let Page { mut messages, described, .. } = page;
-        let mut statuses = Vec::new();
+        let mut statuses = Vec::<v1::MessageStatus>::new();
         if let Some(subscription) = subscription {
-            for run in described.chunk_by(|one, other| one.0 == other.0) {
-                let (partition, messages) =
-                    (self.cluster.partition(topic.id, run[0].0).await?, run.iter().map(|it| it.1).collect());
+            let mut by_partition = BTreeMap::<u32, Vec<usize>>::new();
+            for (position, (index, _)) in described.iter().enumerate() {
+                by_partition.entry(*index).or_default().push(position);
+            }
+            statuses.resize(described.len(), v1::MessageStatus::default());
+            for (index, positions) in by_partition {
+                let partition = self.cluster.partition(topic.id, index).await?;
+                let messages = positions.iter().map(|position| described[*position].1).collect();
                 let asked = Asked { partition, subscription: Arc::clone(&subscription), messages, is_own_task: false };
-                statuses.extend(self.statuses(&asked, First::Nothing, deadline).await?);
+                let found = self.statuses(&asked, First::Nothing, deadline).await?;
+                for (position, status) in positions.into_iter().zip(found) {
+                    statuses[position] = status;
+                }
             }
             let is_wanted =
                 |(_, it): &(_, v1::MessageStatus)| request.states.is_empty() || request.states.contains(&it.state);
             (messages, statuses) = messages.into_iter().zip(statuses).filter(is_wanted).unzip();
         }
         self.cluster.metrics.topic_out(topic.name.as_str(), &messages);
-        Ok(v1::ListMessagesResponse { messages, next_page_token, statuses })
+        Ok(v1::ListMessagesResponse { messages, next_page_token, statuses, newest_first })
     }
 
     /// The topic and the subscription that a request names.
@@ -178,6 +203,14 @@ impl Wanted {
         }
         matches
     }
+
+    fn listed(&self, partition: &Partition, offset: Offset, record: Record) -> Listed {
+        // A slice would keep its whole batch in memory.
+        let data = if self.without_data { Bytes::new() } else { Bytes::copy_from_slice(&record.data) };
+        let described = described(offset, &record, true);
+        let record = Record { data, ..record };
+        Listed { message: convert::received_message(partition.topic.as_str(), partition.id, offset, record), described }
+    }
 }
 
 impl Page {
@@ -212,18 +245,19 @@ impl Page {
 
     /// Adds a message, unless it would make the page too large. The first message always fits.
     fn take(&mut self, partition: &Partition, offset: Offset, record: Record, wanted: &Wanted) -> bool {
-        // A slice would keep its whole batch in memory.
-        let data = if wanted.without_data { Bytes::new() } else { Bytes::copy_from_slice(&record.data) };
-        let (described, record) = (described(offset, &record, true), Record { data, ..record });
-        let message = convert::received_message(partition.topic.as_str(), partition.id, offset, record);
-        let bytes = self.bytes + encoded_bytes(&message);
+        let listed = wanted.listed(partition, offset, record);
+        let bytes = self.bytes + encoded_bytes(&listed.message);
         if bytes > LIST_BYTES && !self.messages.is_empty() {
             return false;
         }
         self.bytes = bytes;
-        self.messages.push(message);
-        self.described.push((partition.id.index, described));
+        self.push(listed);
         true
+    }
+
+    fn push(&mut self, Listed { message, described }: Listed) {
+        self.described.push((message.partition, described));
+        self.messages.push(message);
     }
 }
 

@@ -456,6 +456,7 @@ class ListMessagesRequest(google.protobuf.message.Message):
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SUBSCRIPTION_FIELD_NUMBER: builtins.int
     STATES_FIELD_NUMBER: builtins.int
+    NEWEST_FIRST_FIELD_NUMBER: builtins.int
     topic: builtins.str
     ordering_key: builtins.str
     filter: builtins.str
@@ -463,6 +464,7 @@ class ListMessagesRequest(google.protobuf.message.Message):
     page_size: builtins.int
     page_token: builtins.str
     subscription: builtins.str
+    newest_first: builtins.bool
     @property
     def partitions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     @property
@@ -485,9 +487,10 @@ class ListMessagesRequest(google.protobuf.message.Message):
         page_token: builtins.str = ...,
         subscription: builtins.str = ...,
         states: collections.abc.Iterable[global___MessageState.ValueType] | None = ...,
+        newest_first: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["end_time", b"end_time", "start", b"start"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["end_time", b"end_time", "filter", b"filter", "ordering_key", b"ordering_key", "page_size", b"page_size", "page_token", b"page_token", "partitions", b"partitions", "start", b"start", "states", b"states", "subscription", b"subscription", "topic", b"topic", "without_data", b"without_data"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["end_time", b"end_time", "filter", b"filter", "newest_first", b"newest_first", "ordering_key", b"ordering_key", "page_size", b"page_size", "page_token", b"page_token", "partitions", b"partitions", "start", b"start", "states", b"states", "subscription", b"subscription", "topic", b"topic", "without_data", b"without_data"]) -> None: ...
 
 global___ListMessagesRequest = ListMessagesRequest
 
@@ -498,7 +501,9 @@ class ListMessagesResponse(google.protobuf.message.Message):
     MESSAGES_FIELD_NUMBER: builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
     STATUSES_FIELD_NUMBER: builtins.int
+    NEWEST_FIRST_FIELD_NUMBER: builtins.int
     next_page_token: builtins.str
+    newest_first: builtins.bool
     @property
     def messages(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[quorate.v1.message_pb2.ReceivedMessage]: ...
     @property
@@ -509,8 +514,9 @@ class ListMessagesResponse(google.protobuf.message.Message):
         messages: collections.abc.Iterable[quorate.v1.message_pb2.ReceivedMessage] | None = ...,
         next_page_token: builtins.str = ...,
         statuses: collections.abc.Iterable[global___MessageStatus] | None = ...,
+        newest_first: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["messages", b"messages", "next_page_token", b"next_page_token", "statuses", b"statuses"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["messages", b"messages", "newest_first", b"newest_first", "next_page_token", b"next_page_token", "statuses", b"statuses"]) -> None: ...
 
 global___ListMessagesResponse = ListMessagesResponse
 
