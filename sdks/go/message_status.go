@@ -140,6 +140,7 @@ type MessageQuery struct {
 	OrderingKey string
 	Filter      string // A CEL expression, as in WithFilter.
 	WithoutData bool   // Leaves Data empty.
+	NewestFirst bool   // Reads backwards down to Start, and merges the partitions by publish time.
 }
 
 // ListedMessage is a message with its status in a subscription.
@@ -148,8 +149,8 @@ type ListedMessage struct {
 	Status MessageStatus
 }
 
-// ListMessages iterates over the messages that a subscription takes, by partition and offset. It reads the topic, so it
-// takes longer the more messages that has. An error is the last item.
+// ListMessages iterates over the messages that a subscription takes, by default by partition and offset. It reads the
+// topic, so it takes longer the more messages that has. An error is the last item.
 func (c *Client) ListMessages(
 	ctx context.Context, subscription string, query MessageQuery,
 ) iter.Seq2[ListedMessage, error] {
@@ -162,6 +163,10 @@ func (c *Client) ListMessages(
 			page, err := c.messageService(0).ListMessages(ctx, request)
 			if err == nil && len(page.Statuses) != len(page.Messages) {
 				err = newError(ErrNotYetSupported, "the node has listed messages without their states")
+			}
+			if err == nil && query.NewestFirst && !page.NewestFirst {
+				err = newError(ErrNotYetSupported, "the node runs an older version, which can't list newest first").
+					with("field", "newest_first")
 			}
 			if err != nil {
 				yield(ListedMessage{}, err)
@@ -183,6 +188,7 @@ func (q MessageQuery) toWire(subscription string) *pb.ListMessagesRequest {
 	request := &pb.ListMessagesRequest{
 		Subscription: subscription, States: q.States, Partitions: q.Partitions, Start: q.Start.toWire(),
 		OrderingKey: q.OrderingKey, Filter: q.Filter, WithoutData: q.WithoutData, PageSize: 1000,
+		NewestFirst: q.NewestFirst,
 	}
 	if !q.Before.IsZero() {
 		request.EndTime = timestamppb.New(q.Before)

@@ -296,6 +296,7 @@ func TestMessagesAreListedByState(t *testing.T) {
 	pending := []quorate.MessageState{quorate.StateWaiting, quorate.StateScheduled}
 	for want, query := range map[string]quorate.MessageQuery{
 		"a:DONE b:CANCELLED c:WAITING d:SCHEDULED e:WAITING": {},
+		"e:WAITING d:SCHEDULED c:WAITING":                    {States: pending, NewestFirst: true},
 		"c:WAITING d:SCHEDULED e:WAITING":                    {States: pending},
 		"d:SCHEDULED e:WAITING":                              {Start: quorate.AtOffset(4), Partitions: []uint32{0}},
 		"c:WAITING":                                          {OrderingKey: "k"},
@@ -335,6 +336,18 @@ func TestAWrongQuestionAboutAMessageNamesItsField(t *testing.T) {
 	f.failsAt(errorOf(f.list("", quorate.MessageQuery{})), quorate.ErrInvalidName, "subscription")
 	f.fails(errorOf(f.list(f.name+"missing", quorate.MessageQuery{})), quorate.ErrSubscriptionNotFound)
 	f.fails(errorOf(f.list(f.name, quorate.MessageQuery{Filter: "("})), quorate.ErrInvalidFilter)
+}
+
+func TestAnOlderNodeListsNoMessagesNewestFirst(t *testing.T) {
+	f := setUp(t, beforeCalls(func(request any) {
+		if list, ok := request.(*pb.ListMessagesRequest); ok {
+			list.NewestFirst = false
+		}
+	}))
+	f.topic()
+	f.subscribe()
+	newest := quorate.MessageQuery{NewestFirst: true}
+	f.failsAt(errorOf(f.list(f.name, newest)), quorate.ErrNotYetSupported, "newest_first")
 }
 
 func TestAnOlderNodeListsNoMessagesByState(t *testing.T) {

@@ -78,6 +78,25 @@ fn a_list_by_revision_fails_where_a_node_of_0_4_0_would_give_another_order() {
 }
 
 #[test]
+fn a_list_newest_first_fails_where_a_node_of_0_4_0_would_give_the_oldest() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create jobs --partitions 1").ok();
+    cluster.line("subscription create workers --topic jobs").ok();
+    cluster.line("pub jobs first second third").ok();
+    let lists = ["jobs", "--subscription workers", "--subscription workers --state waiting"];
+    let lists = lists.map(|selection| format!("message ls {selection} --newest-first --count 2 -o json"));
+    for list in &lists {
+        let offsets = Vec::from_iter(cluster.line(list).ok().objects().iter().map(|it| it["offset"].as_u64()));
+        assert_eq!(offsets, [Some(2), Some(1)], "{list}");
+    }
+
+    let node = OlderNode::in_front_of(&cluster, "1877a60");
+    for list in &lists {
+        cluster.line(&format!("{list} --server {}", node.address)).fails(1, &["can't list messages newest first"]);
+    }
+}
+
+#[test]
 fn a_start_at_unhandled_jobs_says_how_to_reach_feature_level_5() {
     let cluster = Cluster::start(1);
     let node = OlderNode::in_front_of(&cluster, "a5b0f98");

@@ -8,6 +8,7 @@ use std::time::SystemTime;
 
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::message_service_client::MessageServiceClient;
+use quorate_types::Reason;
 use quorate_types::limits::DELETIONS_MAX;
 
 pub use self::status::{Cancellation, MessageState, MessageStatus, UnknownReason};
@@ -20,6 +21,9 @@ use crate::error::{Cause, ClientError};
 use crate::message::ReceivedMessage;
 use crate::reader::Start;
 use crate::wire::since_epoch_ms;
+
+/// The most messages that a node lists in one page.
+const PAGE_SIZE_MAX: u32 = 1_000;
 
 /// Looks up, lists and deletes individual messages; from [`Client::messages`]. To read many, use a
 /// [`Reader`](crate::Reader).
@@ -89,10 +93,16 @@ impl MessageQuery {
             ordering_key: self.ordering_key.clone(),
             filter: self.filter.clone(),
             without_data: self.without_data,
-            page_size: 1000,
+            page_size: PAGE_SIZE_MAX,
             page_token: page_token.unwrap_or_default(),
             ..Default::default()
         }
+    }
+
+    /// The request for the first page of the newest `limit` messages.
+    fn to_newest_first(&self, limit: usize) -> pb::ListMessagesRequest {
+        let page_size = u32::try_from(limit).unwrap_or(u32::MAX).clamp(1, PAGE_SIZE_MAX);
+        pb::ListMessagesRequest { newest_first: true, page_size, ..self.to_wire(None) }
     }
 }
 
@@ -139,16 +149,38 @@ impl Messages {
     /// # Errors
     /// As [`Messages::list`].
     pub async fn describe_all(&self, query: &MessageQuery, limit: usize) -> Result<Vec<MessageDetails>, ClientError> {
+        self.collect_pages(query.to_wire(None), limit).await
+    }
+
+    /// Like [`Messages::describe_all`], but lists the newest messages first, by publish time across all partitions.
+    /// The list ends at the query's `start`, which can't be [`Start::Last`].
+    ///
+    /// # Errors
+    /// As [`Messages::list`]; `NOT_YET_SUPPORTED` if the node runs 0.4.0 or an earlier release.
+    pub async fn describe_newest(
+        &self,
+        query: &MessageQuery,
+        limit: usize,
+    ) -> Result<Vec<MessageDetails>, ClientError> {
+        self.collect_pages(query.to_newest_first(limit), limit).await
+    }
+
+    async fn collect_pages(
+        &self,
+        mut request: pb::ListMessagesRequest,
+        limit: usize,
+    ) -> Result<Vec<MessageDetails>, ClientError> {
         let mut messages = Vec::new();
-        let mut next = None;
         loop {
-            let (page, token) = self.page_details(query, next).await?;
-            messages.extend(page);
-            next = token;
-            if messages.len() >= limit || next.is_none() {
+            let page = self.send_list(request.clone()).await?;
+            for message in page.messages {
+                messages.push(present(message)?);
+            }
+            if messages.len() >= limit || page.next_page_token.is_empty() {
                 messages.truncate(limit);
                 return Ok(messages);
             }
+            request.page_token = page.next_page_token;
         }
     }
 
@@ -157,19 +189,10 @@ impl Messages {
     /// # Errors
     /// As [`Messages::list`]; `INVALID_PAGE_TOKEN`.
     pub async fn page(&self, query: &MessageQuery, next: Option<String>) -> Result<MessagePage, ClientError> {
-        let (page, next) = self.page_details(query, next).await?;
-        Ok(MessagePage { messages: page.into_iter().map(|details| details.message).collect(), next })
-    }
-
-    /// Returns a page, and the token of the next.
-    async fn page_details(
-        &self,
-        query: &MessageQuery,
-        next: Option<String>,
-    ) -> Result<(Vec<MessageDetails>, Option<String>), ClientError> {
-        let pb::ListMessagesResponse { messages, next_page_token, .. } = self.send_list(query.to_wire(next)).await?;
-        let messages = messages.into_iter().map(present).collect::<Result<_, _>>()?;
-        Ok((messages, Some(next_page_token).filter(|token| !token.is_empty())))
+        let page = self.send_list(query.to_wire(next)).await?;
+        let messages = page.messages.into_iter().map(|wire| present(wire).map(|details| details.message));
+        let messages = messages.collect::<Result<_, _>>()?;
+        Ok(MessagePage { messages, next: Some(page.next_page_token).filter(|token| !token.is_empty()) })
     }
 
     async fn send_list(&self, request: pb::ListMessagesRequest) -> Result<pb::ListMessagesResponse, ClientError> {
@@ -180,7 +203,12 @@ impl Messages {
                 client.max_decoding_message_size(ANSWER_BYTES_MAX).list_messages(request).await
             })
         });
-        response.await.into_result()
+        let page = response.await.into_result()?;
+        if request.newest_first && !page.newest_first {
+            let text = "the node runs an older version, which can't list messages newest first";
+            return Err(ClientError::known(Reason::NotYetSupported, text).with_fact("field", "newest_first"));
+        }
+        Ok(page)
     }
 
     /// Deletes messages, so that no reader or subscription receives them. This also cancels a delayed message. The data

@@ -79,6 +79,8 @@ def test_a_list_selects_by_state_across_pages(client: Client) -> None:
     assert [(message.text, it.state) for message, it in found] == [("1", "cancelled"), ("later", "scheduled")]
     assert len(client.messages.list_by_state("workers", "waiting", limit=5_000)) == 1_000
     assert len(client.messages.list_by_state("workers", "waiting")) == 100
+    newest = client.messages.list_by_state("workers", limit=2, newest_first=True)
+    assert [(message.text, it.state) for message, it in newest] == [("later", "scheduled"), ("1000", "waiting")]
     for found in (
         client.messages.list_by_state("workers", start=1_001),
         client.messages.list_by_state("workers", filter='attributes.kind == "mail"'),

@@ -16,7 +16,7 @@ from quorate.testing import DevCluster
 from quorate.v1._reflection_pb2 import ReflectionRequest, ReflectionResponse
 
 UNKNOWN = {"queue", "partitioner", "messages", "max_deliveries_per_second", "weight", "maximum", "schemas", "unhandled"}
-UNKNOWN |= {"descriptor_set", "message_name", "compatibility", "states", "start_time"}
+UNKNOWN |= {"descriptor_set", "message_name", "compatibility", "states", "start_time", "newest_first"}
 UNKNOWN_RPCS = ("Watch", "Schedule", "GetMessageStatus", "CancelMessage")
 ROUTE = v1.Route(to=[v1.RouteDestination(topic="a"), v1.RouteDestination(topic="b", weight=2)])
 QUOTA = v1.SetQuotaRequest(quota=v1.Quota(schemas=1))
@@ -94,6 +94,7 @@ async def older(cluster: DevCluster, *failures: grpc.StatusCode) -> AsyncIterato
         ("compatibility", lambda it: it.schemas.put("order", "json", "{}", compatibility="backward")),
         ("compatibility", lambda it: it.schemas.check("order", "json", "{}", compatibility="forward")),
         ("states", lambda it: it.messages.list_by_state("workers", "dead")),
+        ("newest_first", lambda it: it.messages.list_by_state("workers", newest_first=True)),
         ("start_time", lambda it: it.schedules.put("bills", "jobs", interval=60, start=datetime.now(UTC))),
     ],
 )

@@ -9,7 +9,7 @@ use quorate_types::{Executed, Reason};
 use tokio::time::{sleep, timeout_at};
 
 use super::waits::POLL_PAUSE;
-use super::{MessageQuery, Messages, present};
+use super::{MessageQuery, Messages, PAGE_SIZE_MAX, present};
 use crate::call::{call, call_lasting};
 use crate::details::MessageDetails;
 use crate::error::ClientError;
@@ -191,10 +191,41 @@ impl Messages {
         query: &MessageQuery,
         limit: usize,
     ) -> Result<Vec<(MessageDetails, MessageStatus)>, ClientError> {
-        let (mut found, mut token) = (Vec::new(), None);
+        self.collect_by_state(subscription, states, query.to_wire(None), limit).await
+    }
+
+    /// Like [`Messages::list_by_state`], in the order of [`Messages::describe_newest`]. This reads the topic backwards
+    /// until it has found `limit` messages.
+    ///
+    /// # Errors
+    /// As [`Messages::describe_newest`]; `SUBSCRIPTION_NOT_FOUND`.
+    pub async fn list_newest_by_state(
+        &self,
+        subscription: &str,
+        states: &[MessageState],
+        query: &MessageQuery,
+        limit: usize,
+    ) -> Result<Vec<(MessageDetails, MessageStatus)>, ClientError> {
+        let mut request = query.to_newest_first(limit);
+        if !states.is_empty() {
+            // The node fills a page before it selects by state.
+            request.page_size = PAGE_SIZE_MAX;
+        }
+        self.collect_by_state(subscription, states, request, limit).await
+    }
+
+    async fn collect_by_state(
+        &self,
+        subscription: &str,
+        states: &[MessageState],
+        mut request: pb::ListMessagesRequest,
+        limit: usize,
+    ) -> Result<Vec<(MessageDetails, MessageStatus)>, ClientError> {
+        request.subscription = subscription.to_owned();
+        request.states = states.iter().map(|state| i32::from(*state)).collect();
+        let mut found = Vec::new();
         loop {
-            let (subscription, states) = (subscription.to_owned(), states.iter().map(|it| (*it).into()).collect());
-            let page = self.send_list(pb::ListMessagesRequest { subscription, states, ..query.to_wire(token) }).await?;
+            let page = self.send_list(request.clone()).await?;
             if page.statuses.len() != page.messages.len() {
                 let text = "the node can't tell the states of messages; upgrade it";
                 return Err(ClientError::known(Reason::NotYetSupported, text));
@@ -206,7 +237,7 @@ impl Messages {
                 found.truncate(limit);
                 return Ok(found);
             }
-            token = Some(page.next_page_token);
+            request.page_token = page.next_page_token;
         }
     }
 }

@@ -78,6 +78,9 @@ pub(crate) struct List {
     /// List only messages that match this CEL expression, such as 'attributes["region"] == "eu"'
     #[arg(long, value_name = "EXPRESSION", default_value = "", hide_default_value = true)]
     filter: String,
+    /// List the newest messages first, by publish time across all partitions, back to --from
+    #[arg(long)]
+    newest_first: bool,
     /// Maximum number of messages
     #[arg(short, long, default_value_t = 100)]
     count: usize,
@@ -162,7 +165,12 @@ impl List {
         let mut out = BufWriter::new(io::stdout());
         if let Some(subscription) = &self.subscription {
             let states = Vec::from_iter(self.state.iter().map(|state| (*state).into()));
-            for (message, status) in client.list_by_state(subscription, &states, &query, self.count).await? {
+            let found = if self.newest_first {
+                client.list_newest_by_state(subscription, &states, &query, self.count).await?
+            } else {
+                client.list_by_state(subscription, &states, &query, self.count).await?
+            };
+            for (message, status) in found {
                 messages::write_with_status(
                     &mut out,
                     &message,
@@ -172,7 +180,12 @@ impl List {
             }
             return Ok(out.flush()?);
         }
-        for message in client.describe_all(&query, self.count).await? {
+        let found = if self.newest_first {
+            client.describe_newest(&query, self.count).await?
+        } else {
+            client.describe_all(&query, self.count).await?
+        };
+        for message in found {
             messages::write_details(&mut out, &message, output.format)?;
         }
         Ok(out.flush()?)

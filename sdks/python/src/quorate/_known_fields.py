@@ -52,7 +52,9 @@ async def check_fields(
 def _required(request: Message) -> Message:
     """Returns the part of a request that its node must know."""
     if isinstance(request, v1.ListMessagesRequest):
-        return v1.ListMessagesRequest(subscription=request.subscription, states=request.states)
+        return v1.ListMessagesRequest(
+            subscription=request.subscription, states=request.states, newest_first=request.newest_first
+        )
     if isinstance(request, v1.PutScheduleRequest):
         if not request.schedule.HasField("start_time"):
             return v1.PutScheduleRequest()

@@ -162,12 +162,18 @@ class AsyncMessages:
         return Cancellation(response.cancelled, _status_of(response.status))
 
     async def list_by_state(
-        self, subscription: str, *states: MessageState, start: Start = "earliest", filter: str = "", limit: int = 100
+        self,
+        subscription: str,
+        *states: MessageState,
+        start: Start = "earliest",
+        filter: str = "",
+        limit: int = 100,
+        newest_first: bool = False,
     ) -> Sequence[tuple[ReceivedMessage, MessageStatus]]:
         """Returns up to `limit` messages of a subscription that are in one of the states, or in any, by partition.
 
         This reads the topic from `start` on, so it takes longer the more messages that has. A CEL `filter` selects
-        messages.
+        messages. With `newest_first`, it reads backwards down to `start`, and merges the partitions by publish time.
         """
         check_range("limit", limit, 1, math.inf)
         request = v1.ListMessagesRequest(
@@ -175,6 +181,7 @@ class AsyncMessages:
             states=_wire_states(states),
             start=position(start),
             filter=filter,
+            newest_first=newest_first,
             # The broker fills a page before it selects by state.
             page_size=_PAGE_SIZE_MAX if states else min(limit, _PAGE_SIZE_MAX),
         )
