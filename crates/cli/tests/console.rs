@@ -14,6 +14,7 @@ use browser::{Browser, ENTER, TAB};
 mod backlogs;
 mod browser;
 mod groups;
+mod last_runs;
 mod message_states;
 mod messages;
 mod payloads;

@@ -109,6 +109,13 @@ impl Browser {
         self.command("/refresh", &json!({}));
     }
 
+    /// Changes the width of the screen. `assert_intact` expects the initial width.
+    pub(super) fn set_width(&self, pixels: u32) {
+        let metrics = json!({ "width": pixels, "height": 800, "deviceScaleFactor": 1, "mobile": false });
+        self.command("/goog/cdp/execute", &json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": metrics }));
+        self.wait_until(&format!("innerWidth === {pixels}"));
+    }
+
     /// Types into the focused element.
     pub(super) fn type_keys(&self, keys: &str) {
         let press = |key: char| ["keyDown", "keyUp"].map(|kind| json!({ "type": kind, "value": key }));

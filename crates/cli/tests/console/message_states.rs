@@ -25,7 +25,7 @@ fn a_cancellation_says_whether_it_was_in_time() {
     post(&cluster, "subscriptions", &workers);
     cluster.run(&["pub", "jobs", "first", HOSTILE, "third"]).ok();
     cluster.line("pub jobs reminder --delay 1d").ok();
-    let browser = Browser::open(&cluster.node(1).client, "subscriptions/workers/messages");
+    let browser = Browser::open(&cluster.node(1).client, "subscriptions/workers/messages?order=oldest");
     browser.wait_for_column(STATE, &["waiting", "waiting", "waiting", "scheduled"]);
 
     // A worker takes the message after the page has listed it.
@@ -60,12 +60,29 @@ fn a_cancellation_says_whether_it_was_in_time() {
 
     browser.visit("subscriptions/workers");
     browser.press("2 cancelled");
-    browser.wait_for_column(DATA, &[HOSTILE, "reminder"]);
+    browser.wait_for_column(DATA, &["reminder", HOSTILE]);
     browser.press("all");
-    browser.wait_for_column(STATE, &["done", "cancelled", "waiting", "cancelled"]);
+    browser.wait_for_column(STATE, &["cancelled", "waiting", "cancelled", "done"]);
     browser.fill(&[("since", "2999-01-01T00:00")]);
     browser.press("Load");
     browser.wait_for("There are no messages");
+    browser.assert_intact();
+}
+
+#[test]
+fn jobs_are_listed_newest_first_across_partitions_unless_the_oldest_are_wanted() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create jobs --partitions 2").ok();
+    cluster.line("subscription create workers --topic jobs").ok();
+    for (data, partition) in [("first", 0), ("second", 1), ("third", 0), ("fourth", 1)] {
+        cluster.line(&format!("pub jobs {data} --partition {partition}")).ok();
+    }
+    let browser = Browser::open(&cluster.node(1).client, "subscriptions/workers/messages");
+    browser.wait_for_column(DATA, &["fourth", "third", "second", "first"]);
+    browser.wait_for("4 messages; the newest first");
+    browser.press("oldest");
+    browser.wait_for_column(DATA, &["first", "third", "second", "fourth"]);
+    browser.wait_for("4 messages; by partition, the oldest first");
     browser.assert_intact();
 }
 
@@ -74,8 +91,8 @@ fn a_search_by_state_stops_at_its_limit_and_is_continued() {
     let cluster = Cluster::start(1);
     cluster.line("topic create jobs --partitions 1").ok();
     cluster.line("subscription create workers --topic jobs").ok();
-    cluster.line("pub jobs filler --count 17000").ok();
     cluster.line("pub jobs reminder --delay 1d").ok();
+    cluster.line("pub jobs filler --count 17000").ok();
     let browser = Browser::open(&cluster.node(1).client, "subscriptions/workers/messages?state=scheduled");
     browser.wait_for("Nothing found so far");
     browser.press("Continue the search");

@@ -140,6 +140,71 @@ fn an_edit_keeps_the_message_and_overwrites_no_unseen_change() {
 }
 
 #[test]
+fn an_edit_keeps_changes_or_removes_the_start_of_an_interval() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create bills --partitions 1").ok();
+    let start = "2127-03-01T09:00:07.000Z";
+    put(&cluster, &json!({ "name": "billing", "topic": "bills", "interval": "14d", "start_time": start }));
+    let browser = Browser::open(&cluster.node(1).client, "schedules/billing");
+    browser.submit("Edit", &[("interval", "15d")], "Save");
+    browser.wait_for_no_dialog();
+    browser.wait_for("every 15d");
+    assert_eq!(get(&cluster, "schedule", "billing")["start_time"], start);
+
+    browser.submit("Edit", &[("start", "3100-01-01T00:00")], "Save");
+    wait_for_error(&browser, "start", "1970 to 2999");
+    browser.fill(&[("start", "2128-06-07T08:30")]);
+    browser.press("Save");
+    browser.wait_for("Start2128-06-07 08:30:00");
+    browser.visit("schedules");
+    browser.wait_for("every 15d from 2128-06-07 08:30:00");
+
+    browser.visit("schedules/billing");
+    browser.submit("Edit", &[("start", "")], "Save");
+    browser.wait_for_no_dialog();
+    assert_eq!(get(&cluster, "schedule", "billing")["start_time"], Value::Null);
+    browser.assert_intact();
+}
+
+#[test]
+fn a_misleading_timing_has_a_warning_in_the_preview_the_page_and_the_list() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create reports --partitions 1").ok();
+    let browser = Browser::open(&cluster.node(1).client, "topics/reports/schedules");
+    browser.submit("Create schedule", &[("name", "often"), ("cron", "*/90 * * * *")], "Preview");
+    browser.wait_for("you probably meant the interval 90m");
+    browser.press("Create");
+    browser.wait_for_no_dialog();
+    browser.wait_for("you probably meant the interval 90m");
+    browser.wait_for_tile("Dropped", "0");
+    browser.wait_for_tile("Skipped", "0");
+    browser.visit("schedules");
+    browser.wait_until("document.querySelector('td [title*=\"90m\"]').textContent === 'warning'");
+    browser.assert_intact();
+}
+
+#[test]
+fn the_list_fits_a_screen_of_1280_pixels_with_long_names_and_a_problem() {
+    let cluster = Cluster::start(1);
+    let topic = "accounting.quarterly_reports.requested";
+    cluster.line(&format!("topic create {topic} --partitions 1")).ok();
+    let mut schedule = json!({ "name": "accounting.schedule.reconcile_open_invoices", "topic": topic });
+    schedule["cron"] = json!("0,15,30,45 8-18 * * MON-FRI");
+    schedule["time_zone"] = json!("America/Argentina/Buenos_Aires");
+    put(&cluster, &schedule);
+    put(&cluster, &json!({ "name": "tick", "topic": topic, "interval": "1s", "message": { "data": "no JSON" } }));
+    let browser = Browser::open(&cluster.node(1).client, "schedules");
+    browser.wait_until("document.querySelector('td a[href*=messages]')");
+    post(&cluster, "schemas/report", &json!({ "type": "SCHEMA_TYPE_JSON_SCHEMA", "definition": "{}" }));
+    cluster.line(&format!("schema attach report {topic}")).ok();
+    browser.wait_for("failing");
+
+    browser.set_width(1280);
+    let hidden = "((it) => it.scrollWidth - it.clientWidth)(document.querySelector('.scroll'))";
+    assert_eq!(browser.evaluate(hidden), 0);
+}
+
+#[test]
 fn a_long_list_is_fetched_page_by_page() {
     let cluster = Cluster::start(1);
     cluster.line("topic create reports --partitions 1").ok();
@@ -196,11 +261,8 @@ fn a_stopped_schedule_is_taken_over_by_a_caller_who_sees_its_message() {
     cluster.line("topic create shop.reports --partitions 1").ok();
     let browser = open_as(&cluster, "leaver", "owner", "shop.*", "topics/shop.reports/schedules");
     let message = [("data", "/wA="), ("encoding", "data_base64"), ("attributes", "secret=1")];
-    browser.submit(
-        "Create schedule",
-        &[&[("name", "shop.yearly"), ("cron", "@yearly")], &message[..]].concat(),
-        "Create",
-    );
+    let timing = [("name", "shop.yearly"), ("timing", "interval"), ("interval", "365d"), ("start", "2127-03-01T09:00")];
+    browser.submit("Create schedule", &[&timing[..], &message[..]].concat(), "Create");
     browser.wait_for_no_dialog();
     browser.wait_for("Ownerkey:leaver");
     drop(browser);
@@ -209,6 +271,7 @@ fn a_stopped_schedule_is_taken_over_by_a_caller_who_sees_its_message() {
     let browser = open_as(&cluster, "heir", "operator", "*", "schedules/shop.yearly");
     browser.wait_for("its owner key:leaver lacks topics.publish");
     browser.wait_for("Seeing the message needs the role reader on shop.reports");
+    browser.wait_for("None while it can't publish");
     browser.wait_for_buttons("main", &[]);
     cluster.line("access grant key:heir owner --on shop.*").ok();
     browser.wait_for_buttons(".finding", &["Take over"]);
@@ -224,7 +287,7 @@ fn a_stopped_schedule_is_taken_over_by_a_caller_who_sees_its_message() {
     browser.press("Take over");
     browser.wait_for("Nothing needs attention");
     browser.visit("schedules/shop.yearly");
-    for text in ["Ownerkey:heir", "ff 00", "secret1"] {
+    for text in ["Ownerkey:heir", "ff 00", "secret1", "Start2127-03-01 09:00:00"] {
         browser.wait_for(text);
     }
     browser.assert_intact();

@@ -21,6 +21,7 @@ export const stateOf = ({ state = "unknown" }) => state.replace("MESSAGE_STATE_"
  * @property {string} subscription
  * @property {string} state empty for all
  * @property {string} since a publish time; empty for the start of the log
+ * @property {boolean} newestFirst
  */
 
 /**
@@ -28,24 +29,28 @@ export const stateOf = ({ state = "unknown" }) => state.replace("MESSAGE_STATE_"
  * @param {Selection} selection
  * @param {string} start a page token, or empty
  * @param {AbortSignal} signal
- * @returns {Promise<{messages: Json[], token: string}>} `token` is empty at the end
+ * @returns {Promise<{messages: Json[], token: string, isNewestFirst: boolean}>} `token` is empty at the end. A gateway
+ *   may be newer than its nodes, which then ignore `newestFirst`.
  */
-export async function listByState({ topic, subscription, state, since }, start, signal) {
+export async function listByState({ topic, subscription, state, since, newestFirst }, start, signal) {
   const wanted = {
     subscription,
+    newest_first: newestFirst,
     ...(state && { states: `MESSAGE_STATE_${state.toUpperCase()}` }),
     ...(since && { "start.time": new Date(since).toISOString() }),
   };
   const messages = [];
   let token = start;
   let requests = 0;
+  let isNewestFirst = false;
   do {
     /** @type {Json} */
     const query = { ...wanted, page_size: Math.min(PAGE_SIZE.min * 2 ** requests, PAGE_SIZE.max), page_token: token };
     const page = await request(path`topics/${topic}/messages`, { query });
     for (const [index, it] of page.messages.entries()) messages.push({ ...it, status: page.statuses[index] });
     token = page.next_page_token;
+    isNewestFirst = Boolean(page.newest_first);
     requests += 1;
   } while (token && messages.length < BATCH.messages && requests < BATCH.requests && !signal.aborted);
-  return { messages, token };
+  return { messages, token, isNewestFirst };
 }

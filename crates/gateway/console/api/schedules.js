@@ -20,9 +20,9 @@ export const putSchedule = async (schedule, options) =>
  * The fields that a put replaces. It would replace a hidden message with an empty one.
  * @param {Json} schedule
  */
-export function definitionOf({ name, topic, cron, time_zone, interval, message, missed, missed_limit }) {
+export function definitionOf({ name, topic, cron, time_zone, interval, start_time, message, missed, missed_limit }) {
   if (!message) throw new Error(`Your roles hide the message of ${name}, so you can't change the schedule.`);
-  return { name, topic, cron, time_zone, interval, message, missed, missed_limit };
+  return { name, topic, cron, time_zone, interval, start_time, message, missed, missed_limit };
 }
 
 /**

@@ -2,13 +2,13 @@
 
 import { RequestError, path, request } from "../api/client.js";
 import { checkUnchanged, definitionOf, getSchedule, putSchedule } from "../api/schedules.js";
-import { exactDuration, pairLines, parsePairs, time, timeIn } from "../format.js";
+import { capitalised, exactDuration, pairLines, parsePairs, time, timeIn } from "../format.js";
 import { editable } from "../messages/binary.js";
 import { html } from "../preact.js";
 import { navigate } from "../router.js";
 import { can } from "../state/caller.js";
 import { cluster } from "../state/cluster.js";
-import { link } from "../ui/parts.js";
+import { link, withCode } from "../ui/parts.js";
 
 /** @typedef {import("../ui/dialog.js").Form} Form */
 /** @typedef {import("../ui/dialog.js").Field} Field */
@@ -25,6 +25,7 @@ export const MISSED_POLICIES = [
 /** The forms' fields that are named differently in a request. */
 const FIELDS = new Map([
   ["time_zone", "zone"],
+  ["start_time", "start"],
   ["missed_limit", "limit"],
   ["message", "data"],
   ["data_base64", "data"],
@@ -36,7 +37,8 @@ const FIELDS = new Map([
  * @param {Error} error
  */
 function fieldOf(error) {
-  if (!(error instanceof RequestError)) return error.message.startsWith("Attributes: ") ? "attributes" : undefined;
+  // The form's own errors begin with the label of their field.
+  if (!(error instanceof RequestError)) return error.message.match(/^(Attributes|Start): /)?.[1].toLowerCase();
   // The path of any invalid name is `name`.
   if (error.reason === "TOPIC_NOT_FOUND" || error.message.startsWith("topic name ")) return "topic";
   const [first] = (error.metadata.field ?? "").replace(/^(schedule\.)?(message\.)?/, "").split(/[.[]/);
@@ -64,10 +66,35 @@ export function NextTimes({ schedule: { next_times: times, time_zone: zone } }) 
 }
 
 /**
+ * The broker's warnings about a timing that probably doesn't mean what was intended.
+ * @param {{schedule: Json}} props
+ */
+export const Warnings = ({ schedule: { warnings = [] } }) =>
+  warnings.map((/** @type {string} */ it) => html`<p class="notice warn">${withCode(capitalised(it))}</p>`);
+
+/**
+ * A time as the value of an input. Empty if there is none.
+ * @param {string | undefined} when
+ */
+const inputTime = (when) => (when ? time(when).replace(" ", "T") : "");
+
+/**
+ * @param {string} text the value of the field
+ * @param {string | undefined} known the start that the form began with
+ */
+function parseStart(text, known) {
+  if (!text) return undefined;
+  const start = new Date(text);
+  if (Number.isNaN(start.getTime())) throw new Error(`Start: "${text}" isn't a time in the years 1970 to 2999.`);
+  // When the clocks are put back, two times have the same text. An unchanged field must keep its time.
+  return start.getTime() === new Date(inputTime(known)).getTime() ? known : start.toISOString();
+}
+
+/**
  * @param {Json} schedule
  * @returns {Field[]}
  */
-function timingFields({ cron, time_zone, interval, missed, missed_limit }) {
+function timingFields({ cron, time_zone, interval, start_time, missed, missed_limit }) {
   const isCron = (/** @type {Record<string, string>} */ values) => values.timing === "cron";
   return [
     {
@@ -102,7 +129,16 @@ function timingFields({ cron, time_zone, interval, missed, missed_limit }) {
       label: "Interval",
       value: exactDuration(interval),
       required: true,
-      hint: "Such as `30s` or `2h`. The occurrences are its multiples since 1970, in UTC.",
+      hint: "Such as `30s`, `2h` or `14d`.",
+      when: (values) => !isCron(values),
+    },
+    {
+      name: "start",
+      label: "Start",
+      type: "datetime-local",
+      step: 1,
+      value: inputTime(start_time),
+      hint: "The first occurrence, in your time zone. Empty: the interval counts from 1970, in UTC.",
       when: (values) => !isCron(values),
     },
     { name: "missed", label: "Missed occurrences", value: missed, options: MISSED_POLICIES },
@@ -134,7 +170,7 @@ function messageFields(message) {
   const { text, isBase64 } = editable(message);
   const { attributes, priority } = message;
   return [
-    { name: "data", label: "Data", type: "textarea", value: text },
+    { name: "data", label: "Data", type: "textarea", value: text, hint: "A bus's task without data gets `null`." },
     {
       name: "encoding",
       label: "Encoding",
@@ -176,12 +212,14 @@ function parseJsonAttributes(text) {
 /**
  * The part of a definition that can change.
  * @param {Record<string, string>} values
- * @param {Json} known the message that the form began with
+ * @param {Json} schedule as the form began with it
  */
-function settingsOf(values, known) {
-  const { timing, cron, zone, interval, missed, limit, data, encoding, priority, attributes } = values;
+function settingsOf(values, { message: known, start_time }) {
+  const { timing, cron, zone, interval, start, missed, limit, data, encoding, priority, attributes } = values;
   return {
-    ...(timing === "cron" ? { cron, time_zone: zone.trim() } : { interval: interval.trim() }),
+    ...(timing === "cron"
+      ? { cron, time_zone: zone.trim() }
+      : { interval: interval.trim(), start_time: parseStart(start, start_time) }),
     missed,
     missed_limit: missed === MISSED_ALL ? Number(limit) : 0,
     message: {
@@ -194,10 +232,14 @@ function settingsOf(values, known) {
 }
 
 /** @param {Json} schedule as it would be */
-const previewOf = (schedule) =>
-  schedule.next_times.length > 0
-    ? html`<h3>Next times</h3><${NextTimes} schedule=${schedule} />`
-    : "The definition is valid. A paused schedule has no next times.";
+function previewOf(schedule) {
+  const none = schedule.paused ? "A paused schedule has no next times." : "The schedule has no next times.";
+  return html`
+    <${Warnings} schedule=${schedule} />
+    ${schedule.next_times.length > 0
+      ? html`<h3>Next times</h3><${NextTimes} schedule=${schedule} />`
+      : `The definition is valid. ${none}`}`;
+}
 
 /**
  * @param {string} topic the initial one, or empty
@@ -206,7 +248,7 @@ const previewOf = (schedule) =>
 export function createSchedule(topic) {
   const message = { data: "", attributes: {}, priority: 0 };
   const put = (/** @type {Record<string, string>} */ values, /** @type {boolean} */ isPreview) => {
-    const schedule = { name: values.name.trim(), topic: values.topic.trim(), ...settingsOf(values, message) };
+    const schedule = { name: values.name.trim(), topic: values.topic.trim(), ...settingsOf(values, { message }) };
     return putSchedule(schedule, { create_only: true, validate_only: isPreview });
   };
   const topics = [...cluster.topics.keys()].filter((it) => can("topics.publish", it));
@@ -236,7 +278,7 @@ export function editSchedule(schedule) {
   const { name, topic, message } = schedule;
   const put = async (/** @type {Record<string, string>} */ values, /** @type {boolean} */ isPreview) => {
     await checkUnchanged(schedule);
-    return putSchedule({ name, topic, ...settingsOf(values, message) }, { validate_only: isPreview });
+    return putSchedule({ name, topic, ...settingsOf(values, schedule) }, { validate_only: isPreview });
   };
   return {
     title: `Edit ${name}`,
@@ -275,7 +317,7 @@ export const pauseOrResumeSchedule = (name, isPaused) => ({
   title: `${isPaused ? "Resume" : "Pause"} ${name}`,
   text: isPaused
     ? "It continues with its next occurrence."
-    : "The occurrences until you resume it are neither published nor counted.",
+    : "The occurrences until you resume it are neither published nor counted. Those that are already due are dropped.",
   submit: isPaused ? "Resume" : "Pause",
   async run() {
     await request(path`schedules/${name}:${isPaused ? "resume" : "pause"}`, { body: {} });

@@ -1,4 +1,4 @@
-// A schedule: its status, next times, settings and message.
+// A schedule: its status, last run, next times, settings and message.
 
 import { hasReason } from "../api/client.js";
 import { getSchedule } from "../api/schedules.js";
@@ -11,9 +11,10 @@ import { Action } from "../ui/dialog.js";
 import { Card, ErrorBox, Facts, Header, Loading, Tiles, code, link } from "../ui/parts.js";
 import { usePolled } from "../ui/polling.js";
 import {
-  MISSED_POLICIES, NextTimes, deleteSchedule, editSchedule, mayPut, pauseOrResumeSchedule, runSchedule,
+  MISSED_POLICIES, NextTimes, Warnings, deleteSchedule, editSchedule, mayPut, pauseOrResumeSchedule, runSchedule,
   takeOverSchedule,
 } from "./schedule-forms.js";
+import { LastRun } from "./schedule-last-run.js";
 import { lastOf, statusBadge, timingOf } from "./schedules.js";
 
 /** @param {{schedule: Json}} props */
@@ -32,10 +33,11 @@ function Problem({ schedule: { name, topic, owner, status } }) {
 
 /** @param {{schedule: Json}} props */
 function Settings({ schedule }) {
-  const { name, topic, partition, message, missed, missed_limit: limit, owner, create_time } = schedule;
+  const { name, topic, partition, start_time, message, missed, missed_limit: limit, owner, create_time } = schedule;
   const rows = [
     ["Topic", [link("topics", topic), `, partition ${partition}`]],
     ["Timing", timingOf(schedule)],
+    Boolean(start_time) && ["Start", time(start_time)],
     ["Missed occurrences", [MISSED_POLICIES.find(([it]) => it === missed)?.[1], limit > 0 && ` of ${limit}`]],
     Boolean(message) && ["Ordering key", message.ordering_key || NONE],
     Boolean(message) && ["Priority", message.priority],
@@ -63,6 +65,12 @@ function Template({ schedule: { name, topic, message } }) {
     ${attributes.length > 0 && html`<${Card} title="Attributes"><${Facts} rows=${attributes} /><//>`}`;
 }
 
+/** @param {Json} schedule */
+function whyNoNextTimes({ paused, status }) {
+  if (paused) return "None while it is paused.";
+  return status?.problem ? "None while it can't publish." : "None.";
+}
+
 /** @param {{name: string}} props */
 export function SchedulePage({ name }) {
   const { data: schedule, error } = usePolled(() => getSchedule(name));
@@ -76,6 +84,8 @@ export function SchedulePage({ name }) {
   const tiles = [
     ["Published", count(status?.published_total), status?.last_planned_time && ["last for ", lastOf(schedule)]],
     ["Missed", count(status?.missed_total), "left out after downtime"],
+    ["Dropped", count(status?.dropped_total), "already due at a pause or a new timing"],
+    ["Skipped", count(status?.clock_skipped_total), "when the clocks were put forward"],
   ];
   return html`
     <${Header} title=${name} parent=${parent} about=${["Publishes to ", link("topics", topic), statusBadge(schedule)]}>
@@ -85,12 +95,14 @@ export function SchedulePage({ name }) {
     <//>
     <${ErrorBox} error=${error} />
     <${Problem} schedule=${schedule} />
+    <${Warnings} schedule=${schedule} />
     <${Tiles} tiles=${tiles} />
+    <${LastRun} schedule=${schedule} />
     <div class="columns">
       <div class="stack">
         <${Card} title="Next times">${times.length > 0
           ? html`<div class="trace"><${NextTimes} schedule=${schedule} /></div>`
-          : html`<p class="empty">${paused ? "None while it is paused." : "None."}</p>`}<//>
+          : html`<p class="empty">${whyNoNextTimes(schedule)}</p>`}<//>
         <${Settings} schedule=${schedule} />
       </div>
       <div class="stack"><${Template} schedule=${schedule} /></div>

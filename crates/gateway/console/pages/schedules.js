@@ -36,18 +36,25 @@ export function lastOf({ topic, status }) {
   return id && can("topics.read", topic) ? html`<a href=${href("messages", id)}>${time(planned)}</a>` : time(planned);
 }
 
+/** @param {Json} schedule */
+const timingCell = (schedule) => [
+  timingOf(schedule),
+  schedule.start_time && ` from ${time(schedule.start_time)}`,
+  schedule.warnings?.length > 0 && html`<span title=${schedule.warnings.join("\n")}>${badge("warning", "warn")}</span>`,
+];
+
 /** @type {import("../ui/table.js").Column<Json>} Shown only if a schedule on the page has a problem. */
-const PROBLEM_COLUMN = { title: "Problem", value: (it) => it.status?.problem || NONE, style: "wrapped" };
+const PROBLEM_COLUMN = { title: "Problem", value: (it) => it.status?.problem || NONE, style: "folded" };
 
 /** @type {import("../ui/table.js").Column<Json>[]} */
 const COLUMNS = [
-  { title: "Name", cell: (it) => link("schedules", it.name), style: "name" },
+  { title: "Name", cell: (it) => link("schedules", it.name), style: "name folded" },
   { title: "Status", cell: statusBadge },
   PROBLEM_COLUMN,
-  { title: "Next", value: ({ next_times: [next] }) => next && time(next) },
-  { title: "Timing", cell: timingOf, style: "name" },
-  { title: "Topic", cell: (it) => link("topics", it.topic), style: "clipped" },
-  { title: "Last", cell: lastOf },
+  { title: "Next", value: ({ next_times: [next] }) => next && time(next), style: "folded-time" },
+  { title: "Timing", cell: timingCell, style: "folded" },
+  { title: "Topic", cell: (it) => link("topics", it.topic), style: "folded" },
+  { title: "Last", cell: lastOf, style: "folded-time" },
   numeric("Published", (it) => it.status?.published_total),
 ];
 

@@ -2,28 +2,17 @@
 
 import { path, request } from "../api/client.js";
 import { listByState, stateOf } from "../api/message-states.js";
-import { NONE, counted, time } from "../format.js";
+import { counted } from "../format.js";
 import { useDecoding } from "../messages/decoding.js";
 import { preview } from "../messages/payload.js";
 import { html, useEffect, useMemo, useState } from "../preact.js";
 import { address, setQuery } from "../router.js";
 import { can } from "../state/caller.js";
 import { Action } from "../ui/dialog.js";
-import { Card, ErrorBox, badge } from "../ui/parts.js";
+import { STATE_COLUMN, STATE_LEVELS, attemptColumns, whyUnknown } from "../ui/message-status.js";
+import { Card, ErrorBox } from "../ui/parts.js";
 import { Table } from "../ui/table.js";
 import { PUBLISHED_COLUMN, messageKey } from "./topic-messages.js";
-
-/** @type {Map<string, "good" | "warn" | "bad" | "info" | "">} The states that can be selected, with their badges. */
-const LEVELS = new Map([
-  ["scheduled", ""],
-  ["waiting", ""],
-  ["running", "info"],
-  ["retrying", "warn"],
-  ["done", "good"],
-  ["dead", "bad"],
-  ["cancelled", ""],
-  ["expired", ""],
-]);
 
 const CANCELLABLE = ["scheduled", "waiting", "retrying"];
 
@@ -33,7 +22,6 @@ const REFUSALS = new Map([
   ["done", "Too late: the message was acknowledged."],
   ["dead", "Too late: the message became a dead letter."],
   ["expired", "Not cancelled: the message has expired."],
-  ["unknown", "Not cancelled: the message was removed, or the subscription doesn't take it."],
 ]);
 
 /**
@@ -53,6 +41,7 @@ export const cancelMessage = (subscription, id, onStatus) => ({
     onStatus?.(status);
     if (cancelled) return html`<p class="notice good">Cancelled in time: no further attempt begins.</p>`;
     const state = stateOf(status);
+    if (state === "unknown") return html`<p class="notice warn">Not cancelled. ${whyUnknown(status)}</p>`;
     return html`<p class="notice warn">${REFUSALS.get(state) ?? `Not cancelled: the message is ${state}.`}</p>`;
   },
 });
@@ -60,11 +49,9 @@ export const cancelMessage = (subscription, id, onStatus) => ({
 /** @type {import("../ui/table.js").Column<Json>[]} */
 const COLUMNS = [
   PUBLISHED_COLUMN,
-  { title: "State", cell: ({ status }) => badge(stateOf(status), LEVELS.get(stateOf(status))) },
+  STATE_COLUMN,
   { title: "Data", cell: preview, style: "clipped wide" },
-  { title: "Attempts", value: ({ status }) => status.attempts || undefined, style: "number" },
-  { title: "Due", value: ({ status }) => status.next_time && time(status.next_time) },
-  { title: "Last error", value: ({ status }) => status.last_error || NONE, style: "clipped" },
+  ...attemptColumns("clipped"),
 ];
 
 /**
@@ -72,8 +59,8 @@ const COLUMNS = [
  * @param {{selection: import("../api/message-states.js").Selection}} props
  */
 function MessageList({ selection }) {
-  const [{ messages, token, isLoading, error }, setList] = useState(
-    /** @type {{messages: Json[], token: string, isLoading?: boolean, error?: unknown}} */ ({
+  const [{ messages, token, isNewestFirst, isLoading, error }, setList] = useState(
+    /** @type {{messages: Json[], token: string, isNewestFirst?: boolean, isLoading?: boolean, error?: unknown}} */ ({
       messages: [],
       token: "",
       isLoading: true,
@@ -84,7 +71,7 @@ function MessageList({ selection }) {
     setList((it) => ({ ...it, isLoading: true }));
     try {
       const batch = await listByState(selection, token, abort.signal);
-      setList((it) => ({ messages: [...it.messages, ...batch.messages], token: batch.token }));
+      setList((it) => ({ ...batch, messages: [...it.messages, ...batch.messages] }));
     } catch (failure) {
       setList((it) => ({ ...it, isLoading: false, error: failure }));
     }
@@ -109,14 +96,17 @@ function MessageList({ selection }) {
   };
   const none = state ? `No message is ${state}.` : "There are no messages.";
   const empty = token || error ? "Nothing found so far." : none;
+  const order = isNewestFirst ? "the newest first" : "by partition, the oldest first";
   return html`
+    ${selection.newestFirst && isNewestFirst === false &&
+      html`<p class="notice warn">The node runs an older version, which lists only the oldest messages first.</p>`}
     <${Table} columns=${[...COLUMNS, { title: "", cell: action, style: "pinned" }]} rows=${messages}
       rowKey=${messageKey} empty=${isLoading ? "Searching…" : empty} />
     <${ErrorBox} error=${error} />
     ${(messages.length > 0 || token) && html`
       <div class="pager">
         <span class="quiet">
-          ${counted(messages.length, "message")}${token && " so far"}; by partition, the oldest first</span>
+          ${counted(messages.length, "message")}${token && " so far"}; ${order}</span>
         ${token && html`<button disabled=${isLoading} onClick=${load}>Continue the search</button>`}
       </div>`}`;
 }
@@ -125,6 +115,7 @@ function MessageList({ selection }) {
 export function SubscriptionMessages({ subscription: { name, settings } }) {
   const { query } = address();
   const [state, since] = [query.get("state") ?? "", query.get("since") ?? ""];
+  const newestFirst = query.get("order") !== "oldest";
   const [loads, setLoads] = useState(0);
   if (!can("topics.read", settings.topic))
     return html`<${Card}><p class="empty">Seeing the messages needs the role reader on ${settings.topic}.</p><//>`;
@@ -133,13 +124,18 @@ export function SubscriptionMessages({ subscription: { name, settings } }) {
     setQuery({ since: String(new FormData(/** @type {HTMLFormElement} */ (event.currentTarget)).get("since")) });
     setLoads(loads + 1);
   };
-  const selection = { topic: settings.topic, subscription: name, state, since };
+  const selection = { topic: settings.topic, subscription: name, state, since, newestFirst };
   return html`
     <${Card}>
       <form class="toolbar search" onSubmit=${onSubmit}>
         <div class="segments" role="group" aria-label="State">
-          ${["", ...LEVELS.keys()].map((it) => html`<button type="button" aria-pressed=${it === state}
+          ${["", ...STATE_LEVELS.keys()].map((it) => html`<button type="button" aria-pressed=${it === state}
             onClick=${() => setQuery({ state: it })}>${it || "all"}</button>`)}
+        </div>
+        <div class="segments" role="group" aria-label="Order">
+          <button type="button" aria-pressed=${newestFirst} onClick=${() => setQuery({ order: "" })}>newest</button>
+          <button type="button" aria-pressed=${!newestFirst}
+            onClick=${() => setQuery({ order: "oldest" })}>oldest</button>
         </div>
         <label class="time"><span>Published since</span>
           <input name="since" type="datetime-local" defaultValue=${since} /></label>

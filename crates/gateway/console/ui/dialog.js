@@ -11,6 +11,7 @@ import { ErrorBox, withCode } from "./parts.js";
  * @property {string} label
  * @property {string | number} [value] the initial value
  * @property {string} [type] of an input, or `textarea`
+ * @property {number} [step] of an input; 1 gives a time its seconds
  * @property {number} [rows] of a text area
  * @property {[value: string, label: string][]} [options] makes it a select
  * @property {string[]} [suggestions]
@@ -59,13 +60,13 @@ export function Dialogs() {
 
 /** @param {{field: Field, value: string, error?: Error, onInput: (value: string) => void}} props */
 function Input({ field, value, error, onInput }) {
-  const { name, label, type = "text", rows = 3, options, suggestions, hint, required, half } = field;
+  const { name, label, type = "text", step, rows = 3, options, suggestions, hint, required, half } = field;
   const handle = (/** @type {{currentTarget: HTMLInputElement}} */ event) => onInput(event.currentTarget.value);
   const shared = { name, required, value, onInput: handle, spellcheck: false, "aria-invalid": error && "true" };
   // Browsers ignore `off` for passwords, and would fill in the saved API key.
   const autocomplete = type === "password" ? "new-password" : "off";
-  let control = html`<input type=${type} autocomplete=${autocomplete} list=${suggestions && `${name}-list`}
-    ...${shared} />`;
+  let control = html`<input type=${type} step=${step} autocomplete=${autocomplete}
+    list=${suggestions && `${name}-list`} ...${shared} />`;
   if (type === "textarea") control = html`<textarea rows=${rows} ...${shared} />`;
   if (options)
     control = html`<select ...${shared}>${options.map(([it, text]) =>
