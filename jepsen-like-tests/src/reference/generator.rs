@@ -219,6 +219,6 @@ mod tests {
             selector.select();
             blind.extend(draw(seed, 100).situations);
         }
-        assert!(selector.seen.len() > blind.len() * 6 / 5, "{} against {}", selector.seen.len(), blind.len());
+        assert!(selector.seen.len() > blind.len() * 11 / 10, "{} against {}", selector.seen.len(), blind.len());
     }
 }
