@@ -22,7 +22,7 @@ pub(super) fn failing(facts: &Facts) -> Vec<Finding> {
         let remedy = if *is_stopped {
             format!("grant the permission again, or become its owner with `quorate schedule update {name}`")
         } else {
-            format!("remove that cause, and it continues by itself; or run `quorate schedule pause {name}`")
+            format!("remove that cause, and it continues by itself; `quorate schedule pause {name}` drops its backlog")
         };
         let cause = format!("schedule {name} can't publish to {topic}: {problem}");
         Subject::Topic(topic.clone()).found(Rule::ScheduleFailing, cause, remedy)

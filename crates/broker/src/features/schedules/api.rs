@@ -130,9 +130,8 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::PauseScheduleResponse, ApiError> {
         let (name, _) = self.changeable(&request.name, deadline).await?;
-        // A pause must also work while the clocks disagree. Without its time, what it drops isn't counted.
-        let has_time =
-            self.cluster.map.current().writable_level() >= SCHEDULE_DETAILS_LEVEL && !self.is_time_uncertain();
+        // A pause must also work while the clocks disagree. A wrong time changes only the count of dropped occurrences.
+        let has_time = self.cluster.map.current().writable_level() >= SCHEDULE_DETAILS_LEVEL;
         let pause = if has_time { ScheduleChange::PauseAt(self.now_ms()) } else { ScheduleChange::Pause };
         self.change_schedule(name.clone(), pause, deadline).await?;
         Ok(v1::PauseScheduleResponse { schedule: Some(self.described(name, deadline).await?) })

@@ -25,6 +25,10 @@ const SLEEP_MS_MAX: u64 = 1_000;
 /// The shortest time between two readings of a changed cluster map, each of which visits all schedules.
 const MAP_PAUSE: Duration = Duration::from_millis(200);
 
+/// The time after which every schedule's next occurrence is computed again, because the machine may have got a new time
+/// zone database.
+const REPLAN_MS: u64 = 5 * 60_000;
+
 const CLEANUP_PERIOD: Duration = Duration::from_secs(30);
 
 pub(crate) fn start(tasks: &Background, broker: &Arc<Broker>) {
@@ -45,13 +49,16 @@ async fn run(broker: Arc<Broker>) {
     let (cluster, timetable) = (&broker.cluster, &broker.timetable);
     let (mut maps, mut busy, mut visits) = (cluster.map.watch(), BTreeSet::new(), FuturesUnordered::new());
     let mut last_ms = 0;
+    let mut planned_ms = cluster.env.wall_clock_ms();
     loop {
         let map = Arc::clone(&maps.borrow_and_update());
         timetable.follow(&map);
         drop(map);
         let (now_ms, mut sleep_ms) = (cluster.env.wall_clock_ms(), SLEEP_MS_MAX);
-        if std::mem::replace(&mut last_ms, now_ms) > now_ms + LATE_AFTER_MS {
+        let has_clock_gone_back = std::mem::replace(&mut last_ms, now_ms) > now_ms + LATE_AFTER_MS;
+        if has_clock_gone_back || now_ms >= planned_ms + REPLAN_MS {
             timetable.wake_all();
+            planned_ms = now_ms;
         }
         // A clock that runs ahead would publish early, and count the occurrences in between as missed.
         if !cluster.env.is_time_uncertain() && cluster.accepting().is_ok() {

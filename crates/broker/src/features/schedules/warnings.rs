@@ -55,16 +55,17 @@ fn long_step(item: &str, field: &Field) -> Option<String> {
 }
 
 fn calendar_interval(seconds: u64) -> Option<String> {
-    let expression = match (seconds / MONTH_SECONDS, seconds % MONTH_SECONDS) {
-        _ if seconds == YEAR_SECONDS => "0 0 1 1 *".to_owned(),
-        (1, 0) => "0 0 1 * *".to_owned(),
-        (months @ 2.., 0) => format!("0 0 1 */{months} *"),
+    let meant = |expression: &str| format!("you probably meant the cron expression `{expression}`");
+    let advice = match (seconds / MONTH_SECONDS, seconds % MONTH_SECONDS) {
+        _ if seconds == YEAR_SECONDS => meant("0 0 1 1 *"),
+        (1, 0) => meant("0 0 1 * *"),
+        (months @ 2.., 0) if 12 % months == 0 => meant(&format!("0 0 1 */{months} *")),
+        (2.., 0) => "a cron expression can list the months, as in `0 0 1 JAN,JUN *`".to_owned(),
         _ => return None,
     };
     let days = seconds as f64 / DAY_SECONDS as f64;
     Some(format!(
-        "an interval doesn't follow the calendar: this one is {days:.2} days, so its day and hour drift; you probably \
-         meant the cron expression `{expression}`"
+        "an interval doesn't follow the calendar: this one is {days:.2} days, so its day and hour drift; {advice}"
     ))
 }
 
@@ -91,6 +92,7 @@ mod tests {
             (cron("0 0 * * */14"), "once a week", "`14d`"),
             (every("1month"), "30.44 days", "`0 0 1 * *`"),
             (every("3months"), "91.32 days", "`0 0 1 */3 *`"),
+            (every("5months"), "152.20 days", "list the months"),
             (every("1year"), "365.25 days", "`0 0 1 1 *`"),
         ] {
             let warnings = of(&timing);

@@ -71,7 +71,13 @@ impl Pending {
         let times = Times::of(&schedule.definition.timing)?;
         let local = details.local.filter(|local| local.since_ms == schedule.since_ms);
         let handled_ms = local.and_then(|local| times.instant_of(local.through_ms)).unwrap_or_default();
-        Ok(Some(pending(times, through_ms.max(handled_ms), None)))
+
+        // If the database puts that time of day earlier, the times in between have passed, as after a change of clocks.
+        let has_moved = local.is_some_and(|local| times.local_time(through_ms).is_some_and(|it| it > local.through_ms));
+        let passed = has_moved.then(|| times.count(handled_ms, through_ms)).flatten().map_or(0, |(count, _)| count);
+        let mut pending = pending(times, through_ms.max(handled_ms), None);
+        pending.details.clock_skipped = pending.details.clock_skipped.saturating_add(passed);
+        Ok(Some(pending))
     }
 
     /// The time of the first occurrence.
@@ -200,6 +206,17 @@ mod tests {
         let nightly = schedule(cron("0,30 2 * * *", "Europe/Berlin"), DAY + 12 * HOUR);
         assert_eq!(stored.visit(nightly, &[], DAY + 30 * HOUR), [DAY + 25 * HOUR]);
         assert_eq!((stored.details.clock_skipped, stored.progress.missed), (1, 0));
+    }
+
+    #[test]
+    fn the_times_of_day_that_another_database_puts_into_the_past_are_counted() {
+        let half_hourly = |zone: &str| schedule(cron("0,30 9-17 * * *", zone), DAY);
+        let mut stored = Stored::default();
+        assert_eq!(stored.visit(half_hourly("UTC"), &[], DAY + 9 * HOUR), [DAY + 9 * HOUR]);
+
+        let next_ms = DAY + 9 * HOUR + 30 * MINUTE;
+        assert_eq!(stored.visit(half_hourly("Africa/Lagos"), &[], next_ms), [next_ms]);
+        assert_eq!((stored.details.clock_skipped, stored.progress.missed), (2, 0));
     }
 
     #[test]
