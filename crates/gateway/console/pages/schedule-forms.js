@@ -295,7 +295,7 @@ export function editSchedule(schedule) {
 }
 
 /**
- * Makes the caller the owner of a schedule that a revocation has stopped.
+ * Makes the caller the owner of a schedule that is stopped or has no owner.
  * @param {string} name
  * @returns {Form}
  */
@@ -304,7 +304,7 @@ export const takeOverSchedule = (name) => ({
   text: "You become its owner, and it publishes its message with your permissions.",
   submit: "Take over",
   async run() {
-    await putSchedule(definitionOf(await getSchedule(name)));
+    await putSchedule(definitionOf(await getSchedule(name)), { create_only: true });
   },
 });
 

@@ -6,7 +6,7 @@ import { NONE, count, time } from "../format.js";
 import { Payload } from "../messages/payload.js";
 import { html, useMemo } from "../preact.js";
 import { href } from "../router.js";
-import { can } from "../state/caller.js";
+import { can, identity } from "../state/caller.js";
 import { Action } from "../ui/dialog.js";
 import { Card, ErrorBox, Facts, Header, Loading, Tiles, code, link } from "../ui/parts.js";
 import { usePolled } from "../ui/polling.js";
@@ -45,6 +45,8 @@ function Settings({ schedule }) {
     ["Created", time(create_time)],
   ];
   const actions = html`
+    ${!owner && message && identity.mode === "ACCESS_MODE_CLOSED" && mayPut(name, topic) &&
+      html`<${Action} form=${() => takeOverSchedule(name)}>Take over<//>`}
     ${message && mayPut(name, topic) && html`<${Action} form=${() => editSchedule(schedule)}>Edit<//>`}
     ${(can("subscriptions.delete", name) || can("topics.delete", topic)) &&
       html`<${Action} style="danger" form=${() => deleteSchedule(name)}>Delete<//>`}`;
