@@ -23,7 +23,7 @@ FRANZ_GO_FAILURES = {
 }
 KAFKA_PYTHON_FAILURES = {
     "test_alter_partition_reassignments": "AlterPartitionReassignments is refused",
-    "test_alter_replica_log_dirs": "AlterReplicaLogDirs is not offered",
+    "test_alter_replica_log_dirs": "AlterReplicaLogDirs is refused",
     "test_create_describe_delete_acls": "needs an ACL authorizer",
     "test_create_partitions": "assigns replicas to broker 0, and node ids start at 1",
     "test_describe_configs_broker_resource_returns_configs": "expects Kafka 3's source of advertised.listeners, not Kafka 4's",

@@ -91,7 +91,7 @@ impl Module<'_> {
     }
 
     fn add_field(&mut self, field: &Field, parts: &mut Parts) -> Result<(), String> {
-        let name = snake_case(&field.name);
+        let name = field_name(&field.name);
         let present = field.versions.within(self.offered);
         let nullable = field.nullable_versions.unwrap_or(Versions::NONE).within(present);
         let kind = self.type_of(field)?;
@@ -139,6 +139,7 @@ impl Module<'_> {
             "int16" => "i16",
             "int32" => "i32",
             "int64" => "i64",
+            "float64" => "f64",
             "string" => "String",
             "bytes" => "Bytes",
             "records" => "Records",
@@ -160,6 +161,11 @@ impl Module<'_> {
         }
         format!("matches!({of}.version(), {}..={})", versions.first, versions.last)
     }
+}
+
+/// The Rust name of a field. One of Kafka's names is a keyword.
+fn field_name(name: &str) -> String {
+    if name == "Match" { "r#match".to_owned() } else { snake_case(name) }
 }
 
 fn snake_case(name: &str) -> String {

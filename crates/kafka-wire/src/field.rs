@@ -73,7 +73,7 @@ impl From<Bytes> for Records {
     }
 }
 
-macro_rules! integers {
+macro_rules! numbers {
     ($($kind:ty),*) => {$(
         impl Field for $kind {
             fn read(from: &mut Reader) -> Result<Self, DecodeError> {
@@ -86,7 +86,7 @@ macro_rules! integers {
         }
     )*};
 }
-integers!(i8, i16, i32, i64);
+numbers!(i8, i16, i32, i64, f64);
 
 impl Field for bool {
     fn read(from: &mut Reader) -> Result<Self, DecodeError> {

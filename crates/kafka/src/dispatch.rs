@@ -44,6 +44,11 @@ pub(crate) fn is_for_leader(api: Api) -> bool {
         || matches!(api, Api::ShareFetch | Api::ShareAcknowledge)
 }
 
+/// Whether an API belongs to share groups, which need a feature level of their own.
+pub(crate) fn is_for_share_groups(api: Api) -> bool {
+    api.name().contains("Share")
+}
+
 /// Decodes a request, and returns the work that answers it. `None` for the APIs that the connection serves itself.
 pub(crate) fn start(api: Api, call: &Call, body: Bytes) -> Option<Result<BoxFuture<'_, Answer>, DecodeError>> {
     Some(match api {
@@ -74,6 +79,11 @@ pub(crate) fn start(api: Api, call: &Call, body: Bytes) -> Option<Result<BoxFutu
         Api::DeleteAcls => run(call, body, handlers::delete_acls),
         Api::ElectLeaders => run(call, body, handlers::elect_leaders),
         Api::AlterPartitionReassignments => run(call, body, handlers::alter_partition_reassignments),
+        Api::AlterReplicaLogDirs => run(call, body, handlers::alter_replica_log_dirs),
+        Api::DescribeClientQuotas => run(call, body, handlers::describe_client_quotas),
+        Api::AlterClientQuotas => run(call, body, handlers::alter_client_quotas),
+        Api::DescribeUserScramCredentials => run(call, body, handlers::describe_user_scram_credentials),
+        Api::AlterUserScramCredentials => run(call, body, handlers::alter_user_scram_credentials),
         Api::DescribeConfigs => run(call, body, handlers::describe_configs),
         Api::AlterConfigs => run(call, body, handlers::alter_configs),
         Api::DescribeLogDirs => run(call, body, handlers::describe_log_dirs),

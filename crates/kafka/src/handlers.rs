@@ -8,9 +8,10 @@ pub(crate) use self::describe_cluster::describe_cluster;
 pub(crate) use self::metadata::metadata;
 mod admin;
 pub(crate) use admin::{
-    alter_configs, alter_partition_reassignments, create_acls, create_missing_topic, create_partitions, create_topics,
-    delete_acls, delete_topics, describe_acls, describe_configs, describe_log_dirs, elect_leaders,
-    incremental_alter_configs, list_partition_reassignments,
+    alter_client_quotas, alter_configs, alter_partition_reassignments, alter_replica_log_dirs,
+    alter_user_scram_credentials, create_acls, create_missing_topic, create_partitions, create_topics, delete_acls,
+    delete_topics, describe_acls, describe_client_quotas, describe_configs, describe_log_dirs,
+    describe_user_scram_credentials, elect_leaders, incremental_alter_configs, list_partition_reassignments,
 };
 
 mod fetch;

@@ -33,7 +33,10 @@ pub(crate) use self::describe::describe_configs;
 pub(crate) use self::elect::elect_leaders;
 pub(crate) use self::partitions::create_partitions;
 pub(crate) use self::replicas::{describe_acls, describe_log_dirs, list_partition_reassignments};
-pub(crate) use self::unsupported::{alter_partition_reassignments, create_acls, delete_acls};
+pub(crate) use self::unsupported::{
+    alter_client_quotas, alter_partition_reassignments, alter_replica_log_dirs, alter_user_scram_credentials,
+    create_acls, delete_acls, describe_client_quotas, describe_user_scram_credentials,
+};
 
 /// The resource type of a topic.
 const TOPIC: i8 = 2;

@@ -5,6 +5,8 @@ use quorate_kafka_wire::messages::api_versions_response::{ApiVersion, FinalizedF
 use quorate_kafka_wire::{Api, ErrorCode};
 use quorate_model::level::{KAFKA_LEVEL, SHARE_GROUPS_LEVEL};
 
+use crate::dispatch::is_for_share_groups;
+
 /// KIP-848's consumer groups, and KIP-890's transactions.
 const FEATURES: [(&str, i16); 2] = [("group.version", 1), ("transaction.version", 2)];
 
@@ -35,7 +37,10 @@ pub(crate) fn api_versions(version: i16, offers_share_groups: bool) -> (i16, Api
         max_version_level: level,
     };
     let features = || FEATURES.into_iter().chain(offers_share_groups.then_some(SHARE_FEATURE));
-    let is_offered = |api: &&Api| offers_share_groups || !api.name().contains("Share");
+    // The heartbeat is offered even while the cluster refuses it. Otherwise librdkafka's share consumer would send
+    // nothing and wait in silence, and neither it nor the operator would learn of the unfinished upgrade.
+    let is_offered =
+        |api: &&Api| offers_share_groups || !is_for_share_groups(**api) || **api == Api::ShareGroupHeartbeat;
     let response = ApiVersionsResponse {
         api_keys: Api::ALL.iter().filter(is_offered).map(range).collect(),
         supported_features: features().map(supported).collect(),
