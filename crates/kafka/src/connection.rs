@@ -5,6 +5,7 @@
 mod budget;
 mod closing;
 mod frames;
+mod refusals;
 mod replies;
 mod requests;
 mod sasl;
@@ -134,7 +135,10 @@ impl Shared {
             // The client's certificate is known only after the handshake, which the first read completes.
             frames.begin(login_by).await?;
             let principal = Principal::new(&self.broker, connection, self.context.tokens.clone());
-            self.await_ready(&principal, listener).await?;
+            if let Err(closing) = self.await_ready(&principal, listener).await {
+                refusals::report_if_level_is_too_low(&principal, frames).await;
+                return Err(closing);
+            }
             Ok(principal)
         };
         match self.context.draining.run_until_cancelled(opening).await.unwrap_or(Err(Closing::Shutdown)) {

@@ -10,6 +10,7 @@ pub mod dead_letter_paths;
 mod facts;
 mod groups;
 mod hardware;
+mod kafka_clients;
 mod losses;
 mod nodes;
 mod open_transactions;
@@ -29,7 +30,8 @@ use crate::ids::NodeId;
 pub use self::compaction::{CleanupFacts, UnhandledFacts};
 pub use self::consumers::stopped;
 pub use self::facts::{Facts, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, SubscriptionFacts};
-pub use self::groups::UncommittedFacts;
+pub use self::groups::{DeadLetterReaderFacts, UncommittedFacts};
+pub use self::kafka_clients::{ClientRefusal, RefusedClientFacts};
 pub use self::owners::OwnerlessFacts;
 pub use self::refusals::RefusalFacts;
 pub use self::replicas::TWO_REPLICAS_WARNING;
@@ -126,6 +128,7 @@ impl Symptom {
                 replicas::in_one_zone(facts),
                 replicas::behind(facts),
                 refusals::repeated(facts),
+                kafka_clients::refused(facts),
                 nodes::versions(facts),
                 nodes::held_upgrade(facts),
                 schedules::failing(facts),
@@ -149,7 +152,7 @@ impl Symptom {
                 owners::missing(facts),
             ]
             .concat(),
-            Self::Duplicates => consumers::duplicates(facts),
+            Self::Duplicates => [consumers::duplicates(facts), groups::reading_dead_letters(facts)].concat(),
             Self::Transactions => {
                 [consumers::transactions(facts), consumers::sagas(facts), open_transactions::faults(facts)].concat()
             }

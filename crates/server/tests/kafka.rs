@@ -6,10 +6,12 @@ mod addresses;
 mod admin;
 mod connections;
 mod consumer_protocol;
+mod dead_letter_topics;
 mod groups;
 mod log;
 mod metadata;
 mod records;
+mod refusals;
 mod security;
 mod share;
 mod transactions;
@@ -22,10 +24,13 @@ use quorate_kafka_wire::messages::{
     MetadataRequest, MetadataResponse, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest,
 };
 use quorate_kafka_wire::{ErrorCode, Uuid};
+use quorate_proto::v1;
+use quorate_proto::v1::diagnostics_service_client::DiagnosticsServiceClient;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use crate::nodes::{Cluster, create, eventually};
+use crate::access::with_key;
+use crate::nodes::{Cluster, channel, create, eventually};
 
 /// A connection to a node.
 pub(crate) type Kafka = Client<TcpStream>;
@@ -95,6 +100,13 @@ pub(crate) async fn leader(cluster: &Cluster, topic: &str, partition: usize) -> 
 /// Connects to the node that leads a partition.
 pub(crate) async fn connect_to_leader(cluster: &Cluster, topic: &str, partition: usize) -> Kafka {
     connect(&cluster.place(leader(cluster, topic, partition).await).client).await
+}
+
+/// The causes of the notices of one kind that `Diagnose` shows to a key. The key is empty in an open cluster.
+async fn notices(address: &str, key: &str, kind: &str) -> Vec<String> {
+    let mut client = DiagnosticsServiceClient::new(channel(address).await);
+    let response = client.diagnose(with_key(key, v1::DiagnoseRequest::default())).await.unwrap().into_inner();
+    response.notices.into_iter().filter(|notice| notice.kind == kind).map(|notice| notice.cause).collect()
 }
 
 /// Starts one node with these topics, each of one partition. Returns its address and a connection.

@@ -13,6 +13,7 @@ use crate::delivery::dispatch::Dispatch;
 use crate::features::diagnostics::engine::DiagnosticsEngine;
 use crate::features::diagnostics::engine::exports::RecentExports;
 use crate::features::diagnostics::engine::history::SampleHistory;
+use crate::features::diagnostics::engine::refused_clients::RefusedClients;
 use crate::features::kafka::engine::KafkaEngine;
 use crate::features::kafka::engine::coordinator::Coordinators;
 use crate::features::kafka::engine::share_sessions::ShareSessions;
@@ -78,6 +79,7 @@ impl Broker {
             diagnostics: DiagnosticsEngine {
                 samples: SampleHistory::new(cluster.env.wall_clock_ms()),
                 exports: RecentExports::default(),
+                refused_clients: RefusedClients::default(),
                 diagnoses: tokio::sync::Semaphore::new(DIAGNOSES_MAX),
                 settings: settings.shown.clone(),
             },

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_model::access::{AccessMode, Caller as Identity};
+use quorate_model::diagnosis::ClientRefusal;
 use quorate_model::{ClusterMap, GroupId, NodeId, Reason, TopicState};
 
 use super::broker::Broker;
@@ -124,6 +125,12 @@ impl Principal {
         }
         self.broker.access.await_first_refresh().await;
         if self.is_unknown() { self.broker.access.check(&self.caller, &|_| {}, false).await } else { Ok(()) }
+    }
+
+    /// Reports a refused request to the operator, in the log and in `quorate diagnose`. `client_id` may be any text
+    /// that the client has sent. `request` is shown as it is.
+    pub fn report_refusal(&self, client_id: &str, request: &str, refusal: ClientRefusal) {
+        self.broker.diagnostics.refused_clients.note(self.address(), client_id, request, refusal);
     }
 
     /// A session for one request. If it is `direct`, a node that doesn't lead a partition refuses the request instead

@@ -14,6 +14,7 @@ use quorate_broker::kafka_share::ShareSessionOwner;
 use quorate_broker::metrics::Metrics;
 use quorate_kafka_wire::messages::{ApiVersionsRequest, ProduceRequest, SaslAuthenticateRequest, SaslHandshakeRequest};
 use quorate_kafka_wire::{Api, RequestHeader, decode_request};
+use quorate_model::diagnosis::ClientRefusal;
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -25,7 +26,7 @@ use super::closing::Closing;
 use super::frames::{BUFFER_BYTES, FRAME_BYTES_MAX, Frames};
 use super::replies::{Content, PendingReply, Reply};
 use super::sasl::Sasl;
-use super::{PIPELINE, Shared};
+use super::{PIPELINE, Shared, refusals};
 use crate::call::{Call, Guards, Listener, ShareSessions};
 use crate::dispatch::{self, Answer};
 use crate::handlers::{self, ProduceState};
@@ -114,7 +115,10 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         let (header, body) = RequestHeader::decode(frame)?;
         let RequestHeader { api_key: key, version, correlation_id, .. } = header;
         let api = header.offered_api().or((key == Api::ApiVersions.key()).then_some(Api::ApiVersions));
-        let api = api.ok_or(Closing::Unsupported { key, version })?;
+        let Some(api) = api else {
+            refusals::report_unsupported(&self.principal, &header);
+            return Err(Closing::Unsupported { key, version });
+        };
         let record = self.record(api, correlation_id);
         if api == Api::Produce {
             return self.produce(header, body, permit, record).await;
@@ -223,10 +227,23 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
 
     /// Checks that the caller may be served, and begins its call.
     async fn call(&mut self, api: Api, header: RequestHeader) -> Result<Call, Closing> {
-        self.principal.admit().await.map_err(Closing::Unauthenticated)?;
+        if let Err(error) = self.principal.admit().await {
+            // A caller whose credential has expired or was revoked reconnects, and then gets an error from SASL.
+            if self.login_by.is_some() {
+                refusals::report(&self.principal, &header, ClientRefusal::NoCredential);
+            }
+            return Err(Closing::Unauthenticated(error));
+        }
+
+        let session = self.principal.session(dispatch::is_for_leader(api));
+        if dispatch::is_for_share_groups(api) && !session.offers_share_groups() {
+            // The handler answers with the error.
+            refusals::report(&self.principal, &header, ClientRefusal::UpgradeUnfinished);
+        }
+
         self.count = self.count.wrapping_add(1);
         Ok(Call {
-            session: self.principal.session(dispatch::is_for_leader(api)),
+            session,
             version: header.version,
             client_id: header.client_id,
             client_address: self.principal.address(),

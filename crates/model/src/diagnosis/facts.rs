@@ -27,6 +27,8 @@ pub struct Facts {
     pub groups: Vec<GroupFacts>,
     /// The partitions that have got records, and in which their consumer group has never committed.
     pub uncommitted: Vec<super::UncommittedFacts>,
+    /// The consumer groups that read a topic and its automatic dead-letter topic, each with one such pair.
+    pub dead_letter_readers: Vec<super::DeadLetterReaderFacts>,
     /// The dead letters that weren't redriven, by dead-letter topic.
     pub dead_letters: BTreeMap<String, u64>,
     /// The subscriptions whose dead-letter topic is compacted, each with that topic.
@@ -87,6 +89,8 @@ pub struct Facts {
     pub limited_exports: BTreeMap<(String, bool), Duration>,
     /// The callers that a closed cluster keeps refusing.
     pub refused_callers: Vec<super::RefusalFacts>,
+    /// The Kafka clients that a node has lately refused.
+    pub refused_clients: Vec<super::RefusedClientFacts>,
     /// The callers that have lately reached their share of a limit, each with that limit.
     pub reached_shares: BTreeSet<(String, String)>,
     /// The age from which a waiting message or transaction counts as stuck.

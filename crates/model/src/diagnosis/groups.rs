@@ -1,4 +1,4 @@
-//! Kafka's consumer groups that have an old lag, or don't commit.
+//! Kafka's consumer groups that have an old lag, don't commit, or read records again as dead letters.
 
 use std::time::Duration;
 
@@ -19,6 +19,18 @@ pub struct UncommittedFacts {
     pub partition: u32,
     /// The time since the first record arrived for the member.
     pub age: Duration,
+}
+
+/// A consumer group that subscribes to a topic, and to the dead-letter topic that the broker has created for a share
+/// group of that topic.
+#[derive(Clone, Debug, Default)]
+pub struct DeadLetterReaderFacts {
+    /// The name of the consumer group, which can be any text.
+    pub group: String,
+    /// The name of the topic that the dead letters come from.
+    pub topic: String,
+    /// The name of the dead-letter topic.
+    pub dead_letter_topic: String,
 }
 
 pub(super) fn lag(facts: &Facts) -> Vec<Finding> {
@@ -61,6 +73,21 @@ pub(super) fn without_commit(facts: &Facts) -> Vec<Finding> {
         Subject::Group(group.clone()).found(Rule::GroupWithoutCommit, cause, remedy)
     };
     facts.uncommitted.iter().filter(|it| it.age >= facts.stuck_after).map(finding).collect()
+}
+
+/// Most clients resolve a pattern themselves, and send only the names of the topics. So the rule can't tell a pattern
+/// from a group that names both topics on purpose, and it is only a notice.
+pub(super) fn reading_dead_letters(facts: &Facts) -> Vec<Finding> {
+    let finding = |DeadLetterReaderFacts { group, topic, dead_letter_topic }: &DeadLetterReaderFacts| {
+        let cause = format!(
+            "consumer group {group:?} reads both {topic} and its dead-letter topic {dead_letter_topic}, \
+             so it gets a record twice if a share group gives up on it"
+        );
+        let remedy = "unless that is intended, narrow the pattern by which the group subscribes, or name another \
+                      topic in the share group's errors.deadletterqueue.topic.name";
+        Subject::Group(group.clone()).found(Rule::GroupReadsDeadLetters, cause, remedy)
+    };
+    facts.dead_letter_readers.iter().map(finding).collect()
 }
 
 /// The name for a command that the operator may paste into a shell. Clients choose the names of groups.

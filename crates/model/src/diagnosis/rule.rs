@@ -77,6 +77,8 @@ rules! {
     CallerRefused = "caller_refused", Notice, None;
     /// In a closed cluster, a subscription, route or schedule has no owner, so no revocation stops it.
     NoOwner = "no_owner", Notice, None;
+    /// A Kafka client was refused within 5 minutes, for its version, a missing credential or an unfinished upgrade.
+    KafkaClientRefused = "kafka_client_refused", Notice, None;
     /// A caller has reached its share of a limit within the last 5 minutes.
     ShareReached = "share_reached", Notice, None;
     /// A group would lose its majority with one zone.
@@ -133,6 +135,8 @@ rules! {
     GroupWithoutMembers = "group_without_members", Notice, None;
     /// A consumer group has never committed in a partition that has got records since a member owns it.
     GroupWithoutCommit = "group_without_commit", Notice, None;
+    /// A consumer group reads both a topic and the dead-letter topic that a share group got for it.
+    GroupReadsDeadLetters = "group_reads_dead_letters", Notice, None;
     /// A mirror hasn't been synced lately.
     MirrorBehind = "mirror_behind", Warning, Some("QuorateMirrorBehind");
     /// A large topic keeps every record, because nobody has started its compaction.

@@ -192,6 +192,7 @@ async fn nothing_is_answered_before_all_nodes_have_the_feature_level() {
     let mut early = connect(&address).await;
     early.send(0, &ApiVersionsRequest::default()).await.unwrap();
     assert_closed(early.stream(), "during the upgrade").await;
+    crate::diagnostics::wait_for_finding(&address, "kafka_client_refused", true).await;
 
     cluster.stop_node(2).await;
     cluster.start_node(2).await;

@@ -3,6 +3,7 @@
 mod dead_letters;
 mod findings;
 mod history;
+mod kafka_clients;
 pub(crate) mod led;
 mod summaries;
 

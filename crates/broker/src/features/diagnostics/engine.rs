@@ -2,6 +2,7 @@
 
 pub(crate) mod exports;
 pub(crate) mod history;
+pub(crate) mod refused_clients;
 
 use std::collections::BTreeMap;
 
@@ -9,11 +10,13 @@ use tokio::sync::Semaphore;
 
 use self::exports::RecentExports;
 use self::history::SampleHistory;
+use self::refused_clients::RefusedClients;
 
 /// The figures and settings that this node reports besides its metrics.
 pub(crate) struct DiagnosticsEngine {
     pub(crate) samples: SampleHistory,
     pub(crate) exports: RecentExports,
+    pub(crate) refused_clients: RefusedClients,
     /// Limits the concurrent `Diagnose` calls of callers without `cluster.get`.
     pub(crate) diagnoses: Semaphore,
     /// The settings that operators may see.

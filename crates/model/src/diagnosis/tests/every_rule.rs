@@ -171,6 +171,16 @@ fn provoke(rule: Rule) -> Option<Facts> {
         Rule::DeadLettersAtRisk => with(|it| it.circulating_dead_letters.push("workers".to_owned())),
         Rule::ShareReached => with(|it| it.reached_shares.insert(("key:a".into(), "limits.readers".into()))),
         Rule::CallerRefused => with(|it| it.refused_callers.push(Default::default())),
+        Rule::KafkaClientRefused => with(|it| {
+            it.refused_clients.push(crate::diagnosis::RefusedClientFacts {
+                address: "192.0.2.7".to_owned(),
+                client_id: "ingester".to_owned(),
+                request: "Fetch version 3".to_owned(),
+                refusal: crate::diagnosis::ClientRefusal::TooOld,
+                count: 1,
+            });
+        }),
+        Rule::GroupReadsDeadLetters => with(|it| it.dead_letter_readers.push(Default::default())),
         Rule::UpgradeHeld => with(|it| it.held_level = Some(4)),
         Rule::BackupLate => metrics("backup_age_seconds 3; backup_alert_after_seconds 2"),
     })

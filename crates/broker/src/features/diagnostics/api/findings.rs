@@ -116,6 +116,9 @@ impl Session {
         facts.subscriptions = subscriptions.iter().map(|it| subscription_facts(&map, it, &reports)).collect();
         facts.groups = self.group_facts(&reports);
         facts.uncommitted = self.uncommitted_facts(&reports);
+        facts.dead_letter_readers = self.dead_letter_reader_facts(&reports);
+        // The nodes report refused clients only with their metrics, so only to a caller with `cluster.get`.
+        facts.refused_clients = super::kafka_clients::refused_client_facts(&reports);
         if is_whole && self.may(Permission::AccessGet, "") {
             facts.push_secret_exporters = map.push_secret_exporters().iter().map(ToString::to_string).collect();
         }

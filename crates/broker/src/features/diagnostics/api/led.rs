@@ -11,6 +11,7 @@ use quorate_proto::internal::{
 use quorate_proto::v1;
 use tokio::time::Instant;
 
+use super::kafka_clients;
 use crate::delivery;
 use crate::features::kafka::engine::coordinator::consumer_groups;
 use crate::features::schedules::engine::time_zone_version;
@@ -57,6 +58,7 @@ pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> 
             Box::pin(consumer_groups::behind(&broker.cluster, broker.kafka.coordinators.led())).await;
         report.groups = groups;
         report.groups_without_commit = consumer_groups::without_commit(&broker.cluster);
+        report.dead_letter_readers = Box::pin(kafka_clients::dead_letter_readers(broker, &map)).await;
         let reached = broker.cluster.caller_limits.reached().into_iter();
         report.reached_shares = reached.map(|(caller, limit)| ReachedShare { caller, limit }).collect();
         report.omitted_series = (omitted + delivery::dispatch::metrics::omitted(&broker.cluster)) as u64;
@@ -66,6 +68,7 @@ pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> 
         report.earlier_metrics = baseline.map(|baseline| baseline.metrics.clone());
         report.older_exports = broker.diagnostics.exports.older();
         report.limited_exports = broker.diagnostics.exports.limited();
+        report.refused_clients = broker.diagnostics.refused_clients.list();
         report.time_zone_version = time_zone_version();
     }
     report
