@@ -1,15 +1,16 @@
-"""Moves topics and group offsets over from a Kafka broker, with the commands and settings of the guide."""
+"""Moves topics, group offsets and a share group over from a Kafka broker, by the steps of the guide."""
 
+import os
 import re
 import shlex
 import subprocess
 from pathlib import Path
 
 import pytest
-from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, KafkaException, TopicPartition
+from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, AcknowledgeType, KafkaException, ShareConsumer, TopicPartition
 from confluent_kafka.admin import ConfigResource
 from conftest import eventually, running
-from kafka_clients import GUIDE, TIMEOUT, Kafka, free_port, jars, java, output, properties
+from kafka_clients import GUIDE, TIMEOUT, Kafka, free_port, jars, java, output, properties, tool
 
 pytestmark = [pytest.mark.all_clients, pytest.mark.timeout(1800)]
 
@@ -17,6 +18,8 @@ TOOLS = {
     "kafka-topics.sh": "org.apache.kafka.tools.TopicCommand",
     "kafka-configs.sh": "org.apache.kafka.tools.ConfigCommand",
     "kafka-consumer-groups.sh": "org.apache.kafka.tools.consumer.group.ConsumerGroupCommand",
+    "kafka-share-groups.sh": "org.apache.kafka.tools.consumer.group.ShareGroupCommand",
+    "kafka-get-offsets.sh": "org.apache.kafka.tools.GetOffsetShell",
 }
 
 # The settings of Kafka's topics. MirrorMaker alone would copy only those of the first.
@@ -25,7 +28,19 @@ TOPICS = {
     "ledger": {},
     "profiles": {"cleanup.policy": "compact", "max.message.bytes": "20971520"},
     "stamped": {"message.timestamp.type": "LogAppendTime"},
+    "jobs": {},
+    "failed-jobs": {"errors.deadletterqueue.group.enable": "true"},
 }
+
+# The settings of the share group `workers`. It inherits its delivery limit from Kafka's broker.
+SHARE_SETTINGS = (
+    "share.auto.offset.reset=earliest,share.record.lock.duration.ms=45000,errors.deadletterqueue.topic.name=failed-jobs"
+)
+DELIVERY_LIMIT = 8
+
+# The keys of the jobs that the share group releases. It finishes the jobs between them, so counting its lag back from
+# the end would skip them.
+UNFINISHED = [180, 190]
 
 # The difference that remains, as a row of the table that `import` and `compare` print.
 CAPPED = ["profiles", "max.message.bytes", "20971520", "16777216"]
@@ -45,6 +60,10 @@ def source(tmp_path_factory):
         "log.retention.hours": -1,
         "offsets.topic.replication.factor": 1,
         "offsets.topic.num.partitions": 1,
+        "share.coordinator.state.topic.replication.factor": 1,
+        "share.coordinator.state.topic.min.isr": 1,
+        "share.coordinator.state.topic.num.partitions": 1,
+        "group.share.delivery.count.limit": DELIVERY_LIMIT,
     }
     config = properties(directory / "server.properties", settings)
     output(java("kafka.tools.StorageTool", "format", "--cluster-id", "cXVvcmF0ZS1zb3VyY2UxMg", "--config", config))
@@ -79,8 +98,21 @@ class Guide:
         return shlex.split(next(it for it in self.blocks("sh").splitlines() if text in it))
 
     def save(self, file):
-        tool, *arguments, _, _ = self.command(f"> {file}")
-        (self.directory / file).write_text(output(java(TOOLS[tool], *arguments)))
+        script, *arguments, _, _ = self.command(f"> {file}")
+        (self.directory / file).write_text(output(java(TOOLS[script], *arguments)))
+
+    def run_script(self) -> None:
+        """Runs the guide's shell script, with Kafka's tools and `quorate` on its path."""
+        programs = self.directory / "bin"
+        programs.mkdir()
+        commands = {name: java(main) for name, main in TOOLS.items()} | {"quorate": self.cluster.command}
+        for name, command in commands.items():
+            (programs / name).write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+            (programs / name).chmod(0o755)
+
+        [script] = re.findall(r"```sh\n(#!/bin/sh\n.*?)```", self.text, re.DOTALL)
+        env = {**self.cluster.env, "PATH": f"{programs}:{os.environ['PATH']}"}
+        output(["sh", "-c", script], cwd=self.directory, env=env)
 
     def quorate(self, text, exit_code):
         """Returns the words of each line that the command prints."""
@@ -111,11 +143,38 @@ def fill(source):
     for topic, codec in [("ledger", "gzip"), ("profiles", "none")]:
         source.produce(topic, [{"key": "large", "value": bytes(2 << 20)}], {"compression.type": codec, "message.max.bytes": 4 << 20})
     # After this, the copies have other offsets than the originals.
-    [deleted] = source.admin.delete_records([TopicPartition("orders", 0, 30)]).values()
-    deleted.result(TIMEOUT)
+    for deleted in source.admin.delete_records([TopicPartition(topic, 0, 30) for topic in ["orders", "jobs"]]).values():
+        deleted.result(TIMEOUT)
     eventually(lambda: has_coordinator(source))
     source.consumer("billing").commit(offsets=[TopicPartition("orders", 0, 90), TopicPartition("orders", 1, 50)], asynchronous=False)
     assert source.committed("billing", "orders") == [90, 50]
+
+
+def work(kafka: Kafka, count: int, unfinished: list[int]) -> list[int]:
+    """Takes at least `count` jobs as a member of the share group, and returns their keys. Releases `unfinished`."""
+    keys: set[int] = set()
+    settings = {**kafka.settings, "group.id": "workers", "share.acknowledgement.mode": "explicit"}
+    with ShareConsumer(settings) as member:
+
+        def has_all() -> bool:
+            for job in member.poll(1):
+                assert not job.error(), job.error()
+                key = int(job.key())
+                keys.add(key)
+                member.acknowledge(job, AcknowledgeType.RELEASE if key in unfinished else AcknowledgeType.ACCEPT)
+            assert not any(member.commit_sync(TIMEOUT).values())
+            return len(keys) >= count
+
+        member.subscribe(["jobs"])
+        eventually(has_all, lambda: sorted(keys))
+    return sorted(keys)
+
+
+def begin_share_group(source: Kafka) -> None:
+    """Leaves the share group with two released jobs and a new one in partition 0. It finishes partition 1."""
+    tool(source, "ConfigCommand", f"--alter --entity-type groups --entity-name workers --add-config {SHARE_SETTINGS}")
+    work(source, 170, UNFINISHED)
+    source.produce("jobs", [{"key": "200", "value": "tea", "partition": 0}])
 
 
 def contents(kafka):
@@ -130,10 +189,11 @@ def policy(kafka, topic):
     return len(kafka.partitions(topic)), {it: settings[it].value for it in ["cleanup.policy", "message.timestamp.type", *retention]}
 
 
-def test_records_settings_and_group_offsets_arrive(cluster, source, tmp_path):
+def test_records_settings_group_offsets_and_unfinished_jobs_arrive(cluster, source, tmp_path):
     turn_off_automatic_creation(cluster)
     target, guide = Kafka(cluster.servers), Guide(source, cluster, tmp_path)
     fill(source)
+    begin_share_group(source)
     assert target.producer().list_topics("orders", TIMEOUT).topics["orders"].error
 
     guide.save("topics.txt")
@@ -157,6 +217,18 @@ def test_records_settings_and_group_offsets_arrive(cluster, source, tmp_path):
     guide.save("offsets.txt")
     guide.quorate("group seek", 0)
     assert target.committed("billing", "orders") == [60, 50]
+
+    guide.run_script()
+    [subscription] = cluster.json("subscription", "get", "workers.jobs")
+    settings = [subscription[it] for it in ["ack_deadline", "max_attempts", "dead_letter_topic"]]
+    assert settings == ["45s", DELIVERY_LIMIT, "failed-jobs"]
+    described = tool(target, "ConfigCommand", "--describe --entity-type groups --entity-name workers")
+    assert "share.auto.offset.reset=earliest" in described
+    # Kafka's start offset may lie before the first unfinished job. In its partition 0, a job's key is twice its offset.
+    [start] = re.findall(r"jobs +0 +(\d+)", (tmp_path / "starts.txt").read_text())
+    jobs = list(range(2 * max(int(start), 30), 202, 2))
+    assert {*UNFINISHED, 200} <= set(jobs) and subscription["backlog_messages"] == len(jobs)
+    assert work(target, len(jobs), []) == jobs
 
     target.produce("stamped", [{"value": "cake", "partition": 1, "timestamp": 1}])
     kind, stamped_ms = target.read("stamped")[-1].timestamp()
