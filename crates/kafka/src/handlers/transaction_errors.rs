@@ -31,6 +31,8 @@ pub(super) fn coordinator_code(error: &TransactionError, knows_fenced: bool) -> 
             Refusal::Full | Refusal::Partition(_) => ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
             // Clients know this code as a reason to abort, and then rejoin the group.
             Refusal::Group(GroupRejected::StaleMemberEpoch) => ErrorCode::ILLEGAL_GENERATION,
+            // The id is that of a share group.
+            Refusal::Group(GroupRejected::OtherProtocol) => ErrorCode::GROUP_ID_NOT_FOUND,
             Refusal::Group(rejected) => commit_code(&GroupError::Rejected(*rejected), false),
         },
     }

@@ -7,9 +7,9 @@ use quorate_kafka_wire::messages::delete_share_group_offsets_request::DeleteShar
 use quorate_kafka_wire::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
 use quorate_kafka_wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 use quorate_kafka_wire::messages::{
-    AlterShareGroupOffsetsRequest, ApiVersionsRequest, DeleteGroupsRequest, DeleteShareGroupOffsetsRequest,
-    DescribeShareGroupOffsetsRequest, JoinGroupRequest, ListGroupsRequest, OffsetCommitRequest,
-    ShareGroupDescribeRequest,
+    AlterShareGroupOffsetsRequest, ApiVersionsRequest, ConsumerGroupHeartbeatRequest, DeleteGroupsRequest,
+    DeleteShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequest, JoinGroupRequest, ListGroupsRequest,
+    OffsetCommitRequest, ShareGroupDescribeRequest,
 };
 use quorate_kafka_wire::{Api, ErrorCode, Field};
 
@@ -111,6 +111,15 @@ async fn a_share_group_and_a_consumer_group_cannot_have_one_id() {
     Member::join(&cluster, GROUP, "a").await;
     let join = JoinGroupRequest { group_id: GROUP.to_owned(), session_timeout_ms: 10_000, ..Default::default() };
     assert_eq!(at_coordinator(&cluster, GROUP, 5, &join).await.1.error_code, ErrorCode::INCONSISTENT_GROUP_PROTOCOL);
+    let join = ConsumerGroupHeartbeatRequest {
+        group_id: GROUP.to_owned(),
+        member_id: "b".to_owned(),
+        rebalance_timeout_ms: 60_000,
+        subscribed_topic_names: Some(vec![TOPIC.to_owned()]),
+        topic_partitions: Some(Vec::new()),
+        ..Default::default()
+    };
+    assert_eq!(at_coordinator(&cluster, GROUP, 1, &join).await.1.error_code, ErrorCode::GROUP_ID_NOT_FOUND);
 
     let partitions = vec![OffsetCommitRequestPartition::default()];
     let topics = vec![OffsetCommitRequestTopic { name: TOPIC.to_owned(), partitions }];

@@ -55,7 +55,6 @@ impl Session {
     async fn serve_heartbeat(&self, id: &str, beat: &mut Heartbeat) -> Result<Progress, HeartbeatError> {
         let led = self.group_coordinator(id).await?;
         validate(beat)?;
-        self.check_no_share_group(&led, id).map_err(HeartbeatError::Rejected)?;
         if beat.member_id.is_empty() {
             beat.member_id = format!("{:032x}", fastrand::u128(..));
         }

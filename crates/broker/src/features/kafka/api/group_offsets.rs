@@ -114,7 +114,6 @@ impl Session {
         offsets: Vec<TopicOffset>,
     ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
         let led = self.coordinator_with(Permission::SubscriptionsConsume, group).await?;
-        self.check_no_share_group(&led, group).map_err(|_| GroupRejected::NotFound)?;
         if is_planted(Bug::CommitFencedOutsideApply) {
             led.look(|coordinator| coordinator.groups().check_commit(group, &by, false))?;
         }

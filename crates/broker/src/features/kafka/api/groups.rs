@@ -15,7 +15,7 @@ use quorate_model::{NodeId, NodeInfo, Reason};
 use crate::features::kafka::engine::coordinator::groups::{
     CoordinatorKind, DescribedGroup, GroupError, JoinOutcome, ListedGroup,
 };
-use crate::features::kafka::engine::coordinator::{Led, share_groups};
+use crate::features::kafka::engine::coordinator::{GroupKind, Led, share_groups};
 use crate::platform::error::ApiError;
 use crate::routing::router::LEADER_POLL;
 use crate::session::{Admission, Session};
@@ -81,7 +81,6 @@ impl Session {
     /// If the request exceeds a limit, the group rejects it, or this node is not its coordinator.
     pub async fn join_group(&self, group: &str, mut join: Join) -> Result<JoinOutcome, GroupError> {
         let led = self.coordinator_with(Permission::SubscriptionsConsume, group).await?;
-        self.check_no_share_group(&led, group)?;
         let member = &mut join.member;
         if !SESSION_TIMEOUTS_MS.contains(&member.session_timeout_ms) {
             return Err(GroupError::InvalidSessionTimeout);
@@ -207,7 +206,8 @@ impl Session {
     /// If the group doesn't exist or has members, the caller may not delete it, or this node is not its coordinator.
     pub async fn delete_local_group(&self, group: &str) -> Result<(), GroupError> {
         let led = self.coordinator_with(Permission::SubscriptionsDelete, group).await?;
-        if self.is_share_group(&led, group) {
+        // If groups of both kinds have the id, the consumer group goes first, because its deletion loses no job.
+        if led.has_group(group, GroupKind::Share) && !led.has_group(group, GroupKind::Consumer) {
             return Box::pin(self.delete_share_group(&led, group)).await;
         }
         let is_empty = led.read(|coordinator| coordinator.groups().get(group).map(Group::is_empty)).await?;

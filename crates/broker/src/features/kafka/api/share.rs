@@ -20,7 +20,7 @@ mod settings;
 use std::sync::Arc;
 
 use quorate_model::access::Permission;
-use quorate_model::coordinator::{GROUP_ID_BYTES_MAX, GroupRejected};
+use quorate_model::coordinator::GROUP_ID_BYTES_MAX;
 use quorate_model::level::SHARE_GROUPS_LEVEL;
 use quorate_model::meta::share_groups::{ShareChange, ShareCommand};
 use quorate_model::{ClusterMap, MetaCommand, MetaReply, Reason};
@@ -44,18 +44,6 @@ impl Session {
         self.cluster.map.current().writable_level() >= SHARE_GROUPS_LEVEL
     }
 
-    pub(super) fn is_share_group(&self, led: &Led, group: &str) -> bool {
-        self.cluster.map.current().has_share_group(group) || led.share_groups.has_members(group)
-    }
-
-    /// Refuses to begin a consumer group with the id of a share group. One that exists goes on: an import may have
-    /// added the share group.
-    pub(super) fn check_no_share_group(&self, led: &Led, group: &str) -> Result<(), GroupRejected> {
-        let is_new =
-            || !led.classic.has_members(group) && led.look(|coordinator| coordinator.groups().get(group).is_none());
-        if self.is_share_group(led, group) && is_new() { Err(GroupRejected::OtherProtocol) } else { Ok(()) }
-    }
-
     /// Checks the id of a share group, and the cluster's feature level.
     fn check_share_group(&self, group: &str) -> Result<(), ApiError> {
         if !self.offers_share_groups() {
@@ -68,15 +56,6 @@ impl Session {
     async fn share_coordinator(&self, permission: Permission, group: &str) -> Result<Arc<Led>, ApiError> {
         self.check_share_group(group)?;
         self.coordinator_for(permission, group).await
-    }
-
-    /// Refuses to begin a share group with the id of a consumer group.
-    async fn check_no_consumer_group(&self, led: &Led, group: &str) -> Result<(), ShareError> {
-        if self.is_share_group(led, group) {
-            return Ok(());
-        }
-        let is_stored = led.read(|coordinator| coordinator.groups().get(group).is_some()).await?;
-        if is_stored || led.classic.has_members(group) { Err(ShareError::OtherProtocol) } else { Ok(()) }
     }
 
     /// Commits a change of a share group, and returns a map that has it.

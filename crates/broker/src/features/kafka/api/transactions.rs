@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_model::PartitionId;
 use quorate_model::access::Permission;
 use quorate_model::coordinator::transactions::{ID_BYTES_MAX, Outcome, Refusal, TransactionCommand};
-use quorate_model::coordinator::{Committer, CoordinatorCommand, GroupRejected, OffsetCommit};
+use quorate_model::coordinator::{Committer, CoordinatorCommand, OffsetCommit};
 use quorate_model::partition::kafka_transactions::{InTransaction, Producer};
 
 use crate::features::kafka::engine::coordinator::Led;
@@ -179,8 +179,6 @@ impl Session {
     ) -> Result<(Vec<Result<(), GroupError>>, Result<(), TransactionError>), TransactionError> {
         self.require_transactional_id(id, Permission::TopicsPublish, true).await?;
         let led = self.group_coordinator(&group).await.map_err(|error| TransactionError::Group(error.into()))?;
-        let not_found = |_| TransactionError::Group(GroupRejected::NotFound.into());
-        self.check_no_share_group(&led, &group).map_err(not_found)?;
         let (offsets, checks) = self.check_offsets(offsets).await;
         if offsets.is_empty() {
             return Ok((checks, Ok(())));

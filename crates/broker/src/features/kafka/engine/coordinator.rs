@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `led` | one partition for one term: reads its state, and proposes commands |
 //! | `caller_limits` | keeps one caller from filling a partition |
+//! | `kinds` | keeps a consumer group and a share group from getting the same id |
 //! | `classic` | groups that use JoinGroup |
 //! | `consumer` | groups that use the protocol of KIP-848 |
 //! | `share_groups` | the members of share groups |
@@ -19,6 +20,7 @@ pub(crate) mod consumer;
 pub(crate) mod consumer_groups;
 mod expiry;
 pub mod groups;
+mod kinds;
 mod led;
 pub(crate) mod share_groups;
 pub(crate) mod transactions;
@@ -45,6 +47,7 @@ use crate::routing::cluster::Cluster;
 use crate::routing::map::LeadersMaps;
 use crate::routing::router::Routing;
 
+pub(crate) use self::kinds::GroupKind;
 pub(crate) use self::led::Led;
 
 /// How often a leader checks that it still reaches a majority, and the pause before a failed step is repeated.

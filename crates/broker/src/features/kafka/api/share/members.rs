@@ -10,7 +10,7 @@ use quorate_model::limits::{NAME_BYTES_MAX, TOPICS_MAX};
 use quorate_model::{ClusterMap, Reason, RetryAdvice, TopicId, TopicState};
 
 use super::{ShareError, ShareMember, ShareMembers, check_length};
-use crate::features::kafka::engine::coordinator::Led;
+use crate::features::kafka::engine::coordinator::{GroupKind, Led};
 use crate::platform::error::ApiError;
 use crate::platform::limits::CONSUMER_NAME_BYTES_MAX;
 use crate::routing::retained::Retained;
@@ -72,7 +72,7 @@ impl Session {
                 led.share_groups.leave(group, &member_id);
                 return Ok(ShareAssignment { epoch, assigned: None, is_incomplete: false });
             }
-            self.check_no_consumer_group(&led, group).await?;
+            led.admit_share_group(group).await?;
             // A new coordinator adopts an unknown member that names its topics.
             let is_complete = topics.is_some();
             let topics = topics.map(Arc::new).or_else(|| led.share_groups.topics_of(group, &member_id));
@@ -99,7 +99,7 @@ impl Session {
     pub fn describe_share_group<'a>(&'a self, group: &'a str) -> BoxFuture<'a, Result<ShareMembers, ShareError>> {
         Box::pin(async move {
             let led = self.share_coordinator(Permission::SubscriptionsGet, group).await?;
-            if !self.is_share_group(&led, group) {
+            if !led.has_group(group, GroupKind::Share) {
                 return Err(ShareError::NotFound);
             }
             Ok(led.share_groups.members(group))

@@ -72,7 +72,7 @@ impl Session {
     ) -> BoxFuture<'a, Result<Vec<Result<(), ApiError>>, ShareError>> {
         Box::pin(async move {
             let led = self.share_coordinator(Permission::SubscriptionsSeek, group).await?;
-            self.check_no_consumer_group(&led, group).await?;
+            led.admit_share_group(group).await?;
             self.check_no_members(&led, group).await?;
             let mut outcomes = Vec::new();
             for (topic, offsets) in topics {

@@ -16,8 +16,8 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::Led;
 use super::groups::GroupError;
+use super::{GroupKind, Led};
 
 /// JoinGroup is refused while the rebalancers of one coordinator have this size. Their members may not be stored yet.
 const SOFT_BYTES_MAX: usize = 2 * STATE_BYTES_MAX;
@@ -120,6 +120,7 @@ impl Led {
 
     /// Handles JoinGroup. The answer may take as long as the rebalance.
     pub(crate) async fn join_classic(&self, id: &str, join: Join) -> Result<Answer, GroupError> {
+        self.check_kind(id, GroupKind::Consumer)?;
         if self.classic.lock().bytes >= SOFT_BYTES_MAX {
             return Err(GroupRejected::Full.into());
         }

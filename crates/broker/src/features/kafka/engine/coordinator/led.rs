@@ -144,7 +144,14 @@ impl Led {
             let text = format!("{WAITING_BYTES_MAX} bytes of changes wait for {}", self.partition.label());
             return Err(ApiError::new(Reason::Overloaded, text).with("limit", &WAITING_BYTES_MAX));
         }
+
         let (reply, replied) = oneshot::channel();
+        if let Some(refusal) = self.refusal_for_kind(&command) {
+            // The receiver is still here, so the reply can't be lost.
+            let _ = reply.send(Ok(refusal));
+            return Ok(replied);
+        }
+
         self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.queue.send(Proposal { command, bytes, reply }).map_err(|_| self.gone())?;
         Ok(replied)
