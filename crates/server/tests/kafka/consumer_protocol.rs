@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use quorate_kafka_wire::ErrorCode;
 use quorate_kafka_wire::messages::consumer_group_heartbeat_request::TopicPartitions;
 use quorate_kafka_wire::messages::join_group_request::JoinGroupRequestProtocol;
+use quorate_kafka_wire::messages::leave_group_request::MemberIdentity;
 use quorate_kafka_wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 use quorate_kafka_wire::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest as Heartbeat, ConsumerGroupHeartbeatResponse,
-    FindCoordinatorRequest, JoinGroupRequest, OffsetCommitRequest,
+    FindCoordinatorRequest, JoinGroupRequest, LeaveGroupRequest, OffsetCommitRequest,
 };
 use quorate_proto::v1;
 use quorate_proto::v1::consumer_group_service_client::ConsumerGroupServiceClient;
@@ -289,5 +290,33 @@ async fn a_member_that_gets_records_is_reported_until_its_first_commit() {
     }
     assert_eq!(commit(&mut connect(&address).await, ("g", "a"), 1, 1).await, ErrorCode::NONE);
     wait_for_finding(&address, "group_without_commit", false).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tool_removes_static_and_dynamic_members_and_the_others_get_their_partitions() {
+    let cluster = Cluster::start(1).await;
+    create(&cluster.place(1).client, "orders", 2).await;
+    let mut client = connect_as_consumer(&cluster).await;
+    let static_member = Heartbeat { instance_id: Some("pod-0".to_owned()), ..join("g", "a") };
+    assert_eq!(assigned(&send(&mut client, &static_member).await), (1, Some(vec![0, 1])));
+    assert_eq!(assigned(&send(&mut client, &join("g", "b")).await), (2, Some(vec![])));
+    assert_eq!(assigned(&send(&mut client, &join("g", "c")).await), (3, Some(vec![])));
+
+    let identity = |(member, instance): (&str, Option<&str>)| MemberIdentity {
+        member_id: member.to_owned(),
+        group_instance_id: instance.map(str::to_owned),
+        reason: None,
+    };
+    let members = [("b", Some("pod-0")), ("", Some("pod-1")), ("", Some("pod-0")), ("c", None)].map(identity).into();
+    let request = LeaveGroupRequest { group_id: "g".to_owned(), members, ..Default::default() };
+    let left = client.call(5, &request).await.unwrap().members;
+    assert_eq!(
+        Vec::from_iter(left.iter().map(|member| member.error_code)),
+        [ErrorCode::FENCED_INSTANCE_ID, ErrorCode::UNKNOWN_MEMBER_ID, ErrorCode::NONE, ErrorCode::NONE]
+    );
+
+    assert_eq!(assigned(&send(&mut client, &beat("g", "b", 2)).await), (4, Some(vec![0, 1])));
+    assert_eq!(send(&mut client, &beat("g", "a", 1)).await.error_code, ErrorCode::UNKNOWN_MEMBER_ID);
     cluster.stop().await;
 }

@@ -9,6 +9,8 @@ use super::{
     RESTART_EPOCH, Subscription, Topics,
 };
 use crate::TopicId;
+use crate::coordinator::GroupRejected;
+use crate::coordinator::rebalance::Leaving;
 
 /// A member's heartbeat. A field that is `None` is unchanged.
 #[derive(Clone, Debug, Default)]
@@ -174,6 +176,25 @@ impl ConsumerGroup {
             next.assign(|name| self.topics.get(name).copied());
         }
         self.change_to(&next)
+    }
+
+    /// Returns the id of the member that a LeaveGroup request names. Kafka's tools name a static member only by its
+    /// instance id.
+    ///
+    /// # Errors
+    /// If there is no such member, or another member has the instance id.
+    pub fn find_leaving(&self, leaving: &Leaving) -> Result<&str, GroupRejected> {
+        let found = match &leaving.instance_id {
+            Some(_) => self.members().find(|(_, member)| member.instance_id == leaving.instance_id),
+            None => self.members().find(|(id, _)| *id == leaving.member_id),
+        };
+
+        let (id, _) = found.ok_or(GroupRejected::UnknownMember)?;
+        if leaving.member_id.is_empty() || leaving.member_id == id {
+            Ok(id)
+        } else {
+            Err(GroupRejected::FencedInstance)
+        }
     }
 
     /// Finds the member that a heartbeat continues or replaces; `None`: it adds one.

@@ -128,7 +128,7 @@ impl Session {
         Ok(led.classic.heartbeat(group, by)?)
     }
 
-    /// Removes members from a classic group, and returns the outcome for each.
+    /// Removes members from a consumer group, and returns the outcome for each.
     ///
     /// # Errors
     /// If the caller may not use the group, or this node is not its coordinator.
@@ -143,8 +143,9 @@ impl Session {
         match self.answered(left).await {
             Ok(Answer::Left(outcomes)) => Ok(outcomes),
             Ok(other) => Err(unexpected(&other)),
+            // The members use the protocol of KIP-848. Kafka's tools remove those with this request too.
             Err(GroupError::Rejected(GroupRejected::OtherProtocol)) => {
-                Ok(vec![Err(GroupRejected::UnknownMember); members.len()])
+                self.answered(led.remove_consumers(group, members)).await
             }
             Err(error) => Err(error),
         }

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use quorate_model::coordinator::consumer::{
     Change, ConsumerCommand, ConsumerGroup, Heartbeat, HeartbeatRefused, JOIN_EPOCH, Progress,
 };
+use quorate_model::coordinator::rebalance::Leaving;
 use quorate_model::coordinator::{Coordinator, CoordinatorCommand, CoordinatorReply, Group, GroupRejected};
 use quorate_model::{AUDIT_TOPIC, ClusterMap, Reason};
 use tokio::time::{Instant, sleep};
@@ -19,6 +20,7 @@ use tracing::info;
 
 use self::timers::Timers;
 use super::Led;
+use super::groups::GroupError;
 use crate::platform::background::report;
 use crate::platform::error::ApiError;
 
@@ -121,6 +123,26 @@ impl Led {
             return Ok(progress);
         }
         Err(ApiError::new(Reason::Overloaded, format!("group {id:?} keeps changing")).into())
+    }
+
+    /// Removes the members that a LeaveGroup request names, and returns the outcome for each.
+    pub(crate) async fn remove_consumers(
+        &self,
+        id: &str,
+        leaving: &[Leaving],
+    ) -> Result<Vec<Result<(), GroupRejected>>, GroupError> {
+        let soft = self.consumer.group(id);
+        let _turn = soft.turn.lock().await;
+        let group = self.read(|it| group_in(it, id)).await?;
+
+        let found = Vec::from_iter(leaving.iter().map(|member| group.find_leaving(member)));
+        let change = group.remove(found.iter().flatten().copied());
+        if let Some(change) = change {
+            self.change_consumers(id, change).await??;
+            info!(group = ?id, count = found.iter().flatten().count(), "a client removed members of a consumer group");
+        }
+
+        Ok(found.into_iter().map(|member| member.map(|_| ())).collect())
     }
 
     async fn change_consumers(&self, id: &str, change: Change) -> Result<Result<(), GroupRejected>, ApiError> {
