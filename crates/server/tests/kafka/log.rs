@@ -126,7 +126,7 @@ async fn list_offset(client: &mut Kafka, topic: &str, timestamp: i64) -> Result<
 }
 
 /// Deletes the records of partition 0 before an offset. Returns the new first offset.
-async fn delete_records(client: &mut Kafka, topic: &str, offset: i64) -> Result<i64, ErrorCode> {
+pub(super) async fn delete_records(client: &mut Kafka, topic: &str, offset: i64) -> Result<i64, ErrorCode> {
     let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset }];
     let topics = vec![DeleteRecordsTopic { name: topic.to_owned(), partitions }];
     let response = client.call(2, &DeleteRecordsRequest { topics, timeout_ms: 30_000 }).await.unwrap();

@@ -10,7 +10,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::subscribe_request::Request;
 
 use super::{ACCEPT, GAP, GROUP, Member, REJECT, RELEASE, RENEW, TOPIC, configure, shown, subscription};
-use crate::kafka::log::produce;
+use crate::kafka::log::{delete_records, produce};
 use crate::kafka::one_node;
 use crate::nodes::stream::{Stream, ids};
 use crate::nodes::{Cluster, eventually, grow, position, publish, read_from, subscriptions, topics};
@@ -240,5 +240,25 @@ async fn a_native_nack_with_the_text_rejected_is_retried() {
 
     assert_eq!(member.next_response().await, ["0:card#2"]);
     stream.close().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn held_records_can_be_acknowledged_after_their_removal() {
+    let (cluster, address, mut client) = one_node(&[TOPIC]).await;
+    let mut member = Member::join(&cluster, GROUP, "a").await;
+    publish(&address, TOPIC, Some(0), &["a", "b", "c", "d"]).await;
+    member.take(4).await;
+    assert_eq!(delete_records(&mut client, TOPIC, 4).await, Ok(4));
+
+    // The delivery of a later record shows that the dispatcher knows of the removal.
+    publish(&address, TOPIC, Some(0), &["e"]).await;
+    assert_eq!(member.take(1).await, ["4:e#1"]);
+
+    let acks = [(0, 0, ACCEPT), (1, 1, RELEASE), (2, 2, REJECT), (3, 3, RENEW)];
+    assert_eq!(member.acknowledge(&acks).await, ErrorCode::NONE);
+    assert_eq!(member.acknowledge(&[(3, 4, ACCEPT)]).await, ErrorCode::NONE);
+    assert_eq!(member.acknowledge(&[(0, 0, ACCEPT)]).await, ErrorCode::INVALID_RECORD_STATE);
+    assert_eq!(backlog(&address, "workers.jobs").await, 0);
     cluster.stop().await;
 }

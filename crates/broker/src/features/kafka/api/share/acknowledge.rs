@@ -113,7 +113,12 @@ impl Session {
         let (mut failures, mut state) = (BTreeMap::new(), request.session.state.lock());
         for result in results {
             let (partition, offset) = (result.delivery.partition, result.delivery.position.offset());
-            match (result.outcome, kind) {
+            let outcome = match result.outcome {
+                // A removal has settled the record while the member held it. As in Kafka, that is no error.
+                AckOutcome::AlreadySettled if self.is_before_log_start(partition, offset) => AckOutcome::Done,
+                outcome => outcome,
+            };
+            match (outcome, kind) {
                 (AckOutcome::Done, AckType::Renew) => {
                     let renewed = state.held(partition, &(offset..=offset)).next();
                     renewed.into_iter().for_each(|held| state.hold(Held { until, ..held }));
@@ -124,6 +129,16 @@ impl Session {
             }
         }
         failures
+    }
+
+    /// Whether retention or DeleteRecords has removed an offset from this node's replica of a partition.
+    fn is_before_log_start(&self, partition: PartitionId, offset: Offset) -> bool {
+        let map = self.cluster.map.current();
+        let state = map.topic_by_id(partition.topic).and_then(|topic| topic.partition(partition.index));
+        let Some(replica) = state.and_then(|state| self.cluster.router.groups().get(state.group)) else { return false };
+
+        let progress = replica.progress();
+        offset < progress.borrow().log_start
     }
 }
 
