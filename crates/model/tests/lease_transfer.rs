@@ -201,3 +201,18 @@ proptest! {
         assert_eq!(handled.len() as u64, MESSAGES);
     }
 }
+
+#[test]
+fn gauges_count_the_kept_leases_until_they_end_also_without_their_session() {
+    let mut leader = Leader::new(3, 0);
+    let kept = leader.take_matching(1_000, 2, true);
+    leader.dispatcher.detach(SESSION);
+    leader.dispatcher.join_pulling(SessionId(2));
+    assert_eq!(leader.take().len(), 1);
+
+    let gauges = leader.dispatcher.gauges();
+    assert_eq!((gauges.in_flight, gauges.kept_leases), (3, 2));
+
+    leader.dispatcher.acknowledge(Some(kept[0].lease), kept[0].position, WaiterId(0));
+    assert_eq!(leader.dispatcher.gauges().kept_leases, 1);
+}

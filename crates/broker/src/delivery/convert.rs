@@ -125,6 +125,7 @@ pub(crate) fn status(status: PartitionStatus) -> v1::SubscriptionPartitionStatus
         end_offset: status.end_offset,
         consumers: consumers.collect(),
         consumer_count: u32::try_from(status.consumers.len()).unwrap_or(u32::MAX),
+        has_native_consumers: status.has_native_consumers,
         breaker_state: breaker.into(),
         breaker_open_time: open_ms.map(convert::timestamp),
         last_error: status.last_error,

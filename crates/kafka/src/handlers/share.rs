@@ -33,7 +33,7 @@ fn failure(error: &ShareError) -> (ErrorCode, Option<String>) {
         }
         ShareError::TopicDenied(_) => ErrorCode::TOPIC_AUTHORIZATION_FAILED,
         ShareError::OtherProtocol | ShareError::NotFound => ErrorCode::GROUP_ID_NOT_FOUND,
-        ShareError::NotEmpty => ErrorCode::NON_EMPTY_GROUP,
+        ShareError::NotEmpty | ShareError::InUse(_) => ErrorCode::NON_EMPTY_GROUP,
         ShareError::UnknownMember => ErrorCode::UNKNOWN_MEMBER_ID,
         ShareError::TooManyMembers => ErrorCode::GROUP_MAX_SIZE_REACHED,
         ShareError::SessionNotFound => ErrorCode::SHARE_SESSION_NOT_FOUND,

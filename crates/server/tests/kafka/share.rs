@@ -1,6 +1,7 @@
 //! Share groups. This file has the member that its modules share.
 
 mod administration;
+mod native;
 mod records;
 mod sessions;
 

@@ -114,6 +114,7 @@ fn compare_partition(
         subscribers: _,
         consumers: _,
         consumer_count: _,
+        has_native_consumers: _,
         // Only the present leader remembers the last error.
         last_error: _,
         // Recent losses and forecasts are estimates from recent rates.

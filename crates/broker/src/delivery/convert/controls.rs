@@ -105,5 +105,12 @@ pub(crate) fn consumer(wire: v1::Consumer) -> Arc<ConsumerIdentity> {
         v1::ConsumerKind::Push => ConsumerKind::Push,
         v1::ConsumerKind::Route => ConsumerKind::Route,
     };
-    Arc::new(ConsumerIdentity { kind, name: wire.name, caller: wire.caller, address: wire.address, node: wire.node_id })
+    Arc::new(ConsumerIdentity {
+        kind,
+        name: wire.name,
+        caller: wire.caller,
+        address: wire.address,
+        node: wire.node_id,
+        is_share_member: false,
+    })
 }

@@ -32,6 +32,8 @@ pub(crate) struct ConsumerIdentity {
     pub(crate) address: String,
     /// The node that the client is connected to.
     pub(crate) node: u64,
+    /// Whether it fetches for a share group. Such a consumer is always connected to the partition's leader.
+    pub(crate) is_share_member: bool,
 }
 
 /// A consumer in a subscription's status.

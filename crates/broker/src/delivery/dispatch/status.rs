@@ -44,6 +44,8 @@ pub(crate) struct PartitionStatus {
     pub(crate) end_offset: u64,
     /// The attached sessions, and the workers that have pulled lately.
     pub(crate) consumers: Vec<Connected>,
+    /// Whether a consumer other than a share group's member is among `consumers`, or still holds a pulled message.
+    pub(crate) has_native_consumers: bool,
     pub(crate) is_paused: bool,
     pub(crate) breaker: BreakerState,
     /// The error text of the last nack that had one.
@@ -149,6 +151,7 @@ impl Dispatch {
             position_offset: position.unwrap_or(end).get(),
             lowest_owed_offset: lowest_owed.unwrap_or(end).get(),
             end_offset: end.get(),
+            has_native_consumers: gauges.kept_leases > 0 || consumers.iter().any(|it| !it.identity.is_share_member),
             consumers,
             is_paused: controls.paused,
             breaker: match gauges.breaker {

@@ -44,6 +44,13 @@ impl Session {
         let caller = self.caller.identity(&self.cluster.map.current()).map(|name| name.to_string());
         let address = self.caller.address.map(|address| address.to_string());
         let (caller, address) = (caller.unwrap_or_default(), address.unwrap_or_default());
-        Ok(Arc::new(ConsumerIdentity { kind, name: name.to_owned(), caller, address, node: self.cluster.node.get() }))
+        Ok(Arc::new(ConsumerIdentity {
+            kind,
+            name: name.to_owned(),
+            caller,
+            address,
+            node: self.cluster.node.get(),
+            is_share_member: false,
+        }))
     }
 }

@@ -16,7 +16,7 @@ use crate::call::Call;
 const SOURCE_GROUP: i8 = 8;
 
 pub(super) async fn describe(call: &Call, group: &str) -> Result<Vec<Entry>, Refusal> {
-    let set = call.session.share_settings(group).await.map_err(|error| refusal(&error))?;
+    let set = call.session.effective_share_settings(group).await.map_err(|error| refusal(&error))?;
     let described = SHARE_SETTINGS.iter().map(|setting| {
         let (value, source) = set.get(setting.name).map_or((setting.default, SOURCE_DEFAULT), |it| (it, SOURCE_GROUP));
         let documentation = Some(setting.documentation.to_owned());

@@ -114,6 +114,12 @@ impl ClusterMap {
         self.subscription_by_id(*self.parts.share_groups.get(group)?.subscriptions.get(&topic)?)
     }
 
+    /// All subscriptions of a share group, in the order of their topics' ids.
+    pub fn share_subscriptions(&self, group: &str) -> Vec<Arc<SubscriptionInfo>> {
+        let ids = self.parts.share_groups.get(group).into_iter().flat_map(|group| group.subscriptions.values());
+        ids.filter_map(|id| self.subscription_by_id(*id)).cloned().collect()
+    }
+
     /// The id of the share group that consumes through a subscription. Visits all groups.
     pub fn share_group_of(&self, subscription: &SubscriptionInfo) -> Option<&str> {
         group_of(&self.parts.share_groups, subscription)

@@ -211,6 +211,9 @@ pub enum Return {
 pub struct Gauges {
     /// Messages in flight.
     pub in_flight: usize,
+    /// The messages in flight whose leases outlast a transfer of leadership. Native pulls have such leases, and the
+    /// members of a share group don't.
+    pub kept_leases: usize,
     /// Messages that wait for their next attempt.
     pub scheduled: usize,
     /// Messages that are ready for delivery.
@@ -384,6 +387,7 @@ impl Dispatcher {
     pub fn gauges(&self) -> Gauges {
         Gauges {
             in_flight: self.leases.len(),
+            kept_leases: self.leases.kept_count(),
             scheduled: self.schedule.len(),
             ready: self.ready.len(),
             sessions: self.sessions.len(),

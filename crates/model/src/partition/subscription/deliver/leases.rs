@@ -39,17 +39,29 @@ pub(super) struct Leases {
     leases: BTreeMap<LeaseId, Lease>,
     by_deadline: BTreeSet<(u64, LeaseId)>,
     by_position: BTreeMap<Position, LeaseId>,
+    /// The number of leases with [`Lease::is_kept`].
+    kept_count: usize,
     next: LeaseId,
 }
 
 impl Leases {
     /// Creates an empty table whose first lease gets the id `next`.
     pub(super) fn from(next: LeaseId) -> Self {
-        Self { leases: BTreeMap::new(), by_deadline: BTreeSet::new(), by_position: BTreeMap::new(), next }
+        Self {
+            leases: BTreeMap::new(),
+            by_deadline: BTreeSet::new(),
+            by_position: BTreeMap::new(),
+            kept_count: 0,
+            next,
+        }
     }
 
     pub(super) fn len(&self) -> usize {
         self.leases.len()
+    }
+
+    pub(super) fn kept_count(&self) -> usize {
+        self.kept_count
     }
 
     pub(super) fn get(&self, id: LeaseId) -> Option<&Lease> {
@@ -95,6 +107,7 @@ impl Leases {
     pub(super) fn insert_as(&mut self, id: LeaseId, lease: Lease) {
         self.by_deadline.insert((lease.deadline_ms, id));
         self.by_position.insert(lease.position, id);
+        self.kept_count += usize::from(lease.is_kept);
         let replaced = self.leases.insert(id, lease);
         debug_assert!(replaced.is_none(), "{id:?} was issued twice");
         debug_assert_eq!(self.by_deadline.len(), self.leases.len(), "every lease has one deadline");
@@ -105,6 +118,7 @@ impl Leases {
         let had_deadline = self.by_deadline.remove(&(lease.deadline_ms, id));
         debug_assert!(had_deadline, "{id:?} had no deadline");
         self.by_position.remove(&lease.position);
+        self.kept_count -= usize::from(lease.is_kept);
         Some(lease)
     }
 
@@ -152,6 +166,7 @@ impl Leases {
             require("a message has one lease", self.at(lease.position) == Some(*id))?;
             require("every lease expires", self.by_deadline.contains(&(lease.deadline_ms, *id)))?;
         }
+        require("kept leases are counted", self.leases.values().filter(|it| it.is_kept).count() == self.kept_count)?;
         require("only current leases are indexed", [self.by_position.len(), self.by_deadline.len()] == [self.len(); 2])
     }
 }

@@ -218,6 +218,7 @@ impl Session {
         // No delivery is reported as taken, so those of a cancelled fetch don't count as attempts.
         let (mut consumer, mut events) = self.broker.dispatch.session(window, Some(PrefetchProgress::default()));
         consumer.identity = self.consumer_identity(ConsumerKind::Pull, &request.session.key.member).unwrap_or_default();
+        Arc::make_mut(&mut consumer.identity).is_share_member = true;
         // The leases end with a transfer of leadership: clients acknowledge a record only at the node that has sent it.
         consumer.one_per_key = true;
         let attach = |source: &Source| {

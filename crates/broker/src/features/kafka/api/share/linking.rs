@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use quorate_model::access::Permission;
 use quorate_model::limits::NAME_BYTES_MAX;
 use quorate_model::meta::share_groups::ShareChange;
-use quorate_model::{Reason, SubscriptionId, SubscriptionInfo, SubscriptionName, TopicState};
+use quorate_model::{ClusterMap, Reason, SubscriptionId, SubscriptionInfo, SubscriptionName, TopicState};
 use quorate_proto::v1;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -35,9 +35,7 @@ impl Session {
             }
             self.cluster.check_open(topic.id).await?;
             let (names, settings) = (subscription_names(group, topic.name.as_str()), GroupSettings::of(&map, group));
-            let mut existing =
-                std::iter::once(group).chain(names.iter().map(String::as_str)).filter_map(|it| map.subscription(it));
-            let id = match existing.find(|it| it.topic == topic.id && map.share_group_of(it).is_none()) {
+            let id = match linkable_subscription(&map, group, topic) {
                 Some(subscription) => {
                     self.require_on(Permission::SubscriptionsConsume, subscription.name.as_str()).await?;
                     self.check_consumable(subscription).await?;
@@ -120,6 +118,19 @@ impl Session {
             _ => Ok(()),
         }
     }
+}
+
+/// The existing subscription that a group would take for a topic in which it has none yet.
+pub(super) fn linkable_subscription<'a>(
+    map: &'a ClusterMap,
+    group: &str,
+    topic: &TopicState,
+) -> Option<&'a Arc<SubscriptionInfo>> {
+    let names = subscription_names(group, topic.name.as_str());
+    let candidates = std::iter::once(group).chain(names.iter().map(String::as_str));
+    let mut existing = candidates.filter_map(|name| map.subscription(name));
+
+    existing.find(|it| it.topic == topic.id && map.share_group_of(it).is_none())
 }
 
 pub(super) fn default_dead_letter_topic(subscription: &str) -> String {

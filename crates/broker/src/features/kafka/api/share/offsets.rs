@@ -12,6 +12,7 @@ use quorate_model::{Reason, SubscriptionInfo, TopicId, TopicState};
 use quorate_proto::v1;
 
 use super::ShareError;
+use super::linking::linkable_subscription;
 use crate::features::kafka::engine::coordinator::Led;
 use crate::features::kafka::engine::coordinator::groups::GroupError;
 use crate::platform::error::ApiError;
@@ -60,11 +61,11 @@ impl Session {
         })
     }
 
-    /// Moves a group without members to these offsets, and returns the outcome for each topic. Creates the group and
+    /// Moves a group that isn't in use to these offsets, and returns the outcome for each topic. Creates the group and
     /// its subscriptions if they are missing.
     ///
     /// # Errors
-    /// If this node isn't the coordinator, the group has members, or the caller may not move it.
+    /// If this node isn't the coordinator, the group is in use, or the caller may not move it.
     pub fn move_share_group<'a>(
         &'a self,
         group: &'a str,
@@ -73,7 +74,17 @@ impl Session {
         Box::pin(async move {
             let led = self.share_coordinator(Permission::SubscriptionsSeek, group).await?;
             led.admit_share_group(group).await?;
-            self.check_no_members(&led, group).await?;
+            self.check_unused(&led, group).await?;
+            // The move also takes over the existing subscriptions that have the group's names.
+            for (topic, _) in &topics {
+                let map = self.cluster.known_map(self.deadline).await?;
+                if map.share_subscription(group, topic.id).is_none()
+                    && let Some(subscription) = linkable_subscription(&map, group, topic)
+                {
+                    self.check_no_native_consumers(subscription).await?;
+                }
+            }
+
             let mut outcomes = Vec::new();
             for (topic, offsets) in topics {
                 outcomes.push(self.move_in_topic(group, &topic, offsets).await);
@@ -99,10 +110,10 @@ impl Session {
             .map(drop)
     }
 
-    /// Deletes the subscriptions of these topics from a group without members, and returns the outcome for each.
+    /// Deletes the subscriptions of these topics from a group that isn't in use, and returns the outcome for each.
     ///
     /// # Errors
-    /// If this node isn't the coordinator, the group is missing or has members, or the caller may not delete it.
+    /// If this node isn't the coordinator, the group is missing or in use, or the caller may not delete it.
     pub fn delete_share_subscriptions<'a>(
         &'a self,
         group: &'a str,
@@ -110,7 +121,7 @@ impl Session {
     ) -> BoxFuture<'a, Result<Vec<Result<(), ApiError>>, ShareError>> {
         Box::pin(async move {
             let led = self.share_coordinator(Permission::SubscriptionsDelete, group).await?;
-            self.check_no_members(&led, group).await?;
+            self.check_unused(&led, group).await?;
             if !self.cluster.known_map(self.deadline).await?.has_share_group(group) {
                 return Err(ShareError::NotFound);
             }
@@ -126,13 +137,13 @@ impl Session {
         })
     }
 
-    /// Deletes a group without members, and its subscriptions. As in Kafka, its settings stay.
+    /// Deletes a group that isn't in use, and its subscriptions. As in Kafka, its settings stay.
     pub(in crate::features::kafka::api) async fn delete_share_group(
         &self,
         led: &Led,
         group: &str,
     ) -> Result<(), GroupError> {
-        self.check_no_members(led, group).await.map_err(|error| match error {
+        self.check_unused(led, group).await.map_err(|error| match error {
             ShareError::Api(error) => GroupError::Api(error),
             _ => GroupRejected::NotEmpty.into(),
         })?;
@@ -157,9 +168,28 @@ impl Session {
     }
 
     fn share_subscriptions(&self, group: &str) -> Vec<Arc<SubscriptionInfo>> {
-        let map = self.cluster.map.current();
-        let ids = map.share_groups().get(group).into_iter().flat_map(|group| group.subscriptions.values());
-        ids.filter_map(|id| map.subscription_by_id(*id)).cloned().collect()
+        self.cluster.map.current().share_subscriptions(group)
+    }
+
+    /// Fails if a group has members, or if another consumer uses one of its subscriptions.
+    async fn check_unused(&self, led: &Led, group: &str) -> Result<(), ShareError> {
+        self.check_no_members(led, group).await?;
+        for subscription in self.share_subscriptions(group) {
+            self.check_no_native_consumers(&subscription).await?;
+        }
+        Ok(())
+    }
+
+    /// Also fails if the leader of a partition doesn't answer, because only that leader knows its consumers.
+    async fn check_no_native_consumers(&self, subscription: &SubscriptionInfo) -> Result<(), ShareError> {
+        let partitions = self.subscription_status(subscription, self.deadline).await?;
+        if partitions.iter().any(has_native_consumers) {
+            return Err(ShareError::InUse(subscription.name.clone()));
+        }
+
+        let Some(unknown) = partitions.iter().find(|status| status.unavailable) else { return Ok(()) };
+        let label = format!("partition {} of subscription {}", unknown.partition, subscription.name);
+        Err(ApiError::no_leader(&label).into())
     }
 
     /// Fails if a group has members. A new coordinator first waits for those that an earlier one may have had.
@@ -174,4 +204,9 @@ impl Session {
         }
         if members.has_members(group) { Err(ShareError::NotEmpty) } else { Ok(()) }
     }
+}
+
+/// A leader of 0.4.0 doesn't tell native pulls from the fetches of members, so only its other consumers count.
+fn has_native_consumers(status: &v1::SubscriptionPartitionStatus) -> bool {
+    status.has_native_consumers || status.consumers.iter().any(|consumer| consumer.kind() != v1::ConsumerKind::Pull)
 }

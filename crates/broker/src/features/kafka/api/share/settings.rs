@@ -1,7 +1,8 @@
 //! The settings of a share group: their names and values, and their effect on its subscriptions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
@@ -27,6 +28,9 @@ const TAKES_DEAD_LETTERS: &str = "errors.deadletterqueue.group.enable";
 
 /// The longest text of a start.
 const START_BYTES_MAX: usize = 64;
+
+/// The described delivery limit of a subscription without a dead-letter policy. Kafka's type has no higher value.
+const NO_DELIVERY_LIMIT: u32 = i32::MAX.unsigned_abs();
 
 /// A setting of share groups.
 pub struct ShareSetting {
@@ -100,6 +104,38 @@ impl GroupSettings {
     pub(super) fn start(&self, now_ms: u64) -> Option<v1::Position> {
         Some(v1::Position { position: Some(parse_start(self.0.get(OFFSET_RESET)?, now_ms)?) })
     }
+
+    /// Replaces the settings by the values that these subscriptions have. If they differ, the result has the shortest
+    /// lock, the lowest limit, and no dead-letter topic.
+    fn with_values_of(mut self, map: &ClusterMap, subscriptions: &[Arc<SubscriptionInfo>]) -> Self {
+        let limit_of = |subscription: &Arc<SubscriptionInfo>| {
+            subscription.dead_letter.as_ref().map_or(NO_DELIVERY_LIMIT, |policy| policy.max_attempts)
+        };
+        let Some(lock_ms) = subscriptions.iter().map(|it| it.ack_deadline_ms).min() else { return self };
+        let limit = subscriptions.iter().map(limit_of).min().unwrap_or(NO_DELIVERY_LIMIT);
+        let mut topics = BTreeSet::from_iter(subscriptions.iter().map(|it| self.dead_letter_value_of(map, it)));
+        let topic = if topics.len() == 1 { topics.pop_first().unwrap_or_default() } else { String::new() };
+
+        let values =
+            [(LOCK_DURATION, lock_ms.to_string()), (DELIVERY_LIMIT, limit.to_string()), (DEAD_LETTER_TOPIC, topic)];
+        for (name, value) in values {
+            let is_default = SHARE_SETTINGS.iter().any(|setting| setting.name == name && setting.default == value);
+            if !is_default || self.0.contains_key(name) {
+                self.0.insert(name.to_owned(), value);
+            }
+        }
+        self
+    }
+
+    /// The name of a subscription's dead-letter topic. It is empty if there is none, or if the broker has chosen it.
+    fn dead_letter_value_of(&self, map: &ClusterMap, subscription: &SubscriptionInfo) -> String {
+        let topic = subscription.dead_letter.as_ref().and_then(|policy| map.topic_by_id(policy.topic));
+        let name = topic.map(|topic| topic.name.to_string()).unwrap_or_default();
+        let is_automatic = name == default_dead_letter_topic(subscription.name.as_str())
+            && self.dead_letter_topic() != Some(name.as_str());
+
+        if is_automatic { String::new() } else { name }
+    }
 }
 
 fn parse_start(text: &str, now_ms: u64) -> Option<Position> {
@@ -159,6 +195,22 @@ impl Session {
         })
     }
 
+    /// Like [`Session::share_settings`], but with the values of those of the group's subscriptions that the caller may
+    /// see. A subscription can be older than its group, and the native API can change it.
+    ///
+    /// # Errors
+    /// If the caller may not see the group.
+    pub fn effective_share_settings<'a>(&'a self, group: &'a str) -> BoxFuture<'a, Result<ShareSettings, ApiError>> {
+        Box::pin(async move {
+            let stored = GroupSettings(self.share_settings(group).await?);
+
+            let map = self.cluster.map.current();
+            let mut subscriptions = map.share_subscriptions(group);
+            subscriptions.retain(|it| self.may(Permission::SubscriptionsGet, it.name.as_str()));
+            Ok(stored.with_values_of(&map, &subscriptions).0)
+        })
+    }
+
     /// Sets or removes settings of a group, which needn't exist, and applies them to its subscriptions. Repeating a
     /// request that has failed halfway completes it.
     ///
@@ -176,11 +228,8 @@ impl Session {
             changes.iter().try_for_each(|(name, value)| check(name, value.as_deref()))?;
             let applied: Vec<&str> =
                 changes.keys().map(String::as_str).filter(|it| changes_subscriptions(it)).collect();
-            let subscriptions = |map: &ClusterMap| {
-                let linked = map.share_groups().get(group).filter(|_| !applied.is_empty()).into_iter();
-                let ids = linked.flat_map(|group| group.subscriptions.values());
-                Vec::from_iter(ids.filter_map(|id| map.subscription_by_id(*id)).cloned())
-            };
+            let subscriptions =
+                |map: &ClusterMap| if applied.is_empty() { Vec::new() } else { map.share_subscriptions(group) };
             let present = subscriptions(&self.cluster.map.current());
             for subscription in &present {
                 self.require_on(Permission::SubscriptionsUpdate, subscription.name.as_str()).await?;
@@ -203,7 +252,7 @@ impl Session {
     async fn check_dead_letter_topic(
         &self,
         name: &str,
-        subscriptions: &[std::sync::Arc<SubscriptionInfo>],
+        subscriptions: &[Arc<SubscriptionInfo>],
     ) -> Result<(), ApiError> {
         let invalid =
             |expected: &str| Err(ApiError::invalid(Reason::InvalidArgument, DEAD_LETTER_TOPIC, name, expected));
