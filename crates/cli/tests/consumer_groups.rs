@@ -7,7 +7,7 @@ use std::fs;
 use serde_json::Value;
 
 use crate::manual::assert_printed;
-use crate::support::{Cluster, blocks, eventually, page, shell};
+use crate::support::{Cluster, Kafka, blocks, eventually, page, shell};
 use crate::teams::Teams;
 
 /// A group's offsets as `TOPIC/PARTITION@OFFSET`; none if it doesn't exist.
@@ -111,4 +111,42 @@ fn groups_resume_at_their_offsets_after_a_restore_and_a_promotion() {
     copy.line("mirror promote mails").ok();
     assert_eq!(offsets(&copy, "billing"), ["mails/0@0", "orders/0@2"]);
     assert_eq!(offsets(&copy, "local"), ["mails/0@1"]);
+}
+
+#[test]
+fn share_groups_are_shown_and_no_consumer_group_takes_their_name() {
+    let source = Cluster::start(1);
+    source.line("topic create emails --partitions 1").ok();
+    Kafka::new(&source, None).join_share_group("mailer", "emails").unwrap();
+    source.line("group seek billing --topic emails --to earliest").ok();
+
+    let listed =
+        eventually("all coordinators answer", || Some(source.line("group ls")).filter(|it| it.code == Some(0)));
+    let text = listed.text();
+    let words = Vec::from_iter(text.split_once("\n\n").unwrap().1.split_whitespace()).join(" ");
+    assert_eq!(words, "SHARE GROUP STATE MEMBERS SUBSCRIPTIONS mailer Stable 1 mailer.emails");
+    assert_eq!(source.line("group ls -o json").ok().object()["name"], "billing");
+    let all = source.line("group ls --share-groups -o json").ok().objects();
+    assert_eq!(Vec::from_iter(all.iter().map(|it| it["protocol"].as_str().unwrap())), ["classic", "share"]);
+
+    assert!(source.line("group get mailer").ok().text().contains("share group"));
+    source.line("group get mailer -o json").fails(1, &["GROUP_NOT_FOUND", "mailer.emails", "--share-groups"]);
+    let shown = source.line("group get mailer --share-groups -o json").ok().object();
+    assert_eq!(shown["members"][0]["member_id"], "member");
+    assert_eq!(source.line("subscription get mailer.emails -o json").ok().object()["share_group"], "mailer");
+    source.line("group delete mailer").fails(1, &["is a share group", "kafka-share-groups.sh --delete"]);
+    let table = b"GROUP TOPIC PARTITION START-OFFSET LAG\nother emails 0 6 4\n";
+    source.user().run_with_input(&["group", "seek", "--file", "-", "--by-lag"], table).fails(1, &["share groups"]);
+
+    // A restored share group exists before the cluster has coordinators.
+    let (copy, directory) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    source.line("group delete billing").ok();
+    source.line(&format!("backup create {}", directory.path().display())).ok();
+    copy.line(&format!("restore {}", directory.path().display())).ok();
+    for cluster in [&source, &copy] {
+        for line in ["group seek mailer --to earliest", "group seek mailer --topic emails --to earliest"] {
+            cluster.line(line).fails(1, &["is a share group", "quorate subscription seek mailer.emails"]);
+        }
+        assert_eq!(cluster.line("group ls --share-groups -o json").ok().object()["subscriptions"][0], "mailer.emails");
+    }
 }

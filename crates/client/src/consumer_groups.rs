@@ -1,4 +1,5 @@
-//! [`ConsumerGroups`]: lists, shows, moves and deletes the consumer groups of Kafka clients.
+//! [`ConsumerGroups`]: lists, shows, moves and deletes the consumer groups of Kafka clients, and shows their share
+//! groups.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -57,7 +58,23 @@ pub struct ConsumerGroup {
     pub forecast: BacklogForecast,
 }
 
-/// A member of a consumer group.
+/// A share group. Its positions and its backlog are those of its subscriptions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShareGroup {
+    /// Kafka's `group.id`.
+    pub name: String,
+    /// As Kafka names it: `Stable` with members, otherwise `Empty`.
+    pub state: String,
+    /// Number of members.
+    pub member_count: u32,
+    /// The members. Empty in a list.
+    pub members: Vec<GroupMember>,
+    /// The subscriptions through which it consumes, and which the caller may see. In a list: the first 100.
+    pub subscriptions: Vec<String>,
+}
+
+/// A member of a consumer group or of a share group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupMember {
@@ -99,6 +116,8 @@ pub struct ConsumerGroupList {
     pub groups: Vec<ConsumerGroup>,
     /// One for each coordinator that didn't answer. The list lacks its groups.
     pub warnings: Vec<String>,
+    /// The share groups, by name. Only [`ConsumerGroups::list_with_share_groups`] returns any.
+    pub share_groups: Vec<ShareGroup>,
 }
 
 /// Where a group is to continue.
@@ -151,7 +170,19 @@ impl ConsumerGroups {
     /// # Errors
     /// If no node answers.
     pub async fn list(&self) -> Result<ConsumerGroupList, ClientError> {
-        let (mut list, mut request) = (ConsumerGroupList::default(), pb::ListConsumerGroupsRequest::default());
+        self.list_pages(pb::ListConsumerGroupsRequest::default()).await
+    }
+
+    /// Like [`ConsumerGroups::list`], and also lists the share groups. A node of an older release returns none.
+    ///
+    /// # Errors
+    /// If no node answers.
+    pub async fn list_with_share_groups(&self) -> Result<ConsumerGroupList, ClientError> {
+        self.list_pages(pb::ListConsumerGroupsRequest { include_share_groups: true, ..Default::default() }).await
+    }
+
+    async fn list_pages(&self, mut request: pb::ListConsumerGroupsRequest) -> Result<ConsumerGroupList, ClientError> {
+        let mut list = ConsumerGroupList::default();
         loop {
             let answered = call(self.0.router(), "ListConsumerGroups", |channel| {
                 let request = request.clone();
@@ -159,6 +190,7 @@ impl ConsumerGroups {
             });
             let page = answered.await.into_result().map_err(explained)?;
             list.groups.extend(page.groups.into_iter().map(group_of));
+            list.share_groups.extend(page.share_groups.into_iter().map(share_group_of));
             list.warnings.extend(page.warnings);
             if page.next_page_token.is_empty() {
                 list.warnings.sort();
@@ -174,20 +206,41 @@ impl ConsumerGroups {
     /// # Errors
     /// `GROUP_NOT_FOUND`.
     pub async fn get(&self, name: impl Into<String>) -> Result<ConsumerGroup, ClientError> {
-        let request = pb::GetConsumerGroupRequest { name: name.into() };
+        let group = self.find(name.into(), false).await?.group;
+        group.map(group_of).ok_or_else(|| ClientError::new(Cause::Protocol, "an answer without a group"))
+    }
+
+    /// Returns a share group with its members and subscriptions; `None` if no share group has the name.
+    ///
+    /// # Errors
+    /// If the caller may not see the group, or its coordinator doesn't answer.
+    pub async fn share_group(&self, name: impl Into<String>) -> Result<Option<ShareGroup>, ClientError> {
+        match self.find(name.into(), true).await {
+            Ok(found) => Ok(found.share_group.map(share_group_of)),
+            Err(error) if error.is(Reason::GroupNotFound) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn find(
+        &self,
+        name: String,
+        include_share_groups: bool,
+    ) -> Result<pb::GetConsumerGroupResponse, ClientError> {
+        let request = pb::GetConsumerGroupRequest { name, include_share_groups };
         let answered = call(self.0.router(), "GetConsumerGroup", |channel| {
             let request = request.clone();
             Box::pin(async move { service(channel).get_consumer_group(request).await })
         });
-        let group = answered.await.into_result().map_err(explained)?.group;
-        group.map(group_of).ok_or_else(|| ClientError::new(Cause::Protocol, "an answer without a group"))
+        answered.await.into_result().map_err(explained)
     }
 
     /// Sets the committed offsets of a group without members, all or none, and returns them. Creates the group if it
     /// doesn't exist.
     ///
     /// # Errors
-    /// `GROUP_NOT_EMPTY`; `TOPIC_NOT_FOUND`; `PARTITION_NOT_FOUND`; `OFFSET_OUT_OF_RANGE`.
+    /// `GROUP_NOT_EMPTY`; `TOPIC_NOT_FOUND`; `PARTITION_NOT_FOUND`; `OFFSET_OUT_OF_RANGE`; `INVALID_ARGUMENT` for the
+    /// name of a share group.
     pub async fn seek(&self, name: impl Into<String>, to: &[GroupPosition]) -> Result<Vec<GroupOffset>, ClientError> {
         self.set_offsets(name.into(), to, false).await
     }
@@ -253,14 +306,31 @@ fn explained(error: ClientError) -> ClientError {
     }
 }
 
+fn if_any(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+fn member_of(wire: pb::ConsumerGroupMember) -> GroupMember {
+    GroupMember {
+        member_id: wire.member_id,
+        instance_id: if_any(wire.instance_id),
+        client_id: wire.client_id,
+        client_host: wire.client_host,
+    }
+}
+
+fn share_group_of(wire: pb::ShareGroup) -> ShareGroup {
+    ShareGroup {
+        name: wire.name,
+        state: wire.state,
+        member_count: wire.member_count,
+        members: wire.members.into_iter().map(member_of).collect(),
+        subscriptions: wire.subscriptions,
+    }
+}
+
 fn group_of(wire: pb::ConsumerGroup) -> ConsumerGroup {
-    let if_any = |text: String| Some(text).filter(|text| !text.is_empty());
-    let members = wire.members.into_iter().map(|it| GroupMember {
-        member_id: it.member_id,
-        instance_id: if_any(it.instance_id),
-        client_id: it.client_id,
-        client_host: it.client_host,
-    });
+    let members = wire.members.into_iter().map(member_of);
     let partitions = wire.partitions.into_iter().map(|it| GroupPartition {
         topic: it.topic,
         partition: it.partition,

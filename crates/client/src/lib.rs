@@ -127,6 +127,7 @@ pub use connection::TlsSettings;
 pub use connection::{BoxIo, ConnectionSettings, Connector, Io, tcp_connector};
 pub use consumer_groups::{
     ConsumerGroup, ConsumerGroupList, ConsumerGroups, GroupMember, GroupOffset, GroupPartition, GroupPosition,
+    ShareGroup,
 };
 pub use details::{Envelope, MessageDetails};
 pub use diagnosis::{Diagnosis, Finding, FindingSubject};

@@ -219,6 +219,87 @@ func (x *ConsumerGroup) GetLosesMessagesIn() *Forecast {
 	return nil
 }
 
+// A share group. Its positions and its backlog are those of its subscriptions.
+type ShareGroup struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Kafka's `group.id`.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// As Kafka names it: `Stable` with members, otherwise `Empty`.
+	State       string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
+	MemberCount uint32 `protobuf:"varint,3,opt,name=member_count,json=memberCount,proto3" json:"member_count,omitempty"`
+	// Empty in a list.
+	Members []*ConsumerGroupMember `protobuf:"bytes,4,rep,name=members,proto3" json:"members,omitempty"`
+	// The subscriptions through which it consumes and which the caller may see, by name. In a list: the first 100.
+	Subscriptions []string `protobuf:"bytes,5,rep,name=subscriptions,proto3" json:"subscriptions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShareGroup) Reset() {
+	*x = ShareGroup{}
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShareGroup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShareGroup) ProtoMessage() {}
+
+func (x *ShareGroup) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShareGroup.ProtoReflect.Descriptor instead.
+func (*ShareGroup) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ShareGroup) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ShareGroup) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *ShareGroup) GetMemberCount() uint32 {
+	if x != nil {
+		return x.MemberCount
+	}
+	return 0
+}
+
+func (x *ShareGroup) GetMembers() []*ConsumerGroupMember {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
+func (x *ShareGroup) GetSubscriptions() []string {
+	if x != nil {
+		return x.Subscriptions
+	}
+	return nil
+}
+
 type ConsumerGroupMember struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	MemberId string                 `protobuf:"bytes,1,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
@@ -232,7 +313,7 @@ type ConsumerGroupMember struct {
 
 func (x *ConsumerGroupMember) Reset() {
 	*x = ConsumerGroupMember{}
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[1]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -244,7 +325,7 @@ func (x *ConsumerGroupMember) String() string {
 func (*ConsumerGroupMember) ProtoMessage() {}
 
 func (x *ConsumerGroupMember) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[1]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -257,7 +338,7 @@ func (x *ConsumerGroupMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerGroupMember.ProtoReflect.Descriptor instead.
 func (*ConsumerGroupMember) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{1}
+	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *ConsumerGroupMember) GetMemberId() string {
@@ -316,7 +397,7 @@ type ConsumerGroupPartition struct {
 
 func (x *ConsumerGroupPartition) Reset() {
 	*x = ConsumerGroupPartition{}
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[2]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -328,7 +409,7 @@ func (x *ConsumerGroupPartition) String() string {
 func (*ConsumerGroupPartition) ProtoMessage() {}
 
 func (x *ConsumerGroupPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[2]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -341,7 +422,7 @@ func (x *ConsumerGroupPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerGroupPartition.ProtoReflect.Descriptor instead.
 func (*ConsumerGroupPartition) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{2}
+	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ConsumerGroupPartition) GetTopic() string {
@@ -424,15 +505,17 @@ func (x *ConsumerGroupPartition) GetLosesMessagesIn() *Forecast {
 type ListConsumerGroupsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// At most 1,000. 0: 100.
-	PageSize      uint32 `protobuf:"varint,1,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
-	PageToken     string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	PageSize  uint32 `protobuf:"varint,1,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageToken string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Also lists share groups. They count towards `page_size`.
+	IncludeShareGroups bool `protobuf:"varint,3,opt,name=include_share_groups,json=includeShareGroups,proto3" json:"include_share_groups,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *ListConsumerGroupsRequest) Reset() {
 	*x = ListConsumerGroupsRequest{}
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[3]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -444,7 +527,7 @@ func (x *ListConsumerGroupsRequest) String() string {
 func (*ListConsumerGroupsRequest) ProtoMessage() {}
 
 func (x *ListConsumerGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[3]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -457,7 +540,7 @@ func (x *ListConsumerGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumerGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListConsumerGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{3}
+	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ListConsumerGroupsRequest) GetPageSize() uint32 {
@@ -474,20 +557,29 @@ func (x *ListConsumerGroupsRequest) GetPageToken() string {
 	return ""
 }
 
+func (x *ListConsumerGroupsRequest) GetIncludeShareGroups() bool {
+	if x != nil {
+		return x.IncludeShareGroups
+	}
+	return false
+}
+
 type ListConsumerGroupsResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Groups []*ConsumerGroup       `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
 	// Empty: this is the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// One for each coordinator that didn't answer. The page lacks its groups.
-	Warnings      []string `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Warnings []string `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	// Only with `include_share_groups`. It lacks a group whose members have never had a subscription.
+	ShareGroups   []*ShareGroup `protobuf:"bytes,4,rep,name=share_groups,json=shareGroups,proto3" json:"share_groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListConsumerGroupsResponse) Reset() {
 	*x = ListConsumerGroupsResponse{}
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[4]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -499,7 +591,7 @@ func (x *ListConsumerGroupsResponse) String() string {
 func (*ListConsumerGroupsResponse) ProtoMessage() {}
 
 func (x *ListConsumerGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[4]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -512,7 +604,7 @@ func (x *ListConsumerGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumerGroupsResponse.ProtoReflect.Descriptor instead.
 func (*ListConsumerGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{4}
+	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ListConsumerGroupsResponse) GetGroups() []*ConsumerGroup {
@@ -536,16 +628,25 @@ func (x *ListConsumerGroupsResponse) GetWarnings() []string {
 	return nil
 }
 
+func (x *ListConsumerGroupsResponse) GetShareGroups() []*ShareGroup {
+	if x != nil {
+		return x.ShareGroups
+	}
+	return nil
+}
+
 type GetConsumerGroupRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Also returns a share group of this name.
+	IncludeShareGroups bool `protobuf:"varint,2,opt,name=include_share_groups,json=includeShareGroups,proto3" json:"include_share_groups,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *GetConsumerGroupRequest) Reset() {
 	*x = GetConsumerGroupRequest{}
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[5]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -557,7 +658,7 @@ func (x *GetConsumerGroupRequest) String() string {
 func (*GetConsumerGroupRequest) ProtoMessage() {}
 
 func (x *GetConsumerGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[5]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -570,7 +671,7 @@ func (x *GetConsumerGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetConsumerGroupRequest.ProtoReflect.Descriptor instead.
 func (*GetConsumerGroupRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{5}
+	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *GetConsumerGroupRequest) GetName() string {
@@ -580,16 +681,26 @@ func (x *GetConsumerGroupRequest) GetName() string {
 	return ""
 }
 
+func (x *GetConsumerGroupRequest) GetIncludeShareGroups() bool {
+	if x != nil {
+		return x.IncludeShareGroups
+	}
+	return false
+}
+
 type GetConsumerGroupResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Group         *ConsumerGroup         `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Absent if only a share group has the name.
+	Group *ConsumerGroup `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// Only with `include_share_groups`.
+	ShareGroup    *ShareGroup `protobuf:"bytes,2,opt,name=share_group,json=shareGroup,proto3" json:"share_group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetConsumerGroupResponse) Reset() {
 	*x = GetConsumerGroupResponse{}
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[6]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -601,7 +712,7 @@ func (x *GetConsumerGroupResponse) String() string {
 func (*GetConsumerGroupResponse) ProtoMessage() {}
 
 func (x *GetConsumerGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[6]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -614,12 +725,19 @@ func (x *GetConsumerGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetConsumerGroupResponse.ProtoReflect.Descriptor instead.
 func (*GetConsumerGroupResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{6}
+	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GetConsumerGroupResponse) GetGroup() *ConsumerGroup {
 	if x != nil {
 		return x.Group
+	}
+	return nil
+}
+
+func (x *GetConsumerGroupResponse) GetShareGroup() *ShareGroup {
+	if x != nil {
+		return x.ShareGroup
 	}
 	return nil
 }
@@ -637,7 +755,7 @@ type SetConsumerGroupOffsetsRequest struct {
 
 func (x *SetConsumerGroupOffsetsRequest) Reset() {
 	*x = SetConsumerGroupOffsetsRequest{}
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[7]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -649,7 +767,7 @@ func (x *SetConsumerGroupOffsetsRequest) String() string {
 func (*SetConsumerGroupOffsetsRequest) ProtoMessage() {}
 
 func (x *SetConsumerGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[7]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -662,7 +780,7 @@ func (x *SetConsumerGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetConsumerGroupOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*SetConsumerGroupOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{7}
+	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SetConsumerGroupOffsetsRequest) GetName() string {
@@ -699,7 +817,7 @@ type ConsumerGroupPosition struct {
 
 func (x *ConsumerGroupPosition) Reset() {
 	*x = ConsumerGroupPosition{}
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[8]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -711,7 +829,7 @@ func (x *ConsumerGroupPosition) String() string {
 func (*ConsumerGroupPosition) ProtoMessage() {}
 
 func (x *ConsumerGroupPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[8]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -724,7 +842,7 @@ func (x *ConsumerGroupPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerGroupPosition.ProtoReflect.Descriptor instead.
 func (*ConsumerGroupPosition) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{8}
+	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ConsumerGroupPosition) GetTopic() string {
@@ -758,7 +876,7 @@ type SetConsumerGroupOffsetsResponse struct {
 
 func (x *SetConsumerGroupOffsetsResponse) Reset() {
 	*x = SetConsumerGroupOffsetsResponse{}
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[9]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -770,7 +888,7 @@ func (x *SetConsumerGroupOffsetsResponse) String() string {
 func (*SetConsumerGroupOffsetsResponse) ProtoMessage() {}
 
 func (x *SetConsumerGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[9]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -783,7 +901,7 @@ func (x *SetConsumerGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetConsumerGroupOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*SetConsumerGroupOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{9}
+	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SetConsumerGroupOffsetsResponse) GetOffsets() []*ConsumerGroupOffset {
@@ -804,7 +922,7 @@ type ConsumerGroupOffset struct {
 
 func (x *ConsumerGroupOffset) Reset() {
 	*x = ConsumerGroupOffset{}
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[10]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -816,7 +934,7 @@ func (x *ConsumerGroupOffset) String() string {
 func (*ConsumerGroupOffset) ProtoMessage() {}
 
 func (x *ConsumerGroupOffset) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[10]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -829,7 +947,7 @@ func (x *ConsumerGroupOffset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerGroupOffset.ProtoReflect.Descriptor instead.
 func (*ConsumerGroupOffset) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{10}
+	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ConsumerGroupOffset) GetTopic() string {
@@ -862,7 +980,7 @@ type DeleteConsumerGroupRequest struct {
 
 func (x *DeleteConsumerGroupRequest) Reset() {
 	*x = DeleteConsumerGroupRequest{}
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[11]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -874,7 +992,7 @@ func (x *DeleteConsumerGroupRequest) String() string {
 func (*DeleteConsumerGroupRequest) ProtoMessage() {}
 
 func (x *DeleteConsumerGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[11]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -887,7 +1005,7 @@ func (x *DeleteConsumerGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteConsumerGroupRequest.ProtoReflect.Descriptor instead.
 func (*DeleteConsumerGroupRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{11}
+	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeleteConsumerGroupRequest) GetName() string {
@@ -905,7 +1023,7 @@ type DeleteConsumerGroupResponse struct {
 
 func (x *DeleteConsumerGroupResponse) Reset() {
 	*x = DeleteConsumerGroupResponse{}
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[12]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -917,7 +1035,7 @@ func (x *DeleteConsumerGroupResponse) String() string {
 func (*DeleteConsumerGroupResponse) ProtoMessage() {}
 
 func (x *DeleteConsumerGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_consumer_group_proto_msgTypes[12]
+	mi := &file_quorate_v1_consumer_group_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -930,7 +1048,7 @@ func (x *DeleteConsumerGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteConsumerGroupResponse.ProtoReflect.Descriptor instead.
 func (*DeleteConsumerGroupResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{12}
+	return file_quorate_v1_consumer_group_proto_rawDescGZIP(), []int{13}
 }
 
 var File_quorate_v1_consumer_group_proto protoreflect.FileDescriptor
@@ -968,7 +1086,14 @@ const file_quorate_v1_consumer_group_proto_rawDesc = "" +
 	"\x11loses_messages_in\x18\x12 \x01(\v2\x14.quorate.v1.ForecastR\x0flosesMessagesIn\x1a<\n" +
 	"\x0eTopicLagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\x91\x01\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xba\x01\n" +
+	"\n" +
+	"ShareGroup\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05state\x18\x02 \x01(\tR\x05state\x12!\n" +
+	"\fmember_count\x18\x03 \x01(\rR\vmemberCount\x129\n" +
+	"\amembers\x18\x04 \x03(\v2\x1f.quorate.v1.ConsumerGroupMemberR\amembers\x12$\n" +
+	"\rsubscriptions\x18\x05 \x03(\tR\rsubscriptions\"\x91\x01\n" +
 	"\x13ConsumerGroupMember\x12\x1b\n" +
 	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12\x1f\n" +
 	"\vinstance_id\x18\x02 \x01(\tR\n" +
@@ -995,19 +1120,24 @@ const file_quorate_v1_consumer_group_proto_rawDesc = "" +
 	"\x11loses_messages_in\x18\v \x01(\v2\x14.quorate.v1.ForecastR\x0flosesMessagesInB\x13\n" +
 	"\x11_committed_offsetB\r\n" +
 	"\v_end_offsetB\x06\n" +
-	"\x04_lag\"W\n" +
+	"\x04_lag\"\x89\x01\n" +
 	"\x19ListConsumerGroupsRequest\x12\x1b\n" +
 	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x02 \x01(\tR\tpageToken\"\x93\x01\n" +
+	"page_token\x18\x02 \x01(\tR\tpageToken\x120\n" +
+	"\x14include_share_groups\x18\x03 \x01(\bR\x12includeShareGroups\"\xce\x01\n" +
 	"\x1aListConsumerGroupsResponse\x121\n" +
 	"\x06groups\x18\x01 \x03(\v2\x19.quorate.v1.ConsumerGroupR\x06groups\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x1a\n" +
-	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"-\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\x129\n" +
+	"\fshare_groups\x18\x04 \x03(\v2\x16.quorate.v1.ShareGroupR\vshareGroups\"_\n" +
 	"\x17GetConsumerGroupRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"K\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x120\n" +
+	"\x14include_share_groups\x18\x02 \x01(\bR\x12includeShareGroups\"\x84\x01\n" +
 	"\x18GetConsumerGroupResponse\x12/\n" +
-	"\x05group\x18\x01 \x01(\v2\x19.quorate.v1.ConsumerGroupR\x05group\"\x8e\x01\n" +
+	"\x05group\x18\x01 \x01(\v2\x19.quorate.v1.ConsumerGroupR\x05group\x127\n" +
+	"\vshare_group\x18\x02 \x01(\v2\x16.quorate.v1.ShareGroupR\n" +
+	"shareGroup\"\x8e\x01\n" +
 	"\x1eSetConsumerGroupOffsetsRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12?\n" +
 	"\tpositions\x18\x02 \x03(\v2!.quorate.v1.ConsumerGroupPositionR\tpositions\x12\x17\n" +
@@ -1046,55 +1176,59 @@ func file_quorate_v1_consumer_group_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_consumer_group_proto_rawDescData
 }
 
-var file_quorate_v1_consumer_group_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_quorate_v1_consumer_group_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_quorate_v1_consumer_group_proto_goTypes = []any{
 	(*ConsumerGroup)(nil),                   // 0: quorate.v1.ConsumerGroup
-	(*ConsumerGroupMember)(nil),             // 1: quorate.v1.ConsumerGroupMember
-	(*ConsumerGroupPartition)(nil),          // 2: quorate.v1.ConsumerGroupPartition
-	(*ListConsumerGroupsRequest)(nil),       // 3: quorate.v1.ListConsumerGroupsRequest
-	(*ListConsumerGroupsResponse)(nil),      // 4: quorate.v1.ListConsumerGroupsResponse
-	(*GetConsumerGroupRequest)(nil),         // 5: quorate.v1.GetConsumerGroupRequest
-	(*GetConsumerGroupResponse)(nil),        // 6: quorate.v1.GetConsumerGroupResponse
-	(*SetConsumerGroupOffsetsRequest)(nil),  // 7: quorate.v1.SetConsumerGroupOffsetsRequest
-	(*ConsumerGroupPosition)(nil),           // 8: quorate.v1.ConsumerGroupPosition
-	(*SetConsumerGroupOffsetsResponse)(nil), // 9: quorate.v1.SetConsumerGroupOffsetsResponse
-	(*ConsumerGroupOffset)(nil),             // 10: quorate.v1.ConsumerGroupOffset
-	(*DeleteConsumerGroupRequest)(nil),      // 11: quorate.v1.DeleteConsumerGroupRequest
-	(*DeleteConsumerGroupResponse)(nil),     // 12: quorate.v1.DeleteConsumerGroupResponse
-	nil,                                     // 13: quorate.v1.ConsumerGroup.TopicLagsEntry
-	(*durationpb.Duration)(nil),             // 14: google.protobuf.Duration
-	(*Forecast)(nil),                        // 15: quorate.v1.Forecast
-	(*Position)(nil),                        // 16: quorate.v1.Position
+	(*ShareGroup)(nil),                      // 1: quorate.v1.ShareGroup
+	(*ConsumerGroupMember)(nil),             // 2: quorate.v1.ConsumerGroupMember
+	(*ConsumerGroupPartition)(nil),          // 3: quorate.v1.ConsumerGroupPartition
+	(*ListConsumerGroupsRequest)(nil),       // 4: quorate.v1.ListConsumerGroupsRequest
+	(*ListConsumerGroupsResponse)(nil),      // 5: quorate.v1.ListConsumerGroupsResponse
+	(*GetConsumerGroupRequest)(nil),         // 6: quorate.v1.GetConsumerGroupRequest
+	(*GetConsumerGroupResponse)(nil),        // 7: quorate.v1.GetConsumerGroupResponse
+	(*SetConsumerGroupOffsetsRequest)(nil),  // 8: quorate.v1.SetConsumerGroupOffsetsRequest
+	(*ConsumerGroupPosition)(nil),           // 9: quorate.v1.ConsumerGroupPosition
+	(*SetConsumerGroupOffsetsResponse)(nil), // 10: quorate.v1.SetConsumerGroupOffsetsResponse
+	(*ConsumerGroupOffset)(nil),             // 11: quorate.v1.ConsumerGroupOffset
+	(*DeleteConsumerGroupRequest)(nil),      // 12: quorate.v1.DeleteConsumerGroupRequest
+	(*DeleteConsumerGroupResponse)(nil),     // 13: quorate.v1.DeleteConsumerGroupResponse
+	nil,                                     // 14: quorate.v1.ConsumerGroup.TopicLagsEntry
+	(*durationpb.Duration)(nil),             // 15: google.protobuf.Duration
+	(*Forecast)(nil),                        // 16: quorate.v1.Forecast
+	(*Position)(nil),                        // 17: quorate.v1.Position
 }
 var file_quorate_v1_consumer_group_proto_depIdxs = []int32{
-	1,  // 0: quorate.v1.ConsumerGroup.members:type_name -> quorate.v1.ConsumerGroupMember
-	2,  // 1: quorate.v1.ConsumerGroup.partitions:type_name -> quorate.v1.ConsumerGroupPartition
-	13, // 2: quorate.v1.ConsumerGroup.topic_lags:type_name -> quorate.v1.ConsumerGroup.TopicLagsEntry
-	14, // 3: quorate.v1.ConsumerGroup.oldest_age:type_name -> google.protobuf.Duration
-	15, // 4: quorate.v1.ConsumerGroup.caught_up_in:type_name -> quorate.v1.Forecast
-	15, // 5: quorate.v1.ConsumerGroup.loses_messages_in:type_name -> quorate.v1.Forecast
-	14, // 6: quorate.v1.ConsumerGroupPartition.oldest_age:type_name -> google.protobuf.Duration
-	14, // 7: quorate.v1.ConsumerGroupPartition.stalled_for:type_name -> google.protobuf.Duration
-	15, // 8: quorate.v1.ConsumerGroupPartition.caught_up_in:type_name -> quorate.v1.Forecast
-	15, // 9: quorate.v1.ConsumerGroupPartition.loses_messages_in:type_name -> quorate.v1.Forecast
-	0,  // 10: quorate.v1.ListConsumerGroupsResponse.groups:type_name -> quorate.v1.ConsumerGroup
-	0,  // 11: quorate.v1.GetConsumerGroupResponse.group:type_name -> quorate.v1.ConsumerGroup
-	8,  // 12: quorate.v1.SetConsumerGroupOffsetsRequest.positions:type_name -> quorate.v1.ConsumerGroupPosition
-	16, // 13: quorate.v1.ConsumerGroupPosition.position:type_name -> quorate.v1.Position
-	10, // 14: quorate.v1.SetConsumerGroupOffsetsResponse.offsets:type_name -> quorate.v1.ConsumerGroupOffset
-	3,  // 15: quorate.v1.ConsumerGroupService.ListConsumerGroups:input_type -> quorate.v1.ListConsumerGroupsRequest
-	5,  // 16: quorate.v1.ConsumerGroupService.GetConsumerGroup:input_type -> quorate.v1.GetConsumerGroupRequest
-	7,  // 17: quorate.v1.ConsumerGroupService.SetConsumerGroupOffsets:input_type -> quorate.v1.SetConsumerGroupOffsetsRequest
-	11, // 18: quorate.v1.ConsumerGroupService.DeleteConsumerGroup:input_type -> quorate.v1.DeleteConsumerGroupRequest
-	4,  // 19: quorate.v1.ConsumerGroupService.ListConsumerGroups:output_type -> quorate.v1.ListConsumerGroupsResponse
-	6,  // 20: quorate.v1.ConsumerGroupService.GetConsumerGroup:output_type -> quorate.v1.GetConsumerGroupResponse
-	9,  // 21: quorate.v1.ConsumerGroupService.SetConsumerGroupOffsets:output_type -> quorate.v1.SetConsumerGroupOffsetsResponse
-	12, // 22: quorate.v1.ConsumerGroupService.DeleteConsumerGroup:output_type -> quorate.v1.DeleteConsumerGroupResponse
-	19, // [19:23] is the sub-list for method output_type
-	15, // [15:19] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	2,  // 0: quorate.v1.ConsumerGroup.members:type_name -> quorate.v1.ConsumerGroupMember
+	3,  // 1: quorate.v1.ConsumerGroup.partitions:type_name -> quorate.v1.ConsumerGroupPartition
+	14, // 2: quorate.v1.ConsumerGroup.topic_lags:type_name -> quorate.v1.ConsumerGroup.TopicLagsEntry
+	15, // 3: quorate.v1.ConsumerGroup.oldest_age:type_name -> google.protobuf.Duration
+	16, // 4: quorate.v1.ConsumerGroup.caught_up_in:type_name -> quorate.v1.Forecast
+	16, // 5: quorate.v1.ConsumerGroup.loses_messages_in:type_name -> quorate.v1.Forecast
+	2,  // 6: quorate.v1.ShareGroup.members:type_name -> quorate.v1.ConsumerGroupMember
+	15, // 7: quorate.v1.ConsumerGroupPartition.oldest_age:type_name -> google.protobuf.Duration
+	15, // 8: quorate.v1.ConsumerGroupPartition.stalled_for:type_name -> google.protobuf.Duration
+	16, // 9: quorate.v1.ConsumerGroupPartition.caught_up_in:type_name -> quorate.v1.Forecast
+	16, // 10: quorate.v1.ConsumerGroupPartition.loses_messages_in:type_name -> quorate.v1.Forecast
+	0,  // 11: quorate.v1.ListConsumerGroupsResponse.groups:type_name -> quorate.v1.ConsumerGroup
+	1,  // 12: quorate.v1.ListConsumerGroupsResponse.share_groups:type_name -> quorate.v1.ShareGroup
+	0,  // 13: quorate.v1.GetConsumerGroupResponse.group:type_name -> quorate.v1.ConsumerGroup
+	1,  // 14: quorate.v1.GetConsumerGroupResponse.share_group:type_name -> quorate.v1.ShareGroup
+	9,  // 15: quorate.v1.SetConsumerGroupOffsetsRequest.positions:type_name -> quorate.v1.ConsumerGroupPosition
+	17, // 16: quorate.v1.ConsumerGroupPosition.position:type_name -> quorate.v1.Position
+	11, // 17: quorate.v1.SetConsumerGroupOffsetsResponse.offsets:type_name -> quorate.v1.ConsumerGroupOffset
+	4,  // 18: quorate.v1.ConsumerGroupService.ListConsumerGroups:input_type -> quorate.v1.ListConsumerGroupsRequest
+	6,  // 19: quorate.v1.ConsumerGroupService.GetConsumerGroup:input_type -> quorate.v1.GetConsumerGroupRequest
+	8,  // 20: quorate.v1.ConsumerGroupService.SetConsumerGroupOffsets:input_type -> quorate.v1.SetConsumerGroupOffsetsRequest
+	12, // 21: quorate.v1.ConsumerGroupService.DeleteConsumerGroup:input_type -> quorate.v1.DeleteConsumerGroupRequest
+	5,  // 22: quorate.v1.ConsumerGroupService.ListConsumerGroups:output_type -> quorate.v1.ListConsumerGroupsResponse
+	7,  // 23: quorate.v1.ConsumerGroupService.GetConsumerGroup:output_type -> quorate.v1.GetConsumerGroupResponse
+	10, // 24: quorate.v1.ConsumerGroupService.SetConsumerGroupOffsets:output_type -> quorate.v1.SetConsumerGroupOffsetsResponse
+	13, // 25: quorate.v1.ConsumerGroupService.DeleteConsumerGroup:output_type -> quorate.v1.DeleteConsumerGroupResponse
+	22, // [22:26] is the sub-list for method output_type
+	18, // [18:22] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_consumer_group_proto_init() }
@@ -1104,15 +1238,15 @@ func file_quorate_v1_consumer_group_proto_init() {
 	}
 	file_quorate_v1_forecast_proto_init()
 	file_quorate_v1_reader_proto_init()
-	file_quorate_v1_consumer_group_proto_msgTypes[2].OneofWrappers = []any{}
-	file_quorate_v1_consumer_group_proto_msgTypes[8].OneofWrappers = []any{}
+	file_quorate_v1_consumer_group_proto_msgTypes[3].OneofWrappers = []any{}
+	file_quorate_v1_consumer_group_proto_msgTypes[9].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_consumer_group_proto_rawDesc), len(file_quorate_v1_consumer_group_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -31,12 +31,16 @@ const (
 //
 // The consumer groups of Kafka clients. Any node serves these calls. A grant on a group's name gives the permissions
 // that it gives on a subscription of that name.
+//
+// Share groups are shown only on request, and are changed through their subscriptions. An error about a share group has
+// the metadata `share_group`, and `subscription` if the caller may see one of its subscriptions.
 type ConsumerGroupServiceClient interface {
 	// Lists the groups that the caller may see, by name, without `members` and `partitions`.
 	ListConsumerGroups(ctx context.Context, in *ListConsumerGroupsRequest, opts ...grpc.CallOption) (*ListConsumerGroupsResponse, error)
 	// Returns a group with its members, committed offsets and lag, or GROUP_NOT_FOUND.
 	GetConsumerGroup(ctx context.Context, in *GetConsumerGroupRequest, opts ...grpc.CallOption) (*GetConsumerGroupResponse, error)
 	// Sets committed offsets, all or none. Creates the group if it doesn't exist. GROUP_NOT_EMPTY: it has members.
+	// INVALID_ARGUMENT: the name is that of a share group.
 	SetConsumerGroupOffsets(ctx context.Context, in *SetConsumerGroupOffsetsRequest, opts ...grpc.CallOption) (*SetConsumerGroupOffsetsResponse, error)
 	// Deletes a group and its offsets. GROUP_NOT_EMPTY: it has members.
 	DeleteConsumerGroup(ctx context.Context, in *DeleteConsumerGroupRequest, opts ...grpc.CallOption) (*DeleteConsumerGroupResponse, error)
@@ -96,12 +100,16 @@ func (c *consumerGroupServiceClient) DeleteConsumerGroup(ctx context.Context, in
 //
 // The consumer groups of Kafka clients. Any node serves these calls. A grant on a group's name gives the permissions
 // that it gives on a subscription of that name.
+//
+// Share groups are shown only on request, and are changed through their subscriptions. An error about a share group has
+// the metadata `share_group`, and `subscription` if the caller may see one of its subscriptions.
 type ConsumerGroupServiceServer interface {
 	// Lists the groups that the caller may see, by name, without `members` and `partitions`.
 	ListConsumerGroups(context.Context, *ListConsumerGroupsRequest) (*ListConsumerGroupsResponse, error)
 	// Returns a group with its members, committed offsets and lag, or GROUP_NOT_FOUND.
 	GetConsumerGroup(context.Context, *GetConsumerGroupRequest) (*GetConsumerGroupResponse, error)
 	// Sets committed offsets, all or none. Creates the group if it doesn't exist. GROUP_NOT_EMPTY: it has members.
+	// INVALID_ARGUMENT: the name is that of a share group.
 	SetConsumerGroupOffsets(context.Context, *SetConsumerGroupOffsetsRequest) (*SetConsumerGroupOffsetsResponse, error)
 	// Deletes a group and its offsets. GROUP_NOT_EMPTY: it has members.
 	DeleteConsumerGroup(context.Context, *DeleteConsumerGroupRequest) (*DeleteConsumerGroupResponse, error)

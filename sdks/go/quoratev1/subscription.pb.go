@@ -377,7 +377,10 @@ type Subscription struct {
 	// Output only. In the subscription of a saga's step: `retry_policy` sets the pauses between the step's attempts. An
 	// update turns that on if it changes `retry_policy`, or its mask names only that field, and off if it removes the
 	// policy. Needs feature level 5.
-	RetriesSteps  bool `protobuf:"varint,22,opt,name=retries_steps,json=retriesSteps,proto3" json:"retries_steps,omitempty"`
+	RetriesSteps bool `protobuf:"varint,22,opt,name=retries_steps,json=retriesSteps,proto3" json:"retries_steps,omitempty"`
+	// Output only, in GetSubscription. The id of the Kafka share group that consumes through the subscription. Empty:
+	// none.
+	ShareGroup    string `protobuf:"bytes,23,opt,name=share_group,json=shareGroup,proto3" json:"share_group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -564,6 +567,13 @@ func (x *Subscription) GetRetriesSteps() bool {
 		return x.RetriesSteps
 	}
 	return false
+}
+
+func (x *Subscription) GetShareGroup() string {
+	if x != nil {
+		return x.ShareGroup
+	}
+	return ""
 }
 
 // Stops deliveries while most of them fail, so that an outage of a dependency makes no dead letters. Each partition has
@@ -1187,8 +1197,11 @@ type SubscriptionPartitionStatus struct {
 	// The lowest offset in the backlog, also of a message with a priority or a delivery time, or `end_offset` if there is
 	// no backlog. It may be too low while `depths_partial` is set. Absent if the leader runs an older version.
 	LowestOwedOffset *uint64 `protobuf:"varint,59,opt,name=lowest_owed_offset,json=lowestOwedOffset,proto3,oneof" json:"lowest_owed_offset,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Whether a consumer other than a share group's member is attached, has pulled within the last minute, or holds a
+	// message. False if the leader runs an older version.
+	HasNativeConsumers bool `protobuf:"varint,60,opt,name=has_native_consumers,json=hasNativeConsumers,proto3" json:"has_native_consumers,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *SubscriptionPartitionStatus) Reset() {
@@ -1443,6 +1456,13 @@ func (x *SubscriptionPartitionStatus) GetLowestOwedOffset() uint64 {
 		return *x.LowestOwedOffset
 	}
 	return 0
+}
+
+func (x *SubscriptionPartitionStatus) GetHasNativeConsumers() bool {
+	if x != nil {
+		return x.HasNativeConsumers
+	}
+	return false
 }
 
 // A consumer of one partition. Pulls with the same caller, name, IP address and node count as one consumer.
@@ -3550,7 +3570,7 @@ var File_quorate_v1_subscription_proto protoreflect.FileDescriptor
 const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\n" +
 	"\x1dquorate/v1/subscription.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19quorate/v1/forecast.proto\x1a\x18quorate/v1/message.proto\x1a\x17quorate/v1/reader.proto\"\x99\b\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19quorate/v1/forecast.proto\x1a\x18quorate/v1/message.proto\x1a\x17quorate/v1/reader.proto\"\xba\b\n" +
 	"\fSubscription\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x0fsubscription_id\x18\x02 \x01(\x04R\x0esubscriptionId\x12\x14\n" +
@@ -3577,7 +3597,9 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\vupdate_time\x18\x14 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"updateTime\x129\n" +
 	"\x19max_deliveries_per_second\x18\x15 \x01(\rR\x16maxDeliveriesPerSecond\x12#\n" +
-	"\rretries_steps\x18\x16 \x01(\bR\fretriesSteps\x1a9\n" +
+	"\rretries_steps\x18\x16 \x01(\bR\fretriesSteps\x12\x1f\n" +
+	"\vshare_group\x18\x17 \x01(\tR\n" +
+	"shareGroup\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf5\x01\n" +
@@ -3638,7 +3660,7 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x10DeadLetterPolicy\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x127\n" +
 	"\x15max_delivery_attempts\x18\x02 \x01(\rH\x00R\x13maxDeliveryAttempts\x88\x01\x01B\x18\n" +
-	"\x16_max_delivery_attempts\"\xae\f\n" +
+	"\x16_max_delivery_attempts\"\xe0\f\n" +
 	"\x1bSubscriptionPartitionStatus\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12)\n" +
 	"\x10backlog_messages\x18\x02 \x01(\x04R\x0fbacklogMessages\x12U\n" +
@@ -3676,7 +3698,8 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"caughtUpIn\x12@\n" +
 	"\x11loses_messages_in\x189 \x01(\v2\x14.quorate.v1.ForecastR\x0flosesMessagesIn\x12'\n" +
 	"\x0fcancelled_total\x18: \x01(\x04R\x0ecancelledTotal\x121\n" +
-	"\x12lowest_owed_offset\x18; \x01(\x04H\x01R\x10lowestOwedOffset\x88\x01\x01B\x12\n" +
+	"\x12lowest_owed_offset\x18; \x01(\x04H\x01R\x10lowestOwedOffset\x88\x01\x01\x120\n" +
+	"\x14has_native_consumers\x18< \x01(\bR\x12hasNativeConsumersB\x12\n" +
 	"\x10_position_offsetB\x15\n" +
 	"\x13_lowest_owed_offset\"\xbf\x03\n" +
 	"\bConsumer\x12,\n" +

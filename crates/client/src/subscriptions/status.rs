@@ -70,6 +70,8 @@ pub struct SubscriptionDetails {
     pub update_time: Option<SystemTime>,
     /// In the subscription of a saga's step: whether the retry policy sets the pauses between the step's attempts.
     pub retries_steps: bool,
+    /// The id of the Kafka share group that consumes through the subscription.
+    pub share_group: Option<String>,
 }
 
 /// The numbers of messages that a subscription has settled without an acknowledgement or a dead letter.
@@ -123,6 +125,7 @@ impl From<pb::Subscription> for SubscriptionDetails {
             create_time: time(wire.create_time),
             update_time: time(wire.update_time),
             retries_steps: wire.retries_steps,
+            share_group: Some(wire.share_group.clone()).filter(|group| !group.is_empty()),
             subscription: wire.into(),
         }
     }

@@ -1,7 +1,8 @@
-//! `quorate group`: the consumer groups of Kafka clients.
+//! `quorate group`: the consumer groups and share groups of Kafka clients.
 
 mod offsets_file;
 mod seek;
+mod share;
 
 use crate::connect::Connect;
 use crate::failure::Failure;
@@ -13,19 +14,26 @@ use quorate_model::period::duration_text;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Topics that a row of the list names.
-const TOPICS_SHOWN: usize = 3;
+/// Topics or subscriptions that a row of the list names.
+const NAMES_SHOWN: usize = 3;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
-    /// List consumer groups with their lag
+    /// List consumer groups with their lag, and share groups with their subscriptions
     #[command(visible_alias = "list")]
-    Ls,
-    /// Show the members, committed offsets and lag of a group
+    Ls {
+        /// Include share groups in JSON. The text always has them
+        #[arg(long)]
+        share_groups: bool,
+    },
+    /// Show the members, committed offsets and lag of a group, or the members and subscriptions of a share group
     #[command(visible_alias = "describe")]
     Get {
         /// Name of the group: Kafka's `group.id`
         name: String,
+        /// Show a share group in JSON too, instead of failing. The text always shows it
+        #[arg(long)]
+        share_groups: bool,
     },
     Seek(seek::Seek),
     /// Delete a group that has no members, and its offsets
@@ -39,13 +47,20 @@ pub(crate) enum GroupCommand {
 impl GroupCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
         match self {
-            Self::Ls => {
-                let list = connect.client()?.consumer_groups().list().await?;
+            Self::Ls { share_groups } => {
+                let groups = connect.client()?.consumer_groups();
+                let list = if *share_groups || !output.is_json() {
+                    groups.list_with_share_groups().await?
+                } else {
+                    groups.list().await?
+                };
                 if output.is_json() {
                     list.groups.iter().try_for_each(|group| output.object(&summary(group)))?;
+                    list.share_groups.iter().try_for_each(|group| output.object(&share::summary(group)))?;
                 } else {
                     let header = ["name", "protocol", "state", "members", "lag", "topics"];
                     output.lines(&(), || split_lines(&table(&header, list.groups.iter().map(row))))?;
+                    output.lines(&(), || share::section(&list.share_groups))?;
                 }
                 let why = match list.warnings.as_slice() {
                     [] => return Ok(()),
@@ -54,17 +69,30 @@ impl GroupCommand {
                 };
                 Err(Failure::partial(why).advise("see `quorate cluster status`"))
             }
-            Self::Get { name } => {
-                let group = connect.client()?.consumer_groups().get(name).await?;
-                output.lines(&details(&group), || describe(&group))
-            }
+            Self::Get { name, share_groups } => get(connect, name, *share_groups, output).await,
             Self::Seek(seek) => seek.run(connect, output).await,
             Self::Delete { name } => {
-                connect.client()?.consumer_groups().delete(name).await?;
+                connect.client()?.consumer_groups().delete(name).await.map_err(share::delete_failure)?;
                 output.result(&json!({ "name": name }), || format!("group {name} deleted"))
             }
         }
     }
+}
+
+async fn get(connect: &Connect, name: &str, share_groups: bool, output: Output) -> Result<(), Failure> {
+    let groups = connect.client()?.consumer_groups();
+    let refusal = match groups.get(name).await {
+        Ok(group) => return output.lines(&details(&group), || describe(&group)),
+        Err(error) if share::is_refusal(&error) => error,
+        Err(error) => return Err(error.into()),
+    };
+
+    // A program that reads the JSON expects the fields of a consumer group.
+    if output.is_json() && !share_groups {
+        return Err(Failure::from(refusal).advise("add --share-groups to show it"));
+    }
+    let group = groups.share_group(name).await?.ok_or(refusal)?;
+    output.lines(&share::details(&group), || share::describe(&group))
 }
 
 fn summary(group: &ConsumerGroup) -> Value {
@@ -106,11 +134,16 @@ fn or_dash(value: Option<impl ToString>) -> String {
     value.map(|it| it.to_string()).filter(|it| !it.is_empty()).unwrap_or_else(|| "-".to_owned())
 }
 
+/// Joins the first names for a cell of the list.
+fn abridged(names: &[String]) -> String {
+    let more = (names.len() > NAMES_SHOWN).then_some("…");
+    let shown: Vec<&str> = names.iter().take(NAMES_SHOWN).map(String::as_str).chain(more).collect();
+    or_dash(Some(shown.join(",")))
+}
+
 fn row(group: &ConsumerGroup) -> Vec<String> {
-    let more = (group.topics.len() > TOPICS_SHOWN).then_some("…");
-    let topics: Vec<&str> = group.topics.iter().take(TOPICS_SHOWN).map(String::as_str).chain(more).collect();
     let ConsumerGroup { name, protocol, state, member_count, .. } = group;
-    let topics = or_dash(Some(topics.join(",")));
+    let topics = abridged(&group.topics);
     vec![name.clone(), protocol.clone(), state.clone(), member_count.to_string(), lag(group), topics]
 }
 

@@ -142,7 +142,8 @@ async fn a_rebalance_continues_at_a_new_coordinator_and_any_node_shows_the_group
     let other = *cluster.nodes.keys().find(|id| **id != coordinator).unwrap();
     let mut groups = ConsumerGroupServiceClient::new(channel(&cluster.place(other).client).await);
     let group = eventually("all partitions have leaders", async || {
-        let response = groups.get_consumer_group(v1::GetConsumerGroupRequest { name: "g".to_owned() }).await.ok()?;
+        let request = v1::GetConsumerGroupRequest { name: "g".to_owned(), ..Default::default() };
+        let response = groups.get_consumer_group(request).await.ok()?;
         response.into_inner().group.filter(|it| it.unreachable_partitions == 0)
     })
     .await;
@@ -161,7 +162,7 @@ async fn a_rebalance_continues_at_a_new_coordinator_and_any_node_shows_the_group
     expected.insert("g".to_owned());
     let (mut listed, mut page_token) = (Vec::new(), String::new());
     for _ in 0..3 {
-        let request = v1::ListConsumerGroupsRequest { page_size: 7, page_token };
+        let request = v1::ListConsumerGroupsRequest { page_size: 7, page_token, ..Default::default() };
         let page = groups.list_consumer_groups(request).await.unwrap().into_inner();
         assert_eq!(page.warnings, [""; 0]);
         listed.extend(page.groups.into_iter().map(|it| it.name));

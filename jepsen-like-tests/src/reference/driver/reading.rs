@@ -157,7 +157,7 @@ impl Driver {
 
     /// The committed offsets of a consumer group, by topic and partition. A group that doesn't exist has none.
     pub(crate) async fn group_offsets(&self, name: Name) -> Result<BTreeMap<(String, u32), u64>, Mismatch> {
-        let request = pb::GetConsumerGroupRequest { name: name.to_string() };
+        let request = pb::GetConsumerGroupRequest { name: name.to_string(), include_share_groups: false };
         let response: pb::GetConsumerGroupResponse =
             match self.connection.call("ConsumerGroupService/GetConsumerGroup", request).await {
                 Err(refusal) if refusal.reason == "GROUP_NOT_FOUND" => return Ok(BTreeMap::new()),

@@ -115,6 +115,7 @@ impl Session {
             Some((Arc::clone(info), self.wire_subscription(info, map)?))
         });
         let (info, mut subscription) = shown.await?.ok_or_else(|| ApiError::subscription_not_found(&name))?;
+        subscription.share_group = self.cluster.map.current().share_group_of(&info).unwrap_or_default().to_owned();
         if !without_status {
             subscription.partition_status = self.subscription_status(&info, deadline).await?;
         }

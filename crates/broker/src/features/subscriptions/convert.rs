@@ -59,6 +59,7 @@ pub(crate) fn subscription(info: &SubscriptionInfo, map: &ClusterMap) -> Option<
         labels: info.labels.clone(),
         etag: info.etag.to_string(),
         partition_status: Vec::new(),
+        share_group: String::new(),
         filter: info.filter.clone(),
         route: match map.routes.get(&info.id) {
             Some(route) => Some(v1::Route { skip_unhealthy, ..wire_route(route, topic_name)? }),

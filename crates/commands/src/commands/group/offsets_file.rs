@@ -66,6 +66,13 @@ struct Header {
 
 impl Header {
     fn of(text: &str, cells: &[&str], column: Column) -> Result<Self, String> {
+        // The table has a column LAG too, but a seek would create consumer groups with the ids of its share groups.
+        if cells.contains(&"START-OFFSET") {
+            return Err(
+                "this is a table of share groups; move those with `kafka-share-groups.sh --reset-offsets`".to_owned()
+            );
+        }
+
         let wanted: &[&str] = if column == Column::Lag { &["LAG"] } else { &["CURRENT-OFFSET", "NEW-OFFSET"] };
         let has_group = cells.starts_with(&["GROUP"]);
         let rest = &cells[usize::from(has_group)..];

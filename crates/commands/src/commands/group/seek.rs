@@ -1,6 +1,7 @@
 //! `quorate group seek`.
 
 use super::offsets_file::{self, Column, Row};
+use super::share;
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::Output;
@@ -16,6 +17,8 @@ use std::path::{Path, PathBuf};
 ///
 /// With --file, takes the offsets from the output of Kafka's `kafka-consumer-groups --describe`, or from lines of
 /// TOPIC,PARTITION,OFFSET, as `--reset-offsets --export` writes them.
+///
+/// To move a share group, use `quorate subscription seek` on its subscriptions.
 #[derive(Debug, Args)]
 pub(crate) struct Seek {
     /// Name of the group [default with --file: all groups in the file]
@@ -100,6 +103,7 @@ impl Seek {
         let mut topics = self.topic.clone();
         if topics.is_empty() {
             topics = match connect.client()?.consumer_groups().get(&name).await {
+                Err(error) if share::is_refusal(&error) => return Err(share::seek_failure(error)),
                 Err(error) if error.is(Reason::GroupNotFound) => {
                     return Err(Failure::from(error).advise("to create the group, name its topics with --topic"));
                 }
@@ -152,6 +156,10 @@ impl Seek {
     }
 
     fn failed(&self, group: &str, error: ClientError) -> Failure {
+        if share::is_refusal(&error) {
+            return share::seek_failure(error);
+        }
+
         let has_other_offsets = error.is(Reason::OffsetOutOfRange) && self.file.is_some();
         let failure = Failure::from(error).during(format!("group {group}"));
         if has_other_offsets {

@@ -14,6 +14,8 @@ use super::controls::{breaker_text, format_name, push_text};
 pub(super) struct Details {
     paused: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
+    share_group: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     max_deliveries_per_second: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     breaker: Option<BreakerRow>,
@@ -54,6 +56,7 @@ impl Details {
         let mut errors = open.clone().map(|(_, it)| it).chain(progress.values()).map(|it| &it.last_error);
         Self {
             paused: controls.paused,
+            share_group: details.share_group.clone(),
             max_deliveries_per_second: controls.max_deliveries_per_second,
             last_error: errors.find(|error| !error.is_empty()).cloned(),
             breaker: controls.circuit_breaker.map(|it| BreakerRow {
@@ -85,6 +88,7 @@ impl Details {
             format!("the circuit breaker is open in partitions {}", open.join(", "))
         };
         let facts = [
+            ("share group", self.share_group.clone().unwrap_or_default()),
             ("created", self.create_time.clone().unwrap_or_default()),
             ("updated", self.update_time.clone().unwrap_or_default()),
             ("breaker", breaker_text(&details.controls)),

@@ -125,6 +125,7 @@ from .reader_pb2 import Position as Position
 from .reader_pb2 import ReadResponse as ReadResponse
 from .reader_pb2 import Consistency as Consistency
 from .consumer_group_pb2 import ConsumerGroup as ConsumerGroup
+from .consumer_group_pb2 import ShareGroup as ShareGroup
 from .consumer_group_pb2 import ConsumerGroupMember as ConsumerGroupMember
 from .consumer_group_pb2 import ConsumerGroupPartition as ConsumerGroupPartition
 from .consumer_group_pb2 import ListConsumerGroupsRequest as ListConsumerGroupsRequest

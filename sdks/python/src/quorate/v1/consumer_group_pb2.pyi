@@ -106,6 +106,35 @@ class ConsumerGroup(google.protobuf.message.Message):
 global___ConsumerGroup = ConsumerGroup
 
 @typing.final
+class ShareGroup(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    STATE_FIELD_NUMBER: builtins.int
+    MEMBER_COUNT_FIELD_NUMBER: builtins.int
+    MEMBERS_FIELD_NUMBER: builtins.int
+    SUBSCRIPTIONS_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    state: builtins.str
+    member_count: builtins.int
+    @property
+    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ConsumerGroupMember]: ...
+    @property
+    def subscriptions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        state: builtins.str = ...,
+        member_count: builtins.int = ...,
+        members: collections.abc.Iterable[global___ConsumerGroupMember] | None = ...,
+        subscriptions: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["member_count", b"member_count", "members", b"members", "name", b"name", "state", b"state", "subscriptions", b"subscriptions"]) -> None: ...
+
+global___ShareGroup = ShareGroup
+
+@typing.final
 class ConsumerGroupMember(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -191,15 +220,18 @@ class ListConsumerGroupsRequest(google.protobuf.message.Message):
 
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    INCLUDE_SHARE_GROUPS_FIELD_NUMBER: builtins.int
     page_size: builtins.int
     page_token: builtins.str
+    include_share_groups: builtins.bool
     def __init__(
         self,
         *,
         page_size: builtins.int = ...,
         page_token: builtins.str = ...,
+        include_share_groups: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["include_share_groups", b"include_share_groups", "page_size", b"page_size", "page_token", b"page_token"]) -> None: ...
 
 global___ListConsumerGroupsRequest = ListConsumerGroupsRequest
 
@@ -210,19 +242,23 @@ class ListConsumerGroupsResponse(google.protobuf.message.Message):
     GROUPS_FIELD_NUMBER: builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
     WARNINGS_FIELD_NUMBER: builtins.int
+    SHARE_GROUPS_FIELD_NUMBER: builtins.int
     next_page_token: builtins.str
     @property
     def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ConsumerGroup]: ...
     @property
     def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def share_groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ShareGroup]: ...
     def __init__(
         self,
         *,
         groups: collections.abc.Iterable[global___ConsumerGroup] | None = ...,
         next_page_token: builtins.str = ...,
         warnings: collections.abc.Iterable[builtins.str] | None = ...,
+        share_groups: collections.abc.Iterable[global___ShareGroup] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["groups", b"groups", "next_page_token", b"next_page_token", "warnings", b"warnings"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["groups", b"groups", "next_page_token", b"next_page_token", "share_groups", b"share_groups", "warnings", b"warnings"]) -> None: ...
 
 global___ListConsumerGroupsResponse = ListConsumerGroupsResponse
 
@@ -231,13 +267,16 @@ class GetConsumerGroupRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     NAME_FIELD_NUMBER: builtins.int
+    INCLUDE_SHARE_GROUPS_FIELD_NUMBER: builtins.int
     name: builtins.str
+    include_share_groups: builtins.bool
     def __init__(
         self,
         *,
         name: builtins.str = ...,
+        include_share_groups: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["include_share_groups", b"include_share_groups", "name", b"name"]) -> None: ...
 
 global___GetConsumerGroupRequest = GetConsumerGroupRequest
 
@@ -246,15 +285,19 @@ class GetConsumerGroupResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     GROUP_FIELD_NUMBER: builtins.int
+    SHARE_GROUP_FIELD_NUMBER: builtins.int
     @property
     def group(self) -> global___ConsumerGroup: ...
+    @property
+    def share_group(self) -> global___ShareGroup: ...
     def __init__(
         self,
         *,
         group: global___ConsumerGroup | None = ...,
+        share_group: global___ShareGroup | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["group", b"group"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["group", b"group"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["group", b"group", "share_group", b"share_group"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["group", b"group", "share_group", b"share_group"]) -> None: ...
 
 global___GetConsumerGroupResponse = GetConsumerGroupResponse
 

@@ -170,6 +170,7 @@ class Subscription(google.protobuf.message.Message):
     UPDATE_TIME_FIELD_NUMBER: builtins.int
     MAX_DELIVERIES_PER_SECOND_FIELD_NUMBER: builtins.int
     RETRIES_STEPS_FIELD_NUMBER: builtins.int
+    SHARE_GROUP_FIELD_NUMBER: builtins.int
     name: builtins.str
     subscription_id: builtins.int
     topic: builtins.str
@@ -181,6 +182,7 @@ class Subscription(google.protobuf.message.Message):
     paused: builtins.bool
     max_deliveries_per_second: builtins.int
     retries_steps: builtins.bool
+    share_group: builtins.str
     @property
     def ack_deadline(self) -> google.protobuf.duration_pb2.Duration: ...
     @property
@@ -228,9 +230,10 @@ class Subscription(google.protobuf.message.Message):
         update_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         max_deliveries_per_second: builtins.int = ...,
         retries_steps: builtins.bool = ...,
+        share_group: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["ack_deadline", b"ack_deadline", "circuit_breaker", b"circuit_breaker", "create_time", b"create_time", "dead_letter_policy", b"dead_letter_policy", "push", b"push", "retry_policy", b"retry_policy", "route", b"route", "update_time", b"update_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_deadline", b"ack_deadline", "circuit_breaker", b"circuit_breaker", "create_time", b"create_time", "dead_letter_policy", b"dead_letter_policy", "etag", b"etag", "filter", b"filter", "labels", b"labels", "lacks_owner", b"lacks_owner", "max_deliveries_per_second", b"max_deliveries_per_second", "name", b"name", "ordered", b"ordered", "owners", b"owners", "partition_status", b"partition_status", "paused", b"paused", "push", b"push", "retries_steps", b"retries_steps", "retry_policy", b"retry_policy", "route", b"route", "stopped", b"stopped", "subscription_id", b"subscription_id", "topic", b"topic", "update_time", b"update_time"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ack_deadline", b"ack_deadline", "circuit_breaker", b"circuit_breaker", "create_time", b"create_time", "dead_letter_policy", b"dead_letter_policy", "etag", b"etag", "filter", b"filter", "labels", b"labels", "lacks_owner", b"lacks_owner", "max_deliveries_per_second", b"max_deliveries_per_second", "name", b"name", "ordered", b"ordered", "owners", b"owners", "partition_status", b"partition_status", "paused", b"paused", "push", b"push", "retries_steps", b"retries_steps", "retry_policy", b"retry_policy", "route", b"route", "share_group", b"share_group", "stopped", b"stopped", "subscription_id", b"subscription_id", "topic", b"topic", "update_time", b"update_time"]) -> None: ...
 
 global___Subscription = Subscription
 
@@ -560,6 +563,7 @@ class SubscriptionPartitionStatus(google.protobuf.message.Message):
     LOSES_MESSAGES_IN_FIELD_NUMBER: builtins.int
     CANCELLED_TOTAL_FIELD_NUMBER: builtins.int
     LOWEST_OWED_OFFSET_FIELD_NUMBER: builtins.int
+    HAS_NATIVE_CONSUMERS_FIELD_NUMBER: builtins.int
     partition: builtins.int
     backlog_messages: builtins.int
     in_flight_messages: builtins.int
@@ -584,6 +588,7 @@ class SubscriptionPartitionStatus(google.protobuf.message.Message):
     recently_lost_messages: builtins.int
     cancelled_total: builtins.int
     lowest_owed_offset: builtins.int
+    has_native_consumers: builtins.bool
     @property
     def oldest_unacknowledged_age(self) -> google.protobuf.duration_pb2.Duration: ...
     @property
@@ -635,9 +640,10 @@ class SubscriptionPartitionStatus(google.protobuf.message.Message):
         loses_messages_in: quorate.v1.forecast_pb2.Forecast | None = ...,
         cancelled_total: builtins.int = ...,
         lowest_owed_offset: builtins.int | None = ...,
+        has_native_consumers: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "breaker_open_time", b"breaker_open_time", "caught_up_in", b"caught_up_in", "loses_messages_in", b"loses_messages_in", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "position_offset", b"position_offset", "reached_limit", b"reached_limit"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "accuracy", b"accuracy", "acknowledged_total", b"acknowledged_total", "attempts", b"attempts", "backlog_messages", b"backlog_messages", "breaker_open_time", b"breaker_open_time", "breaker_state", b"breaker_state", "cancelled_total", b"cancelled_total", "caught_up_in", b"caught_up_in", "consumer_count", b"consumer_count", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters_waiting", b"dead_letters_waiting", "delayed_messages", b"delayed_messages", "depths", b"depths", "depths_partial", b"depths_partial", "end_offset", b"end_offset", "expired_total", b"expired_total", "failed_total", b"failed_total", "filtered_total", b"filtered_total", "in_flight_messages", b"in_flight_messages", "last_error", b"last_error", "loses_messages_in", b"loses_messages_in", "lost_total", b"lost_total", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "partition", b"partition", "position_offset", b"position_offset", "reached_limit", b"reached_limit", "recently_lost_messages", b"recently_lost_messages", "redelivered_total", b"redelivered_total", "subscribers", b"subscribers", "unavailable", b"unavailable"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "accuracy", b"accuracy", "acknowledged_total", b"acknowledged_total", "attempts", b"attempts", "backlog_messages", b"backlog_messages", "breaker_open_time", b"breaker_open_time", "breaker_state", b"breaker_state", "cancelled_total", b"cancelled_total", "caught_up_in", b"caught_up_in", "consumer_count", b"consumer_count", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters_waiting", b"dead_letters_waiting", "delayed_messages", b"delayed_messages", "depths", b"depths", "depths_partial", b"depths_partial", "end_offset", b"end_offset", "expired_total", b"expired_total", "failed_total", b"failed_total", "filtered_total", b"filtered_total", "has_native_consumers", b"has_native_consumers", "in_flight_messages", b"in_flight_messages", "last_error", b"last_error", "loses_messages_in", b"loses_messages_in", "lost_total", b"lost_total", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "partition", b"partition", "position_offset", b"position_offset", "reached_limit", b"reached_limit", "recently_lost_messages", b"recently_lost_messages", "redelivered_total", b"redelivered_total", "subscribers", b"subscribers", "unavailable", b"unavailable"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset"]) -> typing.Literal["lowest_owed_offset"] | None: ...
     @typing.overload

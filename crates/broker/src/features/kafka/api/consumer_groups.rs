@@ -2,6 +2,7 @@
 
 mod archive;
 mod set_offsets;
+mod share_groups;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -17,6 +18,7 @@ use quorate_proto::internal::query_groups_request::Query;
 use quorate_proto::internal::{GroupNames, QueryGroupsResponse};
 use quorate_proto::v1;
 
+use self::share_groups::not_a_consumer_group;
 use crate::features::kafka::engine::coordinator::consumer_groups::{self, is_unreachable};
 use crate::log::convert::paging::{self, Paging};
 use crate::platform::deadline::Deadline;
@@ -30,8 +32,25 @@ use crate::session::operations::unary_operations;
 /// How long each of the two steps of a list waits for a coordinator.
 const LIST_WAIT: Duration = Duration::from_secs(2);
 
-/// Topics that a group in a list names.
+/// Topics that a group in a list names. A share group names as many subscriptions.
 const LISTED_TOPICS_MAX: usize = 100;
+
+/// The groups that have one name. Both kinds can have it after an import.
+struct FoundGroups {
+    consumer: Option<v1::ConsumerGroup>,
+    /// It has only the subscriptions that the caller may see.
+    share: Option<v1::ShareGroup>,
+}
+
+impl FoundGroups {
+    /// Returns the consumer group, or fails with `reason` if only a share group has the name.
+    fn into_consumer_group(self, reason: Reason) -> Result<Option<v1::ConsumerGroup>, ApiError> {
+        match (self.consumer, self.share) {
+            (None, Some(share)) => Err(not_a_consumer_group(reason, &share)),
+            (consumer, _) => Ok(consumer),
+        }
+    }
+}
 
 unary_operations! {
     /// Returns a page of the consumer groups that the caller may see.
@@ -65,8 +84,17 @@ impl Session {
                 Err(error) => warn(partition, error),
             }
         }
+        if request.include_share_groups {
+            names.extend(self.visible_share_groups(after, size + 1));
+        }
         names.sort();
+        names.dedup();
+
         let (page, next_page_token) = paging.cut(names.iter(), String::clone);
+        let mut share_groups = Vec::new();
+        if partitions.is_empty() {
+            share_groups.extend(page.iter().filter_map(|name| self.share_group_without_coordinator(name)));
+        }
         let mut wanted = BTreeMap::<u32, GroupNames>::new();
         page.into_iter().for_each(|name| wanted.entry(partition_of(name)).or_default().names.push(name.clone()));
         let soon = deadline.within(LIST_WAIT);
@@ -77,17 +105,27 @@ impl Session {
         let mut groups = Vec::new();
         for (partition, answer) in join_all(queries.collect::<Vec<_>>()).await {
             match answer {
-                Ok(answer) => groups.extend(answer.groups.into_iter().map(|group| {
-                    let mut group = self.as_seen(group);
-                    group.topics.truncate(LISTED_TOPICS_MAX);
-                    group.topic_lags.retain(|topic, _| group.topics.binary_search(topic).is_ok());
-                    v1::ConsumerGroup { partitions: Vec::new(), ..group }
-                })),
+                Ok(answer) => {
+                    groups.extend(answer.groups.into_iter().map(|group| self.as_listed(group)));
+                    share_groups.extend(answer.share_groups.into_iter().filter(|_| request.include_share_groups));
+                }
                 Err(error) => warn(partition, error),
             }
         }
+
         groups.sort_by(|one, other| one.name.cmp(&other.name));
-        Ok(v1::ListConsumerGroupsResponse { groups, next_page_token, ..response })
+        let mut share_groups = Vec::from_iter(share_groups.into_iter().map(|group| self.share_group_as_seen(group)));
+        share_groups.iter_mut().for_each(|group| group.subscriptions.truncate(LISTED_TOPICS_MAX));
+        share_groups.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(v1::ListConsumerGroupsResponse { groups, share_groups, next_page_token, ..response })
+    }
+
+    /// Reduces a group to what a list shows to the caller.
+    fn as_listed(&self, group: v1::ConsumerGroup) -> v1::ConsumerGroup {
+        let mut group = self.as_seen(group);
+        group.topics.truncate(LISTED_TOPICS_MAX);
+        group.topic_lags.retain(|topic, _| group.topics.binary_search(topic).is_ok());
+        v1::ConsumerGroup { partitions: Vec::new(), ..group }
     }
 
     async fn handle_get_consumer_group(
@@ -95,8 +133,13 @@ impl Session {
         request: v1::GetConsumerGroupRequest,
         deadline: Deadline,
     ) -> Result<v1::GetConsumerGroupResponse, ApiError> {
-        let group = self.find_group(&request.name, deadline).await?.ok_or_else(|| not_found(&request.name))?;
-        Ok(v1::GetConsumerGroupResponse { group: Some(self.as_seen(group)) })
+        let mut found = self.find_groups(&request.name, deadline).await?;
+        let share_group = found.share.take_if(|_| request.include_share_groups);
+        let group = found.into_consumer_group(Reason::GroupNotFound)?;
+        if group.is_none() && share_group.is_none() {
+            return Err(not_found(&request.name));
+        }
+        Ok(v1::GetConsumerGroupResponse { group: group.map(|group| self.as_seen(group)), share_group })
     }
 
     async fn handle_delete_consumer_group(
@@ -105,7 +148,8 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::DeleteConsumerGroupResponse, ApiError> {
         let name = &request.name;
-        check_empty(&self.find_group(name, deadline).await?.ok_or_else(|| not_found(name))?)?;
+        let group = self.find_groups(name, deadline).await?.into_consumer_group(Reason::GroupNotFound)?;
+        check_empty(&group.ok_or_else(|| not_found(name))?)?;
         self.audit("group.delete", name, String::new(), deadline).await?;
         self.change_group(name, GroupCommand::Delete { group: name.clone(), with_offsets: true }, deadline).await?;
         Ok(v1::DeleteConsumerGroupResponse {})
@@ -170,11 +214,18 @@ impl Session {
         }
     }
 
-    async fn find_group(&self, name: &str, deadline: Deadline) -> Result<Option<v1::ConsumerGroup>, ApiError> {
+    /// Asks the coordinator of a name which groups have it.
+    async fn find_groups(&self, name: &str, deadline: Deadline) -> Result<FoundGroups, ApiError> {
         check_name("name", name)?;
         let partitions = self.group_partitions().await?;
-        let Some(partition) = partitions.get(partition_of(name) as usize) else { return Ok(None) };
-        Ok(self.query_groups(partition, Query::Details(name.to_owned()), deadline).await?.groups.pop())
+        let (consumer, share) = match partitions.get(partition_of(name) as usize) {
+            Some(partition) => {
+                let mut answer = self.query_groups(partition, Query::Details(name.to_owned()), deadline).await?;
+                (answer.groups.pop(), answer.share_groups.pop())
+            }
+            None => (None, self.share_group_without_coordinator(name)),
+        };
+        Ok(FoundGroups { consumer, share: share.map(|group| self.share_group_as_seen(group)) })
     }
 
     /// Commits a command at a group's coordinator.

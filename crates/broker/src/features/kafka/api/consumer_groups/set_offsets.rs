@@ -40,7 +40,7 @@ impl Session {
     ) -> Result<v1::SetConsumerGroupOffsetsResponse, ApiError> {
         let v1::SetConsumerGroupOffsetsRequest { name, positions, dry_run } = request;
         let targets = self.targets(positions).await?;
-        let group = self.find_group(&name, deadline).await?;
+        let group = self.find_groups(&name, deadline).await?.into_consumer_group(Reason::InvalidArgument)?;
         group.as_ref().map_or(Ok(()), check_empty)?;
         self.report_coordinator_limit(&name, group.unwrap_or_default(), &targets, deadline).await?;
         let resolve = |(partition, start, field): Target| async move {

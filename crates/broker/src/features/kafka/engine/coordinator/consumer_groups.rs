@@ -21,7 +21,8 @@ use quorate_proto::internal::{QueryGroupsRequest, QueryGroupsResponse};
 use quorate_proto::v1;
 
 use self::snapshot::Snapshot;
-use super::{Coordinators, Led};
+use super::share_groups::ShareMembers;
+use super::{Coordinators, GroupKind, Led};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{LIST_BYTES, PAGE_SIZE_MAX, PEER_CALL_TIMEOUT};
@@ -73,7 +74,32 @@ async fn answer(led: &Led, query: &Query) -> Result<QueryGroupsResponse, ApiErro
     let logs = logs::ranges(&led.cluster, &map, snapshots.iter().flat_map(Snapshot::partitions).collect()).await;
     let groups =
         snapshots.into_iter().map(|it| it.into_group(&map, &logs, &led.cluster.forecasts, with_details)).collect();
-    Ok(QueryGroupsResponse { groups, ..QueryGroupsResponse::default() })
+
+    let mut share_groups = Vec::new();
+    for name in names.iter().filter(|name| led.has_group(name, GroupKind::Share)) {
+        let mut group = describe_share_group(&map, name, led.share_groups.members(name));
+        if !with_details {
+            group.members.clear();
+        }
+        share_groups.push(group);
+    }
+    Ok(QueryGroupsResponse { groups, share_groups, ..QueryGroupsResponse::default() })
+}
+
+/// Describes a share group with all its subscriptions, also those that a caller may not see.
+pub(crate) fn describe_share_group(map: &ClusterMap, name: &str, members: ShareMembers) -> v1::ShareGroup {
+    let mut subscriptions = Vec::from_iter(map.share_subscriptions(name).iter().map(|it| it.name.to_string()));
+    subscriptions.sort();
+
+    let state = members.state_name().to_owned();
+    let members = Vec::from_iter(members.members.into_iter().map(|(member_id, member)| v1::ConsumerGroupMember {
+        member_id,
+        instance_id: String::new(),
+        client_id: member.client_id,
+        client_host: member.client_host,
+    }));
+    let member_count = u32::try_from(members.len()).unwrap_or(u32::MAX);
+    v1::ShareGroup { name: name.to_owned(), state, member_count, members, subscriptions }
 }
 
 /// The groups of these coordinators, and the logs that they read.
