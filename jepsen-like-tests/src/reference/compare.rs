@@ -219,7 +219,7 @@ impl Run {
         Ok(())
     }
 
-    /// A share group's start offset must not lie beyond a message that its subscription owes.
+    /// A share group names its subscription, and its start offset must not lie beyond a message that is owed.
     async fn compare_share_group(
         &self,
         subscription: &Subscription,
@@ -227,6 +227,9 @@ impl Run {
     ) -> Result<(), Mismatch> {
         let subject = subscription.name.to_string();
         let mut group = Comparison { run: self, topic: Some(subscription.topic), subject, mismatches };
+        let subscriptions = self.driver.share_subscriptions(subscription.name).await?;
+        group.equal("a share group's list of subscriptions", Some(vec![subscription.name.to_string()]), subscriptions);
+
         let start_offsets = self.driver.share_start_offsets(subscription).await?;
         let partitions = &self.model.topics[&subscription.topic].partitions;
         group.equal("a share group's list of partitions", partitions.len(), start_offsets.len());

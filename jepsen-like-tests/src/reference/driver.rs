@@ -139,7 +139,7 @@ impl Driver {
             Step::DeleteSchedule { name } => self.delete_schedule(name).await,
 
             Step::SetGroupOffsets { name, topic } => self.set_group_offsets(name, topic).await,
-            Step::DeleteGroup { name } => self.delete_group(name).await,
+            Step::DeleteGroup { name } => self.delete_group(name, model).await,
 
             Step::SetMode { closed } => self.set_mode(closed).await,
             Step::Grant { topic, role } => self.grant(topic, role).await,

@@ -294,6 +294,7 @@ pub(super) enum Step {
         name: Name,
         topic: TopicName,
     },
+    /// Deletes a consumer group. For a share group, a native worker pulls first, and Kafka's `DeleteGroups` follows.
     DeleteGroup {
         name: Name,
     },

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::mismatch::Mismatch;
 use super::model::{Model, Rejection};
-use super::operations::{Action, CopyMethod, Filter, Step, TopicName};
+use super::operations::{Action, Consumer, CopyMethod, Filter, Step, TopicName};
 use super::run::{NOTICE_TIME, Run};
 
 /// The time after which a partition has forgotten a deleted subscription.
@@ -67,6 +67,15 @@ impl Run {
                 if !subscription.consumer.keeps_leases() || matches!(step, Step::Settle { .. }) {
                     self.driver.await_preferred_leaders(subscription.topic).await?;
                 }
+            }
+            // Only the present leader of a partition remembers the workers that have pulled.
+            Step::DeleteGroup { name } => {
+                let share_group = self.model.subscriptions.get(&name).filter(|it| it.consumer == Consumer::ShareGroup);
+                let Some(topic) = share_group.map(|subscription| subscription.topic) else { return Ok(()) };
+                if self.model.setup.nodes > 1 {
+                    self.driver.await_preferred_leaders(topic).await?;
+                }
+                self.pull_and_release(name).await?;
             }
             // The pause after a failed attempt is measured by a leader's own clock.
             Step::Advance { .. } | Step::Restart {} | Step::Kill {} | Step::TransferLeaders { .. } => {

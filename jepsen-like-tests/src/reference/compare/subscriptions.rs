@@ -11,6 +11,7 @@ use super::Comparison;
 use crate::reference::driver::expected_subscription;
 use crate::reference::mismatch::Mismatch;
 use crate::reference::model::{Content, Entry, Model, Place, State, Subscription};
+use crate::reference::operations::Consumer;
 use crate::reference::run::Run;
 
 /// The upper limits of the buckets in the histogram of failed attempts.
@@ -49,6 +50,8 @@ fn compare_settings(model: &Model, subscription: &Subscription, shown: &pb::Subs
     it.equal("a subscription's labels", &expected.labels, &shown.labels);
     it.equal("a subscription's pause", expected.paused, shown.paused);
     it.equal("a subscription's stop", !model.may_send_letters(subscription), !shown.stopped.is_empty());
+    let share_group = (subscription.consumer == Consumer::ShareGroup).then(|| subscription.name.to_string());
+    it.equal("a subscription's share group", &share_group.unwrap_or_default(), &shown.share_group);
     if model.is_closed {
         it.equal("a subscription's lack of an owner", subscription.lacks_owner(), shown.lacks_owner);
     }

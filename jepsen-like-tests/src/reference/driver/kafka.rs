@@ -13,8 +13,9 @@ use quorate_kafka_wire::messages::share_acknowledge_request::{
 };
 use quorate_kafka_wire::messages::share_fetch_request::{FetchPartition, FetchTopic};
 use quorate_kafka_wire::messages::{
-    DescribeShareGroupOffsetsRequest, FindCoordinatorRequest, MetadataRequest, ProduceRequest, SaslAuthenticateRequest,
-    SaslHandshakeRequest, ShareAcknowledgeRequest, ShareFetchRequest, ShareGroupHeartbeatRequest,
+    DeleteGroupsRequest, DescribeShareGroupOffsetsRequest, FindCoordinatorRequest, MetadataRequest, ProduceRequest,
+    SaslAuthenticateRequest, SaslHandshakeRequest, ShareAcknowledgeRequest, ShareFetchRequest,
+    ShareGroupHeartbeatRequest,
 };
 use quorate_kafka_wire::{ErrorCode, Field as _, Request, Uuid};
 use quorate_model::batch::kafka::{KafkaBatch, KafkaRecord};
@@ -53,6 +54,7 @@ struct Leaders {
 fn refusal_of(code: ErrorCode) -> Refusal {
     match code {
         ErrorCode::NOT_ENOUGH_REPLICAS => Refusal::new("QUEUE_FULL", "as Kafka's NOT_ENOUGH_REPLICAS"),
+        ErrorCode::NON_EMPTY_GROUP => Refusal::new("NON_EMPTY_GROUP", "from Kafka's protocol"),
         ErrorCode::LEADER_NOT_AVAILABLE
         | ErrorCode::NOT_LEADER_OR_FOLLOWER
         | ErrorCode::COORDINATOR_NOT_AVAILABLE
@@ -161,6 +163,11 @@ impl Driver {
             retry(async || self.kafka_call(&mut self.coordinator(name).await?, 1, &request).await).await?;
         }
         Ok(())
+    }
+
+    pub(super) async fn delete_share_group(&self, name: Name) -> Result<(), Refusal> {
+        let request = DeleteGroupsRequest { groups_names: vec![name.to_string()] };
+        retry(async || self.kafka_call(&mut self.coordinator(name).await?, 2, &request).await).await.map(drop)
     }
 
     async fn take_session(&mut self, name: Name, node: u64) -> Result<ShareSession, Refusal> {

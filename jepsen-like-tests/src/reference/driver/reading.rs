@@ -167,6 +167,17 @@ impl Driver {
         Ok(partitions.filter_map(|it| Some(((it.topic, it.partition), it.committed_offset?))).collect())
     }
 
+    /// The subscriptions of a share group; `None` if there is no such group.
+    pub(crate) async fn share_subscriptions(&self, name: Name) -> Result<Option<Vec<String>>, Mismatch> {
+        let request = pb::GetConsumerGroupRequest { name: name.to_string(), include_share_groups: true };
+        let response: pb::GetConsumerGroupResponse =
+            match self.connection.call("ConsumerGroupService/GetConsumerGroup", request).await {
+                Err(refusal) if refusal.reason == "GROUP_NOT_FOUND" => return Ok(None),
+                result => result?,
+            };
+        Ok(response.share_group.map(|group| group.subscriptions))
+    }
+
     /// The cause of each finding and notice of `diagnose`.
     pub(crate) async fn findings(&self) -> Result<Vec<String>, Mismatch> {
         let response: pb::DiagnoseResponse =

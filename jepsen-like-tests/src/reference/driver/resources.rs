@@ -343,7 +343,10 @@ impl Driver {
         self.done("ConsumerGroupService/SetConsumerGroupOffsets", request).await
     }
 
-    pub(super) async fn delete_group(&self, name: Name) -> Result<Reply, Refusal> {
+    pub(super) async fn delete_group(&self, name: Name, model: &Model) -> Result<Reply, Refusal> {
+        if model.subscriptions.get(&name).is_some_and(|it| it.consumer == Consumer::ShareGroup) {
+            return self.delete_share_group(name).await.map(|()| DONE);
+        }
         self.done("ConsumerGroupService/DeleteConsumerGroup", pb::DeleteConsumerGroupRequest { name: name.to_string() })
             .await
     }

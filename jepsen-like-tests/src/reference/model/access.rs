@@ -130,6 +130,12 @@ impl Model {
     }
 
     pub(super) fn delete_group(&mut self, name: Name) -> Outcome {
+        // A share group isn't empty while a native worker uses its subscription. The driver has just pulled as one.
+        if let Some(subscription) = self.subscriptions.get(&name).filter(|it| it.consumer == Consumer::ShareGroup) {
+            unspecified_if(!self.is_running(subscription))?;
+            return Err(Rejection::Refused("NON_EMPTY_GROUP"));
+        }
+
         // A group whose topics are all deleted may have gone with them.
         let is_empty = self.consumer_groups.get(&name).is_some_and(|group| group.offsets.is_empty());
         unspecified_if(self.used_group_names.contains(&name) || is_empty)?;
