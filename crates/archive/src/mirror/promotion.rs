@@ -45,8 +45,6 @@ pub struct Promoted {
     pub unrecorded: Vec<TopicName>,
     /// The subscriptions that deliver nothing, because they are paused or an owner lacks a permission.
     pub stopped: Vec<SubscriptionName>,
-    /// The schedules and push subscriptions of the topics.
-    pub senders: Vec<Sender>,
 }
 
 /// The content of a promotion's catalog document, as JSON.
@@ -80,10 +78,18 @@ pub async fn promotions(target: &Client) -> Result<Vec<Status>> {
 /// Permanently opens mirrored topics to publishers and subscribers, along with the destinations of their routes and
 /// dead letters, and the check topics of their half messages.
 ///
+/// `opened` gets the schedules and push subscriptions of each topic as soon as it is open. They run even if a later
+/// topic fails, and a second call doesn't name them again.
+///
 /// # Errors
 /// Without `force`, if a topic's initial copy is incomplete; then none is promoted. After any other error, call it
 /// again.
-pub async fn promote(target: &Client, topics: &Selection, options: PromotionOptions) -> Result<Promoted> {
+pub async fn promote(
+    target: &Client,
+    topics: &Selection,
+    options: PromotionOptions,
+    opened: &mut Vec<Sender>,
+) -> Result<Promoted> {
     let PromotionOptions { force, skip_offsets, paused } = options;
     let cluster = Cluster::new(target);
     let (map, _) = cluster.map().await?;
@@ -130,11 +136,10 @@ pub async fn promote(target: &Client, topics: &Selection, options: PromotionOpti
             outcome => outcome?,
         }
         cluster.open(topic, paused).await?;
+        let after = cluster.map_for_report(&map).await;
+        opened.extend(senders::of_opened(topic.id, &map, &after, paused));
         promoted.topics.push(row);
     }
-
-    let opened = cluster.map_for_report(&map).await;
-    promoted.senders = mirrored.iter().flat_map(|it| senders::of_opened(it.topic.id, &map, &opened, paused)).collect();
     Ok(promoted)
 }
 

@@ -98,7 +98,10 @@ impl MirrorCommand {
             }
             Self::Promote { topics, force, skip_offsets, paused } => {
                 let options = PromotionOptions { force: *force, skip_offsets: *skip_offsets, paused: *paused };
-                let done = mirror::promote(&connect.client()?, &Selection(topics.clone()), options).await?;
+                let mut senders = Vec::new();
+                let done = mirror::promote(&connect.client()?, &Selection(topics.clone()), options, &mut senders).await;
+                report_senders(&senders);
+                let done = done?;
                 show(&done.topics, "promoted", output)?;
                 for topic in &done.unrecorded {
                     notice!("warning: the catalog is full; note the end offsets of {topic}, which a failback needs");
@@ -111,7 +114,6 @@ impl MirrorCommand {
                         "note: subscription {name} is paused or stopped; `quorate subscription get {name}` says why"
                     );
                 }
-                report_senders(&done.senders);
                 report_left_out(&left_out(Method::Mirror, &[]));
                 report_skipping(done.skipped_offsets, &done.reusing_ids, *skip_offsets);
                 Ok(())

@@ -239,8 +239,9 @@ impl Driver {
             self.mirror_until_synced(&source, &target, topic_count).await?;
             self.kill_nodes(source_nodes).await;
             let options = mirror::PromotionOptions { paused, ..mirror::PromotionOptions::default() };
-            let promoted = Box::pin(mirror::promote(&target, &Selection::default(), options)).await;
-            format!("{:?}", promoted.map_err(|error| failure("a promotion that fails", error))?)
+            let mut senders = Vec::new();
+            let promoted = Box::pin(mirror::promote(&target, &Selection::default(), options, &mut senders)).await;
+            format!("{:?} {senders:?}", promoted.map_err(|error| failure("a promotion that fails", error))?)
         } else {
             let (store, options) = (Store::in_memory(), backup::Options::default());
             let created = match method {
