@@ -1225,9 +1225,8 @@ type ListMessagesRequest struct {
 	// With `subscription`: only messages in one of these states. Empty: all.
 	States []MessageState `protobuf:"varint,11,rep,packed,name=states,proto3,enum=quorate.v1.MessageState" json:"states,omitempty"`
 	// Lists each partition from its end back to `start`, which can't be `last`, and merges the partitions by publish
-	// time. A partition's messages keep the order of their offsets, even where their producers' clocks disagree. With
-	// `end_time`, a partition's list begins below its first message of that time or later. Older nodes ignore this
-	// field, so check `newest_first` in the response.
+	// time. A partition's messages keep the order of their offsets, even where their producers' clocks disagree. Older
+	// nodes ignore this field, so check `newest_first` in the response.
 	NewestFirst   bool `protobuf:"varint,12,opt,name=newest_first,json=newestFirst,proto3" json:"newest_first,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -69,7 +69,7 @@ function Removed({ topic }) {
   return html`
     <p class="empty">
       The ${settings ? "queue" : "topic"} has already removed the job, so its end is unknown. To keep finished jobs
-      ${" "}longer, run ${code(`quorate topic update ${topic} --retention-acknowledged 7d`)}.</p>`;
+      ${" "}longer, run ${code(`quorate topic update ${topic} --retention-acknowledged DURATION`)}.</p>`;
 }
 
 /** @param {{schedule: Json, subscriptions: Subscription[]}} props */

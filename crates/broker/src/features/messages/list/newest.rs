@@ -85,10 +85,8 @@ impl Session {
     ) -> Result<Source, ApiError> {
         let end = match end {
             Some(end) => end,
-            None => {
-                let position = wanted.before_ms.map_or(Start::Latest, Start::Time);
-                self.cluster.offset_in(&partition, position, "end_time", deadline).await?.get()
-            }
+            // Publish times don't follow the offsets, so a message before `end_time` can be anywhere in the log.
+            None => self.cluster.offset_in(&partition, Start::Latest, "start", deadline).await?.get(),
         };
         let first = match start {
             Start::Offset(offset) => offset.get(),
