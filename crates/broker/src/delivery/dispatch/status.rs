@@ -132,6 +132,8 @@ impl Dispatch {
         });
         let (map, forecasts, pair) = (self.cluster.map.current(), &self.cluster.forecasts, (group.id(), subscription));
         let (controls, attempts) = (map.controls(subscription), standing.attempts.into_iter());
+        let has_kept_leases =
+            gauges.kept_leases > 0 || self.leases.has(group.id(), group.leadership().term, subscription);
         PartitionStatus {
             partition: partition.index,
             backlog_messages: depth.ready.values().chain(depth.waiting.values()).sum(),
@@ -151,7 +153,7 @@ impl Dispatch {
             position_offset: position.unwrap_or(end).get(),
             lowest_owed_offset: lowest_owed.unwrap_or(end).get(),
             end_offset: end.get(),
-            has_native_consumers: gauges.kept_leases > 0 || consumers.iter().any(|it| !it.identity.is_share_member),
+            has_native_consumers: has_kept_leases || consumers.iter().any(|it| !it.identity.is_share_member),
             consumers,
             is_paused: controls.paused,
             breaker: match gauges.breaker {

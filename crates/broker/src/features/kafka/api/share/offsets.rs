@@ -183,12 +183,16 @@ impl Session {
     /// Also fails if the leader of a partition doesn't answer, because only that leader knows its consumers.
     async fn check_no_native_consumers(&self, subscription: &SubscriptionInfo) -> Result<(), ShareError> {
         let partitions = self.subscription_status(subscription, self.deadline).await?;
+        let shown = match self.may(Permission::SubscriptionsGet, subscription.name.as_str()) {
+            true => format!("subscription {}", subscription.name),
+            false => "a subscription of the group".to_owned(),
+        };
         if partitions.iter().any(has_native_consumers) {
-            return Err(ShareError::InUse(subscription.name.clone()));
+            return Err(ShareError::InUse(shown));
         }
 
         let Some(unknown) = partitions.iter().find(|status| status.unavailable) else { return Ok(()) };
-        let label = format!("partition {} of subscription {}", unknown.partition, subscription.name);
+        let label = format!("partition {} of {shown}", unknown.partition);
         Err(ApiError::no_leader(&label).into())
     }
 
@@ -206,7 +210,8 @@ impl Session {
     }
 }
 
-/// A leader of 0.4.0 doesn't tell native pulls from the fetches of members, so only its other consumers count.
+/// A leader of 0.4.0, whose status has no lowest owed offset, doesn't tell native pulls from the fetches of members. So
+/// all its consumers count.
 fn has_native_consumers(status: &v1::SubscriptionPartitionStatus) -> bool {
-    status.has_native_consumers || status.consumers.iter().any(|consumer| consumer.kind() != v1::ConsumerKind::Pull)
+    status.has_native_consumers || (status.lowest_owed_offset.is_none() && !status.consumers.is_empty())
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_model::{SubscriptionName, TopicId};
+use quorate_model::TopicId;
 use tokio::time::Instant;
 
 use crate::platform::error::ApiError;
@@ -38,9 +38,9 @@ pub enum ShareError {
     /// The request needs a group without members.
     #[error("the share group has members; stop them first")]
     NotEmpty,
-    /// The request needs a group whose subscriptions nobody uses.
-    #[error("subscription {0} has native consumers; stop them first, and wait a minute after their last pull")]
-    InUse(SubscriptionName),
+    /// The request needs a group whose subscriptions nobody uses. The text describes the subscription.
+    #[error("{0} has native consumers; stop them first, and wait a minute after their last pull")]
+    InUse(String),
     /// The member must join again.
     #[error("the share group has no such member")]
     UnknownMember,
