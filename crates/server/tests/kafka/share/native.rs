@@ -110,6 +110,8 @@ async fn a_group_describes_the_settings_of_the_subscription_that_it_has_linked()
     let lock = "share.record.lock.duration.ms=120000";
     assert_eq!(own_settings(&mut client).await, ["share.delivery.count.limit=2147483647", lock]);
 
+    let written_back = [("share.delivery.count.limit", "2147483647"), ("share.record.lock.duration.ms", "120000")];
+    assert_eq!(configure(&mut client, GROUP, &written_back).await.0, ErrorCode::NONE);
     assert_eq!(configure(&mut client, GROUP, &[("share.delivery.count.limit", "5")]).await.0, ErrorCode::NONE);
     assert_eq!(own_settings(&mut client).await, ["share.delivery.count.limit=5", lock]);
     cluster.stop().await;

@@ -219,12 +219,21 @@ impl Session {
     pub fn configure_share_group<'a>(
         &'a self,
         group: &'a str,
-        changes: BTreeMap<String, Option<String>>,
+        mut changes: BTreeMap<String, Option<String>>,
         validate_only: bool,
     ) -> BoxFuture<'a, Result<(), ApiError>> {
         Box::pin(async move {
             self.check_share_group(group)?;
             self.require_on(Permission::SubscriptionsUpdate, group).await?;
+
+            // Tools write back what they have read. A subscription can have a value that no group could be given.
+            let stored = GroupSettings::of(&self.cluster.map.current(), group).0;
+            let described = self.effective_share_settings(group).await.unwrap_or_default();
+            let is_of_subscription = |name: &String, value: Option<&String>| {
+                value.is_some() && value == described.get(name) && value != stored.get(name)
+            };
+            changes.retain(|name, value| !is_of_subscription(name, value.as_ref()));
+
             changes.iter().try_for_each(|(name, value)| check(name, value.as_deref()))?;
             let applied: Vec<&str> =
                 changes.keys().map(String::as_str).filter(|it| changes_subscriptions(it)).collect();
