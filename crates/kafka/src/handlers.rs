@@ -23,7 +23,7 @@ mod produce;
 pub(crate) use fetch::fetch;
 pub(crate) use init_producer_id::init_producer_id;
 pub(crate) use offsets::{delete_records, list_offsets, offset_for_leader_epoch};
-pub(crate) use produce::{ProduceState, produce};
+pub(crate) use produce::{FIRST_VERSION as FIRST_PRODUCE_VERSION, ProduceState, produce};
 mod consumer_protocol;
 pub(crate) use self::consumer_protocol::{consumer_group_describe, consumer_group_heartbeat};
 mod classic_groups;

@@ -203,6 +203,9 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         permit: OwnedSemaphorePermit,
         record: Record,
     ) -> Result<(), Closing> {
+        if header.version < handlers::FIRST_PRODUCE_VERSION {
+            refusals::report(&self.principal, &header, ClientRefusal::TooOld);
+        }
         let call = self.call(Api::Produce, header).await?;
         call.session.await_turn().await;
         let request: ProduceRequest = decode_request(call.version, body)?;

@@ -30,7 +30,7 @@ use crate::topics::{Endpoint, Topics};
 
 /// Earlier versions carry the message formats 0 and 1. They are offered only because librdkafka stops compressing
 /// otherwise.
-const FIRST_VERSION: i16 = 3;
+pub(crate) const FIRST_VERSION: i16 = 3;
 /// The first version that may carry zstd.
 const ZSTD_VERSION: i16 = 7;
 /// From this version on, a batch adds its partition to the transaction (KIP-890).

@@ -61,6 +61,18 @@ async fn a_dropped_client_is_named_only_to_callers_who_may_see_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_producer_of_an_old_message_format_is_named() {
+    let (cluster, address, _) = one_node(&["orders"]).await;
+    let request = quorate_kafka_wire::messages::ProduceRequest { acks: 1, ..Default::default() };
+    connect(&address).await.with_client_id("meter").call(2, &request).await.unwrap();
+
+    let expected = r#""meter" at 127.0.0.1 was refused once for Produce version 2: that version is too old"#;
+    let causes = notices(&address, "", NOTICE).await;
+    assert!(causes.iter().any(|cause| cause.contains(expected)), "{causes:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_share_consumer_and_the_operator_learn_of_an_unfinished_upgrade() {
     let mut cluster = Cluster::prepare(1);
     cluster.start_node_of_level(1, 4).await;
