@@ -111,13 +111,15 @@ impl Model {
         }
     }
 
-    /// Whether a topic has a message for which a new record would depend on an end that the broker may have lost.
+    /// Whether a topic has a message for which a new record would depend on an end that the broker may have lost. An
+    /// earlier record lasts as long as its messages, so it may also know the ends of a deleted subscription.
     pub(super) fn has_doubtful_end(&self, name: TopicName) -> bool {
-        let mut messages = self.topics.get(&name).into_iter().flat_map(|topic| &topic.messages);
-        messages.any(|(place, message)| {
+        let Some(topic) = self.topics.get(&name) else { return false };
+        topic.messages.iter().any(|(place, message)| {
             let entries = || self.subscriptions_of(name).filter_map(|it| Some((it, it.entries.get(place)?)));
+            let may_be_in_earlier_record = topic.has_had_record && message.is_handled;
             !message.is_recorded
-                && entries().any(|(it, entry)| it.may_hide_end(entry))
+                && (may_be_in_earlier_record || entries().any(|(it, entry)| it.may_hide_end(entry)))
                 && !entries().any(|(it, entry)| it.has_handled(*place, &message.content) && !it.may_hide_end(entry))
         })
     }
