@@ -31,6 +31,9 @@ use crate::session::operations::unary_operations;
 /// Distinguishes page tokens from arbitrary strings.
 const TOKEN_PREFIX: &str = "at:";
 
+/// How often a page is read, if retention overtakes the reads. A start that is out of range fails each time.
+const ATTEMPTS_MAX: u32 = 3;
+
 /// The criteria that messages must match.
 struct Wanted {
     /// The request's filter, and that of its subscription.
@@ -63,7 +66,22 @@ unary_operations! {
 }
 
 impl Session {
+    /// Retention can remove messages while a page reads them. The page then begins again, at the new start of the log.
     pub(crate) async fn handle_list_messages(
+        &self,
+        request: v1::ListMessagesRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ListMessagesResponse, ApiError> {
+        let mut attempts = 1;
+        loop {
+            match Box::pin(self.list_page(request.clone(), deadline)).await {
+                Err(error) if error.reason() == Reason::OffsetOutOfRange && attempts < ATTEMPTS_MAX => attempts += 1,
+                result => return result,
+            }
+        }
+    }
+
+    async fn list_page(
         &self,
         request: v1::ListMessagesRequest,
         deadline: Deadline,
