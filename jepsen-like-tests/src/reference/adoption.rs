@@ -7,8 +7,9 @@ use super::mismatch::Mismatch;
 use super::model::{Answer, Model, Partition, Place, Rejection};
 use super::operations::{Step, TopicName};
 
-/// The number of offsets that each restore or promotion skips.
-const GAP_OFFSETS: u64 = 100_000;
+/// The number of offsets that the driver tells each restore or promotion to skip. With the default estimate, an offset
+/// after a gap wouldn't show how many messages precede it.
+pub(super) const GAP_OFFSETS: u64 = 100_000;
 
 /// Applies a step to a model, and checks the broker's reply.
 pub(super) fn apply_with_reply(model: &mut Model, step: Step, reply: &Reply) -> Result<(), Mismatch> {

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::connection::{Connection, Refusal};
 use super::push::{Endpoint, URL_PREFIX};
 use super::{DONE, Driver, Reply};
+use crate::reference::adoption::GAP_OFFSETS;
 use crate::reference::mismatch::Mismatch;
 use crate::reference::model::Marker;
 use crate::reference::operations::{Caller, CopyMethod, TopicName};
@@ -238,7 +239,7 @@ impl Driver {
         let names = if method == CopyMethod::Mirror {
             self.mirror_until_synced(&source, &target, topic_count).await?;
             self.kill_nodes(source_nodes).await;
-            let options = mirror::PromotionOptions { paused, ..mirror::PromotionOptions::default() };
+            let options = mirror::PromotionOptions { paused, skip_offsets: Some(GAP_OFFSETS), force: false };
             let mut senders = Vec::new();
             let promoted = Box::pin(mirror::promote(&target, &Selection::default(), options, &mut senders)).await;
             format!("{:?} {senders:?}", promoted.map_err(|error| failure("a promotion that fails", error))?)
@@ -252,7 +253,7 @@ impl Driver {
             self.kill_nodes(source_nodes).await;
             let warnings = RefCell::new(String::new());
             let warn = |warning: &str| warnings.borrow_mut().push_str(warning);
-            let options = restore::Options { paused, ..restore::Options::default() };
+            let options = restore::Options { paused, skip_offsets: Some(GAP_OFFSETS), ..restore::Options::default() };
             let restored = Box::pin(restore::restore(&store, &target, &options, warn)).await;
             format!("{:?} {}", restored.map_err(|error| failure("a restore that fails", error))?, warnings.borrow())
         };
