@@ -53,6 +53,8 @@ impl Model {
         // The copy of a message that waits for a full queue may be published twice.
         unspecified_if(TopicName::ALL.iter().any(|topic| self.may_receive(*topic)))?;
         unspecified_if(Name::ALL.iter().any(|name| self.has_overdue_occurrence(*name)))?;
+        // A stopped route or push subscription keeps its owner in a copy that knows the owner's key.
+        unspecified_if(self.subscriptions.values().any(|it| it.runs_by_itself() && !self.may_send_letters(it)))?;
         // The command of 0.3.0 knows no schedules.
         unspecified_if(self.topics.is_empty() || (method == CopyMethod::OlderBackup && !self.schedules.is_empty()))?;
 

@@ -228,13 +228,16 @@ impl Model {
         let in_partition = || topic.messages_in(place.partition);
 
         // A message is removed once it is beyond any one of the limits. Deleted messages may still count.
-        let later = in_partition().filter(|(other, _)| **other > place).count() as u64;
-        let later = later + topic.partitions[place.partition as usize].deleted.range(place.offset..).count() as u64;
-        if self.is_older(message.appended_ms, settings.age_ms) || settings.max_messages.is_some_and(|it| later >= it) {
+        let is_beyond_limit = |place: Place, message: &Message| {
+            let later = in_partition().filter(|(other, _)| **other > place).count() as u64;
+            let later = later + topic.partitions[place.partition as usize].deleted.range(place.offset..).count() as u64;
+            self.is_older(message.appended_ms, settings.age_ms) || settings.max_messages.is_some_and(|it| later >= it)
+        };
+        if is_beyond_limit(place, message) {
             return None;
         }
-        // An acknowledged message is removed once no subscription owes it or an earlier one.
-        let mut up_to_here = in_partition().filter(|(other, _)| **other <= place);
+        // An acknowledged message is removed once no subscription owes it, or an earlier one that is within the limits.
+        let mut up_to_here = in_partition().filter(|(other, it)| **other <= place && !is_beyond_limit(**other, it));
         let is_settled = !up_to_here.any(|(other, message)| self.is_owed(name, *other, message));
         let has_subscription = self.subscriptions_of(name).next().is_some();
         if has_subscription && is_settled && self.is_older(message.appended_ms, settings.acknowledged_ms) {
