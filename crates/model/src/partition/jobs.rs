@@ -131,11 +131,12 @@ impl Handled {
         self.offsets.bytes() + self.announced.bytes() + self.failed.bytes() + self.abandoned.bytes()
     }
 
-    /// Whether the record shows that nobody has handled a message.
+    /// Whether the record shows that nobody has handled a message. An abandoned job was handled by another consumer.
     pub(super) fn lacks(&self, offset: Offset) -> bool {
         offset >= self.first_unhandled()
             && self.closed_at.is_none_or(|end| offset < end)
             && !self.offsets.contains(offset)
+            && !self.abandoned.contains(offset)
     }
 
     pub(super) fn insert(&mut self, offsets: &Range<Offset>) {
