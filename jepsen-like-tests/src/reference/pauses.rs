@@ -81,8 +81,12 @@ impl Run {
             Step::Advance { .. } | Step::Restart {} | Step::Kill {} | Step::TransferLeaders { .. } => {
                 return self.await_retries().await;
             }
-            Step::Copy { .. } => {
+            Step::Copy { paused, .. } => {
                 self.await_retries().await?;
+                // A paused push subscription can't repeat the skips that its source hadn't committed yet.
+                if paused {
+                    sleep(NOTICE_TIME).await;
+                }
                 return self.audit().await;
             }
             // A queue's cleanup must know a subscription, to find the jobs that its deletion abandons.

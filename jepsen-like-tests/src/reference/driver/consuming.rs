@@ -91,7 +91,8 @@ impl Driver {
         count: u32,
         expected: usize,
     ) -> Result<Vec<Delivery>, Refusal> {
-        let began = Instant::now();
+        // The timeout counts from the last delivery, because a share group sends each last attempt alone, after a wait.
+        let mut began = Instant::now();
         let mut deliveries = Vec::new();
         loop {
             let wanted = count.saturating_sub(u32::try_from(deliveries.len()).unwrap_or(u32::MAX));
@@ -108,6 +109,8 @@ impl Driver {
                     return Ok(deliveries);
                 }
                 sleep(began.elapsed() / 4).await;
+            } else {
+                began = Instant::now();
             }
             deliveries.extend(received);
         }

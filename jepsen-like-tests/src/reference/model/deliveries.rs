@@ -105,7 +105,7 @@ impl Subscription {
     }
 
     /// Ends a message without handling it.
-    fn skip(&mut self, place: Place, reason: Skip) {
+    pub(super) fn skip(&mut self, place: Place, reason: Skip) {
         self.entries.insert(place, Entry::new(State::Skipped(reason)));
         self.totals.failed += u64::from(reason == Skip::Failed);
     }
