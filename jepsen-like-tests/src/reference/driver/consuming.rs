@@ -94,6 +94,8 @@ impl Driver {
         // The timeout counts from the last delivery, because a share group sends each last attempt alone, after a wait.
         let mut began = Instant::now();
         let mut deliveries = Vec::new();
+        // A pull of Pub/Sub returns at once, so it may be answered before a new dispatcher has read anything.
+        let mut may_be_early = consumer == Consumer::PubSub && expected == 0;
         loop {
             let wanted = count.saturating_sub(u32::try_from(deliveries.len()).unwrap_or(u32::MAX));
             if wanted == 0 {
@@ -104,7 +106,9 @@ impl Driver {
                 Consumer::PubSub => self.pull_by_pubsub(name, wanted).await?,
                 Consumer::ShareGroup => self.share_fetch(name, wanted).await?,
             };
-            if received.is_empty() {
+            if received.is_empty() && std::mem::take(&mut may_be_early) {
+                sleep(Duration::from_millis(PULL_WAIT_MS)).await;
+            } else if received.is_empty() {
                 if deliveries.len() >= expected || began.elapsed() > AGREEMENT_TIME {
                     return Ok(deliveries);
                 }

@@ -297,16 +297,15 @@ impl Model {
         }
     }
 
-    /// A subscription that has had a consumer may reach a scheduled message by itself when that becomes due. If its
-    /// filter fails for the message, the removal of the message is the first sign of that.
-    fn adopt_failures_of_scheduled(&mut self, name: TopicName, places: &[Place]) {
+    /// A subscription that has had a consumer may read ahead by itself. If its filter fails for a message, the removal
+    /// of that message can be the first sign. The failed total then shows whether the broker has counted it.
+    fn adopt_filter_failures(&mut self, name: TopicName, places: &[Place]) {
         let mut failed = Vec::new();
         for subscription in self.subscriptions_of(name).filter(|it| it.has_had_consumer && self.is_running(it)) {
             for place in places.iter().copied() {
                 let Some((entry, content)) = self.entry_at(subscription, place) else { continue };
-                let has_become_due = content.deliver_at_ms.is_some() && content.is_due(self.now_ms);
                 let fails = subscription.takes(entry, content).is_none() && subscription.route.is_none();
-                if entry.state == State::Open && has_become_due && fails {
+                if entry.state == State::Open && content.is_due(self.now_ms) && fails {
                     failed.push((subscription.name, place));
                 }
             }
@@ -318,7 +317,7 @@ impl Model {
 
     /// Validates and counts messages that have disappeared from a topic's log.
     pub(crate) fn adopt_removed(&mut self, name: TopicName, places: &[Place]) -> Result<(), Mismatch> {
-        self.adopt_failures_of_scheduled(name, places);
+        self.adopt_filter_failures(name, places);
         for place in places {
             if let Some(keeper) = self.keeper(name, *place, &self.topics[&name].messages[place]) {
                 let stored = Vec::from_iter(self.topics[&name].messages.keys().map(Place::to_string));
