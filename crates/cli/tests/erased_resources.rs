@@ -64,13 +64,20 @@ quorate access revoke jwt:<caller>
 quorate access quota rm jwt:<quota-scope>
 "#;
 
-/// Random letters for each name in [`CREATE`]. They are valid in every field, and no compression changes them.
+/// The letters at each end of a marker that aren't searched for. A saga's state is compressed, and LZ4 takes a marker's
+/// first or last letter into a back reference if an earlier field begins or ends with the same letter.
+const MARGIN: usize = 2;
+
+/// Random letters for each name in [`CREATE`]. Letters are valid in every field.
 struct Markers(BTreeMap<&'static str, String>);
 
 impl Markers {
     fn new() -> Self {
         let names = CREATE.split('<').skip(1).map(|rest| rest.split_once('>').unwrap().0);
-        let letters = || String::from_iter(std::iter::repeat_with(fastrand::lowercase).take(size_of::<Mark>()));
+        let length = size_of::<Mark>() + 2 * MARGIN;
+        // With a fixed seed, no run has a marker that repeats four earlier letters, which LZ4 would replace too.
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut letters = || String::from_iter(std::iter::repeat_with(|| rng.lowercase()).take(length));
         Self(names.map(|name| (name, letters())).collect())
     }
 
@@ -84,8 +91,8 @@ impl Markers {
 
     /// The names of the markers that the files below a directory hold.
     fn found_in(&self, directory: &Path) -> BTreeSet<&'static str> {
-        let names: BTreeMap<Mark, &'static str> =
-            self.0.iter().map(|(name, marker)| (marker.as_bytes().try_into().unwrap(), *name)).collect();
+        let middle = |marker: &str| Mark::try_from(&marker.as_bytes()[MARGIN..marker.len() - MARGIN]).unwrap();
+        let names: BTreeMap<Mark, &'static str> = self.0.iter().map(|(name, marker)| (middle(marker), *name)).collect();
         let marks: HashSet<Mark> = names.keys().copied().collect();
         found(directory, &marks).iter().map(|(mark, _)| names[mark]).collect()
     }
