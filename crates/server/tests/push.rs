@@ -82,7 +82,7 @@ fn pushing(push: v1::PushConfig) -> v1::Subscription {
 async fn three_nodes() -> (Endpoint, Cluster) {
     let (endpoint, mut cluster) = (Endpoint::start().await, Cluster::prepare(3));
     for id in 1..=3 {
-        let node = cluster.try_start(id, &[&endpoint.setting()]).await.unwrap();
+        let node = cluster.try_start(id, &[&endpoint.setting(), "limits.drain_ms=2000"]).await.unwrap();
         cluster.nodes.insert(id, node);
     }
     for id in 1..=3 {
@@ -222,7 +222,7 @@ async fn push_keeps_key_order_and_its_limit_and_survives_an_outage_and_a_stopped
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transfer_repeats_no_request_in_flight_and_a_shutdown_returns_the_unanswered_one() {
+async fn neither_a_transfer_nor_a_shutdown_repeats_a_request_in_flight() {
     let (mut endpoint, mut cluster) = three_nodes().await;
     let address = with_topics(&cluster, 1).await;
     let (push, ack_deadline) = (endpoint.push("/hooks/", v1::PushFormat::Raw), Duration::from_secs(600));
@@ -244,9 +244,33 @@ async fn a_transfer_repeats_no_request_in_flight_and_a_shutdown_returns_the_unan
     eventually("both responses count", async || (status().await.backlog_messages == 1).then_some(())).await;
 
     cluster.stop_node(pusher).await;
+    let survivor = cluster.place(pusher % 3 + 1).client;
+    nodes::publish_with_retries(&survivor, "orders", 0, "fourth").await;
+    let next = endpoint.next().await;
+    assert_eq!(next.body, "fourth", "the abandoned request for {:?} would come first", unanswered.body);
+    next.respond(200);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_a_stopping_node_abandons_is_repeated_after_its_deadline_as_the_next_attempt() {
+    let (mut endpoint, mut cluster) = three_nodes().await;
+    let address = with_topics(&cluster, 1).await;
+    let push = endpoint.push("/hooks/", v1::PushFormat::Raw);
+    let ack_deadline = Duration::from_secs(3);
+    let subscription = v1::Subscription { ack_deadline: ack_deadline.try_into().ok(), ..pushing(push) };
+    subscribe(&address, "billing", subscription).await.unwrap();
+
+    let published = std::time::Instant::now();
+    publish(&address, "orders", None, &["first"]).await;
+    let abandoned = endpoint.next().await;
+    let pusher = get(&address, "billing").await.partition_status[0].consumers[0].node_id;
+    cluster.stop_node(pusher).await;
+
     let repeated = endpoint.next().await;
-    assert_eq!(repeated.body, unanswered.body);
-    assert_eq!(repeated.headers["quorate-delivery-attempt"], "1");
+    assert!(published.elapsed() >= ack_deadline, "posted again after {:?}", published.elapsed());
+    assert_eq!(repeated.body, abandoned.body);
+    assert_eq!(repeated.headers["quorate-delivery-attempt"], "2");
     repeated.respond(200);
     cluster.stop().await;
 }

@@ -30,6 +30,11 @@ impl Model {
         let is_alone = self.setup.nodes == 1;
         self.check_planned_change(|subscription| subscription.consumer == Consumer::Push && is_alone)?;
         self.end_leases(|_| is_alone);
+
+        let pushes = self.subscriptions.values_mut().filter(|it| it.consumer == Consumer::Push);
+        for entry in pushes.flat_map(|it| it.entries.values_mut()) {
+            entry.is_post_abandoned = entry.state == State::Held;
+        }
         self.forget_times_of_ends();
         Ok(Answer::Done)
     }

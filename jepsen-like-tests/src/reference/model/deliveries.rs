@@ -287,7 +287,10 @@ impl Model {
         }
 
         if let Ok((subscription, _)) = self.subscription_with_topic(name) {
-            subscription.entries.entry(place).and_modify(|entry| entry.state = State::Held);
+            subscription.entries.entry(place).and_modify(|entry| {
+                entry.state = State::Held;
+                entry.is_post_abandoned = false;
+            });
         }
         Ok(())
     }
@@ -326,6 +329,7 @@ impl Model {
         let subscription = self.subscriptions.get(&name).ok_or(Rejection::Unspecified)?;
         let places = subscription.held(only);
         unspecified_if(places.is_empty() || !subscription.consumer.offers(action) || !self.is_permitted(subscription))?;
+        unspecified_if(places.iter().any(|place| subscription.entries[place].is_post_abandoned))?;
         // A transaction acknowledges the deliveries of one partition.
         unspecified_if(action == Action::Commit && places.iter().any(|it| it.partition != places[0].partition))?;
         // A paused subscription charges no attempt, and the manual doesn't say what becomes of the error and the pause.

@@ -233,6 +233,8 @@ pub(crate) struct Entry {
     pub(crate) retry_at_ms: u64,
     /// A redrive has reopened the message, so it has lost its place among those of its key.
     pub(crate) is_redriven: bool,
+    /// A restart has abandoned the message's push request. The lease lasts, but no response can reach the broker.
+    pub(crate) is_post_abandoned: bool,
     /// The broker may show the end of the message as `unknown`.
     pub(crate) is_end_uncertain: bool,
 }
@@ -245,6 +247,7 @@ impl Entry {
             last_error: None,
             retry_at_ms: 0,
             is_redriven: false,
+            is_post_abandoned: false,
             is_end_uncertain: false,
         }
     }

@@ -158,8 +158,10 @@ impl Worker {
         let limit = Duration::from_millis(timeout_ms);
         let abandoning = &self.broker.push.shutdown.abandoning;
         let Some(response) = abandoning.run_until_cancelled(timeout(limit, posting)).await else {
-            drop(permit);
-            self.settle(&AckAction::Nack(Return::Untouched), delivery.ack_id).await;
+            // The endpoint may still be working on the message, so the lease stays. The next leader takes the lease
+            // over, and counts a failed attempt at its deadline, as for any request without a response.
+            self.counters.unanswered.inc();
+            self.broker.push.shutdown.count_abandoned_request();
             return;
         };
         let mut is_throttled = false;
