@@ -216,7 +216,8 @@ impl Model {
                     && other_content.deliver_at_ms.or(content.deliver_at_ms).is_none();
                 let is_in_order = has_same_lane && !entry.is_redriven && !other_entry.is_redriven;
                 let rank = |it: &Content| (it.priority, it.deliver_at_ms.is_some());
-                let overtakes_retry = other_entry.retry_at_ms <= self.now_ms && rank(content) > rank(other_content);
+                let goes_first = rank(content) > rank(other_content) || (entry.is_redriven && place < other);
+                let overtakes_retry = other_entry.retry_at_ms <= self.now_ms && goes_first;
                 let has_failed = other_entry.failed_attempts > entry.failed_attempts && !overtakes_retry;
                 let is_begun = other_entry.state == State::Held || has_failed;
                 is_begun || (is_in_order && other < place && entry.failed_attempts == 0)
