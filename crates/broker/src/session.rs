@@ -33,6 +33,7 @@ mod principal;
 mod provenance;
 pub(crate) mod publishing;
 mod reader;
+mod replica_limit;
 pub(crate) mod reports;
 
 use std::sync::Arc;

@@ -95,6 +95,7 @@ fn a_careless_team_reaches_its_shares_and_a_quiet_one_sees_no_error() {
     let create = |number| teams.by("a.lead", &format!("topic create a.t{number} --partitions 4"));
     let (topics, refused) = (0..).map(|number| (number, create(number))).find(|it| it.1.code != Some(0)).unwrap();
     refused.fails(1, &["TOO_MANY_PARTITIONS", "key:a.lead", "share"]);
+    teams.by("a.lead", "topic update a.t0 --partitions 8").fails(1, &["TOO_MANY_PARTITIONS", "key:a.lead", "share"]);
     teams.quiet_team_works("partitions");
     (1..topics).for_each(|number| _ = teams.by("a.lead", &format!("topic delete a.t{number}")).ok());
 

@@ -174,10 +174,53 @@ async fn partitions_per_node_are_limited() {
     assert_eq!((code, reason.as_str()), (Code::InvalidArgument, "TOO_MANY_PARTITIONS"));
     assert_eq!((facts["limit_name"].as_str(), facts["limit"].as_str()), ("limits.partitions_per_node", "4"));
     topics.create_topic(topic(1)).await.unwrap();
+    let (_, reason, facts) = refusal(&topics.update_topic(resizing("films", "partitions", 2)).await.unwrap_err());
+    assert_eq!((reason.as_str(), facts["field"].as_str()), ("TOO_MANY_PARTITIONS", "partitions"));
+    // At the limit, an update that adds nothing passes, as the retry of an earlier growth must.
+    topics.update_topic(resizing("books", "partitions", 3)).await.unwrap();
     // At the limit, creating an existing topic still reports that it exists.
     assert_eq!(refusal(&topics.create_topic(topic(1)).await.unwrap_err()).1, "TOPIC_EXISTS");
     let map = clusters(&address).await.get_cluster(v1::GetClusterRequest {}).await.unwrap().into_inner();
     assert_eq!(map.cluster.unwrap().topics.len(), 2);
+    cluster.stop().await;
+}
+
+/// An update that sets either `partitions` or `replication_factor`.
+fn resizing(name: &str, field: &str, value: u32) -> v1::UpdateTopicRequest {
+    let topic = v1::Topic {
+        name: name.to_owned(),
+        partitions: (field == "partitions").then_some(value),
+        replication_factor: (field == "replication_factor").then_some(value),
+        ..Default::default()
+    };
+    v1::UpdateTopicRequest { topic: Some(topic), ..Default::default() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_higher_replication_factor_counts_against_partitions_per_node_before_its_replicas_exist() {
+    let mut cluster = Cluster::prepare(3);
+    for id in 1..=3 {
+        let node = cluster.try_start(id, &["limits.partitions_per_node=2"]).await.unwrap();
+        cluster.nodes.insert(id, node);
+    }
+    for id in 1..=3 {
+        nodes::ready(&cluster.place(id).client).await;
+    }
+    let mut topics = nodes::topics(&cluster.place(1).client).await;
+    for (name, partitions) in [("books", 1), ("films", 2)] {
+        let topic = v1::Topic {
+            name: name.to_owned(),
+            partitions: Some(partitions),
+            replication_factor: Some(1),
+            ..Default::default()
+        };
+        topics.create_topic(v1::CreateTopicRequest { topic: Some(topic), request_id: String::new() }).await.unwrap();
+    }
+
+    topics.update_topic(resizing("books", "replication_factor", 3)).await.unwrap();
+    let refused = topics.update_topic(resizing("films", "replication_factor", 2)).await.unwrap_err();
+    let (_, reason, facts) = refusal(&refused);
+    assert_eq!((reason.as_str(), facts["field"].as_str()), ("TOO_MANY_PARTITIONS", "replication_factor"));
     cluster.stop().await;
 }
 

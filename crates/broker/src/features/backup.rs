@@ -128,9 +128,7 @@ impl Session {
                 .with("field", &"command"));
         };
         if let ImportCommand::Begin { topic, .. } = &*import {
-            let name = TopicName::parse(topic.name.as_str())?.to_string();
-            let wanted = v1::Topic { name, partitions: Some(topic.partitions), ..v1::Topic::default() };
-            self.check_replica_capacity(&wanted, topic.replication_factor)?;
+            TopicName::parse(topic.name.as_str())?;
         }
         let import = match *import {
             ImportCommand::Change(topic, ImportChange::Controls(name, controls)) => {

@@ -28,6 +28,10 @@ impl Session {
         if adopts && level < OWNERS_LEVEL {
             return Err(ApiError::not_yet_supported(OWNERS_LEVEL, &self.cluster.map.current()));
         }
+        if let Some(requested) = command.requested_size() {
+            self.check_replica_limit(requested)?;
+        }
+
         if self.caller.is_system || level < ACCESS_LEVEL {
             return self.cluster.change(command, deadline).await;
         }

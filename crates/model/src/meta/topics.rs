@@ -6,6 +6,7 @@ pub mod deduplication;
 pub mod kafka_export;
 pub mod kafka_settings;
 mod leader_epochs;
+pub mod requested_size;
 pub(super) mod topic;
 pub(super) mod topic_numbers;
 pub mod topic_options;

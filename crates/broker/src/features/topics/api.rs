@@ -115,7 +115,6 @@ impl Session {
             Some(asked) => Some(asked),
             None => self.default_replication_factor(soon).await,
         };
-        self.check_replica_capacity(&topic, replication_factor)?;
         let retention = self.new_retention(&topic)?;
         Ok(NewTopic {
             time_ms: self.cluster.env.wall_clock_ms(),
@@ -177,45 +176,6 @@ impl Session {
         let settings =
             TopicSettings { deduplication_window_ms: window_ms, kafka, cleanup, ..map.topic_settings(&created) };
         Ok(v1::CreateTopicResponse { topic: Some(to_wire(&created, settings, &map)), warnings })
-    }
-
-    /// Checks that the nodes have capacity for the new replicas. Uses the current map, so concurrent creations may
-    /// exceed the capacity together. The metadata group enforces the cluster's hard limits.
-    pub(crate) fn check_replica_capacity(
-        &self,
-        topic: &v1::Topic,
-        replication_factor: Option<u32>,
-    ) -> Result<(), ApiError> {
-        let map = self.cluster.map.current();
-        if map.topic(&topic.name).is_some() {
-            // This may be a retry of the same creation, which the metadata group detects.
-            return Ok(());
-        }
-        let partitions = topic.partitions.unwrap_or(1);
-        let counted = map.topics.values().filter(|topic| topic.name.counts_against_limits());
-        let held: usize = counted.flat_map(|topic| topic.partition_ids()).map(|(_, it)| it.replicas.len()).sum();
-        // Voters count before they have registered, as they do for the replication factor.
-        let nodes = map.nodes.len().max(self.cluster.map.metadata_replicas().len());
-        let factor = replication_factor.unwrap_or(if nodes < REPLICATION_FACTOR_DEFAULT as usize {
-            1
-        } else {
-            REPLICATION_FACTOR_DEFAULT
-        });
-        let asked = usize::try_from(u64::from(partitions) * u64::from(factor)).unwrap_or(usize::MAX);
-        let limit = self.broker.partitions_per_node;
-        let (all, total) = (held.saturating_add(asked), limit.saturating_mul(nodes));
-        if all <= total {
-            return self.check_replica_limit(&map, asked, (all, total));
-        }
-        let text = format!(
-            "partitions: {partitions} with {factor} replicas each; the {nodes} nodes hold {held} replicas, and \
-             limits.partitions_per_node is {limit}"
-        );
-        Err(ApiError::new(Reason::TooManyPartitions, text)
-            .with("field", &"partitions")
-            .with("value", &partitions)
-            .with("limit_name", &"limits.partitions_per_node")
-            .with("limit", &limit))
     }
 
     async fn handle_get_topic(

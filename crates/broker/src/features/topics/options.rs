@@ -115,7 +115,9 @@ impl Session {
         }
         let adds_partitions = !matches!(command, TopicCommand::Update(TopicChange { partitions: None, .. }));
         let reply = if validate_only {
-            self.cluster.known_map(self.deadline).await?.dry_run(command, options)?
+            let map = self.cluster.known_map(self.deadline).await?;
+            self.check_replica_limit(command.requested_size())?;
+            map.dry_run(command, options)?
         } else {
             self.change(&command.with_assignment(options, assignment), self.deadline).await?
         };

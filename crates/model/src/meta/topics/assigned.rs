@@ -17,7 +17,7 @@ pub type Assignment = Vec<Vec<NodeId>>;
 /// Creates or grows a topic, places the new partitions, and pins those that aren't on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignedCommand {
-    topic: TopicCommand,
+    pub(super) topic: TopicCommand,
     options: TopicOptions,
     /// The part of the options that their encoding lacks.
     cleanup: Option<CleanupChange>,
