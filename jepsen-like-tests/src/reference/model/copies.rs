@@ -58,8 +58,6 @@ impl Model {
         // The copy of a message that waits for a full queue may be published twice.
         unspecified_if(TopicName::ALL.iter().any(|topic| self.may_receive(*topic)))?;
         unspecified_if(Name::ALL.iter().any(|name| self.has_overdue_occurrence(*name)))?;
-        // A stopped route or push subscription keeps its owner in a copy that knows the owner's key.
-        unspecified_if(self.subscriptions.values().any(|it| it.runs_by_itself() && !self.may_send_letters(it)))?;
         // The command of 0.3.0 knows no schedules.
         unspecified_if(self.topics.is_empty() || (method == CopyMethod::OlderBackup && !self.schedules.is_empty()))?;
 
@@ -89,14 +87,20 @@ impl Model {
         pushes.for_each(|subscription| subscription.is_paused = true);
     }
 
-    /// A subscription or schedule that a revocation has stopped is copied as paused. An open target keeps no owner.
+    /// A subscription or schedule that a revocation has stopped is copied as paused. An open target keeps only
+    /// those owners of a subscription that have lost their permission, so that closing it stops the subscription again.
     fn pause_what_is_stopped(&mut self) {
         let source = self.clone();
+        let if_revoked = |owner, topic, role| if source.may_act(owner, topic, role) { None } else { owner };
         for subscription in self.subscriptions.values_mut() {
             subscription.is_paused |= !source.may_send_letters(subscription);
-            subscription.owner = None;
-            subscription.route.iter_mut().for_each(|route| route.owner = None);
-            subscription.dead_letters.iter_mut().for_each(|policy| policy.owner = None);
+            subscription.owner = if_revoked(subscription.owner, subscription.topic, Role::Reader);
+            if let Some(route) = &mut subscription.route {
+                route.owner = if_revoked(route.owner, route.to, Role::Publisher);
+            }
+            if let Some(policy) = &mut subscription.dead_letters {
+                policy.owner = if_revoked(policy.owner, policy.topic, Role::Publisher);
+            }
         }
         for schedule in self.schedules.values_mut() {
             schedule.is_paused |= !source.may_act(schedule.owner, schedule.topic, Role::Publisher);
