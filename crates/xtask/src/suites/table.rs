@@ -192,7 +192,14 @@ pub(crate) const EXTENDED: &[Suite] = &[
             ..sdk(&["sdks/released/check.sh", "old-nodes"], "-k").needs(&[PYTHON, GO, CURL])
         }],
     },
-    Suite { name: "python", about: "the Python SDK", parts: &[sdk(&["sdks/python/check.sh"], "-k").needs(&[PYTHON])] },
+    Suite {
+        name: "python",
+        about: "the Python SDK, and the manual's examples",
+        parts: &[Part {
+            optional_tools: &[CURL, IP, JQ, OPENSSL, PROMETHEUS],
+            ..sdk(&["sdks/python/check.sh"], "-k").needs(&[PYTHON])
+        }],
+    },
     Suite {
         name: "go",
         about: "the Go SDK",
