@@ -14,7 +14,7 @@ WILDCARD = "…"
 
 _TOKEN = re.compile(
     r"^[ ]*(?P<fence>`{3,})(?P<language>[^`\n]*)\n(?P<code>.*?)^[ ]*(?P=fence)[ ]*$"
-    r"|^[ ]*<!--\s*test:\s*(?P<comment>.*?)\s*-->[ ]*$"
+    r"|^[ ]*<!--\s*test:\s*(?P<comment>(?:(?!-->).)*?)\s*-->[ ]*$"
     r"|^(?P<prose>[^\n]*\S[^\n]*)$",
     re.MULTILINE | re.DOTALL,
 )

@@ -115,6 +115,7 @@ def test_a_missing_program_skips_a_page_unless_tools_are_required(
         (HEADER + block("sh", "true", "retyr"), "2: unknown comment `test: retyr`"),
         (HEADER + block("sh", "true", "skip"), "2: unknown comment `test: skip`"),
         (HEADER + "<!-- test retry -->\n", "2: write the comment as"),
+        (HEADER + "<!-- test: run true --> Prose.\n" + block("sh", "true", "retry"), "2: write the comment as"),
         (HEADER + "<!-- test: retry -->\nProse.\n" + block("sh", "true"), "2: `test: retry` must stand directly"),
         (HEADER + block("sh", "true", "retry", "background"), "4: these comments can't be combined"),
         (HEADER + block("js", "1", "retry"), "3: `test: retry` needs an `sh` or `python` block"),
