@@ -163,7 +163,7 @@ fn the_config_template_loads_and_lists_every_key() {
 fn the_shipped_configurations_load_and_their_ports_do_not_clash() {
     let root = PathBuf::from("../../cluster-configs");
     let mut addresses = BTreeSet::new();
-    for (directory, nodes) in [("single", 1), ("three-node", 3), ("five-node", 5)] {
+    for (directory, nodes) in [("single", 1), ("three-node", 3), ("five-node", 5), ("production", 3)] {
         let mut voters = None;
         for id in 1..=nodes {
             let name = if nodes == 1 { "node.toml".to_owned() } else { format!("node-{id}.toml") };
