@@ -19,7 +19,7 @@ pub struct RocksOptions {
     pub reader_threads: usize,
     /// Maximum number of files that the database keeps open.
     pub open_files: u32,
-    /// Delay before the space of deleted log entries is reclaimed, so that several deletions share one pass.
+    /// Longest delay before the space of deleted log entries is reclaimed, so that several deletions share one pass.
     pub reclaim_delay: Duration,
     /// Time after which the open journal file is sealed, and minimum time between two sweeps. A sweep removes deleted
     /// entries from files that hold too little garbage to be rewritten otherwise.
@@ -98,9 +98,13 @@ const BUFFERED_RANGE_DELETIONS_MAX: u32 = 4096;
 /// are kept.
 const ENGINE_LOG_BYTES: usize = 8 << 20;
 
-/// The highest rate at which flushes and compactions write. RocksDB's limiter begins a burst of work at a twentieth of
-/// it, and raises the rate by 5 % in each second in which the work has to wait.
-const BACKGROUND_BYTES_PER_SECOND_MAX: i64 = 2 << 30;
+/// The rate at which a burst of flushes and compactions begins to write. A lower rate leaves more of the disk to
+/// commits. But commits stop if a write buffer fills before the previous one is flushed, and the rate rises only by 5 %
+/// in each second in which the work has to wait. At this rate, the flush of [`LOG_BUFFER_BYTES_MAX`] takes 1.3 s, which
+/// a leader's lease of 2 s outlasts.
+const BACKGROUND_BYTES_PER_SECOND_MIN: i64 = 48 << 20;
+/// The highest rate of flushes and compactions. RocksDB's limiter takes this rate, and begins at a twentieth of it.
+const BACKGROUND_BYTES_PER_SECOND_MAX: i64 = 20 * BACKGROUND_BYTES_PER_SECOND_MIN;
 /// The limiter allows bytes for so many microseconds at once. In shorter periods, the work would mostly wait for syncs,
 /// and the rate would never rise.
 const BACKGROUND_REFILL_MICROS: i64 = 10_000;
