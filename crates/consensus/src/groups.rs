@@ -14,7 +14,7 @@ use futures::{StreamExt, stream};
 use openraft::Config;
 use parking_lot::RwLock;
 use quorate_model::{ClusterId, GroupId, MachineKind, NodeId, ReplicaId};
-use quorate_storage::{RaftLog, RecordReader, StateStore, Storage, StorageError, StoreHistory};
+use quorate_storage::{RaftLog, RecordReader, Stagger, StateStore, Storage, StorageError, StoreHistory};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -94,6 +94,7 @@ impl RaftGroups {
         history: StoreHistory,
         runtime: Handle,
     ) -> Result<Self, OpenGroupError> {
+        storage.background_budget().set_stagger(Stagger::of(config.node));
         let openraft = Arc::new(openraft_config(&config)?);
         let openraft_meta = Arc::new(snapshot::metadata_config(&openraft));
         let (cluster, node, store_id) = (config.cluster.clone(), config.node.get(), config.store_id);

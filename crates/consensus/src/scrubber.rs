@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_model::{Replica, ReplicaId};
 use quorate_proto::internal::Comparison;
-use quorate_storage::{Pacer, RaftLog, ScrubProgress, StorageError, Urgency};
+use quorate_storage::{Pacer, RaftLog, ScrubProgress, Stagger, StorageError, Urgency};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::group::RaftGroup;
@@ -35,7 +35,7 @@ pub struct Scrubber {
 }
 
 impl Scrubber {
-    /// Each replica is due `interval` after its last scrub. Nothing is read before [`Scrubber::run`].
+    /// Each replica is due at most `interval` after its last scrub. Nothing is read before [`Scrubber::run`].
     #[must_use]
     pub fn new(groups: RaftGroups, interval: Duration) -> Self {
         let started_ms = groups.peers().env().wall_clock_ms();
@@ -62,8 +62,11 @@ impl Scrubber {
     async fn keep_scrubbing(&self) {
         // Saves one disk read per replica and search.
         let mut finished: BTreeMap<ReplicaId, u64> = BTreeMap::new();
+        let search_pause = SEARCH_PAUSE_MAX.min(self.interval / 8);
+        // A new replica is due at once, so nodes that have started together must search at different times.
+        sleep(self.stagger().offset_in(search_pause)).await;
         loop {
-            sleep(SEARCH_PAUSE_MAX.min(self.interval / 8)).await;
+            sleep(search_pause).await;
             let mut replicas = Vec::new();
             for group in self.groups.list() {
                 let finished_ms = match finished.get(&group.replica()) {
@@ -94,7 +97,7 @@ impl Scrubber {
         for (finished_ms, group) in replicas {
             let since_ms = if finished_ms == 0 { unscrubbed_since } else { finished_ms };
             self.oldest_ms.store(oldest_ms.min(since_ms), Ordering::Relaxed);
-            if finished_ms > 0 && Duration::from_millis(self.now_ms().saturating_sub(finished_ms)) < self.interval {
+            if !is_due(self.stagger(), self.interval, finished_ms, self.now_ms()) {
                 return scrubbed;
             }
             let log = group.running().log.clone();
@@ -154,7 +157,38 @@ impl Scrubber {
         pacer.uncharged(sleep_until(end)).await;
     }
 
+    fn stagger(&self) -> Stagger {
+        Stagger::of(self.groups.node())
+    }
+
     fn now_ms(&self) -> u64 {
         self.groups.peers().env().wall_clock_ms()
+    }
+}
+
+/// A replica is due if it was never scrubbed, or if the node has had its turn since then. Each node has one turn in
+/// each interval, so the replicas of a partition aren't read at the same time.
+fn is_due(stagger: Stagger, interval: Duration, finished_ms: u64, now_ms: u64) -> bool {
+    let waited = Duration::from_millis(now_ms.saturating_sub(finished_ms));
+    finished_ms == 0 || waited >= stagger.until_turn(Duration::from_millis(finished_ms), interval)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_model::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn replicas_that_were_scrubbed_together_are_due_at_different_times_within_the_interval() {
+        let interval = Duration::from_secs(100);
+        let finished_ms = 1_800_000_000_000;
+        let due_after_seconds = |node: u64| {
+            let stagger = Stagger::of(NodeId::new(node));
+            (0..=100_u64).find(|seconds| is_due(stagger, interval, finished_ms, finished_ms + 1_000 * seconds))
+        };
+
+        assert_eq!([1, 2, 3].map(due_after_seconds), [Some(62), Some(24), Some(86)]);
+        assert!(is_due(Stagger::of(NodeId::MIN), interval, 0, 1), "a replica that was never scrubbed");
     }
 }

@@ -1,12 +1,13 @@
 //! [`BackgroundBudget`]: the share of a node's time that its background work may take (ADR 0113).
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::stagger::Stagger;
 use crate::storage::Storage;
 
 /// Work is charged, and may pause, once it has lasted this long.
@@ -31,6 +32,7 @@ struct Shared {
     /// Set for each publish, which thus needs no lock and no clock.
     has_published: AtomicBool,
     disk_is_low: AtomicBool,
+    stagger: OnceLock<Stagger>,
     state: Mutex<State>,
 }
 
@@ -69,6 +71,17 @@ impl BackgroundBudget {
     /// Begins a worker's first slice.
     pub fn pacer(&self) -> Pacer {
         Pacer { budget: self.clone(), slice_began: Mutex::new(Instant::now()) }
+    }
+
+    /// Shifts the storage's flushes and collections against those of other nodes. A node may learn its id only after it
+    /// has opened its storage. Only the first call has an effect.
+    pub fn set_stagger(&self, stagger: Stagger) {
+        self.0.stagger.get_or_init(|| stagger);
+    }
+
+    /// `None` while the storage doesn't belong to a running node.
+    pub(crate) fn stagger(&self) -> Option<Stagger> {
+        self.0.stagger.get().copied()
     }
 
     /// No work pauses while the disk is nearly full.

@@ -13,7 +13,7 @@
 //! - `raft_log`, `entry`, `tail_cache` — one replica's log, with its repair from peers and its scrub
 //! - `state_store`, `checkpoint` — one replica's checkpoint and offset index
 //! - `records` — reads message batches directly from the log
-//! - `budget` — paces the background work of the whole node
+//! - `budget` — paces the background work of the whole node; `stagger` — shifts it against that of other nodes
 //! - `damage` — tracks which replicas have corrupt rows
 //! - `encryption` — encrypts the rows of a node that has a key file, and rotates its keys
 //! - `history` — recognises a data directory that was restored from an older copy
@@ -43,6 +43,7 @@ mod raft_log;
 mod records;
 mod rocks;
 mod sim;
+mod stagger;
 mod state_store;
 mod storage;
 mod streams;
@@ -66,6 +67,7 @@ pub use rocks::{
     RocksOptions, peek_identity, peek_older_copy, quarantine_database, quarantined_directories, recorded_damage,
 };
 pub use sim::SimDisk;
+pub use stagger::Stagger;
 pub use state_store::StateStore;
 pub use storage::{Storage, StorageMetrics};
 pub use streams::LastEvents;

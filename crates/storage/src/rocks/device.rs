@@ -62,7 +62,7 @@ impl RocksDevice {
                 flush(&self.db)?;
             }
             if journal.is_full() {
-                journal.seal()?;
+                journal.seal(self.trims.stagger())?;
                 self.trims.record_sealed_file();
             }
         } else {
@@ -125,7 +125,7 @@ impl Drop for RocksDevice {
         // After a panic the journal's state may be inconsistent. Leave the file unsealed, as a crash would.
         if !self.has_failed
             && !std::thread::panicking()
-            && let Some(Err(error)) = self.journal.as_mut().map(JournalWriter::seal)
+            && let Some(Err(error)) = self.journal.as_mut().map(|journal| journal.seal(None))
         {
             tracing::warn!(%error, "the journal could not be sealed; the next start replays it");
         }
@@ -143,7 +143,8 @@ impl LogDevice for RocksDevice {
     }
 
     fn tick(&mut self) -> Result<(), StorageError> {
-        let seal = || self.journal.as_mut().map_or(Ok(()), JournalWriter::seal);
+        let stagger = self.trims.stagger();
+        let seal = || self.journal.as_mut().map_or(Ok(()), |journal| journal.seal(stagger));
         let started = self.trims.start_periodic_pass(seal);
         started.and_then(|()| self.floor.catch_up()).inspect_err(|_| self.has_failed = true)
     }

@@ -5,7 +5,7 @@ mod sweep;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 use std::{io, thread};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -22,6 +22,7 @@ use crate::budget::BackgroundBudget;
 use crate::engine::{RowOp, Table};
 use crate::error::StorageError;
 use crate::keys;
+use crate::stagger::Stagger;
 
 /// A background thread that frees the disk space of deleted log entries. It collects journal files
 /// ([`super::journal::collect`]), then blob files. Blob files take two steps, each run only when needed:
@@ -53,7 +54,7 @@ type Trimmed = BTreeMap<ReplicaId, Range<Vec<u8>>>;
 struct Shared {
     state: Mutex<State>,
     changed: Condvar,
-    /// How long a deletion waits, so that others can share its compaction.
+    /// The longest time that a deletion waits, so that others can share its compaction.
     delay: Duration,
     /// Minimum estimated bytes of deleted entries that justify a compaction. Less is left to the next flush.
     bytes_min: u64,
@@ -102,7 +103,37 @@ struct State {
 /// Number of newly sealed journal files at which a pass starts without delay and interrupts the moving of entries.
 const SEALED_FILES_MAX: u32 = 8;
 
+/// Hourly flushes and sweeps are due early by the node's offset in this time. It is long enough to separate the nodes'
+/// flushes, and leaves half of the usual delay in which further deletions can join a sweep.
+const PERIODIC_HEAD_START_MAX: Duration = Duration::from_secs(5);
+
+impl State {
+    /// The time between the event at `since` and the pass that it causes. With a stagger, the pass waits for the
+    /// node's turn within `delay_max`, because all replicas delete the same entries at the same moment.
+    fn delay(&self, since: Instant, delay_max: Duration, stagger: Option<Stagger>) -> Duration {
+        if self.is_urgent {
+            return Duration::ZERO;
+        }
+
+        let delay = match stagger {
+            _ if self.sealed_files >= SEALED_FILES_MAX => Duration::ZERO,
+            // The first pass examines everything, so it leaves a starting node the whole delay.
+            Some(stagger) if !self.is_first_pass => {
+                let since_epoch = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(since.elapsed());
+                stagger.until_turn(since_epoch, delay_max)
+            }
+            _ => delay_max,
+        };
+        if self.deleted || self.disk_is_low { delay } else { delay.max(self.pause) }
+    }
+}
+
 impl Trims {
+    /// The node's offset in the cycles of background work, once it is known.
+    pub(super) fn stagger(&self) -> Option<Stagger> {
+        self.0.budget.stagger()
+    }
+
     /// Starts a pass without delay.
     pub(super) fn start_pass(&self) {
         let mut state = self.0.lock();
@@ -176,10 +207,8 @@ impl Shared {
             if state.closing {
                 return None;
             }
-            let delay = if state.sealed_files < SEALED_FILES_MAX { self.delay } else { Duration::ZERO };
-            let delay = if state.deleted || state.disk_is_low { delay } else { delay.max(state.pause) };
-            let delay = if state.is_urgent { Duration::ZERO } else { delay };
-            let left = state.since.map(|since| delay.saturating_sub(since.elapsed()));
+            let stagger = self.budget.stagger();
+            let left = state.since.map(|since| state.delay(since, self.delay, stagger).saturating_sub(since.elapsed()));
             match left {
                 Some(Duration::ZERO) => break,
                 Some(left) => _ = self.changed.wait_for(&mut state, left),
@@ -207,7 +236,8 @@ impl Shared {
             let state = self.lock();
             (state.disk_is_low, state.asked_erasure.is_some())
         };
-        is_asked.then_some(Periodic::Erase).or_else(|| self.schedule().due(Instant::now(), disk_is_low))
+        let head_start = self.budget.stagger().map_or(Duration::ZERO, |it| it.offset_in(PERIODIC_HEAD_START_MAX));
+        is_asked.then_some(Periodic::Erase).or_else(|| self.schedule().due(Instant::now() + head_start, disk_is_low))
     }
 
     /// Leaves the disk to others for a time. Fails at once when the storage closes.
@@ -312,5 +342,35 @@ impl Reclaimer {
         if let Some(ended) = ended {
             let _ = ended.await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_model::NodeId;
+
+    use super::*;
+
+    const DELAY_MAX: Duration = Duration::from_secs(1_000);
+
+    /// The delays of three nodes after one event, in ascending order.
+    fn delays(state: &State) -> [Duration; 3] {
+        let since = Instant::now();
+        let mut delays = [1, 2, 3].map(|node| state.delay(since, DELAY_MAX, Some(Stagger::of(NodeId::new(node)))));
+        delays.sort();
+        delays
+    }
+
+    #[test]
+    fn nodes_collect_at_different_times_within_the_delay() {
+        let [first, second, third] = delays(&State::default());
+        assert!((second - first).min(third - second) > DELAY_MAX / 5, "{first:?}, {second:?}, {third:?}");
+        assert!(third <= DELAY_MAX, "{third:?}");
+    }
+
+    #[test]
+    fn urgent_work_and_a_growing_journal_wait_for_no_turn() {
+        assert_eq!(delays(&State { is_urgent: true, ..State::default() }), [Duration::ZERO; 3]);
+        assert_eq!(delays(&State { sealed_files: SEALED_FILES_MAX, ..State::default() }), [Duration::ZERO; 3]);
     }
 }

@@ -18,6 +18,7 @@ use super::rows::Progress;
 use crate::engine::{Durability, RowOp};
 use crate::error::StorageError;
 use crate::rocks::{flush, start_flush};
+use crate::stagger::Stagger;
 
 /// Sealed files between two flushes of the database. Limits how much recovery replays.
 const FILES_PER_FLUSH: u32 = 8;
@@ -36,6 +37,8 @@ pub(in crate::rocks) struct JournalWriter {
     file: Option<OpenFile>,
     buffer: Vec<u8>,
     sealed_since_flush: u32,
+    /// Whether sealed files have started a flush since the database was opened.
+    has_started_flush: bool,
     cached: VecDeque<u64>,
 }
 
@@ -51,7 +54,14 @@ impl JournalWriter {
     pub(super) fn resume(mut indexer: Indexer) -> Result<JournalWriter, StorageError> {
         indexer.seal(indexer.progress.applied + 1)?;
         flush(&indexer.db)?;
-        Ok(JournalWriter { indexer, file: None, buffer: Vec::new(), sealed_since_flush: 0, cached: VecDeque::new() })
+        Ok(JournalWriter {
+            indexer,
+            file: None,
+            buffer: Vec::new(),
+            sealed_since_flush: 0,
+            has_started_flush: false,
+            cached: VecDeque::new(),
+        })
     }
 
     /// The last commit, durable or not.
@@ -89,8 +99,8 @@ impl JournalWriter {
         self.indexer.offset() >= self.indexer.files.file_bytes
     }
 
-    /// Syncs and closes the open file.
-    pub(in crate::rocks) fn seal(&mut self) -> Result<(), StorageError> {
+    /// Syncs and closes the open file, and starts a flush of the database if one is due.
+    pub(in crate::rocks) fn seal(&mut self, stagger: Option<Stagger>) -> Result<(), StorageError> {
         let Some(OpenFile { file, end, .. }) = self.file.take() else { return Ok(()) };
         let Progress { open_file, applied, .. } = self.indexer.progress;
         assert!(applied >= open_file, "journal file {open_file} is sealed without a commit");
@@ -100,10 +110,21 @@ impl JournalWriter {
         self.evict_old_file(open_file);
         self.indexer.seal(applied + 1)?;
         self.sealed_since_flush += 1;
-        if self.sealed_since_flush >= FILES_PER_FLUSH && start_flush(&self.indexer.db)? {
+        if self.is_flush_due(stagger) && start_flush(&self.indexer.db)? {
             self.sealed_since_flush = 0;
+            self.has_started_flush = true;
         }
         Ok(())
+    }
+
+    /// Replicas fill their files at the same pace. So the first flush comes early by the node's offset, and the later
+    /// ones keep that distance from the flushes of other nodes. No flush comes late, which would lengthen a recovery.
+    fn is_flush_due(&self, stagger: Option<Stagger>) -> bool {
+        let head_start = match stagger {
+            Some(stagger) if !self.has_started_flush => stagger.offset_in_files(FILES_PER_FLUSH),
+            _ => 0,
+        };
+        self.sealed_since_flush + head_start >= FILES_PER_FLUSH
     }
 
     /// Keeps only the newest sealed files in the page cache, which would otherwise fill up with unread data.
@@ -157,5 +178,48 @@ impl OpenFile {
             self.zeroed_end = self.end + ZEROS.len() as u64;
         }
         super::sync::sync_file(&self.file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use quorate_model::NodeId;
+    use rocksdb::Cache;
+
+    use super::*;
+    use crate::engine::Table;
+    use crate::rocks::Families;
+    use crate::rocks::settings::{RocksOptions, column_families, database_options};
+
+    /// Seals sixteen files, and returns the numbers of those that have started a flush.
+    fn files_that_start_a_flush(node: u64) -> Vec<u32> {
+        let dir = tempfile::tempdir().unwrap();
+        let options = RocksOptions::default();
+        let cache = Cache::new_lru_cache(options.memory_bytes);
+        let families = column_families(&options, &cache).unwrap();
+        let db = DB::open_cf_descriptors(&database_options(&options, &cache, false), dir.path().join("db"), families);
+        let db = Arc::new(db.unwrap());
+        let files = Arc::new(JournalFiles::open(dir.path(), 4096).unwrap());
+        let mut writer = JournalWriter::start(&db, &files).unwrap();
+
+        let table = Families::of(&db).unwrap().get(Table::Node);
+        let mut flushed = Vec::new();
+        for file in 1..=16 {
+            writer.commit(&[], Durability::Synced).unwrap();
+            writer.seal(Some(Stagger::of(NodeId::new(node)))).unwrap();
+            // Sealing writes a row. Only the start of a flush replaces the write buffer by an empty one.
+            if db.property_int_value_cf(table, "rocksdb.num-entries-active-mem-table").unwrap() == Some(0) {
+                flushed.push(file);
+                // The writer would postpone its next flush while this one runs.
+                flush(&db).unwrap();
+            }
+        }
+        flushed
+    }
+
+    #[test]
+    fn nodes_flush_after_different_files_and_at_least_once_in_eight() {
+        assert_eq!([1, 2, 3].map(files_that_start_a_flush), [[4, 12], [7, 15], [2, 10]]);
     }
 }
