@@ -129,6 +129,19 @@ impl Cluster {
         self.nodes.iter().map(|node| pid(node.id)).collect()
     }
 
+    /// Returns the data directories of all nodes.
+    ///
+    /// # Errors
+    /// Fails with the error of `quorate dev status`.
+    pub fn data_directories(&self) -> Result<Vec<PathBuf>, Failure> {
+        let rows = self.quorate(&["dev", "status", "-o", "json"])?;
+        let directory = |row: &Value| match row["config"].as_str() {
+            Some(config) => Ok(Path::new(config).with_file_name("data")),
+            None => Err(Failure::new(format!("`quorate dev status` named no configuration file: {row}"))),
+        };
+        rows.iter().map(directory).collect()
+    }
+
     /// Returns the processor time that all nodes have used since their start.
     ///
     /// # Errors

@@ -18,6 +18,7 @@
 //! - [`neighbours`]: latency of a small caller beside a greedy one
 //! - [`removal`]: latency while retention or a deleted topic frees space
 //! - [`scale`]: a model of replacing one node of a large cluster
+//! - [`stalls`]: latency in the seconds in which RocksDB flushes or compacts
 //! - [`steady`]: latency, processor time and memory at a fixed rate
 //! - [`streams`]: loading a stream among millions of events, and the cost of an expected version
 //! - [`subscriptions`]: the cost of many filtered subscriptions, and the memory of idle ones and of past producers
@@ -25,8 +26,8 @@
 //! - [`tier`]: cold reads from MinIO at a distance, their memory, and the bytes of a replica's move
 //! - [`training`]: the load for a profile-guided build
 //! - [`warm_up`]: decides when a broker is warm
-//! - [`cluster`], [`loads`], [`usage`], [`machine`], [`pauses`], [`figures`]: clusters, their loads, resource usage,
-//!   and result tables
+//! - [`cluster`], [`loads`], [`usage`], [`figures`]: clusters, their loads, resource usage, and result tables
+//! - [`machine`], [`disk`], [`pauses`], [`steal`]: the limits and disturbances of the machine itself
 //!
 //! The same load on other brokers is in `peers/`, a workspace of its own.
 
@@ -34,6 +35,7 @@ pub mod availability;
 pub mod cluster;
 pub mod compaction;
 pub mod compare;
+pub mod disk;
 mod distance;
 pub mod failover;
 pub mod failure;
@@ -50,7 +52,9 @@ mod plot;
 pub mod processes;
 pub mod removal;
 pub mod scale;
+pub mod stalls;
 pub mod steady;
+pub mod steal;
 pub mod streams;
 pub mod subscriptions;
 pub mod sweep;

@@ -13,6 +13,7 @@ use quorate_benches::memory::Memory;
 use quorate_benches::neighbours::Neighbours;
 use quorate_benches::removal::Removal;
 use quorate_benches::scale::Scale;
+use quorate_benches::stalls::Stalls;
 use quorate_benches::steady::Steady;
 use quorate_benches::streams::Streams;
 use quorate_benches::subscriptions::Subscriptions;
@@ -56,6 +57,8 @@ enum Measurement {
     Removal(Removal),
     /// A model of replacing one node of a large cluster: planning, and sending the map
     Scale(Scale),
+    /// Latency in the seconds in which RocksDB flushes or compacts, against the other seconds
+    Stalls(Stalls),
     /// Latency, processor time and memory at a fixed rate
     Steady(Steady),
     /// Loading a stream among millions of events, and the cost of an expected version
@@ -107,6 +110,7 @@ async fn run(arguments: &Arguments) -> Result<(), Failure> {
         Measurement::Training => quorate_benches::training::run(&arguments.quorate).await,
         Measurement::Scale(scale) => scale.run(),
         Measurement::Subscriptions(subscriptions) => subscriptions.run(&arguments.quorate).await,
+        Measurement::Stalls(stalls) => stalls.run(&arguments.quorate).await,
         Measurement::Steady(steady) => steady.run(&arguments.quorate).await,
         Measurement::Streams(streams) => streams.run(&arguments.quorate).await,
         Measurement::Tier(tier) => tier.run(&arguments.quorate).await,

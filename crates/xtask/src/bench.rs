@@ -44,6 +44,8 @@ enum Measurement {
     Steady(Rest),
     /// Latency while retention or a deleted topic frees space
     Removal(Rest),
+    /// Latency in the seconds in which RocksDB flushes or compacts, against the other seconds
+    Stalls(Rest),
     /// Instructions per message on each path; needs valgrind, kcat and curl
     Instructions(Rest),
     /// Latency of a small caller beside a greedy one
@@ -148,6 +150,7 @@ impl Bench {
             Measurement::Neighbours(rest) => ("measure", Some("neighbours"), &rest.arguments),
             Measurement::Steady(rest) => ("measure", Some("steady"), &rest.arguments),
             Measurement::Removal(rest) => ("measure", Some("removal"), &rest.arguments),
+            Measurement::Stalls(rest) => ("measure", Some("stalls"), &rest.arguments),
             Measurement::Instructions(rest) => ("measure", Some("instructions"), &rest.arguments),
             Measurement::Compaction(rest) => ("measure", Some("compaction"), &rest.arguments),
             Measurement::Subscriptions(rest) => ("measure", Some("subscriptions"), &rest.arguments),
