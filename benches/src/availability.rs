@@ -6,6 +6,7 @@ use crate::cluster::{Cluster, build_of, wait_for_leaders};
 use crate::failure::Failure;
 use crate::figures::markdown;
 use crate::pauses::PauseMeter;
+use crate::steal::{self, StealMeter};
 use bytes::Bytes;
 use clap::Args;
 use futures::StreamExt;
@@ -72,6 +73,7 @@ impl Availability {
         let (tally, mut tasks) = (Arc::<Mutex<Tally>>::default(), JoinSet::new());
         tasks.spawn(consume(cluster.client()?.subscriber(NAME).build().await?, Arc::clone(&tally)));
         let (publisher, pauses, began) = (client.publisher(NAME).build().await?, PauseMeter::start(), Instant::now());
+        let steal_meter = StealMeter::start();
         let mut publishing = JoinSet::new();
         publishing.spawn(publish(publisher, self.rate, began + self.kills * every, Arc::clone(&tally)));
         for (turn, node) in (0..self.kills).zip(cluster.nodes().iter().cycle()) {
@@ -82,11 +84,12 @@ impl Availability {
             block_in_place(|| cluster.restart(node.id))?;
         }
         publishing.join_all().await;
+        let steal = steal_meter.percent();
         let (paused, until) = (pauses.stop(), Instant::now() + DRAIN_TIME);
         while !tally.lock().is_drained() && Instant::now() < until {
             sleep(Duration::from_millis(100)).await;
         }
-        println!("{}", markdown(&["figure", "value"], &tally.lock().rows(paused)));
+        println!("{}", markdown(&["figure", "value"], &tally.lock().rows(paused, steal)));
         Ok(())
     }
 }
@@ -154,7 +157,7 @@ impl Tally {
         self.undelivered.is_empty() && self.retrying.is_empty()
     }
 
-    fn rows(&self, paused: f64) -> Vec<Vec<String>> {
+    fn rows(&self, paused: f64, steal: f64) -> Vec<Vec<String>> {
         let share = |part: u64, all: u64| format!("{part} of {all} ({:.4} %)", 100.0 * part as f64 / all as f64);
         let rows = [
             ("publishes acknowledged within a second", share(self.in_time, self.publishes)),
@@ -163,6 +166,7 @@ impl Tally {
             ("acknowledged, and never delivered", self.undelivered.len().to_string()),
             ("retries that succeeded", share(self.retries - self.retrying.len() as u64, self.retries)),
             ("% paused", format!("{paused:.1}")),
+            (steal::COLUMN, format!("{steal:.0}")),
         ];
         rows.map(|(name, value)| vec![name.to_owned(), value]).into()
     }

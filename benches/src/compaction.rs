@@ -4,6 +4,7 @@ use crate::cluster::{Cluster, build_of};
 use crate::failure::Failure;
 use crate::figures::{markdown, median, percentile};
 use crate::pauses::PauseMeter;
+use crate::steal::{self, StealMeter};
 use crate::usage::Usage;
 use clap::Args;
 use quorate_client::{Client, Compaction as Settings, Message, Publisher, TopicSpec, TopicUpdate};
@@ -42,6 +43,8 @@ struct Samples {
     peak_kib: u64,
     /// The percentage of the time in which the machine was paused.
     paused: f64,
+    /// The host's steal time, in percent of a processor.
+    steal: f64,
 }
 
 impl Compaction {
@@ -81,11 +84,18 @@ impl Compaction {
         println!("{} keys: {} MiB became {} MiB in {took:.1?}\n", self.keys, bytes >> 20, status.bytes >> 20);
         let rows = [("before", &before), ("during the rewrite", &during), ("after", &after)].map(|(when, it)| {
             let [p50, p99] = [median(&it.publish_ms), percentile(&it.publish_ms, 0.99)].map(|ms| format!("{ms:.2}"));
-            vec![when.to_owned(), p50, p99, format!("{:.1}", it.paused), (it.peak_kib >> 10).to_string()]
+            let steal = format!("{:.0}", it.steal);
+            vec![when.to_owned(), p50, p99, format!("{:.1}", it.paused), steal, (it.peak_kib >> 10).to_string()]
         });
-        println!("{}", markdown(&["", "publish p50 ms", "p99 ms", "% paused", "leader's peak MiB"], &rows));
+        println!(
+            "{}",
+            markdown(&["", "publish p50 ms", "p99 ms", "% paused", steal::COLUMN, "leader's peak MiB"], &rows)
+        );
         let ratio = percentile(&during.publish_ms, 0.99) / percentile(&before.publish_ms, 0.99);
-        println!("p99 during / before: {ratio:.2}");
+        match steal::is_similar(before.steal, during.steal) {
+            true => println!("p99 during / before: {ratio:.2}"),
+            false => println!("p99 during / before: not comparable, because the steal times differ"),
+        }
         if self.store { self.measure_gets(&client).await } else { Ok(()) }
     }
 
@@ -132,6 +142,7 @@ async fn compact(client: &Client) -> Result<(), Failure> {
 /// Publishes one message at a time until `work` is done.
 async fn sample<T>(publisher: &Publisher, pid: i32, work: impl Future<Output = T>) -> Result<(Samples, T), Failure> {
     let (mut samples, pauses) = (Samples::default(), PauseMeter::start());
+    let steal_meter = StealMeter::start();
     let publish = async {
         loop {
             let begun = Instant::now();
@@ -148,5 +159,5 @@ async fn sample<T>(publisher: &Publisher, pid: i32, work: impl Future<Output = T
         done = work => done,
         failure = publish => return Err(failure),
     };
-    Ok((Samples { paused: pauses.stop(), ..samples }, done))
+    Ok((Samples { paused: pauses.stop(), steal: steal_meter.percent(), ..samples }, done))
 }

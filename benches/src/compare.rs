@@ -4,10 +4,12 @@
 //! Each run has a new cluster, so that none pays for the cleanup of another.
 
 use crate::cluster::{Cluster, build_of};
+use crate::disk;
 use crate::failure::Failure;
 use crate::figures::{markdown, median, percentile};
-use crate::loads::{self, Load};
+use crate::loads::{self, Load, MESSAGE_BYTES};
 use crate::pauses::PauseMeter;
+use crate::steal::{self, StealMeter};
 use clap::Args;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -36,12 +38,52 @@ pub struct Compare {
 /// One of the two kinds of cluster: its name, its binary, and the options of `quorate dev`.
 type Side<'a> = (&'static str, &'a Path, &'static [&'static str]);
 
-/// The name of each figure, and its decimals.
-const FIGURES: [(&str, usize); 5] =
-    [("nodes' µs per message", 1), ("messages/s", 0), ("p50 ms", 2), ("p95 ms", 2), ("% of the time paused", 1)];
+/// The figures of one run.
+#[derive(Clone, Copy, Default)]
+struct Sample {
+    /// The processor time of all nodes for each message.
+    processor_us: f64,
+    rate: f64,
+    /// The messages per second that bare synced writes stored just before the run, if the disk may limit the load.
+    disk_rate: Option<f64>,
+    /// `None` for a load without a latency.
+    p50_ms: Option<f64>,
+    p95_ms: Option<f64>,
+    paused: f64,
+    steal: f64,
+}
 
-/// The [`FIGURES`] of one run. A load without a latency has only the first two.
-type Sample = Vec<f64>;
+/// A row of the table, for each load that has this figure.
+struct Figure {
+    name: &'static str,
+    digits: usize,
+    value: fn(&Sample) -> Option<f64>,
+    ratio: Ratio,
+}
+
+/// The rounds from which a figure's ratio is taken.
+#[derive(Clone, Copy)]
+enum Ratio {
+    AllRounds,
+    /// Steal time moves a latency more than most changes of the code do.
+    RoundsWithSimilarSteal,
+    /// The figure describes the machine, and has no ratio.
+    Omitted,
+}
+
+const fn figure(name: &'static str, digits: usize, ratio: Ratio, value: fn(&Sample) -> Option<f64>) -> Figure {
+    Figure { name, digits, value, ratio }
+}
+
+const FIGURES: [Figure; 7] = [
+    figure("nodes' µs per message", 1, Ratio::AllRounds, |sample| Some(sample.processor_us)),
+    figure("messages/s", 0, Ratio::AllRounds, |sample| Some(sample.rate)),
+    figure("messages/s of bare synced writes", 0, Ratio::Omitted, |sample| sample.disk_rate),
+    figure("p50 ms", 2, Ratio::RoundsWithSimilarSteal, |sample| sample.p50_ms),
+    figure("p95 ms", 2, Ratio::RoundsWithSimilarSteal, |sample| sample.p95_ms),
+    figure("% of the time paused", 1, Ratio::Omitted, |sample| sample.p50_ms.and(Some(sample.paused))),
+    figure(steal::COLUMN, 0, Ratio::Omitted, |sample| Some(sample.steal)),
+];
 
 impl Compare {
     /// Measures and prints a table.
@@ -86,20 +128,34 @@ impl Compare {
     }
 
     fn measure(&self, load: &Load, (_, quorate, options): Side<'_>) -> Result<Sample, Failure> {
+        let disk_rate = match load.may_saturate_disk() {
+            true => Some(disk::replicated_bytes_per_second(&std::env::temp_dir())? / MESSAGE_BYTES as f64),
+            false => None,
+        };
         let cluster = Cluster::start_with(quorate, 3, options)?;
         load.prepare(&cluster, self.seconds.into())?;
-        let (before, pauses, began) = (cluster.processor_time()?, PauseMeter::start(), Instant::now());
+
+        let before = cluster.processor_time()?;
+        let pauses = PauseMeter::start();
+        let steal_meter = StealMeter::start();
+        let began = Instant::now();
         let outcome = load.run(&cluster, self.seconds.into())?;
-        let (elapsed, paused) = (began.elapsed(), pauses.stop());
+        let elapsed = began.elapsed();
+        let steal = steal_meter.percent();
+        let paused = pauses.stop();
         let used = cluster.processor_time()?.saturating_sub(before);
+
         let report = &outcome.report;
-        let rate = report["messages_per_second"].as_f64().unwrap_or(outcome.messages / elapsed.as_secs_f64());
-        let mut sample = vec![used.as_secs_f64() * 1e6 / outcome.messages, rate];
         let latency = report.get("end_to_end_ms").unwrap_or(&report["latency_ms"]);
-        if let Some((p50, p95)) = latency["p50"].as_f64().zip(latency["p95"].as_f64()) {
-            sample.extend([p50, p95, paused]);
-        }
-        Ok(sample)
+        Ok(Sample {
+            processor_us: used.as_secs_f64() * 1e6 / outcome.messages,
+            rate: report["messages_per_second"].as_f64().unwrap_or(outcome.messages / elapsed.as_secs_f64()),
+            disk_rate,
+            p50_ms: latency["p50"].as_f64(),
+            p95_ms: latency["p95"].as_f64(),
+            paused,
+            steal,
+        })
     }
 }
 
@@ -118,16 +174,35 @@ fn unknown_option(load: &Load, help: &str) -> Option<&'static str> {
 
 /// One row for each figure that all runs have.
 fn rows_of(load: &Load, samples: &[Vec<Sample>; 2]) -> Vec<Vec<String>> {
-    let count = samples.iter().flatten().map(Vec::len).min().unwrap_or(0);
-    let row = |(index, (name, digits)): (usize, (&str, usize))| {
-        let [before, now] = samples.each_ref().map(|runs| Vec::from_iter(runs.iter().map(|sample| sample[index])));
-        let ratios: Vec<f64> = before.iter().zip(&now).map(|(before, now)| now / before).collect();
-        let ratio = format!("{:.2} ({:.2}–{:.2})", median(&ratios), percentile(&ratios, 0.0), percentile(&ratios, 1.0));
-        let [before, now] = [before, now].map(|figures| format!("{:.digits$}", median(&figures)));
-        let about = if index == 0 { load.about } else { "" };
-        vec![about.to_owned(), name.to_owned(), before, now, if name.starts_with('%') { String::new() } else { ratio }]
-    };
-    FIGURES.into_iter().enumerate().take(count).map(row).collect()
+    let mut rows = Vec::new();
+    for figure in &FIGURES {
+        let values = |runs: &[Sample]| runs.iter().map(figure.value).collect::<Option<Vec<f64>>>();
+        let Some(before) = values(&samples[0]) else { continue };
+        let Some(now) = values(&samples[1]) else { continue };
+
+        let about = if rows.is_empty() { load.about } else { "" };
+        let cell = |values: &[f64]| format!("{:.digits$}", median(values), digits = figure.digits);
+        let ratio = ratio_cell(figure, samples);
+        rows.push(vec![about.to_owned(), figure.name.to_owned(), cell(&before), cell(&now), ratio]);
+    }
+    rows
+}
+
+/// The median and the range of the rounds' ratios.
+fn ratio_cell(figure: &Figure, samples: &[Vec<Sample>; 2]) -> String {
+    let mut ratios = Vec::new();
+    for (before, now) in samples[0].iter().zip(&samples[1]) {
+        match figure.ratio {
+            Ratio::Omitted => return String::new(),
+            Ratio::RoundsWithSimilarSteal if !steal::is_similar(before.steal, now.steal) => {}
+            _ => ratios.extend((figure.value)(now).zip((figure.value)(before)).map(|(now, before)| now / before)),
+        }
+    }
+
+    if ratios.is_empty() {
+        return "no round with similar steal".to_owned();
+    }
+    format!("{:.2} ({:.2}–{:.2})", median(&ratios), percentile(&ratios, 0.0), percentile(&ratios, 1.0))
 }
 
 #[cfg(test)]
@@ -143,8 +218,18 @@ mod tests {
 
     #[test]
     fn a_comparison_row_shows_both_medians_and_the_ratios_per_round() {
-        let runs = |rates: [f64; 3]| Vec::from(rates.map(|rate| vec![1.0, rate]));
+        let runs = |rates: [f64; 3]| Vec::from(rates.map(|rate| Sample { rate, ..Sample::default() }));
         let rows = rows_of(&LOADS[0], &[runs([100.0, 200.0, 300.0]), runs([150.0, 200.0, 150.0])]);
-        assert_eq!(rows[1..], [["", "messages/s", "200", "150", "1.00 (0.50–1.50)"]]);
+        assert_eq!(rows[1], ["", "messages/s", "200", "150", "1.00 (0.50–1.50)"]);
+    }
+
+    #[test]
+    fn latencies_are_compared_only_in_rounds_with_similar_steal() {
+        let run = |p50_ms, steal| Sample { p50_ms: Some(p50_ms), steal, ..Sample::default() };
+        let ratio = |samples: [Vec<Sample>; 2]| rows_of(&LOADS[2], &samples)[2][4].clone();
+
+        let samples = [vec![run(1.0, 5.0), run(1.0, 5.0)], vec![run(2.0, 10.0), run(9.0, 60.0)]];
+        assert_eq!(ratio(samples), "2.00 (2.00–2.00)");
+        assert_eq!(ratio([vec![run(1.0, 5.0)], vec![run(9.0, 60.0)]]), "no round with similar steal");
     }
 }

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use std::io::{Seek as _, Write as _};
 use std::process::{Command, Stdio};
 
-const MESSAGE_BYTES: usize = 1024;
+/// The size of each load's messages.
+pub const MESSAGE_BYTES: usize = 1024;
 /// Messages in each call of Google's REST API.
 const PUBSUB_BATCH: u32 = 100;
 /// The most messages that a reading load stores, so that they stay in the page cache. It reads them repeatedly.
@@ -103,6 +104,12 @@ impl Load {
     #[must_use]
     pub fn uses_sdk(&self) -> bool {
         !self.arguments().is_empty()
+    }
+
+    /// Whether the load publishes large batches that aren't compressed, so that the disk may limit its rate.
+    #[must_use]
+    pub fn may_saturate_disk(&self) -> bool {
+        self.name == "batched" || self.driver == Driver::KafkaProduce
     }
 
     /// The `quorate bench` command and its arguments.

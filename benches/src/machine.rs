@@ -1,7 +1,9 @@
 //! The cost of a load for the whole machine: processor time, disk writes and cache flushes, from the kernel's counters.
 
+use crate::disk;
 use crate::failure::Failure;
 use crate::figures::median;
+use crate::steal::StealMeter;
 use nix::sys::stat::{major, minor};
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -25,6 +27,8 @@ pub struct Cost {
     pub disk_bytes: f64,
     /// Flushes of the disk's cache.
     pub flushes: f64,
+    /// The host's steal time, in percent of a processor.
+    pub steal: f64,
 }
 
 /// Names what limits a load, given how busy processors and disk were.
@@ -44,6 +48,7 @@ pub struct Meter {
     device: PathBuf,
     started: Instant,
     before: Counters,
+    steal: StealMeter,
 }
 
 impl Meter {
@@ -58,7 +63,13 @@ impl Meter {
         // Flushes are counted for whole disks only.
         device.push(if device.join("partition").exists() { "../stat" } else { "stat" });
         sync(&directory)?;
-        Ok(Meter { before: Counters::read(&device)?, directory, device, started: Instant::now() })
+        Ok(Meter {
+            before: Counters::read(&device)?,
+            directory,
+            device,
+            started: Instant::now(),
+            steal: StealMeter::start(),
+        })
     }
 
     /// Returns the cost since the start.
@@ -67,12 +78,14 @@ impl Meter {
     /// If the counters can't be read.
     pub fn stop(self) -> Result<Cost, Failure> {
         let (before, after, elapsed) = (self.before, Counters::read(&self.device)?, self.started.elapsed());
+        let steal = self.steal.percent();
         sync(&self.directory)?;
         Ok(Cost {
             cpu_busy: 1.0 - (after.idle_ticks - before.idle_ticks) / (after.ticks - before.ticks).max(1.0),
             disk_busy: (after.disk_ms - before.disk_ms) / 1e3 / elapsed.as_secs_f64(),
             disk_bytes: (Counters::read(&self.device)?.sectors - before.sectors) * SECTOR_BYTES,
             flushes: after.flushes - before.flushes,
+            steal,
         })
     }
 }
@@ -105,18 +118,21 @@ impl Counters {
     }
 }
 
-/// Measures plain appends with `fdatasync` in a directory for two seconds, and describes the machine in a sentence.
+/// Measures plain appends with `fdatasync` in a directory for about two seconds, and describes the machine.
 ///
 /// # Errors
 /// If the directory can't be written to.
 pub fn describe(directory: &Path) -> Result<String, Failure> {
-    let (small, large) = (synced_append_seconds(directory, 4 << 10)?, synced_append_seconds(directory, 1 << 20)?);
+    let append_seconds = synced_append_seconds(directory, 4 << 10)?;
+    let bytes_per_second = disk::replicated_bytes_per_second(directory)?;
     Ok(format!(
-        "{} processors. Data in {} (TMPDIR): a synced append of 4 KiB takes {:.2} ms; those of 1 MiB write {:.0} MiB/s.",
+        "{} processors. Data in {} (TMPDIR): a synced append of 4 KiB takes {:.2} ms. Three replicas that \
+         only append and sync store {:.0} MB/s each, or {:.0} messages of 1 KiB per second.",
         std::thread::available_parallelism()?,
         directory.display(),
-        small * 1e3,
-        1.0 / large
+        append_seconds * 1e3,
+        bytes_per_second / 1e6,
+        bytes_per_second / 1024.0
     ))
 }
 

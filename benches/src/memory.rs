@@ -4,6 +4,8 @@
 use crate::cluster::{Cluster, build_of, wait_for_leaders};
 use crate::failure::Failure;
 use crate::figures::{figure, markdown};
+use crate::machine;
+use crate::steal::{self, StealMeter};
 use crate::usage::Usage;
 use clap::Args;
 use nix::sys::signal::Signal;
@@ -56,20 +58,22 @@ impl Memory {
     /// # Errors
     /// If the cluster can't be started, a benchmark fails, or a node ends by itself.
     pub async fn run(&self, quorate: &Path) -> Result<(), Failure> {
-        println!("{}\n", build_of(quorate)?);
+        println!("{}. {}\n", build_of(quorate)?, machine::describe(&std::env::temp_dir())?);
         let cluster = Cluster::start(quorate, 3)?;
         cluster.quorate(&["topic", "create", TOPIC, "--partitions", "12"])?;
         let pid = |id: u64| cluster.pid(id)?.ok_or_else(|| Failure::new(format!("node {id} has ended")));
         let pids = cluster.nodes().iter().map(|node| pid(node.id)).collect::<Result<Vec<i32>, Failure>>()?;
 
-        let mut rows = vec![row("none", &Value::Null, largest_mib(&pids)?)];
+        let mut rows = vec![row("none", &Value::Null, None, largest_mib(&pids)?)];
         for (case, load, meanwhile) in CASES {
+            let steal_meter = StealMeter::start();
             let (published, peak_mib) = self.measure(&cluster, &pids, load, meanwhile)?;
-            rows.push(row(case, &published, peak_mib));
+            rows.push(row(case, &published, Some(steal_meter.percent()), peak_mib));
             // Let Ctrl-C stop the run.
             tokio::task::yield_now().await;
         }
-        println!("{}", markdown(&["load", "messages/s", "p50 ms", "p99 ms", "errors", "peak MiB per node"], &rows));
+        let columns = ["load", "messages/s", "p50 ms", "p99 ms", steal::COLUMN, "errors", "peak MiB per node"];
+        println!("{}", markdown(&columns, &rows));
 
         let client = cluster.client()?;
         let partitions = client.topics().get(TOPIC).await?.partition_status;
@@ -129,7 +133,7 @@ fn largest_mib(pids: &[i32]) -> Result<u64, Failure> {
     pids.iter().try_fold(0, |largest, pid| Ok(largest.max(Usage::of(*pid)?.resident_kib / 1024)))
 }
 
-fn row(case: &str, published: &Value, peak_mib: u64) -> Vec<String> {
+fn row(case: &str, published: &Value, steal: Option<f64>, peak_mib: u64) -> Vec<String> {
     let [p50, p99] = ["p50", "p99"].map(|quantile| figure(&published["latency_ms"][quantile], 1));
     let errors: u64 = ["failed", "unknown"].iter().filter_map(|field| published[field].as_u64()).sum();
     vec![
@@ -137,6 +141,7 @@ fn row(case: &str, published: &Value, peak_mib: u64) -> Vec<String> {
         figure(&published["messages_per_second"], 0),
         p50,
         p99,
+        figure(&Value::from(steal), 0),
         errors.to_string(),
         peak_mib.to_string(),
     ]

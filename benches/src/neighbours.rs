@@ -3,6 +3,8 @@
 use crate::cluster::{Cluster, build_of};
 use crate::failure::Failure;
 use crate::figures::{figure, markdown};
+use crate::machine;
+use crate::steal::{self, StealMeter};
 use clap::Args;
 use serde_json::Value;
 use std::path::Path;
@@ -29,7 +31,7 @@ impl Neighbours {
     /// # Errors
     /// If the cluster can't be started, or a benchmark fails.
     pub async fn run(&self, quorate: &Path) -> Result<(), Failure> {
-        println!("{}\n", build_of(quorate)?);
+        println!("{}. {}\n", build_of(quorate)?, machine::describe(&std::env::temp_dir())?);
         let (cluster, keys) = (Cluster::start_with(quorate, 3, &["--secure"])?, tempfile::tempdir()?);
         let key = |caller: &str| keys.path().join(caller).display().to_string();
         for caller in ["small", "greedy"] {
@@ -53,31 +55,33 @@ impl Neighbours {
                 ["--key-file", &key(caller), "bench", "pub", "--topic", caller, "--duration", &duration, "-o", "json"];
             Ok::<Value, Failure>(cluster.quorate(&[&bench, load].concat())?.pop().unwrap_or_default())
         };
+        let steal_meter = StealMeter::start();
         let alone = publish("greedy", &["--publishers", "4", "--in-flight", "4096"])?;
-        let mut rows = vec![row("4 × 4,096 in flight, without the small caller", &Value::Null, &alone)];
+        let mut rows =
+            vec![row("4 × 4,096 in flight, without the small caller", &Value::Null, &alone, steal_meter.percent())];
         for (case, in_flight, quota) in CASES {
             if let Some(quota) = quota {
                 cluster.quorate(&["access", "quota", "set", "key:greedy", "--in", quota])?;
             }
             let flood =
                 || in_flight.map(|count| publish("greedy", &["--publishers", "4", "--in-flight", count])).transpose();
+            let steal_meter = StealMeter::start();
             let (small, greedy) = std::thread::scope(|scope| {
                 let greedy = scope.spawn(flood);
                 (publish("small", &["--rate", "100"]), greedy.join().expect("it never panics"))
             });
-            rows.push(row(case, &small?, &greedy?.unwrap_or_default()));
+            rows.push(row(case, &small?, &greedy?.unwrap_or_default(), steal_meter.percent()));
             // Lets Ctrl-C stop the run.
             tokio::task::yield_now().await;
         }
-        println!(
-            "{}",
-            markdown(&["greedy caller", "its messages/s", "small caller: p50 ms", "p99 ms", "failed"], &rows)
-        );
+        let columns = ["greedy caller", "its messages/s", "small caller: p50 ms", "p99 ms", steal::COLUMN, "failed"];
+        println!("{}", markdown(&columns, &rows));
         Ok(())
     }
 }
 
-fn row(case: &str, small: &Value, greedy: &Value) -> Vec<String> {
+fn row(case: &str, small: &Value, greedy: &Value, steal: f64) -> Vec<String> {
     let [p50, p99] = ["p50", "p99"].map(|quantile| figure(&small["latency_ms"][quantile], 1));
-    vec![case.to_owned(), figure(&greedy["messages_per_second"], 0), p50, p99, figure(&small["failed"], 0)]
+    let rate = figure(&greedy["messages_per_second"], 0);
+    vec![case.to_owned(), rate, p50, p99, format!("{steal:.0}"), figure(&small["failed"], 0)]
 }

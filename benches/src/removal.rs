@@ -4,11 +4,11 @@
 
 use crate::cluster::{Cluster, build_of};
 use crate::failure::Failure;
-use crate::figures::{largest, markdown, median};
+use crate::figures::{markdown, median};
 use crate::pauses::PauseMeter;
+use crate::steal::{self, StealMeter};
 use crate::usage::Usage;
 use clap::{Args, ValueEnum};
-use serde_json::Value;
 use std::path::Path;
 use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ pub struct Removal {
     /// Windows of ten seconds in each run. Nothing is removed in the first three
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(5..=360))]
     windows: u32,
-    /// The runs. Ratios are to the first
+    /// The runs. Ratios are to the first one's windows with similar steal time
     #[arg(long, value_delimiter = ',', default_value = "control,retention,deletion")]
     only: Vec<Run>,
 }
@@ -39,9 +39,16 @@ enum Run {
     Deletion,
 }
 
+#[derive(Clone, Copy)]
+struct Window {
+    p50_ms: f64,
+    p99_ms: f64,
+    /// The host's steal time, in percent of a processor.
+    steal: f64,
+}
+
 struct Sample {
-    /// The report of `quorate bench` for each window.
-    windows: Vec<Value>,
+    windows: Vec<Window>,
     paused: f64,
     processor_time: Duration,
     peak_kib: u64,
@@ -57,20 +64,34 @@ impl Removal {
         let (mut rows, mut control) = (Vec::new(), None);
         for run in &self.only {
             let Sample { windows, paused, processor_time, peak_kib } = self.measure(quorate, *run)?;
-            let latencies =
-                |name: &str| Vec::from_iter(windows.iter().filter_map(|it| it["latency_ms"][name].as_f64()));
-            eprintln!("{run:?}: p99 of each window: {:.1?}", latencies("p99"));
-            let worst = largest(&latencies("p99")[QUIET_WINDOWS as usize..]);
+            let p50_ms = Vec::from_iter(windows.iter().map(|window| window.p50_ms));
+            let p99_ms = Vec::from_iter(windows.iter().map(|window| window.p99_ms));
+            eprintln!("{run:?}: p99 of each window: {p99_ms:.1?}");
+
+            let later = &windows[QUIET_WINDOWS as usize..];
+            let worst = later.iter().max_by(|a, b| a.p99_ms.total_cmp(&b.p99_ms)).expect("there are five or more");
+            let control: &Vec<Window> = control.get_or_insert_with(|| later.to_vec());
             let share = 100.0 * processor_time.div_duration_f64(3 * self.windows * WINDOW);
-            let figures = [median(&latencies("p50")), worst, worst / *control.get_or_insert(worst), paused, share];
+            let cell = |figure: f64| format!("{figure:.1}");
             let mut row = vec![format!("{run:?}")];
-            row.extend(figures.map(|figure| format!("{figure:.1}")));
+            row.extend([median(&p50_ms), worst.p99_ms, worst.steal].map(cell));
+            row.push(ratio_at_similar_steal(worst, control).map_or_else(|| "–".to_owned(), cell));
+            row.extend([paused, share].map(cell));
             row.push((peak_kib >> 10).to_string());
             rows.push(row);
             // Lets Ctrl-C stop the run.
             tokio::task::yield_now().await;
         }
-        let columns = ["run", "p50 ms", "worst p99 ms", "ratio", "% paused", "% of a processor per node", "peak MiB"];
+        let columns = [
+            "run",
+            "p50 ms",
+            "worst p99 ms",
+            steal::COLUMN,
+            "ratio",
+            "% paused",
+            "% of a processor per node",
+            "peak MiB",
+        ];
         println!("{}", markdown(&columns, &rows));
         Ok(())
     }
@@ -84,6 +105,12 @@ impl Removal {
         };
         let steady = |topic: &str, rate: u32, time: Duration| {
             publish(topic, format!("--rate {rate} --in-flight 4096 --warm-up 300ms --duration {}s", time.as_secs()))
+        };
+        let measure_window = || -> Result<Window, Failure> {
+            let steal_meter = StealMeter::start();
+            let report = steady("kept", 2_000, WINDOW)?;
+            let latency = |name: &str| report["latency_ms"][name].as_f64().unwrap_or(f64::NAN);
+            Ok(Window { p50_ms: latency("p50"), p99_ms: latency("p99"), steal: steal_meter.percent() })
         };
         let quiet = QUIET_WINDOWS * WINDOW;
         let retention = if run == Run::Retention { format!("{}s", quiet.as_secs()) } else { "forever".to_owned() };
@@ -101,7 +128,7 @@ impl Removal {
             let mut windows = Vec::new();
             for window in 1..=self.windows {
                 // Each window warms up during the end of the last one, so that no moment is left out.
-                windows.push(scope.spawn(|| steady("kept", 2_000, WINDOW)));
+                windows.push(scope.spawn(measure_window));
                 thread::sleep((window * WINDOW).saturating_sub(began.elapsed()));
                 if run == Run::Deletion && window == QUIET_WINDOWS {
                     command("topic delete deleted --yes".to_owned())?;
@@ -118,6 +145,25 @@ impl Removal {
     }
 }
 
-fn joined(load: ScopedJoinHandle<'_, Result<Value, Failure>>) -> Result<Value, Failure> {
+/// Divides a window's p99 by the worst one among the control's windows with similar steal time, if there are any.
+fn ratio_at_similar_steal(window: &Window, control: &[Window]) -> Option<f64> {
+    let similar = control.iter().filter(|other| steal::is_similar(window.steal, other.steal));
+    similar.map(|other| other.p99_ms).reduce(f64::max).map(|worst_ms| window.p99_ms / worst_ms)
+}
+
+fn joined<T>(load: ScopedJoinHandle<'_, Result<T, Failure>>) -> Result<T, Failure> {
     load.join().unwrap_or_else(|_| Err(Failure::new("a load has panicked")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_window_is_compared_with_the_worst_control_window_of_similar_steal() {
+        let window = |p99_ms, steal| Window { p50_ms: 1.0, p99_ms, steal };
+        let control = [window(10.0, 0.0), window(20.0, 10.0), window(90.0, 60.0)];
+        assert_eq!(ratio_at_similar_steal(&window(30.0, 5.0), &control), Some(1.5));
+        assert_eq!(ratio_at_similar_steal(&window(30.0, 30.0), &control), None);
+    }
 }

@@ -4,6 +4,7 @@ use crate::cluster::{Cluster, build_of, wait_for_leaders};
 use crate::failure::Failure;
 use crate::figures::{figure, markdown};
 use crate::pauses::PauseMeter;
+use crate::steal::{self, StealMeter};
 use crate::usage::Usage;
 use clap::Args;
 use std::path::Path;
@@ -38,8 +39,16 @@ impl Steady {
             // Let Ctrl-C stop the run.
             tokio::task::yield_now().await;
         }
-        let columns =
-            ["messages/s", "p50 ms", "p95 ms", "p99 ms", "% paused", "% of a processor per node", "MiB per node"];
+        let columns = [
+            "messages/s",
+            "p50 ms",
+            "p95 ms",
+            "p99 ms",
+            "% paused",
+            steal::COLUMN,
+            "% of a processor per node",
+            "MiB per node",
+        ];
         println!("{}", markdown(&columns, &rows));
         Ok(())
     }
@@ -48,7 +57,9 @@ impl Steady {
         let (rate, duration) = (rate.to_string(), format!("{}s", self.seconds));
         let load = ["--rate", &rate, "--in-flight", "4096", "--duration", &duration, "--payload", "random"];
         let (before, pauses, begun) = (usages(cluster)?, PauseMeter::start(), Instant::now());
+        let steal_meter = StealMeter::start();
         let reports = cluster.quorate(&[&["bench", "pub", "--topic", TOPIC, "-o", "json"], &load[..]].concat())?;
+        let steal = steal_meter.percent();
         let (paused, after, elapsed) = (pauses.stop(), usages(cluster)?, begun.elapsed());
         let report = reports.last().cloned().unwrap_or_default();
         let cpu: Duration = before.iter().zip(&after).map(|(before, after)| after.cpu - before.cpu).sum();
@@ -56,7 +67,7 @@ impl Steady {
         let mib = after.iter().map(|usage| usage.resident_kib / 1024).max().unwrap_or(0);
         let mut row = vec![figure(&report["messages_per_second"], 0)];
         row.extend(["p50", "p95", "p99"].map(|quantile| figure(&report["latency_ms"][quantile], 2)));
-        row.extend([format!("{paused:.1}"), format!("{:.0}", share * 100.0), mib.to_string()]);
+        row.extend([format!("{paused:.1}"), format!("{steal:.0}"), format!("{:.0}", share * 100.0), mib.to_string()]);
         Ok(row)
     }
 }

@@ -3,6 +3,7 @@
 use crate::cluster::{Cluster, build_of};
 use crate::failure::Failure;
 use crate::figures::{markdown, median, percentile};
+use crate::steal::{self, StealMeter};
 use clap::Args;
 use quorate_client::{Client, Message, TopicSpec, Version};
 use std::path::Path;
@@ -43,6 +44,7 @@ impl Streams {
         let (streams, plain) = (client.streams("keyed"), client.publisher("plain").build().await?);
         let [mut loads, mut appends, mut publishes] = [const { Vec::new() }; 3];
         let mut versions = Vec::new();
+        let steal_meter = StealMeter::start();
         for key in keys.iter().take(self.samples) {
             let (events, version) = timed(&mut loads, streams.read(key, Version::NONE)).await?;
             if events.len() != LENGTH {
@@ -66,6 +68,7 @@ impl Streams {
         });
         println!("{}", markdown(&["one call at a time", "p50 ms", "p99 ms"], &rows));
         println!("append / publish, p50: {:.2}", median(&appends) / median(&publishes));
+        println!("{}: {:.0}", steal::COLUMN, steal_meter.percent());
         Ok(())
     }
 }

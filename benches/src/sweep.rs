@@ -4,7 +4,9 @@
 use crate::cluster::{Cluster, build_of};
 use crate::failure::Failure;
 use crate::figures::markdown;
+use crate::machine;
 use crate::plot::{Panel, Series, draw};
+use crate::steal::{self, StealMeter};
 use clap::{Args, ValueEnum};
 use serde_json::Value;
 use std::fmt::Write as _;
@@ -59,6 +61,8 @@ struct Point {
     /// Messages per second by one reader; only for the backlog.
     read: Option<f64>,
     errors: u64,
+    /// The host's steal time during both measurements of latency, in percent of a processor.
+    steal: f64,
 }
 
 impl Sweep {
@@ -69,6 +73,7 @@ impl Sweep {
     pub async fn run(&self, quorate: &Path) -> Result<(), Failure> {
         fs::create_dir_all(&self.out).map_err(|error| Failure::new(format!("{}: {error}", self.out.display())))?;
         println!("{}; three nodes, fsync on a quorum before every acknowledgement\n", build_of(quorate)?);
+        println!("{}\n", machine::describe(&std::env::temp_dir())?);
         let all = [Dimension::Partitions, Dimension::MessageSize, Dimension::InFlight, Dimension::Backlog];
         for dimension in all.into_iter().filter(|dimension| self.only.is_empty() || self.only.contains(dimension)) {
             // Each sweep gets a fresh cluster.
@@ -102,8 +107,10 @@ impl Sweep {
             let arguments = [&["bench", kind], &place[..], &common[..], options].concat();
             only_row(cluster.quorate(&arguments)?, kind)
         };
+        let steal_meter = StealMeter::start();
         let publish = bench("pub", &["--publishers", PUBLISHERS, "--in-flight", in_flight])?;
         let end_to_end = bench("e2e", &["--rate", RATE])?;
+        let steal = steal_meter.percent();
         let read = match &topic {
             Some(topic) => Some(only_row(cluster.quorate(&["bench", "sub", "--topic", topic, "-o", "json"])?, "sub")?),
             None => None,
@@ -119,6 +126,7 @@ impl Sweep {
             end_to_end: latency(&end_to_end, "end_to_end_ms"),
             read: read.map(|row| number(&row, "messages_per_second")),
             errors: errors(&publish) + errors(&end_to_end),
+            steal,
         })
     }
 
@@ -129,7 +137,7 @@ impl Sweep {
         fs::write(&table, csv(points)).map_err(|error| written(&table, &error))?;
         draw(&plot, dimension.title(), dimension.axis(), &panels(points)).map_err(|error| written(&plot, &error))?;
         let mut header = vec![dimension.axis(), "messages/s", "MB/s", "ack p50 ms", "ack p99 ms"];
-        header.extend(["end to end p50 ms", "end to end p99 ms"]);
+        header.extend(["end to end p50 ms", "end to end p99 ms", steal::COLUMN]);
         let with_read = points.iter().any(|point| point.read.is_some());
         header.extend(with_read.then_some("read messages/s"));
         header.push("errors");
@@ -188,6 +196,7 @@ impl Point {
         let mut cells =
             vec![self.value.to_string(), format!("{:.0}", self.throughput), format!("{:.1}", self.megabytes)];
         cells.extend([self.publish, self.end_to_end].concat().into_iter().map(ms));
+        cells.push(format!("{:.0}", self.steal));
         cells.extend(self.read.map(|read| format!("{read:.0}")));
         cells.push(self.errors.to_string());
         cells
@@ -196,7 +205,7 @@ impl Point {
 
 fn csv(points: &[Point]) -> String {
     let mut text = "value,messages_per_second,megabytes_per_second,ack_p50_ms,ack_p99_ms,end_to_end_p50_ms,\
-                    end_to_end_p99_ms,read_messages_per_second,errors\n"
+                    end_to_end_p99_ms,read_messages_per_second,errors,steal_percent\n"
         .to_owned();
     for point in points {
         let [ack_p50, ack_p99] = point.publish;
@@ -204,8 +213,8 @@ fn csv(points: &[Point]) -> String {
         let read = point.read.map(|read| format!("{read:.0}")).unwrap_or_default();
         let _ = writeln!(
             text,
-            "{},{:.0},{:.2},{ack_p50:.3},{ack_p99:.3},{p50:.3},{p99:.3},{read},{}",
-            point.value, point.throughput, point.megabytes, point.errors
+            "{},{:.0},{:.2},{ack_p50:.3},{ack_p99:.3},{p50:.3},{p99:.3},{read},{},{:.0}",
+            point.value, point.throughput, point.megabytes, point.errors, point.steal
         );
     }
     text

@@ -4,6 +4,7 @@ use crate::Peer;
 use crate::workload::{Measured, Workload};
 use quorate_benches::figures::{largest, markdown, median};
 use quorate_benches::machine::bottleneck;
+use quorate_benches::steal;
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -14,6 +15,14 @@ pub(crate) struct Results {
     about: BTreeMap<Peer, [String; 2]>,
     /// By workload and peer, one per round.
     measured: BTreeMap<(usize, Peer), Vec<Measured>>,
+}
+
+/// The rounds from which a ratio is taken.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rounds {
+    All,
+    /// For latencies, which the host's steal time moves severalfold.
+    WithSimilarSteal,
 }
 
 /// Formats a progress line.
@@ -70,6 +79,7 @@ impl Results {
                 "server processor µs each",
                 "p50 ms",
                 "p99 ms",
+                steal::COLUMN,
                 "Quorate / it: per second",
                 "p50",
                 "p99",
@@ -89,7 +99,7 @@ impl Results {
         let smallest = per_second.iter().copied().fold(f64::INFINITY, f64::min);
         let unsteady = if measured.iter().all(|one| one.is_steady) { "" } else { ", warm-up cut short" };
         let throughput = format!("{:.0} ({smallest:.0}–{:.0}){unsteady}", median(&per_second), largest(&per_second));
-        let ratio = |of: fn(&Measured) -> f64| match self.ratio(workload, peer, of) {
+        let ratio = |of: fn(&Measured) -> f64, rounds: Rounds| match self.ratio(workload, peer, of, rounds) {
             Some(ratio) if peer != Peer::Quorate => format!("{ratio:.2}"),
             _ => "–".to_owned(),
         };
@@ -108,9 +118,10 @@ impl Results {
                 if_measured(Measured::server_cpu_us_each),
                 if_measured(|one| one.p50_ms),
                 if_measured(|one| one.p99_ms),
-                ratio(|one| one.per_second),
-                ratio(|one| one.p50_ms),
-                ratio(|one| one.p99_ms),
+                cost(format!("{:.0}", median(&all(|one| one.cost.steal)))),
+                ratio(|one| one.per_second, Rounds::All),
+                ratio(|one| one.p50_ms, Rounds::WithSimilarSteal),
+                ratio(|one| one.p99_ms, Rounds::WithSimilarSteal),
                 errors.to_string(),
                 cost(format!("{:.0}", median(&all(Measured::disk_bytes_each)))),
                 cost(format!("{:.3}", median(&all(Measured::flushes_each)))),
@@ -119,12 +130,17 @@ impl Results {
         ))
     }
 
-    /// Returns the median, over all rounds, of Quorate's result divided by the peer's.
-    fn ratio(&self, workload: usize, peer: Peer, of: fn(&Measured) -> f64) -> Option<f64> {
+    /// Returns the median of Quorate's result divided by the peer's. `None` if no round can be compared.
+    fn ratio(&self, workload: usize, peer: Peer, of: fn(&Measured) -> f64, rounds: Rounds) -> Option<f64> {
         let ours = self.measured.get(&(workload, Peer::Quorate))?;
         let theirs = self.measured.get(&(workload, peer))?;
-        let ratios: Vec<f64> = ours.iter().zip(theirs).map(|(ours, theirs)| of(ours) / of(theirs)).collect();
-        Some(median(&ratios))
+        let mut ratios = Vec::new();
+        for (ours, theirs) in ours.iter().zip(theirs) {
+            if rounds == Rounds::All || steal::is_similar(ours.cost.steal, theirs.cost.steal) {
+                ratios.push(of(ours) / of(theirs));
+            }
+        }
+        (!ratios.is_empty()).then(|| median(&ratios))
     }
 
     fn print_json(&self, workloads: &[Workload]) {
@@ -140,6 +156,7 @@ impl Results {
                     "warm_up_seconds": one.warm_up.as_secs_f64(), "steady": one.is_steady,
                     "disk_bytes_per_message": one.disk_bytes_each(), "flushes_per_message": one.flushes_each(),
                     "cpu_busy": one.cost.cpu_busy, "disk_busy": one.cost.disk_busy, "machine": self.machine,
+                    "steal_percent": one.cost.steal,
                 });
                 println!("{row}");
             }
