@@ -137,8 +137,13 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratedamageremains{{ end }}
 
+      # `increase` misses an event before a process's first scrape. A node's own counters begin at 0, so in the first
+      # hour of a process, any count is recent. The rules for failed rewrites and for panics use that too.
       - alert: QuorateDamageFound
-        expr: increase(quorate_repaired_entries_total{job="quorate"}[1h]) + increase(quorate_replica_damage_total{job="quorate"}[1h]) > 0
+        expr: |
+          increase(quorate_repaired_entries_total{job="quorate"}[1h]) + increase(quorate_replica_damage_total{job="quorate"}[1h]) > 0
+            or (quorate_repaired_entries_total{job="quorate"} + quorate_replica_damage_total{job="quorate"} > 0
+              and on (instance) time() - process_start_time_seconds{job="quorate"} < 3600)
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} has found damaged data on its disk"
@@ -241,8 +246,20 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratedeliverylimitreached{{ end }}
 
+      # Only a partition's leader exports this total, and a new leader continues it in a series of its own. So the rule
+      # joins the series of all nodes. The range of a minute hides the lower total of a leader that is still catching up.
+      # `increase` needs an earlier sample. The part after `or` covers a total without one: that of a new subscription,
+      # or one that returns after an outage. It needs `up`, so that a new Prometheus doesn't report old dead letters.
       - alert: QuorateDeadLetters
-        expr: sum by (subscription, topic) (increase(quorate_subscription_dead_lettered_total{job="quorate"}[15m])) > 0
+        expr: |
+          sum by (subscription, topic) (
+            increase(max by (subscription, topic, partition) (max_over_time(quorate_subscription_dead_lettered_total{job="quorate"}[1m]))[15m:15s]) > 0
+            or (
+              max by (subscription, topic, partition) (max_over_time(quorate_subscription_dead_lettered_total{job="quorate"}[15m])) > 0
+              unless max by (subscription, topic, partition) (max_over_time(quorate_subscription_dead_lettered_total{job="quorate"}[15m]))
+                <= max by (subscription, topic, partition) (max_over_time(quorate_subscription_dead_lettered_total{job="quorate"}[1h] offset 15m))
+            ) and on () count_over_time(up{job="quorate"}[50m] offset 20m)
+          )
         labels: { severity: ticket }
         annotations:
           summary: "Messages of subscription {{ $labels.subscription }} have become dead letters"
@@ -268,9 +285,17 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratelossexpected{{ end }}
 
+      # The comment on QuorateDeadLetters explains the part for subscriptions.
       - alert: QuorateMessagesRemovedUnread
         expr: |
-          sum by (subscription, topic) (increase(quorate_subscription_lost_total{job="quorate", subscription!~"quorate[.]redrive[.].*"}[15m])) > 0
+          sum by (subscription, topic) (
+            increase(max by (subscription, topic, partition) (max_over_time(quorate_subscription_lost_total{job="quorate", subscription!~"quorate[.]redrive[.].*"}[1m]))[15m:15s]) > 0
+            or (
+              max by (subscription, topic, partition) (max_over_time(quorate_subscription_lost_total{job="quorate", subscription!~"quorate[.]redrive[.].*"}[15m])) > 0
+              unless max by (subscription, topic, partition) (max_over_time(quorate_subscription_lost_total{job="quorate", subscription!~"quorate[.]redrive[.].*"}[15m]))
+                <= max by (subscription, topic, partition) (max_over_time(quorate_subscription_lost_total{job="quorate", subscription!~"quorate[.]redrive[.].*"}[1h] offset 15m))
+            ) and on () count_over_time(up{job="quorate"}[50m] offset 20m)
+          )
             or max by (group, topic) (max_over_time(quorate_consumer_group_lost_offsets{job="quorate"}[15m])) > 0
         labels: { severity: ticket }
         annotations:
@@ -323,6 +348,8 @@ groups:
         expr: |
           max by (instance) (quorate_rewrite_stopped_partitions{job="quorate"}) > 0
             or max by (instance) (increase(quorate_rewrites_failed_total{job="quorate"}[1h])) > 0
+            or (max by (instance) (quorate_rewrites_failed_total{job="quorate"}) > 0
+              and on (instance) time() - process_start_time_seconds{job="quorate"} < 3600)
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} has discarded the wrong copies of a compaction or an erasure"
@@ -342,8 +369,9 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quorateschemadeleted{{ end }}
 
+      # The range covers a change of leader.
       - alert: QuorateScheduleFailing
-        expr: max(quorate_schedules_failing{job="quorate"}) > 0
+        expr: max(max_over_time(quorate_schedules_failing{job="quorate"}[1m])) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -364,7 +392,10 @@ groups:
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratetaskfailing{{ end }}
 
       - alert: QuorateTaskPanicked
-        expr: max by (instance) (increase(quorate_task_panics_total{job="quorate"}[1h])) > 0
+        expr: |
+          max by (instance) (increase(quorate_task_panics_total{job="quorate"}[1h])) > 0
+            or (max by (instance) (quorate_task_panics_total{job="quorate"}) > 0
+              and on (instance) time() - process_start_time_seconds{job="quorate"} < 3600)
         labels: { severity: ticket }
         annotations:
           summary: "A background task of {{ $labels.instance }} has panicked"
@@ -429,8 +460,9 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratekafkatransactionopen{{ end }}
 
+      # The range covers a change of leader.
       - alert: QuorateSagaStuck
-        expr: sum by (bus) (quorate_sagas_stuck{job="quorate"}) > 0
+        expr: max by (bus) (max_over_time(quorate_sagas_stuck{job="quorate"}[1m])) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -440,13 +472,13 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratesagastuck{{ end }}
 
-      # A group without members has usually been stopped on purpose, or abandoned.
+      # A group without members has usually been stopped on purpose, or abandoned. The ranges cover a change of leader.
       - alert: QuorateConsumerGroupStalled
         expr: >-
-          max by (group, topic) (quorate_consumer_group_lag{job="quorate"}) > 0
-          and max by (group, topic) (quorate_consumer_group_committed_offsets{job="quorate"})
-          == max by (group, topic) (quorate_consumer_group_committed_offsets{job="quorate"} offset 5m)
-          and on (group) max by (group) (quorate_consumer_group_members{job="quorate"}) > 0
+          max by (group, topic) (max_over_time(quorate_consumer_group_lag{job="quorate"}[1m])) > 0
+          and max by (group, topic) (max_over_time(quorate_consumer_group_committed_offsets{job="quorate"}[1m]))
+          == max by (group, topic) (max_over_time(quorate_consumer_group_committed_offsets{job="quorate"}[1m] offset 5m))
+          and on (group) max by (group) (max_over_time(quorate_consumer_group_members{job="quorate"}[1m])) > 0
         for: 10m
         labels: { severity: ticket }
         annotations:

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::{Cluster, eventually, page};
 
@@ -28,13 +28,15 @@ fn promtool(arguments: &[&str]) {
     );
 }
 
+/// Reads a file of the directory with the alerts.
+fn file(name: &str) -> String {
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(PROMETHEUS).join(name)).unwrap()
+}
+
 #[test]
 fn each_alert_fires_only_under_its_condition() {
     promtool(&["check", "rules", "alerts.yml"]);
     promtool(&["test", "rules", "alerts_test.yml"]);
-    let file = |name: &str| {
-        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(PROMETHEUS).join(name)).unwrap()
-    };
     let (alerts, tests) = (file("alerts.yml"), file("alerts_test.yml"));
     let manual = page("docs/operating/alerts.md");
     for alert in alerts.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
@@ -45,6 +47,61 @@ fn each_alert_fires_only_under_its_condition() {
             assert!(tests.contains(&format!("name: {alert} {case}")), "no test in which {alert} {case}");
         }
     }
+}
+
+/// Whether a query reads a total that a partition replicates, and that only its leader exports.
+fn reads_replicated_total(query: &str) -> bool {
+    let mut names = query.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
+    names.any(|name| name.starts_with("quorate_subscription_") && name.ends_with("_total"))
+}
+
+#[test]
+fn alerts_on_counters_fire_across_a_change_of_leader_and_a_restart() {
+    promtool(&["test", "rules", "failover_test.yml"]);
+
+    let tests = file("failover_test.yml");
+    for rule in file("alerts.yml").split("- alert: ").skip(1) {
+        let alert = rule.lines().next().unwrap();
+        let has_case = |event: &str| tests.contains(&format!("name: {alert} fires across {event}"));
+        if reads_replicated_total(rule) {
+            assert!(has_case("a change of leader"), "no test in which {alert} fires across a change of leader");
+        }
+        if reads_replicated_total(rule) || rule.contains("increase(") {
+            assert!(has_case("a restart"), "no test in which {alert} fires across a restart");
+        }
+    }
+}
+
+#[test]
+fn the_dashboard_shows_the_rate_of_a_replicated_total_across_changes_of_leader() {
+    let dashboard: Value = serde_json::from_str(&file("../grafana/quorate.json")).unwrap();
+    let panels = dashboard["panels"].as_array().unwrap();
+    let targets = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten();
+    let queries = targets.map(|target| target["expr"].as_str().unwrap());
+
+    // The total rises by one each second. The leadership moves from b1 to b2, and back.
+    let mut tests = Vec::new();
+    for query in queries.filter(|query| reads_replicated_total(query)) {
+        let metric = query.split(['(', '{']).find(|part| part.ends_with("_total")).unwrap();
+        let series = |node: &str| format!("{metric}{{job='quorate',instance='{node}',subscription='s',partition='0'}}");
+        let rounded = format!("round({}, 0.01)", query.replace("$__rate_interval", "2m").replace("$topic", ".*"));
+        tests.push(json!({
+            "interval": "15s",
+            "input_series": [
+                { "series": series("b1"), "values": "0+15x13 stale _x3 270+15x5" },
+                { "series": series("b2"), "values": "_x14 210+15x3 stale" },
+            ],
+            "promql_expr_test": [
+                { "expr": rounded, "eval_time": "5m", "exp_samples": [{ "labels": "{subscription='s'}", "value": 1 }] },
+            ],
+        }));
+    }
+    assert!(tests.len() >= 3, "{tests:?}");
+
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("test.yml");
+    fs::write(&path, json!({ "tests": tests }).to_string()).unwrap();
+    promtool(&["test", "rules", path.to_str().unwrap()]);
 }
 
 /// A Prometheus server, killed on drop.
@@ -128,7 +185,7 @@ fn prometheus_fills_every_dashboard_panel_and_alerts_on_a_dead_node() {
         .flat_map(|panel| panel["targets"].as_array().into_iter().flatten());
     let queries = targets.map(|target| {
         let query = target["expr"].as_str().unwrap();
-        query.replace("$__rate_interval", "10s").replace("$topic", ".*")
+        query.replace("$__rate_interval", "10s").replace(":15s]", ":1s]").replace("$topic", ".*")
     });
     let mut empty: BTreeSet<String> = queries.collect();
     assert!(empty.len() > 30, "{empty:?}");
