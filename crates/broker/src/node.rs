@@ -356,9 +356,36 @@ impl Probe {
         self.broker.cluster.draining.is_cancelled()
     }
 
-    /// Counts the partitions of the cluster that lack a leader or a replica, or are being moved.
-    pub async fn incomplete_partitions(&self) -> usize {
+    /// Why the cluster can't spare this node now; `None` if it can.
+    pub async fn not_spare(&self) -> Option<String> {
+        if let Some(why) = self.not_ready() {
+            return Some(why.to_owned());
+        }
+
         let deadline = Deadline::after(REQUEST_TIME_MAX);
-        Session::system(&self.broker, deadline).cluster_status(deadline).await.conditions.len()
+        match Session::system(&self.broker, deadline).cluster_status(deadline).await.conditions.len() {
+            0 => None,
+            count => Some(format!("partitions that lack a leader or a replica, or are being moved: {count}")),
+        }
+    }
+
+    /// Reserves the turn to stop for `time`, so that no other node gets it meanwhile.
+    ///
+    /// # Errors
+    /// The reason, if another node has the turn, or the cluster can't spare this node.
+    pub async fn reserve_stop(&self, time: Duration) -> Result<(), String> {
+        if let Some(why) = self.not_ready() {
+            return Err(why.to_owned());
+        }
+
+        let claiming = self.broker.stop_turn.claim(&self.broker.cluster, Deadline::after(REQUEST_TIME_MAX));
+        let claim = claiming.await.map_err(|refused| refused.to_string())?;
+
+        // The replicas are checked after the claim, or the previous holder could stop between the two steps.
+        if let Some(why) = self.not_spare().await {
+            return Err(why);
+        }
+        claim.hold(time);
+        Ok(())
     }
 }

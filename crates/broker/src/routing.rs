@@ -17,5 +17,6 @@ pub(crate) mod read_budget;
 pub(crate) mod retained;
 pub(crate) mod router;
 pub(crate) mod status;
+pub(crate) mod stop_turn;
 mod system_topics;
 pub(crate) mod topology;

@@ -120,6 +120,55 @@ async fn readiness_is_local_and_the_rolling_restart_probe_waits_for_peers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn one_node_at_a_time_gets_the_turn_to_stop() {
+    let mut cluster = Cluster::prepare(3);
+    for id in 1..=3 {
+        let node = cluster.try_start(id, &["listen.metrics=127.0.0.1:0"]).await.unwrap();
+        cluster.nodes.insert(id, node);
+    }
+    for id in 1..=3 {
+        nodes::ready(&cluster.place(id).client).await;
+    }
+    let [first, second, third] = [1, 2, 3].map(|id| cluster.nodes[&id].addresses().metrics.clone().unwrap());
+    let is_ok = |answer: &str| answer.starts_with("HTTP/1.1 200");
+
+    // The first node doesn't use its turn, so the others must get theirs when its time is over.
+    assert!(is_ok(&get(&first, "/readyz/replicas?wait=30&reserve=1").await));
+    let one_of_two = async {
+        loop {
+            let path = "/readyz/replicas?reserve=1h";
+            let answers = tokio::join!(get(&second, path), get(&third, path));
+            match (is_ok(&answers.0), is_ok(&answers.1)) {
+                (true, true) => panic!("both nodes have the turn"),
+                (true, false) => break 2,
+                (false, true) => break 3,
+                (false, false) => tokio::time::sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    let holder = tokio::time::timeout(nodes::TEST_TIMEOUT, one_of_two).await.expect("a node gets the turn");
+
+    let refusal = format!("node {holder} has the turn to stop\n");
+    nodes::eventually("the holder is named", async || {
+        let answer = get(&first, "/readyz/replicas?reserve=1h").await;
+        assert!(!is_ok(&answer), "{answer}");
+        answer.ends_with(&refusal).then_some(())
+    })
+    .await;
+    assert!(is_ok(&get(&first, "/readyz/replicas?wait=30").await), "a request without `reserve` ignores the turn");
+    let again = get(if holder == 2 { &second } else { &third }, "/readyz/replicas?wait=30&reserve=1h").await;
+    assert!(is_ok(&again), "{again}");
+
+    // The turn passes on when its holder is back, long before the hour is over.
+    cluster.stop_node(holder).await;
+    assert!(!is_ok(&get(&first, "/readyz/replicas?reserve=1h").await));
+    cluster.start_node(holder).await;
+    let answer = get(&first, "/readyz/replicas?wait=30&reserve=1h").await;
+    assert!(is_ok(&answer), "{answer}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_joining_node_answers_its_probes_and_does_not_delay_the_stop_hook() {
     // The only node of the cluster starts after the probes.
     let mut cluster = Cluster::prepare(1);
@@ -130,7 +179,7 @@ async fn a_joining_node_answers_its_probes_and_does_not_delay_the_stop_hook() {
     let probing = async {
         nodes::eventually("it listens", async || tokio::net::TcpStream::connect(&metrics).await.ok()).await;
         assert!(get(&metrics, "/livez").await.starts_with("HTTP/1.1 200"));
-        for path in ["/readyz", "/readyz/replicas?wait=10m", "/metrics"] {
+        for path in ["/readyz", "/readyz/replicas?wait=10m", "/readyz/replicas?wait=10m&reserve=5m", "/metrics"] {
             let answer = get(&metrics, path).await;
             assert!(answer.starts_with("HTTP/1.1 503") && answer.ends_with("the node is starting\n"), "{answer}");
         }

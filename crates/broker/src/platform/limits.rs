@@ -391,7 +391,7 @@ pub(crate) const METRIC_SUBSCRIPTIONS_MAX: usize = 2_000;
 /// Topics that get their own message and byte metrics on a node. The rest share one set of series.
 pub(crate) const METRIC_TOPICS_MAX: usize = 1_000;
 
-/// Longest that one request may wait for the cluster to be ready, for rolling restarts.
+/// Longest that one request may wait for the cluster to be ready, or reserve the turn to stop, for rolling restarts.
 pub const READY_WAIT_MAX: Duration = Duration::from_secs(3_600);
 
 /// How often such a request checks whether the cluster is ready.

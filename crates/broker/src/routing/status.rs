@@ -56,6 +56,8 @@ pub(crate) fn status(cluster: &Cluster, request: wire::GetNodeStatusRequest) -> 
         version: env!("CARGO_PKG_VERSION").to_owned(),
         feature_level: cluster.config.info.level,
         holds_upgrade: cluster.holds_upgrade(&map),
+        // `Broker` has this state, and adds it to the answers for other nodes.
+        stop_turn: wire::StopTurnState::Unspecified.into(),
     }
 }
 

@@ -25,6 +25,7 @@ use crate::features::transactions::engine::Transactions;
 use crate::platform::limits::DIAGNOSES_MAX;
 use crate::platform::settings::Settings;
 use crate::routing::cluster::Cluster;
+use crate::routing::stop_turn::StopTurn;
 use crate::routing::topology::Topologies;
 
 /// The broker of one node. Front ends use it only through a [`Session`](crate::Session).
@@ -36,6 +37,7 @@ pub struct Broker {
     pub(crate) kafka: KafkaEngine,
     pub(crate) repliers: Arc<Repliers>,
     pub(crate) topologies: Topologies,
+    pub(crate) stop_turn: StopTurn,
     pub(crate) sagas: SagaWatches,
     pub(crate) timetable: Timetable,
     pub(crate) diagnostics: DiagnosticsEngine,
@@ -76,6 +78,7 @@ impl Broker {
             default_retention: settings.retention,
             map_without_secrets: Default::default(),
             topologies: Topologies::new(Arc::clone(cluster)),
+            stop_turn: StopTurn::default(),
             diagnostics: DiagnosticsEngine {
                 samples: SampleHistory::new(cluster.env.wall_clock_ms()),
                 exports: RecentExports::default(),

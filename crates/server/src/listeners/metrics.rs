@@ -25,6 +25,9 @@ const CONNECTIONS: ConnectionLimits =
 /// Requests that one connection may have open.
 const REQUESTS_PER_CONNECTION: u32 = 8;
 
+/// The shortest reservation of the turn to stop. A shorter one could end before its answer has arrived.
+const RESERVE_MIN: Duration = Duration::from_secs(1);
+
 /// The reason why a node that hasn't started isn't ready.
 const STARTING: &str = "the node is starting";
 
@@ -95,16 +98,18 @@ async fn readyz(State(node): State<Arc<Probed>>) -> impl IntoResponse {
 
 /// Whether the cluster can spare a node, for rolling restarts. Asks the other nodes. With `?wait=SECONDS`, responds
 /// once it can, or after that time. A node that is joining or draining responds at once: stopping it loses nothing.
+/// With `?reserve=SECONDS`, the node must also get the turn to stop, and then keeps it for that time.
 async fn replicas(State(node): State<Arc<Probed>>, RawQuery(query): RawQuery) -> (StatusCode, String) {
-    let wait = match wait(query.as_deref().unwrap_or_default()) {
-        Ok(wait) => wait,
+    let ReplicasQuery { wait, reserve } = match ReplicasQuery::parse(query.as_deref().unwrap_or_default()) {
+        Ok(parsed) => parsed,
         Err(problem) => return (StatusCode::BAD_REQUEST, format!("{problem}\n")),
     };
     let until = Instant::now() + wait;
     loop {
-        let (missing, may_stop) = match node.probe() {
-            Some(probe) => (missing(probe).await, probe.is_draining()),
-            None => (Some(STARTING.to_owned()), node.is_joining),
+        let (missing, may_stop) = match (node.probe(), reserve) {
+            (Some(probe), Some(time)) => (probe.reserve_stop(time).await.err(), probe.is_draining()),
+            (Some(probe), None) => (probe.not_spare().await, probe.is_draining()),
+            (None, _) => (Some(STARTING.to_owned()), node.is_joining),
         };
         if missing.is_none() || may_stop || Instant::now() >= until {
             return answer(missing);
@@ -113,31 +118,38 @@ async fn replicas(State(node): State<Arc<Probed>>, RawQuery(query): RawQuery) ->
     }
 }
 
-async fn missing(probe: &Probe) -> Option<String> {
-    if let Some(why) = probe.not_ready() {
-        return Some(why.to_owned());
-    }
-    match probe.incomplete_partitions().await {
-        0 => None,
-        count => Some(format!("partitions that lack a leader or a replica, or are being moved: {count}")),
+/// The parameters of `/readyz/replicas`.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct ReplicasQuery {
+    wait: Duration,
+    /// For how long a positive answer reserves the turn to stop.
+    reserve: Option<Duration>,
+}
+
+impl ReplicasQuery {
+    /// Refuses unknown parameters, because a misspelled one would restart nodes without waiting.
+    fn parse(query: &str) -> Result<Self, String> {
+        let mut parsed = Self::default();
+        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+            match parameter.split_once('=') {
+                Some(("wait", value)) => parsed.wait = duration("wait", value, Duration::ZERO)?,
+                Some(("reserve", value)) => parsed.reserve = Some(duration("reserve", value, RESERVE_MIN)?),
+                _ => return Err(format!("{parameter:?} isn't accepted; expected wait=SECONDS or reserve=SECONDS")),
+            }
+        }
+        Ok(parsed)
     }
 }
 
-/// Parses the parameter `wait`. Refuses others, because a misspelled one would restart nodes without waiting.
-fn wait(query: &str) -> Result<Duration, String> {
-    let mut wait = Duration::ZERO;
-    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-        let Some(("wait", value)) = parameter.split_once('=') else {
-            return Err(format!("{parameter:?} isn't accepted; expected wait=SECONDS"));
-        };
-        let seconds = value.parse().ok().map(Duration::from_secs);
-        let asked = seconds.or_else(|| humantime::parse_duration(value).ok()).filter(|asked| *asked <= READY_WAIT_MAX);
-        wait = asked.ok_or_else(|| {
-            let limit = humantime::format_duration(READY_WAIT_MAX);
-            format!("wait: {value:?} isn't accepted; expected seconds, or a duration such as 5m, up to {limit}")
-        })?;
-    }
-    Ok(wait)
+/// Parses the value of the parameter `name` as seconds, or as a duration with a unit.
+fn duration(name: &str, value: &str, shortest: Duration) -> Result<Duration, String> {
+    let seconds = value.parse().ok().map(Duration::from_secs);
+    let asked = seconds.or_else(|| humantime::parse_duration(value).ok());
+    asked.filter(|asked| (shortest..=READY_WAIT_MAX).contains(asked)).ok_or_else(|| {
+        let from = humantime::format_duration(shortest);
+        let to = humantime::format_duration(READY_WAIT_MAX);
+        format!("{name}: {value:?} isn't accepted; expected seconds, or a duration such as 5m, from {from} up to {to}")
+    })
 }
 
 fn answer(missing: Option<String>) -> (StatusCode, String) {
@@ -152,14 +164,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wait_query_parameter_is_parsed_or_rejected_with_its_value() {
-        assert_eq!(wait(""), Ok(Duration::ZERO));
+    fn query_parameters_are_parsed_or_rejected_with_their_values() {
+        let wait = |query: &str| ReplicasQuery::parse(query).map(|parsed| parsed.wait);
+        assert_eq!(ReplicasQuery::parse(""), Ok(ReplicasQuery { wait: Duration::ZERO, reserve: None }));
         assert_eq!(wait("wait=90"), Ok(Duration::from_secs(90)));
         assert_eq!(wait("wait=3600"), Ok(READY_WAIT_MAX));
         assert_eq!(wait("wait=5m"), Ok(Duration::from_secs(300)));
-        for (query, named) in
-            [("wait=3601", "3601"), ("wait=2h", "2h"), ("wait=soon", "soon"), ("wait", "wait"), ("wiat=90", "wiat=90")]
-        {
+
+        let both = ReplicasQuery { wait: Duration::from_secs(5), reserve: Some(READY_WAIT_MAX) };
+        assert_eq!(ReplicasQuery::parse("wait=5&reserve=1h"), Ok(both));
+
+        for (query, named) in [
+            ("wait=3601", "3601"),
+            ("wait=2h", "2h"),
+            ("wait=soon", "soon"),
+            ("wait", "wait"),
+            ("wiat=90", "wiat=90"),
+            ("reserve=0", "0"),
+            ("reserve=3601", "3601"),
+            ("reserve", "reserve"),
+        ] {
             let problem = wait(query).expect_err(query);
             assert!(problem.contains(&format!("{named:?}")), "{problem}");
         }

@@ -89,6 +89,11 @@ impl PeerService {
         })
     }
 
+    fn node_status(&self, request: wire::GetNodeStatusRequest) -> wire::GetNodeStatusResponse {
+        let stop_turn = self.broker.stop_turn.state(self.cluster.draining.is_cancelled());
+        wire::GetNodeStatusResponse { stop_turn: stop_turn.into(), ..status(&self.cluster, request) }
+    }
+
     async fn subscription_status(
         &self,
         request: wire::GetSubscriptionStatusRequest,
@@ -295,7 +300,7 @@ service!(
             &self,
             request: Request<wire::GetNodeStatusRequest>,
         ) -> Result<Response<wire::GetNodeStatusResponse>, Status> {
-            self.unary("GetNodeStatus", async { Ok(status(&self.cluster, request.into_inner())) }).await
+            self.unary("GetNodeStatus", async { Ok(self.node_status(request.into_inner())) }).await
         }
 
         async fn delete_diverged_copies(
