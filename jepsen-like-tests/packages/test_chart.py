@@ -11,7 +11,7 @@ import sys
 import kubernetes_validate
 import pytest
 import yaml
-from containers import CONFIGS, ROOT, eventually, run
+from containers import CONFIGS, ROOT, Host, eventually, run
 
 
 def render(*values, chart=CONFIGS / "helm/quorate"):
@@ -56,7 +56,10 @@ class Release:
 
     def probe(self, host):
         (container,) = self.objects["StatefulSet", "bus"]["spec"]["template"]["spec"]["containers"]
-        for probe in [container["lifecycle"]["preStop"], *(container[f"{it}Probe"] for it in ["startup", "liveness", "readiness"])]:
+        pre_stop = container["lifecycle"]["preStop"]["exec"]["command"]
+        host.run("curl", "--fail", "-m60", f"127.0.0.1:9090{pre_stop[-1]}")
+        host.run(*pre_stop)
+        for probe in (container[f"{it}Probe"] for it in ["startup", "liveness", "readiness"]):
             self.network.host("kubelet").run("curl", "--fail", "-m60", "{}:{port}{path}".format(host.data.name, **probe["httpGet"]))
 
     def helm_test(self):
@@ -163,6 +166,11 @@ def test_the_apply_job_waits_for_the_brokers_and_creates_the_declared_resources(
     assert [it["name"] for it in broker.quorate("topic", "ls")] == ["books"]
 
 
+def has_the_turn_to_stop(node: int, asked: Host) -> None:
+    answer = asked.run("curl", "--silent", "127.0.0.1:9090/readyz/replicas?reserve=1")
+    assert answer == f"node {node} has the turn to stop\n"
+
+
 @pytest.mark.parametrize("secret", ["", "keys"], ids=["open", "closed"])
 def test_pods_form_a_cluster_replace_a_lost_volume_and_grow(network, secret):
     release, key = Release(network, f"secret={secret},gateway.enabled=true"), "qk_" + secrets.token_hex(32)
@@ -176,6 +184,7 @@ def test_pods_form_a_cluster_replace_a_lost_volume_and_grow(network, secret):
         (files / "invitation-4").write_text(first.run("quorate", "node", "invite"))
     release.helm_test()
     release.probe(first)
+    eventually(lambda: has_the_turn_to_stop(1, asked=second))
 
     first.quorate("topic", "create", "books")
     release.start("gateway", release.objects["Deployment", "bus-gateway"]["spec"]["template"])

@@ -5,8 +5,10 @@ imagePullSecrets: []
 # `quorate cluster finish-upgrade`. It can stay set. Clearing it finishes an upgrade that is held.
 holdUpgrade: false
 
-# Number of brokers. Before lowering it, drain and remove the nodes of the last pods.
+# Number of brokers. Before lowering it, drain and remove the nodes of the last pods, or the upgrade fails.
 replicas: 3
+# true lowers `replicas` without that check, which can stop partitions. Clear it afterwards.
+skipScaleDownCheck: false
 # The first 1, 3 or 5 pods found the cluster; later ones join it. A cluster of 1 cannot grow. Never change this after installing.
 founders: 3
 
@@ -24,7 +26,7 @@ declared: ""
 memoryMiB: 2048
 cpu: "1"
 storage: { size: 20Gi, className: "" }
-# Longest that a terminating pod waits until the cluster can spare it. Then it stops regardless.
+# Longest that a terminating pod waits until the cluster can spare it, and its turn has come. Then it stops regardless.
 stopWaitMinutes: 10
 # false lets brokers share a machine, whose failure may then cost a majority.
 oneBrokerPerMachine: true

@@ -155,8 +155,16 @@ spec:
           livenessProbe: { httpGet: { path: /livez, port: 9090 }, timeoutSeconds: 5, failureThreshold: 6 }
           readinessProbe: { httpGet: { path: /readyz, port: 9090 }, timeoutSeconds: 5, periodSeconds: 5 }
           lifecycle:
-            # Waits until the cluster can spare a node.
-            preStop: { httpGet: { path: "/readyz/replicas?wait={{ .Values.stopWaitMinutes }}m", port: 9090 } }
+            # Waits until the cluster can spare a node, and no other pod has the turn to stop.
+            # The script is inline, because a rollback changes the ConfigMap before it stops the pods.
+            preStop:
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - {{ .Files.Get "files/pre-stop.sh" | quote }}
+                  - pre-stop
+                  - "/readyz/replicas?wait={{ .Values.stopWaitMinutes }}m&reserve=5m"
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: config, mountPath: /config }

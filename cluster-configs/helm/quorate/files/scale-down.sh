@@ -1,0 +1,45 @@
+#!/bin/sh
+# Fails unless the brokers of the pods that an upgrade removes hold no replicas.
+# DEPARTING has their metrics addresses, separated by spaces. REMAINING is the address of a broker that stays.
+set -eu
+
+# Takes a timeout in seconds, and an address with a path.
+get() {
+    curl --silent --fail --noproxy '*' --max-time "$1" "http://$2"
+}
+
+# Prints the number of a broker's replicas. Fails for a broker that isn't ready, because it may not have opened them.
+count_replicas() {
+    get 5 "$1/readyz" >/dev/null || return 1
+    metrics=$(get 20 "$1/metrics") || return 1
+    echo "$metrics" | awk '/^quorate_raft_replicas[{]/ { sum += $NF; found = 1 } END { if (!found) exit 1; print sum }'
+}
+
+fail() {
+    echo "  next: in a broker's pod, find the node of each such pod with \`quorate node ls\`." >&2
+    echo "        Run \`quorate node drain ID\` and \`quorate node remove ID\`, and upgrade again." >&2
+    echo "        To remove the pods regardless, which can stop partitions, set skipScaleDownCheck=true." >&2
+    exit 1
+}
+
+has_replicas=false
+unknown=
+for address in $DEPARTING; do
+    if ! count=$(count_replicas "$address"); then
+        unknown="$unknown $address"
+    elif [ "$count" != 0 ]; then
+        echo "error: the upgrade would remove $address, which still holds replicas: $count" >&2
+        has_replicas=true
+    fi
+done
+if "$has_replicas"; then
+    fail
+fi
+
+# A node that was removed doesn't answer, and neither does one that has failed. Only the latter leaves replicas missing.
+if [ -n "$unknown" ] && ! get "$((WAIT_SECONDS + 30))" "$REMAINING/readyz/replicas?wait=$WAIT_SECONDS" >/dev/null; then
+    echo "error: the upgrade would remove brokers that aren't ready, and may still hold replicas:$unknown" >&2
+    echo "       $REMAINING doesn't confirm that all replicas are in place. \`quorate cluster status\` says why." >&2
+    fail
+fi
+echo "the departing brokers hold no replicas"

@@ -1,0 +1,172 @@
+"""The chart's hooks for stopping brokers. Helm renders them against a mock of Kubernetes, and they need no image."""
+
+import json
+import os
+import subprocess
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import kubernetes_validate
+import pytest
+import yaml
+from containers import CONFIGS, eventually, run
+
+CHART = CONFIGS / "helm/quorate"
+
+# The kinds of the chart's default objects, by API version.
+KINDS = {
+    "v1": ["ConfigMap", "Service", "Pod"],
+    "apps/v1": ["StatefulSet"],
+    "batch/v1": ["Job"],
+    "policy/v1": ["PodDisruptionBudget"],
+    "networking.k8s.io/v1": ["NetworkPolicy"],
+}
+
+
+@contextmanager
+def serve(answer: Callable[[str], tuple[int, Any]]) -> Iterator[str]:
+    """Serves the status and the JSON that `answer` returns for a path. Yields the server's address."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            status, body = answer(self.path)
+            self.send_response(status)
+            self.send_header("Content-Type", "application/json")
+            self.end_headers()
+            self.wfile.write(json.dumps(body).encode())
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            yield f"127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+
+
+def kubernetes_documents(running: int | None) -> dict[str, Any]:
+    """The documents of a Kubernetes API by path, with a StatefulSet `bus` of `running` pods."""
+    grouped = [it for it in KINDS if "/" in it]
+    groups = [{"name": it.split("/")[0], "versions": [{"groupVersion": it, "version": "v1"}]} for it in grouped]
+    documents: dict[str, Any] = {
+        "/version": {"major": "1", "minor": "31", "gitVersion": "v1.31.0"},
+        "/api": {"kind": "APIVersions", "versions": ["v1"]},
+        "/apis": {"kind": "APIGroupList", "groups": groups},
+    }
+    for version, kinds in KINDS.items():
+        resources = [{"name": f"{it.lower()}s", "kind": it, "namespaced": True, "verbs": ["get"]} for it in kinds]
+        path = f"/apis/{version}" if "/" in version else "/api/v1"
+        documents[path] = {"kind": "APIResourceList", "groupVersion": version, "resources": resources}
+
+    if running is not None:
+        metadata = {
+            "name": "bus",
+            "labels": {"app.kubernetes.io/managed-by": "Helm"},
+            "annotations": {"meta.helm.sh/release-name": "bus", "meta.helm.sh/release-namespace": "shop"},
+        }
+        brokers = {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": metadata, "spec": {"replicas": running}}
+        documents["/apis/apps/v1/namespaces/shop/statefulsets/bus"] = brokers
+    return documents
+
+
+def render_upgrade(running: int | None, values: str) -> dict[tuple[str, str], Any]:
+    documents = kubernetes_documents(running)
+
+    def answer(target: str) -> tuple[int, Any]:
+        path = target.split("?")[0]
+        return (200, documents[path]) if path in documents else (404, {})
+
+    with serve(answer) as address:
+        connection = ["--dry-run=server", f"--kubeconfig={os.devnull}", f"--kube-apiserver=http://{address}"]
+        options = ["--namespace=shop", "--is-upgrade", "--disable-openapi-validation", "--kube-version=1.31.0"]
+        text = run("helm", "template", "bus", CHART, *connection, *options, f"--set=image=quorate,{values}")
+    return {(it["kind"], it["metadata"]["name"]): it for it in yaml.safe_load_all(text) if it}
+
+
+@pytest.mark.parametrize(
+    "running, values",
+    [(None, "replicas=3"), (3, "replicas=3"), (3, "replicas=5"), (5, "replicas=3,skipScaleDownCheck=true")],
+)
+def test_other_upgrades_have_no_check(running: int | None, values: str) -> None:
+    assert ("Job", "bus-scale-down") not in render_upgrade(running, values)
+
+
+# Reused values of an older chart have no `skipScaleDownCheck`.
+@pytest.mark.parametrize("values", ["replicas=3", "replicas=3,skipScaleDownCheck=null"])
+def test_lowering_replicas_checks_the_last_pods_first(values: str) -> None:
+    job = render_upgrade(5, values)["Job", "bus-scale-down"]
+    kubernetes_validate.validate(job, "1.33", strict=True)
+    assert job["metadata"]["annotations"]["helm.sh/hook"] == "pre-upgrade"
+
+    (container,) = job["spec"]["template"]["spec"]["containers"]
+    env = {it["name"]: it["value"] for it in container["env"]}
+    address = "bus-{}.bus-nodes.shop.svc.cluster.local:9090".format
+    assert env["DEPARTING"].split() == [address(4), address(5)]
+    assert env["REMAINING"] == address(1)
+
+
+@pytest.fixture
+def quorate(archive: SimpleNamespace, tmp_path: Path) -> Iterator[Callable[..., str]]:
+    """Runs the program with a home directory of its own, and stops its development cluster at the end."""
+
+    def call(*arguments: str) -> str:
+        return run("env", "-i", f"HOME={tmp_path}", archive.program, *arguments)
+
+    yield call
+    call("dev", "stop")
+
+
+def test_the_check_passes_only_after_a_drain(quorate: Callable[..., str], tmp_path: Path) -> None:
+    started = json.loads(quorate("dev", "--nodes=5", f"--data={tmp_path}/data", "--detach", "-o", "json"))
+    first, _, _, fourth, fifth = (it["metrics"] for it in started["nodes"])
+    quorate("topic", "create", "orders", "--partitions=5")
+    quorate("cluster", "health", "--wait")
+    (container,) = render_upgrade(5, "replicas=3")["Job", "bus-scale-down"]["spec"]["template"]["spec"]["containers"]
+
+    def check(wait_seconds: int = 0) -> subprocess.CompletedProcess[str]:
+        env = {"DEPARTING": f"{fourth} {fifth}", "REMAINING": first, "WAIT_SECONDS": str(wait_seconds)}
+        command = [it.replace("$$", "$") for it in container["command"]]
+        return subprocess.run(command, env=os.environ | env, capture_output=True, text=True, check=False)
+
+    def is_refused(reason: str) -> None:
+        done = check()
+        assert done.returncode == 1
+        assert reason in done.stderr
+        assert "quorate node drain ID" in done.stderr
+
+    def passes() -> None:
+        done = check(wait_seconds=30)
+        assert done.returncode == 0, done.stderr
+
+    is_refused(f"{fourth}, which still holds replicas")
+    quorate("node", "drain", "4")
+    is_refused(f"{fifth}, which still holds replicas")
+
+    # A failed node can't say that it has replicas.
+    quorate("dev", "kill", "5")
+    eventually(lambda: is_refused(f"may still hold replicas: {fifth}"))
+
+    # Now the fourth node answers that it is empty, and the fifth is gone for good.
+    quorate("node", "drain", "5")
+    quorate("node", "remove", "5")
+    eventually(passes)
+
+
+@pytest.mark.parametrize("knows_reserve", [True, False], ids=["this image", "older image"])
+def test_a_pod_reserves_its_turn_and_an_older_image_still_waits(knows_reserve: bool) -> None:
+    (container,) = render_upgrade(3, "replicas=3")["StatefulSet", "bus"]["spec"]["template"]["spec"]["containers"]
+    asked = []
+
+    def answer(path: str) -> tuple[int, str]:
+        asked.append(path)
+        return (400 if "reserve" in path and not knows_reserve else 200), ""
+
+    with serve(answer) as address:
+        run(*(it.replace("127.0.0.1:9090", address) for it in container["lifecycle"]["preStop"]["exec"]["command"]))
+
+    assert asked[0] == "/readyz/replicas?wait=10m&reserve=5m"
+    assert asked[1:] == ([] if knows_reserve else ["/readyz/replicas?wait=10m"])
