@@ -58,6 +58,21 @@ func TestBusRequestsAndEvents(t *testing.T) {
 	f.fails(billing.PublishEvent(f.ctx, "placed", "late"), quorate.ErrClientClosed)
 }
 
+func TestAnEventIsStoredOnceForItsIDAndKey(t *testing.T) {
+	f := setUp(t)
+	b := f.openBus("till")
+	f.ok(b.PublishEventWith(f.ctx, "placed", "first", bus.EventOptions{Key: "ann", DeduplicationID: "1"}))
+	f.ok(b.PublishEventWith(f.ctx, "placed", "repeated", bus.EventOptions{Key: "ann", DeduplicationID: "1"}))
+	f.ok(b.PublishEventWith(f.ctx, "placed", "other key", bus.EventOptions{Key: "bob", DeduplicationID: "1"}))
+	f.ok(b.PublishEvent(f.ctx, "placed", "plain"))
+
+	var stored []string
+	for _, event := range f.read(f.name + ".events") {
+		stored = append(stored, event.OrderingKey+":"+string(event.Data))
+	}
+	f.equal(stored, []string{`ann:"first"`, `bob:"other key"`, `:"plain"`})
+}
+
 func TestBusTasks(t *testing.T) {
 	f := setUp(t)
 	b := f.openBus("worker", bus.WithConcurrency(1), bus.WithAttempts(2),

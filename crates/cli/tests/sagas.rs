@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use crate::support::{Cluster, Running, eventually, page};
 use futures::future::join_all;
 use quorate_client::{
-    Bus, BusSettings, Expected, Message, MessageQuery, Reason, Saga, SagaState, SagaStatus, TaskOptions, step,
+    Bus, BusSettings, EventOptions, Expected, Message, MessageQuery, Reason, Saga, SagaState, SagaStatus, TaskOptions,
+    step,
 };
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -269,6 +270,20 @@ async fn services_exchange_requests_events_and_tasks() {
     }
     users.stop().await;
     mails.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_event_is_stored_once_for_its_id_and_key() {
+    let cluster = Cluster::start(1);
+    let bus = Bus::open(cluster.client(), "shop", "till").await.unwrap();
+    for (key, event) in [("ann", "first"), ("ann", "repeated"), ("bob", "other key")] {
+        let options = EventOptions::default().key(key).deduplication_id("1");
+        bus.publish_event_with("placed", event, options).await.unwrap();
+    }
+
+    let stored = cluster.run(&["read", "shop.events", "--exit", "-o", "raw"]).ok().text();
+    assert_eq!(stored, "\"first\"\n\"other key\"\n");
+    bus.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,6 +13,7 @@
 mod attempts;
 mod definition;
 mod direct;
+mod event_options;
 mod execute;
 mod handler;
 mod handler_options;
@@ -29,6 +30,7 @@ mod tasks;
 mod work;
 
 pub use definition::Saga;
+pub use event_options::EventOptions;
 pub use handler::{HandlerError, MessageCall};
 pub use handler_options::HandlerOptions;
 pub use quorate_types::saga::{SagaFailure, SagaIntervention, SagaStatus, SagaStep, step};

@@ -116,7 +116,7 @@ pub use archive::Archive;
 pub use blobs::{Blob, BlobReader, Blobs, PublishedBlob};
 #[cfg(feature = "bus")]
 pub use bus::{
-    Bus, BusOptions, BusSettings, HandlerError, HandlerOptions, MessageCall, Saga, SagaCall, SagaFailure,
+    Bus, BusOptions, BusSettings, EventOptions, HandlerError, HandlerOptions, MessageCall, Saga, SagaCall, SagaFailure,
     SagaIntervention, SagaQuery, SagaState, SagaStatus, SagaStep, Sagas, ScheduleOptions, SubmitOptions, TaskOptions,
     step,
 };

@@ -43,7 +43,23 @@ func (b *Bus) request(ctx context.Context, name string, in, out any, send reques
 
 // PublishEvent publishes an event to every service that has a handler for the name, and waits until it is stored.
 func (b *Bus) PublishEvent(ctx context.Context, name string, payload any) error {
-	return errorOf(b.publish(ctx, event, name, payload, nil))
+	return b.PublishEventWith(ctx, name, payload, EventOptions{})
+}
+
+// EventOptions configures one event. The zero value gives it no key and no deduplication id.
+type EventOptions struct {
+	// Key is the ordering key. The events of a key are stored in one partition, in order. A service handles them in
+	// that order only if its subscription was created as an ordered one.
+	Key string
+	// DeduplicationID makes it safe to publish the event again. Within the topic's window, ten minutes by default, the
+	// bus stores one event with this id and key, whatever its name.
+	DeduplicationID string
+}
+
+// PublishEventWith is [Bus.PublishEvent] with a key or a deduplication id.
+func (b *Bus) PublishEventWith(ctx context.Context, name string, payload any, options EventOptions) error {
+	settings := []TaskOption{WithKey(options.Key), WithDeduplicationID(options.DeduplicationID)}
+	return errorOf(b.publish(ctx, event, name, payload, settings))
 }
 
 // TaskOption configures one task.

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from datetime import UTC, datetime
+from itertools import islice
 from queue import Queue
 from typing import Any
 
@@ -43,6 +44,37 @@ def test_a_task_has_an_id_a_key_and_an_expiry(client: Client) -> None:
     bus.submit_task("print", 1)
     with fails("SUBSCRIPTION_EXISTS"):
         client.bus("shop", "till", ordered_tasks=["print"]).submit_task("print", 2)
+
+
+def test_an_event_is_stored_once_for_its_id_and_key(client: Client) -> None:
+    bus = client.bus("shop", "till")
+    bus.publish_event("placed", "first", key="ann", deduplication_id="1")
+    bus.publish_event("placed", "repeated", key="ann", deduplication_id="1")
+    bus.publish_event("placed", "other key", key="bob", deduplication_id="1")
+    bus.publish_event("placed", "plain")
+
+    stored = [(event.ordering_key, event.json()) for event in islice(client.reader("shop.events"), 3)]
+    assert stored == [("ann", "first"), ("bob", "other key"), ("", "plain")]
+
+
+def test_a_service_with_an_ordered_subscription_handles_the_events_of_a_key_in_order(client: Client) -> None:
+    bus = client.bus("shop", "mailer")
+    handled = Queue[str]()
+    client.topics.create("shop.events")
+    client.subscriptions.create(
+        "shop.mailer.on.placed", "shop.events", filter='attributes.event == "placed"', ordered=True, retry=0.05
+    )
+
+    def handle(text: str, call: quorate.BusCall) -> None:
+        if text == "fails once" and call.attempt == 1:
+            raise OSError
+        handled.put(text)
+
+    bus.register_event_handler("placed", handle)
+    bus.publish_event("placed", "fails once", key="ann")
+    bus.publish_event("placed", "next", key="ann")
+    with bus:
+        assert [handled.get(timeout=TIMEOUT) for _ in range(2)] == ["fails once", "next"]
 
 
 def test_a_cancelled_task_keeps_its_deduplication_id(client: Client) -> None:

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
 use super::handler::Kind;
-use super::{Bus, CachedPublisher, SubmitOptions, TaskOptions, check_name, lock};
+use super::{Bus, CachedPublisher, EventOptions, SubmitOptions, TaskOptions, check_name, lock};
 use crate::error::{Cause, ClientError};
 use crate::message::Message;
 use crate::outage::wait_out;
@@ -55,8 +55,22 @@ impl Bus {
     /// # Errors
     /// `INVALID_JSON`, or why it can't be published.
     pub async fn publish_event(&self, name: &str, event: &(impl Serialize + ?Sized)) -> Result<(), ClientError> {
+        self.publish_event_with(name, event, EventOptions::default()).await
+    }
+
+    /// Like [`publish_event`](Self::publish_event), with a key or a deduplication id.
+    ///
+    /// # Errors
+    /// As [`publish_event`](Self::publish_event); an option beyond its limit.
+    pub async fn publish_event_with(
+        &self,
+        name: &str,
+        event: &(impl Serialize + ?Sized),
+        options: EventOptions,
+    ) -> Result<(), ClientError> {
         check_name(name)?;
-        self.publish(&self.0.events, "events", None, Message::json(event)?.attribute("event", name)).await.map(drop)
+        let message = options.apply(Message::json(event)?.attribute("event", name));
+        self.publish(&self.0.events, "events", None, message).await.map(drop)
     }
 
     /// Submits a task to one of the programs that have a handler for it. If there is none, the task waits for the

@@ -134,9 +134,27 @@ class AsyncBus:
         reply = await self._client.request(full_name, to_json(data), timeout=timeout, retry_elsewhere=retry_elsewhere)
         return from_json(reply.data, returns)
 
-    async def publish_event(self, name: str, data: object, *, timeout: float | None = None) -> None:
-        """Publishes an event to every service that has a handler for it. `timeout` replaces the client's."""
-        await self._publish("event", name, Message(to_json(data), attributes={"event": _checked(name)}), timeout)
+    async def publish_event(
+        self,
+        name: str,
+        data: object,
+        *,
+        key: str = "",
+        deduplication_id: str | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Publishes an event to every service that has a handler for it.
+
+        Args:
+            key: The ordering key. The events of a key are stored in one partition, in order. A service handles them
+                in that order only if its subscription was created as an ordered one.
+            deduplication_id: Makes it safe to publish the event again. Within the topic's window, ten minutes by
+                default, the bus stores one event with this id and key, whatever its name.
+            timeout: Replaces the client's.
+        """
+        attributes = {"event": _checked(name)}
+        message = Message(to_json(data), attributes=attributes, ordering_key=key, deduplication_id=deduplication_id)
+        await self._publish("event", name, message, timeout)
 
     async def submit_task(
         self,
