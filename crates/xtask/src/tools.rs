@@ -66,6 +66,9 @@ pub(crate) const PROMETHEUS: Tool = Tool {
     probe: "command -v prometheus && command -v promtool",
     source: Source::Unpacked("prometheus"),
 };
+pub(crate) const NODE: Tool = Tool { probe: "command -v node && command -v npm", ..program("node", "nodejs npm") };
+pub(crate) const POSTGRES: Tool =
+    Tool { probe: "command -v psql && ls /usr/lib/postgresql/*/bin/initdb", ..program("PostgreSQL", "postgresql") };
 pub(crate) const GRPC: Tool = Tool {
     probe: "command -v grpc_python_plugin && test -d /usr/include/google/protobuf && /usr/bin/python3 -c 'import grpc' && ruby -rgrpc -e ''",
     ..program("gRPC for Python and Ruby", "python3-grpcio ruby-grpc protobuf-compiler-grpc libprotobuf-dev")

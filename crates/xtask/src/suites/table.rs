@@ -2,7 +2,7 @@
 
 use super::queue::Sharing;
 use crate::tools::{
-    self, BROWSER, CURL, GO, GRPC, IP, JQ, KCAT, MAVEN, MKFS, OPENSSL, PROMETHEUS, PYTHON, SCRIPT, Tool,
+    self, BROWSER, CURL, GO, GRPC, IP, JQ, KCAT, MAVEN, MKFS, NODE, OPENSSL, POSTGRES, PROMETHEUS, PYTHON, SCRIPT, Tool,
 };
 use Target::{Bin, Lib, Test};
 
@@ -196,7 +196,7 @@ pub(crate) const EXTENDED: &[Suite] = &[
         name: "python",
         about: "the Python SDK, and the manual's examples",
         parts: &[Part {
-            optional_tools: &[CURL, IP, JQ, OPENSSL, PROMETHEUS],
+            optional_tools: &[CURL, IP, JQ, NODE, OPENSSL, POSTGRES, PROMETHEUS],
             ..sdk(&["sdks/python/check.sh"], "-k").needs(&[PYTHON])
         }],
     },
