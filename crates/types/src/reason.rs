@@ -39,7 +39,8 @@ pub enum RetryAdvice {
     Reroute,
     /// Back off with jitter, refresh the cluster map, and retry.
     BackOff,
-    /// Retry only with a producer id and sequence, because the request could otherwise be applied twice.
+    /// Retry only with a deduplication id, or with a producer id and sequence, because the request could otherwise be
+    /// applied twice.
     OnlyWithProducer,
     /// Retry after the delay that the error names.
     HonourDelay,
@@ -118,7 +119,7 @@ reasons! {
         "Send it to another node. The SDK does."
     CommitUnknown "COMMIT_UNKNOWN" UNAVAILABLE Maybe OnlyWithProducer
         "Leadership was lost after the request was proposed; it may have been carried out or not."
-        "With a producer id, send it again: it can't be done twice. Without one, read back before you decide."
+        "Publish again if each message has a deduplication id, or its batch a producer id as in the SDKs: nothing is then stored twice. Otherwise, read back before you decide."
     DeadlineExceeded "DEADLINE_EXCEEDED" DEADLINE_EXCEEDED Maybe OnlyWithProducer
         "The request's deadline passed before there was an answer; it may have been carried out or not."
         "As for COMMIT_UNKNOWN. If it happens often, raise the deadline or look at the server's latency metrics."
@@ -461,7 +462,7 @@ impl fmt::Display for RetryAdvice {
         f.write_str(match self {
             RetryAdvice::Reroute => "re-route at once",
             RetryAdvice::BackOff => "back off with jitter, refresh the map",
-            RetryAdvice::OnlyWithProducer => "retry only with producer id and sequence",
+            RetryAdvice::OnlyWithProducer => "retry only with a deduplication id or a producer id",
             RetryAdvice::HonourDelay => "honour the delay",
             RetryAdvice::Surface => "surface",
             RetryAdvice::Move => "move to another node",

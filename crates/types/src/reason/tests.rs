@@ -23,6 +23,13 @@ fn unknown_outcomes_are_never_retried_without_a_producer_id() {
 }
 
 #[test]
+fn the_advice_on_an_unknown_outcome_names_the_deduplication_id() {
+    // A client without an SDK has no producer id.
+    assert!(Reason::CommitUnknown.advice().contains("deduplication id"));
+    assert!(Reason::CommitUnknown.retry().to_string().contains("deduplication id"));
+}
+
+#[test]
 fn summaries_and_advice_are_one_line_and_end_with_a_period() {
     for &reason in Reason::ALL {
         for text in [reason.summary(), reason.advice()] {
