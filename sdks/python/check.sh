@@ -17,4 +17,5 @@ ruff check --no-cache . ../scenarios ../bench ../python-server
 ruff format --no-cache --check . ../scenarios ../bench ../python-server
 mypy --strict --cache-dir "$work/mypy"
 install_wheel
+install_node_packages
 pytest -rfEs -p no:cacheprovider "$@"

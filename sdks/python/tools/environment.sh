@@ -33,3 +33,18 @@ install_wheel() {
     pip install --quiet --no-compile --no-deps --no-index --force-reinstall "$work"/dist/*.whl
     pip check
 }
+
+# The manual's pages run without a network. So this runs the `npm install` of the gRPC page beforehand, which names
+# exact versions, and exports the directory of the packages as NODE_MODULES. Without npm, that page is skipped.
+install_node_packages() {
+    command -v npm >/dev/null || return 0
+    local install
+    install="$(grep '^npm install ' "$sdk/../../docs/clients/grpc.md")"
+    if [[ ! -f "$work/node/installed" || "$(cat "$work/node/installed")" != "$install" ]]; then
+        rm -rf "$work/node"
+        mkdir -p "$work/node"
+        (cd "$work/node" && npm init --yes >/dev/null && $install --ignore-scripts --no-audit --loglevel error)
+        echo "$install" >"$work/node/installed"
+    fi
+    export NODE_MODULES="$work/node/node_modules"
+}
