@@ -19,6 +19,7 @@ mod controls;
 mod dead_letters;
 mod deduplication_window;
 mod delivery;
+mod dev_options;
 mod diagnose;
 mod disasters;
 mod durability;

@@ -1,7 +1,9 @@
 //! `quorate dev`: a local cluster of server processes, with fault injection.
 
+use self::node_table::{NodeRow, overview, status};
 use super::apply::Resources;
 use crate::context::Contexts;
+use crate::dev::advertise;
 use crate::dev::cluster::{DevCluster, DevLock, DevNode};
 use crate::dev::layout::{self, NODES_MAX};
 use crate::dev::process::ProcessState;
@@ -14,10 +16,12 @@ use clap::{Args, Subcommand};
 use nix::sys::signal::Signal;
 use quorate_client::ClusterView;
 use serde::Serialize;
+use std::fs;
 use std::path::PathBuf;
 
 mod demo;
 mod foreground;
+mod node_table;
 mod tour;
 
 /// Name of the context that `quorate dev` creates and selects.
@@ -51,6 +55,10 @@ struct Start {
     /// Listen on the first free ports from this one upwards, three for each node
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..))]
     first_port: Option<u16>,
+    /// Addresses of your proxy, one for each node in the order of their ids. Clients then connect only through the
+    /// proxy, while the nodes and `quorate dev` itself don't need it
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = advertise::parse_address)]
+    advertise: Vec<String>,
     /// Enforce access control and use TLS, as in production. Your commands get the administrator's key automatically
     #[arg(long)]
     secure: bool,
@@ -73,7 +81,11 @@ enum DevCommand {
     /// Show the server processes with their addresses and log files
     Status,
     /// Add a node to the cluster
-    Join,
+    Join {
+        /// Addresses of your proxy, one for each node in the order of their ids. The last is for the new node
+        #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = advertise::parse_address)]
+        advertise: Vec<String>,
+    },
     /// Stop the cluster
     Stop,
     /// Kill nodes with SIGKILL, to simulate a crash
@@ -83,7 +95,14 @@ enum DevCommand {
     /// Resume paused nodes
     Resume(Choice),
     /// Restart nodes, also killed ones, with their data
-    Restart(Choice),
+    Restart {
+        #[command(flatten)]
+        choice: Choice,
+        /// Addresses of your proxy, one for each node in the order of their ids. Only those of the restarted nodes may
+        /// change [default: as before]
+        #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = advertise::parse_address)]
+        advertise: Vec<String>,
+    },
     /// Run the shop of --demo on the running cluster, until Ctrl-C
     Demo,
 }
@@ -121,20 +140,6 @@ impl std::str::FromStr for Target {
     }
 }
 
-/// A node, as printed by `status` and `--detach`.
-#[derive(Debug, Serialize)]
-struct NodeRow {
-    node_id: u64,
-    state: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pid: Option<i32>,
-    client: String,
-    peer: String,
-    metrics: String,
-    config: PathBuf,
-    log: PathBuf,
-}
-
 #[derive(Serialize)]
 struct ClusterRow {
     #[serde(rename = "folder")]
@@ -159,12 +164,12 @@ impl Dev {
             None => foreground::run(&self.start, output).await,
             Some(DevCommand::Status) => status(output),
             Some(DevCommand::Demo) => foreground::watch_with_demo(&DevCluster::running()?, true).await,
-            Some(DevCommand::Join) => join(output).await,
+            Some(DevCommand::Join { advertise }) => join(advertise, output).await,
             Some(DevCommand::Stop) => stop(output).await,
             Some(DevCommand::Kill(choice)) => choice.signal(Signal::SIGKILL, "killed", output).await,
             Some(DevCommand::Pause(choice)) => choice.signal(Signal::SIGSTOP, "paused", output).await,
             Some(DevCommand::Resume(choice)) => choice.signal(Signal::SIGCONT, "resumed", output).await,
-            Some(DevCommand::Restart(choice)) => choice.restart(output).await,
+            Some(DevCommand::Restart { choice, advertise }) => choice.restart(advertise, output).await,
         }
     }
 }
@@ -183,7 +188,7 @@ impl Start {
         }
         let row = ClusterRow {
             directory: cluster.directory.clone(),
-            servers: cluster.client_addresses(),
+            servers: cluster.public_addresses(),
             nodes: cluster.nodes.iter().map(NodeRow::of).collect(),
         };
         output.lines(&row, || split_lines(&format!("{}\n\n`quorate dev stop` stops it", overview(&cluster))))
@@ -207,9 +212,13 @@ impl Start {
             cluster.forget()?;
         }
         let directory = self.directory()?;
-        let layouts = layout::lay_out(&directory, self.nodes, self.encrypted, self.first_port)?;
-        let nodes = layouts.into_iter().map(DevNode::new).collect();
-        let cluster = DevCluster { directory, ephemeral: self.ephemeral, previous_context, nodes, demo: None };
+        let layouts = layout::lay_out(&directory, self.nodes, self.encrypted, self.first_port, &self.advertise);
+        if layouts.is_err() && self.ephemeral {
+            _ = fs::remove_dir_all(&directory);
+        }
+        let nodes = layouts?.into_iter().map(DevNode::new).collect();
+        let mut cluster = DevCluster { directory, ephemeral: self.ephemeral, previous_context, nodes, demo: None };
+        cluster.advertise(&self.advertise);
         cluster.save()?;
         Ok(cluster)
     }
@@ -239,7 +248,7 @@ async fn serve(cluster: &mut DevCluster, close: bool, resources: Option<&Resourc
         secure::close(cluster).await.map_err(|failure| failure.during("closing the cluster"))?;
     }
     if let Some(resources) = resources {
-        let client = readiness::client_of(&cluster.directory, cluster.client_addresses()).build()?;
+        let client = readiness::client_of(cluster).build()?;
         resources.apply_quietly(&client).await.map_err(|failure| failure.during("--resources"))?;
     }
     let mut contexts = Contexts::load()?;
@@ -263,24 +272,32 @@ async fn end_keeping_directory(cluster: &DevCluster) -> Result<(), Failure> {
     cluster.forget()
 }
 
-fn status(output: Output) -> Result<(), Failure> {
-    let cluster = DevCluster::running()?;
-    let rows: Vec<NodeRow> = cluster.nodes.iter().map(NodeRow::of).collect();
-    output.list(&NodeRow::HEADER, &rows, NodeRow::cells)
+/// Stores the addresses of the nodes in the context, after they have changed.
+fn update_context(cluster: &DevCluster) -> Result<(), Failure> {
+    let mut contexts = Contexts::load()?;
+    secure::remember(cluster, CONTEXT, &mut contexts);
+    contexts.save()
 }
 
-async fn join(output: Output) -> Result<(), Failure> {
+async fn join(advertised: &[String], output: Output) -> Result<(), Failure> {
     let _lock = DevLock::take()?;
     let mut cluster = DevCluster::running()?;
+    if advertised.is_empty() && cluster.nodes.iter().any(|node| node.advertised.is_some()) {
+        return Err(Failure::usage("the nodes advertise a proxy, and clients would reach the new node without it")
+            .advise(format!("add --advertise {},HOST:PORT", cluster.public_addresses().join(","))));
+    }
+    advertise::check_list(advertised, cluster.nodes.len() + 1)?;
+    advertise::check_change(advertised, &cluster.nodes, &[])?;
+
     let others: Vec<String> = cluster.nodes.iter().map(|node| node.peer.clone()).collect();
-    let layout = layout::add(&cluster.directory, &others, secure::invitation(&cluster).await?)?;
+    let layout = layout::add(&cluster.directory, &others, secure::invitation(&cluster).await?, advertised)?;
     let id = layout.id;
     cluster.nodes.push(DevNode::new(layout));
+    cluster.advertise(advertised);
     cluster.start(id)?;
     readiness::wait(&cluster, &[id], Ready::Serves).await?;
-    let mut contexts = Contexts::load()?;
-    secure::remember(&cluster, CONTEXT, &mut contexts);
-    contexts.save()?;
+
+    update_context(&cluster)?;
     let row = NodeRow::of(cluster.node(id)?);
     output.result(&row, || format!("node {id} has joined; `quorate node ls` shows what it gets"))
 }
@@ -328,11 +345,18 @@ impl Choice {
         Ok(())
     }
 
-    async fn restart(&self, output: Output) -> Result<(), Failure> {
+    async fn restart(&self, advertised: &[String], output: Output) -> Result<(), Failure> {
         let _lock = DevLock::take()?;
         let mut cluster = DevCluster::running()?;
         cluster.retire_removed()?;
         let chosen = self.nodes(&cluster).await?;
+        if !advertised.is_empty() {
+            advertise::check_list(advertised, cluster.nodes.len())?;
+            advertise::check_change(advertised, &cluster.nodes, &chosen)?;
+            cluster.advertise(advertised);
+            update_context(&cluster)?;
+        }
+
         for id in &chosen {
             cluster.node(*id)?.ask_to_stop()?;
         }
@@ -358,7 +382,7 @@ impl Choice {
             Target::Node(id) => Ok(vec![cluster.node(id)?.id]),
             Target::All => Ok(cluster.nodes.iter().map(|node| node.id).collect()),
             Target::Leader => {
-                let client = readiness::client_of(&cluster.directory, cluster.client_addresses()).build()?;
+                let client = readiness::client_of(cluster).build()?;
                 let view = client.cluster().get().await?;
                 let leader = match &self.topic {
                     Some(topic) => leader_of(&view, topic, self.partition)?,
@@ -392,56 +416,6 @@ fn busiest_leader(view: &ClusterView) -> Option<u64> {
     let rank = |node| (count(node), view.metadata_leader == Some(node), std::cmp::Reverse(node));
     let leads_something = |node: &_| count(*node) > 0 || view.metadata_leader == Some(*node);
     view.nodes.keys().copied().filter(leads_something).max_by_key(|node| rank(*node)).map(|node| node.get())
-}
-
-impl NodeRow {
-    const HEADER: [&'static str; 6] = ["node", "state", "pid", "client", "metrics", "log"];
-
-    fn of(node: &DevNode) -> NodeRow {
-        let state = match node.state() {
-            ProcessState::Running => "running",
-            ProcessState::Paused => "paused",
-            ProcessState::Gone => "stopped",
-        };
-        NodeRow {
-            node_id: node.id,
-            state,
-            pid: node.pid(),
-            client: node.client.clone(),
-            peer: node.peer.clone(),
-            metrics: node.metrics.clone(),
-            config: node.config(),
-            log: node.log(),
-        }
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let pid = self.pid.map_or_else(|| "–".to_owned(), |pid| pid.to_string());
-        let metrics = format!("http://{}/metrics", self.metrics);
-        vec![
-            self.node_id.to_string(),
-            self.state.to_owned(),
-            pid,
-            self.client.clone(),
-            metrics,
-            self.log.display().to_string(),
-        ]
-    }
-}
-
-/// The nodes, and how Kafka clients connect to them.
-fn overview(cluster: &DevCluster) -> String {
-    let nodes = crate::output::table(&NodeRow::HEADER, cluster.nodes.iter().map(|node| NodeRow::of(node).cells()));
-    let servers = cluster.client_addresses().join(",");
-    let login = secure::key_file(&cluster.directory).map(|key| {
-        let ca_file = secure::ca_file(&cluster.directory);
-        format!("\n  SASL_SSL with PLAIN: trust {}; the password is in {}", ca_file.display(), key.display())
-    });
-    let first = servers.split(',').next().unwrap_or_default();
-    format!(
-        "{nodes}\n\nWeb console: http://{first}/\nKafka clients: bootstrap.servers={servers}{}",
-        login.unwrap_or_default()
-    )
 }
 
 #[cfg(test)]

@@ -37,7 +37,10 @@ pub(crate) struct DevCluster {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct DevNode {
     pub(crate) id: u64,
+    /// The address on which the node listens for clients.
     pub(crate) client: String,
+    /// The address that the node tells clients in place of `client`, from `--advertise`.
+    pub(crate) advertised: Option<String>,
     pub(crate) peer: String,
     pub(crate) metrics: String,
     #[serde(rename = "folder")]
@@ -93,6 +96,18 @@ impl DevCluster {
 
     pub(crate) fn client_addresses(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.client.clone()).collect()
+    }
+
+    /// The addresses for the user's clients, which are the proxy's with `--advertise`.
+    pub(crate) fn public_addresses(&self) -> Vec<String> {
+        self.nodes.iter().map(|node| node.public_address().to_owned()).collect()
+    }
+
+    /// Sets the addresses that the nodes advertise from their next start. An empty list changes nothing.
+    pub(crate) fn advertise(&mut self, addresses: &[String]) {
+        for (node, address) in self.nodes.iter_mut().zip(addresses) {
+            node.advertised = (*address != node.client).then(|| address.clone());
+        }
     }
 
     pub(crate) fn any_process(&self) -> bool {
@@ -173,7 +188,12 @@ impl DevCluster {
 impl DevNode {
     pub(crate) fn new(layout: NodeLayout) -> DevNode {
         let NodeLayout { id, directory, client, peer, metrics } = layout;
-        DevNode { id, client, peer, metrics, directory, process: None }
+        DevNode { id, client, advertised: None, peer, metrics, directory, process: None }
+    }
+
+    /// The node's address in the cluster map.
+    pub(crate) fn public_address(&self) -> &str {
+        self.advertised.as_deref().unwrap_or(&self.client)
     }
 
     pub(crate) fn pid(&self) -> Option<i32> {
@@ -252,6 +272,9 @@ impl DevNode {
             let log = File::options().create(true).append(true).open(self.log())?;
             let mut command = Command::new(env::current_exe()?);
             command.arg("server").arg("--config").arg(self.config());
+            if let Some(address) = &self.advertised {
+                command.arg("--set").arg(format!("node.client_address={address}"));
+            }
             // `QUORATE_*` variables are meant for the command line or for one node, and must not reach all nodes.
             let ours =
                 env::vars_os().map(|(name, _)| name).filter(|name| name.to_string_lossy().starts_with("QUORATE_"));

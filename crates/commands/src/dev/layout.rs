@@ -11,6 +11,7 @@
 //! DIR/master.key           if it exists, it encrypts the data of all nodes
 //! ```
 
+use super::advertise;
 use crate::commands::master_key;
 use crate::directories;
 use crate::failure::Failure;
@@ -60,9 +61,11 @@ pub(crate) fn lay_out(
     nodes: Option<u64>,
     encrypted: bool,
     first_port: Option<u16>,
+    advertised: &[String],
 ) -> Result<Vec<NodeLayout>, Failure> {
     let ids = numbers(directory, nodes)?;
-    let ports = choose_ports(directory, &ids, first_port)?;
+    advertise::check_list(advertised, ids.len())?;
+    let ports = choose_ports(directory, &ids, first_port, &advertise::local_ports(advertised))?;
     if encrypted && !directory.join(MASTER_KEY).exists() {
         fs::create_dir_all(directory)?;
         master_key::create(&directory.join(MASTER_KEY))?;
@@ -87,10 +90,16 @@ pub(crate) fn lay_out(
 }
 
 /// Configures an additional node that joins the others, with an invitation if the cluster needs one.
-pub(crate) fn add(directory: &Path, others: &[String], invitation: Option<String>) -> Result<NodeLayout, Failure> {
+pub(crate) fn add(
+    directory: &Path,
+    others: &[String],
+    invitation: Option<String>,
+    advertised: &[String],
+) -> Result<NodeLayout, Failure> {
     let id = (1..=NODES_MAX).find(|id| !node_directory(directory, *id).is_dir());
     let id = id.ok_or_else(|| Failure::new(format!("a development cluster has at most {NODES_MAX} nodes")))?;
-    let ports = joining_ports(directory).map_err(|error| Failure::new(format!("no free ports: {error}")))?;
+    let reserved = advertise::local_ports(advertised);
+    let ports = joining_ports(directory, &reserved).map_err(|error| Failure::new(format!("no free ports: {error}")))?;
     let address = |port: u16| format!("127.0.0.1:{port}");
     let (client, peer, metrics) = (address(ports[0]), address(ports[1]), address(ports[2]));
     let layout = NodeLayout { id, directory: node_directory(directory, id), client, peer, metrics };
@@ -190,16 +199,18 @@ fn configuration(node: &NodeLayout, others: &str) -> String {
 }
 
 /// Chooses three ports for each node: from `first_port` upwards, else those of the last start, else random ones.
-fn choose_ports(directory: &Path, ids: &[u64], first_port: Option<u16>) -> Result<Vec<u16>, Failure> {
+/// None of them is among `reserved`.
+fn choose_ports(directory: &Path, ids: &[u64], first_port: Option<u16>, reserved: &[u16]) -> Result<Vec<u16>, Failure> {
     let count = ids.len() * 3;
     if let Some(first) = first_port {
-        return first_free(count, first..=u16::MAX).map_err(|_| {
+        return first_free(count, first..=u16::MAX, reserved).map_err(|_| {
             Failure::new(format!("--first-port {first}: fewer than {count} ports are free up to {}", u16::MAX))
                 .advise("choose a lower port")
         });
     }
     let first = directories::dev_data().is_ok_and(|usual| usual == directory).then_some(FIRST_CLIENT_PORT);
-    previous_ports(directory, ids).map_or_else(|| free_ports(count, first), Ok).map_err(|error| {
+    let previous = previous_ports(directory, ids).filter(|ports| ports.iter().all(|port| !reserved.contains(port)));
+    previous.map_or_else(|| free_ports(count, first, reserved), Ok).map_err(|error| {
         Failure::new(format!("no free ports from {} to {}: {error}", PORTS.start, PORTS.end))
             .advise("stop programs that listen on these ports")
     })
@@ -221,21 +232,22 @@ fn configured_ports(directory: &Path, id: u64) -> Option<Vec<u16>> {
 }
 
 /// Chooses the ports that follow those of the last node. A killed node's ports are free, but it needs them again.
-fn joining_ports(directory: &Path) -> io::Result<Vec<u16>> {
+fn joining_ports(directory: &Path, reserved: &[u16]) -> io::Result<Vec<u16>> {
     let ids = (1..=NODES_MAX).filter(|id| !node_directory(directory, *id).join(REMOVED).exists());
     let configured: Vec<u16> = ids.filter_map(|id| configured_ports(directory, id)).flatten().collect();
     let last = configured.last().copied().unwrap_or(PORTS.start);
-    first_free(3, (last..=u16::MAX).chain(PORTS).filter(|port| !configured.contains(port)))
+    first_free(3, (last..=u16::MAX).chain(PORTS).filter(|port| !configured.contains(port)), reserved)
 }
 
 /// Finds `count` free ports, beginning with `first` if it is free.
-fn free_ports(count: usize, first: Option<u16>) -> io::Result<Vec<u16>> {
+fn free_ports(count: usize, first: Option<u16>, reserved: &[u16]) -> io::Result<Vec<u16>> {
     let start = fastrand::u16(PORTS);
-    first_free(count, first.into_iter().chain(start..PORTS.end).chain(PORTS.start..start))
+    first_free(count, first.into_iter().chain(start..PORTS.end).chain(PORTS.start..start), reserved)
 }
 
 /// Returns the first `count` free ports among `candidates`. All stay bound until the last is found.
-fn first_free(count: usize, candidates: impl Iterator<Item = u16>) -> io::Result<Vec<u16>> {
+fn first_free(count: usize, candidates: impl Iterator<Item = u16>, reserved: &[u16]) -> io::Result<Vec<u16>> {
+    let candidates = candidates.filter(|port| !reserved.contains(port));
     let listeners: Vec<TcpListener> =
         candidates.filter_map(|port| TcpListener::bind(("127.0.0.1", port)).ok()).take(count).collect();
     if listeners.len() < count {
@@ -250,7 +262,7 @@ mod tests {
 
     #[test]
     fn ports_are_distinct_and_below_the_ephemeral_range() {
-        let mut ports = free_ports(9, None).expect("nine ports are free");
+        let mut ports = free_ports(9, None, &[]).expect("nine ports are free");
         assert!(ports.iter().all(|port| PORTS.contains(port)), "{ports:?}");
         ports.sort_unstable();
         ports.dedup();
@@ -261,9 +273,9 @@ mod tests {
     fn a_preferred_port_is_used_only_if_it_is_free() {
         let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let port = taken.local_addr().expect("its address").port();
-        assert!(!free_ports(3, Some(port)).expect("three ports are free").contains(&port));
+        assert!(!free_ports(3, Some(port), &[]).expect("three ports are free").contains(&port));
         drop(taken);
-        assert_eq!(free_ports(3, Some(port)).expect("three ports are free").first(), Some(&port));
+        assert_eq!(free_ports(3, Some(port), &[]).expect("three ports are free").first(), Some(&port));
     }
 
     #[test]
@@ -271,18 +283,18 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let port = taken.local_addr().expect("its address").port();
-        let ports = choose_ports(directory.path(), &[1, 2], Some(port)).expect("six ports are free");
+        let ports = choose_ports(directory.path(), &[1, 2], Some(port), &[]).expect("six ports are free");
         assert!(ports.len() == 6 && ports.is_sorted() && ports[0] > port, "{ports:?} from {port}");
-        assert!(choose_ports(directory.path(), &[1, 2], Some(u16::MAX - 2)).is_err());
+        assert!(choose_ports(directory.path(), &[1, 2], Some(u16::MAX - 2), &[]).is_err());
     }
 
     #[test]
     fn a_joining_node_gets_the_next_ports_although_the_others_are_stopped() {
         let directory = tempfile::tempdir().expect("a directory");
         // Below the range of random ports.
-        lay_out(directory.path(), Some(2), false, Some(15_000)).expect("laid out");
+        lay_out(directory.path(), Some(2), false, Some(15_000), &[]).expect("laid out");
         for id in 3..=4 {
-            add(directory.path(), &[], None).expect("one more");
+            add(directory.path(), &[], None, &[]).expect("one more");
             let ports: Vec<u16> =
                 (1..=id).flat_map(|id| configured_ports(directory.path(), id).expect("read")).collect();
             assert!(ports.is_sorted_by(|a, b| a < b) && ports.iter().all(|port| *port < PORTS.start), "{ports:?}");
@@ -290,16 +302,29 @@ mod tests {
     }
 
     #[test]
+    fn nodes_leave_the_ports_of_a_proxy_free_that_starts_later() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let first = lay_out(directory.path(), Some(1), false, None, &[]).expect("laid out").remove(0);
+
+        let advertised = [first.client];
+        let port = advertise::local_ports(&advertised)[0];
+        for first_port in [None, Some(port)] {
+            lay_out(directory.path(), None, false, first_port, &advertised).expect("laid out");
+            assert!(!configured_ports(directory.path(), 1).expect("read").contains(&port));
+        }
+    }
+
+    #[test]
     fn a_start_without_free_ports_leaves_the_directory_usable() {
         let directory = tempfile::tempdir().expect("a directory");
-        assert!(lay_out(directory.path(), Some(3), true, Some(u16::MAX)).is_err());
-        lay_out(directory.path(), Some(3), true, None).expect("laid out");
+        assert!(lay_out(directory.path(), Some(3), true, Some(u16::MAX), &[]).is_err());
+        lay_out(directory.path(), Some(3), true, None, &[]).expect("laid out");
     }
 
     #[test]
     fn each_node_gets_a_configuration_with_all_voters() {
         let directory = tempfile::tempdir().expect("a directory");
-        let nodes = lay_out(directory.path(), Some(3), false, None).expect("laid out");
+        let nodes = lay_out(directory.path(), Some(3), false, None, &[]).expect("laid out");
         let text = fs::read_to_string(directory.path().join("node-2/config.toml")).expect("written");
         let config: toml::Table = text.parse().expect("well-formed");
         assert_eq!(config["node"]["id"].as_integer(), Some(2));
@@ -311,33 +336,33 @@ mod tests {
     fn a_restarted_dev_cluster_reuses_its_ports_unless_one_is_in_use() {
         let directory = tempfile::tempdir().expect("a directory");
         let addresses = |nodes: Vec<NodeLayout>| nodes.into_iter().map(|node| node.peer).collect::<Vec<_>>();
-        let first = addresses(lay_out(directory.path(), Some(3), false, None).expect("laid out"));
-        assert_eq!(addresses(lay_out(directory.path(), None, false, None).expect("laid out")), first);
+        let first = addresses(lay_out(directory.path(), Some(3), false, None, &[]).expect("laid out"));
+        assert_eq!(addresses(lay_out(directory.path(), None, false, None, &[]).expect("laid out")), first);
 
         let _taken = TcpListener::bind(&first[1]).expect("it is free");
-        let third = addresses(lay_out(directory.path(), None, false, None).expect("laid out"));
+        let third = addresses(lay_out(directory.path(), None, false, None, &[]).expect("laid out"));
         assert!(!third.contains(&first[1]), "{third:?}");
     }
 
     #[test]
     fn dev_refuses_a_directory_with_another_cluster_size_or_unrelated_files() {
         let directory = tempfile::tempdir().expect("a directory");
-        lay_out(directory.path(), Some(5), false, None).expect("laid out");
+        lay_out(directory.path(), Some(5), false, None, &[]).expect("laid out");
         assert_eq!(numbers(directory.path(), None).expect("known"), [1, 2, 3, 4, 5]);
         assert!(numbers(directory.path(), Some(3)).is_err());
         retire(&node_directory(directory.path(), 4)).expect("noted");
         assert_eq!(numbers(directory.path(), None).expect("known"), [1, 2, 3, 5]);
-        assert_eq!(add(directory.path(), &[], None).expect("one more").id, 6, "numbers aren't used again");
+        assert_eq!(add(directory.path(), &[], None, &[]).expect("one more").id, 6, "numbers aren't used again");
 
         let foreign = tempfile::tempdir().expect("a directory");
         fs::write(foreign.path().join("thesis.txt"), "words").expect("written");
-        assert!(lay_out(foreign.path(), Some(3), false, None).is_err());
+        assert!(lay_out(foreign.path(), Some(3), false, None, &[]).is_err());
     }
 
     #[test]
     fn an_even_number_of_nodes_gets_an_odd_number_of_voters() {
         let directory = tempfile::tempdir().expect("a directory");
-        lay_out(directory.path(), Some(4), false, None).expect("laid out");
+        lay_out(directory.path(), Some(4), false, None, &[]).expect("laid out");
         let text = fs::read_to_string(directory.path().join("node-4/config.toml")).expect("written");
         assert_eq!(text.matches("=127.0.0.1:").count(), 3, "{text}");
     }

@@ -1,11 +1,12 @@
 //! Waits until the nodes of a development cluster are ready, asking each at its own address.
 
+use super::advertise;
 use super::cluster::{DevCluster, DevNode};
 use super::process::ProcessState;
 use super::secure;
 use crate::failure::Failure;
 use quorate_client::{Cause, Client, ClientBuilder, ClusterView, HealthStatus, Reason, RetrySettings};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -53,7 +54,7 @@ pub(crate) async fn wait(cluster: &DevCluster, nodes: &[u64], ready: Ready) -> R
 /// Asks the node whether it is ready.
 async fn is_ready(cluster: &DevCluster, node: &DevNode, ready: Ready) -> Result<bool, Failure> {
     let once = RetrySettings { total: REQUEST_TIMEOUT, attempt: REQUEST_TIMEOUT, ..RetrySettings::default() };
-    let client = client_of(&cluster.directory, [&node.client]).retry(once).build()?;
+    let client = client_of(cluster).servers([&node.client]).retry(once).build()?;
     let view = match timeout(REQUEST_TIMEOUT, client.cluster().get()).await {
         Ok(Ok(view)) => view,
         // An authentication error shows that the node serves; a closed cluster reveals no more without a key.
@@ -70,11 +71,16 @@ async fn is_ready(cluster: &DevCluster, node: &DevNode, ready: Ready) -> Result<
         })
 }
 
-/// Prepares a client with the key in the cluster's directory, or else the one in `QUORATE_KEY_FILE`.
-pub(crate) fn client_of(directory: &Path, servers: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder {
-    let builder = Client::builder().servers(servers);
+/// Prepares a client with the key in the cluster's directory, or else the one in `QUORATE_KEY_FILE`. It connects to the
+/// nodes directly, even if they advertise a proxy.
+pub(crate) fn client_of(cluster: &DevCluster) -> ClientBuilder {
+    let mut builder = Client::builder().servers(cluster.client_addresses());
+    if let Some(connector) = advertise::direct_connector(&cluster.nodes) {
+        builder = builder.connector(connector);
+    }
+
     let named = || std::env::var_os("QUORATE_KEY_FILE").filter(|file| !file.is_empty()).map(PathBuf::from);
-    match secure::key_file(directory).or_else(named) {
+    match secure::key_file(&cluster.directory).or_else(named) {
         Some(file) => builder.api_key_file(file),
         None => builder,
     }
@@ -82,11 +88,15 @@ pub(crate) fn client_of(directory: &Path, servers: impl IntoIterator<Item = impl
 
 async fn serves(client: &Client, node: &DevNode) -> bool {
     let nodes = client.cluster().health(REQUEST_TIMEOUT).await.unwrap_or_default();
-    nodes.iter().any(|health| health.node_id == node.id && matches!(health.status, HealthStatus::Ready))
+    nodes.iter().any(|health| {
+        // After a restart, the map may still have the address that the node advertised before.
+        let is_current = node.advertised.as_ref().is_none_or(|address| *address == health.address);
+        health.node_id == node.id && is_current && matches!(health.status, HealthStatus::Ready)
+    })
 }
 
 fn sees(view: &ClusterView, node: &DevNode) -> bool {
-    view.nodes.iter().any(|(id, seen)| id.get() == node.id && seen.reachable && seen.address == node.client)
+    view.nodes.iter().any(|(id, seen)| id.get() == node.id && seen.reachable && seen.address == node.public_address())
 }
 
 fn explained(node: &DevNode, what: &str) -> Failure {

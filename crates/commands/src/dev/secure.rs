@@ -28,7 +28,7 @@ pub(crate) fn key_file(directory: &Path) -> Option<PathBuf> {
 pub(crate) async fn close(cluster: &DevCluster) -> Result<(), Failure> {
     let client = || {
         let retry = RetrySettings { total: TIMEOUT, ..RetrySettings::default() };
-        client_of(&cluster.directory, cluster.client_addresses()).retry(retry).build()
+        client_of(cluster).retry(retry).build()
     };
     if key_file(&cluster.directory).is_none() {
         let access = client()?.access();
@@ -62,7 +62,7 @@ pub(crate) async fn close(cluster: &DevCluster) -> Result<(), Failure> {
 
 /// Stores the cluster's addresses as a context, with its CA and key if it has them.
 pub(crate) fn remember(cluster: &DevCluster, name: &str, contexts: &mut Contexts) {
-    contexts.contexts.insert(name.to_owned(), Context { servers: cluster.client_addresses() });
+    contexts.contexts.insert(name.to_owned(), Context { servers: cluster.public_addresses() });
     contexts.tls.remove(name);
     contexts.keys.remove(name);
     if let Some(key) = key_file(&cluster.directory) {
@@ -76,7 +76,7 @@ pub(crate) fn remember(cluster: &DevCluster, name: &str, contexts: &mut Contexts
 
 /// Creates an invitation for a new node, if the cluster requires one.
 pub(crate) async fn invitation(cluster: &DevCluster) -> Result<Option<String>, Failure> {
-    let client = client_of(&cluster.directory, cluster.client_addresses()).build()?;
+    let client = client_of(cluster).build()?;
     match client.access().invite(INVITATION_TIME).await {
         Err(error) if error.is(Reason::InvitationNotNeeded) => Ok(None),
         invitation => Ok(Some(invitation?)),

@@ -73,8 +73,8 @@ impl Order {
 
 /// Runs the shop until the future is dropped.
 pub(super) async fn run(cluster: &DevCluster) -> Result<(), Failure> {
-    let servers = cluster.client_addresses();
-    let client = client_of(&cluster.directory, &servers).build()?;
+    let servers = cluster.public_addresses();
+    let client = client_of(cluster).build()?;
     create_resources(&client).await?;
     if let Err(error) = create_stock(&client).await {
         notice!("the demo shop has no stock: {error}");

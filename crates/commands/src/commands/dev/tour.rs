@@ -37,8 +37,8 @@ pub(super) async fn take(cluster: &DevCluster, output: Output) -> Result<(), Fai
 }
 
 async fn greet(cluster: &DevCluster) -> Result<Tour, Failure> {
-    let servers = cluster.client_addresses();
-    let client = client_of(&cluster.directory, &servers).build()?;
+    let servers = cluster.public_addresses();
+    let client = client_of(cluster).build()?;
     match client.topics().create(TopicSpec::named(TOPIC)).await {
         // The topic exists if the data was kept from an earlier run.
         Err(error) if !error.is(Reason::TopicExists) => return Err(error.into()),
