@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -85,4 +86,22 @@ fn a_wrong_list_of_advertised_addresses_is_refused_before_a_node_starts() {
     start("127.0.0.1:1,127.0.0.1:1").fails(2, &["127.0.0.1:1 twice"]);
     start("127.0.0.1:1,127.0.0.1").fails(2, &["--advertise", "HOST:PORT"]);
     user.run(&["dev", "status"]).fails(1, &["no development cluster"]);
+}
+
+#[test]
+fn commands_for_the_running_cluster_accept_its_data_directory_and_no_other() {
+    let cluster = Cluster::start(1);
+    let directory = cluster.node(1).config.ancestors().nth(2).unwrap();
+    let with_data = |command: &str, data: &Path| cluster.line(&format!("dev {command} --data {}", data.display()));
+    for command in ["status", "kill 1", "join", "demo", "stop"] {
+        with_data(command, cluster.user().home()).fails(1, &["no development cluster is running in"]);
+    }
+    assert_eq!(status_column(&cluster, "state"), ["running"]);
+
+    let relative = Path::new("..").join(directory.file_name().unwrap());
+    with_data("status", &relative).ok();
+    for command in ["pause 1", "resume 1", "kill 1", "restart 1", "stop"] {
+        with_data(command, directory).ok();
+    }
+    cluster.line("dev --ephemeral --data kept").fails(2, &["--ephemeral", "--data"]);
 }

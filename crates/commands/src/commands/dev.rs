@@ -46,11 +46,12 @@ struct Start {
     /// Number of nodes [default: 3, or as many as the data directory has]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=NODES_MAX))]
     nodes: Option<u64>,
-    /// Directory for the data [default: `quorate/dev` in the user's data directory]
-    #[arg(long, value_name = "DIR", conflicts_with = "ephemeral")]
+    /// Directory for the data. A command for the running cluster fails if that has another directory [default:
+    /// `quorate/dev` in the user's data directory, or that of the running cluster]
+    #[arg(long, value_name = "DIR", global = true)]
     data: Option<PathBuf>,
     /// Use a temporary directory, and delete it when the cluster stops
-    #[arg(long)]
+    #[arg(long, conflicts_with = "data")]
     ephemeral: bool,
     /// Listen on the first free ports from this one upwards, three for each node
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..))]
@@ -159,6 +160,12 @@ struct ActionRow {
 
 impl Dev {
     pub(crate) async fn run(&self, output: Output) -> Result<(), Failure> {
+        if self.command.is_some()
+            && let Some(directory) = &self.start.data
+        {
+            DevCluster::running()?.check_directory(directory)?;
+        }
+
         match &self.command {
             None if self.start.detach => self.start.detached(output).await,
             None => foreground::run(&self.start, output).await,

@@ -90,6 +90,17 @@ impl DevCluster {
         directories::replace_file(&directories::dev_state_file()?, &text)
     }
 
+    /// Fails unless `--data` names this cluster's directory, so that a command never acts on another cluster.
+    pub(crate) fn check_directory(&self, given: &Path) -> Result<(), Failure> {
+        // The directory may have been deleted while its nodes run.
+        let resolve = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path));
+        if resolve(given)? == resolve(&self.directory)? {
+            return Ok(());
+        }
+        Err(Failure::new(format!("no development cluster is running in {}", given.display()))
+            .advise(format!("the running one is in {}; omit --data to use it", self.directory.display())))
+    }
+
     pub(crate) fn node(&self, id: u64) -> Result<&DevNode, Failure> {
         self.position(id).map(|position| &self.nodes[position])
     }
