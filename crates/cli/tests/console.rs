@@ -165,7 +165,7 @@ fn the_demo_has_traffic_dead_letters_and_a_stuck_saga_that_can_be_skipped() {
     let _slot = Cluster::start(1);
     let user = User::new();
     let mut demo = Running(user.command(&["dev", "--nodes", "1", "--ephemeral", "--demo"]).spawn().unwrap());
-    let saga = || user.run(&["saga", "get", "shop", "checkout-1", "-o", "json"]);
+    let saga = || user.run(&["saga", "get", "demo", "checkout-1", "-o", "json"]);
     let address = eventually("the cluster runs", || {
         let nodes = user.run(&["dev", "status", "-o", "json"]).objects();
         Some(nodes.first()?["client"].as_str()?.to_owned())
@@ -174,7 +174,7 @@ fn the_demo_has_traffic_dead_letters_and_a_stuck_saga_that_can_be_skipped() {
         (user.run(&["--server", &address, "topic", "get", "hello"]).code == Some(0)).then_some(())
     });
     let browser = Browser::open(&address, "");
-    browser.wait_until(r#"document.querySelector('.finding a[href$="/dead-letters/orders.dead"]')"#);
+    browser.wait_until(r#"document.querySelector('.finding a[href$="/dead-letters/demo.orders.dead"]')"#);
     browser.wait_until("/^[1-9]/.test(document.querySelector('.series b').textContent)");
     // The history comes from the node, so a new page has it with its first request.
     browser.reload();
@@ -182,8 +182,8 @@ fn the_demo_has_traffic_dead_letters_and_a_stuck_saga_that_can_be_skipped() {
     browser.wait_until("performance.getEntriesByType('resource').some((it) => it.name.endsWith('period=3600s'))");
     browser.wait_until("/p99 \\d/.test(document.querySelector('.charts').textContent)");
     browser.visit("schemas");
-    browser.wait_for_column(3, &["shop.stock"]);
-    browser.press("shop.stock");
+    browser.wait_for_column(3, &["demo.stock"]);
+    browser.press("demo.stock");
     browser.wait_for_column(1, &["espresso beans", "filter paper", "green tea", "grinder", "teapot"]);
     browser.visit("schedules");
     browser.wait_for_column(4, &["30 2 * * * in Europe/Berlin", "every 30s"]);

@@ -105,3 +105,26 @@ fn commands_for_the_running_cluster_accept_its_data_directory_and_no_other() {
     }
     cluster.line("dev --ephemeral --data kept").fails(2, &["--ephemeral", "--data"]);
 }
+
+#[test]
+fn the_demo_runs_beside_the_users_names_and_leaves_their_messages_alone() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create orders --partitions 1").ok();
+    cluster.line("subscription create billing --topic orders").ok();
+    cluster.line("pub orders mine").ok();
+
+    let demo = cluster.background("dev demo", "demo.log");
+    eventually("the shop bills its orders", || {
+        let payments = cluster.line("read demo.payments --from earliest --count 1 --exit -o raw");
+        (!payments.out.is_empty()).then_some(())
+    });
+    drop(demo);
+
+    assert_eq!(cluster.line("read orders --from earliest --exit -o raw").ok().text(), "mine\n");
+    assert_eq!(cluster.line("sub billing --count 1 -o raw").ok().text(), "mine\n");
+    for (kind, own) in [("topic", "orders"), ("subscription", "billing")] {
+        let rows = cluster.line(&format!("{kind} ls -o json")).ok().objects();
+        let names = rows.iter().map(|row| row["name"].as_str().unwrap());
+        assert_eq!(Vec::from_iter(names.filter(|name| !name.starts_with("demo.") && !name.starts_with('_'))), [own]);
+    }
+}

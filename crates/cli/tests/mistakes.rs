@@ -81,10 +81,10 @@ quorate group seek reports --topic mails --to earliest; quorate topic list; quor
 #[test]
 fn a_detached_demo_runs_and_its_stuck_saga_is_found_until_it_is_skipped() {
     let cluster = Cluster::start_with(1, &["--demo"]);
-    let is_found = || cluster.line("diagnose transactions --watch 0s").text().contains("saga ls shop --stuck");
+    let is_found = || cluster.line("diagnose transactions --watch 0s").text().contains("saga ls demo --stuck");
     eventually("the saga is stuck", || is_found().then_some(()));
     eventually("it is skipped", || {
-        cluster.line("saga skip shop checkout-1 --reason paid").code.filter(|code| *code == 0)
+        cluster.line("saga skip demo checkout-1 --reason paid").code.filter(|code| *code == 0)
     });
     eventually("the finding is gone", || (!is_found()).then_some(()));
 }

@@ -1,14 +1,16 @@
 //! `quorate dev --demo`: a small shop that gives the console and the commands something to show.
 //!
+//! Every name begins with `demo.`. Under a name such as `billing`, the shop would consume the user's own messages.
+//!
 //! ```text
 //! orders ─┬─ billing ─────── (fails for some orders) ──▶ orders.dead
 //!         ├─ warehouse
 //!         ├─ analytics       (takes breaks, so its backlog rises and falls)
 //!         └─ large-orders    (a route) ──▶ reviews ── fraud-check (has no consumer)
 //! payments ── receipts
-//! shop.sagas                 (one saga is stuck)
-//! shop.tasks                 (a queue, to which two schedules submit tasks)
-//! shop.stock                 (a store, whose values have the schema shop.stock-level)
+//! sagas                      (one saga is stuck)
+//! tasks                      (a queue, to which two schedules submit tasks)
+//! stock                      (a store, whose values have the schema stock-level)
 //! ```
 
 use crate::dev::cluster::DevCluster;
@@ -25,13 +27,26 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, interval, sleep};
 
-const TOPICS: [(&str, u32); 4] = [("orders", 6), ("payments", 3), ("reviews", 1), ("orders.dead", 1)];
+const BUS: &str = "demo";
+
+const ORDERS: &str = "demo.orders";
+const PAYMENTS: &str = "demo.payments";
+const REVIEWS: &str = "demo.reviews";
+const DEAD_ORDERS: &str = "demo.orders.dead";
+const TOPICS: [(&str, u32); 4] = [(ORDERS, 6), (PAYMENTS, 3), (REVIEWS, 1), (DEAD_ORDERS, 1)];
+
+const BILLING: &str = "demo.billing";
+const WAREHOUSE: &str = "demo.warehouse";
+const ANALYTICS: &str = "demo.analytics";
+const RECEIPTS: &str = "demo.receipts";
+const FRAUD_CHECK: &str = "demo.fraud-check";
+const LARGE_ORDERS: &str = "demo.large-orders";
+
 const REGIONS: [&str; 3] = ["eu", "us", "apac"];
 const PRODUCTS: [&str; 5] = ["green tea", "espresso beans", "teapot", "grinder", "filter paper"];
 
-/// The schema is attached to a store of the shop's own, because `orders` may be a topic that the user publishes to.
-const STOCK_STORE: &str = "shop.stock";
-const STOCK_SCHEMA: &str = "shop.stock-level";
+const STOCK_STORE: &str = "demo.stock";
+const STOCK_SCHEMA: &str = "demo.stock-level";
 const STOCK_DEFINITION: &str =
     r#"{"type": "object", "required": ["units"], "properties": {"units": {"type": "integer", "minimum": 0}}}"#;
 
@@ -83,12 +98,12 @@ pub(super) async fn run(cluster: &DevCluster) -> Result<(), Failure> {
     if let Err(error) = create_schedules(&bus).await {
         notice!("the demo shop has no schedules: {error}");
     }
-    let orders = client.publisher("orders").build().await?;
-    let payments = Arc::new(client.publisher("payments").build().await?);
+    let orders = client.publisher(ORDERS).build().await?;
+    let payments = Arc::new(client.publisher(PAYMENTS).build().await?);
     if let Some(server) = servers.first() {
         notice!("the demo shop is running; open the console at http://{server}/");
     }
-    let consumers = ["billing", "warehouse", "analytics", "receipts"].map(|name| consume(&client, name, &payments));
+    let consumers = [BILLING, WAREHOUSE, ANALYTICS, RECEIPTS].map(|name| consume(&client, name, &payments));
     let Err(error) = tokio::try_join!(place_orders(&orders), start_sagas(&bus), try_join_all(consumers)) else {
         return Ok(());
     };
@@ -105,21 +120,21 @@ async fn create_resources(client: &Client) -> Result<(), ClientError> {
     }
     let billing = SubscriptionSpec {
         retry_policy: Some(RetryPolicy::Fixed { pause: Duration::from_secs(1) }),
-        dead_letter_policy: Some(DeadLetterPolicy { topic: "orders.dead".to_owned(), max_delivery_attempts: Some(3) }),
-        ..SubscriptionSpec::named("billing", "orders")
+        dead_letter_policy: Some(DeadLetterPolicy { topic: DEAD_ORDERS.to_owned(), max_delivery_attempts: Some(3) }),
+        ..SubscriptionSpec::named(BILLING, ORDERS)
     };
     let subscriptions = [
         billing,
-        SubscriptionSpec { ordered: true, ..SubscriptionSpec::named("warehouse", "orders") },
-        SubscriptionSpec::named("analytics", "orders"),
-        SubscriptionSpec::named("receipts", "payments"),
-        SubscriptionSpec::named("fraud-check", "reviews"),
+        SubscriptionSpec { ordered: true, ..SubscriptionSpec::named(WAREHOUSE, ORDERS) },
+        SubscriptionSpec::named(ANALYTICS, ORDERS),
+        SubscriptionSpec::named(RECEIPTS, PAYMENTS),
+        SubscriptionSpec::named(FRAUD_CHECK, REVIEWS),
     ];
     for subscription in subscriptions {
         client.subscriptions().create_if_missing(subscription).await?;
     }
     let filter = "json.total_cents > 50000".to_owned();
-    match client.routes().create(Route { filter, ..Route::new("large-orders", "orders", ["reviews"]) }, None).await {
+    match client.routes().create(Route { filter, ..Route::new(LARGE_ORDERS, ORDERS, [REVIEWS]) }, None).await {
         Err(error) if !error.is(Reason::SubscriptionExists) => Err(error),
         _ => Ok(()),
     }
@@ -174,8 +189,8 @@ async fn consume(client: &Client, subscription: &'static str, payments: &Arc<Pub
         let payments = Arc::clone(payments);
         async move {
             match subscription {
-                "billing" => return bill(&payments, &delivery.message).await,
-                "analytics" => sleep(remaining_break()).await,
+                BILLING => return bill(&payments, &delivery.message).await,
+                ANALYTICS => sleep(remaining_break()).await,
                 _ => {}
             }
             Ok(())
@@ -210,7 +225,7 @@ async fn open_bus(client: Client) -> Result<Bus, ClientError> {
     async fn refund(_: Order, call: SagaCall) -> Result<(), String> {
         if call.saga_id == STUCK_SAGA { Err("the bank rejected the refund".to_owned()) } else { Ok(()) }
     }
-    let bus = Bus::open(client, "shop", "checkout").await?;
+    let bus = Bus::open(client, BUS, "checkout").await?;
     bus.register_action_handler("reserve", succeed)?;
     bus.register_compensate_handler("release", succeed)?;
     bus.register_action_handler("charge", charge)?;
