@@ -407,3 +407,27 @@ fn the_commands_of_the_security_page_work_as_printed() {
         shell(&cluster, directory.path(), &format!("export QUORATE_KEY_FILE=admin.key\n{commands}"));
     }
 }
+
+#[test]
+fn a_new_key_gets_several_roles_and_those_of_the_manual_suffice_for_a_backup() {
+    let cluster = Cluster::start_with(1, &["--secure"]);
+    let home = cluster.user().home().display();
+    let grants_of = |caller: &str| {
+        let rows = cluster.line("access ls -o json").ok().objects();
+        let own = rows.iter().filter(|row| row["caller"] == caller);
+        let mut grants = Vec::from_iter(own.map(|row| format!("{} {}", row["role"], row["pattern"]).replace('"', "")));
+        grants.sort();
+        grants
+    };
+
+    cluster.line(&format!("access key create backup --role reader --role operator --on * --file {home}/key")).ok();
+    assert_eq!(grants_of("key:backup"), ["operator *", "reader *"]);
+    cluster.line("topic create orders --partitions 1").ok();
+    cluster.line(&format!("backup create {home}/backup --key-file {home}/key")).ok();
+
+    cluster.line("access key create billing --role subscriber --on billing --role publisher --on invoices").ok();
+    assert_eq!(grants_of("key:billing"), ["publisher invoices", "subscriber billing"]);
+
+    cluster.line("access key create unclear --role reader --on a --on b").fails(2, &["2 times for 1 role"]);
+    assert!(!cluster.line("access key ls").ok().text().contains("unclear"));
+}

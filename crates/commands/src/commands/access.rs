@@ -2,6 +2,7 @@
 
 mod owners;
 mod password;
+mod roles;
 
 use crate::arguments::one_of;
 use crate::commands::quota::QuotaCommand;
@@ -126,11 +127,8 @@ pub(crate) struct Create {
     /// New file for the key, which only you can read [default: print the key]
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    #[arg(long, requires = "on", help = one_of("Role to grant to the key, together with --on", Role::ALL))]
-    role: Option<String>,
-    /// Names that the role covers: `*` for all, `payments.*` for those that begin with `payments.`, or one name
-    #[arg(long, value_name = "PATTERN", requires = "role")]
-    on: Option<String>,
+    #[command(flatten)]
+    roles: roles::Roles,
 }
 
 #[derive(Serialize)]
@@ -322,6 +320,8 @@ impl KeyCommand {
 
 impl Create {
     async fn run(&self, access: &Access, output: Output) -> Result<(), Failure> {
+        let grants = self.roles.grants(&format!("key:{}", self.name))?;
+
         // Create the file first: a key that can't be saved would be lost.
         let kept = self.file.as_deref().map(|path| Ok::<_, Failure>((path, SecretFile::new(path)?))).transpose()?;
         let key = access.create_key(&self.name).await?;
@@ -339,11 +339,8 @@ impl Create {
                 output.result(&KeyRow::from(key.info), || format!("key {} written to {path}", self.name))?;
             }
         }
-        if let (Some(role), Some(pattern)) = (&self.role, &self.on) {
-            let caller = format!("key:{}", self.name);
-            let granted = access.grant(Grant { caller, role: role.clone(), pattern: pattern.clone() }).await;
-            granted.map_err(|error| Failure::from(error).during("the key exists, but wasn't granted the role"))?;
-        }
+        roles::grant_to_new_key(access, &grants).await?;
+
         let keys = access.keys().await?.into_iter().filter(|(_, user)| user.is_none()).map(|(key, _)| key);
         let mut others = keys.filter(|other| other.name == self.name && other.fingerprint != fingerprint);
         if let Some(other) = others.next() {
