@@ -1,6 +1,6 @@
-//! Dead-letter policies that are accepted with a warning.
+//! Dead-letter policies that are accepted with a warning, and the list of dead letters.
 
-use crate::support::Cluster;
+use crate::support::{Cluster, eventually};
 
 #[test]
 fn a_compacted_dead_letter_topic_is_accepted_with_a_warning() {
@@ -35,4 +35,26 @@ fn a_cycle_of_dead_letter_policies_is_accepted_with_a_warning() {
     assert!(!warnings("outside", "a").contains("circulate"), "this policy is no part of the cycle");
     let found = cluster.line("diagnose").ok().err;
     assert!(found.contains("dead letters of of-a can return") && !found.contains("of of-outside can"), "{found}");
+}
+
+#[test]
+fn the_letters_of_a_shared_dead_letter_topic_are_not_listed_as_those_of_each_subscription() {
+    let cluster = Cluster::start(1);
+    for topic in ["jobs", "dead"] {
+        cluster.line(&format!("topic create {topic} --partitions 1")).ok();
+    }
+    for name in ["failing", "healthy"] {
+        let policy = "--dead-letter-topic dead --max-attempts 1";
+        cluster.line(&format!("subscription create {name} --topic jobs {policy}")).ok();
+    }
+    cluster.line("pub jobs one").ok();
+    cluster.line("sub failing --count 1 --nack broken").ok();
+
+    let lines = eventually("the dead letter is in its topic", || {
+        let text = cluster.line("dlq ls").ok().text();
+        let lines = Vec::from_iter(text.lines().map(|line| Vec::from_iter(line.split_whitespace()).join(" ")));
+        lines.iter().any(|line| line == "dead 1 1").then_some(lines)
+    });
+    assert!(lines.iter().any(|line| line == "healthy jobs dead 0 0 shared shared"), "{lines:?}");
+    assert_eq!(cluster.line("dlq ls -o json").ok().objects().len(), 2);
 }

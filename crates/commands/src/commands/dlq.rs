@@ -7,7 +7,7 @@ mod redrive;
 use crate::commands::message::purge_all;
 use crate::connect::Connect;
 use crate::failure::Failure;
-use crate::output::Output;
+use crate::output::{Output, print_line, table};
 use crate::removal::{Confirmation, Removal};
 use clap::Subcommand;
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -21,6 +21,8 @@ const CONCURRENT_REQUESTS: usize = 8;
 #[derive(Debug, Subcommand)]
 pub(crate) enum DlqCommand {
     /// List the subscriptions with a dead-letter topic, and how many dead letters there are
+    ///
+    /// The last two numbers count the whole dead-letter topic. If subscriptions share one, a second table has them.
     #[command(visible_alias = "list")]
     Ls,
     Peek(letters::Peek),
@@ -57,7 +59,7 @@ struct Row {
     dead_letters_waiting: u64,
     /// Messages now in the dead-letter topic, from all subscriptions.
     dead_letters: u64,
-    /// Messages in the dead-letter topic that weren't redriven.
+    /// Messages in the dead-letter topic that weren't redriven, from all subscriptions.
     not_redriven: u64,
     /// Partitions whose leaders didn't respond, and which the counts omit.
     unavailable_partitions: usize,
@@ -85,8 +87,38 @@ async fn list(client: &Client, output: Output) -> Result<(), Failure> {
     let rows = stream::iter(senders).map(|sender| present(client, sender)).buffered(CONCURRENT_REQUESTS);
     let rows: Vec<Option<Subscription>> = rows.try_collect().await?;
     let rows: Vec<Row> = rows.iter().flatten().filter_map(|it| Row::of(it, &counts)).collect();
+    print_rows(&rows, &counts, output)
+}
+
+/// Prints the counts of a shared dead-letter topic in a table of their own. In a subscription's row, they would look
+/// like that subscription's dead letters.
+fn print_rows(rows: &[Row], counts: &BTreeMap<String, DeadLetterCounts>, output: Output) -> Result<(), Failure> {
+    let mut senders: BTreeMap<&str, usize> = BTreeMap::new();
+    for row in rows {
+        *senders.entry(row.dead_letter_topic.as_str()).or_default() += 1;
+    }
+    let is_shared = |topic: &str| senders.get(topic).is_some_and(|count| *count > 1);
+
     let header = ["subscription", "topic", "dead-letter topic", "sent", "waiting", "in topic", "not redriven"];
-    output.list(&header, &rows, Row::cells)
+    output.list(&header, rows, |row| row.cells(is_shared(&row.dead_letter_topic)))?;
+
+    let mut shared = Vec::new();
+    for (topic, counts) in counts.iter().filter(|(topic, _)| is_shared(topic)) {
+        let format = |number| marked(number, counts.unavailable);
+        shared.push(vec![topic.clone(), format(counts.messages), format(counts.not_redriven)]);
+    }
+    if output.is_json() || shared.is_empty() {
+        return Ok(());
+    }
+    print_line("")?;
+    table(&["shared dead-letter topic", "in topic", "not redriven"], shared.into_iter())
+        .lines()
+        .try_for_each(print_line)
+}
+
+/// Formats a count, with `≥` if it omits a partition.
+fn marked(number: u64, unavailable_partitions: usize) -> String {
+    if unavailable_partitions == 0 { number.to_string() } else { format!("≥{number}") }
 }
 
 /// Purges a dead-letter topic. Refuses other topics, because the source topic is easily named by mistake.
@@ -148,11 +180,17 @@ impl Row {
         })
     }
 
-    /// Formats the row. Counts that omit a partition are marked with `≥`.
-    fn cells(&self) -> Vec<String> {
-        let mark = if self.unavailable_partitions == 0 { "" } else { "≥" };
-        let numbers = [self.dead_lettered_total, self.dead_letters_waiting, self.dead_letters, self.not_redriven];
-        let names = [self.subscription.clone(), self.topic.clone(), self.dead_letter_topic.clone()];
-        names.into_iter().chain(numbers.map(|number| format!("{mark}{number}"))).collect()
+    fn cells(&self, is_topic_shared: bool) -> Vec<String> {
+        let of_subscription = |number| marked(number, self.unavailable_partitions);
+        let of_topic = |number| if is_topic_shared { "shared".to_owned() } else { of_subscription(number) };
+        vec![
+            self.subscription.clone(),
+            self.topic.clone(),
+            self.dead_letter_topic.clone(),
+            of_subscription(self.dead_lettered_total),
+            of_subscription(self.dead_letters_waiting),
+            of_topic(self.dead_letters),
+            of_topic(self.not_redriven),
+        ]
     }
 }
