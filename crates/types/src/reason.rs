@@ -364,8 +364,8 @@ reasons! {
         "The node's data directory isn't the one with which the node joined the cluster."
         "Start the node with its own data directory. If that is lost, start it with an empty one and `--join`: it gets a new number, because a node that lost its data must not vote under its old one. Then `quorate node replace OLD NEW`."
     ClusterMismatch "CLUSTER_MISMATCH" FAILED_PRECONDITION No Surface
-        "The data directory or the node belongs to another cluster."
-        "Check `cluster.name`, `node.data_dir` and the addresses of the other nodes in the configuration; `quorate server check` says whose directory it is."
+        "A client has reached another cluster than before, or a data directory or node belongs to another cluster."
+        "In an application: after a restore into a new cluster or a switch to a mirror, restart it; otherwise check its addresses. At a node: check `cluster.name`, `node.data_dir` and the addresses of the other nodes in the configuration; `quorate server check` says whose directory it is."
     NodeMismatch "NODE_MISMATCH" FAILED_PRECONDITION No Surface
         "The data directory belongs to another node of the cluster."
         "Check `node.id` and `node.data_dir` in the configuration; `quorate server check` says whose directory it is."
