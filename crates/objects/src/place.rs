@@ -119,17 +119,26 @@ impl Choice {
             // An older node may yet write to the earlier place.
             (Content::Nothing, Ok(false)) if is_shared => Err(Undecided::Uses(Arc::clone(&self.corrected))),
             (_, Ok(_)) => Ok(Arc::clone(&self.corrected)),
-            (_, Err(error)) if is_in_doubt => {
-                let why = format!(
-                    "the endpoint answers like a bucket, but that of {} can't be reached in front of it. Give the \
-                     endpoint without a bucket's name, or name the same bucket in both. The cause: {error}",
-                    self.names.0
-                );
-                Err(Error::NotSupported { source: why.into() }.into())
-            }
+            (_, Err(error)) if is_in_doubt => Err(self.unreachable_bucket(&error).into()),
             // Wrong credentials make both places refuse, and must not choose one.
             (_, Err(error)) => Err(error.into()),
         }
+    }
+
+    /// Explains why the named bucket can't be listed, although the endpoint alone can. That doesn't prove the endpoint
+    /// wrong: a service answers with its list of buckets, which the library takes for an empty bucket.
+    fn unreachable_bucket(&self, error: &Error) -> Error {
+        let location = &self.names.0;
+        let bucket = location.split('/').next().unwrap_or_default();
+        let why = if error.to_string().contains("NoSuchBucket") {
+            format!("the store has no bucket {bucket} at this endpoint. Check the name in the location")
+        } else {
+            format!(
+                "the bucket {bucket} can't be reached. Check its name, and your right to list it. If the endpoint \
+                 leads to another bucket, give it without a bucket's name"
+            )
+        };
+        Error::NotSupported { source: format!("{why}. The cause: {error}").into() }
     }
 
     async fn keep_earlier(&self, writes: bool, hides_objects: bool) -> Result<Arc<Clients>, Undecided> {

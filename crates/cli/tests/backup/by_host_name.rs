@@ -29,7 +29,14 @@ pub(super) fn decoded(text: &str) -> String {
 
 async fn serve(State(objects): State<Objects>, method: Method, uri: Uri, headers: HeaderMap, body: Bytes) -> Response {
     let refusal = |status: StatusCode, code| (status, format!("<Error><Code>{code}</Code></Error>")).into_response();
-    let Some(bucket @ ("backups" | "history")) = headers["host"].to_str().unwrap().strip_suffix(".oss.invalid") else {
+    let host = headers["host"].to_str().unwrap();
+    // Unlike OSS, MinIO answers a request without a bucket with its list of buckets.
+    if host == "minio.invalid" {
+        return "<ListAllMyBucketsResult><Buckets></Buckets></ListAllMyBucketsResult>".into_response();
+    } else if host.ends_with(".minio.invalid") {
+        return refusal(StatusCode::NOT_FOUND, "NoSuchBucket");
+    }
+    let Some(bucket @ ("backups" | "history")) = host.strip_suffix(".oss.invalid") else {
         return refusal(StatusCode::FORBIDDEN, "SecondLevelDomainForbidden");
     };
     let (mut objects, name) = (objects.lock(), format!("{bucket}{}", decoded(uri.path())));
@@ -122,6 +129,8 @@ fn a_backup_lies_in_the_named_bucket_and_prefix_unless_it_has_an_earlier_place()
         .run(&cluster, &format!("{OF_HISTORY} quorate backup create s3://backups/eu"))
         .fails(1, &["without a bucket's name"]);
     assert_eq!(store.count("history/"), 1);
+    let mistyped = store.run(&cluster, "AWS_ENDPOINT_URL=http://minio.invalid quorate backup create s3://bakups/eu");
+    assert!(!mistyped.fails(1, &["no bucket bakups"]).err.contains("without a bucket's name"));
 
     let again = "quorate backup create s3://backups/备份; quorate backup verify s3://backups/备份";
     store.rename("backups/备份/", ENCODED);
