@@ -2,6 +2,7 @@
 
 mod bucket;
 mod clients;
+mod conditions;
 mod location;
 mod place;
 mod silence;
@@ -10,7 +11,7 @@ use std::fs::{File, TryLockError};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -56,6 +57,8 @@ pub struct Objects {
     caller: Caller,
     /// `None` for a bucket.
     directory: Option<PathBuf>,
+    /// Whether [`Objects::test_conditions`] has seen the store replace an object despite a wrong version.
+    ignores_versions: AtomicBool,
 }
 
 impl Objects {
@@ -70,12 +73,17 @@ impl Objects {
                 // Commands create private directories, which must keep their mode.
                 let files = Arc::new(files.with_fsync(true).with_automatic_cleanup(caller == Caller::Node));
                 let place = Place::Only(Arc::new(Clients::of_directory(files)));
-                Ok(Self { place: Arc::new(place), caller, directory: Some(root.clone()) })
+                Ok(Self {
+                    place: Arc::new(place),
+                    caller,
+                    directory: Some(root.clone()),
+                    ignores_versions: false.into(),
+                })
             }
             Location::Bucket { provider, name, prefix } => {
                 let place =
                     Place::of_bucket(&Bucket::from_env(*provider, name, prefix, caller)?, name, prefix, caller)?;
-                Ok(Self { place: Arc::new(place), caller, directory: None })
+                Ok(Self { place: Arc::new(place), caller, directory: None, ignores_versions: false.into() })
             }
         }
     }
@@ -84,7 +92,7 @@ impl Objects {
     #[must_use]
     pub fn in_memory() -> Self {
         let place = Place::Only(Arc::new(Clients::of_directory(Arc::new(InMemory::new()))));
-        Self { place: Arc::new(place), caller: Caller::Command, directory: None }
+        Self { place: Arc::new(place), caller: Caller::Command, directory: None, ignores_versions: false.into() }
     }
 
     /// While `has_older_users` is true, an empty location gets the place in which versions before 0.4.0 look.
@@ -163,6 +171,7 @@ impl Objects {
     }
 
     /// Creates an object, unless it exists. Fails with [`Error::NotSupported`] in a store without conditional writes.
+    /// Some stores ignore the condition instead, so call [`Objects::test_conditions`] first.
     pub async fn create(&self, name: &str, content: Bytes) -> Result<()> {
         let mut retries = 1..CONFLICT_ATTEMPTS;
         loop {
@@ -198,12 +207,13 @@ impl Objects {
             let is_update = matches!(mode, PutMode::Update(_));
             let is_refusal =
                 |error: &Error| is_update && (matches!(error, Error::Precondition { .. }) || is_unsupported(error));
+            let is_conditional = mode != PutMode::Overwrite && !self.ignores_versions.load(Ordering::Relaxed);
             match self.upload_if(name, &content, &mode).await {
                 Err(error) if is_refusal(&error) && retries.next().is_some() => refused = Some(mode),
                 Err(error) if is_conflict(&error) && retries.next().is_some() => {
                     tokio::time::sleep(CONFLICT_PAUSE).await
                 }
-                result => return result.map(|()| lock.is_some() || mode != PutMode::Overwrite),
+                result => return result.map(|()| lock.is_some() || is_conditional),
             }
         }
     }

@@ -15,6 +15,9 @@ use crate::{Error, Result, Store};
 
 pub(super) const CHECKPOINT: &str = "checkpoint";
 
+/// The object with which a signer tests a bucket's conditional writes.
+const WRITE_TEST: &str = "write-test";
+
 /// The largest file that is read. A step, the largest kind, has less than 3 MiB.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
@@ -65,6 +68,11 @@ impl<'a> Directory<'a> {
     /// Writes a file unless it exists, atomically.
     pub(super) async fn put_if_missing(&self, name: &str, content: Vec<u8>) -> Result<()> {
         Ok(self.store.files.create(&self.path(name), content.into()).await?)
+    }
+
+    /// Returns whether the store keeps an existing file in [`Directory::put_if_missing`].
+    pub(super) async fn test_conditions(&self) -> Result<bool> {
+        Ok(self.store.files.test_conditions(&self.path(WRITE_TEST)).await?)
     }
 
     /// Stores a signed checkpoint, unless another signer has stored one of that size or beyond. Returns `false`

@@ -5,7 +5,8 @@
 //! ```
 //!
 //! A step holds the entries that follow a size. It is created only if it is missing, and never changes. Everything
-//! after it is computed from the stored step, so a restarted or a second signer signs the same tree.
+//! after it is computed from the stored step, so a restarted or a second signer signs the same tree. That holds
+//! only in a store that obeys the condition, so the signer tests its store before it opens a tree.
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use quorate_client::{Client, PartitionStatus, Reason, Topic};
@@ -28,6 +29,8 @@ pub struct Signer<'a> {
     topic: String,
     /// The tree of each partition, once its history has been compared with the cluster.
     logs: Vec<Option<Log<'a>>>,
+    /// Whether the store ignores the condition of a write; `None` until that has been tested.
+    ignores_conditions: Option<bool>,
 }
 
 struct Context<'a> {
@@ -51,6 +54,9 @@ pub struct Progress {
     pub missed: u64,
     /// Checkpoints that the round wrote without a lock or a condition. They may replace a newer one of another signer.
     pub unlocked_writes: u64,
+    /// Whether the store ignores conditions, so that two signers can sign different trees.
+    #[serde(skip)]
+    pub ignores_conditions: bool,
     /// Offsets that existed when the round began, and are still unsigned; `None`: unknown.
     pub lag: Option<u64>,
     /// Why the round stopped early. The next round tries again.
@@ -68,6 +74,16 @@ pub fn is_transient(error: &Error) -> bool {
     }
 }
 
+/// The result of a round that an error has stopped before any partition was opened.
+fn failed_round(topic: &Topic, error: &Error) -> Vec<Progress> {
+    let failed = |status: &PartitionStatus| Progress {
+        partition: status.partition,
+        error: Some(error.to_string()),
+        ..Progress::default()
+    };
+    topic.partition_status.iter().map(failed).collect()
+}
+
 fn step_name(size: u64) -> String {
     format!("steps/{size:020}")
 }
@@ -83,6 +99,7 @@ impl<'a> Signer<'a> {
             context: Context { client, store, key, compared: u64::MAX },
             topic: topic.to_owned(),
             logs: Vec::new(),
+            ignores_conditions: None,
         })
     }
 
@@ -108,9 +125,18 @@ impl<'a> Signer<'a> {
             let name = &topic.name;
             return Err(refused(format!("topic {name} is compacted, so a ledger can't show that it lacks no message")));
         }
+
+        let ignores_conditions = match self.ignores_conditions {
+            Some(known) => known,
+            None => match context.test_store(&topic).await {
+                Err(error) if is_transient(&error) => return Ok(failed_round(&topic, &error)),
+                tested => *self.ignores_conditions.insert(tested?),
+            },
+        };
+
         self.logs.resize_with(self.logs.len().max(topic.partition_status.len()), || None);
         let rounds = self.logs.iter_mut().zip(&topic.partition_status).map(async |(log, status)| {
-            let mut progress = Progress { partition: status.partition, ..Progress::default() };
+            let mut progress = Progress { partition: status.partition, ignores_conditions, ..Progress::default() };
             match context.partition(&topic, status, log, &mut progress).await {
                 Err(error) if is_transient(&error) => progress.error = Some(error.to_string()),
                 outcome => outcome?,
@@ -156,6 +182,34 @@ impl<'a> Context<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the store ignores conditions. Refuses such a store unless it has the topic's ledger already,
+    /// because a ledger that stopped would miss messages.
+    async fn test_store(&self, topic: &Topic) -> Result<bool> {
+        match Directory::new(self.store, &topic.name, 0).test_conditions().await {
+            Ok(true) => Ok(false),
+            Ok(false) => {
+                let why = "the store ignores the condition of a write (If-None-Match), so two signers, or one that \
+                           restarts, could sign different trees; begin the ledger in another store, or in a directory";
+                let refusal = refused(format!("{}: {why}", self.store.location));
+                if self.has_ledger(topic).await? { Ok(true) } else { Err(refusal) }
+            }
+            // The store's policy may allow only the files that earlier versions wrote.
+            Err(error @ Error::Store(quorate_objects::Error::PermissionDenied { .. })) => {
+                if self.has_ledger(topic).await? { Ok(false) } else { Err(error) }
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn has_ledger(&self, topic: &Topic) -> Result<bool> {
+        for status in &topic.partition_status {
+            if Directory::new(self.store, &topic.name, status.partition).get(CHECKPOINT).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Opens or creates a tree, completes its interrupted steps, and compares it with the partition.

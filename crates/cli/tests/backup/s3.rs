@@ -1,6 +1,7 @@
 //! Backups to a strict and unreliable stand-in for S3, on loopback.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
@@ -23,6 +24,8 @@ struct Bucket {
     conflicts: u32,
     /// Unlike a bucket with Object Lock, it refuses checksums.
     lacks_checksums: bool,
+    /// The headers with conditions that it accepts and ignores.
+    ignored: Vec<&'static str>,
 }
 
 /// Like a bucket with Object Lock, it needs a checksum for uploads. It has no `DeleteObjects` or `If-Match`.
@@ -30,11 +33,14 @@ async fn serve(
     State(bucket): State<Arc<Mutex<Bucket>>>,
     method: Method,
     uri: Uri,
-    headers: HeaderMap,
+    mut headers: HeaderMap,
     body: Bytes,
 ) -> Response {
     if bucket.lock().unanswered.extract_if(.., |it| *it == method).next().is_some() {
         std::future::pending::<()>().await;
+    }
+    for name in &bucket.lock().ignored {
+        headers.remove(*name);
     }
     let is_creation = headers.contains_key("if-none-match");
     let (mut bucket, key) = (bucket.lock(), uri.path().trim_start_matches("/backups/").to_owned());
@@ -79,6 +85,15 @@ async fn serve(
     }
 }
 
+/// Shell commands that make the stand-in the only store that a command can reach.
+fn variables(address: SocketAddr) -> String {
+    format!(
+        "unset $(env | grep -o '^AWS_[A-Z0-9_]*') AWS_PROFILE
+export AWS_ACCESS_KEY_ID=dummy AWS_SECRET_ACCESS_KEY=dummy AWS_REGION=us-east-1
+export AWS_ALLOW_HTTP=true AWS_ENDPOINT_URL=http://{address}"
+    )
+}
+
 #[test]
 fn a_bucket_with_object_lock_outages_and_no_bulk_delete_holds_a_backup_and_a_ledger() {
     let (cluster, runtime) = (Cluster::start(1), tokio::runtime::Runtime::new().unwrap());
@@ -88,14 +103,7 @@ fn a_bucket_with_object_lock_outages_and_no_bulk_delete_holds_a_backup_and_a_led
     let bucket = Arc::new(Mutex::new(Bucket { outage: 11, ..Bucket::default() }));
     let app = Router::new().fallback(serve).with_state(Arc::clone(&bucket));
     runtime.spawn(async { axum::serve(listener, app).await });
-    let run = |commands: &str| {
-        let variables = format!(
-            "unset $(env | grep -o '^AWS_[A-Z0-9_]*') AWS_PROFILE
-export AWS_ACCESS_KEY_ID=dummy AWS_SECRET_ACCESS_KEY=dummy AWS_REGION=us-east-1
-export AWS_ALLOW_HTTP=true AWS_ENDPOINT_URL=http://{address}"
-        );
-        typed(&cluster, cluster.user().home(), &format!("{variables}\n{commands}"))
-    };
+    let run = |commands: &str| typed(&cluster, cluster.user().home(), &format!("{}\n{commands}", variables(address)));
     run("quorate topic create orders; quorate pub orders a; quorate backup create s3://backups/eu").ok();
     assert_eq!(bucket.lock().outage, 0);
     run("quorate pub orders b; quorate backup create s3://backups/eu; quorate backup prune s3://backups/eu --keep 0s")
@@ -114,6 +122,37 @@ quorate ledger audit orders --store s3://backups/ledger --key k.audit")
     .ok();
     assert_eq!(bucket.lock().conflicts, 0);
     assert!(signed.err.contains("neither a lock nor a conditional write"), "{}", signed.err);
+}
+
+#[test]
+fn a_store_that_ignores_conditions_gets_no_new_ledger_and_keeps_an_existing_one_with_a_warning() {
+    let cluster = Cluster::start(1);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let address = listener.local_addr().unwrap();
+    let bucket = Arc::new(Mutex::new(Bucket::default()));
+    let app = Router::new().fallback(serve).with_state(Arc::clone(&bucket));
+    runtime.spawn(async { axum::serve(listener, app).await });
+
+    let run = |commands: &str| typed(&cluster, cluster.user().home(), &format!("{}\n{commands}", variables(address)));
+    let sign_ignoring = |ignored: &[&'static str]| {
+        bucket.lock().ignored = ignored.to_vec();
+        run("quorate pub orders a; quorate ledger run orders --store s3://backups/ledger --key k.key --once")
+    };
+    run("quorate topic create orders --partitions 2; quorate ledger keygen example.com/test --file k.key").ok();
+
+    // The object that the first test leaves must not count as a ledger.
+    for _ in 0..2 {
+        sign_ignoring(&["if-none-match"]).fails(1, &["ignores the condition", "another store"]);
+        assert_eq!(Vec::from_iter(bucket.lock().objects.keys().cloned()), ["ledger/orders/0/write-test"]);
+    }
+
+    let warnings = sign_ignoring(&["if-match"]).ok().err;
+    assert!(warnings.contains("neither a lock") && !warnings.contains("ignores the condition"), "{warnings}");
+
+    let warnings = sign_ignoring(&["if-none-match", "if-match"]).ok().err;
+    assert_eq!(warnings.matches("warning: the store ignores the condition").count(), 1, "{warnings}");
+    run("quorate ledger audit orders --store s3://backups/ledger --key k.audit").ok();
 }
 
 #[test]

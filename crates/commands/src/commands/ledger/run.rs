@@ -92,6 +92,17 @@ impl Run {
 
     fn report(&self, round: &[Progress], is_first: bool, output: Output) -> Result<(), Failure> {
         static UNLOCKED_WARNING: std::sync::Once = std::sync::Once::new();
+        static CONDITIONS_WARNING: std::sync::Once = std::sync::Once::new();
+        if round.iter().any(|progress| progress.ignores_conditions) {
+            CONDITIONS_WARNING.call_once(|| {
+                notice!(
+                    "warning: the store ignores the condition of a write (If-None-Match), so two signers, or one that \
+                     restarts during an upload, can sign different trees; run only one signer, and move the ledger to \
+                     another store"
+                );
+            });
+        }
+
         for progress in round {
             let name = format!("{}/{}", self.topic, progress.partition);
             if progress.missed > 0 {
