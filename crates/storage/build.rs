@@ -12,7 +12,7 @@ fn main() {
     refuse_prebuilt_library_in_release();
     let architecture = env::var("CARGO_CFG_TARGET_ARCH").unwrap_or_default();
     let (instructions, files): (&[&str], &[&str]) = match architecture.as_str() {
-        // Every x86-64 processor since 2010 has these instructions.
+        // Nearly every x86-64 processor since 2011 has these instructions. `server/src/processor.rs` checks that.
         "x86_64" => (&["-msse4.2", "-mpclmul"], &["util/crc32c.cc"]),
         // RocksDB detects support for these instructions at run time.
         "aarch64" => (&["-march=armv8-a+crc+crypto"], &["util/crc32c.cc", "util/crc32c_arm64.cc"]),

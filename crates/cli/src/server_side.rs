@@ -5,7 +5,8 @@ mod node;
 mod salvage;
 
 use futures::future::LocalBoxFuture;
-use quorate_commands::{Connect, Failure, Gateway, Output, Salvage, Server, ServerSide, Settings};
+use quorate_commands::{Connect, Failure, Gateway, Output, Salvage, Server, ServerSide, Settings, notice};
+use quorate_server::MissingInstructions;
 
 pub(crate) struct WithServer;
 
@@ -28,6 +29,19 @@ impl ServerSide for WithServer {
     }
 
     fn salvage<'a>(&self, command: &'a Salvage, output: Output) -> LocalBoxFuture<'a, Result<(), Failure>> {
-        Box::pin(salvage::run(command, output))
+        Box::pin(async move {
+            check_processor()?;
+            salvage::run(command, output).await
+        })
     }
+}
+
+/// Refuses a processor on which the database would crash. Call it before anything opens a data directory.
+fn check_processor() -> Result<(), Failure> {
+    let Some(missing) = MissingInstructions::of_this_processor() else { return Ok(()) };
+    if !missing.may_be_hidden {
+        return Err(Failure::new(missing.to_string()).advise(MissingInstructions::REMEDY));
+    }
+    notice!("warning: {missing}");
+    Ok(())
 }

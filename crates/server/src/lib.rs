@@ -8,6 +8,7 @@
 //! | `listeners` | serves gRPC, HTTP, health checks and metrics, within limits |
 //! | [`node`], [`run`] | composes a node, and runs it as a process |
 //! | [`env`], `open_files` | the real network, disk and clock, and the limit on open files |
+//! | `processor` | checks the processor's instructions |
 //! | `push_client` | the HTTP client of push subscriptions |
 //! | [`salvage`] | reads the data directories of stopped nodes |
 //! | [`telemetry`] | logs and traces |
@@ -18,6 +19,7 @@ pub mod env;
 mod listeners;
 pub mod node;
 mod open_files;
+mod processor;
 mod push_client;
 pub mod run;
 pub mod salvage;
@@ -28,6 +30,7 @@ pub use config::{Config, ConfigError};
 pub use env::SystemEnv;
 pub use listeners::gateway::{Upstream, serve_gateway};
 pub use node::{Addresses, Node, NodeFailure, Runtimes, StartError};
+pub use processor::MissingInstructions;
 pub use quorate_broker::identity;
 pub use quorate_broker::node::JoinError;
 pub use quorate_broker::push::{PushRequest, PushResponse, Transport};

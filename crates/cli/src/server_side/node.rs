@@ -1,5 +1,6 @@
 //! Runs and checks a node.
 
+use super::check_processor;
 use quorate_commands::{Failure, Server, ServerCommand, Settings, print_document};
 use quorate_server::Config;
 use std::env;
@@ -8,6 +9,7 @@ use std::env;
 pub(super) fn run(command: &Server) -> Result<(), Failure> {
     match &command.command {
         None => {
+            check_processor()?;
             let ended = quorate_server::run(load(&command.settings)?);
             if let Err(error) = &ended {
                 let failure = Failure::new(error.to_string());
@@ -26,6 +28,7 @@ pub(super) fn run(command: &Server) -> Result<(), Failure> {
             signal_hook::low_level::exit(ended.is_err().into())
         }
         Some(ServerCommand::Check(settings)) => {
+            check_processor()?;
             let report = quorate_server::check(&load(settings)?).map_err(|error| Failure::new(error.to_string()))?;
             print_document(report.trim_end())
         }
@@ -35,7 +38,7 @@ pub(super) fn run(command: &Server) -> Result<(), Failure> {
 
 /// Finds what keeps this node from starting: pairs of cause and remedy.
 pub(super) fn obstacles(settings: &Settings) -> Vec<(String, String)> {
-    let config = match load(settings) {
+    let config = match check_processor().and_then(|()| load(settings)) {
         Ok(config) => config,
         Err(failure) => return vec![failure.into_parts()],
     };
