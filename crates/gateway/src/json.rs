@@ -132,13 +132,15 @@ fn narrow<T: TryFrom<i128> + Default>(number: i128) -> T {
     T::try_from(number).unwrap_or_default()
 }
 
-/// Decodes Base64 as Protobuf's JSON form allows it: in either alphabet, with or without padding.
+/// Decodes Base64 as Protobuf's JSON form allows it: in either alphabet, with or without padding. Line breaks are
+/// ignored, because the command `base64` writes one after every 76 characters.
 pub(crate) fn parse_base64(json: &Json, path: &FieldPath<'_>) -> Result<Bytes, Failure> {
     const CONFIG: GeneralPurposeConfig =
         GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     static ENGINES: [GeneralPurpose; 2] =
         [GeneralPurpose::new(&alphabet::STANDARD, CONFIG), GeneralPurpose::new(&alphabet::URL_SAFE, CONFIG)];
-    let decoded = json.as_str().and_then(|text| ENGINES.iter().find_map(|engine| engine.decode(text).ok()));
+    let decode = |text: &str| ENGINES.iter().find_map(|engine| engine.decode(text).ok());
+    let decoded = json.as_str().and_then(|text| decode(text).or_else(|| decode(&text.replace(['\r', '\n'], ""))));
     Ok(decoded.ok_or_else(|| invalid(path, json, "Base64"))?.into())
 }
 
@@ -322,6 +324,14 @@ mod tests {
             assert_eq!(round_trip("Message", message(data.clone())), message(data));
         }
         assert_eq!(round_trip("Message", message(json!({"data_base64": "aGk="}))), message(json!({"data": "hi"})));
+    }
+
+    #[test]
+    fn base64_may_have_line_breaks() {
+        for text in ["aGVs\nbG8=\n", "aGVs\r\nbG8\r\n"] {
+            assert_eq!(round_trip("Message", json!({"data_base64": text}))["data"], "hello");
+        }
+        assert!(refused("Message", json!({"data_base64": "aGVs\n?G8="})).contains("Base64"));
     }
 
     #[test]

@@ -40,7 +40,7 @@ async fn messages_are_published_and_consumed_in_the_json_of_google() {
     let update = json!({"subscription": {"ackDeadlineSeconds": 30}, "updateMask": "ackDeadlineSeconds"});
     assert_eq!(ok("PATCH", "subscriptions/billing", update).await["ackDeadlineSeconds"], 30);
 
-    let published = ok("POST", "topics/orders:publish", json!({"messages": [{"data": "_wA"}]})).await;
+    let published = ok("POST", "topics/orders:publish", json!({"messages": [{"data": "_w\r\nA\n"}]})).await;
     let pulled = ok("POST", "subscriptions/billing:pull", json!({"maxMessages": 1})).await;
     let received = &pulled["receivedMessages"][0];
     assert_eq!(received["message"]["data"], "/wA=");

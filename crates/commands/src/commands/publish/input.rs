@@ -215,7 +215,9 @@ impl Printed {
     fn entry(self) -> Result<Entry, String> {
         let data = match (self.data, self.data_base64) {
             (Some(text), None) => text.into_bytes(),
-            (None, Some(text)) => STANDARD.decode(text).map_err(|error| format!("data_base64: {error}"))?,
+            (None, Some(text)) => {
+                STANDARD.decode(text.replace(['\r', '\n'], "")).map_err(|error| format!("data_base64: {error}"))?
+            }
             (None, None) => return Err("`data` or `data_base64` is missing".to_owned()),
             (Some(_), Some(_)) => return Err("there are both `data` and `data_base64`".to_owned()),
         };
@@ -284,6 +286,12 @@ mod tests {
         let lines =
             |skip_empty| read(&Input { skip_empty, ..Input::default() }, "a\n\n b\n").expect("well-formed").len();
         assert_eq!((lines(false), lines(true)), (3, 2));
+    }
+
+    #[test]
+    fn base64_may_have_line_breaks() {
+        let found = read(&json(), r#"{"data_base64":"aGVs\r\nbG8=\n"}"#).expect("well-formed");
+        assert_eq!(found[0].entry.data, b"hello");
     }
 
     #[test]
