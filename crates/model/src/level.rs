@@ -145,6 +145,10 @@ pub const SHARES_LEVEL: u32 = 5;
 /// a schema's choice of compatibility.
 pub const SCHEMA_FILES_LEVEL: u32 = 5;
 
+/// From this feature level on, a Protobuf definition may import a file named `schema.proto`, and a JSON Schema may name
+/// Snowplow's meta-schema.
+pub const SCHEMA_NAMES_LEVEL: u32 = 6;
+
 /// From this feature level on, an empty store for blobs or the tier gets the place that other tools give its location.
 pub const LOCATIONS_LEVEL: u32 = 5;
 

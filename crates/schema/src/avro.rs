@@ -110,7 +110,12 @@ impl Types {
             ("map", _) => Type::Map(self.add(schema.get("values").ok_or_else(|| missing("values"))?, namespace)?),
             ("record", _) => self.record(list("fields")?, name.rsplit_once('.').unwrap_or_default().0)?,
             (_, Value::Array(branches)) => self.union(branches, namespace)?,
-            _ => return Err(format!("the type {kind:?} isn't defined")),
+            _ => {
+                return Err(format!(
+                    "the type {kind:?} isn't defined; define it before its first use, or pass the directory of its \
+                     file to `quorate schema put --import-dir`"
+                ));
+            }
         };
         Ok(index)
     }

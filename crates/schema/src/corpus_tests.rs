@@ -100,6 +100,25 @@ fn a_file_with_several_messages_options_and_imports_checks_its_first_or_a_named_
 }
 
 #[test]
+fn a_definition_may_import_a_file_of_any_name() {
+    let item = ("schema.proto", "message Item { optional int32 count = 1; }");
+    let between = ("definition-1.proto", "import public 'schema.proto';");
+    let order = |import: &str| format!("import '{import}'; message Order {{ optional Item item = 1; }}");
+    let imports = descriptor_set(&[item, between]);
+    for import in ["schema.proto", "definition-1.proto"] {
+        let validator = protobuf(&order(import), &imports, "").unwrap();
+        assert_eq!(validator.check(Encoding::Json, br#"{"item":{"count":1}}"#), Ok(()));
+        assert!(validator.check(Encoding::Json, br#"{"item":{"count":"one"}}"#).is_err());
+        assert!(validator.needs_level_6());
+    }
+
+    // Nodes of level 5 compile these two, so they must not wait for an upgrade.
+    let whole = descriptor_set(&[item, ("order.proto", &order("schema.proto"))]);
+    assert!(!protobuf("", &whole, "").unwrap().needs_level_6());
+    assert!(!protobuf("message Order {}", &imports, "").unwrap().needs_level_6());
+}
+
+#[test]
 fn a_registry_header_must_name_the_checked_message() {
     let imports = descriptor_set(&[("shop/v1/customer.proto", CUSTOMER)]);
     let headers: [&[u8]; 4] = [b"\0", b"\x02\0", b"\x02\x02", b"\x04\x02\0"];
@@ -116,7 +135,8 @@ fn a_registry_header_must_name_the_checked_message() {
 fn each_refusal_of_a_protobuf_file_says_what_to_do() {
     let cycle = descriptor_set(&[("a.proto", "import 'b.proto';"), ("b.proto", "import 'a.proto'; message B {}")]);
     let many = String::from_iter((0..200).map(|number| format!("import '{number}.proto';"))) + "message A {}";
-    let cases: [(&str, &[u8], &str, &str); 7] = [
+    let large = vec![0; DEFINITION_BYTES_MAX + 1];
+    let cases: [(&str, &[u8], &str, &str); 8] = [
         (ORDER, &[], "", "shop/v1/customer.proto. Pass their directory to `quorate schema put --import-dir`"),
         (CUSTOMER, &[], "Client", "no message Client; name one of its messages: shop.v1.Customer"),
         ("edition = \"2023\";\nmessage A {}", &[], "", "use `syntax = \"proto3\";`"),
@@ -124,6 +144,7 @@ fn each_refusal_of_a_protobuf_file_says_what_to_do() {
         ("", b"message A {}", "", "protoc --include_imports"),
         ("", &cycle, "", "b.proto -> a.proto -> b.proto; remove one"),
         (&many, &[], "", "more than 200 files"),
+        ("", &large, "", "`quorate schema put --message NAME` prunes"),
     ];
     for (definition, set, name, expected) in cases {
         let error = protobuf(definition, set, name).err().unwrap_or_default();

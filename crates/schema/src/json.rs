@@ -2,6 +2,7 @@
 
 mod comparison;
 mod cost;
+mod dialects;
 mod looser;
 mod patterns;
 #[cfg(test)]
@@ -11,7 +12,7 @@ mod unions;
 use std::collections::{BTreeMap, BTreeSet};
 
 use jsonschema::error::ValidationErrorKind as ErrorKind;
-use jsonschema::{PatternOptions, ValidationError};
+use jsonschema::{PatternOptions, ReferencingError, ValidationError};
 use serde_json::Value;
 
 pub(super) use self::comparison::compare;
@@ -26,6 +27,8 @@ const ALL_PATTERNS_BYTES_MAX: usize = 16 << 20;
 pub(super) struct Schema {
     document: Document,
     validator: jsonschema::Validator,
+    /// Whether `$schema` named an extension of a draft. In `document`, it names that draft.
+    pub(super) extends_draft: bool,
 }
 
 /// A definition whose references all point into itself.
@@ -77,7 +80,9 @@ fn subschemas(value: &Value, by_name: bool) -> impl Iterator<Item = &Value> {
 
 impl Schema {
     pub(super) fn compile(definition: &str) -> Result<Self, String> {
-        let document = Document::new(serde_json::from_str(definition).map_err(|error| error.to_string())?)?;
+        let mut root: Value = serde_json::from_str(definition).map_err(|error| error.to_string())?;
+        let extends_draft = dialects::replace_extension(&mut root);
+        let document = Document::new(root)?;
         // A pattern with lookaround is compiled in parts, each of which gets the limit.
         let parts = document.patterns.iter().map(|(text, it)| 1 + usize::from(it.has_lookaround) * text.len() / 16);
         let bytes = PATTERN_BYTES_MAX.min(ALL_PATTERNS_BYTES_MAX / parts.sum::<usize>().max(1));
@@ -94,6 +99,9 @@ impl Schema {
             .with_format("regex", |_| true)
             .without_content_media_type_support("application/json");
         let validator = options.build(&document.root).map_err(|error| {
+            if let ErrorKind::Referencing(ReferencingError::UnknownSpecification { specification }) = error.kind() {
+                return dialects::unknown(specification);
+            }
             let why = located(error.instance_path().as_str(), &error.to_string());
             if why.contains("regex") {
                 return format!(
@@ -103,7 +111,7 @@ impl Schema {
             }
             why
         })?;
-        Ok(Self { document, validator })
+        Ok(Self { document, validator, extends_draft })
     }
 
     pub(super) fn has_lookaround(&self) -> bool {
@@ -229,7 +237,8 @@ impl Document {
         let pointer = pointer.and_then(|text| percent_encoding::percent_decode_str(text).decode_utf8().ok());
         pointer.and_then(|pointer| self.root.pointer(&pointer)).ok_or_else(|| {
             format!(
-                "$ref is {reference}; expected a part of this definition, as in \"#/$defs/item\": nothing is fetched"
+                "$ref is {reference}; expected a part of this definition, as in \"#/$defs/item\": nothing is fetched. \
+                 If it is another schema, pass the directory of its file to `quorate schema put --import-dir`"
             )
         })
     }

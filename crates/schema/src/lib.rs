@@ -52,6 +52,8 @@ const ERROR_BYTES_MAX: usize = 1_000;
 /// The most pairs of types or fields in the comparison of two revisions.
 const COMPARISONS_MAX: usize = 1_000_000;
 
+const PRUNING_ADVICE: &str = "; `quorate schema put --message NAME` prunes a descriptor set to one message";
+
 const PARSER_PANICKED: &str = "it can't be parsed";
 
 /// A schema's definition, with the imports and the message name that Protocol Buffers may add.
@@ -91,7 +93,8 @@ impl Validator {
     pub fn compile_source(kind: SchemaType, source: Source<'_>) -> Result<Self, String> {
         let Source { definition, descriptor_set, message_name } = source;
         if source.bytes() > DEFINITION_BYTES_MAX {
-            return Err(format!("it has {} bytes, the limit is {DEFINITION_BYTES_MAX}", source.bytes()));
+            let advice = if definition.is_empty() { PRUNING_ADVICE } else { "" };
+            return Err(format!("it has {} bytes, the limit is {DEFINITION_BYTES_MAX}{advice}", source.bytes()));
         }
         if kind != SchemaType::ProtocolBuffer && !(descriptor_set.is_empty() && message_name.is_empty()) {
             return Err("only Protocol Buffers have a descriptor set or a message name; leave them out".to_owned());
@@ -132,6 +135,16 @@ impl Validator {
             Compiled::Protobuf(types) => types.beyond_basic_rules.as_deref().map(shortened),
             Compiled::Json(schema) => schema.has_lookaround().then(|| "a pattern has lookaround".to_owned()),
             Compiled::Avro(_) => None,
+        }
+    }
+
+    /// Whether nodes below feature level 6 can't compile this definition: it imports a file named `schema.proto`, or
+    /// its `$schema` extends a draft.
+    pub fn needs_level_6(&self) -> bool {
+        match &self.0 {
+            Compiled::Protobuf(types) => types.imports_default_name,
+            Compiled::Json(schema) => schema.extends_draft,
+            Compiled::Avro(_) => false,
         }
     }
 

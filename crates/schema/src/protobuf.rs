@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use prost_reflect::{Cardinality, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage, Value};
 
 pub(super) use self::comparison::compare;
+use self::files::Linked;
 use super::Source;
 use super::wire::Layout;
 
-/// The file name of a definition, which appears in errors.
+/// The file name of a definition, which appears in errors. A definition that imports this name gets another.
 const FILE_NAME: &str = "schema.proto";
 
 /// Highest product of a JSON message's values and [`Types::json_value_cost`].
@@ -33,6 +34,8 @@ pub(super) struct Types {
     pub(super) top: MessageDescriptor,
     /// Why the rule of Google's Pub/Sub refuses the definition.
     pub(super) beyond_basic_rules: Option<String>,
+    /// Whether the definition imports a file named [`FILE_NAME`], which nodes below feature level 6 take for a cycle.
+    pub(super) imports_default_name: bool,
     layout: Layout,
     /// The required fields of proto2 by message. The JSON decoder doesn't check them.
     required: BTreeMap<String, Vec<FieldDescriptor>>,
@@ -46,9 +49,10 @@ impl Types {
             Source { descriptor_set: [], message_name: "", definition } => files::link_basic(definition),
             _ => Err("it has a descriptor set or names its message".to_owned()),
         };
-        let (top, beyond_basic_rules) = match basic {
-            Ok(top) => (top, None),
-            Err(why) => (files::link(source)?, Some(why)),
+        let beyond_basic_rules = basic.as_ref().err().cloned();
+        let Linked { top, imports_default_name } = match basic {
+            Ok(top) => Linked { top, imports_default_name: false },
+            Err(_) => files::link(source)?,
         };
         let pool = top.parent_pool().clone();
         if let Some(entry) = pool.all_messages().find(|it| it.is_map_entry() && !is_valid_map_entry(it)) {
@@ -66,6 +70,7 @@ impl Types {
             layout: Layout::new(&pool, &top),
             top,
             beyond_basic_rules,
+            imports_default_name,
             required: pool.all_messages().filter_map(required).collect(),
             json_value_cost: pool.all_messages().map(scanned).max().unwrap_or(0),
         })
@@ -73,7 +78,8 @@ impl Types {
 
     /// The encoded size of the files that the definition imports.
     pub(super) fn imported_bytes(&self) -> usize {
-        let imported = self.top.parent_pool().file_descriptor_protos().filter(|file| file.name() != FILE_NAME);
+        let files = self.top.parent_pool().file_descriptor_protos();
+        let imported = files.filter(|file| self.imports_default_name || file.name() != FILE_NAME);
         imported.map(prost::Message::encoded_len).sum()
     }
 

@@ -148,3 +148,42 @@ async fn a_schema_that_an_older_node_cannot_compile_waits_for_the_upgrade() {
     assert!(put(with_two, v1::SchemaCompatibility::Backward).await);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schema_that_a_node_of_level_5_cannot_compile_waits_for_level_6() {
+    let mut cluster = Cluster::prepare(1);
+    cluster.start_node_of_level(1, 5).await;
+    let address = cluster.place(1).client;
+    nodes::ready(&address).await;
+    nodes::eventually("the level is 5", async || (level(&address).await.0 == 5).then_some(())).await;
+
+    let is_accepted = async |r#type: v1::SchemaType, definition: &str| {
+        let request = v1::PutSchemaRequest {
+            name: r#type.as_str_name().to_lowercase(),
+            r#type: r#type.into(),
+            definition: definition.to_owned(),
+            // A compatibility needs level 5, which must not replace the higher level of the definition.
+            compatibility: v1::SchemaCompatibility::Backward.into(),
+            ..Default::default()
+        };
+        nodes::eventually("the metadata has a leader", async || {
+            match SchemaServiceClient::new(nodes::channel(&address).await).put_schema(request.clone()).await {
+                Ok(_) => Some(true),
+                Err(status) => (refusal(&status).1 == "NOT_YET_SUPPORTED").then_some(false),
+            }
+        })
+        .await
+    };
+    let importing = "import 'schema.proto'; message Order {}";
+    let snowplow = r#"{"type": "object",
+        "$schema": "http://iglucentral.com/schemas/com.snowplowanalytics.self-desc/schema/jsonschema/1-0-0#"}"#;
+    assert!(is_accepted(v1::SchemaType::ProtocolBuffer, "import 'other.proto'; message Order {}").await);
+    assert!(!is_accepted(v1::SchemaType::ProtocolBuffer, importing).await);
+    assert!(!is_accepted(v1::SchemaType::JsonSchema, snowplow).await);
+
+    restart(&mut cluster, 1, FEATURE_LEVEL).await;
+    nodes::eventually("the upgrade is finished", async || finish(&address).await.ok()).await;
+    assert!(is_accepted(v1::SchemaType::ProtocolBuffer, importing).await);
+    assert!(is_accepted(v1::SchemaType::JsonSchema, snowplow).await);
+    cluster.stop().await;
+}

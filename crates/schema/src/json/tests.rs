@@ -38,7 +38,7 @@ fn a_definition_that_would_fetch_or_run_for_ever_is_refused() {
     doubling.insert("60".to_owned(), json!({}));
     for (schema, expected) in [
         (json!({"$ref": "other.json"}), "nothing is fetched"),
-        (json!({"$schema": "urn:own"}), "urn:own"),
+        (json!({"$schema": "urn:own"}), "\"urn:own\", which names none of the drafts"),
         (json!({"$ref": "#"}), "leads to itself"),
         (json!({"$defs": doubling}), "steps"),
         (json!({"items": {"$id": "urn:a", "items": {"$ref": "#"}}}), "inner schema"),
@@ -137,4 +137,22 @@ fn mutated_definitions_and_messages_never_panic() {
 fn the_export_of_a_registry_is_not_taken_for_a_schema() {
     assert!(compile(&json!({"subject": "orders", "schema": "{}"})).unwrap().violation().is_some());
     assert_eq!(compile(&json!({"title": "any JSON"})).unwrap().violation(), None);
+}
+
+#[test]
+fn a_schema_of_snowplow_is_checked_as_draft_4() {
+    let with_dialect = |uri: &str| {
+        let about = json!({"vendor": "com.example", "name": "price", "format": "jsonschema", "version": "1-0-0"});
+        // Only in draft 4 is `exclusiveMinimum` a boolean.
+        compile(&json!({"$schema": uri, "self": about, "minimum": 0, "exclusiveMinimum": true})).unwrap()
+    };
+    let snowplow =
+        with_dialect("http://iglucentral.com/schemas/com.snowplowanalytics.self-desc/schema/jsonschema/1-0-0#");
+    let plain = with_dialect("http://json-schema.org/draft-04/schema#");
+
+    assert_eq!(snowplow.check(Encoding::Json, b"1"), Ok(()));
+    assert!(snowplow.check(Encoding::Json, b"0").is_err());
+    assert_eq!(snowplow.check_compatible(&plain, crate::Compatibility::Full), Ok(()));
+    assert!(snowplow.needs_level_6());
+    assert!(!plain.needs_level_6());
 }

@@ -44,10 +44,16 @@ pub(super) fn link_basic(definition: &str) -> Result<MessageDescriptor, String> 
     checked_message(&pool, FILE_NAME, "")
 }
 
+/// A compiled definition.
+pub(super) struct Linked {
+    /// The message that is checked.
+    pub(super) top: MessageDescriptor,
+    /// Whether the definition's text imports a file named [`FILE_NAME`], directly or through others.
+    pub(super) imports_default_name: bool,
+}
+
 /// Compiles a definition with any messages, options and imports.
-pub(super) fn link(
-    Source { definition, descriptor_set, message_name }: Source<'_>,
-) -> Result<MessageDescriptor, String> {
+pub(super) fn link(Source { definition, descriptor_set, message_name }: Source<'_>) -> Result<Linked, String> {
     if message_name.len() > NAME_BYTES_MAX {
         return Err(format!("its message's name has {} bytes, the limit is {NAME_BYTES_MAX}", message_name.len()));
     }
@@ -57,12 +63,22 @@ pub(super) fn link(
     let mut linker = Linker { cost: CompileCost::of_text(definition)?, ..Linker::default() };
     let main = match set.file.iter().find(|file| declares(file, message_name)).or(set.file.last()) {
         Some(file) if definition.is_empty() => file.clone(),
-        _ => parse(FILE_NAME, definition)?,
+        _ => with_unused_name(parse(FILE_NAME, definition)?, &set),
     };
     let name = main.name().to_owned();
     linker.given.extend(set.file.into_iter().map(|file| (file.name().to_owned(), file)));
     linker.add(main)?;
-    checked_message(&linker.pool, &name, message_name)
+    let top = checked_message(&linker.pool, &name, message_name)?;
+    let is_renamed = !definition.is_empty() && name != FILE_NAME;
+    Ok(Linked { top, imports_default_name: is_renamed && linker.pool.get_file_by_name(FILE_NAME).is_some() })
+}
+
+/// Gives a definition a file name that no file imports. Otherwise such an import would mean the definition itself.
+fn with_unused_name(definition: FileDescriptorProto, set: &FileDescriptorSet) -> FileDescriptorProto {
+    let imported = BTreeSet::from_iter(set.file.iter().chain([&definition]).flat_map(|file| &file.dependency));
+    let numbered = (1..=imported.len()).map(|number| format!("definition-{number}.proto"));
+    let name = [FILE_NAME.to_owned()].into_iter().chain(numbered).find(|name| !imported.contains(name));
+    FileDescriptorProto { name, ..definition }
 }
 
 fn parse(name: &str, text: &str) -> Result<FileDescriptorProto, String> {

@@ -77,8 +77,8 @@ impl Session {
                     id
                 }
             };
-            let needed = schema.revisions.last().map_or(0, |it| it.level);
-            let needed = if schema.compatibility() == Compatibility::Unspecified { needed } else { SCHEMA_FILES_LEVEL };
+            let for_mode = if schema.compatibility() == Compatibility::Unspecified { 0 } else { SCHEMA_FILES_LEVEL };
+            let needed = schema.revisions.last().map_or(0, |it| it.level).max(for_mode);
             if map.writable_level() < needed {
                 return Err(ApiError::not_yet_supported(needed, &map));
             }

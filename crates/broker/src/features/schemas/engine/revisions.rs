@@ -1,7 +1,7 @@
 //! Adds revisions to a schema, and compares them with the earlier ones.
 
 use quorate_model::Reason;
-use quorate_model::level::SCHEMA_FILES_LEVEL;
+use quorate_model::level::{SCHEMA_FILES_LEVEL, SCHEMA_NAMES_LEVEL};
 use quorate_proto::catalog::{Revision, Schema};
 
 use super::{Compatibility, Validation, Validator, check_new, compile};
@@ -51,11 +51,18 @@ impl Validation {
         self.run(move || {
             let validator = check_new(compile(schema.r#type(), &new)?)?;
             compare(&schema, &validator, schema.revisions.iter().any(|it| is_same(it, &new)))?;
-            let level = validator.beyond_basic_rules().map_or(0, |_| SCHEMA_FILES_LEVEL);
-            Ok(Revision { level, ..new })
+            Ok(Revision { level: needed_level(&validator), ..new })
         })
         .await
     }
+}
+
+/// The feature level from which nodes can compile a definition. It is 0 if every node that has schemas can.
+fn needed_level(validator: &Validator) -> u32 {
+    if validator.needs_level_6() {
+        return SCHEMA_NAMES_LEVEL;
+    }
+    validator.beyond_basic_rules().map_or(0, |_| SCHEMA_FILES_LEVEL)
 }
 
 /// Checks that a new revision fits each stored one that the newest fits. So a revision that a forced one has broken
