@@ -183,6 +183,10 @@ pub const PARTITIONS_TIME_LEVEL: u32 = 5;
 /// From this feature level on, a subscription records which ends are unknown, and its deletion abandons a queue's jobs.
 pub const ENDS_LEVEL: u32 = 6;
 
+/// From this feature level on, replicas repeat the recent losses of filtered subscriptions to each other. An older node
+/// would take each repetition for a new loss.
+pub const REPEATED_LOSSES_LEVEL: u32 = 6;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {

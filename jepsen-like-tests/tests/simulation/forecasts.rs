@@ -130,6 +130,24 @@ fn each_leader_reports_a_loss_only_if_the_filter_matches() {
 }
 
 #[test]
+fn a_replica_that_was_down_during_the_loss_of_a_filtered_subscription_reports_it() {
+    simulate(10, |it| async move {
+        it.queue("jobs", Retention { age: Some(20 * SECOND), ..Retention::default() }).await;
+        let spec = SubscriptionSpec { filter: "size < 100".to_owned(), ..SubscriptionSpec::named("small", "jobs") };
+        it.client.subscriptions().create(spec).await.unwrap();
+        it.publish("jobs", jobs(100)).await;
+        let absent = it.leader("jobs").await % 3 + 1;
+        it.world(move |world| world.kill(absent)).await;
+        sleep(45 * SECOND).await;
+
+        it.world(move |world| world.start(absent)).await;
+        sleep(15 * SECOND).await;
+        it.lead_by("jobs", absent).await;
+        assert_eq!(it.findings("small has lost 100").await.len(), 1);
+    });
+}
+
+#[test]
 fn a_long_delay_behind_a_short_one_is_a_warning_after_the_retention_is_shortened() {
     simulate(10, |it| async move {
         it.queue("jobs", Retention::default()).await;

@@ -49,11 +49,20 @@ pub(crate) struct Trends<K> {
     started: Instant,
 }
 
-struct Loss {
-    messages: u64,
-    last_at: Instant,
+#[derive(Clone, Copy)]
+pub(crate) struct Loss {
+    pub(crate) messages: u64,
+    pub(crate) last_at: Instant,
     /// The topic's retention then.
-    retention: Retention,
+    pub(crate) retention: Retention,
+}
+
+impl Loss {
+    /// Whether the loss is still reported: it is recent, and its partition exists and keeps its messages no longer now.
+    pub(crate) fn is_reported(&self, retention_now: Option<Retention>) -> bool {
+        self.last_at.elapsed() < LOSS_REPORTED_FOR
+            && retention_now.is_some_and(|now| !self.retention.is_stricter_than(&now))
+    }
 }
 
 impl Forecasts {
@@ -85,10 +94,24 @@ impl<K: Ord> Losses<K> {
 
     /// Forgets old losses, and those whose partition is gone or keeps its messages longer now.
     pub(crate) fn expire(&self, retention_of: impl Fn(&K) -> Option<Retention>) {
-        self.0.lock().retain(|key, loss| {
-            loss.last_at.elapsed() < LOSS_REPORTED_FOR
-                && retention_of(key).is_some_and(|now| !loss.retention.is_stricter_than(&now))
-        });
+        self.0.lock().retain(|key, loss| loss.is_reported(retention_of(key)));
+    }
+
+    /// Takes a loss that another replica knows, if it has more messages. A repetition changes nothing, so that replicas
+    /// can't prolong a report by sending it back and forth.
+    pub(crate) fn merge(&self, key: K, loss: Loss) {
+        let mut all = self.0.lock();
+        let known = all.entry(key).or_insert(loss);
+        if loss.messages > known.messages {
+            *known = Loss { last_at: loss.last_at.max(known.last_at), ..loss };
+        }
+    }
+
+    pub(crate) fn all(&self) -> BTreeMap<K, Loss>
+    where
+        K: Clone,
+    {
+        self.0.lock().clone()
     }
 
     pub(crate) fn recent(&self, key: &K) -> u64 {

@@ -1,42 +1,127 @@
-//! Passes the losses of filtered subscriptions from a leader to its followers, so that the next leader reports them.
-//! Followers see the counter of lost messages too, but don't know whether the filter matched any.
+//! Passes the losses of filtered subscriptions between replicas, so that the next leader reports them. Followers see
+//! the counter of lost messages too, but don't know whether the filter matched any.
+//!
+//! Each replica repeats a loss with every sample for as long as it is reported. A replica that has missed a call, or
+//! has restarted, learns the loss from the next one.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_model::{GroupId, NodeId, SubscriptionId};
-use quorate_proto::internal::{RecordLossesRequest, RecordLossesResponse, SubscriptionLoss};
+use quorate_model::level::REPEATED_LOSSES_LEVEL;
+use quorate_model::{GroupId, NodeId, Retention, SubscriptionId};
+use quorate_proto::internal::{LossDetails, RecordLossesRequest, RecordLossesResponse, SubscriptionLoss};
+use tokio::time::Instant;
 
 use super::cluster::Cluster;
 use super::peers::Traffic;
-use crate::platform::forecasts::Pair;
+use crate::platform::background::report;
+use crate::platform::error::ApiError;
+use crate::platform::forecasts::{Loss, Pair};
 use crate::platform::limits::PEER_CALL_TIMEOUT;
 
-/// Sends the recent losses of these pairs to the other replicas. One that is down doesn't get them.
-pub(crate) async fn send(cluster: &Cluster, pairs: &[Pair]) {
-    let (map, mut by_node) = (cluster.map.current(), BTreeMap::<NodeId, RecordLossesRequest>::new());
-    for pair in pairs {
-        let messages = cluster.forecasts.losses.recent(pair);
-        let loss = SubscriptionLoss { group_id: pair.0.get(), subscription_id: pair.1.get(), messages };
+/// Sends the recent losses of filtered subscriptions to the other replicas that are up. While the cluster may have
+/// older nodes, it sends only those of the pairs in `grown`, which have lost messages since the previous sample.
+pub(crate) async fn send(cluster: &Cluster, grown: &[Pair]) {
+    let map = cluster.map.current();
+    let repeats = map.writable_level() >= REPEATED_LOSSES_LEVEL;
+    let mut losses = cluster.forecasts.losses.all();
+    if repeats {
+        losses.retain(|pair, _| map.subscription_by_id(pair.1).is_some_and(|it| !it.filter.is_empty()));
+    } else {
+        losses = grown.iter().filter_map(|pair| losses.remove_entry(pair)).collect();
+    }
+
+    let mut by_node = BTreeMap::<NodeId, RecordLossesRequest>::new();
+    for (pair, loss) in losses {
+        let sent = SubscriptionLoss {
+            group_id: pair.0.get(),
+            subscription_id: pair.1.get(),
+            messages: loss.messages,
+            details: repeats.then(|| details_of(&loss)),
+        };
         let nodes = map.group(pair.0).into_iter().flat_map(|it| &it.replicas).map(|replica| replica.node);
-        for node in nodes.filter(|node| messages > 0 && *node != cluster.node && cluster.is_up(*node)) {
-            by_node.entry(node).or_default().losses.push(loss);
+        for node in nodes.filter(|node| *node != cluster.node && cluster.is_up(*node)) {
+            by_node.entry(node).or_default().losses.push(sent);
         }
     }
+
     let calls = by_node.into_iter().map(|(node, request)| async move {
-        let mut client = cluster.peers.client(node, Traffic::Control)?;
-        tokio::time::timeout(PEER_CALL_TIMEOUT, client.record_losses(request)).await.ok()
+        let result = call(cluster, node, request).await;
+        report(format!("losses for node {node}"), &result);
     });
     join_all(calls).await;
 }
 
-/// Records the losses that a leader has sent.
+async fn call(cluster: &Cluster, node: NodeId, request: RecordLossesRequest) -> Result<(), ApiError> {
+    let Some(mut client) = cluster.peers.client(node, Traffic::Control) else { return Ok(()) };
+    let answer = tokio::time::timeout(PEER_CALL_TIMEOUT, client.record_losses(request)).await;
+    answer.map_err(|_| ApiError::expired())?.map(drop).map_err(|status| ApiError::from_peer(node, &status))
+}
+
+/// Records the losses that another replica has sent.
 pub(crate) fn record(cluster: &Cluster, request: &RecordLossesRequest) -> RecordLossesResponse {
-    for loss in &request.losses {
-        let pair = (GroupId::new(loss.group_id), SubscriptionId::new(loss.subscription_id));
-        if let Some(retention) = cluster.retention_of(pair.0) {
-            cluster.forecasts.losses.set(pair, loss.messages, retention);
+    for sent in &request.losses {
+        let pair = (GroupId::new(sent.group_id), SubscriptionId::new(sent.subscription_id));
+        let Some(retention) = cluster.retention_of(pair.0) else { continue };
+        match sent.details.map(|details| loss_of(sent.messages, details)) {
+            Some(loss) if loss.is_reported(Some(retention)) => cluster.forecasts.losses.merge(pair, loss),
+            Some(_) => {}
+            None => cluster.forecasts.losses.set(pair, sent.messages, retention),
         }
     }
     RecordLossesResponse {}
+}
+
+fn details_of(loss: &Loss) -> LossDetails {
+    LossDetails {
+        age_ms: u64::try_from(loss.last_at.elapsed().as_millis()).unwrap_or(u64::MAX),
+        retention_age_ms: loss.retention.age_ms,
+        retention_bytes: loss.retention.bytes,
+        retention_messages: loss.retention.messages,
+    }
+}
+
+fn loss_of(messages: u64, details: LossDetails) -> Loss {
+    let now = Instant::now();
+    let retention = Retention {
+        age_ms: details.retention_age_ms,
+        bytes: details.retention_bytes,
+        messages: details.retention_messages,
+    };
+    Loss { messages, last_at: now.checked_sub(Duration::from_millis(details.age_ms)).unwrap_or(now), retention }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::platform::forecasts::Losses;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    #[tokio::test(start_paused = true)]
+    async fn a_repeated_loss_ends_at_every_replica_when_the_first_report_does() {
+        let retention = Retention { messages: Some(10), ..Retention::UNLIMITED };
+        let pass = |from: &Losses<u8>, to: &Losses<u8>| {
+            for (key, loss) in from.all() {
+                to.merge(key, loss_of(loss.messages, details_of(&loss)));
+            }
+        };
+        let leader = Losses::default();
+        let follower = Losses::default();
+        leader.set(1, 100, retention);
+
+        tokio::time::advance(14 * MINUTE).await;
+        pass(&leader, &follower);
+        pass(&follower, &leader);
+        follower.expire(|_| Some(retention));
+        assert_eq!(follower.recent(&1), 100);
+        assert!(!follower.all()[&1].is_reported(Some(Retention::UNLIMITED)), "a longer retention ends the report");
+
+        tokio::time::advance(2 * MINUTE).await;
+        for replica in [leader, follower] {
+            replica.expire(|_| Some(retention));
+            assert_eq!(replica.recent(&1), 0);
+        }
+    }
 }

@@ -154,7 +154,8 @@ impl Counters {
                 // If the retention has just changed, the stricter one has caused the loss.
                 let topic = earlier.zip(subscription).and_then(|(earlier, it)| earlier.map.topic_by_id(it.topic));
                 let retention = topic.map(|it| it.retention).filter(|it| !now.is_stricter_than(it)).unwrap_or(now);
-                losses.set(*pair, losses.recent(pair).saturating_add(lost - before), retention);
+                // A new leader may have heard of these messages already, and must not report more than were ever lost.
+                losses.set(*pair, losses.recent(pair).saturating_add(lost - before).min(*lost), retention);
                 filtered.extend(has_filter.then_some(*pair));
             }
         }
