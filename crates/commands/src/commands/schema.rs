@@ -1,6 +1,8 @@
 //! `quorate schema`: schemas, and the topics that enforce them.
 
+mod bundle;
 mod definition;
+mod pruning;
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::PathBuf;
@@ -79,8 +81,8 @@ pub(crate) struct Put {
     /// Language of the definition [default: by the file's ending: .avsc, .proto or .json]
     #[arg(long = "type", value_name = "TYPE")]
     language: Option<Language>,
-    /// Directory with the files that a Protobuf definition imports; repeatable [default: the file's directory, and
-    /// those above it]
+    /// Directory with the files that the definition imports or refers to; repeatable [default: the file's directory,
+    /// and for Protobuf those above it]
     #[arg(short = 'I', long = "import-dir", value_name = "DIR")]
     import_dirs: Vec<PathBuf>,
     /// The Protobuf message that is checked [default: the first]
@@ -195,9 +197,10 @@ impl SchemaCommand {
 
 impl Put {
     async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
-        let read = Definition::read(&self.file, self.language, &self.import_dirs).map_err(Failure::new)?;
-        let schemas = with_options(client, &read.descriptor_set, self.message.as_deref(), self.compatibility)
-            .with_force(self.force);
+        let message = self.message.as_deref();
+        let read = Definition::read(&self.file, self.language, &self.import_dirs, message).map_err(Failure::new)?;
+        read.print_notes(&self.name);
+        let schemas = with_options(client, &read.descriptor_set, message, self.compatibility).with_force(self.force);
         let (name, Definition { language, text: definition, .. }) = (&self.name, read);
         if self.dry_run {
             let changed = schemas.check(name, language.into(), &definition).await?;

@@ -33,12 +33,15 @@ impl DeclaredSchema {
     pub(super) fn read(&mut self, directory: &Path) -> Result<(), String> {
         let import_dirs = Vec::from_iter(self.import_dirs.iter().map(|it| directory.join(it)));
         let read = match (&self.file, self.language, self.definition.as_str()) {
-            (Some(file), language, "") => Definition::read(&directory.join(file), language, &import_dirs)?,
+            (Some(file), language, "") => {
+                Definition::read(&directory.join(file), language, &import_dirs, self.message.as_deref())?
+            }
             (None, Some(language), text) if !text.is_empty() => {
                 Definition::of_text(language, text.replace("\r\n", "\n"), &import_dirs)?
             }
             _ => return Err(format!("schema {} needs either `file`, or `type` and `definition`", self.name)),
         };
+        read.print_notes(&self.name);
         (self.language, self.definition, self.descriptor_set) = (Some(read.language), read.text, read.descriptor_set);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Reads a definition from a file, with the Protobuf files that it imports.
+//! Reads a definition from a file, with the files that it imports or refers to.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -10,9 +10,12 @@ use prost_types::{FileDescriptorProto, FileDescriptorSet};
 use serde_json::Value;
 
 use super::Language;
+use super::bundle::{Bundle, bundle};
+use super::pruning::prune;
+use crate::terminal::notice;
 
 /// The cluster refuses smaller definitions too, and names its limit.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+pub(super) const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The largest descriptor set. Most of it may be comments, which aren't sent.
 const SET_BYTES_MAX: u64 = 16 << 20;
@@ -30,20 +33,26 @@ pub(crate) struct Definition {
     /// Empty for a descriptor set.
     pub(crate) text: String,
     pub(crate) descriptor_set: Vec<u8>,
+    /// Tell the user how the definition differs from its file.
+    notes: Vec<String>,
 }
 
 impl Definition {
-    /// Reads a definition. Without a `language`, the file's ending decides. Without `import_dirs`, imports are looked
-    /// for in the file's directory and in those above it.
-    pub(crate) fn read(file: &Path, language: Option<Language>, import_dirs: &[PathBuf]) -> Result<Self, String> {
+    /// Reads a definition. Without a `language`, the file's ending decides. Without `import_dirs`, other files are
+    /// looked for in the file's directory, and for Protobuf also in those above it. A descriptor set that is too large
+    /// is pruned to `message`.
+    pub(crate) fn read(
+        file: &Path,
+        language: Option<Language>,
+        import_dirs: &[PathBuf],
+        message: Option<&str>,
+    ) -> Result<Self, String> {
         let ending = file.extension().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
         let in_file = |why: String| format!("{}: {why}", file.display());
         // Earlier versions took any file with `--type` for text.
         if SET_ENDINGS.contains(&ending.as_str()) {
             match read_set(file) {
-                Ok(descriptor_set) => {
-                    return Ok(Self { language: Language::Protobuf, text: String::new(), descriptor_set });
-                }
+                Ok(set) => return Ok(Self::of_set(set, message.unwrap_or_default())),
                 Err(why) if language.is_none() => return Err(in_file(why)),
                 Err(_) => {}
             }
@@ -62,30 +71,53 @@ impl Definition {
                 ));
             }
         };
-        let around = std::path::absolute(file).ok().filter(|_| import_dirs.is_empty() && file != Path::new("-"));
-        let around = Vec::from_iter(around.iter().flat_map(|file| file.ancestors().skip(1)).map(Path::to_owned));
-        Self::of_text(language, text, &[import_dirs, &around].concat())
+        Self::with_imports(language, text, Some(file).filter(|file| *file != Path::new("-")), import_dirs)
     }
 
     /// A definition whose imports are looked for in `import_dirs`. Those that are in none are left to the cluster.
     pub(crate) fn of_text(language: Language, text: String, import_dirs: &[PathBuf]) -> Result<Self, String> {
+        Self::with_imports(language, text, None, import_dirs)
+    }
+
+    /// Says on standard error what was bundled or pruned for the schema with this name.
+    pub(crate) fn print_notes(&self, schema: &str) {
+        for note in &self.notes {
+            notice!("note: schema {schema}: {note}");
+        }
+    }
+
+    fn of_set(mut set: FileDescriptorSet, message: &str) -> Self {
+        let notes = Vec::from_iter(prune(&mut set, message));
+        Self { language: Language::Protobuf, text: String::new(), descriptor_set: set.encode_to_vec(), notes }
+    }
+
+    fn with_imports(
+        language: Language,
+        text: String,
+        file: Option<&Path>,
+        import_dirs: &[PathBuf],
+    ) -> Result<Self, String> {
         if let Some(missing) = import_dirs.iter().find(|directory| !directory.is_dir()) {
             return Err(format!("the import directory {} doesn't exist", missing.display()));
         }
-        let descriptor_set = match language {
-            Language::Protobuf => std::thread::scope(|scope| {
-                let thread = std::thread::Builder::new().stack_size(PARSER_STACK_BYTES);
-                let parsing =
-                    thread.spawn_scoped(scope, || imports(&text, import_dirs)).map_err(|it| it.to_string())?;
-                parsing.join().unwrap_or_else(|_| Err("its imports can't be parsed".to_owned()))
-            })?,
-            Language::Avro | Language::Json => Vec::new(),
-        };
-        Ok(Self { language, text, descriptor_set })
+        if !matches!(language, Language::Protobuf) {
+            let Bundle { text, notes } = bundle(language, text, file, import_dirs)?;
+            return Ok(Self { language, text, descriptor_set: Vec::new(), notes });
+        }
+
+        let absolute = file.filter(|_| import_dirs.is_empty()).and_then(|file| std::path::absolute(file).ok());
+        let around = absolute.iter().flat_map(|file| file.ancestors().skip(1)).map(Path::to_owned);
+        let directories = Vec::from_iter(import_dirs.iter().cloned().chain(around));
+        let descriptor_set = std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().stack_size(PARSER_STACK_BYTES);
+            let parsing = thread.spawn_scoped(scope, || imports(&text, &directories)).map_err(|it| it.to_string())?;
+            parsing.join().unwrap_or_else(|_| Err("its imports can't be parsed".to_owned()))
+        })?;
+        Ok(Self { language, text, descriptor_set, notes: Vec::new() })
     }
 }
 
-fn read_set(file: &Path) -> Result<Vec<u8>, String> {
+fn read_set(file: &Path) -> Result<FileDescriptorSet, String> {
     let mut bytes = Vec::new();
     File::open(file).and_then(|it| it.take(SET_BYTES_MAX + 1).read_to_end(&mut bytes)).map_err(|it| it.to_string())?;
     if bytes.len() as u64 > SET_BYTES_MAX {
@@ -93,14 +125,14 @@ fn read_set(file: &Path) -> Result<Vec<u8>, String> {
     }
     let set = FileDescriptorSet::decode(&bytes[..]).ok().filter(|set| !set.file.is_empty());
     let set = set.ok_or("it isn't a descriptor set; write one with `protoc --include_imports -o FILE`")?;
-    Ok(encode(set.file))
+    Ok(stripped(set.file))
 }
 
-/// Encodes files without their comments, and without those that every node has.
-fn encode(files: Vec<FileDescriptorProto>) -> Vec<u8> {
+/// The set of these files without their comments, and without the files that every node has.
+fn stripped(files: Vec<FileDescriptorProto>) -> FileDescriptorSet {
     let own = files.into_iter().filter(|file| !is_well_known(file.name()));
     let file = own.map(|file| FileDescriptorProto { source_code_info: None, ..file }).collect();
-    FileDescriptorSet { file }.encode_to_vec()
+    FileDescriptorSet { file }
 }
 
 fn is_well_known(name: &str) -> bool {
@@ -123,7 +155,7 @@ fn imports(definition: &str, directories: &[PathBuf]) -> Result<Vec<u8>, String>
         pending.extend(file.dependency.iter().cloned());
         files.push(file);
     }
-    Ok(encode(files))
+    Ok(stripped(files).encode_to_vec())
 }
 
 fn parse(name: &str, text: &str) -> Result<FileDescriptorProto, String> {
