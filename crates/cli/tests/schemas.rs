@@ -257,3 +257,57 @@ fn only_a_backward_compatible_protobuf_schema_refuses_bad_bytes_in_a_new_field()
     cluster.run(&["pub", "orders", number_in_field_2]).fails(1, &["SCHEMA_VIOLATION", "note: the wire type"]);
     cluster.run(&["pub", "orders", "\u{8}\u{1}"]).ok();
 }
+
+#[test]
+fn a_schema_that_spans_files_is_enforced_in_every_language() {
+    let cluster = Cluster::start(1);
+    save(&cluster, "order.json", r#"{"properties": {"item": {"$ref": "item.json"}}}"#);
+    save(
+        &cluster,
+        "item.json",
+        r##"{"$id": "urn:example:item", "properties": {"count": {"$ref": "#/$defs/count"}},
+        "$defs": {"count": {"type": "integer"}}}"##,
+    );
+    save(
+        &cluster,
+        "order.avsc",
+        r#"{"type": "record", "name": "Order", "fields": [{"name": "item", "type": "Item"}]}"#,
+    );
+    save(&cluster, "item.avsc", r#"{"type": "record", "name": "Item", "fields": [{"name": "count", "type": "int"}]}"#);
+    save(&cluster, "order.proto", "syntax = 'proto3'; import 'schema.proto'; message Order { Item item = 1; }");
+    save(&cluster, "schema.proto", "syntax = 'proto3'; message Item { int32 count = 1; }");
+
+    for (name, language) in [("json", "json"), ("avsc", "avro"), ("proto", "protobuf")] {
+        let alone = format!("quorate schema put {name} - --type {language} < order.{name}");
+        run(&cluster, &alone).fails(1, &["--import-dir"]);
+        run(&cluster, &format!("quorate schema put {name} order.{name}")).ok();
+        assert_eq!(run(&cluster, &format!("{alone} -I . -o json")).ok().object()["changed"], false);
+
+        run(&cluster, &format!("quorate topic create {name}; quorate schema attach {name} {name} --encoding json"))
+            .ok();
+        cluster.run(&["pub", name, r#"{"item": {"count": 2}}"#]).ok();
+        cluster.run(&["pub", name, r#"{"item": {"count": "two"}}"#]).fails(1, &["SCHEMA_VIOLATION", "count"]);
+    }
+
+    let plan = save(&cluster, "plan.toml", "[[schema]]\nname = 'json'\nfile = 'order.json'\n");
+    assert_eq!(cluster.run(&["apply", "--file", &plan, "-o", "json"]).ok().text(), "");
+}
+
+#[test]
+fn a_descriptor_set_that_is_too_large_is_pruned_with_a_note() {
+    let cluster = Cluster::start(1);
+    let text = format!(
+        "message Large {{ optional string text = 1 [default = '{}']; }} message Item {{ optional int32 count = 1; }}
+         message Order {{ optional .Item item = 1; }}",
+        "x".repeat(300_000)
+    );
+    let file = protox::file::File::from_source("all.proto", &text).unwrap();
+    let set = prost_types::FileDescriptorSet { file: vec![file.into()] };
+    fs::write(cluster.user().home().join("all.binpb"), prost::Message::encode_to_vec(&set)).unwrap();
+
+    let printed = run(&cluster, "quorate schema put order all.binpb --message Order 2>&1").ok().text();
+    assert!(printed.contains("pruned to the types that Order uses"), "{printed}");
+    run(&cluster, "quorate topic create orders; quorate schema attach order orders --encoding json").ok();
+    cluster.run(&["pub", "orders", r#"{"item": {"count": 2}}"#]).ok();
+    cluster.run(&["pub", "orders", r#"{"item": {"count": "two"}}"#]).fails(1, &["item.count"]);
+}
