@@ -248,6 +248,20 @@ def test_a_thread_that_starts_while_the_threads_are_listed_keeps_a_fork_waiting(
         assert _process._native_threads_run()
 
 
+@pytest.mark.parametrize("threads_stay", [False, True])
+def test_a_fork_warns_if_the_threads_of_grpc_outlast_its_wait(
+    threads_stay: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(_process, "_SHUTDOWN_SECONDS", 0.01)
+    monkeypatch.setattr(_process, "_may_be_stopping", True)
+    monkeypatch.setattr(_process, "_has_fork_handlers", lambda: True)
+    monkeypatch.setattr(_process, "_native_threads_run", lambda: threads_stay)
+    _process._await_shutdown()
+    # A further fork neither waits nor warns again.
+    _process._await_shutdown()
+    assert caplog.text.count("gRPC's threads still run after 0.01 s") == int(threads_stay)
+
+
 OWN_GRPC = """
 import asyncio, gc, os, time, quorate
 channels, method = [], "/quorate.v1.ClusterService/GetCluster"

@@ -26,6 +26,8 @@ from typing import Any, Protocol
 
 import grpc
 
+from ._credentials import log
+
 KEEPALIVE_TIMEOUT_MS = 5_000
 # How long closing waits for cancelled calls to end, which needs no answer from a node.
 _RELEASE_SECONDS = 1
@@ -138,7 +140,14 @@ def _await_shutdown() -> None:
     if not _may_be_stopping or not _has_fork_handlers():
         return
     deadline = time.monotonic() + _SHUTDOWN_SECONDS
-    while _native_threads_run() and time.monotonic() < deadline:
+    while _native_threads_run():
+        if time.monotonic() >= deadline:
+            log.warning(
+                "forking although gRPC's threads still run after %g s, so either process may hang; close all gRPC "
+                "channels before a fork, or use the start method 'spawn'",
+                _SHUTDOWN_SECONDS,
+            )
+            break
         time.sleep(0.005)
     _may_be_stopping = False
 
