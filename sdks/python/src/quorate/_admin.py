@@ -2,21 +2,23 @@
 
 import asyncio
 import uuid
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Literal, TypedDict, TypeVar, Unpack
+from typing import Any, Literal, TypedDict, TypeVar, Unpack
 
 from google.protobuf.field_mask_pb2 import FieldMask
+from google.protobuf.message import Message
 
 from . import v1
 from ._cluster import Cluster
 from ._credentials import log
-from ._errors import QuorateError, error_for
+from ._errors import QuorateError, check_number, error_for
 from ._message import Seconds, Start, duration, position
 from ._waiting import Backoff
 
 T = TypeVar("T")
+M = TypeVar("M", bound=Message)
 
 _FULL_BACKLOG_SECONDS = 1
 
@@ -196,6 +198,7 @@ class AsyncTopics:
     ) -> v1.Topic:
         """Creates a topic. Event streams need a `keyed` one. With `if_missing`, an existing one stays as it is.
 
+        If `queue` or `compaction` is given, and the existing topic is of the other kind, a warning is logged.
         The partitioner `murmur2` places keys as Kafka's Java producer does, and fixes the number of partitions.
         `NOT_YET_SUPPORTED`: the node or its cluster is too old for a setting.
         """
@@ -209,9 +212,15 @@ class AsyncTopics:
                 log.warning("topic %s was created without %s, because the node runs an older version", name, setting)
             return created
 
+        async def get() -> v1.Topic:
+            existing = await self.get(name)
+            for difference in _kind_differences(settings, existing):
+                log.warning("topic %s exists already, and %s", name, difference)
+            return existing
+
         if not if_missing:
             return await create()
-        topic = await _get_or_create(self._cluster, "TOPIC", lambda: self.get(name), create)
+        topic = await _get_or_create(self._cluster, "TOPIC", get, create)
         if keyed and not topic.keyed:
             raise error_for("TOPIC_NOT_KEYED", f"topic {name!r} exists, and isn't keyed")
         return topic
@@ -404,43 +413,79 @@ async def _get_or_create(
 def _topic(name: str, settings: TopicSettings) -> v1.Topic:
     if unknown := settings.keys() - TopicSettings.__optional_keys__:
         raise TypeError(f"unknown topic setting {min(unknown)!r}")
-    limits = settings.get("retention")
-    return v1.Topic(
+    return _wire(
+        v1.Topic,
         name=name,
         partitions=settings.get("partitions"),
         replication_factor=settings.get("replication_factor"),
-        retention=v1.Retention(age=duration(limits.age), bytes=limits.bytes, messages=limits.messages)
-        if limits
-        else None,
+        retention=_retention(settings.get("retention")),
         max_message_bytes=settings.get("max_message_bytes", 0),
-        deduplication_window=duration(settings.get("deduplication_window")),
+        deduplication_window=duration(settings.get("deduplication_window"), "deduplication_window"),
         labels=settings.get("labels"),
         queue=settings.get("queue", False),
-        acknowledged_retention=duration(settings.get("acknowledged_retention")),
+        acknowledged_retention=duration(settings.get("acknowledged_retention"), "acknowledged_retention"),
         unhandled=settings.get("unhandled") or "",
         compaction=_compaction(settings.get("compaction")),
         local_retention=_local_retention(settings.get("local_retention")),
     )
 
 
+def _wire(kind: type[M], /, **fields: Any) -> M:
+    """Builds a message from settings. Protobuf's own error for a value of the wrong type doesn't name the setting."""
+    message = kind()
+    for name, value in fields.items():
+        try:
+            message.MergeFrom(kind(**{name: value}))
+        except (TypeError, AttributeError) as error:
+            raise TypeError(f"{name} is {value!r:.80}, which has the wrong type: {error}") from None
+        except ValueError as error:
+            raise ValueError(f"{name} is {value!r:.80}, which isn't allowed: {error}") from None
+    return message
+
+
+def _check_class(name: str, value: object, kind: type, example: str) -> None:
+    if not isinstance(value, kind):
+        wanted = f"a quorate.{kind.__name__} or None, such as {kind.__name__}({example})"
+        raise TypeError(f"{name} is {value!r:.80}; it must be {wanted}")
+
+
+def _retention(limits: Retention | None) -> v1.Retention | None:
+    if not limits:
+        return None
+    _check_class("retention", limits, Retention, "age=timedelta(days=7)")
+    return _wire(v1.Retention, age=duration(limits.age, "retention.age"), bytes=limits.bytes, messages=limits.messages)
+
+
 def _compaction(compaction: Compaction | None) -> v1.Compaction | None:
     if compaction is None:
         return None
-    if not isinstance(compaction, Compaction):
-        raise TypeError(f"compaction is {compaction!r}; it must be a quorate.Compaction or None")
+    _check_class("compaction", compaction, Compaction, "")
     return v1.Compaction(
-        tombstone_retention=duration(compaction.tombstone_retention),
-        min_lag=duration(compaction.min_lag),
-        max_lag=duration(compaction.max_lag),
+        tombstone_retention=duration(compaction.tombstone_retention, "compaction.tombstone_retention"),
+        min_lag=duration(compaction.min_lag, "compaction.min_lag"),
+        max_lag=duration(compaction.max_lag, "compaction.max_lag"),
     )
 
 
 def _local_retention(limits: LocalRetention | None) -> v1.LocalRetention | None:
     if limits is None:
         return None
-    if not isinstance(limits, LocalRetention):
-        raise TypeError(f"local_retention is {limits!r}; it must be a quorate.LocalRetention or None")
-    return v1.LocalRetention(age=duration(limits.age), bytes=limits.bytes)
+    _check_class("local_retention", limits, LocalRetention, "age=timedelta(days=1)")
+    return _wire(v1.LocalRetention, age=duration(limits.age, "local_retention.age"), bytes=limits.bytes)
+
+
+def _kind_differences(settings: TopicSettings, existing: v1.Topic) -> list[str]:
+    """Describes how an existing topic differs from the kind that the settings ask for."""
+    differences = []
+    if "queue" in settings and bool(settings["queue"]) != existing.queue:
+        differences.append("is a queue" if existing.queue else "isn't a queue, so retention can delete unfinished jobs")
+
+    is_compacted = existing.HasField("compaction")
+    if "compaction" in settings and (settings["compaction"] is not None) != is_compacted:
+        differences.append(
+            "is compacted, so it keeps only each key's last message" if is_compacted else "isn't compacted"
+        )
+    return differences
 
 
 def _ignored(wanted: v1.Topic, created: v1.Topic) -> list[str]:
@@ -459,31 +504,56 @@ def _ignored(wanted: v1.Topic, created: v1.Topic) -> list[str]:
 def _subscription(name: str, settings: SubscriptionSettings) -> v1.Subscription:
     if unknown := settings.keys() - SubscriptionSettings.__optional_keys__:
         raise TypeError(f"unknown subscription setting {min(unknown)!r}")
-    wire = v1.Subscription(
+    return _wire(
+        v1.Subscription,
         name=name,
-        ack_deadline=duration(settings.get("ack_deadline")),
+        ack_deadline=duration(settings.get("ack_deadline"), "ack_deadline"),
         retry_policy=retry_policy(settings.get("retry")),
+        dead_letter_policy=_dead_letter(settings.get("dead_letter")),
         filter=settings.get("filter", ""),
         labels=settings.get("labels"),
         route=settings.get("route"),
+        circuit_breaker=_circuit_breaker(settings.get("circuit_breaker")),
+        push=_push(settings.get("push")),
         max_deliveries_per_second=settings.get("max_deliveries_per_second") or 0,
     )
-    if dead_letter := settings.get("dead_letter"):
-        wire.dead_letter_policy.topic = dead_letter.topic
-        wire.dead_letter_policy.max_delivery_attempts = dead_letter.max_attempts
-    if breaker := settings.get("circuit_breaker"):
-        limits = v1.CircuitBreaker(
-            failure_percent=breaker.failure_percent,
-            window=breaker.window,
-            min_failures=breaker.min_failures,
-            probe_interval=duration(breaker.probe_interval),
-        )
-        wire.circuit_breaker.CopyFrom(limits)
-    if push := settings.get("push"):
-        config = v1.PushConfig(url=push.url, max_concurrency=push.max_concurrency, secret=push.secret)
-        config.format = v1.PushFormat.Value(f"PUSH_FORMAT_{push.format.upper()}")
-        wire.push.CopyFrom(config)
-    return wire
+
+
+def _dead_letter(policy: DeadLetter | None) -> v1.DeadLetterPolicy | None:
+    if not policy:
+        return None
+    _check_class("dead_letter", policy, DeadLetter, "'failed-jobs', max_attempts=5")
+    check_number("dead_letter.max_attempts", policy.max_attempts)
+    return _wire(v1.DeadLetterPolicy, topic=policy.topic, max_delivery_attempts=policy.max_attempts)
+
+
+def _circuit_breaker(breaker: CircuitBreaker | None) -> v1.CircuitBreaker | None:
+    if not breaker:
+        return None
+    _check_class("circuit_breaker", breaker, CircuitBreaker, "")
+    return _wire(
+        v1.CircuitBreaker,
+        failure_percent=breaker.failure_percent,
+        window=breaker.window,
+        min_failures=breaker.min_failures,
+        probe_interval=duration(breaker.probe_interval, "circuit_breaker.probe_interval"),
+    )
+
+
+def _push(push: Push | None) -> v1.PushConfig | None:
+    if not push:
+        return None
+    _check_class("push", push, Push, "'https://example.com/orders'")
+    config = _wire(v1.PushConfig, url=push.url, max_concurrency=push.max_concurrency)
+    # The errors of `_wire` show the value, which must not happen to a secret.
+    config.MergeFrom(v1.PushConfig(secret=push.secret))
+
+    format_name = f"PUSH_FORMAT_{str(push.format).upper()}"
+    if format_name not in v1.PushFormat.keys():  # noqa: SIM118 - Protobuf's enums don't support `in`
+        formats = "'wrapped', 'raw', 'raw_with_headers' or 'cloud_event'"
+        raise ValueError(f"push.format is {push.format!r:.80}; it must be {formats}")
+    config.format = v1.PushFormat.Value(format_name)
+    return config
 
 
 def retry_policy(retry: Retry | None) -> v1.RetryPolicy | None:
@@ -491,7 +561,14 @@ def retry_policy(retry: Retry | None) -> v1.RetryPolicy | None:
     if retry is None:
         return None
     if isinstance(retry, Exponential):
-        return policy(exponential=policy.Exponential(minimum=duration(retry.minimum), maximum=duration(retry.maximum)))
-    if not isinstance(retry, int | float | timedelta):
-        return policy(explicit=policy.Explicit(pauses=[it for it in map(duration, retry) if it is not None]))
-    return policy(fixed=policy.Fixed(pause=duration(retry))) if retry else policy(immediate=policy.Immediate())
+        minimum = duration(retry.minimum, "retry.minimum")
+        maximum = duration(retry.maximum, "retry.maximum")
+        return policy(exponential=policy.Exponential(minimum=minimum, maximum=maximum))
+    if isinstance(retry, int | float | timedelta):
+        return policy(fixed=policy.Fixed(pause=duration(retry))) if retry else policy(immediate=policy.Immediate())
+
+    if isinstance(retry, str | Mapping) or not isinstance(retry, Iterable):
+        wanted = "a pause in seconds, a timedelta, a list of pauses, or quorate.Exponential(minimum, maximum)"
+        raise TypeError(f"retry is {retry!r:.80}; it must be {wanted}")
+    pauses = (duration(pause, "a pause of retry") for pause in retry)
+    return policy(explicit=policy.Explicit(pauses=[pause for pause in pauses if pause is not None]))

@@ -246,7 +246,7 @@ class AsyncBus:
             _checked(step.action)
             _checked(step.action if step.undo is None else step.undo)
             check_range(f"attempts of {step.action!r}", step.attempts, 1, 2**32 - 1)
-            check_range(f"timeout of {step.action!r}", seconds(step.timeout), 0.001, 12 * 3600)
+            check_range(f"timeout of {step.action!r}", seconds(step.timeout, "timeout"), 0.001, 12 * 3600)
         for step in saga.steps[:-1]:
             if step.undo is None:
                 log.warning("step %s of saga %s has no compensation, so nothing undoes it", step.action, name)
@@ -287,7 +287,9 @@ class AsyncBus:
         """Lists sagas without their inputs and results. With `since`, only those that changed within that time."""
         request = v1.ListSagasRequest(bus=self._name, unfinished=unfinished, stuck=stuck, page_size=1000)
         if since is not None:
-            request.changed_since.FromDatetime(datetime.fromtimestamp(max(time.time() - seconds(since), 0), UTC))
+            request.changed_since.FromDatetime(
+                datetime.fromtimestamp(max(time.time() - seconds(since, "since"), 0), UTC)
+            )
         sagas: dict[str, SagaState] = {}
         while True:
             page = await self._cluster.call(request, v1.ListSagasResponse)

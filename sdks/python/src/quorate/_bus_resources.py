@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from . import v1
-from ._admin import DeadLetter, Retry
+from ._admin import DeadLetter, Retry, TopicSettings
 from ._bus_handler import BusHandler, HandlerOptions
 from ._errors import QuorateError, error_for
 
@@ -52,17 +52,10 @@ class BusResources:
 
     async def _create_topic(self, name: str, *, keyed: bool = False, queue: bool = False) -> None:
         try:
-            topics = self._client.topics
-            # A failed task can be redriven for seven days.
-            kept = 7 * 24 * 3600 if queue else None
-            await topics.create(
-                name,
-                partitions=self._partitions,
-                keyed=keyed,
-                queue=queue,
-                acknowledged_retention=kept,
-                if_missing=True,
-            )
+            # A failed task can be redriven for seven days. An operator may have made the other topics queues too.
+            settings = TopicSettings(queue=True, acknowledged_retention=7 * 24 * 3600) if queue else TopicSettings()
+            settings["partitions"] = self._partitions
+            await self._client.topics.create(name, keyed=keyed, if_missing=True, **settings)
         except QuorateError as error:
             if not queue or error.reason != "NOT_YET_SUPPORTED":
                 raise

@@ -19,7 +19,7 @@ from ._consumer import Consumer
 from ._consumer_name import check_consumer_name
 from ._credentials import Authorization, FilePath, Tls, read_text
 from ._envelope import Opener, Sealer, as_opener, as_sealer
-from ._errors import check_range
+from ._errors import check_number, check_range
 from ._keyring import KeyService
 from ._message import MessageOptions, Payload, Start, duration
 from ._message_status import AsyncMessages
@@ -159,6 +159,9 @@ class AsyncClient:
             shutdown_timeout: How long closing waits for running handlers.
             keyring: Opens each message; see `ReceivedMessage.envelope_error`.
         """
+        check_number("extend_for", extend_for)
+        check_number("reconnect_timeout", reconnect_timeout)
+        check_number("shutdown_timeout", shutdown_timeout)
         limits = (outstanding_messages, outstanding_bytes, extend_for, reconnect_timeout)
         consumer = Consumer(self._cluster, subscription, *limits, self._consumer_name)
         return self._adopt(AsyncSubscriber(consumer, shutdown_timeout, as_opener(keyring)))
@@ -191,6 +194,7 @@ class AsyncClient:
             zone: Reads each partition from a replica on a node with this `node.zone`. While there is none, or it
                 fails, is cut off or lags, the reader uses the leader, without a gap or a repeat.
         """
+        check_number("reconnect_timeout", reconnect_timeout)
         settings = (start, positions or {}, partitions, filter, stop_at_end, reconnect_timeout, as_opener(keyring))
         return self._adopt(AsyncReader(Fetcher(self._cluster, topic, *settings, zone)))
 

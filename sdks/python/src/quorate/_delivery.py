@@ -19,6 +19,8 @@ class AsyncDelivery(ReceivedMessage):
         last_error: The error of the message's last nack, if any.
     """
 
+    # It comes from `quorate.testing`, so no broker knows it.
+    _is_fake = False
     _is_transacted = False
     # The handler has outlasted `extend_for`.
     _is_overdue = False
@@ -49,7 +51,7 @@ class AsyncDelivery(ReceivedMessage):
 
     async def nack(self, error: str = "", *, delay: Seconds | None = None) -> Settled:
         """Counts a failed attempt. The next one follows after `delay`, or as the retry policy says."""
-        check_range("delay", seconds(delay or 0), 0, 12 * 3600)
+        check_range("delay", seconds(delay or 0, "delay"), 0, 12 * 3600)
         nack = v1.Nack(error=truncate(error, ERROR_BYTES_MAX), pause=duration(delay))
         return await self._settle(nack)
 

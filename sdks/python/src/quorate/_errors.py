@@ -103,6 +103,17 @@ def truncate(text: str, bytes_max: int) -> str:
     return text.encode(errors="replace")[:bytes_max].decode(errors="ignore")
 
 
+def is_number(value: object) -> bool:
+    """Also accepts the numbers of other libraries, such as a `Decimal`."""
+    return hasattr(value, "__float__")
+
+
+def check_number(name: str, value: object) -> None:
+    if not is_number(value):
+        raise TypeError(f"{name} is {value!r:.80}; it must be a number")
+
+
 def check_range(name: str, value: float, minimum: float, maximum: float) -> None:
+    check_number(name, value)
     if not minimum <= value <= maximum:
         raise ValueError(f"{name} is {value}; it must be {minimum} to {maximum}")

@@ -11,7 +11,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from . import v1
 from ._envelope import Envelope, Opener, Sealer, with_keys
-from ._errors import QuorateError, error_for
+from ._errors import QuorateError, error_for, is_number
 from ._payload import from_json, to_bytes
 from ._tracing import with_trace
 
@@ -219,15 +219,20 @@ class ReceivedMessage(Payload):
             self._data, self.envelope_error = b"", replace(error, message=text, metadata={**error.metadata, **where})
 
 
-def seconds(value: Seconds) -> float:
-    return value.total_seconds() if isinstance(value, timedelta) else value
+def seconds(value: Seconds, name: str = "a time") -> float:
+    """`name` is the user's name for the value, for the error."""
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if not is_number(value):
+        raise TypeError(f"{name} is {value!r:.80}; it must be a number of seconds or a timedelta")
+    return value
 
 
-def duration(value: Seconds | None) -> Duration | None:
+def duration(value: Seconds | None, name: str = "a time") -> Duration | None:
     if value is None:
         return None
     wire = Duration()
-    wire.FromMilliseconds(round(seconds(value) * 1000))
+    wire.FromMilliseconds(round(seconds(value, name) * 1000))
     return wire
 
 
@@ -248,7 +253,7 @@ def position(start: Start) -> v1.Position:
 def _time_ms(name: str, when: Seconds | datetime | None) -> int:
     if when is None:
         return 0
-    time_ms = 1000 * (when.timestamp() if isinstance(when, datetime) else time.time() + seconds(when))
+    time_ms = 1000 * (when.timestamp() if isinstance(when, datetime) else time.time() + seconds(when, name))
     if not 1 <= time_ms <= _TIME_MS_MAX:
         raise error_for("INVALID_ARGUMENT", f"{name} is {when}; the time must be in the years 1970 to 9999")
     return int(time_ms)

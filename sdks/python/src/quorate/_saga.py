@@ -59,7 +59,7 @@ def start_request(bus: str, saga: Saga, id: str, data: object, trace: Mapping[st
         name=saga.name,
         steps=steps,
         input=to_json(data).decode(),
-        deadline=duration(saga.deadline),
+        deadline=duration(saga.deadline, "deadline"),
         traceparent=trace.get("traceparent", ""),
         tracestate=trace.get("tracestate", ""),
     )

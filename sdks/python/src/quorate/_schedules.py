@@ -145,7 +145,7 @@ def definition(name: str, topic: str, data: object, settings: ScheduleSettings) 
     if (missed_limit := settings.get("missed_limit")) is not None:
         check_range("missed_limit", missed_limit, 1, _MISSED_LIMIT_MAX)
     if (interval := settings.get("interval")) is not None:
-        check_range("interval", seconds(interval), 1, _INTERVAL_SECONDS_MAX)
+        check_range("interval", seconds(interval, "interval"), 1, _INTERVAL_SECONDS_MAX)
     attributes = settings.get("attributes", {})
     message = Message(
         data, attributes=attributes, ordering_key=settings.get("ordering_key", ""), priority=settings.get("priority", 0)

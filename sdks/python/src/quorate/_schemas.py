@@ -1,7 +1,8 @@
 """Schemas, and the topics that enforce them. Results are the messages of `quorate.v1`."""
 
+import json
 from collections.abc import Sequence
-from typing import Literal
+from typing import Any, Literal
 
 from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
@@ -17,6 +18,8 @@ SchemaCompatibility = Literal["full", "backward", "forward"]
 """Backward: new readers can read old messages. Forward: old readers can read new messages. Full: both."""
 
 _MessageType = type[Message]
+# An Avro union is a list.
+_Definition = str | dict[str, Any] | list[Any]
 
 _TYPES = {
     "avro": v1.SchemaType.SCHEMA_TYPE_AVRO,
@@ -46,7 +49,7 @@ class AsyncSchemas:
         self,
         name: str,
         type: SchemaType,
-        definition: str,
+        definition: _Definition,
         *,
         force: bool = False,
         compatibility: SchemaCompatibility | None = None,
@@ -60,6 +63,7 @@ class AsyncSchemas:
         `NOT_YET_SUPPORTED`: the cluster is too old for one of the arguments below. "full" works with any cluster.
 
         Args:
+            definition: The schema's text. An Avro schema or a JSON Schema may also be a `dict`, which is sent as JSON.
             compatibility: Applies to this revision and to later ones. By default the schema keeps its setting, and a
                 new schema gets "full".
             descriptor_set: An encoded `FileDescriptorSet` with the files that a Protobuf definition imports. If the
@@ -75,7 +79,7 @@ class AsyncSchemas:
         self,
         name: str,
         type: SchemaType,
-        definition: str,
+        definition: _Definition,
         *,
         force: bool = False,
         compatibility: SchemaCompatibility | None = None,
@@ -146,7 +150,7 @@ def _with_defaults(schema: v1.Schema) -> v1.Schema:
 def _put_request(
     name: str,
     type: SchemaType,
-    definition: str,
+    definition: _Definition,
     force: bool,
     compatibility: SchemaCompatibility | None,
     descriptor_set: bytes,
@@ -165,12 +169,21 @@ def _put_request(
     return v1.PutSchemaRequest(
         name=name,
         type=_TYPES[type],
-        definition=definition,
+        definition=_text_of(definition, type),
         force=force,
         compatibility=_COMPATIBILITIES[compatibility],
         descriptor_set=descriptor_set,
         message_name=message_name,
     )
+
+
+def _text_of(definition: _Definition, type: SchemaType) -> str:
+    if isinstance(definition, dict | list) and type != "protobuf":
+        return json.dumps(definition, ensure_ascii=False)
+    if definition is not None and not isinstance(definition, str | bytes):
+        wanted = "the text of a .proto file" if type == "protobuf" else "the schema's text, or a dict"
+        raise TypeError(f"definition is {definition!r:.80}; it must be {wanted}")
+    return definition
 
 
 def _descriptor_set(last: FileDescriptor) -> bytes:

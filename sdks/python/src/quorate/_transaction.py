@@ -49,6 +49,8 @@ class AsyncTransaction:
     def ack(self, delivery: AsyncDelivery) -> None:
         """Adds a delivery to acknowledge. All must belong to one subscription and one partition."""
         self._check_unsent()
+        if delivery._is_fake:
+            raise ValueError("a transaction can't acknowledge a fake delivery; test this handler with a cluster")
         subscription = delivery.subscription
         if self._request.subscription not in ("", subscription):
             raise ValueError(f"the transaction acknowledges deliveries of {self._request.subscription}, not of others")
@@ -71,7 +73,11 @@ class AsyncTransaction:
         While the decision is overdue, the broker publishes checks to `check_topic`, the first after `check_after`
         (30 s). It discards the messages after `expire_after` (24 h).
         """
-        hold = v1.Hold(check_topic=check_topic, check_after=duration(check_after), expire_after=duration(expire_after))
+        hold = v1.Hold(
+            check_topic=check_topic,
+            check_after=duration(check_after, "check_after"),
+            expire_after=duration(expire_after, "expire_after"),
+        )
         return (await self._send(hold)).handle
 
     async def __aenter__(self) -> Self:
