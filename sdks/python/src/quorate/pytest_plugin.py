@@ -1,6 +1,7 @@
 """Fixtures that pytest finds once the package is installed."""
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 
@@ -19,24 +20,51 @@ def quorate_cluster() -> Iterator[DevCluster]:
 def quorate_client(quorate_cluster: DevCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     """A blocking client of `quorate_cluster`. During the test, `Client()` and `AsyncClient()` connect there too.
 
-    All half messages, subscriptions and topics are deleted after the test.
+    After the test, frozen nodes are resumed and killed ones restarted. All half messages, subscriptions and topics are
+    deleted, and so are the schemas that the test has created. Schemas from fixtures with a wider scope stay.
     """
     for name in ("KEY_FILE", "CA_FILE", "SERVER_NAME", "CERT_FILE", "CERT_KEY_FILE"):
         monkeypatch.delenv(f"QUORATE_{name}", raising=False)
     for name, value in quorate_cluster.env.items():
         monkeypatch.setenv(name, value)
+
+    with _direct_client(quorate_cluster) as admin:
+        earlier_schemas = _schema_names(admin)
+
+    # These steps run in reverse order, each even if another fails. Closing the client can need the healed nodes.
+    with ExitStack() as afterwards:
+        afterwards.callback(_delete_resources, quorate_cluster, earlier_schemas)
+        client = afterwards.enter_context(quorate_cluster.client())
+        afterwards.callback(quorate_cluster.heal)
+        yield client
+
+
+def _direct_client(cluster: DevCluster) -> Client:
+    """Returns a client that also works while the cluster's proxies are cut."""
+    return Client(cluster.listen_addresses, key_file=cluster.key_file, tls=cluster.tls)
+
+
+def _schema_names(client: Client) -> set[str]:
     try:
-        with quorate_cluster.client() as client:
-            yield client
-    finally:
-        with quorate_cluster.client() as client:
-            _discard_half_messages(client)
-            # Subscriptions go first, because a topic that gets their dead letters can't be deleted.
-            for subscription in client.subscriptions.list():
-                client.subscriptions.delete(subscription.name)
-            for topic in client.topics.list():
-                if topic.name != "_audit" and not topic.name.startswith("_quorate"):
-                    client.topics.delete(topic.name)
+        return {schema.name for schema in client.schemas.list()}
+    except QuorateError as error:
+        # The oldest nodes have no schemas.
+        if error.reason not in ("UNIMPLEMENTED", "NOT_YET_SUPPORTED"):
+            raise
+        return set()
+
+
+def _delete_resources(cluster: DevCluster, earlier_schemas: set[str]) -> None:
+    with _direct_client(cluster) as client:
+        _discard_half_messages(client)
+        # Subscriptions go first, because a topic that gets their dead letters can't be deleted.
+        for subscription in client.subscriptions.list():
+            client.subscriptions.delete(subscription.name)
+        for topic in client.topics.list():
+            if topic.name != "_audit" and not topic.name.startswith("_quorate"):
+                client.topics.delete(topic.name)
+        for name in _schema_names(client) - earlier_schemas:
+            client.schemas.delete(name)
 
 
 def _discard_half_messages(client: Client) -> None:
