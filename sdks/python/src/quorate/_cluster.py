@@ -1,7 +1,8 @@
 """The cluster map, and calls with retries.
 
 Requests go to a partition's leader if it is connected, and otherwise to any node. Nodes forward requests, so an
-outdated map costs a hop and causes no error.
+outdated map costs a hop and causes no error. A leader that hangs forwards nothing, so its calls are repeated at another
+node as soon as the map shows its successor.
 """
 
 import weakref
@@ -17,6 +18,7 @@ from ._connections import Connections, method_path, serialize
 from ._credentials import Authorization, Tls
 from ._errors import QuorateError, error_for
 from ._known_fields import REQUESTS_WITH_SETTINGS, check_fields
+from ._leaders import Leaders
 from ._waiting import Backoff
 
 M = TypeVar("M", bound=Message)
@@ -35,6 +37,7 @@ class Cluster:
         # The classes for which a skipped snapshot has been logged.
         self.doubtful_states: weakref.WeakSet[type] = weakref.WeakSet()
         self._addresses: dict[int, str] = {}
+        self._leaders = Leaders()
         self._was_refreshed = False
         # Set while the last map came from another cluster, whose topic ids mean other topics.
         self._mismatch: QuorateError | None = None
@@ -69,6 +72,8 @@ class Cluster:
                     rpc: Any = channel.unary_unary(method_path(type(request)), serialize, response_type.FromString)
                     limit = min(backoff.remaining(), _ATTEMPT_SECONDS) if idempotent else backoff.remaining()
                     call = rpc(request, metadata=metadata, timeout=limit)
+                    if idempotent:
+                        self._connections.mark_repeatable(call, channel)
                     response: M = await call
                     if not self._connections.cluster_id.value:
                         await self._connections.cluster_id.learn_from(call)
@@ -85,10 +90,10 @@ class Cluster:
                 prefer = None
                 await backoff.wait(error)
 
-    async def call_recent(self, request: Message, response_type: type[M]) -> M:
+    async def call_recent(self, request: Message, response_type: type[M], *, timeout: float | None = None) -> M:
         """Like `call`, for an idempotent RPC that older nodes lack. They give `NOT_YET_SUPPORTED`."""
         try:
-            return await self.call(request, response_type)
+            return await self.call(request, response_type, timeout=timeout)
         except QuorateError as error:
             if error.reason != "UNIMPLEMENTED":
                 raise
@@ -144,8 +149,13 @@ class Cluster:
         if self._was_refreshed:
             self._merge(new)
         elif new.nodes:
+            self._follow_leaders(new)
             # A watched map may lag. That is good enough for failover, but not for placing keys.
             self._connections.set_nodes(new.nodes)
+
+    def _follow_leaders(self, new: v1.ClusterMap) -> None:
+        for node_id in self._leaders.merge(new):
+            self._connections.leave_hung_node(node_id)
 
     def _check_id(self, new: v1.ClusterMap) -> None:
         """Older nodes don't check the id of a call, so only their maps show that they belong to another cluster."""
@@ -156,6 +166,7 @@ class Cluster:
     def _merge(self, new: v1.ClusterMap) -> None:
         self._check_id(new)
         self._mismatch, self._was_refreshed = None, True
+        self._follow_leaders(new)
         if new.version < self.map.version:
             return
         self.map, self.topics = new, {topic.name: topic for topic in new.topics}

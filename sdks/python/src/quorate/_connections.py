@@ -64,6 +64,8 @@ class _Connection:
     channel: grpc.aio.Channel
     pem: Pem | None
     calls: int = 0
+    # The node seems to hang, so the client has cancelled the calls that it can repeat at another node.
+    is_hung: bool = False
 
 
 class Connections:
@@ -84,6 +86,9 @@ class Connections:
         self._current: dict[str, _Connection] = {}
         # Connections that get no new calls, and close after their last one.
         self._retired: set[_Connection] = set()
+        # The calls that `leave_hung_node` may cancel, with their channels.
+        self._repeatable: weakref.WeakKeyDictionary[Any, grpc.aio.Channel] = weakref.WeakKeyDictionary()
+        self._node_addresses: dict[int, str] = {}
         # The order in which nodes are tried. A node moves to the end when a request to it fails.
         self._order = list(seeds)
         self._was_reached = self._closed = False
@@ -133,6 +138,7 @@ class Connections:
     def set_nodes(self, nodes: Iterable[v1.Node]) -> dict[int, str]:
         """Connects to new nodes, and disconnects from removed ones. Returns the usable addresses by node id."""
         addresses = {node.node_id: node.address for node in nodes if node.address and self._may_use(node.address)}
+        self._node_addresses = addresses
         known = [*self._seeds, *addresses.values()]
         self._order = [address for address in dict.fromkeys(self._order + known) if address in known]
         if not self._closed:
@@ -142,6 +148,27 @@ class Connections:
                 self._state(address)
         return addresses
 
+    def mark_repeatable(self, call: Any, channel: grpc.aio.Channel) -> None:
+        """Allows `leave_hung_node` to end this call with `CONNECTION_LOST`."""
+        self._repeatable[call] = channel
+
+    def leave_hung_node(self, node_id: int) -> None:
+        """Gives up the connection to a node, instead of waiting several seconds for its keepalive to fail.
+
+        Calls that can't be repeated keep waiting, because the node may still answer them. A new connection becomes
+        ready only once the node responds again.
+        """
+        connection = self._current.get(self._node_addresses.get(node_id, ""))
+        # If the node has closed the connection, its calls end by themselves, and may still have responses to read.
+        if connection is None or connection.channel.get_state().name != "READY":
+            return
+
+        connection.is_hung = True
+        self._retire(connection.address)
+        for call, channel in list(self._repeatable.items()):
+            if channel is connection.channel:
+                call.cancel()
+
     @asynccontextmanager
     async def stream(
         self, request: Message, response_type: type[Message], backoff: Backoff, prefer: str | None = None
@@ -150,6 +177,7 @@ class Connections:
         async with self.attempt(prefer if backoff.failures == 0 else None, backoff) as (channel, metadata):
             rpc: Any = channel.stream_stream(method_path(type(request)), serialize, response_type.FromString)
             call, opened = rpc(metadata=metadata), time.monotonic()
+            self.mark_repeatable(call, channel)
             if not self.cluster_id.value:
                 self._tasks.spawn(self.cluster_id.learn_from(call))
             try:
@@ -183,6 +211,9 @@ class Connections:
                 # Closing a channel cancels its calls.
                 if self._closed and not is_cancelling():
                     raise QuorateError("CLIENT_CLOSED", "the client was closed", maybe_executed=True) from None
+                if connection.is_hung and not is_cancelling():
+                    text = f"the other nodes can't reach {connection.address}, and have replaced it as a leader"
+                    raise error_for("CONNECTION_LOST", text) from None
                 raise
         except QuorateError as error:
             if error.reason == "CLUSTER_MISMATCH":
@@ -242,19 +273,57 @@ class Connections:
                 await self._discovered.wait()
 
     async def _watch(self) -> None:
+        """Follows the map of any node, and keeps a second watch at another node."""
         backoff = Backoff(math.inf)
+        watched_node = 0
+        second_watch: asyncio.Task[None] | None = None
         while not self._closed:
             try:
                 async with self.stream(v1.WatchClusterRequest(), v1.WatchClusterResponse, backoff) as call:
                     await call.done_writing()
                     while True:
-                        self._report_map((await read(call)).cluster)
+                        new: v1.ClusterMap = (await read(call)).cluster
+                        self._report_map(new)
                         backoff.reset()
+                        if len(new.nodes) > 1 and new.node_id != watched_node:
+                            watched_node = new.node_id
+                            if second_watch:
+                                second_watch.cancel()
+                            second_watch = self._tasks.spawn(self._watch_other_than(watched_node))
             except QuorateError as error:
                 self._discovered.set()
-                if not self._closed:
-                    # Requests report permanent errors themselves, and a refused key may be replaced.
-                    await backoff.wait(error if error.retryable else replace(error, retryable=True, retry_after=5))
+                await self._pause_watch(backoff, error)
+
+    async def _watch_other_than(self, watched_node: int) -> None:
+        """Follows the map of a second node, because a node that hangs can't report that it has been replaced."""
+        backoff = Backoff(math.inf)
+        while not self._closed:
+            try:
+                address = self._connected_other_than(watched_node)
+                # A stream goes to its preferred node only if its own backoff has seen no failure.
+                async with self.stream(
+                    v1.WatchClusterRequest(), v1.WatchClusterResponse, Backoff(math.inf), address
+                ) as call:
+                    await call.done_writing()
+                    while True:
+                        new: v1.ClusterMap = (await read(call)).cluster
+                        if not self.cluster_id.accepts(new.cluster_id):
+                            raise mismatch_at([address])
+                        self._report_map(new)
+                        backoff.reset()
+            except QuorateError as error:
+                await self._pause_watch(backoff, error)
+
+    def _connected_other_than(self, node_id: int) -> str:
+        for address in self._node_addresses.values():
+            if address != self._node_addresses.get(node_id) and self.state_of(address) == "READY":
+                return address
+        raise error_for("UNREACHABLE", "no second node is connected for watching the cluster map")
+
+    async def _pause_watch(self, backoff: Backoff, error: QuorateError) -> None:
+        if not self._closed:
+            # Requests report permanent errors themselves, and a refused key may be replaced.
+            await backoff.wait(error if error.retryable else replace(error, retryable=True, retry_after=5))
 
     def _report_map(self, new: v1.ClusterMap) -> None:
         self._discovered.set()
