@@ -2,11 +2,13 @@
 
 import asyncio
 from datetime import UTC, datetime, timedelta
+from unittest.mock import AsyncMock
 
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, publish, status, texts, until
 
 from quorate import AsyncClient, BusCall, Cancellation, Client, DeadLetter, MessageStatus, PermanentError
+from quorate._message_status import _OWN_CALLS_MAX
 
 pytestmark = pytest.mark.usefixtures("jobs")
 
@@ -178,16 +180,31 @@ def test_a_prefetched_message_is_returned_after_its_expiry(client: Client) -> No
 
 
 @on_event_loop
-async def test_many_callers_wait_longer_than_the_clients_timeout(client: Client) -> None:
-    async def nothing(_: int) -> None:
-        pass
+async def test_many_callers_wait_longer_than_the_clients_timeout(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    id = client.publish("jobs", "resize").message_id
+    async with AsyncClient(timeout=TIMEOUT) as aio:
+        # A wait rightly fails if its first answer takes longer than the timeout, as it can on a busy machine. So the
+        # timeout is shortened only once the waits with calls of their own have been answered, and ask again.
+        call = AsyncMock(wraps=aio._cluster.call_recent)
+        monkeypatch.setattr(aio._cluster, "call_recent", call)
+        waits = asyncio.gather(*(aio.messages.wait("workers", id) for _ in range(110)))
+        while sum(it.args[0].wait.seconds > 0 for it in call.call_args_list) < _OWN_CALLS_MAX:
+            assert not waits.done()
+            await asyncio.sleep(0.02)
 
-    async with AsyncClient(timeout=3) as aio, aio.bus("shop", "mailer") as bus:
-        bus.register_task_handler("mail", nothing)
-        await bus.start()
-        id = await bus.submit_task("mail", 1, delay=4)
-        ends = await asyncio.gather(*(bus.wait_for_task(id) for _ in range(110)))
-    assert set(ends) == {MessageStatus("done")}
+        aio._cluster.timeout = 0.5
+        call.reset_mock()
+        while call.call_count < _OWN_CALLS_MAX:
+            assert not waits.done()
+            await asyncio.sleep(0.02)
+        # The time for which the node is asked to wait is added to the timeout.
+        assert {it.kwargs["timeout"] - it.args[0].wait.seconds for it in call.call_args_list} == {0.5}
+
+        with client.subscriber("workers") as deliveries:
+            next(deliveries).ack()
+        assert set(await waits) == {MessageStatus("done")}
 
 
 @on_event_loop

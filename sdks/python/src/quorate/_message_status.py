@@ -136,8 +136,11 @@ class AsyncMessages:
 
     async def _ask(self, subscription: str, message_id: str, seconds: float) -> MessageStatus:
         request = v1.GetMessageStatusRequest(subscription=subscription, message_id=message_id, wait=duration(seconds))
+        # The time for which the node is asked to wait must not use up the client's timeout.
+        timeout = self._cluster.timeout + seconds
         async with self._own_calls:
-            return _status_of((await self._cluster.call_recent(request, v1.GetMessageStatusResponse)).status)
+            response = await self._cluster.call_recent(request, v1.GetMessageStatusResponse, timeout=timeout)
+        return _status_of(response.status)
 
     async def _poll(self, subscription: str, message_id: str) -> MessageStatus:
         """Asks for the status, and then pauses unless the message has ended."""
