@@ -32,19 +32,21 @@ const cleanUp = `trap '' HUP INT TERM PIPE; cat > /dev/null; "$0" dev stop; stat
 
 // Cluster is a running cluster.
 type Cluster struct {
-	// Servers lists the nodes' addresses by node id, separated by commas.
+	// Servers lists the addresses for clients by node id, separated by commas.
 	Servers string
 	// KeyFile and CAFile hold the administrator's key and the certificate authority of a [Secure] cluster.
 	KeyFile, CAFile string
 
 	program   string
 	directory string
+	listening string // The nodes' own addresses, separated by commas.
 	stop      func() error
 }
 
 type settings struct {
-	nodes    int
-	isSecure bool
+	nodes      int
+	isSecure   bool
+	advertised []string
 }
 
 // Option configures a cluster.
@@ -55,6 +57,10 @@ func WithNodes(count int) Option { return func(s *settings) { s.nodes = count } 
 
 // Secure enforces access control, and gives the nodes TLS certificates.
 func Secure() Option { return func(s *settings) { s.isSecure = true } }
+
+// Advertise takes the address of a proxy for each node, in the order of their ids. The nodes give these to clients
+// instead of their own, so that no client goes around the proxies. Forward them to [Cluster.ListenAddresses].
+func Advertise(addresses ...string) Option { return func(s *settings) { s.advertised = addresses } }
 
 // Start starts a cluster that is stopped when the test ends.
 func Start(t testing.TB, options ...Option) *Cluster {
@@ -95,7 +101,11 @@ func NewCluster(options ...Option) (*Cluster, error) {
 		arguments = append(arguments, "--secure")
 		c.KeyFile, c.CAFile = filepath.Join(data, "admin.key"), filepath.Join(data, "ca.pem")
 	}
-	var started struct{ Servers []string }
+	advertised := strings.Join(s.advertised, ",")
+	if advertised != "" {
+		arguments = append(arguments, "--advertise", advertised)
+	}
+	var started struct{ Nodes []node }
 	output, err := c.Run(arguments...)
 	if err == nil {
 		err = json.Unmarshal([]byte(output), &started)
@@ -104,9 +114,13 @@ func NewCluster(options ...Option) (*Cluster, error) {
 		c.Stop() // Fails if no node had started.
 		return nil, err
 	}
-	c.Servers = strings.Join(started.Servers, ",")
+	c.listening = addressesOf(started.Nodes)
+	c.Servers = cmp.Or(advertised, c.listening)
 	return c, nil
 }
+
+// ListenAddresses returns the nodes' own addresses by node id, to which the proxies of [Advertise] must forward.
+func (c *Cluster) ListenAddresses() []string { return strings.Split(c.listening, ",") }
 
 func (c *Cluster) armCleanUp() error {
 	var output bytes.Buffer
@@ -138,15 +152,19 @@ func (c *Cluster) isolatedEnv() []string {
 // options give another key.
 func (c *Cluster) Connect(t testing.TB, options ...quorate.Option) *quorate.Client {
 	t.Helper()
-	if c.KeyFile != "" {
-		options = append([]quorate.Option{quorate.WithKeyFile(c.KeyFile), quorate.WithCAFile(c.CAFile)}, options...)
-	}
-	client, err := quorate.Connect(context.Background(), c.Servers, options...)
+	client, err := quorate.Connect(context.Background(), c.Servers, append(c.credentials(), options...)...)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { client.Close() })
 	return client
+}
+
+func (c *Cluster) credentials() []quorate.Option {
+	if c.KeyFile == "" {
+		return nil
+	}
+	return []quorate.Option{quorate.WithKeyFile(c.KeyFile), quorate.WithCAFile(c.CAFile)}
 }
 
 // Env returns the NAME=value entries that make [quorate.ConnectFromEnv] connect a child process to the cluster.
@@ -157,8 +175,7 @@ func (c *Cluster) Env() []string {
 	}
 }
 
-// Run runs the command-line tool against the cluster, and returns its output. For example, Run("dev", "kill", "leader",
-// "--topic", "orders") crashes a partition's leader, and Run("dev", "restart", "all") restarts the nodes.
+// Run runs the command-line tool against the cluster, and returns its output. An example is Run("topic", "ls").
 func (c *Cluster) Run(arguments ...string) (string, error) {
 	var stderr bytes.Buffer
 	command := exec.Command(c.program, arguments...)
