@@ -2,6 +2,7 @@ package quorate
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -112,6 +113,24 @@ func WithLocalRetention(age time.Duration, bytes uint64) TopicOption {
 // WithoutLocalRetention stops moving messages to the tier. It moves nothing back.
 func WithoutLocalRetention() TopicOption {
 	return TopicOption{"local_retention", func(t *pb.Topic) { t.LocalRetention = nil }}
+}
+
+// warnOfOtherKind logs how an existing topic differs from the kind that the options ask for.
+func (c *Client) warnOfOtherKind(existing *pb.Topic, options []TopicOption) {
+	wanted, given := topicWith(existing.GetName(), options)
+	warn := func(field string, differs bool, difference string) {
+		if differs && slices.Contains(given.Paths, field) {
+			c.logger.Warn("quorate: the topic exists already, and is of another kind",
+				"topic", wanted.Name, "difference", difference)
+		}
+	}
+	warn("queue", wanted.Queue && !existing.GetQueue(), "it isn't a queue, so retention can delete unfinished jobs")
+	warn("queue", !wanted.Queue && existing.GetQueue(), "it is a queue")
+
+	isCompacted := existing.GetCompaction() != nil
+	warn("compaction", wanted.Compaction != nil && !isCompacted, "it isn't compacted")
+	warn("compaction", wanted.Compaction == nil && isCompacted,
+		"it is compacted, so it keeps only each key's last message")
 }
 
 // warnOfIgnoredOptions logs the settings that a new topic lacks. Without reflection, an older node gets them, and

@@ -88,10 +88,16 @@ func (c *Client) CreateTopic(ctx context.Context, name string, options ...TopicO
 }
 
 // EnsureTopic creates a topic unless it exists. An existing topic keeps its settings, but must be keyed if the options
-// include [Keyed].
+// include [Keyed]. If the options say whether it is a queue or compacted, and it differs, a warning is logged.
 func (c *Client) EnsureTopic(ctx context.Context, name string, options ...TopicOption) error {
-	topic, err := findOrCreate(ctx, c, ErrTopicNotFound, ErrTopicExists,
-		func(ctx context.Context) (*pb.Topic, error) { return c.Topic(ctx, name) },
+	find := func(ctx context.Context) (*pb.Topic, error) {
+		existing, err := c.Topic(ctx, name)
+		if err == nil {
+			c.warnOfOtherKind(existing, options)
+		}
+		return existing, err
+	}
+	topic, err := findOrCreate(ctx, c, ErrTopicNotFound, ErrTopicExists, find,
 		func(ctx context.Context) (*pb.Topic, error) { return c.CreateTopic(ctx, name, options...) })
 	if wanted, _ := topicWith(name, options); err == nil && wanted.Keyed && !topic.Keyed {
 		return newError(ErrTopicNotKeyed, "topic %q exists, and isn't keyed", name)

@@ -268,6 +268,11 @@ fn topics_are_created_changed_listed_and_deleted() {
     assert!(cluster.run(&if_missing).ok().text().starts_with("topic coffee created: 3 partitions"));
     let again = ["topic", "create", "coffee", "--if-missing"];
     assert!(cluster.run(&again).ok().text().starts_with("topic coffee exists already: 3 partitions"));
+    assert!(!cluster.run(&again).ok().err.contains("warning"));
+    for (kind, difference) in [("--queue", "isn't a queue"), ("--compact", "isn't compacted")] {
+        let warning = cluster.run(&[&again[..], &[kind]].concat()).ok().err;
+        assert!(warning.contains(&format!("warning: topic coffee exists already, and {difference}")), "{warning}");
+    }
     assert_eq!(cluster.run(&[&again[..], &["-o", "json"]].concat()).ok().object()["partitions"], 3);
     let names: Vec<_> = cluster.run(&["topic", "ls", "-o", "json"]).ok().objects();
     let names: Vec<_> = names.iter().map(|topic| topic["name"].as_str().unwrap()).collect();

@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::topic_service_client::TopicServiceClient;
 use quorate_types::{Executed, Partitioner, Reason, TopicId};
+use tracing::warn;
 
 use crate::call::{call, found_or_created};
 use crate::client::Client;
@@ -287,7 +288,8 @@ impl Topics {
     }
 
     /// Returns the topic of this name, and creates it from `spec` if it is missing. An existing topic keeps its
-    /// settings, even if they differ from `spec`. Safe to call at every start, and concurrently.
+    /// settings, even if they differ from `spec`. Safe to call at every start, and concurrently. If the topic is of
+    /// another kind than was asked for, this logs [a warning](Topics::kind_warnings).
     ///
     /// # Errors
     /// As [`Topics::create`], except `TOPIC_EXISTS`.
@@ -308,9 +310,18 @@ impl Topics {
     }
 
     async fn ensure(&self, topic: pb::Topic) -> Result<Topic, ClientError> {
-        let look = || self.get(topic.name.clone());
+        let look = || self.get_existing(&topic.name);
         let create = || async { self.create_topic(topic.clone()).await.map(|created| created.topic) };
         found_or_created(self.client.router().retry(), [Reason::TopicNotFound, Reason::TopicExists], look, create).await
+    }
+
+    /// Like [`Topics::get`], and logs a warning if the topic is of another kind than the options ask for.
+    async fn get_existing(&self, name: &str) -> Result<Topic, ClientError> {
+        let existing = self.describe(name).await?;
+        for warning in self.kind_warnings(&existing) {
+            warn!("{warning}");
+        }
+        Ok(existing.topic)
     }
 
     /// Looks up a topic, with the status of its partitions.

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::topic_service_client::TopicServiceClient;
 
-use super::Topics;
+use super::{TopicDetails, Topics};
 use crate::call::call;
 use crate::error::ClientError;
 use crate::wire::wire_duration;
@@ -152,6 +152,28 @@ impl Topics {
     pub fn with_compaction(mut self, compaction: Option<Compaction>) -> Self {
         self.options.compaction = Some(compaction);
         self
+    }
+
+    /// Describes how an existing topic differs from the kind that [`Topics::with_queue`] and
+    /// [`Topics::with_compaction`] have asked for. [`Topics::create_if_missing`] logs these warnings.
+    #[must_use]
+    pub fn kind_warnings(&self, existing: &TopicDetails) -> Vec<String> {
+        let queue = match self.options.queue {
+            Some(true) if !existing.queue => Some("isn't a queue, so retention can delete unfinished jobs"),
+            Some(false) if existing.queue => Some("is a queue"),
+            _ => None,
+        };
+        let compaction = match self.options.compaction {
+            Some(Some(_)) if existing.compaction.is_none() => Some("isn't compacted"),
+            Some(None) if existing.compaction.is_some() => {
+                Some("is compacted, so it keeps only each key's last message")
+            }
+            _ => None,
+        };
+
+        let name = &existing.topic.name;
+        let differences = queue.into_iter().chain(compaction);
+        differences.map(|difference| format!("topic {name} exists already, and {difference}")).collect()
     }
 
     /// Asks every partition of a compacted topic to compact now, and starts compaction if it hasn't been started.

@@ -175,6 +175,13 @@ impl Create {
         if self.partitioner != Partitioner::default() && topic.partitioner() != self.partitioner {
             notice!("warning: the topic has the partitioner {}, which can't change", topic.partitioner());
         }
+
+        // A creation's options leave out `--compact=false`, because that is the default.
+        let asked =
+            if self.settings.compact == Some(false) { topics.clone().with_compaction(None) } else { topics.clone() };
+        for warning in asked.kind_warnings(&topics.describe(&self.name).await?) {
+            notice!("warning: {warning}");
+        }
         report(&topic, "exists already", output)
     }
 }
