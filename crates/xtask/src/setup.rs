@@ -12,6 +12,10 @@ use std::process::Command;
 const UNPACK: &str = r#"d=$(mktemp -d) && trap 'rm -rf "$d"' EXIT && cd "$d" && apt-get download "$0" &&
     dpkg-deb --extract ./*.deb . && mkdir -p "$1" && cp usr/bin/* "$1""#;
 
+/// Compiles the Go package `$0`, and stores its program in the directory `$1` under the name `$2`.
+const GO_INSTALL: &str = r#"d=$(mktemp -d) && trap 'rm -rf "$d"' EXIT && GOBIN="$d" go install "$0" &&
+    mkdir -p "$1" && cp "$d"/* "$1/$2""#;
+
 /// Provides the compilers and RocksDB for a development build, in two steps.
 pub(crate) fn prepare_build(workspace: &mut Workspace, steps: &mut Steps) -> Result<(), Failure> {
     prepare_compilers(workspace, steps)?;
@@ -58,12 +62,20 @@ pub(crate) fn try_install(workspace: &Workspace, wanted: &[Tool]) -> Result<Done
 /// Installs each missing tool by itself, so that a package that this system lacks doesn't keep the others out.
 fn install(workspace: &Workspace, wanted: &[Tool]) {
     let mut missing = tools::missing(workspace, wanted);
-    missing.retain(|tool| !matches!(tool.source, Source::Manual(_)));
+    let attempt = |command: &mut Command| run(command, "").map_or_else(|failure| eprintln!("  {failure}"), drop);
+    // Go needs neither apt-get nor root.
+    for tool in &missing {
+        if let Source::Go(package) = tool.source {
+            let directory = workspace.built("tools", "bin");
+            attempt(workspace.command("sh").args(["-c", GO_INSTALL, package]).arg(directory).arg(tool.name));
+        }
+    }
+
+    missing.retain(|tool| !matches!(tool.source, Source::Go(_) | Source::Manual(_)));
     if missing.is_empty() || !tools::missing(workspace, &[tools::program("apt-get", "apt")]).is_empty() {
         return;
     }
     let Some(prefix) = become_root() else { return };
-    let attempt = |command: &mut Command| run(command, "").map_or_else(|failure| eprintln!("  {failure}"), drop);
     // A fresh machine has no package lists; a used one may have stale ones.
     attempt(&mut apt_get(prefix, "update"));
     for tool in missing {
@@ -74,7 +86,7 @@ fn install(workspace: &Workspace, wanted: &[Tool]) {
             Source::Unpacked(name) => {
                 attempt(Command::new("sh").args(["-c", UNPACK, name]).arg(workspace.built("tools", "bin")))
             }
-            Source::Manual(_) => {}
+            Source::Go(_) | Source::Manual(_) => {}
         }
     }
 }

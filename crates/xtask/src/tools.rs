@@ -24,6 +24,8 @@ pub(crate) enum Source {
     Packages(&'static str),
     /// From this Debian package, unpacked into the target directory: installing it would start a service.
     Unpacked(&'static str),
+    /// From this Go package with its version, compiled into the target directory.
+    Go(&'static str),
     /// By the user, with this advice.
     Manual(&'static str),
 }
@@ -74,6 +76,11 @@ pub(crate) const GRPC: Tool = Tool {
     ..program("gRPC for Python and Ruby", "python3-grpcio ruby-grpc protobuf-compiler-grpc libprotobuf-dev")
 };
 
+pub(crate) const TOXIPROXY: Tool = Tool {
+    source: Source::Go("github.com/Shopify/toxiproxy/v2/cmd/server@v2.11.0"),
+    ..program("toxiproxy-server", "")
+};
+
 pub(crate) const IP: Tool = program("ip", "iproute2");
 
 /// These change networks, disks, clocks and system calls. A chaos run skips the faults whose tools are missing.
@@ -121,6 +128,7 @@ pub(crate) fn missing(workspace: &Workspace, tools: &[Tool]) -> Vec<Tool> {
 pub(crate) fn listed(tools: &[Tool]) -> String {
     let item = |Tool { name, source, .. }: &Tool| match source {
         Source::Packages(packages) | Source::Unpacked(packages) => format!("{name} (Debian: {packages})"),
+        Source::Go(package) => format!("{name} (Go: {package})"),
         Source::Manual(advice) => format!("{name} ({advice})"),
     };
     Vec::from_iter(tools.iter().map(item)).join(", ")

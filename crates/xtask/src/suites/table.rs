@@ -196,7 +196,7 @@ pub(crate) const EXTENDED: &[Suite] = &[
         name: "python",
         about: "the Python SDK, and the manual's examples",
         parts: &[Part {
-            optional_tools: &[CURL, IP, JQ, NODE, OPENSSL, POSTGRES, PROMETHEUS],
+            optional_tools: &[CURL, IP, JQ, NODE, OPENSSL, POSTGRES, PROMETHEUS, tools::TOXIPROXY],
             ..sdk(&["sdks/python/check.sh"], "-k").needs(&[PYTHON])
         }],
     },
