@@ -121,7 +121,7 @@ impl Cluster {
         let windows = answer.deduplication_windows.iter().map(|it| (TopicId::new(it.topic_id), it.window_ms));
         let supplement = MapSupplement {
             deduplication_windows: windows.collect(),
-            delivery_controls: Details::import(&answer.delivery_controls)?.controls,
+            delivery_controls: Details::import(&answer.delivery_controls)?.to_controls(),
             subscription_settings: quorate_model::meta::numbered::import(&answer.subscription_settings)?,
             kafka_topics: KafkaTopics::decode(&answer.kafka_topics)?,
             cleanup: quorate_model::meta::cleanup::import(&answer.cleanup_settings)?,

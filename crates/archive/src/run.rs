@@ -13,6 +13,7 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use prost::Message;
+use quorate_model::meta::maps::SharedMap;
 use quorate_model::meta::{ExportedOwners, LaterSettings, Level5Settings};
 use quorate_model::partition::import::{JobPositions, Positions};
 use quorate_model::partition::schedules::DetailsBySchedule;
@@ -52,13 +53,13 @@ pub(crate) struct Run {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) delivery_controls: quorate_model::meta::details::Controls,
     /// Rate limits, and the other numbered settings of subscriptions.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub(crate) subscription_settings: quorate_model::meta::numbered::SettingsBySubscription,
     /// Kafka's settings, and the names that the file with the map has aliases for.
     #[serde(default, skip_serializing_if = "quorate_model::meta::kafka_export::KafkaTopics::is_empty")]
     pub(crate) kafka_topics: quorate_model::meta::kafka_export::KafkaTopics,
     /// The settings of queues and of compaction.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub(crate) cleanup: quorate_model::meta::cleanup::CleanupByTopic,
     /// The settings that version 0.3 can't decode.
     #[serde(default, skip_serializing_if = "Level5Settings::is_empty")]

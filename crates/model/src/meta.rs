@@ -12,8 +12,10 @@ pub mod hints;
 pub mod import;
 mod inventory;
 mod labels;
+pub mod maps;
 mod nodes;
 pub mod owned;
+mod pruning;
 mod rejected;
 mod requests;
 pub mod schedules;
@@ -23,7 +25,6 @@ mod tombstones;
 mod topics;
 mod usage;
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -66,7 +67,9 @@ use self::details::Details;
 use self::formats::parts::Parts;
 use self::formats::{HeadTraits, Sections};
 use self::import::Imports;
+use self::maps::TopicTable;
 use self::nodes::Nodes;
+use self::pruning::Pruning;
 use self::requests::Requests;
 use self::subscriptions::Subscriptions;
 use crate::access::{Access, PrivateKey};
@@ -139,7 +142,7 @@ pub struct MetaMachine {
     nodes: Nodes,
     /// Placement of the metadata group. Has no replicas until the group's first leader records them.
     metadata: PartitionState,
-    topics: BTreeMap<TopicName, Arc<TopicState>>,
+    topics: TopicTable,
     tombstones: Tombstones,
     requests: Requests<TopicName, TopicId>,
     subscriptions: Subscriptions,
@@ -169,6 +172,8 @@ pub struct MetaMachine {
     details: Arc<Details>,
     #[serde(skip)]
     parts: Arc<Parts>,
+    #[serde(skip)]
+    pruning: Pruning,
 }
 
 impl Default for MetaMachine {
@@ -184,7 +189,7 @@ impl MetaMachine {
             version: 0,
             nodes: Nodes::default(),
             metadata: PartitionState::new(GroupId::METADATA, Vec::new()),
-            topics: BTreeMap::new(),
+            topics: TopicTable::default(),
             tombstones: Tombstones::default(),
             requests: Requests::default(),
             subscriptions: Subscriptions::default(),
@@ -202,6 +207,7 @@ impl MetaMachine {
             deduplication_windows: Arc::default(),
             details: Arc::default(),
             parts: Arc::default(),
+            pruning: Pruning::default(),
         }
     }
 
@@ -212,6 +218,11 @@ impl MetaMachine {
 
     /// Builds the cluster map from the current state.
     pub fn cluster_map(&self) -> ClusterMap {
+        self.cluster_map_after(None)
+    }
+
+    /// Like [`MetaMachine::cluster_map`]. Shares the index of API keys with the `previous` map, if that is possible.
+    pub fn cluster_map_after(&self, previous: Option<&ClusterMap>) -> ClusterMap {
         let head = MapHead {
             version: self.version,
             level: self.nodes.level,
@@ -219,12 +230,12 @@ impl MetaMachine {
             draining: self.nodes.draining.clone(),
             metadata: self.metadata.clone(),
             topics: self.topics.clone(),
-            subscriptions: self.subscriptions.by_name.clone(),
+            subscriptions: self.subscriptions.table.clone(),
             tombstones: self.tombstones.clone(),
             next_subscription: self.subscriptions.next,
             next_replica: self.next_replica,
         };
-        let mut map = ClusterMap::new(head, self.sections(()));
+        let mut map = ClusterMap::new(head, self.sections(()), previous);
         map.authority_keys.clone_from(&self.authority_keys);
         map.audit = Arc::clone(&self.audit);
         map
@@ -289,12 +300,7 @@ impl MetaMachine {
     fn conclude(&mut self, before: u64, outcome: Result<MetaReply, MetaRejected>) -> Applied {
         if self.version > before {
             self.reconcile_certificates();
-            self.prune_routes();
-            self.prune_catalog();
-            self.prune_owners();
-            self.prune_details();
-            self.prune_schedules();
-            self.prune_ended_periods();
+            self.prune_if_requested();
         }
         let mut effects = Vec::new();
         if self.version > before {

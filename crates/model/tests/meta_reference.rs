@@ -102,7 +102,7 @@ proptest! {
             let subscriptions: BTreeMap<SubscriptionName, PlainSubscription> =
                 map.subscriptions.iter().map(|(name, it)| (name.clone(), plain_subscription(it))).collect();
             prop_assert_eq!(&subscriptions, &reference.subscriptions);
-            for (name, it) in &map.subscriptions {
+            for (name, it) in map.subscriptions.iter() {
                 let made = (name.clone(), it.topic, it.start.clone());
                 let before = subscriptions_ever.insert(it.id, made.clone());
                 prop_assert!(before.is_none_or(|before| before == made), "an id is never reused");

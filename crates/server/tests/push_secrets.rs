@@ -25,7 +25,7 @@ fn secret_url() -> String {
 async fn exported(address: &str, key: &str, is_older: bool) -> DeliveryControls {
     let request = v1::ExportMetadataRequest { reads_passwords: !is_older, ..Default::default() };
     let response = ArchiveServiceClient::new(channel(address).await).export_metadata(with_key(key, request)).await;
-    let controls = Details::import(&response.unwrap().into_inner().delivery_controls).unwrap().controls;
+    let controls = Details::import(&response.unwrap().into_inner().delivery_controls).unwrap().to_controls();
     DeliveryControls::clone(&controls.into_values().next().unwrap())
 }
 

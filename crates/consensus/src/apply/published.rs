@@ -88,7 +88,8 @@ impl StateMachine {
             Machine::Meta(meta) => {
                 self.published.progress.send_replace(Progress { applied_index, ..Progress::default() });
                 if let (true, Some(map)) = (map_changed, &self.published.map) {
-                    map.send_replace(Arc::new(meta.cluster_map()));
+                    let previous = Arc::clone(&map.borrow());
+                    map.send_replace(Arc::new(meta.cluster_map_after(Some(&previous))));
                 }
             }
         }

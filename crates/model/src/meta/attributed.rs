@@ -98,9 +98,8 @@ impl MetaMachine {
     /// Gives a subscription a new etag after an update that changed only its owner.
     fn announce_adoption(&mut self, name: &str) -> Applied {
         let mut reply = self.reply_with_version(true);
-        if let Some(subscription) = self.subscriptions.by_name.get_mut(name) {
-            std::sync::Arc::make_mut(subscription).etag = self.version;
-            reply = super::MetaReply::SubscriptionUpdated { subscription: std::sync::Arc::clone(subscription) };
+        if let Some(subscription) = self.subscriptions.table.set_etag(name, self.version) {
+            reply = super::MetaReply::SubscriptionUpdated { subscription };
         }
         Applied { reply: Reply::Meta(Ok(reply)), changes: Vec::new(), effects: vec![Effect::MapChanged] }
     }
@@ -109,18 +108,18 @@ impl MetaMachine {
         self.check_quotas(before, name)?;
         self.check_shares(before, &attribution.identities)?;
         self.check_size(before, &attribution.identities)?;
-        let (bytes, limit) = (self.owners_bytes(), self.total(SharedLimit::OwnerBytes));
+        let (bytes, limit) = (self.owners.bytes(), self.total(SharedLimit::OwnerBytes));
         if bytes <= limit {
             return Ok(());
         }
-        let earlier = before.owners_bytes();
+        let earlier = before.owners.bytes();
         let (bytes, room) = (bytes.saturating_sub(earlier), limit.saturating_sub(earlier));
         Err(SubscriptionRejected::NoRoom { bytes, room }.into())
     }
 
     /// Describes a subscription's topics for its audit event. The text is replicated state.
     fn describe_topics(&self, name: &str) -> Option<String> {
-        let subscription = self.subscriptions.by_name.get(name)?;
+        let subscription = self.subscriptions.table.get(name)?;
         let topic = |id: TopicId| self.named(id).map(|name| name.to_string()).unwrap_or_default();
         let mut parts = vec![format!("reads {}", topic(subscription.topic))];
         if let Some(route) = self.routes.get(&subscription.id) {

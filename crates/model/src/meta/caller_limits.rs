@@ -26,6 +26,16 @@ const METADATA_BYTES_MAX: u64 = 86 << 20;
 /// The last part of that. Only a caller that uses less than a quarter of it gets any.
 const METADATA_BYTES_RESERVED: u64 = 2 << 20;
 
+/// The limits whose use, together with the topics, is the size of the metadata.
+const SIZE_LIMITS: [SharedLimit; 6] = [
+    SharedLimit::SubscriptionBytes,
+    SharedLimit::OwnerBytes,
+    SharedLimit::PushBytes,
+    SharedLimit::CatalogBytes,
+    SharedLimit::ShareGroupBytes,
+    SharedLimit::ScheduleBytes,
+];
+
 /// Whether a caller that uses `own` has more than its share of a limit, of which all callers together use `all`.
 pub fn exceeds_share(own: u64, all: u64, limit: u64) -> bool {
     own > limit.saturating_sub(all).saturating_mul(USED_PER_FREE)
@@ -152,8 +162,7 @@ impl MetaMachine {
             return Ok(());
         }
         for limit in SharedLimit::ALL {
-            let counted = if limit == SharedLimit::SchemaBytes { SharedLimit::CatalogBytes } else { limit };
-            let (all, total) = (self.used(counted, &|_, _| true), self.total(limit));
+            let (all, total) = (self.used_by_all(limit), self.total(limit));
             if !exceeds_share(all, all, total) {
                 continue;
             }
@@ -168,8 +177,8 @@ impl MetaMachine {
 
     /// Keeps the metadata within a checkpoint. The other limits don't: the labels of topics have no total.
     pub(super) fn check_size(&self, before: &MetaMachine, identities: &[Caller]) -> Result<(), MetaRejected> {
-        let (bytes, unreserved) = (self.estimated_bytes(&|_, _| true), METADATA_BYTES_MAX - METADATA_BYTES_RESERVED);
-        if self.nodes.level < SHARES_LEVEL || bytes <= unreserved || bytes <= before.estimated_bytes(&|_, _| true) {
+        let (bytes, unreserved) = (self.estimated_bytes_of_all(), METADATA_BYTES_MAX - METADATA_BYTES_RESERVED);
+        if self.nodes.level < SHARES_LEVEL || bytes <= unreserved || bytes <= before.estimated_bytes_of_all() {
             return Ok(());
         }
         let is_small = self.estimated_bytes(&self.is_own(identities)) < METADATA_BYTES_RESERVED / 4;
@@ -179,17 +188,38 @@ impl MetaMachine {
 
     /// The encoded size of the resources that `is_own` accepts.
     fn estimated_bytes(&self, is_own: &dyn Fn(Permission, &str) -> bool) -> u64 {
-        use SharedLimit::{CatalogBytes, OwnerBytes, PushBytes, ScheduleBytes, ShareGroupBytes, SubscriptionBytes};
         let topics = self.topics.values().filter(|it| is_own(Permission::TopicsCreate, it.name.as_str()));
-        let others = [SubscriptionBytes, OwnerBytes, PushBytes, CatalogBytes, ShareGroupBytes, ScheduleBytes];
-        topics.map(|topic| estimated_topic_bytes(topic)).chain(others.map(|limit| self.used(limit, is_own))).sum()
+        let others = SIZE_LIMITS.map(|limit| self.used(limit, is_own));
+        topics.map(|topic| estimated_topic_bytes(topic)).chain(others).sum()
+    }
+
+    /// The encoded size of all resources, from the running totals.
+    fn estimated_bytes_of_all(&self) -> u64 {
+        self.topics.bytes() + SIZE_LIMITS.into_iter().map(|limit| self.used_by_all(limit)).sum::<u64>()
+    }
+
+    /// A limit's use by all resources, from the running totals.
+    fn used_by_all(&self, limit: SharedLimit) -> u64 {
+        match limit {
+            SharedLimit::Topics => self.topics.counts().topics,
+            SharedLimit::Partitions => self.topics.counts().partitions,
+            SharedLimit::Subscriptions => self.subscriptions.table.len() as u64,
+            SharedLimit::SubscriptionBytes => self.subscriptions.table.bytes(),
+            SharedLimit::OwnerBytes => self.owners.bytes(),
+            SharedLimit::PushBytes => self.details.controls.bytes(),
+            // The limit of schemas and snapshots applies to the size of the whole catalog.
+            SharedLimit::SchemaBytes | SharedLimit::CatalogBytes => self.catalog.bytes(),
+            SharedLimit::ShareGroupBytes => self.parts.share_groups.bytes(),
+            SharedLimit::Schedules => self.parts.schedules.len() as u64,
+            SharedLimit::ScheduleBytes => self.parts.schedules.bytes(),
+        }
     }
 
     /// Sums a limit's use over the resources that `is_own` accepts, by their create permission and name.
     fn used(&self, limit: SharedLimit, is_own: &dyn Fn(Permission, &str) -> bool) -> u64 {
         let topics = self.topics.values().filter(|it| it.name.counts_against_limits());
         let topics = topics.filter(|it| is_own(Permission::TopicsCreate, it.name.as_str()));
-        let subscriptions = self.subscriptions.by_name.values();
+        let subscriptions = self.subscriptions.table.values();
         let subscriptions = subscriptions.filter(|it| is_own(Permission::SubscriptionsCreate, it.name.as_str()));
         let documents = |kind: Kind, permission| self.catalog.bytes_of(kind, |name| is_own(permission, name));
         let schemas = || {
@@ -205,7 +235,7 @@ impl MetaMachine {
             SharedLimit::Partitions => topics.map(|it| it.partitions.len() as u64).sum(),
             SharedLimit::Subscriptions => subscriptions.count() as u64,
             SharedLimit::SubscriptionBytes => subscriptions.map(|it| it.bytes()).sum(),
-            SharedLimit::OwnerBytes => subscriptions.map(|it| self.owners_bytes_of(it.id)).sum(),
+            SharedLimit::OwnerBytes => subscriptions.map(|it| self.owners.bytes_of(&it.id)).sum(),
             SharedLimit::PushBytes => {
                 subscriptions.filter_map(|it| self.details.controls.get(&it.id)).map(|it| it.push_bytes()).sum()
             }
@@ -223,7 +253,7 @@ impl MetaMachine {
 }
 
 /// The encoded size of a topic: its texts with their lengths, and allowances for its numbers.
-fn estimated_topic_bytes(topic: &TopicState) -> u64 {
+pub(super) fn estimated_topic_bytes(topic: &TopicState) -> u64 {
     const TOPIC_BYTES: usize = 64;
     const PARTITION_BYTES: usize = 12;
     const REPLICA_BYTES: usize = 4;

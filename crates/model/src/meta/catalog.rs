@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::caller_limits::SharedLimit;
+use super::maps::{Measure, MeasuredMap, SubscriptionTable, TopicTable};
 use super::{
     MetaMachine, MetaRejected, MetaReply, NewSubscription, NewTopic, SubscriptionChange, TopicChange, TopicState,
 };
@@ -20,7 +21,7 @@ const DOCUMENT_OVERHEAD_BYTES: usize = 48;
 /// Pub/Sub documents by kind and name, and deleted topics that are kept for their subscriptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Catalog {
-    documents: BTreeMap<Kind, BTreeMap<String, Arc<Document>>>,
+    documents: BTreeMap<Kind, MeasuredMap<String, Arc<Document>>>,
     /// Deleted topics that still have subscriptions. Each is removed with its last subscription.
     retired: BTreeSet<TopicId>,
 }
@@ -101,7 +102,8 @@ impl Catalog {
 
     /// The documents of a kind, by name.
     pub fn all(&self, kind: Kind) -> impl Iterator<Item = (&str, &Document)> {
-        self.documents.get(&kind).into_iter().flatten().map(|(name, document)| (name.as_str(), &**document))
+        let documents = self.documents.get(&kind).into_iter().flat_map(|documents| documents.iter());
+        documents.map(|(name, document)| (name.as_str(), &**document))
     }
 
     /// Whether a topic was deleted, and is kept only for its subscriptions.
@@ -115,7 +117,7 @@ impl Catalog {
 
     /// The size of all documents, as the limits count it.
     pub fn bytes(&self) -> u64 {
-        self.documents.keys().map(|kind| self.bytes_of(*kind, |_| true)).sum()
+        self.documents.values().map(MeasuredMap::bytes).sum()
     }
 
     /// The size of the documents of a kind whose names are accepted.
@@ -142,6 +144,24 @@ impl Catalog {
 
 fn size(name: &str, bytes: &[u8]) -> u64 {
     (name.len() + bytes.len() + DOCUMENT_OVERHEAD_BYTES) as u64
+}
+
+impl Measure<String> for Arc<Document> {
+    fn measure(&self, name: &String) -> u64 {
+        size(name, &self.bytes)
+    }
+}
+
+impl Document {
+    /// Whether the document stays in the catalog, because its owner exists.
+    fn is_needed(&self, kind: Kind, name: &str, topics: &TopicTable, subscriptions: &SubscriptionTable) -> bool {
+        match self.owner {
+            Some(Owner::Topic(id)) => topics.contains(&id),
+            Some(Owner::Subscription(id)) => subscriptions.get(name).is_some_and(|it| it.id == id),
+            // A new subscription replaces a detached one with the same name.
+            None => kind != Kind::Subscription || !subscriptions.contains_key(name),
+        }
+    }
 }
 
 impl CatalogCommand {
@@ -178,11 +198,14 @@ impl MetaMachine {
             _ => owner,
         };
         let reply = self.reply_with_version(true);
-        let documents = Arc::make_mut(&mut self.catalog).documents.entry(kind).or_default();
-        match bytes {
-            Some(bytes) => documents.insert(name, Arc::new(Document { version: self.version, owner, bytes })),
-            None => documents.remove(&name),
-        };
+
+        let document = bytes.map(|bytes| Arc::new(Document { version: self.version, owner, bytes }));
+        if document.as_ref().is_some_and(|it| !it.is_needed(kind, &name, &self.topics, &self.subscriptions.table)) {
+            self.pruning.request();
+        }
+        let documents = &mut Arc::make_mut(&mut self.catalog).documents;
+        documents.entry(kind).or_default().set(name, document);
+        documents.retain(|_, of_kind| !of_kind.is_empty());
         Ok(reply)
     }
 
@@ -212,6 +235,7 @@ impl MetaMachine {
         self.topics.remove(&name);
         self.topics.insert(retired.clone(), Arc::new(TopicState { name: retired, ..TopicState::clone(&topic) }));
         Arc::make_mut(&mut self.catalog).retired.insert(topic.id);
+        self.pruning.request();
         Ok(MetaReply::TopicDeleted { topic: topic.id })
     }
 
@@ -220,23 +244,16 @@ impl MetaMachine {
         if self.catalog.is_empty() {
             return;
         }
-        let subscribed: BTreeSet<_> = self.subscriptions.by_name.values().map(|it| it.topic).collect();
-        let unused = self.topics.values().filter(|it| self.catalog.is_retired(it.id) && !subscribed.contains(&it.id));
+        let unused = self.catalog.retired.iter().filter(|id| self.subscriptions.table.of_topic(**id).is_empty());
+        let unused = unused.filter_map(|id| self.topics.with_id(*id));
         for name in unused.map(|topic| topic.name.clone()).collect::<Vec<_>>() {
             // Fails as long as the topic is a dead-letter topic.
             let _ = self.delete_topic("", &name);
         }
-        let topics: BTreeSet<_> = self.topics.values().map(|topic| topic.id).collect();
         let catalog = Arc::make_mut(&mut self.catalog);
-        catalog.retired.retain(|topic| topics.contains(topic));
+        catalog.retired.retain(|topic| self.topics.contains(topic));
         catalog.documents.retain(|kind, documents| {
-            let subscription = |name: &str| self.subscriptions.by_name.get(name).map(|it| it.id);
-            documents.retain(|name, document| match document.owner {
-                Some(Owner::Topic(id)) => topics.contains(&id),
-                Some(Owner::Subscription(id)) => subscription(name) == Some(id),
-                // A new subscription replaces a detached one with the same name.
-                None => *kind != Kind::Subscription || subscription(name).is_none(),
-            });
+            documents.retain(|name, document| document.is_needed(*kind, name, &self.topics, &self.subscriptions.table));
             !documents.is_empty()
         });
     }

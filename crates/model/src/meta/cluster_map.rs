@@ -17,11 +17,12 @@ use crate::meta::details::Details;
 use crate::meta::formats::parts::Parts;
 use crate::meta::formats::{self, HeadTraits, Sections};
 use crate::meta::import::Imports;
+use crate::meta::maps::{SubscriptionTable, TopicTable};
 use crate::meta::{
     AuditLog, ExportedOwners, MetaMachine, NodeInfo, Owners, PartitionState, Routes, SubscriptionInfo, Tombstones,
     TopicState,
 };
-use crate::names::{KeyName, SubscriptionName, TopicName};
+use crate::names::{KeyName, TopicName};
 use crate::sabotage::{Bug, is_planted};
 
 const WHAT: &str = "cluster map";
@@ -49,9 +50,9 @@ pub struct ClusterMap {
     /// Placement of the metadata group. Has no replicas until the group's first leader records them.
     pub metadata: PartitionState,
     /// The topics.
-    pub topics: BTreeMap<TopicName, Arc<TopicState>>,
+    pub topics: TopicTable,
     /// The subscriptions.
-    pub subscriptions: BTreeMap<SubscriptionName, Arc<SubscriptionInfo>>,
+    pub subscriptions: SubscriptionTable,
     /// The subscriptions whose messages the broker publishes to other topics.
     pub routes: Arc<Routes>,
     /// Settings, schemas and snapshots of the Pub/Sub API.
@@ -73,11 +74,7 @@ pub struct ClusterMap {
     pub next_subscription: SubscriptionId,
     /// The id that the next replica will get.
     pub next_replica: ReplicaId,
-    by_id: BTreeMap<TopicId, Arc<TopicState>>,
-    by_group: BTreeMap<GroupId, PartitionId>,
-    subscriptions_by_id: BTreeMap<SubscriptionId, Arc<SubscriptionInfo>>,
-    subscriptions_by_topic: BTreeMap<TopicId, Vec<Arc<SubscriptionInfo>>>,
-    keys_by_hash: BTreeMap<KeyHash, KeyName>,
+    keys_by_hash: Arc<BTreeMap<KeyHash, KeyName>>,
 }
 
 /// A replica that a node should hold.
@@ -99,8 +96,8 @@ pub(super) struct MapHead {
     pub(super) nodes: BTreeMap<NodeId, NodeInfo>,
     pub(super) draining: BTreeMap<NodeId, Option<NodeId>>,
     pub(super) metadata: PartitionState,
-    pub(super) topics: BTreeMap<TopicName, Arc<TopicState>>,
-    pub(super) subscriptions: BTreeMap<SubscriptionName, Arc<SubscriptionInfo>>,
+    pub(super) topics: TopicTable,
+    pub(super) subscriptions: SubscriptionTable,
     pub(super) tombstones: Tombstones,
     pub(super) next_subscription: SubscriptionId,
     pub(super) next_replica: ReplicaId,
@@ -114,7 +111,7 @@ impl Default for ClusterMap {
 }
 
 impl ClusterMap {
-    pub(super) fn new(head: MapHead, sections: Sections) -> Self {
+    pub(super) fn new(head: MapHead, sections: Sections, previous: Option<&Self>) -> Self {
         let MapHead {
             version,
             level,
@@ -129,18 +126,10 @@ impl ClusterMap {
         } = head;
         let Sections { id, access, routes, catalog, imports, owners, deduplication_windows, details, parts, .. } =
             sections;
-        let keys_by_hash = super::access::names_by_hash(&access.keys);
-        let by_id = topics.values().map(|topic| (topic.id, Arc::clone(topic))).collect();
-        let by_group = topics
-            .values()
-            .flat_map(|topic| topic.partition_ids())
-            .map(|(partition, state)| (state.group, partition))
-            .collect();
-        let subscriptions_by_id = subscriptions.values().map(|it| (it.id, Arc::clone(it))).collect();
-        let mut subscriptions_by_topic: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for subscription in subscriptions.values() {
-            subscriptions_by_topic.entry(subscription.topic).or_default().push(Arc::clone(subscription));
-        }
+        let keys_by_hash = match previous.filter(|previous| Arc::ptr_eq(&previous.access, &access)) {
+            Some(previous) => Arc::clone(&previous.keys_by_hash),
+            None => Arc::new(super::access::names_by_hash(&access.keys)),
+        };
         Self {
             version,
             level,
@@ -164,10 +153,6 @@ impl ClusterMap {
             tombstones,
             next_subscription,
             next_replica,
-            by_id,
-            by_group,
-            subscriptions_by_id,
-            subscriptions_by_topic,
             keys_by_hash,
         }
     }
@@ -193,7 +178,7 @@ impl ClusterMap {
 
     /// The topic with this id.
     pub fn topic_by_id(&self, id: TopicId) -> Option<&Arc<TopicState>> {
-        self.by_id.get(&id)
+        self.topics.with_id(id)
     }
 
     /// The subscription with this name.
@@ -203,17 +188,17 @@ impl ClusterMap {
 
     /// The subscription with this id.
     pub fn subscription_by_id(&self, id: SubscriptionId) -> Option<&Arc<SubscriptionInfo>> {
-        self.subscriptions_by_id.get(&id)
+        self.subscriptions.with_id(id)
     }
 
     /// Whether a subscription was deleted, as opposed to being newer than this map.
     pub fn has_ended(&self, subscription: SubscriptionId) -> bool {
-        subscription < self.next_subscription && !self.subscriptions_by_id.contains_key(&subscription)
+        subscription < self.next_subscription && !self.subscriptions.contains(&subscription)
     }
 
     /// The subscriptions of a topic, in the order of their names.
     pub fn subscriptions_of(&self, topic: TopicId) -> &[Arc<SubscriptionInfo>] {
-        self.subscriptions_by_topic.get(&topic).map(Vec::as_slice).unwrap_or_default()
+        self.subscriptions.of_topic(topic)
     }
 
     /// The group of a partition.
@@ -228,13 +213,18 @@ impl ClusterMap {
 
     /// The partition of a group, with its replicas.
     pub fn partition(&self, group: GroupId) -> Option<(PartitionId, &PartitionState)> {
-        let partition = *self.by_group.get(&group)?;
+        let partition = self.topics.partition_of(group)?;
         Some((partition, self.partition_state(partition)?))
     }
 
     /// Every group, the metadata group first.
     pub fn groups(&self) -> impl Iterator<Item = &PartitionState> {
         std::iter::once(&self.metadata).chain(self.topics.values().flat_map(|topic| &topic.partitions))
+    }
+
+    /// The number of groups in which a replica is being moved.
+    pub fn move_count(&self) -> usize {
+        usize::from(self.metadata.moving.is_some()) + self.topics.counts().moves
     }
 
     /// Looks up a partition's group or the metadata group.
@@ -244,7 +234,7 @@ impl ClusterMap {
 
     /// The replicas that the map currently assigns to a node.
     pub fn replicas_on(&self, node: NodeId) -> impl Iterator<Item = LocalReplica<'_>> {
-        let partitions = self.by_id.values().flat_map(|topic| topic.partition_ids());
+        let partitions = self.topics.by_id().values().flat_map(|topic| topic.partition_ids());
         let partitions = partitions.map(|(partition, state)| (MachineKind::Partition(partition), state));
         std::iter::once((MachineKind::Meta, &self.metadata)).chain(partitions).filter_map(move |(kind, state)| {
             let replica = state.replica_on(node)?.id;
@@ -332,9 +322,14 @@ impl ClusterMap {
         let access = Arc::new(Access { mode: self.access.mode, ..Access::default() });
         let (authority_keys, audit, owners, keys_by_hash) = Default::default();
         let mut map = Self { access, authority_keys, audit, owners, keys_by_hash, ..self.clone() };
-        if map.details.controls.values().any(|it| it.push.as_ref().is_some_and(|push| push.key.is_some())) {
-            let all = Arc::make_mut(&mut map.details).controls.values_mut();
-            all.filter_map(|it| Arc::make_mut(it).push.as_mut()).for_each(|push| push.key = None);
+        for (id, controls) in self.details.controls.iter() {
+            if controls.push.as_ref().is_some_and(|push| push.key.is_some()) {
+                let mut hidden = Arc::clone(controls);
+                if let Some(push) = &mut Arc::make_mut(&mut hidden).push {
+                    push.key = None;
+                }
+                Arc::make_mut(&mut map.details).controls.insert(*id, hidden);
+            }
         }
         map
     }
@@ -342,16 +337,16 @@ impl ClusterMap {
     /// Gives topics other names, which must be free.
     pub(super) fn rename_topics(&mut self, names: BTreeMap<TopicId, TopicName>) {
         for (id, name) in names {
-            let Some(topic) = self.by_id.get_mut(&id) else { continue };
+            let Some(mut topic) = self.topics.with_id(id).cloned() else { continue };
             self.topics.remove(&topic.name);
-            Arc::make_mut(topic).name = name.clone();
-            self.topics.insert(name, Arc::clone(topic));
+            Arc::make_mut(&mut topic).name = name.clone();
+            self.topics.insert(name, topic);
         }
     }
 
     /// Reads a map.
     pub fn decode(bytes: &Bytes) -> Result<ClusterMap, CodecError> {
         let (head, sections) = Sections::decode(WHAT, bytes)?;
-        Ok(Self::new(head, sections))
+        Ok(Self::new(head, sections, None))
     }
 }

@@ -85,16 +85,18 @@ impl MetaMachine {
             HintCommand::PinnedMove { group, join, leave } => {
                 let before = self.version;
                 let reply = self.apply_to_replicas(ReplicaCommand::Move { group, join, leave })?;
-                if let Some(partition) = self.partition_of(group).filter(|_| self.version > before && join != leave) {
+                if let Some(partition) =
+                    self.topics.partition_of(group).filter(|_| self.version > before && join != leave)
+                {
                     Arc::make_mut(&mut self.parts).pins.insert(partition);
                 }
                 Ok(reply)
             }
             HintCommand::Zones(change) => self.update_zones(change),
             HintCommand::SagaSteps { topic, steps, end } => {
-                let exists = self.topics.values().any(|it| it.id == topic);
+                let exists = self.topics.contains(&topic);
                 if exists {
-                    let used = Arc::make_mut(&mut self.parts).saga_steps.entry(topic).or_default();
+                    let used = Arc::make_mut(&mut self.parts).saga_steps.get_or_default(&topic);
                     used.steps.0.iter_mut().zip(steps.0).for_each(|(word, bits)| *word |= bits);
                     used.end = end;
                 }
@@ -103,14 +105,9 @@ impl MetaMachine {
         }
     }
 
-    fn partition_of(&self, group: GroupId) -> Option<PartitionId> {
-        let mut partitions = self.topics.values().flat_map(|topic| topic.partition_ids());
-        partitions.find(|(_, state)| state.group == group).map(|(id, _)| id)
-    }
-
     /// Lets the balancer move a group's partition again.
     pub(super) fn unpin(&mut self, group: GroupId) {
-        if let Some(partition) = self.partition_of(group).filter(|it| self.parts.pins.contains(it)) {
+        if let Some(partition) = self.topics.partition_of(group).filter(|it| self.parts.pins.contains(it)) {
             Arc::make_mut(&mut self.parts).pins.remove(&partition);
         }
     }

@@ -26,6 +26,7 @@ classify!(MetaMachine {
     deduplication_windows: Topics,
     details: Topics | Subscriptions | Statistics | Nodes,
     parts: Topics | Subscriptions | Schedules | Erasures | Statistics | Nodes | Retries,
+    pruning: Nodes,
 });
 
 classify!(Access {

@@ -1,12 +1,11 @@
 //! Deduplication of metadata requests. A client may retry seconds later, after others have changed or deleted the
 //! resource. The retry must get the original outcome, and not be applied again.
 
-use std::collections::{BTreeMap, VecDeque};
-
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::limits::{REQUEST_ID_BYTES_MAX, REQUESTS_REMEMBERED};
 use crate::meta::MetaRejected;
+use crate::meta::maps::SharedMap;
 
 /// The deduplication key of a request. It includes kind and name, because a client may reuse an id for different
 /// requests.
@@ -28,9 +27,33 @@ pub(super) enum RequestKind {
 /// The last [`REQUESTS_REMEMBERED`] requests for one resource type, each with the id of the affected resource.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Requests<Name: Ord, Id> {
-    subjects: BTreeMap<Request<Name>, Id>,
-    /// The remembered requests in eviction order, oldest first.
-    order: VecDeque<Request<Name>>,
+    subjects: SharedMap<Request<Name>, Id>,
+    order: EvictionOrder<Name>,
+}
+
+/// The remembered requests, oldest first. The keys only give them that order: they are neither encoded nor compared.
+#[derive(Clone, Debug)]
+struct EvictionOrder<Name>(SharedMap<u64, Request<Name>>);
+
+impl<Name: PartialEq> PartialEq for EvictionOrder<Name> {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.values().eq(other.0.values())
+    }
+}
+
+impl<Name: Eq> Eq for EvictionOrder<Name> {}
+
+impl<Name: Serialize> Serialize for EvictionOrder<Name> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.values())
+    }
+}
+
+impl<'de, Name: Deserialize<'de>> Deserialize<'de> for EvictionOrder<Name> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let requests = Vec::<Request<Name>>::deserialize(deserializer)?;
+        Ok(Self((0_u64..).zip(requests).collect()))
+    }
 }
 
 impl<Name: Clone> Request<Name> {
@@ -44,7 +67,7 @@ impl<Name: Clone> Request<Name> {
 
 impl<Name: Ord, Id> Default for Requests<Name, Id> {
     fn default() -> Self {
-        Self { subjects: BTreeMap::new(), order: VecDeque::new() }
+        Self { subjects: SharedMap::new(), order: EvictionOrder(SharedMap::new()) }
     }
 }
 
@@ -59,9 +82,12 @@ impl<Name: Ord + Clone, Id: Copy> Requests<Name, Id> {
         if request.id.is_empty() || self.subjects.insert(request.clone(), subject).is_some() {
             return;
         }
-        self.order.push_back(request);
-        if self.order.len() > REQUESTS_REMEMBERED
-            && let Some(oldest) = self.order.pop_front()
+        let order = &mut self.order.0;
+        let position = order.last_key_value().map_or(0, |(last, _)| last + 1);
+        order.insert(position, request);
+        if order.len() > REQUESTS_REMEMBERED
+            && let Some(first) = order.first_key_value().map(|(first, _)| *first)
+            && let Some(oldest) = order.remove(&first)
         {
             self.subjects.remove(&oldest);
         }

@@ -2,7 +2,7 @@
 
 mod periods;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 pub use self::periods::EndedPeriod;
 pub(super) use self::periods::PeriodsBySchedule;
 use super::caller_limits::SharedLimit;
+use super::maps::{Measure, MeasuredMap};
 use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Owner, Revoked};
 use crate::access::{AccessMode, Caller, Permission};
 use crate::ids::TopicId;
@@ -21,8 +22,8 @@ const SCHEDULE_BYTES: usize = 64;
 const ATTRIBUTE_BYTES: usize = 6;
 const START_BYTES: usize = 9;
 
-/// All schedules by name. Other changes of the metadata share them.
-pub type Schedules = Arc<BTreeMap<ScheduleName, Arc<Schedule>>>;
+/// All schedules by name.
+pub type Schedules = MeasuredMap<ScheduleName, Arc<Schedule>>;
 
 /// A schedule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -221,6 +222,12 @@ impl Schedule {
     }
 }
 
+impl Measure<ScheduleName> for Arc<Schedule> {
+    fn measure(&self, name: &ScheduleName) -> u64 {
+        self.bytes(name)
+    }
+}
+
 impl ScheduleChange {
     /// Whether a replica of feature level 5 couldn't decode the change.
     pub(crate) fn needs_level_6(&self) -> bool {
@@ -260,6 +267,11 @@ impl ClusterMap {
         &self.parts.schedules
     }
 
+    /// The schedules that differ from those in `old`. `None`: the schedule is deleted.
+    pub fn schedules_changed_since(&self, old: &Schedules) -> Vec<(ScheduleName, Option<Arc<Schedule>>)> {
+        self.schedules().changes_since(old)
+    }
+
     /// The lost permission that stops a schedule.
     pub fn schedule_revoked(&self, schedule: &Schedule) -> Option<Revoked> {
         let owner = schedule.owner.as_ref().filter(|_| self.access.mode == AccessMode::Closed)?;
@@ -282,10 +294,10 @@ impl ClusterMap {
     /// command compares the schedule with the source's.
     pub(super) fn schedules_for_export(&self) -> Schedules {
         let is_stopped = |it: &Schedule| !self.is_importing(it.definition.topic) && self.schedule_revoked(it).is_some();
-        let mut all = Arc::clone(self.schedules());
+        let mut all = self.schedules().clone();
         for (name, stopped) in self.schedules().iter().filter(|(_, it)| is_stopped(it)) {
             let paused = Schedule { is_paused: true, ..Schedule::clone(stopped) };
-            Arc::make_mut(&mut all).insert(name.clone(), Arc::new(paused));
+            all.insert(name.clone(), Arc::new(paused));
         }
         all
     }
@@ -314,7 +326,7 @@ impl MetaMachine {
         };
         let reply = self.store_schedules(vec![(name.clone(), new)])?;
         if let Some(period) = ended {
-            self.remember_period(name, period);
+            self.remember_period(&name, period);
         }
         Ok(reply)
     }
@@ -343,8 +355,10 @@ impl MetaMachine {
 
     /// Pauses a schedule that has never run in this cluster, and so has no period to end.
     pub(super) fn pause_imported_schedule(&mut self, name: &str) {
-        if let Some(schedule) = Arc::make_mut(&mut Arc::make_mut(&mut self.parts).schedules).get_mut(name) {
-            Arc::make_mut(schedule).is_paused = true;
+        if let Some((name, schedule)) = self.parts.schedules.get_key_value(name) {
+            let name = name.clone();
+            let paused = Schedule { is_paused: true, ..Schedule::clone(schedule) };
+            Arc::make_mut(&mut self.parts).schedules.insert(name, Arc::new(paused));
         }
     }
 
@@ -363,50 +377,58 @@ impl MetaMachine {
         let unowned = unowned.map(|(name, it)| (name.clone(), Arc::new(Schedule { owner: None, ..(**it).clone() })));
         let unowned = Vec::from_iter(unowned);
         if !unowned.is_empty() {
-            Arc::make_mut(&mut Arc::make_mut(&mut self.parts).schedules).extend(unowned);
+            Arc::make_mut(&mut self.parts).schedules.extend(unowned);
         }
     }
 
     fn store_schedules(&mut self, changes: Vec<(ScheduleName, Option<Schedule>)>) -> Result<MetaReply, MetaRejected> {
-        let mut all = BTreeMap::clone(&self.parts.schedules);
+        let mut all = self.parts.schedules.clone();
+        let names = Vec::from_iter(changes.iter().map(|(name, _)| name.clone()));
         for (name, new) in changes {
             let Some(new) = new else {
                 all.remove(&name);
                 continue;
             };
-            let topic = self.topics.values().find(|topic| topic.id == new.definition.topic);
+            let topic = self.topics.with_id(new.definition.topic);
             if topic.is_none_or(|topic| new.partition >= topic.partition_count()) {
                 let why = "it was deleted meanwhile, or lacks the partition".to_owned();
                 return Err(MetaRejected::Setting { field: "topic".to_owned(), why });
+            }
+            // A retired topic accepts a schedule, which is then pruned.
+            if self.catalog.is_retired(new.definition.topic) {
+                self.pruning.request();
             }
             if all.get(&name).is_none_or(|old| **old != new) {
                 all.insert(name, Arc::new(new));
             }
         }
-        if all == *self.parts.schedules {
+        if names.iter().all(|name| all.get(name) == self.parts.schedules.get(name)) {
             return Ok(self.reply_with_version(false));
         }
-        let bytes = all.iter().map(|(name, it)| it.bytes(name)).sum();
+        let bytes = all.bytes();
         for (limit, wanted) in [(SharedLimit::Schedules, all.len() as u64), (SharedLimit::ScheduleBytes, bytes)] {
             let total = self.total(limit);
             if wanted > total {
                 return Err(ScheduleRejected::Full { limit, wanted, total }.into());
             }
         }
-        Arc::make_mut(&mut self.parts).schedules = Arc::new(all);
+
+        let parts = Arc::make_mut(&mut self.parts);
+        for deleted in names.iter().filter(|name| !all.contains_key(*name)) {
+            parts.ended_periods.remove(deleted);
+        }
+        parts.schedules = all;
         Ok(self.reply_with_version(true))
     }
 
     /// Deletes the schedules whose topic is deleted.
     pub(super) fn prune_schedules(&mut self) {
-        if self.parts.schedules.is_empty() {
-            return;
-        }
-        let topics =
-            BTreeSet::from_iter(self.topics.values().map(|it| it.id).filter(|id| !self.catalog.is_retired(*id)));
-        if self.parts.schedules.values().any(|it| !topics.contains(&it.definition.topic)) {
-            let all = Arc::make_mut(&mut Arc::make_mut(&mut self.parts).schedules);
-            all.retain(|_, it| topics.contains(&it.definition.topic));
+        let has_topic = |schedule: &Schedule| {
+            let topic = schedule.definition.topic;
+            self.topics.contains(&topic) && !self.catalog.is_retired(topic)
+        };
+        if !self.parts.schedules.values().all(|it| has_topic(it)) {
+            Arc::make_mut(&mut self.parts).schedules.retain(|_, it| has_topic(it));
         }
     }
 }

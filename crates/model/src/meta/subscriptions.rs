@@ -8,7 +8,6 @@ pub mod share_groups;
 pub(super) mod subscription;
 pub(super) mod subscription_rejected;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -17,6 +16,8 @@ use super::requests::{Request, RequestKind, Requests};
 use crate::ids::{SubscriptionId, TopicId};
 use crate::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
 use crate::meta::caller_limits::SharedLimit;
+use crate::meta::catalog::Kind;
+use crate::meta::maps::SubscriptionTable;
 use crate::meta::{
     MetaMachine, MetaRejected, MetaReply, NewSubscription, SubscriptionChange, SubscriptionInfo, SubscriptionRejected,
 };
@@ -25,14 +26,14 @@ use crate::names::SubscriptionName;
 /// All subscriptions, their recent request ids, and the next subscription id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Subscriptions {
-    pub(super) by_name: BTreeMap<SubscriptionName, Arc<SubscriptionInfo>>,
+    pub(super) table: SubscriptionTable,
     requests: Requests<SubscriptionName, SubscriptionId>,
     pub(super) next: SubscriptionId,
 }
 
 impl Default for Subscriptions {
     fn default() -> Self {
-        Self { by_name: BTreeMap::new(), requests: Requests::default(), next: SubscriptionId::new(1) }
+        Self { table: SubscriptionTable::default(), requests: Requests::default(), next: SubscriptionId::new(1) }
     }
 }
 
@@ -40,12 +41,7 @@ impl Subscriptions {
     /// One of the subscriptions that send their dead letters to a topic.
     pub(super) fn with_dead_letters_to(&self, topic: TopicId) -> Option<&Arc<SubscriptionInfo>> {
         let sends_there = |it: &SubscriptionInfo| it.dead_letter.as_ref().is_some_and(|policy| policy.topic == topic);
-        self.by_name.values().find(|subscription| sends_there(subscription))
-    }
-
-    /// Removes the subscriptions of a deleted topic.
-    pub(super) fn remove_of(&mut self, topic: TopicId) {
-        self.by_name.retain(|_, subscription| subscription.topic != topic);
+        self.table.values().find(|subscription| sends_there(subscription))
     }
 
     /// Whether an earlier attempt with the same request id has already applied this update.
@@ -56,10 +52,10 @@ impl Subscriptions {
 
     /// Checks that the cluster and the topic may have one more subscription.
     fn check_count(&self, topic: TopicId, limit: u64) -> Result<(), SubscriptionRejected> {
-        if self.by_name.len() as u64 >= limit {
+        if self.table.len() as u64 >= limit {
             return Err(SubscriptionRejected::TooMany { limit });
         }
-        if self.by_name.values().filter(|it| it.topic == topic).count() >= SUBSCRIPTIONS_PER_TOPIC_MAX {
+        if self.table.of_topic(topic).len() >= SUBSCRIPTIONS_PER_TOPIC_MAX {
             return Err(SubscriptionRejected::TooManyOfTopic { limit: SUBSCRIPTIONS_PER_TOPIC_MAX as u64 });
         }
         Ok(())
@@ -67,7 +63,7 @@ impl Subscriptions {
 
     /// Checks the total size limit, with `changed` replacing the subscription of the same name.
     fn check_bytes(&self, changed: &SubscriptionInfo, limit: u64) -> Result<(), SubscriptionRejected> {
-        let others: u64 = self.by_name.values().filter(|it| it.name != changed.name).map(|it| it.bytes()).sum();
+        let others = self.table.bytes() - self.table.get(&changed.name).map_or(0, |old| old.bytes());
         let bytes = changed.bytes();
         if others + bytes > limit {
             return Err(SubscriptionRejected::NoRoom { bytes, room: limit.saturating_sub(others) });
@@ -81,7 +77,7 @@ impl Subscriptions {
         name: &SubscriptionName,
         id: SubscriptionId,
     ) -> Result<Arc<SubscriptionInfo>, SubscriptionRejected> {
-        let of_name = self.by_name.get(name).filter(|present| present.id == id);
+        let of_name = self.table.get(name).filter(|present| present.id == id);
         of_name.cloned().ok_or_else(|| SubscriptionRejected::Gone { name: name.clone(), id })
     }
 }
@@ -93,11 +89,11 @@ impl MetaMachine {
             let subscription = self.subscriptions.find_unless_deleted(&new.name, made)?;
             return Ok(MetaReply::SubscriptionCreated { subscription, existing: true });
         }
-        if self.subscriptions.by_name.contains_key(&new.name) {
+        if self.subscriptions.table.contains_key(&new.name) {
             return Err(SubscriptionRejected::Exists { name: new.name }.into());
         }
         new.check()?;
-        let topic = self.topics.values().find(|topic| topic.id == new.topic);
+        let topic = self.topics.with_id(new.topic);
         let topic = topic.ok_or(SubscriptionRejected::TopicMissing { topic: new.topic })?;
         let (starts, partitions) = (new.start.len() as u64, topic.partition_count());
         if starts > u64::from(partitions) {
@@ -112,7 +108,11 @@ impl MetaMachine {
         self.version += 1;
         self.subscriptions.next = SubscriptionId::new(id.get() + 1);
         self.subscriptions.requests.remember(request, id);
-        self.subscriptions.by_name.insert(created.name.clone(), Arc::clone(&created));
+        self.subscriptions.table.insert(created.name.clone(), Arc::clone(&created));
+        // The document of a detached subscription with this name is now obsolete.
+        if self.catalog.get(Kind::Subscription, created.name.as_str()).is_some() {
+            self.pruning.request();
+        }
         Ok(MetaReply::SubscriptionCreated { subscription: created, existing: false })
     }
 
@@ -123,7 +123,7 @@ impl MetaMachine {
             let subscription = self.subscriptions.find_unless_deleted(&name, changed)?;
             return Ok(MetaReply::SubscriptionUpdated { subscription });
         }
-        let Some(present) = self.subscriptions.by_name.get(&name).map(Arc::clone) else {
+        let Some(present) = self.subscriptions.table.get(&name).map(Arc::clone) else {
             return Err(SubscriptionRejected::NotFound { name }.into());
         };
         if let Some(presented) = change.etag.filter(|presented| *presented != present.etag) {
@@ -139,8 +139,12 @@ impl MetaMachine {
         }
         self.version += 1;
         changed.etag = self.version;
+        // The earlier dead-letter topic may have an owner, or may have been kept only for this subscription.
+        if present.dead_letter.is_some() && changed.dead_letter != present.dead_letter {
+            self.pruning.request();
+        }
         let changed = Arc::new(changed);
-        self.subscriptions.by_name.insert(name, Arc::clone(&changed));
+        self.subscriptions.table.insert(name, Arc::clone(&changed));
         Ok(MetaReply::SubscriptionUpdated { subscription: changed })
     }
 
@@ -153,19 +157,18 @@ impl MetaMachine {
         if let Some(subscription) = self.subscriptions.requests.subject(&request) {
             return Ok(MetaReply::SubscriptionDeleted { subscription, version: self.version });
         }
-        let Some(removed) = self.subscriptions.by_name.remove(name) else {
+        let Some(removed) = self.subscriptions.table.remove(name) else {
             return Err(SubscriptionRejected::NotFound { name: name.clone() }.into());
         };
         self.version += 1;
         self.subscriptions.requests.remember(request, removed.id);
+        self.pruning.request();
         Ok(MetaReply::SubscriptionDeleted { subscription: removed.id, version: self.version })
     }
 
     fn check_dead_letter_topic(&self, from: TopicId, to: Option<TopicId>) -> Result<(), SubscriptionRejected> {
         match to {
-            Some(topic) if !self.topics.values().any(|present| present.id == topic) => {
-                Err(SubscriptionRejected::DeadLetterTopicMissing { topic })
-            }
+            Some(topic) if !self.topics.contains(&topic) => Err(SubscriptionRejected::DeadLetterTopicMissing { topic }),
             Some(topic) => self.check_dead_letter_route(from, topic),
             None => Ok(()),
         }

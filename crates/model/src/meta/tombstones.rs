@@ -2,6 +2,7 @@
 //! the map doesn't mention it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,7 @@ use crate::ids::GroupId;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tombstones {
     /// Maps the first group id of each range to its exclusive end.
-    runs: BTreeMap<GroupId, GroupId>,
+    runs: Arc<BTreeMap<GroupId, GroupId>>,
 }
 
 impl Tombstones {
@@ -39,11 +40,12 @@ impl Tombstones {
             return;
         }
         let after = GroupId::new(group.get() + 1);
-        let end = self.runs.remove(&after).unwrap_or(after);
-        match self.runs.range_mut(..group).next_back() {
+        let runs = Arc::make_mut(&mut self.runs);
+        let end = runs.remove(&after).unwrap_or(after);
+        match runs.range_mut(..group).next_back() {
             Some((_, previous_end)) if *previous_end == group => *previous_end = end,
             _ => {
-                self.runs.insert(group, end);
+                runs.insert(group, end);
             }
         }
     }

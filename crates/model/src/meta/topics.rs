@@ -199,7 +199,8 @@ impl MetaMachine {
             return Err(MetaRejected::TopicInUse { name: name.clone(), subscription: user.name.clone() });
         }
         self.topics.remove(name);
-        self.subscriptions.remove_of(topic.id);
+        self.subscriptions.table.remove_of(topic.id);
+        self.pruning.request();
         Arc::make_mut(&mut self.imports).remove(&topic.id);
         Arc::make_mut(&mut self.deduplication_windows).remove(&topic.id);
         for partition in &topic.partitions {
@@ -213,8 +214,8 @@ impl MetaMachine {
     /// Concludes a command that may have changed an option of a topic, and renews the topic's etag if it has.
     pub(super) fn reply_with_etag(&mut self, topic: TopicId, is_changed: bool) -> MetaReply {
         let reply = self.reply_with_version(is_changed);
-        if let Some(state) = self.topics.values_mut().find(|state| is_changed && state.id == topic) {
-            Arc::make_mut(state).etag = self.version;
+        if is_changed {
+            self.topics.update(topic, |state| state.etag = self.version);
         }
         reply
     }
@@ -247,14 +248,14 @@ impl MetaMachine {
     }
 
     pub(super) fn check_capacity(&self, partitions: u32) -> Result<(), MetaRejected> {
-        let counted = || self.topics.values().filter(|topic| topic.name.counts_against_limits());
+        let counts = self.topics.counts();
         let limit = self.total(SharedLimit::Topics);
-        if counted().count() as u64 >= limit {
+        if counts.topics >= limit {
             return Err(MetaRejected::TooManyTopics { limit });
         }
-        let existing: usize = counted().map(|t| t.partitions.len()).sum();
-        if existing as u64 + u64::from(partitions) > self.total(SharedLimit::Partitions) {
-            return Err(MetaRejected::ClusterPartitionsFull { existing: existing as u64, asked: partitions });
+        let existing = counts.partitions;
+        if existing + u64::from(partitions) > self.total(SharedLimit::Partitions) {
+            return Err(MetaRejected::ClusterPartitionsFull { existing, asked: partitions });
         }
         Ok(())
     }

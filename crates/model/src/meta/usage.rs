@@ -1,17 +1,14 @@
 //! Quotas on the number of topics, partitions, subscriptions and schemas, and on the bytes of schemas and snapshots.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
 use super::catalog::{Catalog, Kind};
-use super::{AccessRejected, ClusterMap, MetaMachine, SubscriptionInfo, TopicState};
+use super::maps::{SubscriptionTable, TopicTable};
+use super::{AccessRejected, ClusterMap, MetaMachine};
 use crate::access::{Pattern, QuotaScope, Resource, subject};
-use crate::names::{SubscriptionName, TopicName};
 
 /// The parts of the metadata that quotas count.
 struct Counted<'a> {
-    topics: &'a BTreeMap<TopicName, Arc<TopicState>>,
-    subscriptions: &'a BTreeMap<SubscriptionName, Arc<SubscriptionInfo>>,
+    topics: &'a TopicTable,
+    subscriptions: &'a SubscriptionTable,
     catalog: &'a Catalog,
     schedules: &'a super::schedules::Schedules,
 }
@@ -49,7 +46,7 @@ impl ClusterMap {
 
 impl MetaMachine {
     fn counted(&self) -> Counted<'_> {
-        let (subscriptions, schedules) = (&self.subscriptions.by_name, &self.parts.schedules);
+        let (subscriptions, schedules) = (&self.subscriptions.table, &self.parts.schedules);
         Counted { topics: &self.topics, subscriptions, catalog: &self.catalog, schedules }
     }
 

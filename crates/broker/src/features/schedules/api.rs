@@ -1,6 +1,5 @@
 //! `ScheduleService`: creates, lists, pauses, runs and deletes schedules.
 
-use std::ops::Bound;
 use std::sync::Arc;
 
 use quorate_model::access::{AccessMode, Permission};
@@ -115,7 +114,7 @@ impl Session {
             "" => None,
             name => Some(self.cluster.topic(TopicName::parse_existing(name)?.as_str()).await?.id),
         };
-        let rest = map.schedules().range::<ScheduleName, _>((asked.from(), Bound::Unbounded));
+        let rest = map.schedules().starting_at(asked.from());
         let rest = rest.filter(|(_, it)| topic.is_none_or(|topic| it.definition.topic == topic));
         let rest = rest.filter(|(name, it)| self.sees_schedule(&map, name, it));
         let (page, next_page_token) =

@@ -144,7 +144,7 @@ impl Session {
                 asked.cut(all.iter().skip(seen).filter(is_shown), name)
             }
             None => {
-                let rest = map.subscriptions.range::<SubscriptionName, _>((asked.from(), Bound::Unbounded));
+                let rest = map.subscriptions.starting_at(asked.from());
                 asked.cut(rest.map(|(_, subscription)| subscription).filter(is_shown), name)
             }
         };

@@ -1,7 +1,5 @@
 //! `TopicService`: sends commands to the metadata group, and collects status from the partitions.
 
-use std::ops::Bound;
-
 use futures::stream::{self, StreamExt};
 use quorate_model::access::Permission;
 use quorate_model::diagnosis::TWO_REPLICAS_WARNING;
@@ -206,7 +204,7 @@ impl Session {
         let v1::ListTopicsRequest { page_size, page_token } = request;
         let asked = Paging::<TopicName>::of(page_size, &page_token)?;
         let map = self.cluster.known_map(deadline).await?;
-        let rest = map.topics.range::<TopicName, _>((asked.from(), Bound::Unbounded)).map(|(_, topic)| topic);
+        let rest = map.topics.starting_at(asked.from()).map(|(_, topic)| topic);
         let rest = rest.filter(|topic| caller.may(&map, Permission::TopicsGet, topic.name.as_str()));
         let (page, next_page_token) = asked.cut(rest, |topic| topic.name.clone());
         let topics = page.into_iter().map(|topic| to_wire(topic, map.topic_settings(topic), &map)).collect();

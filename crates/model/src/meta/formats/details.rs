@@ -1,7 +1,7 @@
 //! The delivery controls of subscriptions, the Kafka settings of topics, and the update times of both. They are kept
 //! apart from [`TopicState`] and [`SubscriptionInfo`], whose encodings are released.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -15,8 +15,8 @@ use crate::level::PARTITIONS_TIME_LEVEL;
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::meta::caller_limits::SharedLimit;
 use crate::meta::catalog::{CatalogCommand, ResourceChange};
-use crate::meta::formats::parts::Parts;
 use crate::meta::kafka_settings::SettingsByTopic;
+use crate::meta::maps::{Measure, MeasuredMap, SharedMap};
 use crate::meta::{
     ClusterMap, MetaMachine, MetaRejected, MetaReply, NewSubscription, RouteCommand, SubscriptionChange,
     SubscriptionInfo, SubscriptionRejected, TopicState,
@@ -28,18 +28,18 @@ const EXPORT_VERSION: u8 = 1;
 
 static NO_CONTROLS: DeliveryControls = DeliveryControls::NONE;
 
-/// The controls of each subscription that has any.
+/// The controls of each subscription that has any, for a backup or a mirror.
 pub type Controls = BTreeMap<SubscriptionId, Arc<DeliveryControls>>;
 
 /// Settings and update times that the older map formats can't hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Details {
-    /// The delivery controls.
-    pub controls: Controls,
+    /// The delivery controls of each subscription that has any.
+    pub controls: MeasuredMap<SubscriptionId, Arc<DeliveryControls>>,
     /// When each topic was last changed, if it was.
-    topics_updated_ms: BTreeMap<TopicId, u64>,
+    topics_updated_ms: SharedMap<TopicId, u64>,
     /// When each subscription was last changed, if it was.
-    subscriptions_updated_ms: BTreeMap<SubscriptionId, u64>,
+    subscriptions_updated_ms: SharedMap<SubscriptionId, u64>,
     pub(in crate::meta) kafka: SettingsByTopic,
     /// The `node.kafka_address` of each node that has one.
     pub(in crate::meta) kafka_addresses: BTreeMap<NodeId, String>,
@@ -78,10 +78,26 @@ pub enum SubscriptionCommand {
 /// The id and etag of the topic and of the subscription that have one name.
 pub(in crate::meta) type Etags = (Option<(TopicId, u64)>, Option<(SubscriptionId, u64)>);
 
+impl Measure<SubscriptionId> for Arc<DeliveryControls> {
+    fn measure(&self, _: &SubscriptionId) -> u64 {
+        self.push_bytes()
+    }
+}
+
 impl Details {
     /// The details of a copied cluster: only the controls are exported.
     pub fn of(controls: Controls) -> Self {
-        Self { controls, ..Self::default() }
+        Self { controls: controls.into(), ..Self::default() }
+    }
+
+    /// Copies the controls for a backup or a mirror.
+    pub fn to_controls(&self) -> Controls {
+        self.controls.iter().map(|(id, controls)| (*id, Arc::clone(controls))).collect()
+    }
+
+    /// The details that the commands about topics read.
+    pub(in crate::meta) fn of_topics(&self) -> Self {
+        Self { kafka: self.kafka.clone(), ..Self::default() }
     }
 
     /// Encodes the controls for a backup or a mirror. Empty if there are none.
@@ -188,14 +204,14 @@ impl MetaMachine {
     pub(in crate::meta) fn has_applied(&self, command: &SubscriptionCommand) -> Result<bool, MetaRejected> {
         Ok(match command.update() {
             Some(update) => self.subscriptions.was_changed_by(update)?,
-            None => self.subscriptions.by_name.contains_key(command.name()),
+            None => self.subscriptions.table.contains_key(command.name()),
         })
     }
 
     pub(in crate::meta) fn apply_with_controls(&mut self, command: ControlsCommand) -> Result<MetaReply, MetaRejected> {
         let ControlsCommand { subscription: command, change } = command;
         let name = command.name().to_owned();
-        let present = self.subscriptions.by_name.get(name.as_str()).map(|it| it.id);
+        let present = self.subscriptions.table.get(name.as_str()).map(|it| it.id);
         let is_applied = self.has_applied(&command)?;
         let is_route = matches!(command, SubscriptionCommand::Route(_));
         let controls = if is_applied { None } else { Some(self.checked_controls(present, is_route, &change)?) };
@@ -223,7 +239,7 @@ impl MetaMachine {
         controls: DeliveryControls,
         has_unseen_secret: bool,
     ) -> Result<MetaReply, MetaRejected> {
-        let present = self.subscriptions.by_name.get(name).filter(|it| it.topic == topic).map(|it| it.id);
+        let present = self.subscriptions.table.get(name).filter(|it| it.topic == topic).map(|it| it.id);
         let present = present.ok_or_else(|| SubscriptionRejected::NotFound { name: name.clone() })?;
         let controls = self.checked_controls(Some(present), false, &ControlsChange::to(controls))?;
         self.set_controls(name.as_str(), controls, self.version);
@@ -233,7 +249,7 @@ impl MetaMachine {
 
     /// Pauses a subscription, and keeps its other controls.
     pub(in crate::meta) fn pause_subscription(&mut self, name: &str) {
-        if let Some(subscription) = self.subscriptions.by_name.get(name) {
+        if let Some(subscription) = self.subscriptions.table.get(name) {
             let controls = DeliveryControls { paused: true, ..self.details.controls_of(subscription.id).clone() };
             self.set_controls(name, controls, self.version);
         }
@@ -248,8 +264,8 @@ impl MetaMachine {
     ) -> Result<DeliveryControls, SubscriptionRejected> {
         let controls = change.applied_to(present.map_or(&NO_CONTROLS, |id| self.details.controls_of(id)));
         controls.check(is_route || present.is_some_and(|id| self.routes.contains_key(&id)))?;
-        let others = self.details.controls.iter().filter(|(id, _)| Some(**id) != present);
-        let (others, bytes) = (others.map(|(_, it)| it.push_bytes()).sum::<u64>(), controls.push_bytes());
+        let others = self.details.controls.bytes() - present.map_or(0, |id| self.details.controls.bytes_of(&id));
+        let bytes = controls.push_bytes();
         if others + bytes > self.total(SharedLimit::PushBytes) {
             return Err(SubscriptionRejected::PushFull { bytes: others + bytes });
         }
@@ -259,7 +275,7 @@ impl MetaMachine {
     /// Stores a subscription's controls. If they differ, returns the subscription with a new etag. `before` is the
     /// map's version before the command.
     fn set_controls(&mut self, name: &str, controls: DeliveryControls, before: u64) -> Option<Arc<SubscriptionInfo>> {
-        let subscription = self.subscriptions.by_name.get_mut(name)?;
+        let subscription = self.subscriptions.table.get(name)?;
         if *self.details.controls_of(subscription.id) == controls {
             return None;
         }
@@ -271,18 +287,17 @@ impl MetaMachine {
             all.insert(subscription.id, Arc::new(controls));
         }
         self.version = self.version.max(before + 1);
-        Arc::make_mut(subscription).etag = self.version;
-        Some(Arc::clone(subscription))
+        self.subscriptions.table.set_etag(name, self.version)
     }
 
     /// The push URL of the subscription with this name.
     pub(in crate::meta) fn push_url(&self, name: &str) -> Option<&str> {
-        let subscription = self.subscriptions.by_name.get(name)?;
+        let subscription = self.subscriptions.table.get(name)?;
         self.details.controls_of(subscription.id).push.as_ref().map(|push| push.url.as_str())
     }
 
     pub(in crate::meta) fn etags(&self, name: &str) -> Etags {
-        let subscription = self.subscriptions.by_name.get(name).map(|it| (it.id, it.etag));
+        let subscription = self.subscriptions.table.get(name).map(|it| (it.id, it.etag));
         (self.topics.get(name).map(|it| (it.id, it.etag)), subscription)
     }
 
@@ -303,9 +318,10 @@ impl MetaMachine {
                 let has_grown = self.partition_count(name) != partitions;
                 let created_ms = self.topics.get(name).map_or(0, |topic| topic.created_ms);
                 let since = &mut Arc::make_mut(&mut self.parts).partitions_since_ms;
-                let since_ms = since.entry(id).or_insert(earlier_ms.unwrap_or(0).max(created_ms));
                 if has_grown {
-                    *since_ms = time_ms;
+                    since.insert(id, time_ms);
+                } else if !since.contains_key(&id) {
+                    since.insert(id, earlier_ms.unwrap_or(0).max(created_ms));
                 }
             }
         }
@@ -316,13 +332,10 @@ impl MetaMachine {
 
     /// Drops the details and parts of topics and subscriptions that are gone.
     pub(in crate::meta) fn prune_details(&mut self) {
-        if self.details.is_empty() && *self.parts == Parts::default() {
-            return;
-        }
-        let topics: BTreeSet<_> = self.topics.values().map(|it| it.id).collect();
-        let subscriptions: BTreeSet<_> = self.subscriptions.by_name.values().map(|it| it.id).collect();
-        if self.parts.has_others(&topics, &subscriptions) {
-            Arc::make_mut(&mut self.parts).retain(&topics, &subscriptions);
+        let topics = &self.topics;
+        let subscriptions = &self.subscriptions.table;
+        if self.parts.has_others(topics, subscriptions) {
+            Arc::make_mut(&mut self.parts).retain(topics, subscriptions);
         }
         let Details { controls, topics_updated_ms, subscriptions_updated_ms, kafka, .. } = &*self.details;
         if topics_updated_ms.keys().chain(kafka.keys()).all(|id| topics.contains(id))

@@ -17,6 +17,7 @@ use crate::meta::details::Details;
 use crate::meta::formats::Sections;
 use crate::meta::formats::parts::Parts;
 use crate::meta::import::Imports;
+use crate::meta::maps::{Changes, changes};
 use crate::meta::schedules::{Schedule, Schedules};
 use crate::meta::{ClusterMap, NodeInfo, Owners, PartitionState, Routes, SubscriptionInfo, Tombstones, TopicState};
 use crate::names::{ScheduleName, SubscriptionName, TopicName};
@@ -27,9 +28,6 @@ use crate::partition::Payload;
 pub const DIFFERENCE_FORMAT: u8 = 4;
 
 const WHAT: &str = "difference of cluster maps";
-
-/// The entries that have changed. `None`: the entry is removed.
-type Changes<K, V> = Vec<(K, Option<V>)>;
 
 /// An `Option` is `None` if that part is unchanged.
 #[derive(Serialize, Deserialize)]
@@ -63,7 +61,8 @@ struct Difference {
 impl ClusterMap {
     /// Encodes how this map differs from `base`.
     pub fn encode_difference(&self, base: &Self) -> Bytes {
-        let (mut topics, mut partitions) = (changes(&base.topics, &self.topics), Vec::new());
+        let mut topics = self.topics.changes_since(&base.topics);
+        let mut partitions = Vec::new();
         topics.retain(|(name, new)| {
             let moved = base.topics.get(name).zip(new.as_ref()).and_then(|(old, new)| changed_partitions(old, new));
             moved.map(|moved| partitions.push((name.clone(), moved))).is_none()
@@ -76,11 +75,11 @@ impl ClusterMap {
             next_subscription: self.next_subscription,
             next_replica: self.next_replica,
             metadata: changed(&base.metadata, &self.metadata),
-            nodes: changes(&base.nodes, &self.nodes),
-            draining: changes(&base.draining, &self.draining),
+            nodes: changes(base.nodes.iter(), self.nodes.iter()),
+            draining: changes(base.draining.iter(), self.draining.iter()),
             topics,
             partitions,
-            subscriptions: changes(&base.subscriptions, &self.subscriptions),
+            subscriptions: self.subscriptions.changes_since(&base.subscriptions),
             tombstones: changed(&base.tombstones, &self.tombstones),
             access: changed(&base.access, &self.access).map(|it| (it, self.access.passwords.clone())),
             routes: changed(&base.routes, &self.routes),
@@ -92,10 +91,7 @@ impl ClusterMap {
             parts: changed(&base.parts, &self.parts)
                 .and_then(|parts| changed(&without_schedules(&base.parts), &without_schedules(&parts)))
                 .map(|parts| parts.encode(&Passwords::new())),
-            schedules: match Arc::ptr_eq(base.schedules(), self.schedules()) {
-                true => Vec::new(),
-                false => changes(base.schedules(), self.schedules()),
-            },
+            schedules: self.schedules_changed_since(base.schedules()),
         };
         codec::encode(DIFFERENCE_FORMAT, &difference)
     }
@@ -107,21 +103,26 @@ impl ClusterMap {
         if it.base != self.version {
             return Err(malformed(format!("it follows version {}, not {}", it.base, self.version)));
         }
-        let mut topics = with_changes(&self.topics, it.topics);
+        let mut topics = self.topics.clone();
+        topics.apply(it.topics);
         for (name, partitions) in it.partitions {
+            let unknown = |index: u32| malformed(format!("partition {name}/{index} is unknown"));
+            let mut topic = topics.get(&name).cloned().ok_or_else(|| unknown(0))?;
             for (index, state) in partitions {
-                let old =
-                    topics.get_mut(&name).and_then(|topic| Arc::make_mut(topic).partitions.get_mut(index as usize));
-                *old.ok_or_else(|| malformed(format!("partition {name}/{index} is unknown")))? = state;
+                let old = Arc::make_mut(&mut topic).partitions.get_mut(index as usize);
+                *old.ok_or_else(|| unknown(index))? = state;
             }
+            topics.insert(name, topic);
         }
+        let mut subscriptions = self.subscriptions.clone();
+        subscriptions.apply(it.subscriptions);
         let decoded = it.parts.map(|encoded| Parts::decode(&encoded)).transpose()?;
         let mut parts = decoded.map_or_else(
             || Arc::clone(&self.parts),
-            |(parts, _)| Arc::new(Parts { schedules: Arc::clone(self.schedules()), ..parts }),
+            |(parts, _)| Arc::new(Parts { schedules: self.schedules().clone(), ..parts }),
         );
-        if !it.schedules.is_empty() {
-            Arc::make_mut(&mut parts).schedules = Arc::new(with_changes(self.schedules(), it.schedules));
+        for (name, schedule) in it.schedules {
+            Arc::make_mut(&mut parts).schedules.set(name, schedule);
         }
         let access =
             it.access.map(|(access, passwords)| Arc::new(Access { passwords, ..Arc::unwrap_or_clone(access) }));
@@ -134,7 +135,7 @@ impl ClusterMap {
             nodes: with_changes(&self.nodes, it.nodes),
             draining: with_changes(&self.draining, it.draining),
             topics,
-            subscriptions: with_changes(&self.subscriptions, it.subscriptions),
+            subscriptions,
             tombstones: it.tombstones.unwrap_or_else(|| self.tombstones.clone()),
         };
         let sections = Sections {
@@ -149,7 +150,7 @@ impl ClusterMap {
             details: it.details.unwrap_or_else(|| Arc::clone(&self.details)),
             parts,
         };
-        Ok(Self::new(head, sections))
+        Ok(Self::new(head, sections, Some(self)))
     }
 }
 
@@ -160,20 +161,6 @@ fn without_schedules(parts: &Parts) -> Parts {
 /// Two `Arc`s of one allocation are equal without a comparison of their content, because that is `Eq`.
 fn changed<T: Clone + Eq>(old: &T, new: &T) -> Option<T> {
     (old != new).then(|| new.clone())
-}
-
-fn changes<K: Clone + Ord, V: Clone + Eq>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Changes<K, V> {
-    let (mut changes, mut old) = (Vec::new(), old.iter().peekable());
-    for (key, value) in new {
-        while let Some((removed, _)) = old.next_if(|(other, _)| *other < key) {
-            changes.push((removed.clone(), None));
-        }
-        if old.next_if(|(other, _)| *other == key).is_none_or(|(_, before)| before != value) {
-            changes.push((key.clone(), Some(value.clone())));
-        }
-    }
-    changes.extend(old.map(|(removed, _)| (removed.clone(), None)));
-    changes
 }
 
 fn with_changes<K: Clone + Ord, V: Clone>(old: &BTreeMap<K, V>, changes: Changes<K, V>) -> BTreeMap<K, V> {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
 use crate::limits::CHECKPOINT_BYTES_MAX;
-use crate::meta::schedules::{Schedules, Timing};
+use crate::meta::schedules::{Schedule, Schedules, Timing};
 use crate::names::ScheduleName;
 use crate::partition::Payload;
 
@@ -63,13 +63,15 @@ impl LaterSettings {
     /// doesn't know the start would publish at other times.
     pub(super) fn take_from(schedules: &mut Schedules) -> Self {
         let mut interval_starts = BTreeMap::new();
-        for (name, schedule) in Arc::make_mut(schedules) {
+        let original = schedules.clone();
+        for (name, schedule) in original.iter() {
             let Timing::IntervalFrom { interval_ms, start_ms } = schedule.definition.timing else { continue };
             interval_starts.insert(name.clone(), IntervalStart { start_ms, is_paused: schedule.is_paused });
 
-            let schedule = Arc::make_mut(schedule);
+            let mut schedule = Schedule::clone(schedule);
             schedule.definition.timing = Timing::Interval(interval_ms);
             schedule.is_paused = true;
+            schedules.insert(name.clone(), Arc::new(schedule));
         }
         Self { interval_starts }
     }
@@ -77,12 +79,13 @@ impl LaterSettings {
     /// Undoes [`LaterSettings::take_from`].
     pub(super) fn add_to(self, schedules: &mut Schedules) {
         for (name, IntervalStart { start_ms, is_paused }) in self.interval_starts {
-            let Some(schedule) = Arc::make_mut(schedules).get_mut(&name) else { continue };
+            let Some(schedule) = schedules.get(&name) else { continue };
             let Timing::Interval(interval_ms) = schedule.definition.timing else { continue };
 
-            let schedule = Arc::make_mut(schedule);
+            let mut schedule = Schedule::clone(schedule);
             schedule.definition.timing = Timing::IntervalFrom { interval_ms, start_ms };
             schedule.is_paused = is_paused;
+            schedules.insert(name, Arc::new(schedule));
         }
     }
 }

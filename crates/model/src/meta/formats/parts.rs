@@ -3,7 +3,7 @@
 //! New metadata is a new part, and needs no new format. Only a command of the part's feature level may give it another
 //! value than its default, because an older node can't decode its tag.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::access::Passwords;
 use crate::codec::{self, CodecError};
@@ -12,6 +12,7 @@ use crate::inventory::classify;
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::meta::cleanup::{CleanupByTopic, Erasure};
 use crate::meta::hints::SagaSteps;
+use crate::meta::maps::{SharedMap, SubscriptionTable, TopicTable};
 use crate::meta::numbered::SettingsBySubscription;
 use crate::meta::share_groups::{self, ShareGroups};
 use crate::meta::zones::Zones;
@@ -66,16 +67,16 @@ parts! {
     /// The settings of queues and compaction.
     3 => cleanup: CleanupByTopic, Topics;
     /// For each topic, the map version of the last request to compact it now.
-    4 => compaction_requests: BTreeMap<TopicId, u64>, Statistics;
+    4 => compaction_requests: SharedMap<TopicId, u64>, Statistics;
     /// For each copied topic, the number that is added to Raft's terms to get its leader epochs. Kafka's clients ignore
     /// a leader whose epoch is below one that they saw in the original.
-    5 => leader_epoch_bases: BTreeMap<TopicId, u64>, Topics;
+    5 => leader_epoch_bases: SharedMap<TopicId, u64>, Topics;
     /// The last erasure, and the interval of regular ones.
     6 => erasure: Erasure, Erasures;
     /// The partitions of which an operator has moved a replica.
     7 => pins: BTreeSet<PartitionId>, Nodes;
     /// For each topic of sagas, the steps that its states have named.
-    8 => saga_steps: BTreeMap<TopicId, SagaSteps>, Statistics;
+    8 => saga_steps: SharedMap<TopicId, SagaSteps>, Statistics;
     /// How the cluster uses its zones.
     9 => zones: Zones, Nodes;
     /// Whether every caller who may export the metadata gets its push secrets, as below feature level 4.
@@ -91,18 +92,14 @@ parts! {
     /// The definitions of schedules.
     15 => schedules: crate::meta::schedules::Schedules, Schedules;
     /// For each updated topic, a time since which it has had its number of partitions.
-    16 => partitions_since_ms: BTreeMap<TopicId, u64>, Statistics;
+    16 => partitions_since_ms: SharedMap<TopicId, u64>, Statistics;
     /// The periods of schedules that a pause or a new timing has ended.
     20 => ended_periods: crate::meta::schedules::PeriodsBySchedule, Statistics;
 }
 
 impl Parts {
-    /// Whether a part describes a topic or a subscription that isn't in these sets.
-    pub(in crate::meta) fn has_others(
-        &self,
-        topics: &BTreeSet<TopicId>,
-        subscriptions: &BTreeSet<SubscriptionId>,
-    ) -> bool {
+    /// Whether a part describes a topic or a subscription that isn't in these tables.
+    pub(in crate::meta) fn has_others(&self, topics: &TopicTable, subscriptions: &SubscriptionTable) -> bool {
         let described = self.cleanup.keys().chain(self.compaction_requests.keys()).chain(self.unhandled.keys());
         let described = described.chain(self.leader_epoch_bases.keys()).chain(self.saga_steps.keys());
         let described = described.chain(self.partitions_since_ms.keys());
@@ -113,7 +110,7 @@ impl Parts {
     }
 
     /// Drops what [`Parts::has_others`] finds.
-    pub(in crate::meta) fn retain(&mut self, topics: &BTreeSet<TopicId>, subscriptions: &BTreeSet<SubscriptionId>) {
+    pub(in crate::meta) fn retain(&mut self, topics: &TopicTable, subscriptions: &SubscriptionTable) {
         self.cleanup.retain(|id, _| topics.contains(id));
         self.unhandled.retain(|id, _| topics.contains(id));
         self.compaction_requests.retain(|id, _| topics.contains(id));

@@ -91,7 +91,7 @@ pub fn decode_owners(bytes: &[u8]) -> Result<Option<ExportedOwners>, CodecError>
 impl ClusterMap {
     /// Collects the settings that the exported map lacks.
     pub fn supplement(&self) -> MapSupplement {
-        let (mut deduplication_windows, mut settings) = (DeduplicationWindows::new(), SettingsByTopic::new());
+        let (mut deduplication_windows, mut settings) = (DeduplicationWindows::new(), SettingsByTopic::default());
         for topic in self.topics.values() {
             // The exported map or its parts have the settings that are ignored here.
             let TopicSettings {
@@ -118,14 +118,14 @@ impl ClusterMap {
         for (id, settings) in &self.parts.subscription_settings {
             for (setting, value) in settings {
                 let all = if setting.level() <= SETTINGS_LEVEL { &mut released } else { &mut newer };
-                all.entry(*id).or_default().insert(*setting, *value);
+                all.get_or_default(id).insert(*setting, *value);
             }
         }
         let mut schedules = self.schedules_for_export();
         let later = LaterSettings::take_from(&mut schedules);
         MapSupplement {
             deduplication_windows,
-            delivery_controls: self.details.controls.clone(),
+            delivery_controls: self.details.to_controls(),
             kafka_topics,
             subscription_settings: released,
             cleanup: self.parts.cleanup.clone(),
@@ -153,7 +153,7 @@ impl ClusterMap {
         } = supplement;
         let mut details = Details::of(delivery_controls);
         let mut parts = Parts { subscription_settings, ..Parts::default() };
-        cleanup.into_iter().for_each(|(topic, cleanup)| parts.set_cleanup(topic, cleanup));
+        cleanup.iter().for_each(|(topic, cleanup)| parts.set_cleanup(*topic, *cleanup));
         // A released command records no cleanup settings. Only a store is both keyed and compacted.
         for (topic, _) in kafka_topics.settings.iter().filter(|(topic, it)| topic.is_keyed() && it.is_compacted()) {
             parts.set_cleanup(*topic, Cleanup { compacts: true, ..Cleanup::default() });
@@ -162,8 +162,8 @@ impl ClusterMap {
         parts.share_groups = level_5.share_groups;
         parts.schedules = level_5.schedules;
         later.add_to(&mut parts.schedules);
-        for (id, settings) in level_5.subscriptions {
-            parts.subscription_settings.entry(id).or_default().extend(settings);
+        for (id, settings) in &level_5.subscriptions {
+            parts.subscription_settings.get_or_default(id).extend(settings);
         }
         details.kafka = kafka_topics.settings;
         self.parts = Arc::new(parts);

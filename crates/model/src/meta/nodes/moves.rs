@@ -1,7 +1,5 @@
 //! Applies commands that move replicas.
 
-use std::sync::Arc;
-
 use crate::ids::{GroupId, NodeId, ReplicaId};
 use crate::level::UNPINNING_LEVEL;
 use crate::limits::MOVES_MAX;
@@ -20,8 +18,9 @@ impl MetaMachine {
             }
             ReplicaCommand::Move { group, join, leave } => self.begin_move(group, join, leave)?,
             ReplicaCommand::CancelMove { group } => {
-                let moving = self.group_mut(group)?.moving.as_mut().ok_or(ClusterRejected::NoSuchMove { group })?;
-                let is_new = !std::mem::replace(&mut moving.turned_back, true);
+                let moving = self.group(group)?.moving.ok_or(ClusterRejected::NoSuchMove { group })?;
+                let is_new = !moving.turned_back;
+                self.change_group(group, |state| state.moving = Some(Move { turned_back: true, ..moving }));
                 if is_new && !moving.is_rebuild() && self.nodes.level >= UNPINNING_LEVEL {
                     self.unpin(group);
                 }
@@ -29,10 +28,10 @@ impl MetaMachine {
             }
             ReplicaCommand::Moved { group, voters } => self.end_move(group, &voters)?,
             ReplicaCommand::Prefer { group, node } => {
-                let state = self.group_mut(group)?;
+                let state = self.group(group)?;
                 let rank = state.replicas.iter().position(|replica| replica.node == node);
                 let rank = rank.ok_or(ClusterRejected::HoldsNone { group, node })?;
-                state.replicas[..=rank].rotate_right(1);
+                self.change_group(group, |state| state.replicas[..=rank].rotate_right(1));
                 rank > 0
             }
         };
@@ -50,7 +49,7 @@ impl MetaMachine {
             let asked_before = (moving.joining.map(|it| it.node), moving.leaving.map(|it| it.node)) == (join, leave);
             return if asked_before { Ok(false) } else { Err(ClusterRejected::MoveUnderWay { group }) };
         }
-        if self.groups().filter(|group| group.moving.is_some()).count() >= MOVES_MAX {
+        if usize::from(self.metadata.moving.is_some()) + self.topics.counts().moves >= MOVES_MAX {
             return Err(ClusterRejected::TooManyMoves);
         }
         let held = |node| state.replicas.iter().copied().find(|replica| replica.node == node);
@@ -74,24 +73,27 @@ impl MetaMachine {
         }
         let reused = leaving.filter(|_| is_planted(Bug::ReplicaIdReused)).map(|leaving| leaving.id);
         let joining = join.map(|node| Replica { id: reused.unwrap_or_else(|| self.allocate_replica()), node });
-        self.group_mut(group)?.moving = Some(Move { joining, leaving, turned_back: false });
+        self.change_group(group, |state| state.moving = Some(Move { joining, leaving, turned_back: false }));
         Ok(true)
     }
 
     /// Completes a move if the voters that the group's leader reports match the move's target.
     fn end_move(&mut self, group: GroupId, voters: &[ReplicaId]) -> Result<bool, ClusterRejected> {
-        let state = self.group_mut(group)?;
+        let state = self.group(group)?;
         let target = state.target();
         let mut wanted: Vec<ReplicaId> = target.iter().map(|replica| replica.id).collect();
         wanted.sort_unstable();
         if wanted != voters {
             return Err(ClusterRejected::NoSuchMove { group });
         }
-        if state.moving.take().is_none() {
+        if state.moving.is_none() {
             return Ok(false);
         }
-        state.replicas = target;
-        state.moves = state.moves.saturating_add(1);
+        self.change_group(group, |state| {
+            state.moving = None;
+            state.replicas = target;
+            state.moves = state.moves.saturating_add(1);
+        });
         Ok(true)
     }
 
@@ -107,18 +109,20 @@ impl MetaMachine {
     }
 
     fn group(&self, group: GroupId) -> Result<&PartitionState, ClusterRejected> {
-        self.groups().find(|state| state.group == group).ok_or(ClusterRejected::GroupNotFound { group })
+        if group == GroupId::METADATA {
+            return Ok(&self.metadata);
+        }
+        let partition = self.topics.partition_of(group);
+        let state = partition.and_then(|it| self.topics.with_id(it.topic)?.partition(it.index));
+        state.ok_or(ClusterRejected::GroupNotFound { group })
     }
 
-    fn group_mut(&mut self, group: GroupId) -> Result<&mut PartitionState, ClusterRejected> {
+    /// Changes the state of a group, if it exists.
+    fn change_group(&mut self, group: GroupId, change: impl FnOnce(&mut PartitionState)) {
         if group == GroupId::METADATA {
-            return Ok(&mut self.metadata);
+            change(&mut self.metadata);
+        } else if let Some(partition) = self.topics.partition_of(group) {
+            self.topics.update(partition.topic, |topic| topic.partitions.get_mut(partition.index as usize).map(change));
         }
-        let place = self.topics.values_mut().find_map(|topic| {
-            let index = topic.partitions.iter().position(|state| state.group == group)?;
-            Some((topic, index))
-        });
-        let (topic, index) = place.ok_or(ClusterRejected::GroupNotFound { group })?;
-        Ok(&mut Arc::make_mut(topic).partitions[index])
     }
 }

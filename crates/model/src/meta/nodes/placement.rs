@@ -12,13 +12,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::Arc;
 
 use crate::ids::{NodeId, PartitionId, TopicId};
 use crate::limits::PLACEMENT_SLACK_PERCENT;
+use crate::meta::maps::TopicTable;
 use crate::meta::nodes::ring::partition_position;
-use crate::meta::{HashRing, NodeInfo, TopicState};
-use crate::names::TopicName;
+use crate::meta::{HashRing, NodeInfo};
 
 /// A node's replica and leader counts.
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,7 +31,7 @@ struct Load {
 /// Chooses the nodes for each new partition's replicas, the preferred leader first. `nodes` are the eligible nodes.
 pub(in crate::meta) fn place(
     nodes: &BTreeMap<NodeId, &NodeInfo>,
-    topics: &BTreeMap<TopicName, Arc<TopicState>>,
+    topics: &TopicTable,
     topic: TopicId,
     partitions: Range<u32>,
     replication_factor: u32,
@@ -90,11 +89,7 @@ pub(in crate::meta) fn spread<'a>(
     chosen
 }
 
-fn current_loads(
-    nodes: &BTreeMap<NodeId, &NodeInfo>,
-    topics: &BTreeMap<TopicName, Arc<TopicState>>,
-    topic: TopicId,
-) -> BTreeMap<NodeId, Load> {
+fn current_loads(nodes: &BTreeMap<NodeId, &NodeInfo>, topics: &TopicTable, topic: TopicId) -> BTreeMap<NodeId, Load> {
     let mut loads: BTreeMap<NodeId, Load> = nodes.keys().map(|node| (*node, Load::default())).collect();
     for (of, partition) in topics.values().flat_map(|topic| topic.partition_ids()) {
         let of_topic = u64::from(of.topic == topic);

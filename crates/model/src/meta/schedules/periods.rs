@@ -3,13 +3,13 @@
 //! The occurrences that were still due at that moment are dropped. Only the partition's leader knows which those are,
 //! and the partition may have no leader just then. So the metadata remembers the period, and the leader counts later.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::{Schedule, ScheduleChange, Timing};
 use crate::level::SCHEDULE_DETAILS_LEVEL;
+use crate::meta::maps::SharedMap;
 use crate::meta::{ClusterMap, MetaMachine};
 use crate::names::ScheduleName;
 
@@ -19,7 +19,7 @@ const PERIODS_MAX: usize = 4;
 const SCHEDULES_MAX: usize = 500;
 
 /// The ended periods of each schedule, the oldest first.
-pub(in crate::meta) type PeriodsBySchedule = BTreeMap<ScheduleName, Vec<EndedPeriod>>;
+pub(in crate::meta) type PeriodsBySchedule = SharedMap<ScheduleName, Vec<EndedPeriod>>;
 
 /// A time during which a schedule ran with one timing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,9 +53,9 @@ impl MetaMachine {
         Some(EndedPeriod { timing: old.definition.timing.clone(), since_ms: old.since_ms, until_ms })
     }
 
-    pub(super) fn remember_period(&mut self, name: ScheduleName, period: EndedPeriod) {
+    pub(super) fn remember_period(&mut self, name: &ScheduleName, period: EndedPeriod) {
         let all = &mut Arc::make_mut(&mut self.parts).ended_periods;
-        let periods = all.entry(name).or_default();
+        let periods = all.get_or_default(name);
         periods.push(period);
         if periods.len() > PERIODS_MAX {
             periods.remove(0);
@@ -72,7 +72,7 @@ impl MetaMachine {
     /// Forgets the periods of deleted schedules.
     pub(in crate::meta) fn prune_ended_periods(&mut self) {
         if self.parts.ended_periods.keys().any(|name| !self.parts.schedules.contains_key(name)) {
-            let schedules = Arc::clone(&self.parts.schedules);
+            let schedules = self.parts.schedules.clone();
             Arc::make_mut(&mut self.parts).ended_periods.retain(|name, _| schedules.contains_key(name));
         }
     }

@@ -14,6 +14,7 @@ use crate::ids::{SubscriptionId, TopicId};
 use crate::level::{JOBS_LEVEL, SETTINGS_LEVEL};
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::meta::details::{ControlsCommand, SubscriptionCommand};
+use crate::meta::maps::SharedMap;
 use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, SubscriptionInfo, SubscriptionRejected};
 use crate::names::SubscriptionName;
 use crate::period::Period;
@@ -73,7 +74,7 @@ settings! {
 pub type Settings = BTreeMap<Setting, u64>;
 
 /// The settings of each subscription that has any.
-pub type SettingsBySubscription = BTreeMap<SubscriptionId, Settings>;
+pub type SettingsBySubscription = SharedMap<SubscriptionId, Settings>;
 
 /// New values. `None` removes a setting.
 pub type SettingsChange = BTreeMap<Setting, Option<u64>>;
@@ -123,7 +124,7 @@ pub fn export(settings: &SettingsBySubscription) -> Bytes {
 /// Decodes [`export`].
 pub fn import(bytes: &[u8]) -> Result<SettingsBySubscription, CodecError> {
     if bytes.is_empty() {
-        return Ok(BTreeMap::new());
+        return Ok(SharedMap::new());
     }
     codec::decode("subscription settings", EXPORT_VERSION, CHECKPOINT_BYTES_MAX, bytes)
 }
@@ -179,7 +180,7 @@ impl MetaMachine {
         name: &SubscriptionName,
         new: Settings,
     ) -> Result<MetaReply, MetaRejected> {
-        let present = self.subscriptions.by_name.get(name).filter(|it| it.topic == topic);
+        let present = self.subscriptions.table.get(name).filter(|it| it.topic == topic);
         present.ok_or_else(|| SubscriptionRejected::NotFound { name: name.clone() })?;
         new.iter().try_for_each(|(setting, value)| setting.check(*value))?;
         self.change_settings(name.as_str(), self.version, |settings| *settings = new);
@@ -203,7 +204,7 @@ impl MetaMachine {
         before: u64,
         change: impl FnOnce(&mut Settings),
     ) -> Option<Arc<SubscriptionInfo>> {
-        let subscription = self.subscriptions.by_name.get_mut(name)?;
+        let subscription = self.subscriptions.table.get(name)?;
         let old = self.parts.subscription_settings.get(&subscription.id).cloned().unwrap_or_default();
         let mut new = old.clone();
         change(&mut new);
@@ -217,7 +218,6 @@ impl MetaMachine {
             all.insert(subscription.id, new)
         };
         self.version = self.version.max(before + 1);
-        Arc::make_mut(subscription).etag = self.version;
-        Some(Arc::clone(subscription))
+        self.subscriptions.table.set_etag(name, self.version)
     }
 }

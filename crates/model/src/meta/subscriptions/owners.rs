@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::{AccessMode, Caller, Permission};
 use crate::ids::{SubscriptionId, TopicId};
 use crate::meta::catalog::retired_suffix;
+use crate::meta::maps::{Measure, MeasuredMap};
 use crate::meta::{
     Attribution, ClusterMap, MetaMachine, MetaRejected, MetaReply, Routes, SubscriptionInfo, SubscriptionRejected,
 };
@@ -20,7 +21,7 @@ use crate::names::{SubscriptionName, TopicName};
 /// For each subscription, the owner of each [`TopicUse`]. There is no owner if the access dates from before feature
 /// level 3, was imported from an owner that this cluster doesn't know, or was set up without the permission while
 /// access control wasn't enforced.
-pub type Owners = BTreeMap<SubscriptionId, BTreeMap<TopicUse, Owner>>;
+pub type Owners = MeasuredMap<SubscriptionId, BTreeMap<TopicUse, Owner>>;
 
 /// A subscription's access to a topic: reading or publishing. A new variant needs a new cluster map format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -84,6 +85,15 @@ impl TopicUse {
             TopicUse::Read(_) => Permission::TopicsRead,
             TopicUse::Publish(_) => Permission::TopicsPublish,
         }
+    }
+}
+
+/// Upper estimate of the size of a subscription's owners in a checkpoint.
+impl Measure<SubscriptionId> for BTreeMap<TopicUse, Owner> {
+    fn measure(&self, _: &SubscriptionId) -> u64 {
+        const OVERHEAD_BYTES: usize = 24;
+        let names = |owner: &Owner| std::iter::once(&owner.caller).chain(&owner.group).map(Caller::name_bytes).sum();
+        self.values().map(names).map(|names: usize| names + OVERHEAD_BYTES).sum::<usize>() as u64
     }
 }
 
@@ -177,13 +187,13 @@ impl ClusterMap {
 impl MetaMachine {
     /// The topics that the subscription with this name uses.
     pub(in crate::meta) fn uses_by_name(&self, name: &str) -> Vec<TopicUse> {
-        self.subscriptions.by_name.get(name).into_iter().flat_map(|it| uses(it, &self.routes)).collect()
+        self.subscriptions.table.get(name).into_iter().flat_map(|it| uses(it, &self.routes)).collect()
     }
 
     /// Makes the caller the owner of each [`TopicUse`] of a subscription, except those in `kept`. Returns whether any
     /// owner changed.
     pub(in crate::meta) fn record_owner(&mut self, name: &str, kept: &[TopicUse], attribution: &Attribution) -> bool {
-        let subscription = self.subscriptions.by_name.get(name).map(|it| it.id);
+        let subscription = self.subscriptions.table.get(name).map(|it| it.id);
         let (Some(subscription), Some((caller, groups))) = (subscription, attribution.identities.split_first()) else {
             return false;
         };
@@ -197,8 +207,9 @@ impl MetaMachine {
             if self.access.mode != AccessMode::Closed && owner.group.is_none() && !is_allowed(&caller) {
                 continue;
             }
-            let owners = Arc::make_mut(&mut self.owners).entry(subscription).or_default();
+            let mut owners = self.owners.get(&subscription).cloned().unwrap_or_default();
             is_changed |= owners.insert(used, owner.clone()) != Some(owner);
+            Arc::make_mut(&mut self.owners).insert(subscription, owners);
         }
         is_changed
     }
@@ -211,7 +222,7 @@ impl MetaMachine {
         name: &SubscriptionName,
         exported: Vec<ExportedOwner>,
     ) -> Result<MetaReply, MetaRejected> {
-        let present = self.subscriptions.by_name.get(name).filter(|it| it.topic == topic);
+        let present = self.subscriptions.table.get(name).filter(|it| it.topic == topic);
         let id = present.ok_or_else(|| SubscriptionRejected::NotFound { name: name.clone() })?.id;
         let is_from_here = self.imports.get(&topic).is_some_and(|import| Some(import.origin.cluster) == self.id);
         let (uses, access) = (self.uses_by_name(name.as_str()), &self.access);
@@ -230,41 +241,23 @@ impl MetaMachine {
         let new = Some(new).filter(|new| !new.is_empty());
         let is_changed = self.owners.get(&id) != new.as_ref();
         if is_changed {
-            let owners = Arc::make_mut(&mut self.owners);
-            owners.remove(&id);
-            owners.extend(new.map(|new| (id, new)));
+            Arc::make_mut(&mut self.owners).set(id, new);
         }
         Ok(self.reply_with_version(is_changed))
     }
 
-    /// Upper estimate of the owners' size in a checkpoint.
-    pub(in crate::meta) fn owners_bytes(&self) -> u64 {
-        self.owners.keys().map(|id| self.owners_bytes_of(*id)).sum()
-    }
-
-    /// The part of [`MetaMachine::owners_bytes`] that one subscription takes.
-    pub(in crate::meta) fn owners_bytes_of(&self, subscription: SubscriptionId) -> u64 {
-        const OVERHEAD_BYTES: usize = 24;
-        let names = |owner: &Owner| std::iter::once(&owner.caller).chain(&owner.group).map(Caller::name_bytes).sum();
-        let owners = self.owners.get(&subscription).into_iter().flat_map(BTreeMap::values);
-        owners.map(names).map(|names: usize| names + OVERHEAD_BYTES).sum::<usize>() as u64
-    }
-
     /// Drops the owners for topics that their subscription no longer accesses.
     pub(in crate::meta) fn prune_owners(&mut self) {
-        if self.owners.is_empty() {
-            return;
+        let before = Arc::clone(&self.owners);
+        for (id, owners) in before.iter() {
+            let subscription = self.subscriptions.table.with_id(*id);
+            let is_used =
+                |used: &TopicUse| subscription.is_some_and(|it| uses(it, &self.routes).any(|other| other == *used));
+            if !owners.keys().all(is_used) {
+                let mut kept = owners.clone();
+                kept.retain(|used, _| is_used(used));
+                Arc::make_mut(&mut self.owners).set(*id, Some(kept).filter(|kept| !kept.is_empty()));
+            }
         }
-        let present: BTreeMap<_, _> = self.subscriptions.by_name.values().map(|it| (it.id, it)).collect();
-        let is_used = |id: &SubscriptionId, used: &TopicUse| {
-            present.get(id).is_some_and(|subscription| uses(subscription, &self.routes).any(|it| it == *used))
-        };
-        if self.owners.iter().all(|(id, owners)| owners.keys().all(|used| is_used(id, used))) {
-            return;
-        }
-        Arc::make_mut(&mut self.owners).retain(|id, owners| {
-            owners.retain(|used, _| is_used(id, used));
-            !owners.is_empty()
-        });
     }
 }

@@ -7,13 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{SubscriptionId, TopicId};
 use crate::limits::{ROUTE_BYTES_MAX, ROUTE_DESTINATIONS_MAX, ROUTE_WEIGHT_MAX};
+use crate::meta::maps::SharedMap;
 use crate::meta::{
     MetaMachine, MetaRejected, MetaReply, NewSubscription, SubscriptionChange, SubscriptionInfo, SubscriptionRejected,
 };
 use crate::names::{SubscriptionName, TopicName};
 
 /// All routes, by the subscriptions that they belong to.
-pub type Routes = BTreeMap<SubscriptionId, Route>;
+pub type Routes = SharedMap<SubscriptionId, Route>;
 
 /// The destinations and transformations of a route. The expressions are CEL, which this crate stores but doesn't
 /// evaluate.
@@ -123,7 +124,7 @@ impl MetaMachine {
     }
 
     fn update_route(&mut self, change: SubscriptionChange, route: Route) -> Result<MetaReply, MetaRejected> {
-        let Some(present) = self.subscriptions.by_name.get(&change.name).map(Arc::clone) else {
+        let Some(present) = self.subscriptions.table.get(&change.name).map(Arc::clone) else {
             return Err(SubscriptionRejected::NotFound { name: change.name }.into());
         };
         if !self.routes.contains_key(&present.id) {
@@ -139,13 +140,15 @@ impl MetaMachine {
             return Ok(reply);
         }
         Arc::make_mut(&mut self.routes).insert(present.id, route);
+        // An earlier destination may have an owner, or may have been kept only for this route.
+        self.pruning.request();
         if subscription.etag != present.etag {
             return Ok(reply);
         }
         // The subscription's etag covers its route too.
         self.version += 1;
         let subscription = Arc::new(SubscriptionInfo { etag: self.version, ..SubscriptionInfo::clone(subscription) });
-        self.subscriptions.by_name.insert(subscription.name.clone(), Arc::clone(&subscription));
+        self.subscriptions.table.insert(subscription.name.clone(), Arc::clone(&subscription));
         Ok(MetaReply::SubscriptionUpdated { subscription })
     }
 
@@ -165,7 +168,7 @@ impl MetaMachine {
     }
 
     pub(in crate::meta) fn named(&self, topic: TopicId) -> Option<TopicName> {
-        self.topics.values().find(|present| present.id == topic).map(|present| present.name.clone())
+        self.topics.with_id(topic).map(|present| present.name.clone())
     }
 
     /// Checks that dead letters of a topic can't return to it by a route.
@@ -184,22 +187,19 @@ impl MetaMachine {
     /// Whether messages can flow from `from` to `to` through routes and dead-lettering, using at least one route.
     /// `routed` means that they already reached `from` through a route.
     fn leads_to(&self, from: TopicId, to: TopicId, routed: bool) -> bool {
-        let mut edges: BTreeMap<TopicId, Vec<(TopicId, bool)>> = BTreeMap::new();
-        for subscription in self.subscriptions.by_name.values() {
-            let dead = subscription.dead_letter.iter().map(|policy| (policy.topic, false));
-            let routes = self.routes.get(&subscription.id).into_iter().flat_map(|route| &route.to);
-            edges.entry(subscription.topic).or_default().extend(dead.chain(routes.map(|to| (to.topic, true))));
-        }
         let mut seen = BTreeSet::from([(from, routed)]);
         let mut rest = vec![(from, routed)];
         while let Some((topic, routed)) = rest.pop() {
             if topic == to && routed {
                 return true;
             }
-            for (next, by_route) in edges.get(&topic).into_iter().flatten() {
-                let next = (*next, routed || *by_route);
-                if seen.insert(next) {
-                    rest.push(next);
+            for subscription in self.subscriptions.table.of_topic(topic) {
+                let dead = subscription.dead_letter.iter().map(|policy| (policy.topic, routed));
+                let routes = self.routes.get(&subscription.id).into_iter().flat_map(|route| &route.to);
+                for next in dead.chain(routes.map(|to| (to.topic, true))) {
+                    if seen.insert(next) {
+                        rest.push(next);
+                    }
                 }
             }
         }
@@ -212,16 +212,14 @@ impl MetaMachine {
             let route = self.routes.get(&it.id).filter(|_| it.topic != topic);
             route.is_some_and(|route| route.to.iter().any(|to| to.topic == topic))
         };
-        self.subscriptions.by_name.values().find(leads_there)
+        self.subscriptions.table.values().find(leads_there)
     }
 
     /// Forgets the routes whose subscriptions are gone.
     pub(in crate::meta) fn prune_routes(&mut self) {
-        if !self.routes.is_empty() {
-            let present: BTreeSet<SubscriptionId> = self.subscriptions.by_name.values().map(|it| it.id).collect();
-            if self.routes.keys().any(|id| !present.contains(id)) {
-                Arc::make_mut(&mut self.routes).retain(|id, _| present.contains(id));
-            }
+        let present = &self.subscriptions.table;
+        if self.routes.keys().any(|id| !present.contains(id)) {
+            Arc::make_mut(&mut self.routes).retain(|id, _| present.contains(id));
         }
     }
 }

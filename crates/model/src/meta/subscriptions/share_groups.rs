@@ -1,12 +1,13 @@
 //! Kafka's share groups: their settings, and the subscription through which each consumes a topic (ADR 0112).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{SubscriptionId, TopicId};
 use crate::meta::caller_limits::SharedLimit;
+use crate::meta::maps::{Measure, MeasuredMap, SubscriptionTable};
 use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, SubscriptionInfo, SubscriptionRejected};
 use crate::names::SubscriptionName;
 
@@ -14,7 +15,7 @@ use crate::names::SubscriptionName;
 const ENTRY_BYTES: usize = 20;
 
 /// The share groups by their ids. A group without settings and subscriptions has no entry, unless it is kept.
-pub type ShareGroups = BTreeMap<String, Arc<ShareGroup>>;
+pub type ShareGroups = MeasuredMap<String, Arc<ShareGroup>>;
 
 /// The settings that a client has set, by Kafka's names. The broker validates them.
 pub type ShareSettings = BTreeMap<String, String>;
@@ -64,6 +65,12 @@ impl ShareGroup {
     }
 }
 
+impl Measure<String> for Arc<ShareGroup> {
+    fn measure(&self, id: &String) -> u64 {
+        self.bytes(id)
+    }
+}
+
 impl ShareCommand {
     /// Action, name and detail for the audit log.
     pub(in crate::meta) fn described(&self) -> (&'static str, String, String) {
@@ -84,13 +91,15 @@ impl ShareCommand {
 }
 
 /// Removes deleted subscriptions from their groups, and the groups of which nothing is left.
-pub(in crate::meta) fn retain(groups: &mut ShareGroups, subscriptions: &BTreeSet<SubscriptionId>) {
-    groups.retain(|_, group| {
+pub(in crate::meta) fn retain(groups: &mut ShareGroups, subscriptions: &SubscriptionTable) {
+    let before = groups.clone();
+    for (id, group) in before.iter() {
         if group.subscriptions.values().any(|id| !subscriptions.contains(id)) {
-            Arc::make_mut(group).subscriptions.retain(|_, id| subscriptions.contains(id));
+            let mut kept = ShareGroup::clone(group);
+            kept.subscriptions.retain(|_, id| subscriptions.contains(id));
+            groups.set(id.clone(), (kept != ShareGroup::default()).then(|| Arc::new(kept)));
         }
-        **group != ShareGroup::default()
-    });
+    }
 }
 
 fn group_of<'a>(groups: &'a ShareGroups, subscription: &SubscriptionInfo) -> Option<&'a str> {
@@ -137,7 +146,7 @@ impl MetaMachine {
         let mut group = self.share_group(&command.group);
         match command.change {
             ShareChange::Link(id) => {
-                let subscription = self.subscriptions.by_name.values().find(|it| it.id == id);
+                let subscription = self.subscriptions.table.with_id(id);
                 subscription.into_iter().for_each(|subscription| self.link(&mut group, subscription));
             }
             ShareChange::Configure(changes) => {
@@ -157,7 +166,7 @@ impl MetaMachine {
         id: String,
         settings: Option<ShareSettings>,
     ) -> Result<MetaReply, MetaRejected> {
-        let subscription = self.subscriptions.by_name.get(name).filter(|it| it.topic == topic);
+        let subscription = self.subscriptions.table.get(name).filter(|it| it.topic == topic);
         let subscription = subscription.ok_or_else(|| SubscriptionRejected::NotFound { name: name.clone() })?;
         let mut group = self.share_group(&id);
         self.link(&mut group, subscription);
@@ -193,16 +202,12 @@ impl MetaMachine {
             return Ok(self.reply_with_version(false));
         }
         let [before, after] = [stored, group.as_ref()].map(|group| group.map_or(0, |group| group.bytes(&id)));
-        let bytes = self.parts.share_groups.iter().map(|(id, group)| group.bytes(id)).sum::<u64>() - before + after;
+        let bytes = self.parts.share_groups.bytes() - before + after;
         let limit = self.total(SharedLimit::ShareGroupBytes);
         if after > before && bytes > limit {
             return Err(MetaRejected::ShareGroupsFull { bytes, limit });
         }
-        let groups = &mut Arc::make_mut(&mut self.parts).share_groups;
-        match group {
-            Some(group) => groups.insert(id, group),
-            None => groups.remove(&id),
-        };
+        Arc::make_mut(&mut self.parts).share_groups.set(id, group);
         Ok(self.reply_with_version(true))
     }
 }

@@ -1,6 +1,5 @@
 //! The settings by which messages are removed before they reach a retention limit: queues, compaction and erasure.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,6 +11,7 @@ use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::meta::deduplication::TopicCommand;
 use crate::meta::formats::parts::Parts;
 use crate::meta::kafka_settings::{CLEANUP_POLICY, KafkaSettings, refused};
+use crate::meta::maps::SharedMap;
 use crate::meta::topic_options::TopicOptions;
 use crate::meta::unhandled::Unhandled;
 use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Retention};
@@ -57,7 +57,7 @@ pub struct Cleanup {
 }
 
 /// The [`Cleanup`] of each topic that has another than the default.
-pub type CleanupByTopic = BTreeMap<TopicId, Cleanup>;
+pub type CleanupByTopic = SharedMap<TopicId, Cleanup>;
 
 /// New values for the fields of [`Cleanup`]. `None` leaves one as it is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -247,7 +247,7 @@ pub fn export(settings: &CleanupByTopic) -> Bytes {
 /// Decodes [`export`].
 pub fn import(bytes: &[u8]) -> Result<CleanupByTopic, CodecError> {
     if bytes.is_empty() {
-        return Ok(BTreeMap::new());
+        return Ok(SharedMap::new());
     }
     codec::decode("cleanup settings", EXPORT_VERSION, CHECKPOINT_BYTES_MAX, bytes)
 }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::effects::OF_COMPACTION;
 use crate::ids::TopicId;
+use crate::meta::maps::{Measure, MeasuredMap};
 use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Retention};
 
 /// The name of the setting that selects retention, compaction or both.
@@ -51,7 +52,13 @@ static NO_SETTINGS: KafkaSettings = KafkaSettings(BTreeMap::new());
 pub struct KafkaSettings(pub BTreeMap<String, String>);
 
 /// The settings of each topic that has any.
-pub type SettingsByTopic = BTreeMap<TopicId, Arc<KafkaSettings>>;
+pub type SettingsByTopic = MeasuredMap<TopicId, Arc<KafkaSettings>>;
+
+impl Measure<TopicId> for Arc<KafkaSettings> {
+    fn measure(&self, _: &TopicId) -> u64 {
+        self.bytes()
+    }
+}
 
 impl KafkaSettings {
     /// Whether the cleanup policy includes `compact`. Messages then need a key, and can't have delivery options.
@@ -131,8 +138,8 @@ impl MetaMachine {
             let why = "a keyed topic can't be compacted, because its streams need all their events";
             return Err(refused(CLEANUP_POLICY, why.to_owned()));
         }
-        let others = self.details.kafka.iter().filter(|(id, _)| Some(**id) != topic);
-        let all = settings.bytes() + others.map(|(_, it)| it.bytes()).sum::<u64>();
+        let replaced = topic.map_or(0, |topic| self.details.kafka.bytes_of(&topic));
+        let all = self.details.kafka.bytes() - replaced + settings.bytes();
         for (whose, bytes, limit) in
             [("the topic", settings.bytes(), TOPIC_BYTES_MAX), ("all topics", all, CLUSTER_BYTES_MAX)]
         {

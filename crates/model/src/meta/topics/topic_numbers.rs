@@ -87,18 +87,18 @@ impl Parts {
     fn add_topic_number(&mut self, topic: TopicId, setting: TopicSetting, value: u64) {
         match setting {
             TopicSetting::LeaderEpochBase => _ = self.leader_epoch_bases.insert(topic, value),
-            TopicSetting::AcknowledgedMs => self.cleanup.entry(topic).or_default().acknowledged_ms = Some(value),
-            TopicSetting::Queue => self.cleanup.entry(topic).or_default().is_queue = true,
-            TopicSetting::Compacts => self.cleanup.entry(topic).or_default().compacts = true,
+            TopicSetting::AcknowledgedMs => self.cleanup.get_or_default(&topic).acknowledged_ms = Some(value),
+            TopicSetting::Queue => self.cleanup.get_or_default(&topic).is_queue = true,
+            TopicSetting::Compacts => self.cleanup.get_or_default(&topic).compacts = true,
             TopicSetting::CompactionRequest => _ = self.compaction_requests.insert(topic, value),
             TopicSetting::Erasure => self.erasure.number = value,
             TopicSetting::ErasureMs => self.erasure.time_ms = value,
             TopicSetting::ErasureGroups => self.erasure.first_newer_group = value,
             TopicSetting::ErasureEveryMs => self.erasure.every_ms = Some(value),
             TopicSetting::Pinned(index) => _ = self.pins.insert(PartitionId::new(topic, index)),
-            TopicSetting::SagaStepsEnd => self.saga_steps.entry(topic).or_default().end = Offset::new(value),
+            TopicSetting::SagaStepsEnd => self.saga_steps.get_or_default(&topic).end = Offset::new(value),
             TopicSetting::SagaSteps(word) => {
-                if let Some(bits) = self.saga_steps.entry(topic).or_default().steps.0.get_mut(usize::from(word)) {
+                if let Some(bits) = self.saga_steps.get_or_default(&topic).steps.0.get_mut(usize::from(word)) {
                     *bits = value;
                 }
             }

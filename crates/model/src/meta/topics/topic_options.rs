@@ -90,7 +90,7 @@ impl ClusterMap {
         let mut machine = MetaMachine {
             topics: self.topics.clone(),
             access: self.access.clone(),
-            details: self.details.clone(),
+            details: self.details.of_topics().into(),
             ..MetaMachine::new()
         };
         (machine.nodes.known, machine.nodes.draining) = (self.nodes.clone(), self.draining.clone());

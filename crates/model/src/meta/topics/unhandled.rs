@@ -1,6 +1,5 @@
 //! [`Unhandled`]: what a queue does with the jobs that no subscription takes (ADR 0104).
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use crate::access::is_redrive;
 use crate::ids::{SubscriptionId, TopicId};
 use crate::level::{ENDS_LEVEL, JOBS_LEVEL};
 use crate::meta::cleanup::{Cleanup, QUEUE_ACKNOWLEDGED_MS};
+use crate::meta::maps::SharedMap;
 use crate::meta::numbered::Setting;
 use crate::meta::{ClusterMap, SubscriptionInfo};
 use crate::partition::subscription::FilterVersion;
@@ -33,7 +33,7 @@ pub enum Unhandled {
 }
 
 /// The [`Unhandled`] of each topic that has another than the default.
-pub type UnhandledByTopic = BTreeMap<TopicId, Unhandled>;
+pub type UnhandledByTopic = SharedMap<TopicId, Unhandled>;
 
 impl fmt::Display for Unhandled {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -94,10 +94,10 @@ impl ClusterMap {
     /// The topics that record their handled messages: queues, and the dead-letter topics of their subscriptions. A
     /// topic may come more than once.
     pub fn recording_topics(&self) -> impl Iterator<Item = TopicId> {
-        let queues = self.parts.cleanup.iter().filter(|(_, cleanup)| cleanup.is_queue).map(|(id, _)| *id);
-        let subscriptions = queues.clone().flat_map(|queue| self.subscriptions_of(queue));
+        let queues = || self.parts.cleanup.iter().filter(|(_, cleanup)| cleanup.is_queue).map(|(id, _)| *id);
+        let subscriptions = queues().flat_map(|queue| self.subscriptions_of(queue));
         let dead_letters = subscriptions.filter_map(|it| Some(it.dead_letter.as_ref()?.topic));
-        queues.chain(dead_letters).filter(|_| self.writable_level() >= JOBS_LEVEL)
+        queues().chain(dead_letters).filter(|_| self.writable_level() >= JOBS_LEVEL)
     }
 
     /// Whether a subscription of this topic that names no start gets the unhandled jobs.

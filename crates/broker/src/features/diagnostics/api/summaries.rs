@@ -1,7 +1,6 @@
 //! Sums what the leaders report about topics and subscriptions.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 
 use quorate_model::access::Permission;
 use quorate_model::forecast::BacklogForecast;
@@ -45,7 +44,7 @@ impl Session {
     ) -> Result<v1::ListTopicSummariesResponse, ApiError> {
         let asked = Paging::<TopicName>::of(request.page_size, &request.page_token)?;
         let map = self.cluster.known_map(deadline).await?;
-        let rest = map.topics.range::<TopicName, _>((asked.from(), Bound::Unbounded)).map(|(_, topic)| topic);
+        let rest = map.topics.starting_at(asked.from()).map(|(_, topic)| topic);
         let rest = rest.filter(|topic| self.may(Permission::TopicsGet, topic.name.as_str()));
         let (page, next_page_token) = asked.cut(rest, |topic| topic.name.clone());
         let topic_ids = page.iter().map(|topic| topic.id.get()).collect();
@@ -61,7 +60,7 @@ impl Session {
     ) -> Result<v1::ListSubscriptionSummariesResponse, ApiError> {
         let asked = Paging::<SubscriptionName>::of(request.page_size, &request.page_token)?;
         let map = self.cluster.known_map(deadline).await?;
-        let rest = map.subscriptions.range::<SubscriptionName, _>((asked.from(), Bound::Unbounded)).map(|(_, it)| it);
+        let rest = map.subscriptions.starting_at(asked.from()).map(|(_, it)| it);
         let (page, next_page_token) =
             asked.cut(rest.filter(|it| self.caller.sees_subscription(&map, it)), |it| it.name.clone());
         let subscription_ids = page.iter().map(|it| it.id.get()).collect();

@@ -18,7 +18,7 @@ impl Session {
     /// The first `count` names after `after` of the share groups that the cluster map has and the caller may see.
     pub(super) fn visible_share_groups(&self, after: &str, count: usize) -> Vec<String> {
         let map = self.cluster.map.current();
-        let later = map.share_groups().range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        let later = map.share_groups().starting_at(Bound::Excluded(&after.to_owned()));
         let visible = later.filter(|(name, group)| group.exists() && self.may(Permission::SubscriptionsGet, name));
 
         visible.take(count).map(|(name, _)| name.clone()).collect()

@@ -1,0 +1,43 @@
+//! Removes the state that belongs to deleted resources: routes, documents, owners, settings and schedules.
+//!
+//! Pruning visits all of that state. So it runs only after a command has called [`Pruning::request`].
+
+use super::MetaMachine;
+
+/// Whether the next change of the map's version has to prune. It isn't stored: a restored machine prunes once.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Pruning {
+    is_done: bool,
+}
+
+impl Pruning {
+    /// Notes that some state may be obsolete. Without this call, a restarted replica would drop that state, and the
+    /// others would keep it.
+    pub(super) fn request(&mut self) {
+        self.is_done = false;
+    }
+}
+
+/// A needless pruning changes nothing, so two replicas that differ only here are equal.
+impl PartialEq for Pruning {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Pruning {}
+
+impl MetaMachine {
+    pub(super) fn prune_if_requested(&mut self) {
+        if self.pruning.is_done {
+            return;
+        }
+        self.prune_routes();
+        self.prune_catalog();
+        self.prune_owners();
+        self.prune_details();
+        self.prune_schedules();
+        self.prune_ended_periods();
+        self.pruning.is_done = true;
+    }
+}
