@@ -113,6 +113,9 @@ impl Run {
 }
 
 /// Two replicas of a state machine. One of them restarts from its checkpoint after every command.
+///
+/// A restart counts the metadata's totals again, rebuilds its indexes, and prunes at the next change. So the comparison
+/// of the replicas also finds a wrong running total, and a command that forgets to request pruning.
 struct Group {
     machine: Machine,
     restarted: Machine,

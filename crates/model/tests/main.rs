@@ -23,6 +23,7 @@ mod kafka_transactions;
 mod lease_transfer;
 mod levels;
 mod merged_appends;
+mod meta_cost;
 mod meta_parts;
 mod meta_reference;
 mod mutations;

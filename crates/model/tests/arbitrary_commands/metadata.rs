@@ -36,7 +36,8 @@ pub(super) fn history(run: &mut Run) {
             }
         }
         let next = group.machine.as_meta().unwrap().cluster_map();
-        assert_eq!(map.with_difference(&next.encode_difference(&map)).map(|it| it.encode()), Ok(next.encode()));
+        // Decoding counts the totals and builds the indexes anew, while a difference only updates them.
+        assert_eq!(map.with_difference(&next.encode_difference(&map)), ClusterMap::decode(&next.encode()));
     }
 }
 
