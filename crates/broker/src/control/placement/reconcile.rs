@@ -68,10 +68,12 @@ impl Reconciler {
             map.id.into_iter().for_each(|id| self.groups.identify(id));
             self.groups.set_peers(peers(self.cluster.node, &self.voters, &map));
             // Most changes concern no replica, and shouldn't cost time for each.
-            let is_placed = finished.take().is_some_and(|finished| has_same_placement(&finished, &map));
+            let previous = finished.take().filter(|finished| has_same_placement(finished, &map));
+            let is_placed = previous.is_some();
+            let is_saved = previous.is_some_and(|previous| has_same_saved_state(&previous, &map));
             let (replaced, removed_replicas) =
                 if is_placed { (Vec::new(), Vec::new()) } else { self.removed_replicas(&map).await };
-            let saved = self.save_map(&map, &mut kept, !removed_replicas.is_empty()).await;
+            let saved = is_saved || self.save_map(&map, &mut kept, !removed_replicas.is_empty()).await;
             let destroyed = saved && self.destroy(&map, removed_replicas).await;
             for (replica, group) in &replaced {
                 self.groups.retire(*group, *replica).await;
@@ -218,11 +220,16 @@ pub(crate) fn follow_own_map(tasks: &Background, cluster: &Cluster, group: &Raft
     }
 }
 
-/// Whether two maps have the same nodes, groups and replicas. A topic that both share is compared by its address.
+/// Whether two maps have the same nodes, groups and replicas.
 fn has_same_placement(old: &ClusterMap, new: &ClusterMap) -> bool {
-    (&old.nodes, &old.metadata, &old.tombstones, &old.topics)
-        == (&new.nodes, &new.metadata, &new.tombstones, &new.topics)
+    (&old.nodes, &old.metadata, &old.tombstones) == (&new.nodes, &new.metadata, &new.tombstones)
         && old.next_replica == new.next_replica
+        && new.topics.has_same_partitions(&old.topics)
+}
+
+/// Whether two maps with the same placement certainly have the same [`SavedMap`], which takes long to encode.
+fn has_same_saved_state(old: &ClusterMap, new: &ClusterMap) -> bool {
+    old.version > 0 && old.id == new.id && Arc::ptr_eq(&old.access, &new.access) && old.erasure() == new.erasure()
 }
 
 /// Does `work` for each item, several at a time; true if none failed.

@@ -27,13 +27,13 @@ pub(crate) async fn run(cluster: Arc<Cluster>, readiness: Readiness) {
         let map = Arc::clone(&maps.borrow_and_update());
         // A map recovered from the last run may show moves that finished long ago.
         let is_current = readiness.is_registered_before(map.version);
-        let moving: Vec<PartitionState> = map.groups().filter(|state| state.moving.is_some()).cloned().collect();
-        if moving.is_empty() {
+        if map.move_count() == 0 {
             if maps.changed().await.is_err() {
                 return;
             }
             continue;
         }
+        let moving: Vec<PartitionState> = map.groups().filter(|state| state.moving.is_some()).cloned().collect();
         let led = moving.into_iter().filter(|_| is_current).filter_map(|state| {
             let group = cluster.router.groups().get(state.group)?;
             group.leadership().is_self.then_some((group, state))

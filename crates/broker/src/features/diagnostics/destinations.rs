@@ -32,7 +32,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             }
         }
         broker.dispatch.destinations.send_replace(summaries);
-        if map.subscription_settings().values().any(|settings| settings.contains_key(&Setting::SkipUnhealthy)) {
+        if map.routes.keys().any(|route| map.setting(*route, Setting::SkipUnhealthy).is_some()) {
             tokio::time::sleep(INTERVAL).await;
         } else if maps.changed().await.is_err() {
             return;

@@ -61,11 +61,13 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             }
             tokio::select! {
                 biased;
-                changed = maps.changed() => match changed {
-                    Ok(()) => break,
-                    Err(_) => return,
-                },
+                changed = maps.changed() => if changed.is_err() { return },
                 () = sleep(EVERY), if !partitions.is_empty() => {}
+            }
+            // Most changes concern no topic, and shouldn't cost time for each.
+            let newest = Arc::clone(&maps.borrow());
+            if newest.topics != map.topics || newest.imports != map.imports {
+                break;
             }
         }
     }

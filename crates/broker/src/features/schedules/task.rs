@@ -22,7 +22,7 @@ use crate::session::broker::Broker;
 /// The longest sleep while any schedule runs. A new leadership or a change of the clock is noticed after it.
 const SLEEP_MS_MAX: u64 = 1_000;
 
-/// The shortest time between two readings of a changed cluster map, each of which visits all schedules.
+/// The shortest time between two readings of a changed cluster map, each of which compares all schedules.
 const MAP_PAUSE: Duration = Duration::from_millis(200);
 
 /// The time after which every schedule's next occurrence is computed again, because the machine may have got a new time

@@ -25,9 +25,9 @@ pub(crate) struct Timetable(Mutex<(Schedules, BTreeMap<GroupId, Partition>)>);
 
 struct Partition {
     id: PartitionId,
-    /// The lowest [`Entry::wake_ms`].
-    wake_ms: u64,
     entries: BTreeMap<ScheduleName, Entry>,
+    /// The [`Entry::wake_ms`] and the name of each entry.
+    wakes: BTreeSet<(u64, ScheduleName)>,
 }
 
 struct Entry {
@@ -57,8 +57,25 @@ pub(crate) struct Visited {
 }
 
 impl Partition {
-    fn update_wake(&mut self) {
-        self.wake_ms = self.entries.values().map(|it| it.wake_ms).min().unwrap_or(u64::MAX);
+    fn new(id: PartitionId) -> Self {
+        Self { id, entries: BTreeMap::new(), wakes: BTreeSet::new() }
+    }
+
+    /// The lowest [`Entry::wake_ms`].
+    fn wake_ms(&self) -> u64 {
+        self.wakes.first().map_or(u64::MAX, |(wake_ms, _)| *wake_ms)
+    }
+
+    /// Adds an entry, whose name must be new.
+    fn insert(&mut self, name: ScheduleName, entry: Entry) {
+        self.wakes.insert((entry.wake_ms, name.clone()));
+        self.entries.insert(name, entry);
+    }
+
+    fn remove(&mut self, name: &ScheduleName) -> Option<Entry> {
+        let entry = self.entries.remove(name)?;
+        self.wakes.remove(&(entry.wake_ms, name.clone()));
+        Some(entry)
     }
 }
 
@@ -75,34 +92,41 @@ impl Timetable {
     /// Takes over the schedules of a map. Those that have changed are looked at again.
     pub(crate) fn follow(&self, map: &ClusterMap) {
         let (source, partitions) = &mut *self.0.lock();
-        if Arc::ptr_eq(source, map.schedules()) {
-            return;
+        let mut changed = BTreeSet::from_iter(map.schedules_changed_since(source).into_iter().map(|(name, _)| name));
+        // A topic may have been deleted and imported again, with equal schedules in other groups.
+        partitions.retain(|group, partition| {
+            let exists = map.partition(*group).is_some();
+            if !exists {
+                changed.extend(partition.entries.keys().cloned());
+            }
+            exists
+        });
+
+        for name in changed {
+            if let Some((_, group)) = source.get(&name).and_then(|old| partition_of(map, old))
+                && let Some(partition) = partitions.get_mut(&group)
+            {
+                partition.remove(&name);
+            }
+            // A paused schedule is visited once, to count the occurrences that the pause has dropped.
+            let schedule =
+                map.schedules().get(&name).filter(|it| !it.is_paused || !map.ended_periods(&name).is_empty());
+            if let Some(schedule) = schedule
+                && let Some((id, group)) = partition_of(map, schedule)
+            {
+                let entry = Entry { schedule: Arc::clone(schedule), wake_ms: 0, problem: String::new(), retries: 0 };
+                partitions.entry(group).or_insert_with(|| Partition::new(id)).insert(name, entry);
+            }
         }
-        *source = Arc::clone(map.schedules());
-        let mut old = std::mem::take(partitions);
-        // A paused schedule is visited once, to count the occurrences that the pause has dropped.
-        for (name, schedule) in source.iter().filter(|(name, it)| !it.is_paused || !map.ended_periods(name).is_empty())
-        {
-            let Some((id, group)) = partition_of(map, schedule) else { continue };
-            let known =
-                old.get_mut(&group).and_then(|it| it.entries.remove(name)).filter(|it| it.schedule == *schedule);
-            let entry = known.unwrap_or_else(|| Entry {
-                schedule: Arc::clone(schedule),
-                wake_ms: 0,
-                problem: String::new(),
-                retries: 0,
-            });
-            let partition = partitions.entry(group).or_insert(Partition { id, wake_ms: 0, entries: BTreeMap::new() });
-            partition.entries.insert(name.clone(), entry);
-        }
-        partitions.values_mut().for_each(Partition::update_wake);
+        partitions.retain(|_, partition| !partition.entries.is_empty());
+        *source = map.schedules().clone();
     }
 
     /// Has all schedules looked at again.
     pub(crate) fn wake_all(&self) {
         for partition in self.0.lock().1.values_mut() {
             partition.entries.values_mut().for_each(|entry| entry.wake_ms = 0);
-            partition.update_wake();
+            partition.wakes = partition.entries.keys().map(|name| (0, name.clone())).collect();
         }
     }
 
@@ -123,17 +147,16 @@ impl Timetable {
         let (map, (_, partitions)) = (cluster.map.current(), &*self.0.lock());
         let (mut due, mut next_ms) = (Vec::new(), u64::MAX);
         for (id, partition) in partitions {
-            if partition.wake_ms > now_ms {
-                next_ms = next_ms.min(partition.wake_ms);
+            if partition.wake_ms() > now_ms {
+                next_ms = next_ms.min(partition.wake_ms());
             } else if !busy.contains(id) && !map.is_importing(partition.id.topic) {
                 due.extend(led(cluster, *id).map(|group| (partition, group)));
             }
         }
-        due.sort_by_key(|(partition, _)| partition.wake_ms);
+        due.sort_by_key(|(partition, _)| partition.wake_ms());
         let visit = |(partition, group): (&Partition, RaftGroup)| {
-            let mut entries = Vec::from_iter(partition.entries.iter().filter(|(_, it)| it.wake_ms <= now_ms));
-            entries.sort_by_key(|(_, it)| it.wake_ms);
-            let schedules = entries.into_iter().map(|(name, it)| (name.clone(), Arc::clone(&it.schedule)));
+            let names = partition.wakes.iter().take_while(|(wake_ms, _)| *wake_ms <= now_ms).map(|(_, name)| name);
+            let schedules = names.map(|name| (name.clone(), Arc::clone(&partition.entries[name].schedule)));
             Visit { group, partition: partition.id, schedules: schedules.take(VISITED_MAX).collect() }
         };
         (due.into_iter().take(most).map(visit).collect(), next_ms)
@@ -144,13 +167,15 @@ impl Timetable {
         let mut table = self.0.lock();
         let Some(partition) = table.1.get_mut(&group) else { return };
         for Visited { named: (name, schedule), wake_ms, problem, is_passing } in visited {
-            if let Some(entry) = partition.entries.get_mut(&name).filter(|it| it.schedule == schedule) {
+            let Some(mut entry) = partition.remove(&name) else { continue };
+            if entry.schedule == schedule {
                 entry.retries = if is_passing { entry.retries.saturating_add(1) } else { 0 };
                 let is_reported = !schedule.is_paused && (!is_passing || entry.retries > RETRIES_UNREPORTED);
-                (entry.wake_ms, entry.problem) = (wake_ms, if is_reported { problem } else { String::new() });
+                entry.wake_ms = wake_ms;
+                entry.problem = if is_reported { problem } else { String::new() };
             }
+            partition.insert(name, entry);
         }
-        partition.update_wake();
     }
 
     /// The schedules whose last attempt has failed, in the partitions that this node leads.
