@@ -12,6 +12,7 @@ mod values;
 use std::path::PathBuf;
 
 use clap::Args;
+use futures::future::join_all;
 use quorate_client::{Client, Reason};
 use quorate_model::access::Pattern;
 
@@ -91,15 +92,24 @@ impl Resources {
         let conflicts = [Reason::TopicExists, Reason::SubscriptionExists, Reason::EtagMismatch];
         let mut attempt = 1;
         'planning: loop {
-            for step in plan::plan(self, &Existing::load(client, self).await?, prune)? {
-                match step.execute(client).await {
-                    Ok(()) => report(&step)?,
-                    Err(error) if attempt < ATTEMPTS && conflicts.iter().any(|reason| error.is(*reason)) => {
-                        attempt += 1;
-                        continue 'planning;
+            let steps = plan::plan(self, &Existing::load(client, self).await?, prune)?;
+            for batch in plan::batches(&steps) {
+                let results = join_all(batch.iter().map(|step| step.execute(client))).await;
+                // Every change that was made is reported, also one that was sent together with a failed one.
+                let mut failed = None;
+                for (step, result) in batch.iter().zip(results) {
+                    match result {
+                        Ok(()) => report(step)?,
+                        Err(error) => failed = failed.or(Some((step, error))),
                     }
-                    Err(error) => return Err(Failure::from(error).during(format!("{} {}", step.kind, step.name))),
                 }
+
+                let Some((step, error)) = failed else { continue };
+                if attempt < ATTEMPTS && conflicts.iter().any(|reason| error.is(*reason)) {
+                    attempt += 1;
+                    continue 'planning;
+                }
+                return Err(Failure::from(error).during(format!("{} {}", step.kind, step.name)));
             }
             return Ok(());
         }

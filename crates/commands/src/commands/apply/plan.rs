@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
+use futures::future::join_all;
 use quorate_client::{
     Client, ClientError, DeliveryControls, Reason, Route, RouteDetails, ScheduleSpec, Schema, SkipUnhealthy, Start,
     Subscription, SubscriptionSpec, SubscriptionUpdate, TopicDetails, TopicOptions, TopicSchema, TopicSpec,
@@ -18,6 +19,9 @@ use crate::commands::subscription::controls::changing;
 use crate::failure::Failure;
 use crate::removal::Removal;
 use crate::terminal::notice;
+
+/// The most requests about schedules that are in flight together. Each change waits for the disks of a quorum.
+const SCHEDULES_AT_ONCE: usize = 32;
 
 /// The changeable settings of a resource, as text, under their keys in the file.
 pub(super) type Settings = Vec<(&'static str, String)>;
@@ -105,8 +109,11 @@ impl Existing {
             listed => listed?.into_iter().map(|it| (it.spec.name.clone(), it.spec)).collect(),
         };
         let mut wanted_schedules = Vec::new();
-        for schedule in &declared.schedules {
-            wanted_schedules.push(schedule.check(client, schedules.get(&schedule.name)).await?);
+        for batch in declared.schedules.chunks(SCHEDULES_AT_ONCE) {
+            let checks = batch.iter().map(|schedule| schedule.check(client, schedules.get(&schedule.name)));
+            for checked in join_all(checks).await {
+                wanted_schedules.push(checked?);
+            }
         }
         Ok(Self {
             schedules,
@@ -193,6 +200,21 @@ pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pat
         }
     }
     if problems.is_empty() { Ok(steps) } else { Err(Failure::new(problems.join("\n")).advise("nothing was changed")) }
+}
+
+/// Cuts the steps into batches, whose steps may be in flight together.
+///
+/// Only schedules are independent of each other. A topic's placement depends on the topics before it, and the older
+/// subscriptions of a queue decide which jobs a new one gets.
+pub(super) fn batches(steps: &[Step]) -> Vec<&[Step]> {
+    let runs = steps.chunk_by(|one, next| {
+        matches!(
+            (&one.operation, &next.operation),
+            (Operation::PutSchedule { .. }, Operation::PutSchedule { .. })
+                | (Operation::DeleteSchedule, Operation::DeleteSchedule)
+        )
+    });
+    runs.flat_map(|run| run.chunks(SCHEDULES_AT_ONCE)).collect()
 }
 
 fn deletions<'a>(
@@ -339,5 +361,19 @@ impl Step {
                 subscriptions.delete(name).await.or_else(|error| is_gone(error, Reason::SubscriptionNotFound))
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_schedules_are_changed_together() {
+        let schedules = (0..=SCHEDULES_AT_ONCE).map(|_| Operation::DeleteSchedule);
+        let operations = schedules.chain([Operation::DeleteTopic, Operation::DeleteTopic]);
+        let steps = Vec::from_iter(operations.map(|operation| Step::new("delete", "any", "name", operation)));
+        let sizes = Vec::from_iter(batches(&steps).into_iter().map(<[Step]>::len));
+        assert_eq!(sizes, [SCHEDULES_AT_ONCE, 1, 1, 1]);
     }
 }
