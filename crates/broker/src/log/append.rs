@@ -117,7 +117,8 @@ impl Cluster {
                     let pending = self.router.submit(partition.target(), command, routing, deadline).await?;
                     self.router.outcome(partition.group, pending).await
                 };
-                deadline.limit(committed).await.map_err(|_| commit_unknown(partition))?
+                // Boxed, because it is twice as large as the other branch, and runs only once for many publishes.
+                Box::pin(deadline.limit(committed)).await.map_err(|_| commit_unknown(partition))?
             }
         };
         self.finish_append(partition, reply, (header, client), routing)

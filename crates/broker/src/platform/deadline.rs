@@ -41,8 +41,10 @@ impl Deadline {
     }
 
     /// Runs `work` with this as the task's request deadline.
-    pub(crate) async fn answer<F: Future>(self, work: F) -> F::Output {
-        CURRENT.scope(self, work).await
+    ///
+    /// It is no `async fn`, whose future would have room for `work` twice.
+    pub(crate) fn answer<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, work)
     }
 
     /// The earlier of this deadline and `time` from now.

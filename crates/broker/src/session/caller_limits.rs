@@ -32,7 +32,8 @@ impl Session {
         if pacing.is_active()
             && let Some(publisher) = self.paced_publisher()
         {
-            pacing.turn(&publisher).await;
+            // Boxed, because every publish would carry the timers of this rare wait.
+            Box::pin(pacing.turn(&publisher)).await;
         }
     }
 }

@@ -322,3 +322,32 @@ fn all_published(partition: PartitionId, appended: Appended) -> Vec<Published> {
 fn published(partition: PartitionId, offset: u64, duplicate: Option<bool>) -> Published {
     Published { id: MessageId::new(partition, Offset::new(offset)), duplicate }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::platform::deadline::Deadline;
+
+    /// The size of the future that `make` would return. It isn't called, so its arguments needn't exist.
+    fn size<F: Future>(_make: impl FnOnce() -> F) -> usize {
+        size_of::<F>()
+    }
+
+    fn any<T>() -> T {
+        unreachable!("only the type is used")
+    }
+
+    /// Each single call allocates and copies these futures. If one has grown, box the rare branch that you have added.
+    #[test]
+    fn the_futures_of_a_single_publish_stay_small() {
+        let session = any::<&'static Session>;
+        let sizes = [
+            ("publish_messages", size(|| session().publish_messages(any())), 1_024),
+            ("append_small", size(|| session().append_small(any(), any(), any(), any())), 640),
+            ("append_batch", size(|| session().append_batch(any(), any())), 3_072),
+            ("answer, around 1,024 bytes", size(|| any::<Deadline>().answer(std::future::ready([0_u8; 1_024]))), 1_100),
+        ];
+        println!("future, bytes, limit: {sizes:?}");
+        assert!(sizes.iter().all(|(_, bytes, limit)| bytes <= limit), "future, bytes, limit: {sizes:?}");
+    }
+}
