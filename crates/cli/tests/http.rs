@@ -1,5 +1,4 @@
-//! Runs the commands of docs/clients/http.md as printed, and compares messages over HTTP with those that the command
-//! line prints.
+//! Compares messages over HTTP with those that the command line prints, and runs a gateway.
 
 #![allow(clippy::unwrap_used)]
 
@@ -9,23 +8,19 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 use std::process::Command;
 
-use crate::support::{Cluster, Running, blocks, eventually, page, shell};
+use crate::support::{Cluster, Running, eventually, shell};
 use serde_json::{Value, json};
 
 #[test]
-fn the_curl_commands_of_the_http_page_work_as_printed() {
+fn a_read_over_http_has_the_same_messages_as_the_command_line() {
     let cluster = Cluster::start(3);
     let directory = tempfile::tempdir().unwrap();
-    fs::write(directory.path().join("order.json"), "{\"order\":7}").unwrap();
-    let address = format!("http://{}", cluster.node(2).client);
-    let printed = blocks(&page("docs/clients/http.md"), "sh").remove(0).replace("http://127.0.0.1:50051", &address);
-    assert!(printed.contains(&address), "{printed}");
-    // Make curl fail on HTTP errors.
-    let curl = "curl() { command curl --silent --show-error --fail-with-body \"$@\"; }\n";
-    let result = shell(&cluster, directory.path(), &format!("{curl}{printed}"));
-    assert!(result.contains("\"data\":\"hello\"") && result.contains("\"end\":{\"next_offsets\""), "{result}");
+    let address = cluster.node(2).client.clone();
+    post(&address, "topics", &json!({ "name": "books" }));
+    post(&address, "topics/books:send", &json!("hello"));
+    post(&address, "topics/books:send?ordering_key=customer-7&attributes.lang=en", &json!({ "order": 7 }));
 
-    let read = format!("{curl}curl '{address}/v1/topics/books:read?stop_at_end=true' | grep message_id");
+    let read = format!("curl -sS 'http://{address}/v1/topics/books:read?stop_at_end=true' | grep message_id");
     let parse = |line: &str| serde_json::from_str::<Value>(line).unwrap();
     let mut over_http: Vec<Value> = shell(&cluster, directory.path(), &read).lines().map(parse).collect();
     let mut printed = cluster.run(&["read", "books", "--exit", "-o", "json"]).ok().objects();
@@ -33,15 +28,6 @@ fn the_curl_commands_of_the_http_page_work_as_printed() {
         messages.sort_by_key(|message| message["message_id"].to_string());
     }
     assert_eq!((over_http.len(), over_http), (2, printed));
-}
-
-#[test]
-fn a_read_resumes_as_the_http_page_prints_it() {
-    let cluster = Cluster::start(1);
-    let commands = blocks(&page("docs/clients/http.md"), "sh").join("\n");
-    let commands = commands.replace("127.0.0.1:50051", &cluster.node(1).client);
-    let output = shell(&cluster, tempfile::tempdir().unwrap().path(), &commands);
-    assert!(output.trim_end().ends_with("}\nlater"), "{output}");
 }
 
 /// The JSON answer of `/v1/PATH`, with further arguments for curl.

@@ -287,14 +287,14 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Compares the routes with the table in docs/clients/http.md.
+    /// Compares the routes with the table in docs/reference/http.md.
     #[test]
     fn every_http_path_is_documented() {
         let mut all: Vec<_> = routes().map(|(method, path, rpc)| (path, method.as_str(), rpc)).collect();
         all.sort();
         let rows = all.iter().map(|(path, method, rpc)| format!("| {method} | `{path}` | {rpc} |"));
         let rows: Vec<String> = rows.collect();
-        let manual = include_str!("../../../docs/clients/http.md");
+        let manual = include_str!("../../../docs/reference/http.md");
         let table = manual.split("## All paths").nth(1).unwrap();
         let listed: Vec<&str> = table.lines().filter(|line| line.contains('`')).collect();
         assert_eq!(listed, rows, "the table should be:\n{}", rows.join("\n"));

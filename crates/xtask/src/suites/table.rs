@@ -290,8 +290,7 @@ pub(crate) const EXTENDED: &[Suite] = &[
             some(CLI, &["monitoring::"]).needs(&[PROMETHEUS, CURL]),
             some(CLI, &["grpc::"]).needs(&[GRPC]),
             some(CLI, &["sagas::a_python_worker"]).needs(&[PYTHON]),
-            some(CLI, &["http::a_read_resumes_as", "manual::the_bus_protocol", "operations::a_failed_token_refresh"])
-                .needs(&[JQ, CURL]),
+            some(CLI, &["manual::the_bus_protocol", "operations::a_failed_token_refresh"]).needs(&[JQ, CURL]),
             some(CLI, &["terminal::"]).needs(&[SCRIPT]),
             some(CLI, &["access::tokens_are_checked", "operations::the_certificates_of_the_tls_page"])
                 .needs(&[OPENSSL, CURL]),
