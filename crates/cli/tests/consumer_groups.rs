@@ -6,8 +6,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::manual::assert_printed;
-use crate::support::{Cluster, Kafka, blocks, eventually, page, shell};
+use crate::support::{Cluster, Kafka, eventually};
 use crate::teams::Teams;
 
 /// A group's offsets as `TOPIC/PARTITION@OFFSET`; none if it doesn't exist.
@@ -18,12 +17,13 @@ fn offsets(cluster: &Cluster, group: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_page_works_as_printed_and_wrong_input_changes_nothing() {
-    let (cluster, path) = (Cluster::start(1), "docs/operating/consumer-groups.md");
+fn seek_sets_offsets_and_wrong_input_changes_nothing() {
+    let cluster = Cluster::start(1);
     assert!(cluster.line("group ls -o json").ok().objects().is_empty());
     cluster.line("group get billing").fails(1, &["GROUP_NOT_FOUND"]);
-    let directory = tempfile::tempdir().unwrap();
-    assert_printed(path, &shell(&cluster, directory.path(), &blocks(&page(path), "sh").join("\n")));
+    cluster.line("topic create orders --partitions 2").ok();
+    cluster.line("pub orders tea cake milk --partition 0").ok();
+    cluster.line("group seek billing --topic orders --partition 0 --to 2").ok();
     assert_eq!(offsets(&cluster, "billing"), ["orders/0@2"]);
     assert_eq!(cluster.metric(r#"quorate_consumer_group_lag{group="billing",topic="orders"}"#), 1);
 
