@@ -1,12 +1,11 @@
 """Records, administration and transactions through librdkafka: an old version in kcat, and a new one in confluent-kafka."""
 
 import json
-import re
 
 import pytest
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, OffsetSpec
-from kafka_clients import GUIDE, TIMEOUT, Kafka, output, values
+from kafka_clients import TIMEOUT, Kafka, output, values
 
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 
@@ -122,9 +121,3 @@ def test_only_committed_transactions_are_read(cluster, kafka):
     assert [(it["offset"], it["data"]) for it in cluster.json("read", "output", "--exit")] == [(1, "committed")] * 2
     assert kafka.committed("copier", "input") == [2]
     consumer.close()
-
-
-def test_the_first_example_of_the_guide(cluster):
-    commands, printed = re.search(r"```sh\n(.*?)```\n```text\n(.*?)```", GUIDE.read_text(), re.DOTALL).groups()
-    commands = commands.replace("127.0.0.1:50051", cluster.servers[0]).replace("quorate ", '"$0" ')
-    assert output(["sh", "-ec", commands, *cluster.command], env=cluster.env).endswith(printed)

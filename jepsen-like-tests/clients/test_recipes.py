@@ -155,7 +155,7 @@ def user(tmp_path_factory: pytest.TempPathFactory, tmp_path: Path) -> Iterator[U
 
 def test_java_retries_a_job_until_it_is_a_dead_letter(user: User) -> None:
     user.run("quorate topic create emails --queue; quorate pub emails ann@example.com nobody")
-    code = block("KafkaShareConsumer", "share-groups.md").replace("127.0.0.1:50051", user.cluster.servers[0])
+    code = block("KafkaShareConsumer", "kafka.md").replace("127.0.0.1:50051", user.cluster.servers[0])
     user.write("Mailer.java", JAVA_PROGRAM % code)
     worker = user.start("worker", java("Mailer.java"))
     worker.wait_until(lambda: "nobody" in worker.printed())
