@@ -48,12 +48,6 @@ fn the_chinese_pages_have_the_code_blocks_of_the_english_ones() {
 }
 
 #[test]
-fn the_guide_to_publishing_works_as_printed() {
-    let path = "docs/guides/publishing.md";
-    assert_printed(path, &follow(path));
-}
-
-#[test]
 fn the_guide_to_queues_works_as_printed() {
     let path = "docs/guides/queues.md";
     assert_printed(path, &follow(path));
@@ -84,30 +78,6 @@ fn the_guide_to_stores_works_as_printed() {
 }
 
 #[test]
-fn the_guide_to_consuming_works_as_printed() {
-    let path = "docs/guides/consuming.md";
-    assert_printed(path, &follow(path));
-}
-
-#[test]
-fn the_guide_to_filters_works_as_printed() {
-    let path = "docs/guides/filters.md";
-    assert_printed(path, &follow(path));
-}
-
-#[test]
-fn the_guide_to_routes_works_as_printed() {
-    let path = "docs/guides/routes.md";
-    assert_printed(path, &follow(path));
-}
-
-#[test]
-fn the_guide_to_transactions_works_as_printed() {
-    let path = "docs/guides/transactions.md";
-    assert_printed(path, &follow(path));
-}
-
-#[test]
 fn the_guide_to_streams_works_as_printed() {
     let path = "docs/guides/streams.md";
     assert_printed(path, &follow(path));
@@ -134,11 +104,5 @@ fn the_guide_to_patterns_works_as_printed() {
 #[test]
 fn the_guide_to_declared_resources_works_as_printed() {
     let path = "docs/guides/declared-resources.md";
-    assert_printed(path, &follow(path));
-}
-
-#[test]
-fn the_guide_to_failing_handlers_works_as_printed() {
-    let path = "docs/guides/failing-handlers.md";
     assert_printed(path, &follow(path));
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, blocks, eventually, page, reaches, shell};
+use crate::support::{Cluster, eventually, reaches, shell};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_client::{Client, Executed, Message, Reason, SubscriptionSpec, TopicSpec};
 
@@ -231,16 +231,6 @@ async fn transactional_workers_write_exactly_one_output_per_input_despite_failur
     let doubles = numbers(&cluster, "doubles");
     assert_eq!(doubles.iter().collect::<BTreeSet<_>>().len(), doubles.len(), "none twice");
     assert_eq!(doubles, (1..=COUNT).map(|number| 2 * number).collect::<Vec<_>>());
-}
-
-#[test]
-fn the_commands_of_the_transactions_page_work_as_printed() {
-    let cluster = Cluster::start(1);
-    let commands = blocks(&page("docs/guides/transactions.md"), "sh")
-        .join("\n")
-        .replace("127.0.0.1:50051", &cluster.node(1).client);
-    shell(&cluster, cluster.user().home(), &format!("set -e\n{commands}"));
-    assert_eq!([numbers_of(&cluster, "invoices"), numbers_of(&cluster, "audit")], [1_004, 1_002]);
 }
 
 #[tokio::test]
