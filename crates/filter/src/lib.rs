@@ -1,5 +1,5 @@
 //! CEL expressions over a message. A [`Filter`] selects the messages of a subscription or reader, and a [`Template`]
-//! computes a field of a routed message. docs/guides/filters.md is the reference.
+//! computes a field of a routed message. docs/reference/expressions.md is the reference.
 //!
 //! The partition's leader runs a client's expression for every message, so its work is limited. The length and nesting
 //! of the text limit the stack. `cost` limits the work and memory of the operations, and `loops` charges it for each
