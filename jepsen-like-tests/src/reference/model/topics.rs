@@ -143,7 +143,7 @@ impl Model {
         ])
     }
 
-    /// Only a compacted topic can be asked to compact. The rules of removal say what a compaction may remove.
+    /// Only a compacted topic can be asked to compact. `removal.rs` says what a compaction may remove.
     pub(super) fn compact(&mut self, name: TopicName) -> Outcome {
         refuse_if(!self.topic(name)?.settings.is_compacted, "INVALID_ARGUMENT")?;
         Ok(Answer::Done)
