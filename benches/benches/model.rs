@@ -111,7 +111,8 @@ fn placement(c: &mut Criterion) {
 fn cluster_of(nodes: u64, topics: &[u32]) -> Machine {
     let mut machine = Machine::new(MachineKind::Meta);
     let registered = (1..=nodes).map(|node| {
-        let (client_address, peer_address) = (format!("node-{node}:1"), format!("node-{node}:2"));
+        let client_address = format!("node-{node}:1");
+        let peer_address = format!("node-{node}:2");
         let info = NodeInfo { client_address, peer_address, store_id: node, zone: String::new(), level: 1 };
         Command::Meta(MetaCommand::Node(NodeCommand::Register { node: NodeId::new(node), info }))
     });

@@ -64,15 +64,19 @@ impl Availability {
     pub async fn run(&self, quorate: &Path) -> Result<(), Failure> {
         println!("{}\n", build_of(quorate)?);
         let cluster = Cluster::start(quorate, 3)?;
-        let (client, every) = (cluster.client()?, Duration::from_secs(self.every));
+        let client = cluster.client()?;
+        let every = Duration::from_secs(self.every);
         let retention = Some(Retention { age: Some(Duration::from_mins(10)), ..Retention::default() });
         client.topics().create(TopicSpec { partitions: Some(3), retention, ..TopicSpec::named(NAME) }).await?;
         wait_for_leaders(&client, NAME).await?;
         client.subscriptions().create(SubscriptionSpec::named(NAME, NAME)).await?;
 
-        let (tally, mut tasks) = (Arc::<Mutex<Tally>>::default(), JoinSet::new());
+        let tally = Arc::<Mutex<Tally>>::default();
+        let mut tasks = JoinSet::new();
         tasks.spawn(consume(cluster.client()?.subscriber(NAME).build().await?, Arc::clone(&tally)));
-        let (publisher, pauses, began) = (client.publisher(NAME).build().await?, PauseMeter::start(), Instant::now());
+        let publisher = client.publisher(NAME).build().await?;
+        let pauses = PauseMeter::start();
+        let began = Instant::now();
         let steal_meter = StealMeter::start();
         let mut publishing = JoinSet::new();
         publishing.spawn(publish(publisher, self.rate, began + self.kills * every, Arc::clone(&tally)));
@@ -85,7 +89,8 @@ impl Availability {
         }
         publishing.join_all().await;
         let steal = steal_meter.percent();
-        let (paused, until) = (pauses.stop(), Instant::now() + DRAIN_TIME);
+        let paused = pauses.stop();
+        let until = Instant::now() + DRAIN_TIME;
         while !tally.lock().is_drained() && Instant::now() < until {
             sleep(Duration::from_millis(100)).await;
         }
@@ -95,11 +100,13 @@ impl Availability {
 }
 
 async fn publish(publisher: Publisher, rate: u32, until: Instant, tally: Arc<Mutex<Tally>>) {
-    let (mut due, mut pending) = (Instant::now(), JoinSet::new());
+    let mut due = Instant::now();
+    let mut pending = JoinSet::new();
     while due < until {
         sleep_until(due).await;
         let payload: Bytes = std::iter::repeat_with(|| fastrand::u64(..).to_le_bytes()).take(128).flatten().collect();
-        let (publisher, tally) = (publisher.clone(), Arc::clone(&tally));
+        let publisher = publisher.clone();
+        let tally = Arc::clone(&tally);
         pending.spawn(async move {
             let published = publisher.publish(Message::new(payload)).await;
             tally.lock().add_publish(published.ok().map(|it| (it.partition, it.offset)), due.elapsed());
@@ -116,7 +123,8 @@ async fn consume(mut subscriber: Subscriber, tally: Arc<Mutex<Tally>>) {
         let Ok(delivery) = delivery.inspect_err(|error| eprintln!("the subscriber has stopped: {error}")) else {
             break;
         };
-        let (id, tally) = ((delivery.message.partition, delivery.message.offset), Arc::clone(&tally));
+        let id = (delivery.message.partition, delivery.message.offset);
+        let tally = Arc::clone(&tally);
         tally.lock().add_delivery(id);
         if id.1 % 100 != 0 {
             delivery.ack_later();

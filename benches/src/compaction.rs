@@ -55,10 +55,12 @@ impl Compaction {
     pub async fn run(&self, quorate: &Path) -> Result<(), Failure> {
         println!("{}\n", build_of(quorate)?);
         let cluster = Cluster::start(quorate, 3)?;
-        let (client, mut settings) = (cluster.client()?, Settings::default());
+        let client = cluster.client()?;
+        let mut settings = Settings::default();
         // No compaction may finish while the topic is filled.
         settings.min_lag = Some(Duration::from_hours(24));
-        let (topics, spec) = (client.topics().with_compaction(Some(settings)), TopicSpec::named(TOPIC));
+        let topics = client.topics().with_compaction(Some(settings));
+        let spec = TopicSpec::named(TOPIC);
         if self.store {
             topics.create_store(spec).await?
         } else {
@@ -72,7 +74,8 @@ impl Compaction {
         // The first period lets the nodes finish flushing.
         quiet().await?;
         let (before, ()) = quiet().await?;
-        let (begun, bytes) = (Instant::now(), topics.get(TOPIC).await?.partition_status[0].bytes);
+        let begun = Instant::now();
+        let bytes = topics.get(TOPIC).await?.partition_status[0].bytes;
         let (during, compacted) = sample(&publisher, pid, compact(&client)).await?;
         let took = compacted.map(|()| begun.elapsed())?;
         let status = topics.get(TOPIC).await?.partition_status.remove(0);
@@ -117,7 +120,8 @@ impl Compaction {
     }
 
     async fn measure_gets(&self, client: &Client) -> Result<(), Failure> {
-        let (store, mut get_ms) = (client.store(TOPIC), Vec::new());
+        let store = client.store(TOPIC);
+        let mut get_ms = Vec::new();
         for key in std::iter::repeat_with(|| format!("key-{}", fastrand::u32(..self.keys))).take(2_000) {
             let begun = Instant::now();
             store.get(&key).await?.ok_or_else(|| Failure::new(format!("{key} has no value")))?;
@@ -141,7 +145,8 @@ async fn compact(client: &Client) -> Result<(), Failure> {
 
 /// Publishes one message at a time until `work` is done.
 async fn sample<T>(publisher: &Publisher, pid: i32, work: impl Future<Output = T>) -> Result<(Samples, T), Failure> {
-    let (mut samples, pauses) = (Samples::default(), PauseMeter::start());
+    let mut samples = Samples::default();
+    let pauses = PauseMeter::start();
     let steal_meter = StealMeter::start();
     let publish = async {
         loop {

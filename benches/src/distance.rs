@@ -28,7 +28,8 @@ async fn forward(mut client: TcpStream, port: u16, latency: Duration) -> io::Res
     sleep(latency).await;
     let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
     [&client, &server].into_iter().try_for_each(|stream| stream.set_nodelay(true))?;
-    let ((mut requests, mut to_client), (answers, mut to_server)) = (client.split(), server.split());
+    let (mut requests, mut to_client) = client.split();
+    let (answers, mut to_server) = server.split();
     let (delayed, mut due) = mpsc::channel(CHUNKS_MAX);
     let receive = async {
         let mut chunk = vec![0; CHUNK_BYTES];

@@ -276,8 +276,11 @@ impl Event {
     }
 
     fn line(&self) -> String {
-        let (kind, node, concerned) = (self.kind.name(), self.node, self.gaps.len());
-        let (median, max) = (median(&self.gaps), largest(&self.gaps));
+        let kind = self.kind.name();
+        let node = self.node;
+        let concerned = self.gaps.len();
+        let median = median(&self.gaps);
+        let max = largest(&self.gaps);
         format!("{kind} of node {node}: gap over {concerned} partitions median {median:.0} ms, max {max:.0} ms")
     }
 

@@ -51,7 +51,8 @@ impl Idle {
         let begun = Instant::now();
         for topic in self.topics() {
             let left = self.partitions - topic * PER_TOPIC;
-            let (partitions, replication_factor) = (Some(left.min(PER_TOPIC)), Some(3));
+            let partitions = Some(left.min(PER_TOPIC));
+            let replication_factor = Some(3);
             client
                 .topics()
                 .create(TopicSpec { partitions, replication_factor, ..TopicSpec::named(name(topic)) })
@@ -106,14 +107,17 @@ impl Idle {
         }
         let begun = Instant::now();
         let first = usages(&pids)?;
-        let (mut before, mut at) = (first.clone(), begun);
+        let mut before = first.clone();
+        let mut at = begun;
         let mut rows = Vec::new();
         for step in 1..=ROWS {
             let until = Duration::from_secs(self.seconds * step / ROWS);
             sleep(until.saturating_sub(begun.elapsed())).await;
-            let (now, after) = (Instant::now(), usages(&pids)?);
+            let now = Instant::now();
+            let after = usages(&pids)?;
             rows.push((begun.elapsed().as_secs(), shares(&before, &after, now - at), after.clone()));
-            (before, at) = (after, now);
+            before = after;
+            at = now;
         }
         let overall = shares(&first, &before, begun.elapsed());
         if self.json {

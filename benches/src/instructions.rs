@@ -45,7 +45,8 @@ impl Instructions {
     /// If Valgrind is missing, the cluster can't be started, or a load fails.
     pub async fn run(&self, quorate: &Path) -> Result<(), Failure> {
         println!("{}\n", build_of(quorate)?);
-        let (loads, temporary) = (loads::selected(&self.only)?, tempfile::tempdir()?);
+        let loads = loads::selected(&self.only)?;
+        let temporary = tempfile::tempdir()?;
         let directory = std::path::absolute(self.out.as_deref().unwrap_or(temporary.path()))?;
         fs::create_dir_all(&directory)?;
         let out = format!("--callgrind-out-file={}/%p", directory.display());
@@ -87,7 +88,8 @@ impl Counters<'_> {
         self.tell(&["zero"])?;
         let began = Instant::now();
         let outcome = work.await?;
-        let (time, mut total) = (began.elapsed(), 0.0);
+        let time = began.elapsed();
+        let mut total = 0.0;
         self.tell(&["dump"])?;
         for (node, pid) in (1..).zip(&self.pids) {
             // Callgrind adds the number of the dump to the file's name.

@@ -129,21 +129,24 @@ impl Kafka {
 
     /// Creates a topic, fills it, reads it and deletes it.
     async fn turn(&self, side: &Side, topic: &str, batch_size: u32, records: u32) -> Result<Turn, Failure> {
-        let (tools, total) = (Tools { home: &self.kafka_home, servers: &side.servers }, 2 * records);
+        let tools = Tools { home: &self.kafka_home, servers: &side.servers };
+        let total = 2 * records;
         let create = format!("--create --topic {topic} --partitions {} --replication-factor 3", self.partitions);
         let fsync = if side.has_fsync_option { "--config flush.messages=1" } else { "" };
         tools.run("TopicCommand", &format!("{create} {fsync}")).await?;
 
         let measure = async |class: &str, options: String, rate: &dyn Fn(&str) -> Option<f64>| {
             // The meter writes out the page cache, so that no run pays for the writes of the one before.
-            let (meter, before) = (Meter::start(&std::env::temp_dir())?, side.processor_time()?);
+            let meter = Meter::start(&std::env::temp_dir())?;
+            let before = side.processor_time()?;
             let report = tools.run(class, &format!("--topic {topic} --num-records {total} {options}")).await?;
             meter.stop()?;
             let server_us = side.processor_time()?.saturating_sub(before).as_secs_f64() * 1e6 / f64::from(total);
             let incomplete = || Failure::new(format!("{class} missed records on {}:\n{report}", side.name));
             Ok::<_, Failure>(Sample { per_second: rate(&report).ok_or_else(incomplete)?, server_us })
         };
-        let (size, settings) = (self.size, self.producer.join(" "));
+        let size = self.size;
+        let settings = self.producer.join(" ");
         let produce = format!(
             "--warmup-records {records} --record-size {size} --throughput -1 \
              --command-property acks=all batch.size={batch_size} {settings}"

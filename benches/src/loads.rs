@@ -146,9 +146,11 @@ impl Load {
     /// If a client fails, or handles no message.
     pub fn run(&self, cluster: &Cluster, seconds: f64) -> Result<Outcome, Failure> {
         let messages = self.messages(seconds);
-        let (count, duration) = (messages.to_string(), format!("{:.0}ms", seconds * 1e3));
+        let count = messages.to_string();
+        let duration = format!("{:.0}ms", seconds * 1e3);
         let bench = |more: &[&str]| self.bench(cluster, &[&self.arguments(), more].concat());
-        let (stored, rounds) = (messages.min(STORED_MAX), messages.div_ceil(STORED_MAX));
+        let stored = messages.min(STORED_MAX);
+        let rounds = messages.div_ceil(STORED_MAX);
         let done = |messages: u32| Outcome { messages: messages.into(), report: Value::Null };
         let url = |path: String| format!("http://{}/v1/{path}", cluster.servers()[0]);
         match self.driver {

@@ -77,7 +77,9 @@ impl Meter {
     /// # Errors
     /// If the counters can't be read.
     pub fn stop(self) -> Result<Cost, Failure> {
-        let (before, after, elapsed) = (self.before, Counters::read(&self.device)?, self.started.elapsed());
+        let before = self.before;
+        let after = Counters::read(&self.device)?;
+        let elapsed = self.started.elapsed();
         let steal = self.steal.percent();
         sync(&self.directory)?;
         Ok(Cost {
@@ -137,7 +139,9 @@ pub fn describe(directory: &Path) -> Result<String, Failure> {
 }
 
 fn synced_append_seconds(directory: &Path, bytes: usize) -> Result<f64, Failure> {
-    let (mut file, mut block, mut seconds) = (tempfile::tempfile_in(directory)?, vec![0; bytes], Vec::new());
+    let mut file = tempfile::tempfile_in(directory)?;
+    let mut block = vec![0; bytes];
+    let mut seconds = Vec::new();
     fastrand::fill(&mut block);
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(1) && seconds.len() < 256 {

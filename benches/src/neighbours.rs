@@ -32,7 +32,8 @@ impl Neighbours {
     /// If the cluster can't be started, or a benchmark fails.
     pub async fn run(&self, quorate: &Path) -> Result<(), Failure> {
         println!("{}. {}\n", build_of(quorate)?, machine::describe(&std::env::temp_dir())?);
-        let (cluster, keys) = (Cluster::start_with(quorate, 3, &["--secure"])?, tempfile::tempdir()?);
+        let cluster = Cluster::start_with(quorate, 3, &["--secure"])?;
+        let keys = tempfile::tempdir()?;
         let key = |caller: &str| keys.path().join(caller).display().to_string();
         for caller in ["small", "greedy"] {
             cluster.quorate(&["topic", "create", caller, "--partitions", "3"])?;

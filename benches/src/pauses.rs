@@ -27,7 +27,8 @@ impl PauseMeter {
         let thread = thread::spawn(move || {
             let thread = nix::unistd::gettid().to_string();
             _ = Command::new("chrt").args(["--fifo", "--pid", "50", &thread]).stderr(Stdio::null()).status();
-            let (began, mut paused) = (Instant::now(), Duration::ZERO);
+            let began = Instant::now();
+            let mut paused = Duration::ZERO;
             let mut last = began;
             while stopped.recv_timeout(SLEEP) == Err(RecvTimeoutError::Timeout) {
                 let now = Instant::now();

@@ -68,7 +68,8 @@ where
     Y::CoordDescType: Ranged<ValueType = f64> + ValueFormatter<f64>,
 {
     let values = || panel.series.iter().flat_map(|series| &series.points).map(|(x, _)| *x);
-    let (first, last) = (values().min().unwrap_or(1), values().max().unwrap_or(1));
+    let first = values().min().unwrap_or(1);
+    let last = values().max().unwrap_or(1);
     let x_range = (number(first) * 0.8..number(last) * 1.25).log_scale();
     let mut chart = ChartBuilder::on(area)
         .margin(12)

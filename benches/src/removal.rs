@@ -61,7 +61,8 @@ impl Removal {
     /// If a cluster can't be started, or a load fails.
     pub async fn run(&self, quorate: &Path) -> Result<(), Failure> {
         println!("{}\n", build_of(quorate)?);
-        let (mut rows, mut control) = (Vec::new(), None);
+        let mut rows = Vec::new();
+        let mut control = None;
         for run in &self.only {
             let Sample { windows, paused, processor_time, peak_kib } = self.measure(quorate, *run)?;
             let p50_ms = Vec::from_iter(windows.iter().map(|window| window.p50_ms));
@@ -121,8 +122,11 @@ impl Removal {
 
         // Otherwise the kernel writes out the pages of a build or an earlier run in the middle of this one.
         nix::unistd::sync();
-        let (pids, before, pauses) = (cluster.pids()?, cluster.processor_time()?, PauseMeter::start());
-        let (began, mut peak_kib) = (Instant::now(), 0);
+        let pids = cluster.pids()?;
+        let before = cluster.processor_time()?;
+        let pauses = PauseMeter::start();
+        let began = Instant::now();
+        let mut peak_kib = 0;
         let windows = thread::scope(|scope| {
             let large = scope.spawn(|| steady("large", 10_000, self.windows * WINDOW));
             let mut windows = Vec::new();
@@ -140,7 +144,8 @@ impl Removal {
             joined(large)?;
             windows.into_iter().map(joined).collect::<Result<_, _>>()
         })?;
-        let (paused, processor_time) = (pauses.stop(), cluster.processor_time()?.saturating_sub(before));
+        let paused = pauses.stop();
+        let processor_time = cluster.processor_time()?.saturating_sub(before);
         Ok(Sample { windows, paused, processor_time, peak_kib })
     }
 }

@@ -63,8 +63,8 @@ fn apply(machine: &mut MetaMachine, command: MetaCommand) -> Result<(), Failure>
 }
 
 fn register(node: u32) -> MetaCommand {
-    let (client_address, peer_address) =
-        (format!("quorate-{node}.example:7400"), format!("quorate-{node}.example:7401"));
+    let client_address = format!("quorate-{node}.example:7400");
+    let peer_address = format!("quorate-{node}.example:7401");
     let zone = format!("zone-{}", node % 3);
     let info = NodeInfo { client_address, peer_address, store_id: node.into(), zone, level: FEATURE_LEVEL };
     MetaCommand::Node(NodeCommand::Register { node: NodeId::new(node.into()), info })
@@ -86,7 +86,8 @@ impl Model {
 
     /// Plans, and carries out the first moves. Returns the time of planning.
     fn round(&mut self, sizes: &Sizes) -> Result<Duration, Failure> {
-        let (mut planning, absent) = (Duration::ZERO, UnreachableNodes::default());
+        let mut planning = Duration::ZERO;
+        let absent = UnreachableNodes::default();
         let steps =
             timed(&mut planning, || self.sent.plan_with_sizes(&absent, sizes, BalanceTolerance::Rough, STEPS_PLANNED));
         for step in steps.into_iter().take(MOVES_AT_ONCE) {
@@ -134,7 +135,8 @@ impl Scale {
         let groups = model.sent.groups().map(|state| (state.group, 3 << 30)).collect();
         let sizes = Sizes { groups, ..Sizes::default() };
         // The successor is in the zone of the node that it replaces.
-        let (old, new) = (NodeId::new(self.nodes.into()), self.nodes + 3);
+        let old = NodeId::new(self.nodes.into());
+        let new = self.nodes + 3;
         let replicas = model.sent.replicas_on(old).count();
         model.change(register(new))?;
         let adding = model.round(&sizes)?;

@@ -54,13 +54,18 @@ impl Steady {
     }
 
     fn measure(&self, cluster: &Cluster, rate: u32) -> Result<Vec<String>, Failure> {
-        let (rate, duration) = (rate.to_string(), format!("{}s", self.seconds));
+        let rate = rate.to_string();
+        let duration = format!("{}s", self.seconds);
         let load = ["--rate", &rate, "--in-flight", "4096", "--duration", &duration, "--payload", "random"];
-        let (before, pauses, begun) = (usages(cluster)?, PauseMeter::start(), Instant::now());
+        let before = usages(cluster)?;
+        let pauses = PauseMeter::start();
+        let begun = Instant::now();
         let steal_meter = StealMeter::start();
         let reports = cluster.quorate(&[&["bench", "pub", "--topic", TOPIC, "-o", "json"], &load[..]].concat())?;
         let steal = steal_meter.percent();
-        let (paused, after, elapsed) = (pauses.stop(), usages(cluster)?, begun.elapsed());
+        let paused = pauses.stop();
+        let after = usages(cluster)?;
+        let elapsed = begun.elapsed();
         let report = reports.last().cloned().unwrap_or_default();
         let cpu: Duration = before.iter().zip(&after).map(|(before, after)| after.cpu - before.cpu).sum();
         let share = cpu.div_duration_f64(elapsed) / after.len() as f64;

@@ -41,7 +41,8 @@ impl Streams {
         let mut keys: Vec<String> = (0..self.streams).map(|number| format!("account-{number}")).collect();
         fill(&client, &mut keys).await?;
 
-        let (streams, plain) = (client.streams("keyed"), client.publisher("plain").build().await?);
+        let streams = client.streams("keyed");
+        let plain = client.publisher("plain").build().await?;
         let [mut loads, mut appends, mut publishes] = [const { Vec::new() }; 3];
         let mut versions = Vec::new();
         let steal_meter = StealMeter::start();
@@ -75,7 +76,8 @@ impl Streams {
 
 /// Publishes one event per stream in each round, so that a stream's events are far apart in the log. Shuffles `keys`.
 async fn fill(client: &Client, keys: &mut [String]) -> Result<(), Failure> {
-    let (publisher, begun) = (client.publisher("keyed").build().await?, Instant::now());
+    let publisher = client.publisher("keyed").build().await?;
+    let begun = Instant::now();
     for _ in 0..LENGTH {
         for keys in keys.chunks(IN_FLIGHT) {
             for outcome in publisher.publish_all(keys.iter().map(|key| event(key))).await {
@@ -90,7 +92,8 @@ async fn fill(client: &Client, keys: &mut [String]) -> Result<(), Failure> {
 
 /// About 100 bytes of JSON.
 fn event(key: &str) -> Message {
-    let (cents, reference) = (fastrand::u32(..100_000), fastrand::u128(..));
+    let cents = fastrand::u32(..100_000);
+    let reference = fastrand::u128(..);
     Message::new(format!(r#"{{"type":"deposited","currency":"EUR","cents":{cents},"reference":"{reference:032x}"}}"#))
         .ordering_key(key)
 }

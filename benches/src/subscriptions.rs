@@ -56,10 +56,12 @@ impl Subscriptions {
 
 /// The processor time and the MiB of all nodes together.
 fn usage(cluster: &Cluster) -> Result<(Duration, u64), Failure> {
-    let (mut cpu, mut kib) = (Duration::ZERO, 0);
+    let mut cpu = Duration::ZERO;
+    let mut kib = 0;
     for node in cluster.nodes() {
         let usage = Usage::of(cluster.pid(node.id)?.ok_or_else(|| Failure::new("a node has ended"))?)?;
-        (cpu, kib) = (cpu + usage.cpu, kib + usage.resident_kib);
+        cpu = cpu + usage.cpu;
+        kib = kib + usage.resident_kib;
     }
     Ok((cpu, kib >> 10))
 }
@@ -73,7 +75,8 @@ async fn create_topic(cluster: &Cluster, partitions: u32) -> Result<Client, Fail
 
 /// Creates a subscription for the messages whose attribute `to` has this value, and returns its name.
 async fn subscribe(client: &Client, number: u32, to: u32, start: Start) -> Result<String, Failure> {
-    let (name, filter) = (format!("service-{number}"), format!("attributes.to == '{to}'"));
+    let name = format!("service-{number}");
+    let filter = format!("attributes.to == '{to}'");
     let spec = SubscriptionSpec { filter, start: Some(start), ..SubscriptionSpec::named(&name, TOPIC) };
     client.subscriptions().create(spec).await?;
     Ok(name)
@@ -86,8 +89,11 @@ fn message(to: u32, data: String) -> Message {
 /// Each message matches one of the subscriptions, all of which have a subscriber.
 async fn filters(cluster: &Cluster) -> Result<(), Failure> {
     let client = create_topic(cluster, 1).await?;
-    let (publisher, (acknowledged, mut acks)) = (client.publisher(TOPIC).build().await?, mpsc::unbounded_channel());
-    let (mut subscribers, mut rows, mut receiving) = (JoinSet::new(), Vec::new(), client.clone());
+    let publisher = client.publisher(TOPIC).build().await?;
+    let (acknowledged, mut acks) = mpsc::unbounded_channel();
+    let mut subscribers = JoinSet::new();
+    let mut rows = Vec::new();
+    let mut receiving = client.clone();
     for (before, count) in [(0, 1), (1, 10), (10, 100), (100, 1_000)] {
         for number in before..count {
             // One connection carries a limited number of streams.
@@ -95,7 +101,8 @@ async fn filters(cluster: &Cluster) -> Result<(), Failure> {
                 receiving = cluster.client()?;
             }
             let name = subscribe(&client, number, number, Start::Latest).await?;
-            let (mut subscriber, acknowledged) = (receiving.subscriber(name).build().await?, acknowledged.clone());
+            let mut subscriber = receiving.subscriber(name).build().await?;
+            let acknowledged = acknowledged.clone();
             subscribers.spawn(async move {
                 while let Some(delivery) = subscriber.next().await {
                     let _ = acknowledged.send(async { delivery?.ack().await }.await);
@@ -103,7 +110,8 @@ async fn filters(cluster: &Cluster) -> Result<(), Failure> {
             });
         }
         sleep(Duration::from_secs(2)).await;
-        let (mut pace, (begun, _)) = (interval(PAUSE), usage(cluster)?);
+        let mut pace = interval(PAUSE);
+        let (begun, _) = usage(cluster)?;
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for number in 0..MESSAGES {
             pace.tick().await;
@@ -150,7 +158,8 @@ async fn pairs(cluster: &Cluster) -> Result<(), Failure> {
 /// Producers publish one message to each partition, and end. The node restarts, so that its buffers are empty.
 async fn producers(cluster: &Cluster) -> Result<(), Failure> {
     const PARTITIONS: u32 = 6;
-    let (client, mut rows) = (create_topic(cluster, PARTITIONS).await?, Vec::new());
+    let client = create_topic(cluster, PARTITIONS).await?;
+    let mut rows = Vec::new();
     let job = async |_| {
         let publisher = client.publisher(TOPIC).build().await?;
         let outcomes = publisher.publish_all((0..PARTITIONS).map(|index| Message::new("").partition(index))).await;

@@ -133,7 +133,8 @@ impl Sweep {
     fn report(&self, dimension: Dimension, points: &[Point]) -> Result<(), Failure> {
         let path = |ending: &str| self.out.join(format!("{}.{ending}", dimension.file()));
         let written = |path: &Path, error: &dyn std::fmt::Display| Failure::new(format!("{}: {error}", path.display()));
-        let (table, plot) = (path("csv"), path("svg"));
+        let table = path("csv");
+        let plot = path("svg");
         fs::write(&table, csv(points)).map_err(|error| written(&table, &error))?;
         draw(&plot, dimension.title(), dimension.axis(), &panels(points)).map_err(|error| written(&plot, &error))?;
         let mut header = vec![dimension.axis(), "messages/s", "MB/s", "ack p50 ms", "ack p99 ms"];

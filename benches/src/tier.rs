@@ -50,7 +50,8 @@ impl Tier {
     pub async fn run(&self, quorate: &Path) -> Result<(), Failure> {
         println!("{}; {} MiB, {} ms to the bucket\n", build_of(quorate)?, self.mib, self.latency_ms);
         let running = self.start(quorate).await?;
-        let (topics, mib) = (running.client.topics(), self.mib);
+        let topics = running.client.topics();
+        let mib = self.mib;
         topics.create(TopicSpec::named(TOPIC)).await?;
         let mut rows = vec![running.measure("publish", mib, running.publish(mib)).await?];
         rows.push(running.measure("read, local", mib, running.read(mib, 1)).await?);
@@ -82,8 +83,10 @@ impl Tier {
     }
 
     async fn start<'a>(&self, quorate: &'a Path) -> Result<Running<'a>, Failure> {
-        let (mut processes, [minio_port, ports @ ..]) = (Processes::new()?, free_ports::<7>()?);
-        let (address, home) = (|port: u16| format!("127.0.0.1:{port}"), processes.directory().to_owned());
+        let mut processes = Processes::new()?;
+        let [minio_port, ports @ ..] = free_ports::<7>()?;
+        let address = |port: u16| format!("127.0.0.1:{port}");
+        let home = processes.directory().to_owned();
         std::fs::create_dir_all(home.join("objects/history"))?;
         let mut minio = Command::new(&self.minio);
         minio
@@ -155,11 +158,15 @@ impl Running<'_> {
         work: impl Future<Output = Result<(), Failure>>,
     ) -> Result<Vec<String>, Failure> {
         let pid = self.pids[self.leader().await?];
-        let (began, before, mut peak_kib, mut work) = (Instant::now(), Usage::of(pid)?, 0, std::pin::pin!(work));
+        let began = Instant::now();
+        let before = Usage::of(pid)?;
+        let mut peak_kib = 0;
+        let mut work = std::pin::pin!(work);
         while tokio::time::timeout(Duration::from_millis(50), &mut work).await.ok().transpose()?.is_none() {
             peak_kib = Usage::of(pid)?.resident_kib.max(peak_kib);
         }
-        let (rate, cpu) = (mib as f64 / began.elapsed().as_secs_f64(), Usage::of(pid)?.cpu.saturating_sub(before.cpu));
+        let rate = mib as f64 / began.elapsed().as_secs_f64();
+        let cpu = Usage::of(pid)?.cpu.saturating_sub(before.cpu);
         let cpu_ms = 1_000.0 * cpu.as_secs_f64() / mib as f64;
         Ok(vec![name.to_owned(), format!("{rate:.0}"), format!("{cpu_ms:.1}"), (peak_kib >> 10).to_string()])
     }
@@ -201,7 +208,8 @@ impl Running<'_> {
             bytes.ok_or_else(|| Failure::new("the kernel doesn't count written bytes"))
         };
         loop {
-            let (began, before) = (Instant::now(), written()?);
+            let began = Instant::now();
+            let before = written()?;
             match self.command(&format!("partition move {TOPIC} 0 --from {node} --to {node}")).await {
                 Err(refusal) if refusal.to_string().contains("still verifying") => {}
                 moved => {

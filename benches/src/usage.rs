@@ -26,7 +26,8 @@ impl Usage {
             let path = format!("/proc/{pid}/{file}");
             fs::read_to_string(&path).map_err(|error| Failure::new(format!("{path}: {error}")))
         };
-        let (stat, status) = (read("stat")?, read("status")?);
+        let stat = read("stat")?;
+        let status = read("status")?;
         parse(&stat, &status).ok_or_else(|| Failure::new(format!("/proc/{pid} has an unknown form")))
     }
 }
@@ -36,7 +37,8 @@ fn parse(stat: &str, status: &str) -> Option<Usage> {
     let (_, after_name) = stat.rsplit_once(')')?;
     // User and system time are the 14th and 15th field; the one after the name is the third.
     let mut fields = after_name.split_whitespace().skip(11);
-    let (user, system): (u64, u64) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+    let user: u64 = fields.next()?.parse().ok()?;
+    let system: u64 = fields.next()?.parse().ok()?;
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let resident_kib = resident.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(Usage { cpu: Duration::from_millis((user + system) * 1000 / TICKS_PER_SECOND), resident_kib })

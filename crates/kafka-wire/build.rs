@@ -78,7 +78,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut apis = Vec::new();
     for &(name, first, last) in OFFERED {
         let load = |side: &str| Message::load(&format!("messages/{name}{side}.json"));
-        let (request, response) = (load("Request")?, load("Response")?);
+        let request = load("Request")?;
+        let response = load("Response")?;
         apis.push(generate::Api { name, offered: Versions { first, last }, request, response });
     }
     let directory = PathBuf::from(env::var("OUT_DIR")?);

@@ -121,7 +121,8 @@ fn per_second(history: &History) -> Vec<(f64, f64)> {
     for event in history.events.iter().filter(is_acknowledged) {
         *counts.entry(event.at_ms / 1_000).or_default() += 1;
     }
-    let (first, last) = (counts.keys().next().copied(), counts.keys().next_back().copied());
+    let first = counts.keys().next().copied();
+    let last = counts.keys().next_back().copied();
     let seconds = first.unwrap_or(0)..last.unwrap_or(0);
     let point = |second| (second as f64 + 0.5, counts.get(&second).copied().unwrap_or(0) as f64);
     seconds.map(point).collect()

@@ -93,9 +93,11 @@ impl Kafka {
         }
         let lane = |partition: i32| -> Publish {
             let log = usize::try_from(partition).unwrap_or(0);
-            let (producer, topic) = (producers[log % producers.len()].clone(), Arc::clone(&topic));
+            let producer = producers[log % producers.len()].clone();
+            let topic = Arc::clone(&topic);
             Arc::new(move |payload| {
-                let (producer, topic) = (producer.clone(), Arc::clone(&topic));
+                let producer = producer.clone();
+                let topic = Arc::clone(&topic);
                 let publish = async move {
                     let record: FutureRecord<'_, (), [u8]> =
                         FutureRecord::to(&topic).partition(partition).payload(&payload[..]);
@@ -112,7 +114,9 @@ impl Kafka {
 /// A lane of messages with random keys.
 fn keyed(producer: FutureProducer, topic: Arc<str>) -> Publish {
     Arc::new(move |payload| {
-        let (producer, topic, key) = (producer.clone(), Arc::clone(&topic), random_key());
+        let producer = producer.clone();
+        let topic = Arc::clone(&topic);
+        let key = random_key();
         Box::pin(async move {
             let delivered =
                 producer.send(FutureRecord::to(&topic).key(&key).payload(&payload[..]), QUEUE_TIMEOUT).await;

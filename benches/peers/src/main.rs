@@ -124,7 +124,9 @@ enum Running {
 async fn main() -> ExitCode {
     let mut arguments = Arguments::parse();
     if arguments.quick {
-        (arguments.rounds, arguments.duration, arguments.warm_up) = (1, 3, 2);
+        arguments.rounds = 1;
+        arguments.duration = 3;
+        arguments.warm_up = 2;
     }
     match stoppable(arguments.run()).await {
         Ok(()) => ExitCode::SUCCESS,
@@ -195,7 +197,8 @@ impl Arguments {
             return Ok(());
         }
         let running = self.start(peer).await?;
-        let (pids, mut warm_up_operations) = (running.pids()?, peer.warm_up_operations());
+        let pids = running.pids()?;
+        let mut warm_up_operations = peer.warm_up_operations();
         for (number, workload) in workloads.iter().enumerate().filter(|(_, workload)| peer.does(workload)) {
             let name = format!("bench-{round}-{number}");
             let lanes = running.lanes(peer, &name, workload).await?;

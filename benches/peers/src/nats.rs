@@ -86,7 +86,8 @@ impl Nats {
                 return fast_batch::lane(context.client(), subject, workload.in_flight);
             }
             Arc::new(move |payload| {
-                let (context, subject) = (context.clone(), subject.clone());
+                let context = context.clone();
+                let subject = subject.clone();
                 let publish = async move {
                     let sent = context.publish(subject, payload).await.map_err(|error| error.to_string())?;
                     sent.await.map(|_| ()).map_err(|error| error.to_string())
@@ -103,7 +104,9 @@ impl Nats {
         let connect = async |node: usize| {
             async_nats::connect(&self.servers[node % self.servers.len()]).await.map_err(|error| failed(&error))
         };
-        let (client, replier, subject) = (connect(0).await?, connect(1).await?, name.to_owned());
+        let client = connect(0).await?;
+        let replier = connect(1).await?;
+        let subject = name.to_owned();
         let mut requests =
             replier.queue_subscribe(subject.clone(), subject.clone()).await.map_err(|error| failed(&error))?;
         let mut replying = JoinSet::new();
@@ -119,7 +122,9 @@ impl Nats {
             sleep(Duration::from_millis(10)).await;
         }
         Ok(Arc::new(move |payload| {
-            let (client, subject, _kept) = (client.clone(), subject.clone(), &replying);
+            let client = client.clone();
+            let subject = subject.clone();
+            let _kept = &replying;
             Box::pin(async move { client.request(subject, payload).await.map(drop).map_err(|error| error.to_string()) })
         }))
     }
@@ -147,7 +152,8 @@ impl Nats {
             let followed = followed.clone();
             // Exempt from cooperative scheduling, like the lanes that publish.
             subscribers.spawn(unconstrained(messages.for_each_concurrent(None, move |message| {
-                let (taken_at, followed) = (Instant::now(), followed.clone());
+                let taken_at = Instant::now();
+                let followed = followed.clone();
                 async move {
                     let Ok(message) = message else { return };
                     if message.double_ack().await.is_ok() {

@@ -78,27 +78,32 @@ impl Quorate {
 
     /// A lane of requests, with a replier that ends with the lane.
     pub(crate) async fn requests(&self, name: &str) -> Result<Publish, Failure> {
-        let (servers, name) = (self.cluster.servers(), name.to_owned());
-        let (client, replier) =
-            (Client::connect(&servers[0])?, Client::connect(&servers[1])?.replier(&name).concurrency(1_000));
-        let (mut replying, running) = (JoinSet::new(), replier.clone());
+        let servers = self.cluster.servers();
+        let name = name.to_owned();
+        let client = Client::connect(&servers[0])?;
+        let replier = Client::connect(&servers[1])?.replier(&name).concurrency(1_000);
+        let mut replying = JoinSet::new();
+        let running = replier.clone();
         replying.spawn(async move { running.run(|request: Request| async { Ok::<_, String>(request.data) }).await });
         replier.ready().await;
         Ok(Arc::new(move |payload| {
-            let (request, _kept) = (client.request(&name, payload), &replying);
+            let request = client.request(&name, payload);
+            let _kept = &replying;
             Box::pin(async move { request.await.map(drop).map_err(|error| error.reason().to_owned()) })
         }))
     }
 
     /// Measures a new route until all messages of a topic are in another.
     pub(crate) async fn route(&self, name: &str, workload: &Workload) -> Result<Measured, Failure> {
-        let (client, copy) = (self.cluster.client()?, format!("{name}-copy"));
+        let client = self.cluster.client()?;
+        let copy = format!("{name}-copy");
         self.create(&copy, workload).await?;
         let count = async |topic: &str| {
             let partitions = client.topics().get(topic).await?.partition_status;
             Ok::<u64, Failure>(partitions.iter().map(|partition| partition.end_offset).sum())
         };
-        let (messages, begun) = (count(name).await?, Instant::now());
+        let messages = count(name).await?;
+        let begun = Instant::now();
         client.routes().create(Route::new(name, name, [&copy]), Some(Start::Earliest)).await?;
         while count(&copy).await? < messages {
             if begun.elapsed() > 100 * workload.duration {
@@ -125,7 +130,8 @@ impl Quorate {
             let followed = followed.clone();
             // Exempt from cooperative scheduling, like the lanes that publish.
             subscribers.spawn(unconstrained(deliveries.for_each_concurrent(None, move |delivery| {
-                let (taken_at, followed) = (Instant::now(), followed.clone());
+                let taken_at = Instant::now();
+                let followed = followed.clone();
                 async move {
                     let Ok(delivery) = delivery else { return };
                     let data = delivery.message.data.clone();
@@ -157,7 +163,8 @@ fn http_calls(server: &str, topic: &str) -> Result<Publish, Failure> {
     let client = hyper_util::client::legacy::Client::builder(TokioExecutor::new()).build(connector);
     Ok(Arc::new(move |payload| {
         let mut request = hyper::Request::new(Full::new(payload));
-        (*request.method_mut(), *request.uri_mut()) = (hyper::Method::POST, uri.clone());
+        *request.method_mut() = hyper::Method::POST;
+        *request.uri_mut() = uri.clone();
         let response = client.request(request);
         Box::pin(async move {
             let (head, body) = response.await.map_err(|error| error.to_string())?.into_parts();
@@ -170,7 +177,8 @@ fn http_calls(server: &str, topic: &str) -> Result<Publish, Failure> {
 /// A lane of messages with random keys.
 fn keyed(publisher: Publisher) -> Publish {
     Arc::new(move |payload| {
-        let (publisher, message) = (publisher.clone(), Message::new(payload).ordering_key(random_key()));
+        let publisher = publisher.clone();
+        let message = Message::new(payload).ordering_key(random_key());
         Box::pin(async move { publisher.publish(message).await.map(drop).map_err(|error| error.reason().to_owned()) })
     })
 }

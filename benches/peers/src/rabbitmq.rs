@@ -56,7 +56,8 @@ impl RabbitMq {
     pub(crate) async fn start(script: &str) -> Result<RabbitMq, Failure> {
         let mut processes = Processes::new()?;
         let ports: [u16; 7] = free_ports()?;
-        let (epmd, ports) = (ports[6], &ports[..6]);
+        let epmd = ports[6];
+        let ports = &ports[..6];
         let (client_ports, peer_ports) = ports.split_at(3);
         // Runs our own epmd in the foreground. The one that Erlang starts would outlive the benchmark.
         let mut names = Command::new("epmd");
@@ -114,7 +115,9 @@ impl RabbitMq {
             let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
             channel.queue_declare(queue.as_str().into(), options, arguments).await.map_err(failed)?;
             let lane: Publish = Arc::new(move |payload| {
-                let (channel, queue, connection) = (channel.clone(), queue.clone(), Arc::clone(&connection));
+                let channel = channel.clone();
+                let queue = queue.clone();
+                let connection = Arc::clone(&connection);
                 let publish = async move {
                     // The connection lives as long as something is published over it.
                     let _connection = connection;

@@ -28,9 +28,11 @@ enum Rounds {
 /// Formats a progress line.
 pub(crate) fn line(peer: Peer, round: u32, workload: &Workload, measured: &Measured) -> String {
     let Measured { per_second, p50_ms, p99_ms, errors, .. } = measured;
-    let (name, title) = (peer.name(), workload.title);
+    let name = peer.name();
+    let title = workload.title;
     let errors = if errors.is_empty() { String::new() } else { format!(", errors {errors:?}") };
-    let (cpu_us, warm_up) = (measured.server_cpu_us_each(), measured.warm_up.as_secs());
+    let cpu_us = measured.server_cpu_us_each();
+    let warm_up = measured.warm_up.as_secs();
     let steady = if measured.is_steady { "steady" } else { "not known to be steady" };
     format!(
         "round {round}, {name}, {title}: {per_second:.0}/s, {cpu_us:.1} µs of server processor time each, \
@@ -108,7 +110,8 @@ impl Results {
             Some(median(&all(of))).filter(|ms| *ms > 0.0).map_or_else(|| "–".to_owned(), |ms| format!("{ms:.2}"))
         };
         let errors: u64 = measured.iter().flat_map(|one| one.errors.values()).sum();
-        let (cpu, disk) = (median(&all(|one| one.cost.cpu_busy)), median(&all(|one| one.cost.disk_busy)));
+        let cpu = median(&all(|one| one.cost.cpu_busy));
+        let disk = median(&all(|one| one.cost.disk_busy));
         // A route's cost isn't measured.
         let cost = |text: String| if cpu > 0.0 { text } else { "–".to_owned() };
         Some(with(

@@ -135,8 +135,11 @@ impl Workload {
         warm_up_operations: u64,
         pids: &[i32],
     ) -> Result<Measured, Failure> {
-        let (text, begin) = (self.payload.text(TEXT_BYTES), Instant::now());
-        let (mut rates, mut operations, mut is_steady) = (Vec::new(), 0, false);
+        let text = self.payload.text(TEXT_BYTES);
+        let begin = Instant::now();
+        let mut rates = Vec::new();
+        let mut operations = 0;
+        let mut is_steady = false;
         while !is_steady && begin.elapsed() < self.warm_up_max {
             let step = Self { duration: warm_up::STEP, ..self }.drive(lanes, followed, &text).await?;
             rates.push(step.per_second);
@@ -146,7 +149,8 @@ impl Workload {
         let warm_up = begin.elapsed();
         // A helper process of the broker may have ended.
         let server_cpu = || pids.iter().filter_map(|pid| Usage::of(*pid).ok()).map(|it| it.cpu).sum::<Duration>();
-        let (meter, before) = (Meter::start(&std::env::temp_dir())?, server_cpu());
+        let meter = Meter::start(&std::env::temp_dir())?;
+        let before = server_cpu();
         let measured = self.drive(lanes, followed, &text).await?;
         let server_cpu = server_cpu().saturating_sub(before);
         Ok(Measured { warm_up, is_steady, server_cpu, cost: meter.stop()?, ..measured })
@@ -167,7 +171,9 @@ impl Workload {
                 until,
             )));
         }
-        let (mut latency, mut errors, mut operations) = (histogram()?, BTreeMap::new(), 0);
+        let mut latency = histogram()?;
+        let mut errors = BTreeMap::new();
+        let mut operations = 0;
         while let Some(ended) = running.join_next().await {
             let ended = ended.map_err(|error| Failure::new(error.to_string()))??;
             operations += ended.operations;
@@ -193,7 +199,8 @@ async fn lane(
     let mut lane = Lane { operations: 0, latency: histogram()?, errors: BTreeMap::new() };
     let mut pending = FuturesUnordered::new();
     let send = || {
-        let (payload, sent) = (cut(&text, message_bytes), Instant::now());
+        let payload = cut(&text, message_bytes);
+        let sent = Instant::now();
         let (payload, taken) = match &followed {
             Some(followed) => {
                 let (payload, taken) = followed.send(&payload);

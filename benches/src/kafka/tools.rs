@@ -36,7 +36,8 @@ pub(super) fn produced_per_second(report: &str, records: u32) -> Option<f64> {
 /// read: the tools succeed after a timeout.
 pub(super) fn consumed_per_second(report: &str, records: u32, rate: &str) -> Option<f64> {
     let mut lines = report.lines().skip_while(|line| !line.starts_with("start.time"));
-    let (names, values) = (lines.next()?, lines.next()?);
+    let names = lines.next()?;
+    let values = lines.next()?;
     let field = |name: &str| names.split(", ").zip(values.split(", ")).find(|it| it.0 == name)?.1.parse::<f64>().ok();
     (field("data.consumed.in.nMsg")? >= f64::from(records)).then(|| field(rate))?
 }

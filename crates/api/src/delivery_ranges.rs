@@ -60,7 +60,8 @@ impl Ranges {
         {
             return false;
         }
-        (*last, self.bytes) = (*id, bytes);
+        *last = *id;
+        self.bytes = bytes;
         let Record { timestamp_ms, ordering_key, attributes, data, .. } = std::mem::take(record);
         range.following.push(v1::FollowingMessage {
             data,
@@ -89,8 +90,10 @@ mod tests {
     use super::*;
 
     fn id(lease: u64, offset: u64) -> AckId {
-        let (partition, subscription) = (PartitionId::new(TopicId::new(1), 0), SubscriptionId::new(1));
-        let (lease, position) = (LeaseId(lease), Position::at(Offset::new(offset)));
+        let partition = PartitionId::new(TopicId::new(1), 0);
+        let subscription = SubscriptionId::new(1);
+        let lease = LeaseId(lease);
+        let position = Position::at(Offset::new(offset));
         AckId { partition, subscription, generation: 1, term: 1, lease, position }
     }
 
@@ -120,7 +123,8 @@ mod tests {
     #[test]
     fn a_range_never_exceeds_its_size_limit() {
         let attributes = || (0..100).map(|number| (format!("{number:0200}"), "v".repeat(200)));
-        let (empty, large) = (Record::new(u64::MAX, "", [], ""), Record::new(u64::MAX, "", [], vec![0; 300_000]));
+        let empty = Record::new(u64::MAX, "", [], "");
+        let large = Record::new(u64::MAX, "", [], vec![0; 300_000]);
         for record in [empty, large, Record::new(u64::MAX, "k".repeat(1_000), attributes(), "")] {
             let mut ranges = begun();
             let count = (1..).take_while(|step| ranges.follow(&id(5 + step, 70 + step), &mut record.clone())).count();

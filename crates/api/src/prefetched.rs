@@ -103,8 +103,10 @@ mod tests {
     use super::*;
 
     fn id(number: u64) -> AckId {
-        let (partition, subscription) = (PartitionId::new(TopicId::new(1), 0), SubscriptionId::new(1));
-        let (lease, position) = (LeaseId(number), Position::at(Offset::new(number)));
+        let partition = PartitionId::new(TopicId::new(1), 0);
+        let subscription = SubscriptionId::new(1);
+        let lease = LeaseId(number);
+        let position = Position::at(Offset::new(number));
         AckId { partition, subscription, generation: 1, term: 1, lease, position }
     }
 

@@ -29,7 +29,8 @@ service!(
 );
 
 async fn publish(session: Session, request: v1::PublishRequest) -> Result<v1::PublishResponse, ApiError> {
-    let (v1::PublishRequest { topic, partition, messages }, now_ms) = (request, session.now_ms());
+    let v1::PublishRequest { topic, partition, messages } = request;
+    let now_ms = session.now_ms();
     let messages = Box::new(messages.into_iter().map(move |mut message| {
         let deduplication_id = message.deduplication_id.take();
         Ok(NewMessage { record: convert::record(message, now_ms)?, deduplication_id })

@@ -32,9 +32,11 @@ pub(crate) async fn serve(
     let Some(Wire::Open(open)) = first.and_then(|first| first.request) else {
         return Err(ApiError::invalid(Reason::InvalidArgument, "request", "", "`open` as the first request"));
     };
-    let (prefetches, takes_ranges) = (open.has_store, open.ranges && open.has_store);
+    let prefetches = open.has_store;
+    let takes_ranges = open.ranges && open.has_store;
     let credit = credit(open.credit.unwrap_or_default());
-    let (partitions, partition_errors) = (open.partitions, open.partition_errors);
+    let partitions = open.partitions;
+    let partition_errors = open.partition_errors;
     let options = SubscribeOptions {
         partitions,
         credit,
@@ -108,7 +110,9 @@ impl Stream {
     /// Sends events, the results before the deliveries, and recalls after them. Returns the error that ends the stream,
     /// if there is one.
     async fn send_events(&mut self, events: Vec<ConsumerEvent>) -> Result<Option<ApiError>, Gone> {
-        let (mut deliveries, mut results, mut lost) = (Vec::new(), Vec::new(), Vec::new());
+        let mut deliveries = Vec::new();
+        let mut results = Vec::new();
+        let mut lost = Vec::new();
         let mut recalled = Vec::new();
         let mut recalled_partitions = BTreeSet::new();
         for event in events {
@@ -154,7 +158,8 @@ impl Stream {
         if self.prefetches {
             deliveries.iter().for_each(|delivery| self.prefetched.add(delivery.ack_id));
         }
-        let (topic, memory) = (self.consumer.topic(), DeliveryMemory::of(&deliveries));
+        let topic = self.consumer.topic();
+        let memory = DeliveryMemory::of(&deliveries);
         if self.takes_ranges {
             for response in packed_ranges(delivery_ranges::join(topic, deliveries)) {
                 self.send_holding(Content::DeliveryRanges(response), memory.clone()).await?;
@@ -253,7 +258,8 @@ impl Stream {
     /// Passes acks, nacks or extensions to the consumer. Invalid ids are answered at once.
     async fn settle(&mut self, action: &AckAction, ranges: impl IntoIterator<Item = v1::AckRange>) {
         let settles = action.action() != AckKind::Extend;
-        let (mut deliveries, mut invalid) = (Vec::new(), Vec::new());
+        let mut deliveries = Vec::new();
+        let mut invalid = Vec::new();
         for v1::AckRange { ack_id, following } in ranges {
             match AckId::parse(&ack_id) {
                 Ok(first)

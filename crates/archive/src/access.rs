@@ -55,7 +55,8 @@ pub(crate) async fn restore_mode(target: &Cluster, mode: AccessMode) -> Result<(
 
 /// Lists the changes that add `wanted` to `present`, and describes what conflicts.
 fn plan(wanted: &Access, present: &Access) -> (Vec<AccessChange>, Vec<String>) {
-    let (mut changes, mut left_out) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut left_out = Vec::new();
     let contains = |secrets: &[ApiKey], key: &ApiKey| secrets.iter().any(|other| other.hash == key.hash);
     // Grants belong to a key's name. A secret of one cluster must not gain the other cluster's grants to that name.
     let conflicts = |caller: &Caller| {
@@ -67,7 +68,8 @@ fn plan(wanted: &Access, present: &Access) -> (Vec<AccessChange>, Vec<String>) {
         (ours.iter().any(|key| !contains(theirs, key)) && grants_more(wanted, present))
             || (theirs.iter().any(|key| !contains(ours, key)) && grants_more(present, wanted))
     };
-    let (users, present_users) = (wanted.users(), present.users());
+    let users = wanted.users();
+    let present_users = present.users();
     for (name, secrets) in &wanted.keys {
         let known = present.keys.get(name).map(Vec::as_slice).unwrap_or_default();
         let new: Vec<_> = secrets.iter().filter(|key| !contains(known, key)).collect();

@@ -157,7 +157,8 @@ async fn create_from(source: Cluster, store: &Store, options: Options) -> Result
     let reusable = last.iter().flat_map(Run::files).filter(|file| present.contains_key(*file)).collect();
     let mut writer = Writer { source, store, present: &present, reusable, blobs: None };
     let earlier = |group: &GroupId| last.as_ref()?.partitions.get(group);
-    let (mut partitions, mut attempt) = (BTreeMap::<GroupId, Partition>::new(), 0);
+    let mut partitions = BTreeMap::<GroupId, Partition>::new();
+    let mut attempt = 0;
     let (source_cut, deleted) = loop {
         let mut taken = SourceCut::take(&writer.source, with_access, last.as_ref(), store).await?;
         if taken.exported.has_blob_store == Some(true) {
@@ -256,7 +257,8 @@ pub(crate) fn left_out(run: &Run, flags: &[&str]) -> Vec<&'static str> {
 
 fn open_transactions(cut: &Cut, map: &ClusterMap) -> Vec<OpenTransaction> {
     let open = cut.iter().filter_map(|(group, cut)| {
-        let (offset, id) = (cut.open_transactions.iter().map(|it| it.start_offset).min()?, map.partition(*group)?.0);
+        let offset = cut.open_transactions.iter().map(|it| it.start_offset).min()?;
+        let id = map.partition(*group)?.0;
         Some(OpenTransaction { topic: map.topic_by_id(id.topic)?.name.clone(), partition: id.index, offset })
     });
     open.collect()
@@ -272,7 +274,8 @@ async fn missing_blobs(store: &Store, run: &Run, map: &ClusterMap) -> Result<Vec
                 Content::Lost(why) => (true, why),
                 Content::NotCopied(why) => (false, why),
             };
-            let (topic, partition) = (topic.name.clone(), partition.id.index);
+            let topic = topic.name.clone();
+            let partition = partition.id.index;
             missing.push(MissingBlob { topic, partition, offset: it.offset, was_lost, why });
         }
     }

@@ -124,10 +124,13 @@ impl Cluster {
         blob: &Blob,
         parts: impl Stream<Item = Result<Bytes>>,
     ) -> Result<()> {
-        let (topic_id, blob_id, size) = (topic.get(), blob.id.clone(), blob.size);
+        let topic_id = topic.get();
+        let blob_id = blob.id.clone();
+        let size = blob.size;
         let request = ImportBlobRequest { topic_id, blob_id, size, ..Default::default() };
         let mut is_complete = self.archive().import_blob(request.clone()).await?.complete;
-        let (mut parts, mut numbers) = (pin!(parts), 0..);
+        let mut parts = pin!(parts);
+        let mut numbers = 0..;
         while !is_complete && let Some(content) = parts.try_next().await? {
             let request = ImportBlobRequest { part: numbers.next(), content, ..request.clone() };
             is_complete = self.archive().import_blob(request).await?.complete;

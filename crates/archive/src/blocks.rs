@@ -12,7 +12,8 @@ pub(crate) fn is_block(batch: &ExportedBatch) -> bool {
 
 /// Wraps a block. The delayed messages after it are due after `released_ms`.
 pub(crate) fn exported(block: &Block, released_ms: u64) -> ExportedBatch {
-    let (start, end) = (block.summary.offsets.start.get(), block.summary.offsets.end.get());
+    let start = block.summary.offsets.start.get();
+    let end = block.summary.offsets.end.get();
     ExportedBatch {
         base_offset: start,
         block_offsets: end - start,
@@ -66,7 +67,8 @@ pub(crate) fn for_restore(
     is_wanted: impl Fn(u64, u64) -> bool,
 ) -> Result<Vec<ExportedBatch>, String> {
     let (block, mut batches) = decode(exported, from)?;
-    let (start, end) = (block.summary.offsets.start.max(Offset::new(next)), block.summary.offsets.end);
+    let start = block.summary.offsets.start.max(Offset::new(next));
+    let end = block.summary.offsets.end;
     batches.retain(|copy| copy.offsets().end > start);
     let unwanted = batches.iter().find(|copy| !is_wanted(copy.base_offset.get(), copy.appended_ms));
     let split = unwanted.map_or(end, |copy| copy.base_offset.max(start));

@@ -64,7 +64,8 @@ pub(crate) fn retirement(original: &Original, target: &ClusterMap) -> Result<Vec
 /// Copies the documents that belong to no topic: all schemas, and detached subscriptions. Returns those that it left
 /// out. `topic` is any importing topic.
 pub(crate) async fn copy_unowned(target: &Cluster, source: &ClusterMap, topic: TopicId) -> Result<Vec<String>> {
-    let ((map, now_ms), mut left_out) = (target.map().await?, Vec::new());
+    let (map, now_ms) = target.map().await?;
+    let mut left_out = Vec::new();
     let mut copies = Vec::new();
     for (name, wanted) in source.catalog.all(Kind::Schema) {
         match map.catalog.get(Kind::Schema, name) {

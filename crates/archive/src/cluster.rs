@@ -197,7 +197,8 @@ impl Cluster {
 
     /// Ends this command's hold. It also ends by itself, so a failure needs no report.
     pub(crate) async fn release(&self, group: GroupId) {
-        let (group_id, copy_id) = (group.get(), self.copy_id);
+        let group_id = group.get();
+        let copy_id = self.copy_id;
         let request = ExportPartitionRequest { group_id, copy_id, holds_nothing: true, ..Default::default() };
         drop(self.archive.export_partition(request).await);
     }
@@ -230,8 +231,8 @@ impl Cluster {
                 return vec![it];
             }
             let mut batches: Vec<_> = blocks::batches(&it).collect();
-            let (after, end) =
-                (batches.last().map_or(it.base_offset, |last| Cursor::after(last).offset), Cursor::after(&it).offset);
+            let after = batches.last().map_or(it.base_offset, |last| Cursor::after(last).offset);
+            let end = Cursor::after(&it).offset;
             let gap = ExportedBatch {
                 base_offset: after,
                 gap_offsets: end - after,
@@ -312,7 +313,8 @@ impl Cluster {
 
     /// Opens a fenced topic to clients. With `paused`, the same command pauses its schedules and push subscriptions.
     pub(crate) async fn open(&self, topic: &TopicState, paused: bool) -> Result<()> {
-        let (id, partitions) = (topic.id, topic.partition_count());
+        let id = topic.id;
+        let partitions = topic.partition_count();
         let command =
             if paused { ImportCommand::FinishPaused(id, partitions) } else { ImportCommand::Finish(id, partitions) };
         self.change(command).await

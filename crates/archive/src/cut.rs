@@ -159,7 +159,8 @@ impl Cluster {
             });
             Ok((group, self.isolate(read).await?))
         }));
-        let (positions, began) = (positions.await?, Instant::now());
+        let positions = positions.await?;
+        let began = Instant::now();
         let ends = positions.into_iter().map(async |(group, positions)| match positions {
             Ok(read) => {
                 let offsets = self.isolate(self.complete_offsets(group, began, wait).await).await?;
@@ -195,7 +196,8 @@ impl Cluster {
         let wanted = marked.flatten().filter(|(group, _)| !failures.contains_key(group));
         let reads =
             wanted.map(async |(group, id)| Ok((group, id, self.isolate(self.state_of(group, id).await).await?)));
-        let (read, mut marks) = (each(reads).await?, BTreeMap::new());
+        let read = each(reads).await?;
+        let mut marks = BTreeMap::new();
         for (group, id, state) in read {
             match state {
                 Ok(state) => _ = marks.insert(group, (id, state)),

@@ -73,7 +73,8 @@ impl Deletions {
 
     /// Replaces the batches that have deleted messages, or begin before `next`, by blocks with their other messages.
     pub(crate) fn leave_out(&self, batches: Vec<ExportedBatch>, next: u64) -> Result<Vec<ExportedBatch>> {
-        let (mut result, mut survivors) = (Vec::new(), None::<Survivors<'_>>);
+        let mut result = Vec::new();
+        let mut survivors = None::<Survivors<'_>>;
         let exported = |survivors: Survivors<'_>| {
             let end = survivors.next;
             survivors.finish(end).into_iter().map(|block| blocks::exported(&block, 0))
@@ -120,7 +121,8 @@ impl<'a> Survivors<'a> {
     }
 
     fn add_within(&mut self, exported: &ExportedBatch, wanted: &Range<Offset>) -> Result<(), String> {
-        let (partition, text) = (self.deletions.partition, |error: BatchError| error.to_string());
+        let partition = self.deletions.partition;
+        let text = |error: BatchError| error.to_string();
         let (mut versions, copies) = if blocks::is_block(exported) {
             blocks::decode(exported, partition).map(|(block, copies)| (block.versions, copies))?
         } else {

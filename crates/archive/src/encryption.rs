@@ -70,7 +70,8 @@ impl Store {
                 "holds an unencrypted backup; omit --master-key-file, or choose a new location for encrypted ones",
             ));
         }
-        let (mut data_keys, mut missing) = (BTreeMap::new(), BTreeMap::new());
+        let mut data_keys = BTreeMap::new();
+        let mut missing = BTreeMap::new();
         let mut outdated: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for file in files.into_keys() {
             let stem = stem_of(&file).to_owned();
@@ -152,7 +153,8 @@ impl Keys {
         let key = self.data_keys.values().next_back();
         let key = key.ok_or_else(|| Error::Refused("the backup has no data key yet".to_owned()))?;
         let hash = derive(&derive(&key.secret, &[b"salt"]), &[stem.as_bytes(), &[0], plain]);
-        let (salt, mut file) = (std::array::from_fn(|at| hash[at]), [&[FORMAT][..], &key.id.0].concat());
+        let salt = std::array::from_fn(|at| hash[at]);
+        let mut file = [&[FORMAT][..], &key.id.0].concat();
         chunked::encrypt(&key.file_key(), &salt, stem.as_bytes(), plain, &mut file);
         Ok(if is_run(stem) { [RUN_PREFIX, &STANDARD.encode(file), RUN_SUFFIX].concat().into() } else { file.into() })
     }

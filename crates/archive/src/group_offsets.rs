@@ -134,7 +134,8 @@ impl Cluster {
             let has_more = last.is_some();
             if let Some((group, offset)) = last {
                 request.after_group.clone_from(group);
-                (request.after_topic_id, request.after_partition) = (offset.topic_id, offset.partition);
+                request.after_topic_id = offset.topic_id;
+                request.after_partition = offset.partition;
             }
             page.groups.into_iter().for_each(|group| all.add(group));
             if !has_more {

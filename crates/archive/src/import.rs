@@ -31,7 +31,8 @@ impl<'a> Importer<'a> {
 
     /// Appends batches from the end of the log on. Ignores the gaps among them: all offsets without a batch become one.
     pub(crate) async fn append(&mut self, batches: Vec<ExportedBatch>) -> Result<()> {
-        let (mut request, mut bytes) = (Vec::new(), 0);
+        let mut request = Vec::new();
+        let mut bytes = 0;
         // A cluster without gaps has no blocks either.
         let unpacks = self.placeholders.is_some();
         let unpack =
@@ -51,8 +52,8 @@ impl<'a> Importer<'a> {
             } else if gap_offsets > 0 {
                 request.push(ExportedBatch { base_offset: self.end, gap_offsets, ..ExportedBatch::default() });
             }
-            (self.end, bytes) =
-                (Cursor::after(&batch).offset, bytes + batch.batch.len() + batch.publishers.len() + batch.block.len());
+            self.end = Cursor::after(&batch).offset;
+            bytes = bytes + batch.batch.len() + batch.publishers.len() + batch.block.len();
             request.push(batch);
         }
         self.send(request).await

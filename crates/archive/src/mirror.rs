@@ -72,9 +72,13 @@ pub async fn run(
     options: Options,
     report: impl Fn(String) + Send + Sync + 'static,
 ) -> Result<Infallible> {
-    let (source, target) = (Cluster::new(source), Cluster::new(target));
-    let (there, here) = (source.export(false).await?, target.export(false).await?);
-    let (abilities, map, target_id) = (Abilities::of(&there, &here), there.map, here.map.id);
+    let source = Cluster::new(source);
+    let target = Cluster::new(target);
+    let there = source.export(false).await?;
+    let here = target.export(false).await?;
+    let abilities = Abilities::of(&there, &here);
+    let map = there.map;
+    let target_id = here.map.id;
     if map.id == target_id {
         return Err(Error::Refused("source and target are the same cluster; name the target with --server".to_owned()));
     }
@@ -142,9 +146,12 @@ fn pairs(original: &Original, target: &ClusterMap) -> Vec<(GroupId, GroupId)> {
 impl Mirror {
     async fn round(&mut self, until: Instant) -> Result<()> {
         let link = Arc::clone(&self.link);
-        let (there, here) = (link.source.export(false).await?, link.target.export(false).await?);
+        let there = link.source.export(false).await?;
+        let here = link.target.export(false).await?;
         link.abilities.send_replace(Abilities::of(&there, &here));
-        let (map, time_ms, target) = (there.map, there.time_ms, here.map);
+        let map = there.map;
+        let time_ms = there.time_ms;
+        let target = here.map;
         secret_warnings(&there.hidden_secrets).for_each(&link.report);
         let mut all = Original::all(&map, None);
         for original in &mut all {
@@ -159,7 +166,8 @@ impl Mirror {
                 (link.report)(format!("{name} isn't synced yet: the source is still importing it"));
             }
         }
-        let (mut topics, may_add) = (link.options.topics.clone(), |it: &Original| it.copy_in(&target).is_ok());
+        let mut topics = link.options.topics.clone();
+        let may_add = |it: &Original| it.copy_in(&target).is_ok();
         self.check_topics.retain(|id| map.topic_by_id(*id).is_some());
         topics.add(&self.check_topics, &all, may_add);
         let mut originals = topics.with_destinations(all, may_add);
@@ -197,7 +205,8 @@ impl Mirror {
             return Ok(());
         }
         let group_offsets = link.source.group_offsets().await?;
-        let (mut failures, before) = (Failures::new(), pending::progress(&self.followers));
+        let mut failures = Failures::new();
+        let before = pending::progress(&self.followers);
         let Some(cut) = link.source.cut(&originals, &mut failures, TransactionWait::Later).await? else {
             return Ok(());
         };
@@ -230,7 +239,8 @@ impl Mirror {
         if ready.is_empty() {
             return Ok(());
         }
-        let (target, mut prepared) = (self.link.target.map().await?.0, Vec::new());
+        let target = self.link.target.map().await?.0;
+        let mut prepared = Vec::new();
         let written = Written { positions: &self.written, freeing_rounds: &self.freeing_rounds };
         for original in ready {
             let id = original.topic.id;
@@ -288,7 +298,8 @@ impl Mirror {
         target: &ClusterMap,
         cut: &Cut,
     ) -> Result<(BTreeMap<TopicName, Error>, Vec<(GroupId, SourceMarks)>)> {
-        let (mut problems, mut marks) = (BTreeMap::new(), Vec::new());
+        let mut problems = BTreeMap::new();
+        let mut marks = Vec::new();
         for original in originals {
             let mut of_topic = Vec::new();
             for (from, to) in pairs(original, target) {
@@ -315,7 +326,9 @@ impl Mirror {
     }
 
     async fn write(&mut self, sync: &PendingSync, mut originals: Vec<Original>, map: &ClusterMap) -> Result<()> {
-        let (target, time_ms, cut) = (&self.link.target, sync.time_ms, &sync.cut);
+        let target = &self.link.target;
+        let time_ms = sync.time_ms;
+        let cut = &sync.cut;
         // Another mirror may have written a newer sync.
         originals.retain(|it| {
             map.imports.get(&it.topic.id).is_some_and(|import| import.synced_ms < complete_until(it, time_ms))
@@ -324,8 +337,9 @@ impl Mirror {
         self.leave_out(&mut originals, &problems);
         let rewrites = self.cleared_at.elapsed() > REWRITE_AFTER;
         if rewrites {
-            (self.written, self.sent_owners, self.cleared_at) =
-                (BTreeMap::new(), SentOwners::default(), Instant::now());
+            self.written = BTreeMap::new();
+            self.sent_owners = SentOwners::default();
+            self.cleared_at = Instant::now();
         }
         let (mut map, problems) = settings::reconcile(target, &originals, settings::subscriptions).await?;
         self.leave_out(&mut originals, &problems);
@@ -350,7 +364,8 @@ impl Mirror {
         let unsynced =
             map.subscriptions.values().filter(|it| map.is_importing(it.topic) && !synced.contains(&it.topic));
         let keep_marks: BTreeSet<_> = unsynced.filter_map(|it| Some(it.dead_letter.as_ref()?.topic)).collect();
-        let (mut changed, mut marked) = (Vec::new(), Vec::new());
+        let mut changed = Vec::new();
+        let mut marked = Vec::new();
         for original in &originals {
             let marks = original.redrive_marks().and_then(|it| Some((it.id, map.subscriptions.get(&it.name)?.id)));
             for (from, to) in pairs(original, &map) {

@@ -99,7 +99,9 @@ pub(crate) fn stopped(originals: &[Original], target: &ClusterMap) -> Vec<String
     let described = pairs(originals, target).filter_map(|(original, it, copy)| {
         let revoked = |map, id| owners_in(map, id).iter().find(|it| it.is_revoked).map(|it| (map, it));
         let (map, ExportedOwner { used, owner, .. }) = revoked(target, copy.id).or(revoked(&original.map, it.id))?;
-        let (topic, caller, permission) = (&map.topic_by_id(used.topic())?.name, &owner.caller, used.permission());
+        let topic = &map.topic_by_id(used.topic())?.name;
+        let caller = &owner.caller;
+        let permission = used.permission();
         Some(if needs_pause(it, &original.map, target) {
             format!("{} is paused: its owner {caller} had lost {permission} on {topic}", it.name)
         } else {

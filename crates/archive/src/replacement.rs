@@ -54,7 +54,9 @@ impl<'a> Replacement<'a> {
         deletions: &'a Deletions,
         idle_max: Duration,
     ) -> Result<Self> {
-        let (began, mut seen, mut idle_since) = (Instant::now(), None, Instant::now());
+        let began = Instant::now();
+        let mut seen = None;
+        let mut idle_since = Instant::now();
         loop {
             let running = target.offsets(group).await?.replacement;
             if std::mem::replace(&mut seen, running) != running {
@@ -121,10 +123,13 @@ impl ReplacedLog<'_> {
     async fn send(&self, blocks: Vec<Block>) -> Result<()> {
         let mut blocks = blocks.into_iter().peekable();
         while blocks.peek().is_some() {
-            let (mut request, mut bytes, mut end) = (Vec::new(), 0, 0);
+            let mut request = Vec::new();
+            let mut bytes = 0;
+            let mut end = 0;
             while let Some(block) = blocks.next_if(|_| request.len() < IMPORT_BLOCKS_MAX && bytes < IMPORT_BYTES) {
                 let encoded = block.encode();
-                (bytes, end) = (bytes + encoded.len(), block.summary.offsets.end.get());
+                bytes = bytes + encoded.len();
+                end = block.summary.offsets.end.get();
                 request.push(encoded);
             }
             let step = Step::Blocks(Blocks { blocks: request });

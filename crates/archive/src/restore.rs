@@ -127,8 +127,10 @@ pub struct Damage {
 /// If a name is taken, the run or its cluster map is damaged, or the cluster fails. Incomplete topics stay closed.
 pub async fn restore(store: &Store, client: &Client, options: &Options, warn: impl Fn(&str)) -> Result<Restored> {
     let restorer = Restorer::new(store, Cluster::new(client), options).await?;
-    let (run, target) = (restorer.first_run(), &restorer.target);
-    let (exported, access) = (target.export(false).await?, target.access().await?);
+    let run = restorer.first_run();
+    let target = &restorer.target;
+    let exported = target.export(false).await?;
+    let access = target.access().await?;
     let mut map = Arc::clone(&exported.map);
     if options.paused {
         senders::check_can_pause(&map)?;
@@ -262,7 +264,8 @@ async fn copy_settings(target: &Cluster, originals: &[Original]) -> Result<Arc<C
 
 /// Splits the selected topics into those to restore, and the names of those that an earlier restore has finished.
 fn unfinished(selected: Vec<Original>, map: &ClusterMap) -> Result<(Vec<Original>, Vec<TopicName>)> {
-    let (mut originals, mut finished) = (Vec::new(), Vec::new());
+    let mut originals = Vec::new();
+    let mut finished = Vec::new();
     for original in selected {
         let begun =
             map.topics.get(&original.name).and_then(|copy| map.imports.get(&copy.id)).filter(|it| !it.is_finished);

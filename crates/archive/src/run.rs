@@ -378,7 +378,9 @@ impl Segment {
 
     /// Reads the batches, and checks their checksums and offsets.
     pub(crate) async fn batches(&self, store: &Store, partition: PartitionId) -> Result<Vec<ExportedBatch>> {
-        let (mut content, mut batches, mut next) = (store.get(&self.file).await?, Vec::new(), self.start);
+        let mut content = store.get(&self.file).await?;
+        let mut batches = Vec::new();
+        let mut next = self.start;
         while next < self.end {
             let batch = ExportedBatch::decode_length_delimited(&mut content)
                 .map_err(|error| Error::damaged(&self.file, &error))?;

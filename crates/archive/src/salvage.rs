@@ -100,12 +100,15 @@ pub async fn create<L: Log>(
     }
     let access =
         AccessSummary { mode: map.access.mode.to_string(), rules: map.access.rules(), is_included: with_access };
-    let (exported, owners) = (map.encode_for_export(with_access), map.owners_for_export());
+    let exported = map.encode_for_export(with_access);
+    let owners = map.owners_for_export();
     let mut map = ClusterMap::decode(&exported)?.with_supplement(map.supplement());
     map.exported_owners = Some(Arc::new(owners));
     let map = Arc::new(map);
     let originals: Vec<_> = Original::all(&map, None).into_iter().filter(|it| !it.is_partial()).collect();
-    let (mut partitions, mut uncertain, mut time_ms) = (BTreeMap::new(), Vec::new(), 0);
+    let mut partitions = BTreeMap::new();
+    let mut uncertain = Vec::new();
+    let mut time_ms = 0;
     let mut open_transactions = Vec::new();
     for original in &originals {
         time_ms = time_ms.max(original.topic.created_ms);
@@ -128,7 +131,8 @@ pub async fn create<L: Log>(
     }
     marks::hold_back(store, &originals, &mut partitions, None).await?;
     let mut run = Run::new(&map, store.put(&format!("{DATA}/map"), exported).await?, time_ms, partitions);
-    (run.coordinators, run.access) = (coordinators(store, &map, open).await?, Some(access));
+    run.coordinators = coordinators(store, &map, open).await?;
+    run.access = Some(access);
     run.save(store).await?;
     let left_out = inventory::left_out(Method::Salvage, if with_access { &["--with-access"] } else { &[] });
     Ok(Salvaged { run: Summary::from(&run), incomplete: run.incomplete(&map), uncertain, open_transactions, left_out })
@@ -140,7 +144,8 @@ async fn coordinators<L: Log>(
     map: &ClusterMap,
     open: impl AsyncFn(PartitionId, GroupId) -> Result<L, String>,
 ) -> Result<BTreeMap<u32, Coordinator>> {
-    let (mut all, mut damaged) = (ByCoordinator::new(), BTreeMap::new());
+    let mut all = ByCoordinator::new();
+    let mut damaged = BTreeMap::new();
     for (id, partition) in map.topic(GROUPS_TOPIC).into_iter().flat_map(|topic| topic.partition_ids()) {
         let reading = async {
             let mut log = open(id, partition.group).await?;
@@ -165,13 +170,15 @@ async fn copy(
     mut log: impl Log,
     time_ms: &mut u64,
 ) -> Result<(Partition, u64, Vec<Range<u64>>)> {
-    let (mut writer, mut newest_ms) = (SegmentWriter::new(store, group, id, Vec::new(), 0), None);
+    let mut writer = SegmentWriter::new(store, group, id, Vec::new(), 0);
+    let mut newest_ms = None;
     while let Some(batches) = log.next_batches().await {
         for part in batches {
             let exported = match part {
                 LogPart::Block(block) => blocks::exported(&block, writer.cursor.released_ms),
                 LogPart::Batch(ImportedBatch { base_offset, appended_ms, released_ms, batch, .. }) => {
-                    let (base_offset, (batch, publishers)) = (base_offset.get(), RecordBatch::split_stored(batch));
+                    let base_offset = base_offset.get();
+                    let (batch, publishers) = RecordBatch::split_stored(batch);
                     ExportedBatch { base_offset, appended_ms, released_ms, batch, publishers, ..Default::default() }
                 }
             };
@@ -186,7 +193,8 @@ async fn copy(
     }
     *time_ms = newest_ms.unwrap_or_default().max(*time_ms);
     let LogState { append_offset, removed_before, committed_end, positions, open_transactions, damage } = log.state();
-    let (start, end) = (log.start(), positions.end.get());
+    let start = log.start();
+    let end = positions.end.get();
     writer.skip_to(end);
     let mut segments = writer.finish().await?;
     segments.retain(|it| it.end > start);

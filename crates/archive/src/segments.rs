@@ -53,7 +53,8 @@ impl<'a> SegmentWriter<'a> {
     /// Drops all batches, and continues at `offset`.
     pub(crate) fn restart_at(&mut self, offset: u64) {
         (self.segments, self.content, self.gaps, self.removed) = Default::default();
-        (self.content_start, self.cursor.offset) = (offset, offset);
+        self.content_start = offset;
+        self.cursor.offset = offset;
     }
 
     /// Adds the next batch or gap. Fails with [`Error::Source`] if its checksum is wrong.
@@ -94,8 +95,9 @@ impl<'a> SegmentWriter<'a> {
         if self.content.is_empty() {
             return Ok(());
         }
-        let (start, bytes, Cursor { offset: end, released_ms }) =
-            (self.content_start, self.content.len() as u64, self.cursor);
+        let start = self.content_start;
+        let bytes = self.content.len() as u64;
+        let Cursor { offset: end, released_ms } = self.cursor;
         let stem = format!("{DATA}/{}/{start:020}", self.group);
         let file = self.store.put(&stem, std::mem::take(&mut self.content).into()).await?;
         self.segments.push(Segment {

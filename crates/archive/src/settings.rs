@@ -38,8 +38,10 @@ pub(crate) async fn reconcile(
     let mut rounds = 0..ROUNDS;
     let mut failures = BTreeMap::new();
     loop {
-        let ((map, _), is_last) = (target.map().await?, rounds.next().is_none());
-        let (mut problems, mut has_changed) = (BTreeMap::new(), false);
+        let (map, _) = target.map().await?;
+        let is_last = rounds.next().is_none();
+        let mut problems = BTreeMap::new();
+        let mut has_changed = false;
         for original in originals {
             let name = original.name.clone();
             match plan(original, &map) {
@@ -71,11 +73,14 @@ pub(crate) async fn reconcile(
 /// Plans the creation or update of a topic. The replication factor is copied only at creation, so the target can change
 /// it.
 pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<ImportCommand>> {
-    let (name, partitions, request_id) = (original.name.clone(), original.topic.partition_count(), String::new());
+    let name = original.name.clone();
+    let partitions = original.topic.partition_count();
+    let request_id = String::new();
     let TopicState { id, retention, max_message_bytes, ref labels, replication_factor, created_ms: time_ms, .. } =
         *original.topic;
     let Some(copy) = original.copy_in(target)? else {
-        let (replication_factor, labels) = (Some(self::replication_factor(replication_factor, target)), labels.clone());
+        let replication_factor = Some(self::replication_factor(replication_factor, target));
+        let labels = labels.clone();
         let name = name_before_deletion(original, target).unwrap_or(name);
         if (name.is_extended() || id.partitioner() != Partitioner::default())
             && target.writable_level() < TOPIC_OPTIONS_LEVEL
@@ -152,7 +157,8 @@ pub(crate) fn subscriptions(original: &Original, target: &ClusterMap) -> Result<
 /// Plans the numbered settings of subscriptions that the target has.
 fn numbered_settings(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange>> {
     let differing = original.subscriptions().filter_map(|it| {
-        let (wanted, copy) = (original.map.subscription_settings().get(&it.id), target.subscription(it.name.as_str())?);
+        let wanted = original.map.subscription_settings().get(&it.id);
+        let copy = target.subscription(it.name.as_str())?;
         // A target that is being upgraded still gets the subscription, and a mirror adds these settings afterwards.
         let mut wanted = wanted.cloned().unwrap_or_default();
         wanted.retain(|setting, _| setting.level() < JOBS_LEVEL || target.writable_level() >= JOBS_LEVEL);
@@ -189,7 +195,8 @@ fn share_groups(original: &Original, target: &ClusterMap) -> Vec<ImportChange> {
 
 /// Plans the schedules of a topic, in commands that each stay well within their size limit.
 fn schedules(original: &Original, target: &ClusterMap, copy: TopicId) -> Result<Vec<ImportChange>> {
-    let (wanted, present) = (original.map.schedules(), target.schedules());
+    let wanted = original.map.schedules();
+    let present = target.schedules();
     let is_own = |name| wanted.get(name).is_some_and(|it| it.definition.topic == original.topic.id);
     let deleted = present.iter().filter(|(name, it)| it.definition.topic == copy && !is_own(*name));
     let changed =
@@ -197,7 +204,8 @@ fn schedules(original: &Original, target: &ClusterMap, copy: TopicId) -> Result<
     let changes = deleted
         .map(|(name, _)| (name.clone(), None))
         .chain(changed.map(|(name, it)| (name.clone(), Some((**it).clone()))));
-    let (mut commands, mut bytes) = (Vec::<Vec<_>>::new(), 0);
+    let mut commands = Vec::<Vec<_>>::new();
+    let mut bytes = 0;
     for (name, schedule) in changes {
         if schedule.as_ref().is_some_and(|it| it.has_start()) && target.writable_level() < SCHEDULE_DETAILS_LEVEL {
             return Err(Error::Refused(format!("the interval of schedule {name} has a start; {UPGRADE_TARGET}")));
@@ -218,7 +226,8 @@ fn schedules(original: &Original, target: &ClusterMap, copy: TopicId) -> Result<
 /// Plans the pauses, circuit breakers and push destinations of subscriptions that the target has.
 fn controls(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange>> {
     let differing = original.subscriptions().filter_map(|it| {
-        let (mut wanted, copy) = (original.map.controls(it.id).clone(), target.subscription(it.name.as_str())?);
+        let mut wanted = original.map.controls(it.id).clone();
+        let copy = target.subscription(it.name.as_str())?;
         wanted.paused |= owners::needs_pause(it, &original.map, target);
         // An export without push secrets has the subscription paused. The copy keeps the secrets that it has.
         if original.hidden_secrets.as_ref().is_none_or(|hidden| hidden.contains(it.name.as_str())) {
@@ -235,7 +244,8 @@ fn controls(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange
 }
 
 fn subscription(wanted: &SubscriptionInfo, source: &ClusterMap, target: &ClusterMap) -> Result<Option<ImportChange>> {
-    let (mut wanted, mut route) = (wanted.clone(), source.routes.get(&wanted.id).cloned());
+    let mut route = source.routes.get(&wanted.id).cloned();
+    let mut wanted = wanted.clone();
     let routed = route.iter_mut().flat_map(|route| &mut route.to).map(|to| &mut to.topic);
     for id in routed.chain(wanted.dead_letter.as_mut().map(|policy| &mut policy.topic)) {
         *id = destination(*id, source, target)?;
@@ -333,7 +343,8 @@ pub(crate) fn is_too_new(target: &ClusterMap, schema: &[u8]) -> bool {
 pub(crate) fn removes_used_revisions(target: &ClusterMap, name: &str, wanted: &[u8]) -> bool {
     let mut open = target.topics.values().filter(|topic| !target.is_importing(topic.id));
     let Some(present) = target.catalog.get(Kind::Schema, name) else { return false };
-    let (present, wanted) = (decode_schema(&present.bytes).revisions, decode_schema(wanted).revisions);
+    let present = decode_schema(&present.bytes).revisions;
+    let wanted = decode_schema(wanted).revisions;
     // A revision that was made the newest again keeps its id, and gets a later time.
     let is_kept = |old: &catalog::Revision| wanted.iter().any(|it| it.id == old.id && it.created_ms >= old.created_ms);
     !present.iter().all(is_kept)
@@ -342,8 +353,9 @@ pub(crate) fn removes_used_revisions(target: &ClusterMap, name: &str, wanted: &[
 
 /// Plans the Pub/Sub settings of a topic and its subscriptions, its snapshots, and its schema.
 fn documents(original: &Original, target: &ClusterMap) -> Result<Vec<CatalogCommand>> {
-    let (source, name, of_topic) =
-        (&original.map.catalog, original.name.as_str(), Some(Owner::Topic(original.topic.id)));
+    let source = &original.map.catalog;
+    let name = original.name.as_str();
+    let of_topic = Some(Owner::Topic(original.topic.id));
     let snapshots =
         source.all(Kind::Snapshot).chain(target.catalog.all(Kind::Snapshot)).filter(|(_, it)| it.owner == of_topic);
     let mut owners: BTreeMap<_, _> = snapshots.map(|(name, _)| ((Kind::Snapshot, name), of_topic)).collect();

@@ -253,8 +253,9 @@ impl BrokerNode {
         setting: &'static str,
         serving: impl Future<Output = Result<(), E>> + Send + 'static,
     ) {
-        let (closed, tokens, draining) =
-            (self.closed.clone(), self.tokens.clone(), self.broker.cluster.draining.clone());
+        let closed = self.closed.clone();
+        let tokens = self.tokens.clone();
+        let draining = self.broker.cluster.draining.clone();
         let serving = async move {
             let may_serve = async {
                 closed.cancelled().await;

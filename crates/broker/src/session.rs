@@ -139,7 +139,8 @@ impl Session {
         let is_logged = tracing::enabled!(target: ACCESS_LOG, tracing::Level::DEBUG);
         let name = is_logged.then(|| caller.identity(&cluster.map.current())).flatten().map(|name| name.to_string());
         let origin = CallOrigin { address: caller.address, name, http };
-        let (broker, checked) = (Arc::clone(broker), Arc::default());
+        let broker = Arc::clone(broker);
+        let checked = Arc::default();
         Self { broker, cluster, caller, connection, origin, deadline, routing, names_cluster: false, checked }
     }
 
@@ -231,7 +232,8 @@ impl Session {
         if self.caller.is_system {
             return Ok(Meters::default());
         }
-        let (access, is_first) = (&self.broker.access, self.checked().is_none());
+        let access = &self.broker.access;
+        let is_first = self.checked().is_none();
         if is_first && !admission.while_draining {
             self.cluster.accepting()?;
         }

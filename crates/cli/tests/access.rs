@@ -271,7 +271,8 @@ fn the_key_is_in_its_file_alone(cluster: &Cluster) {
     assert!(shows(&fs::read(&key_file).unwrap()) && key.len() > 60);
     assert!(fs::read_to_string(&node.log).unwrap().contains("DEBUG"));
 
-    let (mut directories, mut files) = (vec![directory.to_owned()], 0);
+    let mut directories = vec![directory.to_owned()];
+    let mut files = 0;
     while let Some(directory) = directories.pop() {
         for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
             if path.is_dir() {
@@ -359,7 +360,8 @@ echo $signed.$(printf %s $signed | openssl dgst -sha256 -sign provider.key | url
 #[test]
 fn tokens_are_checked_with_keys_from_a_url_and_the_access_log_names_their_caller() {
     let cluster = Cluster::start_with(1, &["--secure"]);
-    let (node, directory) = (cluster.node(1), tempfile::tempdir().unwrap());
+    let node = cluster.node(1);
+    let directory = tempfile::tempdir().unwrap();
     let run = |commands: &str| shell(&cluster, directory.path(), commands);
     run(PROVIDER);
     let result = directory.path().join("provider.txt");

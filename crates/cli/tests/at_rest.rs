@@ -46,7 +46,8 @@ fn node_keys(cluster: &Cluster, field: &str) -> Vec<Value> {
 #[test]
 fn published_text_and_ordering_keys_are_in_no_file_of_any_node_or_backup() {
     let cluster = Cluster::start_with(3, &["--encrypted", "--secure"]);
-    let (target, home) = (Cluster::start(1), cluster.user().home());
+    let target = Cluster::start(1);
+    let home = cluster.user().home();
     let run = |commands: &str| typed(&cluster, home, commands);
     run(FILL).ok();
     let published = messages(&cluster, "classified-topic");
@@ -69,7 +70,8 @@ fn published_text_and_ordering_keys_are_in_no_file_of_any_node_or_backup() {
 
     // A wrong or missing key moves nothing, even if the node may replace a damaged disk.
     run("quorate dev kill 3").ok();
-    let (data, config) = (cluster.data_dir(3), cluster.node(3).config.display());
+    let data = cluster.data_dir(3);
+    let config = cluster.node(3).config.display();
     fs::write(data.join("damage"), "recorded in the last run").unwrap();
     let replace = "--set cluster.replace_lost_disk=true --set cluster.replace_damaged_disk=true";
     for (file, cause) in [("b.key", new), ("", "no key file is set"), ("absent.key", "No such file")] {

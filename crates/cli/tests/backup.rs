@@ -26,7 +26,8 @@ use crate::support::{Cluster, shell};
 
 #[test]
 fn backups_are_incremental_and_damaged_files_are_never_restored() {
-    let (cluster, directory) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start(1);
+    let directory = tempfile::tempdir().unwrap();
     let run = |line: &str| cluster.line(&line.replace("DIR", directory.path().to_str().unwrap()));
     let copied = || run("backup create DIR -o json").ok().object()["copied_bytes"].as_u64().unwrap();
     run("backup ls DIR").fails(1, &["holds no backup"]);
@@ -42,7 +43,8 @@ fn backups_are_incremental_and_damaged_files_are_never_restored() {
     run("restore DIR --topic bog").fails(1, &["bog"]);
 
     let second = directory.path().join(shell(&cluster, directory.path(), "ls data/*/0* | sed -n 2p").trim());
-    let (name, mut content) = (second.file_name().unwrap().to_str().unwrap(), fs::read(&second).unwrap());
+    let name = second.file_name().unwrap().to_str().unwrap();
+    let mut content = fs::read(&second).unwrap();
     content[5_000] ^= 1;
     fs::write(&second, content).unwrap();
     run("backup verify DIR").fails(1, &[name, "SHA-256"]);
@@ -65,11 +67,13 @@ fn backups_are_incremental_and_damaged_files_are_never_restored() {
 
 #[test]
 fn a_deleted_topic_is_restored_to_a_time_between_two_backups() {
-    let (cluster, directory) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start(1);
+    let directory = tempfile::tempdir().unwrap();
     let run = |commands: &str| shell(&cluster, directory.path(), commands);
     run("quorate topic create orders; quorate subscription create billing --topic orders; quorate pub orders a b
 quorate sub billing --count 1; quorate backup create b; quorate pub orders c; quorate sub billing --count 2");
-    let (time, then) = (jiff::Timestamp::now(), messages(&cluster, "orders"));
+    let time = jiff::Timestamp::now();
+    let then = messages(&cluster, "orders");
     run(&format!(
         "quorate pub orders wrong; quorate message purge orders --before latest; quorate backup create b
 quorate topic delete orders; quorate restore b --until {time:.3}"
@@ -86,7 +90,8 @@ quorate topic delete orders; quorate restore b --until {time:.3}"
 
 #[test]
 fn backup_needs_the_reader_and_operator_roles_and_restore_needs_admin() {
-    let (cluster, directory) = (Cluster::start_with(1, &["--secure"]), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start_with(1, &["--secure"]);
+    let directory = tempfile::tempdir().unwrap();
     let run = |line: &str| cluster.line(&line.replace("DIR", directory.path().to_str().unwrap()));
     run("topic create orders").ok();
     run("access key create nightly --role operator --on * --file DIR/key").ok();

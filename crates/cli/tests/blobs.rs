@@ -70,13 +70,15 @@ fn begin_upload(cluster: &Cluster, node: u64, topic: &str) -> TcpStream {
 #[test]
 fn the_guide_to_large_payloads_works_and_mistakes_are_reported() {
     let cluster = Cluster::start(1);
-    let (home, address) = (cluster.user().home(), &cluster.node(1).client);
+    let home = cluster.user().home();
+    let address = &cluster.node(1).client;
     let commands = blocks(&page("docs/guides/large-payloads.md"), "sh").join("\n").replace("127.0.0.1:50051", address);
     let printed = shell(&cluster, home, &commands);
     assert!(printed.contains("(blob of 20000000 bytes, message ") && printed.contains("already had"), "{printed}");
     eventually("the content is stored once", || (stored_bytes(&cluster) == 20_000_000).then_some(()));
 
-    let (empty, small) = (random_file(&cluster, "empty", 0), random_file(&cluster, "small", 10));
+    let empty = random_file(&cluster, "empty", 0);
+    let small = random_file(&cluster, "small", 10);
     assert_has_content(cluster.line(&format!("blob get {}", id_of(&publish(&cluster, "videos", &empty)))), &empty);
     let piped = cluster.user().run_with_input(&["pub", "videos", "--blob", "-", "-o", "json"], b"0123456789");
     let id = id_of(&piped.ok().object());
@@ -139,7 +141,8 @@ fn the_guide_to_large_payloads_works_and_mistakes_are_reported() {
 fn transfers_continue_at_other_nodes_when_theirs_is_killed() {
     let cluster = Cluster::start(3);
     cluster.line("topic create videos").ok();
-    let (path, runtime) = (random_file(&cluster, "video", 48 << 20), tokio::runtime::Runtime::new().unwrap());
+    let path = random_file(&cluster, "video", 48 << 20);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let _entered = runtime.enter();
     // The quota keeps the upload running until its node is killed.
     cluster.line("access quota set videos --in 3MiB").ok();
@@ -150,7 +153,8 @@ fn transfers_continue_at_other_nodes_when_theirs_is_killed() {
         };
         eventually(rpc, || cluster.nodes.iter().find(serves).map(|node| node.id))
     };
-    let (blobs, source) = (cluster.client().blobs(), path.clone());
+    let blobs = cluster.client().blobs();
+    let source = path.clone();
     let upload = runtime.spawn(async move { blobs.publish_file("videos", Default::default(), source).await });
     let node = serving("PublishBlob");
     cluster.line(&format!("dev kill {node}")).ok();

@@ -52,7 +52,8 @@ impl Traffic {
             let subscription = SubscriptionSpec { start, ..SubscriptionSpec::named("billing", "orders") };
             client.subscriptions().create(subscription).await.unwrap();
         });
-        let (published_all, taken_all) = (CancellationToken::new(), CancellationToken::new());
+        let published_all = CancellationToken::new();
+        let taken_all = CancellationToken::new();
         let publishing = runtime.spawn(publish(client.clone(), published_all.clone()));
         let taking = runtime.spawn(take(client.clone(), taken_all.clone()));
         Traffic { runtime, client, published_all, taken_all, publishing, taking }
@@ -105,7 +106,8 @@ async fn publish(client: Client, stop: CancellationToken) -> Sent {
                 sent.longest_wait = sent.longest_wait.max(begun.elapsed());
             }
             _ = pace.tick(), if !stop.is_cancelled() && in_flight.len() < 1_000 => {
-                let (number, message) = (next, Message::new(next.to_string()).ordering_key(format!("{}", next % 97)));
+                let number = next;
+                let message = Message::new(next.to_string()).ordering_key(format!("{}", next % 97));
                 let begun = Instant::now();
                 in_flight.push(publisher.publish(message).map(move |published| (number, begun, published)));
                 next += 1;
@@ -120,7 +122,8 @@ async fn publish(client: Client, stop: CancellationToken) -> Sent {
 
 async fn take(client: Client, stop: CancellationToken) -> Consumed {
     let mut subscriber = client.subscriber("billing").build().await.unwrap();
-    let (mut taken, mut acknowledging) = (Consumed::default(), FuturesUnordered::new());
+    let mut taken = Consumed::default();
+    let mut acknowledging = FuturesUnordered::new();
     loop {
         tokio::select! {
             delivery = subscriber.next() => {
@@ -240,7 +243,8 @@ fn a_rolling_restart_continues_when_a_node_rejoins_under_a_new_id() {
     std::fs::write(&cluster.node(2).config, config.replace("[cluster]\n", "[cluster]\nreplace_lost_disk = true\n"))
         .unwrap();
     cluster.wait_healthy();
-    let (quorate, data) = (env!("CARGO_BIN_EXE_quorate"), cluster.data_dir(2).display().to_string());
+    let quorate = env!("CARGO_BIN_EXE_quorate");
+    let data = cluster.data_dir(2).display().to_string();
     // `dev restart` waits for the old id, so the test starts node 2 itself.
     let command = format!(
         "echo host {{host}}; if test {{node}} = 2; then {quorate} dev kill 2 && rm -r {data}; \

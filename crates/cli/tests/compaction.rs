@@ -11,7 +11,8 @@ use crate::support::{Cluster, Kafka, eventually, typed};
 use crate::teams::Teams;
 
 pub(crate) fn record(key: impl AsRef<[u8]>, value: Option<&str>) -> KafkaRecord {
-    let (key, value) = (Some(key.as_ref().to_vec().into()), value.map(|it| it.to_owned().into()));
+    let key = Some(key.as_ref().to_vec().into());
+    let value = value.map(|it| it.to_owned().into());
     KafkaRecord { key, value, ..KafkaRecord::default() }
 }
 

@@ -139,7 +139,8 @@ fn share_groups_are_shown_and_no_consumer_group_takes_their_name() {
     source.user().run_with_input(&["group", "seek", "--file", "-", "--by-lag"], table).fails(1, &["share groups"]);
 
     // A restored share group exists before the cluster has coordinators.
-    let (copy, directory) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let copy = Cluster::start(1);
+    let directory = tempfile::tempdir().unwrap();
     source.line("group delete billing").ok();
     source.line(&format!("backup create {}", directory.path().display())).ok();
     copy.line(&format!("restore {}", directory.path().display())).ok();

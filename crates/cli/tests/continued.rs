@@ -46,9 +46,12 @@ fn the_workload_continues_on_a_backup_a_mirror_and_a_salvaged_cluster() {
     let seed = std::env::var("QUORATE_SEED").map_or(71, |seed| seed.parse().unwrap());
     println!("QUORATE_SEED={seed}");
     // All clusters start before a node is killed, so that none takes its ports.
-    let (source, mirror) = (Teams::close(encrypted(3)), Teams::close(encrypted(1)));
-    let (restored, salvaged) = (encrypted(1), encrypted(1));
-    let (site, history) = (Site::new(&source.0, &source), History::default());
+    let source = Teams::close(encrypted(3));
+    let mirror = Teams::close(encrypted(1));
+    let restored = encrypted(1);
+    let salvaged = encrypted(1);
+    let site = Site::new(&source.0, &source);
+    let history = History::default();
     let path = |name: &str| source.0.user().home().join(name).display().to_string();
     let [backup, salvage] =
         ["backup", "salvage"].map(|name| format!("{} --master-key-file {}", path(name), path("b.key")));

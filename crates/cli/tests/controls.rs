@@ -25,8 +25,10 @@ fn controls(cluster: &Cluster) -> Option<Value> {
 
 #[test]
 fn controls_are_applied_from_a_file_and_survive_a_restore_and_a_mirror() {
-    let (first, (_listener, url)) = (Cluster::start(1), endpoint());
-    let (second, directory) = (Cluster::start(1), first.user().home());
+    let first = Cluster::start(1);
+    let (_listener, url) = endpoint();
+    let second = Cluster::start(1);
+    let directory = first.user().home();
     let file = format!(
         "[[topic]]\nname = 'orders'\n[[subscription]]\nname = 'billing'\ntopic = 'orders'\npaused = true\n\
          breaker_window = 10\npush = '{url}'\npush_format = 'raw'\npush_secret_file = 'secret'\n\
@@ -59,7 +61,8 @@ fn controls_are_applied_from_a_file_and_survive_a_restore_and_a_mirror() {
 
 #[test]
 fn a_closed_cluster_checks_who_may_pause_push_and_redrive() {
-    let (teams, (_listener, url)) = (Teams::start(1), endpoint());
+    let teams = Teams::start(1);
+    let (_listener, url) = endpoint();
     for line in ["topic create a.orders", "topic create b.dead", "topic create b.orders"] {
         teams.by("admin", line).ok();
     }

@@ -12,7 +12,8 @@ fn window(cluster: &Cluster, topic: &str) -> String {
 #[test]
 fn a_window_is_set_shown_restored_and_mirrored() {
     let first = Cluster::start(1);
-    let (second, directory) = (Cluster::start(1), first.user().home());
+    let second = Cluster::start(1);
+    let directory = first.user().home();
     first.line("topic create payments --deduplication-window 8d").fails(1, &["deduplication_window", "8 d", "7 d"]);
     first.line("topic create payments --keyed --deduplication-window 2h").ok();
     assert!(first.line("topic get payments").ok().text().contains("deduplicate  within 2h"));

@@ -99,7 +99,8 @@ fn acknowledged_messages_are_not_redelivered_while_leaders_and_subscribers_die()
         for seed in 0..subscribers {
             // The first subscriber dies early, without closing.
             let dies_after = (seed == 0).then_some(5_000);
-            let (seen, stop) = (Arc::clone(seen), stop.clone());
+            let seen = Arc::clone(seen);
+            let stop = stop.clone();
             let subscribing = Subscribing { subscription, seed, seen, stop, dies_after };
             let client = runtime.block_on(async { client() });
             runtime.spawn(subscribing.run(client));
@@ -139,7 +140,8 @@ fn acknowledged_messages_are_not_redelivered_while_leaders_and_subscribers_die()
     for (subscription, seen) in &seen {
         verify(subscription, &seen.lock(), &dead.of(subscription));
         let numbers = runtime.block_on(own.subscriptions().get(*subscription)).unwrap().numbers();
-        let (acknowledged, dead) = (numbers.acknowledged_total, numbers.dead_lettered_total);
+        let acknowledged = numbers.acknowledged_total;
+        let dead = numbers.dead_lettered_total;
         assert_eq!(acknowledged + dead, MESSAGES, "{acknowledged} acknowledged, {dead} dead letters");
         assert_eq!((numbers.backlog_messages, numbers.in_flight_messages, numbers.lost_total), (0, 0, 0));
     }
@@ -248,7 +250,9 @@ impl Subscribing {
         let mut chance = fastrand::Rng::with_seed(seed);
         let mut answers: FuturesUnordered<BoxFuture<'_, u64>> = FuturesUnordered::new();
         // Keyed by delivery: a nacked message may be redelivered before the nack is answered.
-        let (mut open, mut forgotten, mut taken) = (BTreeMap::new(), Vec::new(), 0);
+        let mut open = BTreeMap::new();
+        let mut forgotten = Vec::new();
+        let mut taken = 0;
         loop {
             let delivery = tokio::select! {
                 next = subscriber.next() => next.expect("a subscriber goes on").unwrap(),
@@ -317,14 +321,16 @@ async fn nack(delivery: Delivery, taken: u64) -> u64 {
 
 /// Waits until `left` is empty. On timeout, panics with the broker's statistics.
 fn wait_until_settled<T: Debug>(time_limit: Duration, mut left: impl FnMut() -> Vec<u64>, broker: impl FnOnce() -> T) {
-    let (mut fewest, mut deadline) = (usize::MAX, Instant::now());
+    let mut fewest = usize::MAX;
+    let mut deadline = Instant::now();
     loop {
         let left = left();
         if left.is_empty() {
             return;
         }
         if left.len() < fewest {
-            (fewest, deadline) = (left.len(), Instant::now() + time_limit);
+            fewest = left.len();
+            deadline = Instant::now() + time_limit;
         }
         let some: Vec<&u64> = left.iter().take(20).collect();
         if Instant::now() > deadline {

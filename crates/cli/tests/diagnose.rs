@@ -55,8 +55,8 @@ fn diagnose_finds_node_problems() {
     cluster.line("topic create orders").ok();
     cluster.line("subscription create billing --topic orders --ack-deadline 1s").ok();
     let leader = cluster.leader("orders", 0);
-    let (address, followers) =
-        (&cluster.node(leader).client, (1..=3).filter(|node| *node != leader).collect::<Vec<_>>());
+    let address = &cluster.node(leader).client;
+    let followers = (1..=3).filter(|node| *node != leader).collect::<Vec<_>>();
     let to_followers =
         |verb: &str| followers.iter().for_each(|node| drop(cluster.line(&format!("dev {verb} {node}")).ok()));
     // A leader that notices the pause first refuses the message instead.

@@ -82,7 +82,8 @@ fn assert_goes_on(cluster: &Cluster) {
 /// Lets each replica of a topic lead and take a message. Checks that all serve and deliver the same, and are equal.
 pub(crate) fn assert_replicas_agree(cluster: &Cluster, topic: &str) {
     cluster.line(&format!("subscription create agreed --topic {topic}")).ok();
-    let (shown, mut published) = (cluster.line(&format!("topic get {topic} -o json")).ok().object(), BTreeSet::new());
+    let shown = cluster.line(&format!("topic get {topic} -o json")).ok().object();
+    let mut published = BTreeSet::new();
     let mut known = messages(cluster, topic);
     for (partition, status) in shown["partition_status"].as_array().unwrap().iter().enumerate() {
         for node in status["replica_node_ids"].as_array().unwrap() {
@@ -111,7 +112,8 @@ fn destroy(cluster: &Cluster) {
 
 #[test]
 fn a_destroyed_cluster_is_restored_into_five_nodes() {
-    let (first, directory) = (open_shop(), tempfile::tempdir().unwrap());
+    let first = open_shop();
+    let directory = tempfile::tempdir().unwrap();
     let at = directory.path().display();
     let load = first.background(LOAD, "load.log");
     first.line(&format!("backup create {at}")).ok();
@@ -123,7 +125,8 @@ fn a_destroyed_cluster_is_restored_into_five_nodes() {
     let mut backup = first.background(&format!("backup create {at}"), "backup.log");
     first.line("dev kill leader").ok();
     assert!(backup.0.wait().unwrap().success(), "{:?}", fs::read_to_string(first.user().home().join("backup.log")));
-    let (stock, later) = (collect_messages(&first), messages(&first, "load"));
+    let stock = collect_messages(&first);
+    let later = messages(&first, "load");
     destroy(&first);
     drop((load, subscriber));
 
@@ -162,7 +165,8 @@ pub(crate) fn wait_for_sync(cluster: &Cluster, topic: &str) {
 #[test]
 fn a_promoted_mirror_lacks_exactly_the_reported_lag() {
     let first = open_shop();
-    let (second, from) = (Cluster::start(3), format!(" --from {}", first.servers().join(",")));
+    let second = Cluster::start(3);
+    let from = format!(" --from {}", first.servers().join(","));
     first.line(&format!("mirror run{from}")).fails(1, &["same cluster"]);
     let load = first.background(LOAD, "load.log");
     let mirrors = ["a.log", "b.log"].map(|log| second.background(&format!("mirror run --sync-every 1s{from}"), log));
@@ -185,7 +189,8 @@ fn a_promoted_mirror_lacks_exactly_the_reported_lag() {
         (second.metric("quorate_mirror_behind_seconds") > 0).then_some(())
     });
     first.line("pub load unmirrored --count 7").ok();
-    let (stock, all) = (collect_messages(&first), messages(&first, "load"));
+    let stock = collect_messages(&first);
+    let all = messages(&first, "load");
     let result = status(&second, &from, "load").unwrap();
     destroy(&first);
 
@@ -210,7 +215,8 @@ fn a_promoted_mirror_lacks_exactly_the_reported_lag() {
 fn a_standby_reports_topics_that_are_not_mirrored() {
     let first = Cluster::start(1);
     let second = Cluster::start(1);
-    let (from, directory) = (format!("--from {}", first.node(1).client), first.user().home());
+    let from = format!("--from {}", first.node(1).client);
+    let directory = first.user().home();
     shell(
         &first,
         directory,
@@ -317,7 +323,8 @@ fn a_node_sets_a_damaged_database_aside_and_rebuilds_from_the_others() {
         cluster.user().home(),
         "quorate topic create orders; seq 100 | quorate pub orders; quorate dev kill all",
     );
-    let (data, config) = (cluster.data_dir(2), cluster.node(2).config.display());
+    let data = cluster.data_dir(2);
+    let config = cluster.node(2).config.display();
     let settings = ["cluster.replace_lost_disk=true", "cluster.replace_damaged_disk=true"];
     fs::remove_file(data.join("db/CURRENT")).unwrap();
     cluster.line(&format!("server --config {config} --set {}", settings[0])).fails(1, &["CORRUPT_LOG", settings[1]]);
@@ -349,7 +356,8 @@ fn a_node_sets_a_damaged_database_aside_and_rebuilds_from_the_others() {
 
 #[test]
 fn the_commands_of_the_backup_restore_and_mirror_pages_work_as_printed() {
-    let (first, directory) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let first = Cluster::start(1);
+    let directory = tempfile::tempdir().unwrap();
     let commands = |name: &str| blocks(&page(&format!("docs/operating/{name}.md")), "sh");
     let [backup] = commands("backup").try_into().unwrap();
     let [restore, undo, closed] = commands("restore").try_into().unwrap();

@@ -23,7 +23,8 @@ fn keyring_commands_lose_no_key() {
     let run = |line: &str| user.run(&expanded(line).split(' ').collect::<Vec<_>>());
     let mode = || fs::metadata(user.home().join("a")).unwrap().permissions().mode() & 0o777;
     let created = run("keyring create DIR/a --signer shop -o json").ok().objects();
-    let (key, signer) = (created[0]["id"].as_str().unwrap(), created[1]["id"].as_str().unwrap());
+    let key = created[0]["id"].as_str().unwrap();
+    let signer = created[1]["id"].as_str().unwrap();
     assert_eq!(mode(), 0o600);
     run("keyring create DIR/a").fails(1, &["exists already"]);
     run("keyring create DIR/b --signer a/b").fails(1, &["signer name", "1 to 64"]);
@@ -57,9 +58,10 @@ fn keyring_commands_lose_no_key() {
 
 #[test]
 fn sealed_messages_are_private_and_every_rejection_can_be_settled() {
-    let (cluster, directory) = (Cluster::start_with(1, &["--secure"]), tempfile::tempdir().unwrap());
-    let (run, output) =
-        (|it: &str| typed(&cluster, directory.path(), it), |it: &str| shell(&cluster, directory.path(), it));
+    let cluster = Cluster::start_with(1, &["--secure"]);
+    let directory = tempfile::tempdir().unwrap();
+    let run = |it: &str| typed(&cluster, directory.path(), it);
+    let output = |it: &str| shell(&cluster, directory.path(), it);
     assert_printed(GUIDE, &output(&blocks(&page(GUIDE), "sh").join("\n")));
 
     output(
@@ -135,20 +137,23 @@ impl Aggregate for Balance {
 
 #[test]
 fn the_sdk_seals_publishers_transactions_and_streams() {
-    let (cluster, directory) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start(1);
+    let directory = tempfile::tempdir().unwrap();
     shell(
         &cluster,
         directory.path(),
         "quorate keyring create keys.json --signer shop; quorate topic create accounts --keyed
 quorate topic create t --partitions 1; quorate subscription create s --topic t --retry fixed:10ms",
     );
-    let (runtime, path) = (tokio::runtime::Runtime::new().unwrap(), directory.path().join("keys.json"));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let path = directory.path().join("keys.json");
     let uses = async { tokio::time::timeout(Duration::from_secs(60), use_the_sdk(&cluster, &path)).await };
     runtime.block_on(uses).unwrap();
 }
 
 async fn use_the_sdk(cluster: &Cluster, path: &Path) {
-    let (client, keyring) = (cluster.client(), Keyring::open(path).unwrap());
+    let client = cluster.client();
+    let keyring = Keyring::open(path).unwrap();
     let opener = Opener::new(keyring.clone()).signed_by(["shop"]);
     let publisher = client.publisher("t").keyring(keyring.clone()).build().await.unwrap();
     publisher.publish(Message::new("first").deduplication_id("1")).await.unwrap();
@@ -170,7 +175,8 @@ async fn use_the_sdk(cluster: &Cluster, path: &Path) {
         let text = match job {
             Ok(job) => String::from_utf8(job.message.data.to_vec())?,
             Err(unopened) => {
-                let (error, delivery) = (unopened.error().clone(), unopened.into_delivery());
+                let error = unopened.error().clone();
+                let delivery = unopened.into_delivery();
                 (delivery.attempt > 1).then_some(()).ok_or(error)?;
                 let text = delivery.last_error.split(':').next().unwrap().to_owned();
                 delivery.ack().await?;

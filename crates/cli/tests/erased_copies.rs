@@ -16,7 +16,8 @@ fn partition(cluster: &Cluster, topic: &str) -> Value {
 
 #[test]
 fn no_file_holds_a_deleted_message_of_a_transaction_or_a_discarded_half_message() {
-    let (cluster, mut marks) = (Cluster::start(1), HashSet::new());
+    let cluster = Cluster::start(1);
+    let mut marks = HashSet::new();
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
     run("for topic in orders customers held; do quorate topic create $topic --retention forever; done");
     tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -55,9 +56,10 @@ fn an_erasure_that_leaves_a_value_says_so_and_fails_if_it_is_strict() {
 
 #[test]
 fn after_a_new_run_and_a_prune_no_file_of_a_backup_has_an_erased_message() {
-    let (cluster, mut marks) = (Cluster::start(1), HashSet::new());
-    let (run, backup) =
-        (|commands: &str| shell(&cluster, cluster.user().home(), commands), cluster.user().home().join("b"));
+    let cluster = Cluster::start(1);
+    let mut marks = HashSet::new();
+    let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
+    let backup = cluster.user().home().join("b");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let publish = |data: Vec<Vec<u8>>| {
         runtime.block_on(async {

@@ -104,14 +104,16 @@ impl Markers {
 
 #[test]
 fn no_file_and_no_later_backup_holds_a_text_of_a_deleted_resource() {
-    let (cluster, markers) = (Cluster::start(4), Markers::new());
+    let cluster = Cluster::start(4);
+    let markers = Markers::new();
     markers.run(&cluster, CREATE);
     assert_eq!(markers.found_at_nodes(&cluster), BTreeSet::from_iter(markers.0.keys().copied()));
     // Node 4 has no replica of the metadata, so it has the filter only in the cluster map that it saves.
     eventually("node 4 saves the map", || markers.found_in(&cluster.data_dir(4)).contains("filter").then_some(()));
 
     // A restored cluster has got the same texts through imports.
-    let (restored, backup) = (Cluster::start(1), cluster.user().home().join("earlier"));
+    let restored = Cluster::start(1);
+    let backup = cluster.user().home().join("earlier");
     cluster.run(&["backup", "create", backup.to_str().unwrap(), "--with-access"]).ok();
     restored.run(&["restore", backup.to_str().unwrap(), "--with-access"]).ok();
     let imported = BTreeSet::from(["filter", "schedule-attribute", "error-text", "event", "caller"]);

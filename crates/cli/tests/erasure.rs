@@ -43,7 +43,8 @@ pub(crate) fn found(directory: &Path, marks: &HashSet<Mark>) -> BTreeSet<(Mark, 
 #[test]
 fn no_file_holds_a_message_that_was_deleted_in_any_way() {
     fastrand::seed(72);
-    let (cluster, runtime) = (Cluster::start(3), tokio::runtime::Runtime::new().unwrap());
+    let cluster = Cluster::start(3);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let _entered = runtime.enter();
     for line in [
         "topic create log",
@@ -54,13 +55,16 @@ fn no_file_holds_a_message_that_was_deleted_in_any_way() {
     ] {
         cluster.line(line).ok();
     }
-    let (client, mut deleted, mut kept) = (cluster.client(), HashSet::new(), HashSet::new());
+    let client = cluster.client();
+    let mut deleted = HashSet::new();
+    let mut kept = HashSet::new();
     let mut ids = Vec::new();
     // The first round's entries are in tables and blob files, and the second round's only in the journal and the WAL.
     for round in 0..2 {
         runtime.block_on(async {
-            let (log, streams, store) =
-                (client.publisher("log").build().await.unwrap(), client.streams("accounts"), client.store("s"));
+            let log = client.publisher("log").build().await.unwrap();
+            let streams = client.streams("accounts");
+            let store = client.store("s");
             for bytes in [64, 2_000, 300_000] {
                 let pair = [Message::new(marked(&mut deleted, bytes)), Message::new(marked(&mut kept, bytes))];
                 ids.push(log.publish_all(pair).await.remove(0).unwrap().message_id.to_string());

@@ -43,7 +43,8 @@ impl Example {
         let first = self.start(arguments);
         eventually("the first worker is at work", || (signs() > 0).then_some(()));
         drop(first);
-        let (leader, before) = (self.cluster.pid(self.cluster.leader(topic, 0)).unwrap(), signs());
+        let leader = self.cluster.pid(self.cluster.leader(topic, 0)).unwrap();
+        let before = signs();
         let _second = self.start(arguments);
         eventually("the second worker is at work", || (signs() > before).then_some(()));
         let third = self.start(arguments);

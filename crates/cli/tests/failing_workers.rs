@@ -19,7 +19,8 @@ async fn call(ms: Option<u64>) -> Result<(), &'static str> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broken_worker_compensates_no_saga_and_fails_few_requests() {
-    let (cluster, mut workers) = (Cluster::start(3), Vec::new());
+    let cluster = Cluster::start(3);
+    let mut workers = Vec::new();
     for (name, ms) in WORKERS {
         let client = Client::builder().servers(cluster.servers()).consumer_name(name).build().unwrap();
         let bus = Bus::open(client, "shop", "orders").await.unwrap();

@@ -46,7 +46,8 @@ fn requests_are_limited_by_their_decoded_size_and_need_a_key_first() {
     let teams = Teams::start(1);
     teams.by("a.lead", "topic create a.in").ok();
     let empty_messages = [field(1, b"a.in"), field(3, b"").repeat(5 << 20)].concat();
-    let (plain, compressed) = (frame(&empty_messages), gzip_frame(&empty_messages));
+    let plain = frame(&empty_messages);
+    let compressed = gzip_frame(&empty_messages);
     for (body, is_gzip) in [(&plain, false), (&compressed, true)] {
         for (code, text) in fifty(&teams.0, "", PUBLISH, body, is_gzip) {
             assert!(code == 16 && text.contains("no API key"), "{code} {text}");
@@ -89,7 +90,8 @@ fn small_compressed_batches_take_no_more_memory_than_the_budget() {
     }
     let batch = batch.build().unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let (connection, timeout) = (Connection::open(&cluster.node(1).client, "").await, Duration::from_secs(120));
+        let connection = Connection::open(&cluster.node(1).client, "").await;
+        let timeout = Duration::from_secs(120);
         let requests =
             (1..=BATCHES).flat_map(|n| frame(&[number(1, n), number(2, topic), field(4, batch.bytes())].concat()));
         let published =
@@ -146,8 +148,8 @@ fn a_batch_that_is_rebuilt_for_its_provenance_counts_with_its_new_size() {
     batch.push(Record::new(1, "", forged, vec![0; 1 << 20])).unwrap();
     let request = frame(&[number(1, 1), number(2, topic), field(4, batch.build().unwrap().bytes())].concat());
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let (connection, timeout) =
-            (Connection::open(&teams.0.node(1).client, &teams.key("a.lead")).await, Duration::from_secs(60));
+        let connection = Connection::open(&teams.0.node(1).client, &teams.key("a.lead")).await;
+        let timeout = Duration::from_secs(60);
         connection.call("quorate.v1.PublisherService/PublishStream", request, false, timeout).await.unwrap();
         let next = frame(&[field(1, b"a.in"), field(3, &field(1, b"x"))].concat());
         let refused = connection.call(PUBLISH, next, false, timeout).await.unwrap();

@@ -54,7 +54,8 @@ fn a_gateway_survives_a_node_failure_and_uses_only_the_callers_key() {
     cluster.run(&["gateway", "--set", "node.id=1"]).fails(2, &["only the sections http and limits"]);
     let mut process = cluster.user().command(&["gateway", "--listen", "127.0.0.1:0", "-o", "json"]).spawn().unwrap();
     let line = BufReader::new(process.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-    let (_running, started) = (Running(process), serde_json::from_str::<Value>(&line).unwrap());
+    let _running = Running(process);
+    let started = serde_json::from_str::<Value>(&line).unwrap();
     let ask = |path: &str, arguments: &[&str]| curl(started["address"].as_str().unwrap(), path, arguments);
 
     assert_eq!(ask("topics", &[])["error"]["reason"], "UNAUTHENTICATED");

@@ -12,7 +12,8 @@ use crate::support::{Cluster, eventually, shell};
 /// Sets one setting of a topic with `IncrementalAlterConfigs`, version 0. This crate doesn't depend on Kafka's codec.
 pub(crate) fn set(cluster: &Cluster, topic: &str, name: &str, value: &str) {
     let text = |text: &str| [&u16::try_from(text.len()).unwrap().to_be_bytes(), text.as_bytes()].concat();
-    let (header, one) = ([0, 44, 0, 0, 0, 0, 0, 1, 0, 0], 1_u32.to_be_bytes());
+    let header = [0, 44, 0, 0, 0, 0, 0, 1, 0, 0];
+    let one = 1_u32.to_be_bytes();
     let request = [&header[..], &one, &[2], &text(topic), &one, &text(name), &[0], &text(value), &[0]].concat();
     let mut stream = TcpStream::connect(&cluster.node(1).client).unwrap();
     stream.write_all(&[&u32::try_from(request.len()).unwrap().to_be_bytes(), &request[..]].concat()).unwrap();
@@ -31,7 +32,8 @@ fn settings(cluster: &Cluster, topic: &str) -> Option<Value> {
 #[test]
 fn names_settings_and_the_partitioner_survive_a_restore_and_a_mirror() {
     let first = Cluster::start(1);
-    let (second, directory) = (Cluster::start(1), first.user().home());
+    let second = Cluster::start(1);
+    let directory = first.user().home();
     first.line("topic create 9lives --partitioner crc32").fails(2, &["xxh3 or murmur2"]);
     first.line("topic create 9lives --partitions 10 --partitioner murmur2").ok();
     first.line("topic update 9lives --partitions 11").fails(1, &["murmur2 keeps the 10"]);
@@ -43,8 +45,8 @@ fn names_settings_and_the_partitioner_survive_a_restore_and_a_mirror() {
     first.line("pub _schemas two --key k").ok();
     assert!(first.line("topic get _schemas").ok().text().contains("kafka        cleanup.policy=compact"));
 
-    let (murmur2, compact) =
-        (json!(["murmur2", null, {"age": "7days"}]), json!([null, {"cleanup.policy": "compact"}, {}]));
+    let murmur2 = json!(["murmur2", null, {"age": "7days"}]);
+    let compact = json!([null, {"cleanup.policy": "compact"}, {}]);
     shell(&first, directory, "quorate backup create b; quorate restore b --topic 9lives --as 2nd");
     assert_eq!(shell(&first, directory, "head -c 1 b/data/map*"), "\u{5}", "a format of feature level 2");
     shell(&first, directory, "quorate restore b --topic _schemas --as _copy");

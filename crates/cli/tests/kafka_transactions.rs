@@ -16,7 +16,8 @@ fn read(cluster: &Cluster, topic: &str) -> Option<Vec<(u64, Vec<u8>)>> {
 
 #[test]
 fn copies_and_ledgers_get_the_message_that_waits_behind_an_open_transaction() {
-    let (source, directory) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let source = Cluster::start(1);
+    let directory = tempfile::tempdir().unwrap();
     let run = |commands: &str| typed(&source, directory.path(), commands).ok();
     // The aborted offset is signed as missed, which has exit code 3.
     let sign = "quorate ledger run t --store store --key k.key --once || test $? = 3";
@@ -44,7 +45,8 @@ fn copies_and_ledgers_get_the_message_that_waits_behind_an_open_transaction() {
 #[test]
 fn an_open_transaction_holds_up_no_backup_and_the_next_run_has_its_records() {
     let cluster = Cluster::start(1);
-    let (run, kafka) = (|commands: &str| typed(&cluster, cluster.user().home(), commands), Kafka::new(&cluster, None));
+    let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
+    let kafka = Kafka::new(&cluster, None);
     run("quorate topic create t --partitions 1; quorate pub t before").ok();
     let transaction = kafka.begin("app", Duration::from_secs(900)).unwrap();
     kafka.produce("t", "committed later", Some(&transaction)).unwrap();
@@ -68,7 +70,8 @@ fn an_open_transaction_holds_up_no_backup_and_the_next_run_has_its_records() {
 
 #[test]
 fn an_open_transaction_delays_the_sync_of_its_own_topic_only() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
     typed(&source, source.user().home(), "quorate topic create t --partitions 1; quorate topic create other").ok();
     let kafka = Kafka::new(&source, None);
     let transaction = kafka.begin("app", Duration::from_secs(900)).unwrap();

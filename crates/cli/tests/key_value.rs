@@ -95,14 +95,16 @@ fn a_watch_follows_a_failover_without_a_loss_or_a_repetition() {
     }
     cluster.line("kv delete s stored").ok();
     let put = |key: &str, value: &str| json!([key, value, null, null]);
-    let (caught_up, deleted) = (json!([null, null, null, true]), json!(["stored", null, true, null]));
+    let caught_up = json!([null, null, null, true]);
+    let deleted = json!(["stored", null, true, null]);
     let expected = [put("stored", "1"), caught_up, put("new", "1"), put("new", "2"), put("new", "3"), deleted];
     assert_eq!(eventually("all changes are printed", || printed(6)), expected);
 }
 
 #[test]
 fn a_listing_of_many_pages_has_each_key_once() {
-    let (cluster, runtime) = (Cluster::start(1), tokio::runtime::Runtime::new().unwrap());
+    let cluster = Cluster::start(1);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     cluster.line("kv create s --partitions 2").ok();
     let lines: String = (0..15_000).map(|number| format!("k{}:{number}\n", number % 5_000)).collect();
     cluster.user().run_with_input(&["pub", "s", "--key-separator", ":"], lines.as_bytes()).ok();

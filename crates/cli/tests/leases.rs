@@ -73,7 +73,8 @@ async fn next(subscriber: &mut Subscriber) -> Delivery {
 
 #[test]
 fn a_subscriber_extends_and_settles_its_messages_after_a_transfer_and_a_restart_of_their_leader() {
-    let (cluster, runtime) = (with_subscription("--ack-deadline 10m --ordered"), Runtime::new().unwrap());
+    let cluster = with_subscription("--ack-deadline 10m --ordered");
+    let runtime = Runtime::new().unwrap();
     let subscribe = || runtime.block_on(async { cluster.client().subscriber("workers").build().await.unwrap() });
     let mut worker = subscribe();
     let mut held = Vec::new();
@@ -103,12 +104,14 @@ fn a_subscriber_extends_and_settles_its_messages_after_a_transfer_and_a_restart_
 #[test]
 fn busy_workers_get_each_message_once_while_leadership_moves() {
     const MESSAGES: usize = 3_000;
-    let (cluster, runtime) = (with_subscription("--ack-deadline 10m"), Runtime::new().unwrap());
+    let cluster = with_subscription("--ack-deadline 10m");
+    let runtime = Runtime::new().unwrap();
     let lines = String::from_iter((0..MESSAGES).map(|number| format!("{number}\n")));
     cluster.user().run_with_input(&["pub", "jobs"], lines.as_bytes()).ok();
     let (handled, results) = std::sync::mpsc::sync_channel(0);
     for _ in 0..2 {
-        let (client, handled) = (runtime.block_on(async { cluster.client() }), handled.clone());
+        let client = runtime.block_on(async { cluster.client() });
+        let handled = handled.clone();
         runtime.spawn(async move {
             let subscriber = client.subscriber("workers").outstanding_messages(100).build().await.unwrap();
             let acks = subscriber.map(|delivery| async {
@@ -148,10 +151,12 @@ fn a_leader_that_stops_while_acks_are_in_flight_passes_on_the_other_leases() {
             let pulled = post(other, "subscriptions/workers:pull", &json!({"max_messages": 200, "wait": "20s"}));
             held.extend(pulled["deliveries"].as_array().into_iter().flatten().map(|it| it["ack_id"].clone()));
         }
-        let (is_stopped, (began, has_begun)) = (AtomicBool::new(false), std::sync::mpsc::channel());
+        let is_stopped = AtomicBool::new(false);
+        let (began, has_begun) = std::sync::mpsc::channel();
         std::thread::scope(|scope| {
             for ack_ids in held[1..].chunks(50) {
-                let (began, is_stopped) = (began.clone(), &is_stopped);
+                let began = began.clone();
+                let is_stopped = &is_stopped;
                 scope.spawn(move || {
                     for ack_id in ack_ids.iter().take_while(|_| !is_stopped.load(Ordering::Relaxed)) {
                         post(other, "subscriptions/workers:acknowledge", &json!({"ack_ids": [ack_id]}));

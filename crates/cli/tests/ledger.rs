@@ -44,8 +44,11 @@ impl Setup {
 /// The fixture was verified with Go's `golang.org/x/mod/sumdb/tlog` and `note`. Never regenerate it.
 #[test]
 fn the_golden_proof_verifies_and_no_field_of_it_can_change() {
-    let (user, golden) = (User::new(), Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/ledger"));
-    let (path, key, old) = (user.home().join("proof"), golden.join("ledger.pub"), user.home().join("old"));
+    let user = User::new();
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/ledger");
+    let path = user.home().join("proof");
+    let key = golden.join("ledger.pub");
+    let old = user.home().join("old");
     let checkpoint = fs::read_to_string(golden.join("checkpoint")).unwrap();
     fs::write(&old, format!("\u{feff}{}\r\n", checkpoint.replace('\n', " \r\n"))).unwrap();
     let verify = |proof: &Value| {
@@ -56,7 +59,8 @@ fn the_golden_proof_verifies_and_no_field_of_it_can_change() {
     let proof: Value = serde_json::from_slice(&fs::read(golden.join("proof.json")).unwrap()).unwrap();
     assert!(verify(&proof).ok().text().contains("data: a cup of tea"));
 
-    let (hash, note) = (&proof["inclusion"][1], proof["checkpoint"].as_str().unwrap());
+    let hash = &proof["inclusion"][1];
+    let note = proof["checkpoint"].as_str().unwrap();
     for (pointer, value) in [
         ("/message_id", json!("0400010")),
         ("/topic", json!("other")),
@@ -136,7 +140,8 @@ fn an_interrupted_signer_signs_the_same_tree_and_another_history_is_refused() {
 #[test]
 fn two_signers_of_a_closed_cluster_survive_a_killed_leader() {
     let setup = Setup::new(Cluster::start_with(3, &["--secure"]));
-    let (cluster, directory) = (&setup.cluster, setup.directory.path().display());
+    let cluster = &setup.cluster;
+    let directory = setup.directory.path().display();
     assert_printed(GUIDE, &setup.run(&blocks(&page(GUIDE), "sh").join("\n")).ok().text());
     setup
         .run(

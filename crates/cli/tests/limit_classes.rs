@@ -17,7 +17,8 @@ fn limits_of_the_page() -> BTreeSet<String> {
 
 #[test]
 fn each_limit_is_listed_as_shared_per_caller_or_harmless() {
-    let (mut classified, mut class) = (BTreeSet::new(), None);
+    let mut classified = BTreeSet::new();
+    let mut class = None;
     for line in include_str!("limit_classes.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         match line.strip_prefix("  ") {
             Some(limit) => assert!(class.is_some() && classified.insert(limit.to_owned()), "{limit}"),
@@ -26,7 +27,8 @@ fn each_limit_is_listed_as_shared_per_caller_or_harmless() {
     }
     let mut limits = limits_of_the_page();
     limits.extend(KEYS.iter().map(|key| key.name.to_owned()).filter(|name| name.starts_with("limits.")));
-    let (new, gone) = (Vec::from_iter(limits.difference(&classified)), Vec::from_iter(classified.difference(&limits)));
+    let new = Vec::from_iter(limits.difference(&classified));
+    let gone = Vec::from_iter(classified.difference(&limits));
     assert!(new.is_empty(), "give these limits a share, or say in limit_classes.txt why they need none: {new:#?}");
     assert!(gone.is_empty(), "limit_classes.txt lists limits that don't exist: {gone:#?}");
 }

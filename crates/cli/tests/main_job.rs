@@ -129,7 +129,8 @@ async fn publishing_resumes_soon_after_a_leader_is_killed() {
     let read = cluster.run(&["read", "gap", "--from", "earliest", "--exit", "-o", "json"]).ok().objects();
     assert_eq!(read.len() as u64, published, "each message once");
     gaps.sort_unstable();
-    let (median, max) = (gaps[KILLS / 2], gaps[KILLS - 1]);
+    let median = gaps[KILLS / 2];
+    let max = gaps[KILLS - 1];
     show(&format!(
         "from kill -9 of the leader to the next acknowledged publish, {KILLS} kills: median {median:?}, max {max:?}"
     ));

@@ -23,7 +23,8 @@ fn listed(cluster: &Cluster, state: &str) -> Vec<String> {
 
 #[test]
 fn a_cancelled_message_is_delivered_neither_after_a_failover_nor_a_seek_nor_a_restore() {
-    let (cluster, restored) = (Cluster::start(3), Cluster::start(1));
+    let cluster = Cluster::start(3);
+    let restored = Cluster::start(1);
     for line in
         ["topic create jobs --partitions 1", "subscription create work -t jobs", "subscription create all -t jobs"]
     {

@@ -26,7 +26,9 @@ fn an_encrypted_mirror_keeps_publishers_envelopes_blobs_stream_versions_and_cont
     let _node = copy.start_server(1, &[store.as_str()]);
     copy.wait_healthy();
 
-    let (keyring, video, content) = (path("keyring.json"), path("video"), "0123456789\n".repeat(200_000));
+    let keyring = path("keyring.json");
+    let video = path("video");
+    let content = "0123456789\n".repeat(200_000);
     fs::write(&video, &content).unwrap();
     admin(&format!("keyring create {keyring} --signer shop"));
     admin("topic create a.orders --partitions 1");

@@ -37,7 +37,8 @@ fn file(name: &str) -> String {
 fn each_alert_fires_only_under_its_condition() {
     promtool(&["check", "rules", "alerts.yml"]);
     promtool(&["test", "rules", "alerts_test.yml"]);
-    let (alerts, tests) = (file("alerts.yml"), file("alerts_test.yml"));
+    let alerts = file("alerts.yml");
+    let tests = file("alerts_test.yml");
     let manual = page("docs/operating/alerts.md");
     for alert in alerts.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         assert!(manual.contains(&format!("\n## {alert}\n")), "the manual has no section for {alert}");
@@ -169,7 +170,8 @@ fn prometheus_fills_every_dashboard_panel_and_alerts_on_a_dead_node() {
     let targets = targets.collect::<Vec<_>>().join(", ");
     let settings = run("generate prometheus").ok().text().replace("15s", "1s");
     let settings = settings.replace("\"broker-1:9090\", \"broker-2:9090\", \"broker-3:9090\"", &targets);
-    let (runtime, received) = (tokio::runtime::Runtime::new().unwrap(), Arc::new(Mutex::new(String::new())));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let received = Arc::new(Mutex::new(String::new()));
     let settings = settings.replace("alertmanager:9093", &receive_alerts(&runtime, Arc::clone(&received)));
     fs::write(directory.path().join("prometheus.yml"), settings).unwrap();
     // Make alerts fire at once.

@@ -19,9 +19,11 @@ use crate::teams::Teams;
 impl Teams {
     /// Calls `/v1/PATH` at the first node as a team's lead.
     fn call(&self, team: &str, method: &str, path: &str, body: &Value) -> Value {
-        let (key, file) = (self.key(&format!("{team}.lead")), self.0.user().home().join(format!("{team}.json")));
+        let key = self.key(&format!("{team}.lead"));
+        let file = self.0.user().home().join(format!("{team}.json"));
         fs::write(&file, body.to_string()).unwrap();
-        let (header, data) = (format!("Authorization: Bearer {key}"), format!("@{}", file.display()));
+        let header = format!("Authorization: Bearer {key}");
+        let data = format!("@{}", file.display());
         let mut arguments = vec!["-X", method, "-H", &header, "-H", "Content-Type: application/json"];
         arguments.extend((!body.is_null()).then_some(["--data-binary", &data]).into_iter().flatten());
         curl(&self.0.node(1).client, path, &arguments)
@@ -29,7 +31,8 @@ impl Teams {
 
     /// Opens an HTTP stream as team `a`, and reads up to the line that has `wanted`. `None`: it is refused.
     fn open_stream(&self, node: u64, path: &str, wanted: &str) -> Option<TcpStream> {
-        let (address, key) = (&self.0.node(node).client, self.key("a.lead"));
+        let address = &self.0.node(node).client;
+        let key = self.key("a.lead");
         let mut stream = TcpStream::connect(address).unwrap();
         write!(stream, "GET /v1/{path} HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {key}\r\n\r\n").unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();

@@ -260,7 +260,8 @@ fn a_rebalance_continues_when_a_planned_move_is_already_done() {
     let held_by = |node: u64| -> Vec<&Value> {
         rows.iter().filter(|row| row["replica_node_ids"][0] == node).map(|row| &row["partition"]).collect()
     };
-    let (mut first, mut third) = (held_by(1), held_by(3));
+    let mut first = held_by(1);
+    let mut third = held_by(3);
     for _ in held_by(2).len()..12 {
         let (from, partitions) = if first.len() > third.len() { (1_u64, &mut first) } else { (3, &mut third) };
         partition_move(&cluster, partitions.pop().unwrap(), &from.into(), &2.into());

@@ -25,14 +25,17 @@ fn partition(cluster: &Cluster) -> Value {
 
 /// A client whose responses take a permit for each byte.
 async fn limited_client(cluster: &Cluster, bytes: Arc<Semaphore>) -> Client {
-    let (listener, node) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), cluster.node(1).client.clone());
-    let (address, dial) = (listener.local_addr().unwrap().to_string(), tcp_connector());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let node = cluster.node(1).client.clone();
+    let address = listener.local_addr().unwrap().to_string();
+    let dial = tcp_connector();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
             let (mut from_client, mut to_client) = client.into_split();
             let (mut from_node, mut to_node) = TcpStream::connect(&node).await.unwrap().into_split();
             tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to_node).await });
-            let (bytes, mut piece) = (Arc::clone(&bytes), vec![0; 10_000]);
+            let bytes = Arc::clone(&bytes);
+            let mut piece = vec![0; 10_000];
             tokio::spawn(async move {
                 while let Ok(read @ 1..) = from_node.read(&mut piece).await {
                     bytes.acquire_many(read.try_into().unwrap()).await.unwrap().forget();
@@ -48,15 +51,18 @@ async fn limited_client(cluster: &Cluster, bytes: Arc<Semaphore>) -> Client {
 /// Acknowledges all jobs while a backup stalls in its first page. Returns the acknowledged and the waiting jobs after a
 /// restore.
 async fn back_up_while_draining(hold_yields: bool) -> (u64, u64) {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
     source.line("topic create jobs --queue --retention-acknowledged 0s").ok();
     source.line("subscription create workers --topic jobs").ok();
     let job = |_| Message::new(Vec::from_iter(std::iter::repeat_with(|| fastrand::u8(..)).take(JOB_BYTES)));
     let outcomes = source.client().publisher("jobs").build().await.unwrap().publish_all((0..JOBS).map(job)).await;
     assert!(outcomes.iter().all(Result::is_ok));
 
-    let (bytes, location) = (Arc::new(Semaphore::new(200_000)), source.user().home().join("b").display().to_string());
-    let (client, store) = (limited_client(&source, Arc::clone(&bytes)).await, Store::create(&location).unwrap());
+    let bytes = Arc::new(Semaphore::new(200_000));
+    let location = source.user().home().join("b").display().to_string();
+    let client = limited_client(&source, Arc::clone(&bytes)).await;
+    let store = Store::create(&location).unwrap();
     let drain = || {
         eventually("the backup stalls", || (bytes.available_permits() == 0).then_some(()));
         source.line(&format!("sub workers --count {JOBS} -o raw")).ok();
@@ -93,7 +99,8 @@ async fn a_backup_takes_a_new_cut_if_a_queue_has_freed_jobs_that_it_lacks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_keeps_its_synced_jobs_and_which_are_handled_until_a_newer_sync() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
     source.line("topic create jobs --queue --unhandled keep").ok();
     source.line("subscription create workers --topic jobs").ok();
     source.line("pub jobs first second").ok();

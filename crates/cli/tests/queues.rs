@@ -107,7 +107,8 @@ fn a_first_subscription_gets_the_waiting_jobs_and_one_slow_job_blocks_no_publish
 
 #[test]
 fn a_mirror_skips_the_messages_that_a_queue_has_freed() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
     source.line("topic create jobs --queue --retention-acknowledged 0s").ok();
     source.line("subscription create workers --topic jobs").ok();
     source.line("pub jobs first").ok();

@@ -151,7 +151,8 @@ fn the_rust_examples_compile_against_only_the_packaged_client_crate() {
     fs::copy(repository.join("Cargo.lock"), program.join("Cargo.lock")).unwrap();
 
     let dependencies = blocks(&page(RUST_PAGE), "toml").remove(0);
-    let (source, packed) = ("git = \"https://example.com/quorate.git\"", format!("path = {:?}", directory(names[2])));
+    let source = "git = \"https://example.com/quorate.git\"";
+    let packed = format!("path = {:?}", directory(names[2]));
     assert!(dependencies.contains(source), "{dependencies}");
     let mut manifest = "[package]\nname = \"program\"\nedition = \"2024\"\n\n".to_owned();
     manifest += &dependencies.replace(source, &packed);

@@ -87,7 +87,9 @@ fn the_configuration_reference_has_every_key() {
             Some("") => "not set".to_owned(),
             Some(value) => format!("`{value}`"),
         };
-        let (name, about, variable) = (key.name, key.about, key.variable());
+        let name = key.name;
+        let about = key.about;
+        let variable = key.variable();
         writeln!(body, "## {name}\n\n{about}\n\n- Values: {values}\n- Default: {default}\n- Variable: `{variable}`\n")
             .unwrap();
     }
@@ -109,7 +111,8 @@ fn the_metrics_reference_has_every_metric_that_a_node_exports() {
     let described = |prefix| -> BTreeMap<&str, &str> {
         scraped.lines().filter_map(|line| line.strip_prefix(prefix)?.split_once(' ')).collect()
     };
-    let (helps, kinds) = (described("# HELP "), described("# TYPE "));
+    let helps = described("# HELP ");
+    let kinds = described("# TYPE ");
     assert!(helps.contains_key("quorate_published_total"), "{scraped}");
 
     let written = page("docs/reference/metrics.md");

@@ -84,7 +84,8 @@ fn a_node_that_has_lost_its_sealed_journal_files_fetches_their_messages_and_keep
 #[test]
 fn a_node_with_an_outdated_data_directory_stops_until_it_is_accepted_or_replaced() {
     let cluster = Cluster::start(3);
-    let (data, config) = (cluster.data_dir(2), cluster.node(2).config.display());
+    let data = cluster.data_dir(2);
+    let config = cluster.node(2).config.display();
     let restore = || run(&cluster, &format!("rm -r {0}; cp -a copy {0}", data.display()));
     run(&cluster, &format!("quorate topic create ledger; quorate dev kill 2; cp -a {} copy", data.display()));
     run(&cluster, "quorate dev restart 2; quorate cluster health --wait; quorate pub ledger paid; quorate dev kill 2");

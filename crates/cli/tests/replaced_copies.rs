@@ -19,7 +19,8 @@ fn delete_last(cluster: &Cluster, topic: &str, key: &str) {
 
 #[test]
 fn a_mirror_has_the_keys_of_its_source_whichever_has_compacted_before_a_deletion() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
     let topics = ["there", "here"];
     for topic in topics {
         source.line(&format!("topic create {topic} --compact")).ok();
@@ -58,7 +59,8 @@ fn remove_segments_of(source: &Cluster, commands: &str) {
 
 #[test]
 fn a_restore_that_continues_with_a_newer_run_revives_no_key() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
     let home = source.user().home();
     // The first file is too large to be written again with the second.
     shell(
@@ -94,7 +96,8 @@ fn delete_and_trim(source: &Cluster) {
 
 #[test]
 fn a_mirror_drops_only_the_deleted_message_among_those_that_its_source_has_trimmed() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
     source.line("topic create t --partitions 1").ok();
     source.line("pub t --key-separator = ann=secret bob=b").ok();
     let run = format!("mirror run --sync-every 1s --from {}", source.servers()[0]);
@@ -112,7 +115,8 @@ fn a_mirror_drops_only_the_deleted_message_among_those_that_its_source_has_trimm
 
 #[test]
 fn a_restore_that_continues_with_a_newer_run_drops_only_the_deleted_message_before_that_run() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
     let home = source.user().home();
     shell(
         &source,
@@ -132,7 +136,8 @@ quorate backup create b",
 
 #[test]
 fn a_partly_restored_topic_shows_no_deleted_message_and_a_stream_keeps_its_version() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
     let home = source.user().home();
     shell(
         &source,

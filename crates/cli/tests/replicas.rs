@@ -10,7 +10,9 @@ use crate::support::{Cluster, eventually};
 
 /// Creates a topic with Kafka's `CreateTopics`, version 2.
 fn create_as_kafka(cluster: &Cluster, name: u8, replicas: u8) {
-    let (header, one, none) = ([0, 19, 0, 2, 0, 0, 0, 1, 0, 0], 1_u32.to_be_bytes(), [0; 4]);
+    let header = [0, 19, 0, 2, 0, 0, 0, 1, 0, 0];
+    let one = 1_u32.to_be_bytes();
+    let none = [0; 4];
     let timeout = 30_000_u32.to_be_bytes();
     let request = [&header[..], &one, &[0, 1, name], &one, &[0, replicas], &none, &none, &timeout, &[0]].concat();
     let mut stream = TcpStream::connect(&cluster.node(1).client).unwrap();
@@ -61,7 +63,8 @@ fn an_http_request_for_another_cluster_is_refused_and_stores_nothing() {
     let cluster = Cluster::start(1);
     cluster.line("topic create orders").ok();
     eventually("the node knows its cluster", || {
-        let (mut stream, mut response) = (TcpStream::connect(&cluster.node(1).client).unwrap(), String::new());
+        let mut stream = TcpStream::connect(&cluster.node(1).client).unwrap();
+        let mut response = String::new();
         let headers = "host: localhost\r\nquorate-cluster-id: 1\r\nconnection: close\r\ncontent-length: 1";
         write!(stream, "POST /v1/topics/orders:send HTTP/1.1\r\n{headers}\r\n\r\nx").unwrap();
         stream.read_to_string(&mut response).unwrap();

@@ -34,7 +34,8 @@ fn table(cluster: &Cluster, store: &str) -> Vec<String> {
 
 #[test]
 fn a_backup_and_salvage_carry_rewritten_logs_with_their_settings() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
     let run = |commands: &str| shell(&source, source.user().home(), commands);
     run(
         "quorate kv create s; quorate topic create jobs --queue; quorate topic create accounts --keyed; quorate pub jobs 1",
@@ -50,7 +51,8 @@ fn a_backup_and_salvage_carry_rewritten_logs_with_their_settings() {
             .map(|topic| format!("{prefix}{topic}"))
             .map(|topic| (messages(cluster, &topic), settings(cluster, &topic)))
     };
-    let (expected, values) = (state(&source, ""), table(&source, "s"));
+    let expected = state(&source, "");
+    let values = table(&source, "s");
     assert_eq!((expected[0].0.len(), values.len()), (53, 51));
     let version = source.line("stream version accounts ada").ok().text();
 
@@ -73,7 +75,8 @@ fn a_backup_and_salvage_carry_rewritten_logs_with_their_settings() {
 
 #[test]
 fn a_mirror_follows_compaction_and_stops_if_it_has_missed_a_tombstone() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
     source.line("kv create s").ok();
     update(&source, 0);
     let run = format!("mirror run --sync-every 1s --topic s --from {}", source.servers().join(","));

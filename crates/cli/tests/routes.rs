@@ -129,7 +129,8 @@ fn each_message_arrives_once_and_keys_keep_their_order_while_leaders_are_killed(
         assert!(before.is_none_or(|before| before < *number), "{number} of {key} comes after {before:?}");
     }
     let split = at_least("split messages", COUNT, || {
-        let (one, two) = (numbers("one"), numbers("two"));
+        let one = numbers("one");
+        let two = numbers("two");
         assert!(one.len() + two.len() < COUNT || (!one.is_empty() && !two.is_empty()));
         [one, two].concat()
     });

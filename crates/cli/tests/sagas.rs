@@ -37,8 +37,10 @@ impl World {
             if is_direct {
                 bus.avoid_saga_service();
             }
-            let (reserving, releasing) = (Arc::clone(&world), Arc::clone(&world));
-            let (charging, refunding) = (Arc::clone(&world), Arc::clone(&world));
+            let reserving = Arc::clone(&world);
+            let releasing = Arc::clone(&world);
+            let charging = Arc::clone(&world);
+            let refunding = Arc::clone(&world);
             bus.register_action_handler("reserve", move |order: u64, _| {
                 reserving.reserved.lock().insert(order);
                 async {
@@ -91,10 +93,12 @@ fn sagas_finish_while_workers_and_leaders_are_killed() {
     let bus = runtime.block_on(async { Bus::open(cluster.client(), "shop", "till").await.unwrap() });
     let saga = order(&bus);
     let all = {
-        let (bus, saga) = (bus.clone(), saga.clone());
+        let bus = bus.clone();
+        let saga = saga.clone();
         runtime.spawn(async move {
             let execute = |number: u64| {
-                let (bus, saga) = (&bus, &saga);
+                let bus = &bus;
+                let saga = &saga;
                 async move {
                     tokio::time::sleep(Duration::from_millis(20 * number)).await;
                     bus.execute_saga(saga, &format!("order-{number}"), &number).await.unwrap()
@@ -192,7 +196,8 @@ async fn a_python_worker_executes_tasks_and_saga_steps() {
     };
     bus.submit_task("send_mail", &json!({ "address": "ann@example.com" })).await.unwrap();
     bus.submit_task("send_mail", &json!({})).await.unwrap();
-    let (_charging, mut mailing) = (python("action"), python("task"));
+    let _charging = python("action");
+    let mut mailing = python("task");
     let ended = async |id: &str, cents: u64| {
         let order = json!({ "cents": cents });
         let ended = tokio::time::timeout(Duration::from_secs(60), bus.execute_saga(&saga, id, &order));
@@ -216,7 +221,8 @@ async fn services_exchange_requests_events_and_tasks() {
     let users = Bus::open(cluster.client(), "shop", "users").await.unwrap();
     let seen = Arc::new(Mutex::new(Vec::<String>::new()));
     let note = |service: &str| {
-        let (seen, service) = (Arc::clone(&seen), service.to_owned());
+        let seen = Arc::clone(&seen);
+        let service = service.to_owned();
         move |name: String| {
             seen.lock().push(format!("{service} {name}"));
             async { Ok::<_, String>(()) }
@@ -248,7 +254,8 @@ async fn services_exchange_requests_events_and_tasks() {
     all.sort();
     assert_eq!(all, ["mails ann", "send early", "send hello", "users ann"]);
 
-    let (now, tomorrow) = (TaskOptions::default(), TaskOptions::default().delay(Duration::from_secs(86_400)));
+    let now = TaskOptions::default();
+    let tomorrow = TaskOptions::default().delay(Duration::from_secs(86_400));
     for (task, options) in [("tomorrow", tomorrow.priority(9)), ("normal", now), ("urgent", now.priority(5))] {
         users.submit_task_with("print", task, options).await.unwrap();
     }
@@ -293,7 +300,9 @@ async fn a_saga_state_with_an_invalid_position_is_dead_lettered() {
     bus.register_action_handler("reserve", |(), _| async { Ok::<_, String>(()) }).unwrap();
     bus.start().await.unwrap();
     let mut state = SagaState::default();
-    (state.id, state.steps, state.position) = ("o".to_owned(), vec![step("reserve")], 7);
+    state.id = "o".to_owned();
+    state.steps = vec![step("reserve")];
+    state.position = 7;
     let event = Message::new(serde_json::to_vec(&state).unwrap()).attribute("next", "do:reserve");
     cluster.client().streams("shop.sagas").append("o", Expected::Any, [event]).await.unwrap();
     assert!(dead_letter(&cluster).contains("position: 7"));

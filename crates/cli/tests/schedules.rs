@@ -113,7 +113,8 @@ fn apply_and_http_manage_the_same_schedules() {
 fn a_schedule_publishes_as_its_owner_and_stops_at_a_revocation() {
     let teams = Teams::start(1);
     teams.by("b.lead", "topic create b.inbox --partitions 1").ok();
-    let (create, grant) = ("--topic b.inbox --every 1s --missed all --data hello", "key:a.lead publisher --on b.inbox");
+    let create = "--topic b.inbox --every 1s --missed all --data hello";
+    let grant = "key:a.lead publisher --on b.inbox";
     teams.by("a.lead", &format!("schedule create a.tick {create}")).fails(1, &["topics.publish"]);
     teams.by("b.lead", &format!("access grant {grant}")).ok();
     teams.by("a.lead", &format!("schedule create b.tick {create}")).fails(1, &["PERMISSION_DENIED"]);
@@ -168,7 +169,9 @@ fn closing_and_diagnose_name_what_has_no_owner_and_a_take_over_changes_only_the_
 
 #[test]
 fn a_restored_and_a_promoted_schedule_continue_without_a_gap_or_a_repetition() {
-    let (source, mirror, restored) = (ticking(1), Cluster::start(1), Cluster::start(1));
+    let source = ticking(1);
+    let mirror = Cluster::start(1);
+    let restored = Cluster::start(1);
     let backup = source.user().home().join("backup").display().to_string();
     source.line(&format!("backup create {backup}")).ok();
     mirror.line(&format!("context set source {}", source.servers().join(","))).ok();
@@ -237,7 +240,9 @@ fn a_task_without_data_is_published_as_null_from_any_front_end() {
 
 #[test]
 fn a_pause_counts_what_a_full_queue_has_held_up_and_copies_keep_the_count_and_the_start() {
-    let (source, mirror, restored) = (Cluster::start(1), Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let mirror = Cluster::start(1);
+    let restored = Cluster::start(1);
     source.line("topic create ticks --partitions 1 --queue --retention-messages 1").ok();
     source.line("subscription create workers --topic ticks").ok();
     source.line("schedule create tick --topic ticks --every 1s --start 2020-01-06T07:30:00Z").ok();

@@ -133,7 +133,8 @@ fn an_incompatible_revision_needs_force_in_every_language() {
 
 #[test]
 fn an_applied_schema_is_enforced_after_a_restore_and_its_deletion_is_diagnosed() {
-    let (cluster, other) = (Cluster::start(1), Cluster::start(1));
+    let cluster = Cluster::start(1);
+    let other = Cluster::start(1);
     save(&cluster, "order.json", ORDER);
     let plan = "[[schema]]\nname = 'order'\nfile = 'order.json'\n[[topic]]\nname = 'orders'\nschema = 'order'\n";
     let plan = save(&cluster, "plan.toml", plan);
@@ -250,7 +251,8 @@ fn only_a_backward_compatible_protobuf_schema_refuses_bad_bytes_in_a_new_field()
     };
     put("int32 total = 1;", "");
     run(&cluster, "quorate topic create orders; quorate schema attach order orders").ok();
-    let (noted, number_in_field_2) = ("int32 total = 1; string note = 2;", "\u{10}\u{1}");
+    let noted = "int32 total = 1; string note = 2;";
+    let number_in_field_2 = "\u{10}\u{1}";
     put(noted, "");
     cluster.run(&["pub", "orders", number_in_field_2]).ok();
     put(noted, " --compatibility backward");

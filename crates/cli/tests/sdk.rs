@@ -96,7 +96,8 @@ async fn ranges_of_deliveries_keep_every_field(client: &Client) {
     let outcomes = client.publisher("varied").build().await.unwrap().publish_all((0..40).map(varied)).await;
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
 
-    let (mut subscriber, mut deliveries) = (client.subscriber("varied").build().await.unwrap(), Vec::new());
+    let mut subscriber = client.subscriber("varied").build().await.unwrap();
+    let mut deliveries = Vec::new();
     for _ in 0..40 {
         let delivery = next(&mut subscriber).await;
         assert_eq!(delivery.message, client.messages().get(delivery.message.message_id).await.unwrap());
@@ -112,10 +113,13 @@ async fn handler_results_ack_or_nack_their_messages(client: &Client) {
     assert_eq!(subscriber.run(0, |_| async { Ok::<_, String>(()) }).await.unwrap_err().reason(), "INVALID_SETTING");
 
     let (sender, mut receiver) = mpsc::unbounded_channel();
-    let (at_work, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let at_work = Arc::new(AtomicUsize::new(0));
+    let most = Arc::new(AtomicUsize::new(0));
     let most_seen = Arc::clone(&most);
     let handler = move |job: Delivery| {
-        let (sender, at_work, most) = (sender.clone(), Arc::clone(&at_work), Arc::clone(&most));
+        let sender = sender.clone();
+        let at_work = Arc::clone(&at_work);
+        let most = Arc::clone(&most);
         async move {
             most.fetch_max(at_work.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -197,7 +201,8 @@ async fn a_lease_is_extended_for_one_message(client: &Client) {
     publish(client, "leased", 0..2).await;
     // Nothing is extended in the background.
     let mut subscriber = client.subscriber("leased").extend_for(Duration::ZERO).build().await.unwrap();
-    let (kept, lost) = (next(&mut subscriber).await, next(&mut subscriber).await);
+    let kept = next(&mut subscriber).await;
+    let lost = next(&mut subscriber).await;
     let refused = kept.extend(Duration::from_millis(10)).await.unwrap_err();
     assert!(refused.message().contains("time is 10ms; it must be 1s to 43200s"), "{refused}");
     assert_eq!(kept.extend(Duration::from_secs(600)).await.unwrap(), Settled::Done);
@@ -224,7 +229,8 @@ async fn messages_of_a_key_are_handled_in_order(client: &Client) {
     let handler = move |job: Delivery| {
         let sender = sender.clone();
         async move {
-            let (key, number) = (job.message.ordering_key.clone(), number(&job));
+            let key = job.message.ordering_key.clone();
+            let number = number(&job);
             sender.send((key.clone(), number, "begun")).unwrap();
             tokio::time::sleep(Duration::from_millis(2)).await;
             let fails = number % 10 == 5 && job.attempt == 1;
@@ -260,7 +266,8 @@ async fn messages_of_a_key_are_handled_in_order(client: &Client) {
     let messages = ["1", "2"].map(|data| Message::new(data).ordering_key("a"));
     assert!(publisher.publish_all(messages).await.iter().all(Result::is_ok));
     let mut subscriber = client.subscriber("lines").build().await.unwrap();
-    let (first, second) = (next(&mut subscriber).await, next(&mut subscriber).await);
+    let first = next(&mut subscriber).await;
+    let second = next(&mut subscriber).await;
     assert_eq!((number(&first), number(&second)), (1, 2));
     assert_eq!(first.nack("not today").await.unwrap(), Settled::Done);
     assert_eq!(second.ack().await.unwrap(), Settled::LeaseLost, "it is delivered again behind the first one");

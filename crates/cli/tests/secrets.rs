@@ -7,7 +7,8 @@ use crate::teams::Teams;
 
 #[test]
 fn a_push_url_is_shown_and_exported_whole_only_for_those_who_may_change_it() {
-    let (teams, endpoint) = (Teams::start(1), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let teams = Teams::start(1);
+    let endpoint = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/hook", endpoint.local_addr().unwrap());
     teams.by("a.lead", "topic create a.orders").ok();
     teams.by("a.lead", &format!("subscription create a.hook --topic a.orders --push {url}?token=t0ps3cret")).ok();
@@ -16,7 +17,8 @@ fn a_push_url_is_shown_and_exported_whole_only_for_those_who_may_change_it() {
     }
     for (key, query) in [("admin", "?token=t0ps3cret"), ("b.lead", "?hidden")] {
         assert!(teams.by(key, "subscription get a.hook -o json").ok().text().contains(&format!("{url}{query}")));
-        let (backup, copy) = (teams.0.user().home().join(key).display().to_string(), Cluster::start(1));
+        let backup = teams.0.user().home().join(key).display().to_string();
+        let copy = Cluster::start(1);
         let created = teams.by(key, &format!("backup create {backup} -o json")).ok().object();
         assert_eq!(created["hidden_secrets"].is_null(), key == "admin", "{created}");
         let restored = copy.run(&["restore", &backup]).ok();
@@ -48,8 +50,10 @@ fn a_push_url_is_shown_and_exported_whole_only_for_those_who_may_change_it() {
 
 #[test]
 fn a_password_belongs_to_one_key_is_never_stored_and_is_restored() {
-    let (teams, copy) = (Teams::start(1), Cluster::start(1));
-    let (file, home) = (teams.file("password"), teams.0.user().home());
+    let teams = Teams::start(1);
+    let copy = Cluster::start(1);
+    let file = teams.file("password");
+    let home = teams.0.user().home();
     std::fs::write(&file, "t0ps3cret\r\n").unwrap();
     let set = |by, key| teams.by(by, &format!("access password {key} --user billing@shop --file {file}"));
     set("b.lead", "a.app").fails(1, &["PERMISSION_DENIED"]);
@@ -67,8 +71,10 @@ fn a_password_belongs_to_one_key_is_never_stored_and_is_restored() {
 
 #[test]
 fn salvage_has_passwords_only_with_access() {
-    let (teams, copy) = (Teams::start(1), Cluster::start(1));
-    let (file, home) = (teams.file("password"), teams.0.user().home());
+    let teams = Teams::start(1);
+    let copy = Cluster::start(1);
+    let file = teams.file("password");
+    let home = teams.0.user().home();
     std::fs::write(&file, "t0ps3cret").unwrap();
     teams.by("admin", &format!("access password a.app --user billing@shop --file {file}")).ok();
     teams.by("a.lead", "topic create a.orders").ok();

@@ -22,7 +22,8 @@ impl Aggregate for Count {
 
 #[test]
 fn a_deleted_stream_loses_its_events_and_snapshots_and_keeps_its_version() {
-    let (cluster, runtime) = (Cluster::start(3), tokio::runtime::Runtime::new().unwrap());
+    let cluster = Cluster::start(3);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let _entered = runtime.enter();
     cluster.line("topic create accounts --keyed --partitions 1").ok();
     // Two interleaved streams, each with more ranges than one command deletes.

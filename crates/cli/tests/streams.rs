@@ -115,15 +115,18 @@ async fn event_streams_accept_one_of_concurrent_appends_and_survive_a_full_resta
 async fn retention_truncates_streams() {
     let cluster = Cluster::start(1);
     cluster.run(&["topic", "create", "sums", "--keyed", "--retention-messages", "10"]).ok();
-    let (client, sums) = (cluster.client(), cluster.client().streams("sums"));
+    let client = cluster.client();
+    let sums = cluster.client().streams("sums");
     let gone = sums.append("old", Version::NONE, numbers([1])).await.unwrap();
-    let (mut version, mut starts) = (Version::NONE, std::collections::BTreeSet::new());
+    let mut version = Version::NONE;
+    let mut starts = std::collections::BTreeSet::new();
     let log_start = async || client.topics().get("sums").await.unwrap().partition_status[0].log_start_offset;
     // Run until retention has advanced the log start several times.
     for offset in 1..10_000 {
         version = sums.append("a", version, numbers([offset])).await.unwrap();
-        let (before, events, after) =
-            (log_start().await, sums.read("a", Version::NONE).await.unwrap().0, log_start().await);
+        let before = log_start().await;
+        let events = sums.read("a", Version::NONE).await.unwrap().0;
+        let after = log_start().await;
         assert!(before != after || events.iter().map(|event| event.offset).eq(before.max(1)..=offset));
         if starts.insert(after) && starts.len() > 3 {
             break;
@@ -144,10 +147,13 @@ async fn a_failing_event_blocks_only_its_own_stream_until_the_projection_resumes
     for (key, events) in [("a", 1..4), ("b", 11..14)] {
         client.streams("sums").append(key, Version::NONE, numbers(events)).await.unwrap();
     }
-    let (seen, is_broken) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(true)));
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let is_broken = Arc::new(AtomicBool::new(true));
     let run = async |name: &str, expected: &[u64]| {
-        let (projection, (stop, stopped)) = (client.projection(name, "sums"), oneshot::channel::<()>());
-        let (noted, is_broken) = (Arc::clone(&seen), Arc::clone(&is_broken));
+        let projection = client.projection(name, "sums");
+        let (stop, stopped) = oneshot::channel::<()>();
+        let noted = Arc::clone(&seen);
+        let is_broken = Arc::clone(&is_broken);
         let handle = move |event: ReceivedMessage| {
             let number = event.json::<u64>().ok().filter(|number| *number != 2 || !is_broken.load(Ordering::Relaxed));
             noted.lock().extend(number);
@@ -189,7 +195,8 @@ async fn a_snapshot_that_would_load_differently_is_skipped() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     client.topics().create_keyed(TopicSpec::named("sums")).await.unwrap();
-    let (sums, state) = (client.streams("sums"), Cached { sum: 3 });
+    let sums = client.streams("sums");
+    let state = Cached { sum: 3 };
     let version = sums.append("a", Version::NONE, numbers([1, 2])).await.unwrap();
     sums.snapshot("a", version, &state).await.unwrap();
     assert_eq!(sums.snapshot_checked("a", version, &state).await.unwrap_err().reason(), "INVALID_JSON");

@@ -190,7 +190,8 @@ impl Cluster {
     /// Starts a new cluster with options of `quorate dev`.
     pub(crate) fn start_with(nodes: usize, options: &[&str]) -> Cluster {
         let user = User::new();
-        let (count, port) = (nodes.to_string(), ports::first_port().to_string());
+        let count = nodes.to_string();
+        let port = ports::first_port().to_string();
         let start = ["dev", "--nodes", &count, "--first-port", &port, "--ephemeral", "--detach", "-o", "json"];
         let started = user.run(&[&start, options].concat()).ok().object();
         let nodes = started["nodes"].as_array().expect("a list of nodes").iter().map(Node::of).collect();

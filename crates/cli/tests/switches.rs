@@ -82,7 +82,8 @@ fn assert_each_once(expected: &[i64], read: impl Fn() -> Vec<i64>) {
 #[test]
 fn a_planned_switch_neither_repeats_nor_loses_an_occurrence() {
     let webhook = Webhook::start();
-    let (old, new) = (source(&webhook), Cluster::start(1));
+    let old = source(&webhook);
+    let new = Cluster::start(1);
     let mirror = start_mirror(&old, &new);
 
     for name in ["hook", "forward"] {
@@ -115,7 +116,9 @@ fn a_planned_switch_neither_repeats_nor_loses_an_occurrence() {
 #[test]
 fn a_copy_names_its_schedules_and_pushes_and_can_start_them_paused() {
     let webhook = Webhook::start();
-    let (original, promoted, restored) = (source(&webhook), Cluster::start(1), Cluster::start(1));
+    let original = source(&webhook);
+    let promoted = Cluster::start(1);
+    let restored = Cluster::start(1);
     let backup = original.user().home().join("backup").display().to_string();
     original.line(&format!("backup create {backup}")).ok();
     let _mirror = start_mirror(&original, &promoted);

@@ -23,8 +23,8 @@ use crate::support::{Cluster, eventually};
 /// Starts a collector. Returns its URL, and the spans that it gets.
 fn collector(runtime: &Runtime) -> (String, Arc<Mutex<Vec<Span>>>) {
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
-    let (url, spans) =
-        (format!("http://{}/v1/traces", listener.local_addr().unwrap()), Arc::new(Mutex::new(Vec::new())));
+    let url = format!("http://{}/v1/traces", listener.local_addr().unwrap());
+    let spans = Arc::new(Mutex::new(Vec::new()));
     let received = Arc::clone(&spans);
     let receive = move |body: Bytes| {
         let resources = ExportTraceServiceRequest::decode(body).unwrap().resource_spans;
@@ -39,7 +39,8 @@ fn collector(runtime: &Runtime) -> (String, Arc<Mutex<Vec<Span>>>) {
 
 #[test]
 fn publisher_brokers_and_subscriber_share_a_trace_across_a_failover() {
-    let (cluster, runtime) = (Cluster::start(3), Runtime::new().unwrap());
+    let cluster = Cluster::start(3);
+    let runtime = Runtime::new().unwrap();
     let (url, spans) = collector(&runtime);
     let exporter = SpanExporter::builder().with_http().with_endpoint(&url).build().unwrap();
     global::set_tracer_provider(SdkTracerProvider::builder().with_batch_exporter(exporter).build());
@@ -85,7 +86,8 @@ fn publisher_brokers_and_subscriber_share_a_trace_across_a_failover() {
 
 #[test]
 fn log_files_are_limited_in_size_and_number() {
-    let (cluster, directory) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start(1);
+    let directory = tempfile::tempdir().unwrap();
     cluster.line("dev kill 1").ok();
     let server = format!("server --config {}", cluster.node(1).config.display());
     cluster.line(&format!("{server} --set log.file={}", directory.path().display())).fails(1, &["log.file"]);

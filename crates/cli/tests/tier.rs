@@ -59,7 +59,8 @@ fn a_local_retention_is_set_declared_and_refused_where_it_has_no_effect() {
 #[test]
 fn nothing_moves_until_all_nodes_share_the_store_and_an_erasure_leaves_no_file_of_a_killed_node() {
     let cluster = Cluster::start(3);
-    let (run, shared) = (|commands: &str| shell(&cluster, cluster.user().home(), commands), store(&cluster));
+    let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
+    let shared = store(&cluster);
     cluster.reconfigure(2, &[("tier", "store", cluster.user().home().to_str())]);
     run(&format!(
         "rm -f {}/tier/*/markers/2.*; quorate topic create log --local-retention 0s; quorate pub log a",
@@ -77,8 +78,11 @@ fn nothing_moves_until_all_nodes_share_the_store_and_an_erasure_leaves_no_file_o
 
 #[test]
 fn backups_and_salvage_carry_an_encrypted_tier_without_its_aborted_records() {
-    let (source, target) = (Cluster::start_with(1, &["--encrypted"]), Cluster::start(1));
-    let (home, kafka, store) = (source.user().home(), Kafka::new(&source, None), store(&source));
+    let source = Cluster::start_with(1, &["--encrypted"]);
+    let target = Cluster::start(1);
+    let home = source.user().home();
+    let kafka = Kafka::new(&source, None);
+    let store = store(&source);
     let run = |commands: &str| shell(&source, home, commands);
     run("quorate topic create log --local-retention 0s; quorate pub log Zq7-secret; quorate backup create b");
     for (value, commits) in [("committed", true), ("aborted", false)] {
@@ -137,11 +141,13 @@ fn an_encrypted_node_uploads_nothing_without_a_key() {
 
 #[test]
 fn a_disk_snapshot_from_before_an_erasure_reaches_the_objects_that_are_left() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
     let home = source.user().home();
     shell(&source, home, "quorate topic create events --local-retention 1s; quorate pub events a b c");
     wait_until_moved(&source, "events", 3);
-    let (data, store) = (source.data_dir(1).display().to_string(), store(&source).display().to_string());
+    let data = source.data_dir(1).display().to_string();
+    let store = store(&source).display().to_string();
     shell(
         &source,
         home,

@@ -157,7 +157,9 @@ fn a_client_certificate_authenticates_without_an_api_key() {
     fs::write(file("ca.pem"), cluster.run(&["access", "ca"]).ok().out).unwrap();
     cluster.run(&["--key-file", &admin, "access", "mode", "closed"]).ok();
 
-    let (certificate, key, ca) = (file("billing.pem"), file("billing.key"), file("ca.pem"));
+    let certificate = file("billing.pem");
+    let key = file("billing.key");
+    let ca = file("ca.pem");
     let options = ["--server", &node.client, "--ca-file", &ca, "--cert-file", &certificate, "--cert-key-file", &key];
     let run = |arguments: &[&str]| cluster.run(&[&options[..], arguments].concat());
     mesh.certify(&["billing.corp"], Path::new(&certificate), Path::new(&key));

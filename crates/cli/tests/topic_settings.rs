@@ -18,7 +18,8 @@ fn settings(cluster: &Cluster, topic: &str) -> Option<Map<String, Value>> {
 
 #[test]
 fn every_setting_survives_a_restart_a_restore_and_a_mirror() {
-    let (source, target) = (Cluster::start(2), Cluster::start(2));
+    let source = Cluster::start(2);
+    let target = Cluster::start(2);
     let changeable = |number: u32| {
         format!(
             "--retention {number}d --retention-bytes {number}GiB --retention-messages {number}000 \

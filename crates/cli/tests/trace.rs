@@ -86,7 +86,8 @@ fn copies(trace: &Value) -> String {
     let all = trace["subscriptions"].as_array().into_iter().flatten().flat_map(|it| it["copies"].as_array().unwrap());
     let mut described: Vec<String> = all
         .map(|copy| {
-            let (kind, topic) = (copy["kind"].as_str().unwrap(), copy["topic"].as_str().unwrap());
+            let kind = copy["kind"].as_str().unwrap();
+            let topic = copy["topic"].as_str().unwrap();
             format!("{kind} {topic}@{} [{}]", copy["trace"]["offset"], copies(&copy["trace"]))
         })
         .collect();
@@ -96,7 +97,8 @@ fn copies(trace: &Value) -> String {
 
 #[test]
 fn the_trace_follows_routes_transactions_and_dead_letters() {
-    let (cluster, runtime) = (Cluster::start(3), tokio::runtime::Runtime::new().unwrap());
+    let cluster = Cluster::start(3);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     for topic in ["orders", "copies", "bills", "dead"] {
         cluster.line(&format!("topic create {topic} --partitions 1")).ok();
     }
@@ -111,7 +113,8 @@ fn the_trace_follows_routes_transactions_and_dead_letters() {
         let mut billing = client.subscriber("billing").build().await.unwrap();
         let mut transactions = Vec::new();
         for _ in 0..8 {
-            let (delivery, mut transaction) = (billing.next().await.unwrap().unwrap(), client.transaction());
+            let delivery = billing.next().await.unwrap().unwrap();
+            let mut transaction = client.transaction();
             transaction.publish("bills", Message::new(delivery.message.offset.to_string()));
             transaction.ack(delivery);
             transactions.push(transaction);
@@ -126,7 +129,8 @@ fn the_trace_follows_routes_transactions_and_dead_letters() {
     eventually("all dead letters have arrived", || (read("dead").len() == 8).then_some(()));
     let id = read("orders")[5]["message_id"].as_str().unwrap().to_owned();
     let offset = |topic| read(topic).into_iter().find(|it| it["data"] == "5").unwrap()["offset"].clone();
-    let (bill, letter) = (offset("bills"), offset("dead"));
+    let bill = offset("bills");
+    let letter = offset("dead");
     let trace = |id: &str| cluster.line(&format!("trace {id} --search 10s -o json")).ok().object();
     assert_eq!(
         copies(&trace(&id)),

@@ -94,7 +94,8 @@ fn a_half_message_is_published_or_discarded_and_never_both() {
     let run = |line: &str| cluster.run(&line.split(' ').collect::<Vec<_>>());
     ["a", "b", "checks"].iter().for_each(|topic| _ = run(&format!("topic create {topic} --partitions 1")).ok());
     let hold = |rest: &str| run(&format!("transaction hold --to a --to b {rest}")).ok().text().trim().to_owned();
-    let (kept, dropped) = (hold("1 --id one"), hold("2"));
+    let kept = hold("1 --id one");
+    let dropped = hold("2");
     assert_eq!(hold("1 --id one"), kept);
     run("transaction hold --to a 0 --check-topic a").fails(1, &["hold.check_topic", "before the decision"]);
     run("transaction hold --to a 0 --expire-after 25h").fails(1, &["hold.expire_after", "86400s"]);
@@ -250,7 +251,8 @@ async fn concurrent_commits_share_an_rpc_but_have_independent_outcomes() {
 
     let mut commits: FuturesUnordered<_> =
         ["home", "lost", "nowhere"].into_iter().chain(["home"; 149]).map(commit).collect();
-    let (mut ids, mut refused) = (BTreeSet::new(), Vec::new());
+    let mut ids = BTreeSet::new();
+    let mut refused = Vec::new();
     for _ in 0..151 {
         match commits.next().await.unwrap() {
             Ok(committed) => ids.extend(committed.message_ids.into_iter().map(Option::unwrap)),

@@ -68,7 +68,8 @@ async fn update(store: PathBuf, event: ReceivedMessage) -> Outcome {
     if product.is_empty() || !product.chars().all(char::is_alphanumeric) {
         return Err(format!("{product:?} can't be a file name").into());
     }
-    let (file, draft) = (store.join(product), store.with_extension("draft"));
+    let file = store.join(product);
+    let draft = store.with_extension("draft");
     let mut row = match tokio::fs::read(&file).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Row::default(),
         read => serde_json::from_slice(&read?)?,

@@ -74,7 +74,8 @@ async fn serve(client: Client, users: Streams) -> Result<(), ClientError> {
 async fn main() -> Result<(), ClientError> {
     let client = Client::from_env()?;
     client.topics().create_keyed_if_missing(TopicSpec::named("site.users")).await?;
-    let (users, names) = (client.streams("site.users"), Vec::from_iter(std::env::args().skip(1)));
+    let users = client.streams("site.users");
+    let names = Vec::from_iter(std::env::args().skip(1));
     if names.is_empty() {
         return serve(client, users).await;
     }

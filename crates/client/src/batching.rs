@@ -144,7 +144,8 @@ impl<Q: Batched> Drop for Waiting<Q> {
 /// Sends one batch, and passes each outcome to its caller as it arrives.
 async fn send<Q: Batched>(address: Arc<str>, channel: TimedChannel, batch: Vec<Queued<Q>>) {
     let (requests, callers) = batch.into_iter().map(|queued| (queued.request, Some(queued.outcome))).unzip();
-    let (mut waiting, timeout) = (Waiting::<Q> { callers, error: None }, channel.attempt_timeout() + Q::GRACE);
+    let mut waiting = Waiting::<Q> { callers, error: None };
+    let timeout = channel.attempt_timeout() + Q::GRACE;
     let mut is_accepted = false;
     let call = async {
         let mut responses = Q::send(channel, requests).await?;

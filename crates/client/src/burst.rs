@@ -38,7 +38,8 @@ mod tests {
     /// Counts the items that a burst takes from an application that adds one item each time it runs.
     async fn taken(first_items: usize, turns: usize) -> usize {
         let (sender, mut items) = tokio::sync::mpsc::unbounded_channel();
-        let (mut burst, mut taken) = (Burst::after(first_items), 0);
+        let mut burst = Burst::after(first_items);
+        let mut taken = 0;
         let application = async {
             for _ in 0..turns {
                 sender.send(()).expect("the receiver is there");

@@ -145,7 +145,8 @@ impl Bus {
     ) -> Result<Self, ClientError> {
         settings.check()?;
         settings::check_timeout("delivery_timeout", options.delivery_timeout)?;
-        let (name, service) = (bus.into(), service.into());
+        let name = bus.into();
+        let service = service.into();
         for name in [&name, &service].into_iter().chain(&options.ordered_tasks) {
             check_name(name)?;
         }

@@ -18,7 +18,8 @@ pub(crate) fn of_this_process() -> String {
 
 /// Shortens the host rather than the pid, which distinguishes the workers of one host.
 fn of_process(host: &str, pid: u32) -> String {
-    let (host, suffix) = (host.replace(char::is_control, ""), format!(":{pid}"));
+    let host = host.replace(char::is_control, "");
+    let suffix = format!(":{pid}");
     format!("{}{suffix}", &host[..host.floor_char_boundary(NAME_BYTES_MAX - suffix.len())])
 }
 

@@ -185,7 +185,8 @@ impl ClientError {
             Cause::Unreachable | Cause::Closed | Cause::InvalidSetting | Cause::Json => Executed::No,
             Cause::Unrecognised { .. } | Cause::ConnectionLost | Cause::Deadline | Cause::Protocol => Executed::Maybe,
         };
-        let (message, metadata) = (message.into(), BTreeMap::new());
+        let message = message.into();
+        let metadata = BTreeMap::new();
         Self(Arc::new(ErrorInner { cause, message, metadata, retry_after: None, executed, advice: None }))
     }
 

@@ -33,7 +33,8 @@ pub(crate) async fn call_with_settings<T>(
 ) -> Answered<T> {
     let encoded = Bytes::from(required.encode_to_vec());
     let checked = |_, channel: TimedChannel| {
-        let (encoded, request) = (encoded.clone(), attempt(channel.clone()));
+        let encoded = encoded.clone();
+        let request = attempt(channel.clone());
         async move {
             check(channel, format!("{PACKAGE}{rpc}Request"), encoded).await?;
             answer_of(request.await)

@@ -183,7 +183,8 @@ impl ReceivedMessage {
     /// The same message, to be published again: data, ordering key, attributes and priority.
     #[must_use]
     pub fn to_message(&self) -> Message {
-        let (data, ordering_key) = (self.data.clone(), self.ordering_key.clone());
+        let data = self.data.clone();
+        let ordering_key = self.ordering_key.clone();
         // The delivery and expiry times apply only to the original.
         let options = DeliveryOptions { priority: self.priority, ..DeliveryOptions::default() };
         Message { data, ordering_key, attributes: self.attributes.clone(), options, ..Message::default() }

@@ -237,7 +237,8 @@ impl Messages {
     /// `TOPIC_NOT_FOUND`, `PARTITION_NOT_FOUND`, `OFFSET_OUT_OF_RANGE`. Some partitions may be purged even so.
     pub async fn purge(&self, topic: impl Into<String>, before: Start, partitions: &[u32]) -> Result<u64, ClientError> {
         let named = partitions.iter().map(|partition| pb::PartitionPosition { partition: *partition, start: None });
-        let (before, partitions) = (Some(before.to_wire()), named.collect());
+        let before = Some(before.to_wire());
+        let partitions = named.collect();
         let request = pb::PurgeMessagesRequest { topic: topic.into(), before, partitions };
         let response = call(self.client.router(), "PurgeMessages", |channel| {
             let request = request.clone();

@@ -142,7 +142,8 @@ impl Cluster {
         from: Option<NodeId>,
         to: Option<NodeId>,
     ) -> Result<(), ClientError> {
-        let (from_node_id, to_node_id) = (number(from), number(to));
+        let from_node_id = number(from);
+        let to_node_id = number(to);
         let topic = topic.unwrap_or_default().to_owned();
         self.request_move(pb::MoveReplicaRequest { topic, partition, from_node_id, to_node_id, turn_back: false }).await
     }
@@ -184,7 +185,8 @@ impl Cluster {
     /// # Errors
     /// `TOO_FEW_NODES`: a topic couldn't have its replicas without the node. `NODE_NOT_FOUND`.
     pub async fn drain(&self, node: NodeId, successor: Option<NodeId>) -> Result<(), ClientError> {
-        let (node_id, successor_node_id) = (node.get(), number(successor));
+        let node_id = node.get();
+        let successor_node_id = number(successor);
         self.request_drain(pb::DrainNodeRequest { node_id, successor_node_id, cancel: false }).await
     }
 

@@ -110,7 +110,8 @@ impl Publisher {
             let sealed = Box::pin(sealer.seal_bytes(self.topic(), &message.data)).await;
             message.data = sealed.map_err(|error| PublishError::Failed { error })?;
         }
-        let (partition, id) = (message.partition, message.deduplication_id.take());
+        let partition = message.partition;
+        let id = message.deduplication_id.take();
         let span = self.0.router.spans.send(self.topic());
         span.inject(&mut message.attributes);
         let record = message.into_record(self.0.clock.now_ms());

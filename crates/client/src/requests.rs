@@ -113,10 +113,12 @@ impl RequestBuilder {
     pub async fn gather(mut self, max_replies: Option<u32>) -> Result<Gathered, ClientError> {
         let span = self.begin_span();
         let pb::SendRequestRequest { name, data, attributes, .. } = self.message.clone();
-        let (max_replies, wait) = (max_replies.unwrap_or(0), Some(wire_duration(self.timeout.min(TIMEOUT_MAX))));
+        let max_replies = max_replies.unwrap_or(0);
+        let wait = Some(wire_duration(self.timeout.min(TIMEOUT_MAX)));
         let message = pb::GatherRepliesRequest { name, data, attributes, max_replies, wait };
         let gathered = self.at_most_once(GRACE, |connection, deadline| {
-            let (mut client, message) = (client_until(&connection, deadline), message.clone());
+            let mut client = client_until(&connection, deadline);
+            let message = message.clone();
             async move { answer_of(client.gather_replies(message).await) }
         });
         let pb::GatherRepliesResponse { replies, errors, unanswered } = span.end(gathered.await)?;
@@ -135,7 +137,9 @@ impl RequestBuilder {
 
     async fn send(mut self) -> Result<Reply, ClientError> {
         let span = self.begin_span();
-        let (batches, message, timeout) = (&self.router.request_batches, &self.message, self.timeout.min(TIMEOUT_MAX));
+        let batches = &self.router.request_batches;
+        let message = &self.message;
+        let timeout = self.timeout.min(TIMEOUT_MAX);
         let in_progress = batches.begin();
         let mut may_batch = in_progress.is_concurrent;
         let sent = self.at_most_once(Duration::ZERO, |connection, deadline| {
@@ -172,8 +176,10 @@ impl RequestBuilder {
         extra: Duration,
         mut call: impl FnMut(Connection, Deadline) -> F,
     ) -> Result<T, ClientError> {
-        let (router, deadline) = (&self.router, Deadline::after(self.timeout.min(TIMEOUT_MAX) + extra));
-        let (mut backoff, mut shortcut) = (Backoff::new(router.retry()), router.replier(&self.message.name));
+        let router = &self.router;
+        let deadline = Deadline::after(self.timeout.min(TIMEOUT_MAX) + extra);
+        let mut backoff = Backoff::new(router.retry());
+        let mut shortcut = router.replier(&self.message.name);
         loop {
             let route = if let Some(route) = shortcut.take() { route } else { router.any_by(deadline).await? };
             let attempt = call(route.connection.clone(), deadline);

@@ -222,7 +222,8 @@ impl Routes {
     /// messages could come back.
     pub async fn create(&self, route: Route, start: Option<Start>) -> Result<Route, ClientError> {
         let skip = self.skip_unhealthy.flatten();
-        let (subscription, start) = (Some(route.into_wire(skip)), start.map(Start::to_wire));
+        let subscription = Some(route.into_wire(skip));
+        let start = start.map(Start::to_wire);
         let request = pb::CreateSubscriptionRequest { subscription, start, request_id: request_id() };
         let response = call_with_settings(self.client.router(), "CreateSubscription", &request, |channel| {
             let request = request.clone();

@@ -143,7 +143,8 @@ impl ScheduleSpec {
     /// A schedule that publishes an empty message.
     pub fn new(name: impl Into<String>, topic: impl Into<String>, timing: Timing) -> Self {
         let (missed, data, attributes, ordering_key) = Default::default();
-        let (name, topic) = (name.into(), topic.into());
+        let name = name.into();
+        let topic = topic.into();
         Self { name, topic, timing, missed, data, attributes, ordering_key, priority: 0, paused: false }
     }
 
@@ -216,8 +217,10 @@ impl From<pb::Schedule> for Schedule {
         };
         let is_message_hidden = wire.message.is_none();
         let pb::Message { data, attributes, ordering_key, priority, .. } = wire.message.unwrap_or_default();
-        let (name, topic, priority, paused) =
-            (wire.name, wire.topic, priority.try_into().unwrap_or(u8::MAX), wire.paused);
+        let name = wire.name;
+        let topic = wire.topic;
+        let priority = priority.try_into().unwrap_or(u8::MAX);
+        let paused = wire.paused;
         Self {
             spec: ScheduleSpec { name, topic, timing, missed, data, attributes, ordering_key, priority, paused },
             is_message_hidden,
@@ -321,7 +324,8 @@ impl Schedules {
     /// # Errors
     /// `TOPIC_NOT_FOUND`.
     pub async fn list(&self, topic: Option<&str>) -> Result<Vec<Schedule>, ClientError> {
-        let (mut all, mut page_token) = (Vec::new(), String::new());
+        let mut all = Vec::new();
+        let mut page_token = String::new();
         loop {
             let request =
                 pb::ListSchedulesRequest { page_size: 1_000, page_token, topic: topic.unwrap_or_default().to_owned() };

@@ -161,7 +161,9 @@ impl Schemas {
         definition: &str,
         validate_only: bool,
     ) -> Result<PutSchema, ClientError> {
-        let (name, definition, force) = (name.to_owned(), definition.to_owned(), self.force);
+        let name = name.to_owned();
+        let definition = definition.to_owned();
+        let force = self.force;
         let is_full = self.compatibility == SchemaCompatibility::Full;
         let required = pb::PutSchemaRequest {
             descriptor_set: self.descriptor_set.clone(),
@@ -169,7 +171,8 @@ impl Schemas {
             compatibility: if is_full { 0 } else { self.compatibility.into() },
             ..pb::PutSchemaRequest::default()
         };
-        let (r#type, compatibility) = (kind.into(), self.compatibility.into());
+        let r#type = kind.into();
+        let compatibility = self.compatibility.into();
         let request =
             pb::PutSchemaRequest { name, r#type, definition, force, validate_only, compatibility, ..required.clone() };
         let answered = call_with_settings(self.client.router(), "PutSchema", &required, |channel| {
@@ -195,7 +198,8 @@ impl Schemas {
     /// # Errors
     /// If no node answers in time.
     pub async fn list(&self) -> Result<Vec<Schema>, ClientError> {
-        let (mut all, mut request) = (Vec::new(), pb::ListSchemasRequest::default());
+        let mut all = Vec::new();
+        let mut request = pb::ListSchemasRequest::default();
         loop {
             let page = ask!(self, list_schemas, "ListSchemas", request)?;
             all.extend(page.schemas.into_iter().map(Schema::from));
@@ -214,7 +218,8 @@ impl Schemas {
         if revision_id == Some("") {
             return Err(ClientError::known(crate::Reason::InvalidArgument, "revision_id is empty"));
         }
-        let (name, revision_id) = (name.to_owned(), revision_id.unwrap_or_default().to_owned());
+        let name = name.to_owned();
+        let revision_id = revision_id.unwrap_or_default().to_owned();
         let request = pb::DeleteSchemaRequest { name, revision_id, force: self.force };
         ask!(self, delete_schema, "DeleteSchema", request).map(drop)
     }

@@ -88,9 +88,11 @@ impl Store {
     /// `TOPIC_NOT_FOUND`; `TOPIC_NOT_KEYED` if the topic is no store.
     pub async fn get(&self, key: &str) -> Result<Option<Entry>, ClientError> {
         let request = pb::GetValueRequest { store: self.name.to_string(), key: key.to_owned() };
-        let (router, partition) = (self.client.router(), self.client.partition_of(&self.name, key));
+        let router = self.client.router();
+        let partition = self.client.partition_of(&self.name, key);
         let answered = call_leader(router, "GetValue", partition, self.deadline(), |channel| {
-            let (request, client) = (request.clone(), KeyValueServiceClient::new(channel));
+            let request = request.clone();
+            let client = KeyValueServiceClient::new(channel);
             Box::pin(async move { client.max_decoding_message_size(ANSWER_BYTES_MAX).get_value(request).await })
         });
         match answered.await.into_result() {
@@ -128,7 +130,8 @@ impl Store {
             expected_revision: expected.into().to_string(),
             request_id: request_id(),
         };
-        let (router, partition) = (self.client.router(), self.client.partition_of(&self.name, key));
+        let router = self.client.router();
+        let partition = self.client.partition_of(&self.name, key);
         let answered = call_leader(router, "PutValue", partition, self.deadline(), |channel| {
             let request = request.clone();
             Box::pin(async move { KeyValueServiceClient::new(channel).put_value(request).await })
@@ -155,7 +158,8 @@ impl Store {
             expected_revision: expected.into().to_string(),
             request_id: request_id(),
         };
-        let (router, partition) = (self.client.router(), self.client.partition_of(&self.name, key));
+        let router = self.client.router();
+        let partition = self.client.partition_of(&self.name, key);
         let answered = call_leader(router, "DeleteValue", partition, self.deadline(), |channel| {
             let request = request.clone();
             Box::pin(async move { KeyValueServiceClient::new(channel).delete_value(request).await })
@@ -191,7 +195,8 @@ impl Store {
         let pages = stream::try_unfold((self.client.clone(), Some(first)), async |(client, request)| {
             let Some(request) = request else { return Ok::<_, ClientError>(None) };
             let answered = call(client.router(), "ListValues", |channel| {
-                let (request, client) = (request.clone(), KeyValueServiceClient::new(channel));
+                let request = request.clone();
+                let client = KeyValueServiceClient::new(channel);
                 Box::pin(async move { client.max_decoding_message_size(ANSWER_BYTES_MAX).list_values(request).await })
             });
             let pb::ListValuesResponse { entries, next_page_token: page_token } = answered.await.into_result()?;

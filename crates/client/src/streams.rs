@@ -214,7 +214,8 @@ impl Streams {
         };
         let answered =
             call_leader(self.client.router(), "ReadStream", self.partition(key), self.deadline(), |channel| {
-                let (request, client) = (request.clone(), StreamServiceClient::new(channel));
+                let request = request.clone();
+                let client = StreamServiceClient::new(channel);
                 Box::pin(async move { client.max_decoding_message_size(ANSWER_BYTES_MAX).read_stream(request).await })
             });
         let pb::ReadStreamResponse { events, version, more, trimmed } = answered.await.into_result()?;

@@ -69,7 +69,8 @@ pub struct Committed {
 
 impl Transaction {
     pub(crate) fn new(client: Client) -> Self {
-        let (messages, deliveries) = (Vec::new(), Vec::new());
+        let messages = Vec::new();
+        let deliveries = Vec::new();
         Self { client, id: request_id(), messages, deliveries, request: None, committed: None, is_in_doubt: false }
     }
 
@@ -84,7 +85,8 @@ impl Transaction {
     /// Adds a message for a topic. A transaction holds at most 1,000 messages and 4 MiB. Messages added after the first
     /// commit attempt aren't published.
     pub fn publish(&mut self, topic: impl Into<String>, mut message: Message) {
-        let (partition, now_ms) = (message.partition, self.client.wall_clock().now_ms());
+        let partition = message.partition;
+        let now_ms = self.client.wall_clock().now_ms();
         let id = message.deduplication_id.take();
         let message = Some(wire_message(&message.into_record(now_ms), id));
         self.messages.push(pb::TransactionMessage { topic: topic.into(), partition, message });
@@ -147,7 +149,9 @@ impl Transaction {
             None => self.request.insert(self.first_request().await?),
         };
         request.hold = hold;
-        let (request, router, batches) = (&*request, self.client.router(), self.client.batches());
+        let request = &*request;
+        let router = self.client.router();
+        let batches = self.client.batches();
         let deadline = Deadline::after(router.retry().total);
         let in_progress = batches.begin();
         let mut may_batch = in_progress.is_concurrent;
@@ -179,14 +183,16 @@ impl Transaction {
         let view = self.client.router().view_with(&first.topic);
         let topic = TopicRef { name: first.topic.as_str().into(), id: view.topic(&first.topic)?.id };
         let key = first.message.as_ref()?.ordering_key.as_bytes();
-        let (partitioner, count) = (topic.id.partitioner(), view.partition_count(&topic)?);
+        let partitioner = topic.id.partitioner();
+        let count = view.partition_count(&topic)?;
         let chosen = partition_in_transaction(transaction_key(&self.id), key, partitioner, count);
         Some((topic, first.partition.unwrap_or(chosen)))
     }
 
     async fn first_request(&self) -> Result<pb::CommitTransactionRequest, ClientError> {
         let (subscription, ack_ids) = self.names().await?;
-        let (transaction_id, messages) = (self.id.clone(), self.messages.clone());
+        let transaction_id = self.id.clone();
+        let messages = self.messages.clone();
         Ok(pb::CommitTransactionRequest {
             transaction_id,
             messages,

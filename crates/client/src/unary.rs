@@ -51,7 +51,8 @@ impl Unary {
     /// # Errors
     /// The refusal of the cluster, or why the node didn't answer.
     pub async fn pull(&self, subscription: &str, wait: Duration) -> Result<Option<String>, ClientError> {
-        let (subscription, wait) = (subscription.to_owned(), Some(wire_duration(wait)));
+        let subscription = subscription.to_owned();
+        let wait = Some(wire_duration(wait));
         let consumer_name = self.client.consumer_name.to_string();
         let request = pb::PullRequest { subscription, max_messages: 1, wait, consumer_name, partitions: Vec::new() };
         let mut client =
@@ -70,7 +71,8 @@ impl Unary {
     }
 
     async fn channel(&self) -> Result<TimedChannel, ClientError> {
-        let (router, timeout) = (self.client.router(), self.client.router().retry().attempt);
+        let router = self.client.router();
+        let timeout = self.client.router().retry().attempt;
         let connection = router.unless_absent(Deadline::after(timeout), router.connection_to(&self.address)).await?;
         router.identified(Deadline::after(timeout)).await;
         Ok(TimedChannel::new(connection.channel, timeout))

@@ -93,7 +93,8 @@ impl<'a> Row<'a> {
 
 /// Prints a message on one line of standard output, through `out`. JSON includes its publisher and envelope.
 pub(crate) fn write_details(out: &mut impl Write, details: &MessageDetails, format: Format) -> Result<(), Failure> {
-    let (publisher_id, envelope) = (details.publisher_id.as_deref(), details.envelope.as_deref());
+    let publisher_id = details.publisher_id.as_deref();
+    let envelope = details.envelope.as_deref();
     write_with(out, &details.message, Extras { attempt: None, publisher_id, envelope }, format)
 }
 
@@ -125,7 +126,8 @@ pub(crate) fn write_with_status(
 
 /// Like [`write_details`], for a subscription's delivery.
 pub(crate) fn write_delivery(out: &mut impl Write, delivery: &Delivery, format: Format) -> Result<(), Failure> {
-    let (publisher_id, envelope) = (delivery.publisher_id(), delivery.envelope());
+    let publisher_id = delivery.publisher_id();
+    let envelope = delivery.envelope();
     write_with(out, &delivery.message, Extras { attempt: Some(delivery.attempt), publisher_id, envelope }, format)
 }
 

@@ -90,7 +90,8 @@ impl Removal<'_> {
         };
         let topic = client.topics().get(name).await?;
         let Some(removed) = self.offsets(client, &topic).await? else { return Ok(Vec::new()) };
-        let (mut readers, groups) = (Vec::new(), client.consumer_groups());
+        let mut readers = Vec::new();
+        let groups = client.consumer_groups();
         for subscription in client.subscriptions().list_of(name).await? {
             let details = client.subscriptions().describe(&subscription.name).await?;
             readers.push(unread_by(&details, Some(&removed)));
@@ -127,7 +128,8 @@ impl Removal<'_> {
             Self::Before(_, start, partitions) => (start, partitions, None, None),
             Self::Beyond(_, new) => {
                 let old = topic.retention;
-                let (bytes, messages) = (lowered(old.bytes, new.bytes), lowered(old.messages, new.messages));
+                let bytes = lowered(old.bytes, new.bytes);
+                let messages = lowered(old.messages, new.messages);
                 let since = lowered(old.age, new.age).and_then(|age| SystemTime::now().checked_sub(age));
                 if (since, bytes, messages) == (None, None, None) {
                     return Ok(None);
@@ -168,7 +170,8 @@ fn count_from(offsets: &Range<u64>, first: u64) -> u64 {
 
 /// Describes the part of a backlog that lies in the removed offsets; without those, all of it.
 fn unread_by(details: &SubscriptionDetails, removed: Option<&Removed>) -> Option<String> {
-    let (mut count, mut accuracy) = (0, details.accuracy());
+    let mut count = 0;
+    let mut accuracy = details.accuracy();
     for status in &details.subscription.partition_status {
         let backlog = status.numbers.as_ref().map_or(0, |it| it.backlog_messages);
         let Some((removed, progress)) = removed.zip(details.progress.get(&status.partition)) else {
@@ -182,7 +185,8 @@ fn unread_by(details: &SubscriptionDetails, removed: Option<&Removed>) -> Option
         accuracy = accuracy
             .with(Accuracy { may_be_more: false, may_be_less: !is_contiguous && removed.end < progress.end_offset });
     }
-    let (sign, name) = (accuracy.sign(), &details.subscription.name);
+    let sign = accuracy.sign();
+    let name = &details.subscription.name;
     (count > 0 || accuracy.may_be_more)
         .then(|| format!("{sign}{} of subscription {name}", counted(count, "unread message")))
 }
@@ -190,6 +194,7 @@ fn unread_by(details: &SubscriptionDetails, removed: Option<&Removed>) -> Option
 /// Describes the messages that a shorter retention may remove before they are due.
 fn scheduled_by(SubscriptionDetails { subscription, .. }: &SubscriptionDetails) -> Option<String> {
     let count: u64 = subscription.numbers().depths.values().map(|(_, waiting)| waiting).sum();
-    let (messages, name) = (counted(count, "scheduled message"), &subscription.name);
+    let messages = counted(count, "scheduled message");
+    let name = &subscription.name;
     (count > 0).then(|| format!("up to {messages} of subscription {name}, if delayed for longer than the retention"))
 }

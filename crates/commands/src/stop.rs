@@ -7,7 +7,8 @@ use crate::terminal::notice;
 
 /// Resolves on SIGINT or SIGTERM. From this call on, these signals no longer terminate the process. SIGHUP still does.
 pub(crate) fn requested() -> io::Result<impl Future<Output = ()>> {
-    let (stopped, mut hangup) = (requested_despite_hangup()?, Hangup::unless_ignored()?);
+    let stopped = requested_despite_hangup()?;
+    let mut hangup = Hangup::unless_ignored()?;
     Ok(async move {
         tokio::select! {
             () = stopped => {}
@@ -18,7 +19,8 @@ pub(crate) fn requested() -> io::Result<impl Future<Output = ()>> {
 
 /// Like [`requested`], but also resolves on SIGHUP, for a command that has to clean up.
 pub(crate) fn requested_or_hung_up() -> io::Result<impl Future<Output = ()>> {
-    let (stopped, mut hangup) = (requested_despite_hangup()?, Hangup::unless_ignored()?);
+    let stopped = requested_despite_hangup()?;
+    let mut hangup = Hangup::unless_ignored()?;
     Ok(async move {
         tokio::select! {
             () = stopped => {}
@@ -29,7 +31,8 @@ pub(crate) fn requested_or_hung_up() -> io::Result<impl Future<Output = ()>> {
 
 /// Like [`requested`], for a command that handles SIGHUP itself.
 pub fn requested_despite_hangup() -> io::Result<impl Future<Output = ()>> {
-    let (mut interrupted, mut terminated) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupted = signal(SignalKind::interrupt())?;
+    let mut terminated = signal(SignalKind::terminate())?;
     Ok(async move {
         tokio::select! {
             _ = interrupted.recv() => notice!("stopping on SIGINT"),

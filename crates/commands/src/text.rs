@@ -20,7 +20,8 @@ enum Encoding {
 
 /// The text of `source` in UTF-8. Reads ahead to the end of the first line.
 pub(crate) fn decode(mut source: impl Read + Send + 'static) -> io::Result<Box<dyn Read + Send>> {
-    let (mut start, mut chunk) = (Vec::new(), [0; 4096]);
+    let mut start = Vec::new();
+    let mut chunk = [0; 4096];
     let (encoding, mark) = loop {
         let read = match source.read(&mut chunk) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,

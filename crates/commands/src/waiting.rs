@@ -44,7 +44,8 @@ impl Wait {
         work: &str,
         poll: impl AsyncFn() -> Result<Progress<T>, Failure>,
     ) -> Result<Option<T>, Failure> {
-        let (began, mut reported) = (Instant::now(), Instant::now());
+        let began = Instant::now();
+        let mut reported = Instant::now();
         if !self.wait {
             return Ok(None);
         }

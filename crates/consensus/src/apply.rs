@@ -330,7 +330,8 @@ impl RaftStateMachine<Types> for StateMachine {
     {
         let mut entries = entries.fuse();
         while let Some(first) = entries.next().await {
-            let (mut segments, mut replies) = (Vec::new(), Vec::new());
+            let mut segments = Vec::new();
+            let mut replies = Vec::new();
             // Add the entries that are ready now; the `await` above polls a pending read again. `ready_chunks` would
             // allocate a whole chunk, and most chunks are one entry.
             let ready = iter::from_fn(|| entries.next().now_or_never().flatten());
@@ -410,8 +411,10 @@ impl RaftStateMachine<Types> for StateMachine {
         // Checkpoint and purge are one atomic write: a checkpoint ahead of its log would look like a log that lost its
         // tail.
         Box::pin(self.store.install_checkpoint(&self.log, &self.checkpoint())).await.map_err(storage_io)?;
-        (self.unsaved_entries, self.unsaved_bytes) = (0, 0);
-        (self.saved_index, self.saved_bytes) = (index_of(meta), data.len() as u64);
+        self.unsaved_entries = 0;
+        self.unsaved_bytes = 0;
+        self.saved_index = index_of(meta);
+        self.saved_bytes = data.len() as u64;
         self.adopt_snapshot(meta.clone());
         self.publish(true);
         Box::pin(self.load_blocks()).await?;
@@ -419,7 +422,9 @@ impl RaftStateMachine<Types> for StateMachine {
         self.trimmed.send_replace(self.trimmed_index());
         self.publish_log_segments();
         self.publish(true);
-        let (replica, index, log_start) = (self.store.replica(), self.saved_index, end);
+        let replica = self.store.replica();
+        let index = self.saved_index;
+        let log_start = end;
         tracing::info!(%replica, index, %log_start, "left behind by the log, went on from the leader's snapshot");
         Ok(())
     }

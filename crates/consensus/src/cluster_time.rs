@@ -225,7 +225,8 @@ fn report(own_ms: u64, time_ms: u64) {
     if own_ms == time_ms {
         tracing::info!("this node goes by its own clock again");
     } else {
-        let (ahead_s, behind_s) = (own_ms.saturating_sub(time_ms) / 1_000, time_ms.saturating_sub(own_ms) / 1_000);
+        let ahead_s = own_ms.saturating_sub(time_ms) / 1_000;
+        let behind_s = time_ms.saturating_sub(own_ms) / 1_000;
         tracing::warn!(ahead_s, behind_s, "the clock of this node is wrong: going by those of the other nodes");
     }
 }
@@ -294,7 +295,8 @@ mod tests {
 
     #[test]
     fn a_single_nodes_clock_does_not_outweigh_peers_that_join_later() {
-        let (mut clocks, began) = (Clocks::default(), Instant::now());
+        let mut clocks = Clocks::default();
+        let began = Instant::now();
         assert_eq!((clocks.time_ms(began, HOUR), clocks.is_in_doubt), (HOUR, true), "it doesn't know the cluster yet");
         clocks.nodes = Some(BTreeSet::new());
         assert_eq!((clocks.time_ms(began, HOUR), clocks.is_in_doubt), (HOUR, false), "it is the only node");

@@ -62,8 +62,9 @@ pub(crate) fn vote_to_bytes(vote: &Vote) -> Bytes {
 
 pub(crate) fn vote_from_bytes(bytes: &[u8]) -> io::Result<Vote> {
     let mut input = versioned("vote", bytes)?;
-    let (term, voted_for, committed) =
-        (u64_le("vote", &mut input)?, u64_le("vote", &mut input)?, byte("vote", &mut input)?);
+    let term = u64_le("vote", &mut input)?;
+    let voted_for = u64_le("vote", &mut input)?;
+    let committed = byte("vote", &mut input)?;
     Ok(if committed == 1 { Vote::new_committed(term, voted_for) } else { Vote::new(term, voted_for) })
 }
 
@@ -141,7 +142,8 @@ pub(crate) fn stored_membership_from_bytes(bytes: &[u8]) -> io::Result<StoredMem
     let log_id = if byte(WHAT, &mut input)? == 0 {
         None
     } else {
-        let (term, index) = (u64_le(WHAT, &mut input)?, u64_le(WHAT, &mut input)?);
+        let term = u64_le(WHAT, &mut input)?;
+        let index = u64_le(WHAT, &mut input)?;
         Some(log_id(term, index))
     };
     Ok(StoredMembership::new(log_id, membership_from_bytes(input)?))

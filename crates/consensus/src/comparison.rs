@@ -120,7 +120,8 @@ impl<'a> Step<'a> {
         let mut asked = self.voters.clone();
         asked.retain(|voter| !self.comparison.unchecked_node_ids.contains(&voter.node.get()));
         let calls = asked.iter().map(|voter| self.groups.ask(self.group.id(), *voter, request.clone(), CALL_TIMEOUT));
-        let (replies, mut answers) = (join_all(calls).await, Vec::new());
+        let replies = join_all(calls).await;
+        let mut answers = Vec::new();
         for (voter, reply) in asked.into_iter().zip(replies) {
             match reply.and_then(&pick) {
                 Some(answer) => answers.push((voter, answer)),
@@ -168,7 +169,8 @@ impl<'a> Step<'a> {
         };
         let mut states = self.ask_all(request, same_version).await;
         states.sort_by_key(|(_, state)| state.applied_index);
-        let (mut equal, mut other) = (Vec::new(), Vec::new());
+        let mut equal = Vec::new();
+        let mut other = Vec::new();
         for (voter, state) in states {
             own.advance_to(self.group, state.applied_index).await?;
             if own.digest() == state { &mut equal } else { &mut other }.push(voter);
@@ -187,11 +189,15 @@ impl<'a> Step<'a> {
 
     /// Tells the differing replicas, or all of them if a complete comparison has found none.
     async fn finish(&mut self, differing: Vec<Replica>, majority_digest: Option<u64>) {
-        let (comparison, group, differs) = (&mut self.comparison, self.group.id(), !differing.is_empty());
-        (comparison.is_finished, comparison.is_rebuilt) = (true, majority_digest.is_some());
+        let comparison = &mut self.comparison;
+        let group = self.group.id();
+        let differs = !differing.is_empty();
+        comparison.is_finished = true;
+        comparison.is_rebuilt = majority_digest.is_some();
         comparison.differing_node_ids = differing.iter().map(|voter| voter.node.get()).collect();
         if differs {
-            let (nodes, log_index) = (&comparison.differing_node_ids, comparison.differing_index);
+            let nodes = &comparison.differing_node_ids;
+            let log_index = comparison.differing_index;
             tracing::error!(%group, ?nodes, log_index, "replicas differ");
         }
         let result =

@@ -123,7 +123,8 @@ async fn a_follower_does_not_expose_uncommitted_records() {
 #[tokio::test(flavor = "multi_thread")]
 async fn followers_apply_the_last_entries_of_a_burst_without_further_writes() {
     let cluster = Cluster::start().await;
-    let (leader, mut end) = (cluster.leader().await, 0);
+    let leader = cluster.leader().await;
+    let mut end = 0;
     for (rounds, at_once) in [(1, 1), (30, 1), (10, 8), (1, 100)] {
         for _ in 0..rounds {
             futures::future::try_join_all((0..at_once).map(|_| cluster.publish(leader, "small"))).await.unwrap();

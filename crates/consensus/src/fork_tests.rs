@@ -34,7 +34,8 @@ async fn restored(terms: usize, without: Option<BTreeSet<NodeId>>) -> Cluster {
     publish(&cluster, "newer").await;
     NODES.into_iter().for_each(|node| cluster.kill(node));
     cluster.disks.extend(snapshots);
-    (cluster.accepts_older, cluster.restored_without) = (true, without);
+    cluster.accepts_older = true;
+    cluster.restored_without = without;
     for node in [1, 2] {
         cluster.start_node(node, 100 + node).await;
     }
@@ -56,7 +57,8 @@ async fn compare(cluster: &Cluster, by: u64) -> Comparison {
 
 /// Waits until node 3 is rebuilt with the messages `expected`, and checks that its copy has the message `kept`.
 async fn assert_rebuilt(cluster: &Cluster, expected: &[&str], kept: &str) {
-    let (group, storage) = (cluster.group(3), cluster.storage_of(3));
+    let group = cluster.group(3);
+    let storage = cluster.storage_of(3);
     eventually("node 3 is rebuilt", async || !storage.diverged_copies().is_empty() && !group.differs()).await;
     for node in NODES {
         wait_until_end(&cluster.group(node), expected.len() as u64).await;

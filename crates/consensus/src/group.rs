@@ -159,10 +159,14 @@ impl RaftGroup {
     ) -> Self {
         let voting = voting::Voting::new(restore);
         let leadership = watch::Sender::new(Leadership::default());
-        let (id, replica) = (spec.group, spec.replica);
-        let (placement, members) = (RwLock::new(spec.placement.clone()), watch::Sender::new(Vec::new()));
-        let (submit_lock, running) = (tokio::sync::Mutex::default(), RwLock::new(Arc::new(running)));
-        let (abandoned_term, doubted_term) = (AtomicU64::new(0), AtomicU64::new(0));
+        let id = spec.group;
+        let replica = spec.replica;
+        let placement = RwLock::new(spec.placement.clone());
+        let members = watch::Sender::new(Vec::new());
+        let submit_lock = tokio::sync::Mutex::default();
+        let running = RwLock::new(Arc::new(running));
+        let abandoned_term = AtomicU64::new(0);
+        let doubted_term = AtomicU64::new(0);
         let inner = Inner {
             id,
             replica,

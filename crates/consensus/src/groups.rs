@@ -97,7 +97,9 @@ impl RaftGroups {
         storage.background_budget().set_stagger(Stagger::of(config.node));
         let openraft = Arc::new(openraft_config(&config)?);
         let openraft_meta = Arc::new(snapshot::metadata_config(&openraft));
-        let (cluster, node, store_id) = (config.cluster.clone(), config.node.get(), config.store_id);
+        let cluster = config.cluster.clone();
+        let node = config.node.get();
+        let store_id = config.store_id;
         let me = Identity { cluster, node, store_id, cluster_id: 0, feature_level: env.feature_level() };
         let detector = FailureDetector::new(me.node, config.detection);
         let throttle = Throttle::new(config.catch_up_bytes_per_second);
@@ -116,7 +118,8 @@ impl RaftGroups {
             shut_down: AtomicBool::new(false),
             failure: watch::Sender::new(None),
         });
-        let (node, detection) = (inner.config.node.get(), inner.config.detection);
+        let node = inner.config.node.get();
+        let detection = inner.config.detection;
         let detecting = AssertUnwindSafe(detector.run(node, detection, Arc::downgrade(&inner))).catch_unwind();
         let groups = Arc::downgrade(&inner);
         inner.runtime.spawn(async move {
@@ -488,7 +491,8 @@ mod tests {
         let groups = &cluster.nodes[&1].groups;
         let _opening = groups.lock(GroupId::new(900)).await;
         let replica = Replica { id: ReplicaId::new(901), node: NodeId::new(1) };
-        let (group, kind) = (GroupId::new(901), MachineKind::Meta);
+        let group = GroupId::new(901);
+        let kind = MachineKind::Meta;
         let spec = GroupSpec { group, replica: replica.id, kind, placement: vec![replica], is_new: true };
         let opened = tokio::time::timeout(std::time::Duration::from_secs(30), groups.open(spec)).await;
         assert_eq!(opened.unwrap().unwrap().id(), group);

@@ -53,8 +53,11 @@ impl FakeLeader {
         let applied =
             follower.raft.wait(Some(TEST_TIMEOUT)).applied_index_at_least(last_index, "what the machine has").await;
         let metrics = applied.unwrap();
-        let (base, membership) = (metrics.last_applied.unwrap(), (*metrics.membership_config).clone());
-        let (entries, states, in_progress) = (Vec::new(), Vec::new(), JoinSet::new());
+        let base = metrics.last_applied.unwrap();
+        let membership = (*metrics.membership_config).clone();
+        let entries = Vec::new();
+        let states = Vec::new();
+        let in_progress = JoinSet::new();
         Self {
             follower,
             replica,
@@ -118,7 +121,8 @@ impl FakeLeader {
     fn install(&mut self, position: usize) {
         let meta = SnapshotMeta { last_log_id: Some(self.id(position)), last_membership: self.membership.clone() };
         let snapshot = Snapshot { meta, snapshot: self.states[position - 1].clone() };
-        let (follower, vote) = (self.follower.clone(), self.vote());
+        let follower = self.follower.clone();
+        let vote = self.vote();
         self.send(async move { drop(follower.install(vote, snapshot).await) });
     }
 }
@@ -126,7 +130,8 @@ impl FakeLeader {
 /// Records the location of each later panic in openraft, as `file:line`.
 fn watch_openraft() -> Arc<Mutex<Vec<String>>> {
     let seen = Arc::new(Mutex::new(Vec::new()));
-    let (noted, before) = (Arc::clone(&seen), panic::take_hook());
+    let noted = Arc::clone(&seen);
+    let before = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         if let Some(place) = info.location().filter(|place| place.file().contains("openraft")) {
             noted.lock().push(format!("{}:{}", place.file(), place.line()));

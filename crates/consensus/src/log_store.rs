@@ -163,8 +163,10 @@ impl RaftLogReader<Types> for LogStore {
         &mut self,
         range: RB,
     ) -> io::Result<Vec<Entry>> {
-        let (stored, wanted) = (self.stored_range(), half_open(&range));
-        let (mut start, end) = (wanted.start.max(stored.start), wanted.end.min(stored.end));
+        let stored = self.stored_range();
+        let wanted = half_open(&range);
+        let mut start = wanted.start.max(stored.start);
+        let end = wanted.end.min(stored.end);
         let mut entries = Vec::new();
         while start < end {
             let read = self.read_some(start, end, u64::MAX).await;

@@ -13,7 +13,8 @@ use crate::cluster_tests::{Cluster, TEST_TIMEOUT, contents, wait_until_end};
 async fn a_node_restored_from_an_old_disk_copy_forms_no_majority_with_a_lagging_follower() {
     let mut cluster = Cluster::start().await;
     let leader = cluster.leader().await;
-    let (restored, lagging) = (1 + leader % 3, 1 + (leader + 1) % 3);
+    let restored = 1 + leader % 3;
+    let lagging = 1 + (leader + 1) % 3;
     let history = |cluster: &Cluster, node| cluster.nodes[&node].groups.peers().history().clone();
     let copy = cluster.disks[&restored].snapshot();
     let copied = history(&cluster, restored).position().commit;

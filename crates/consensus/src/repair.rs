@@ -99,7 +99,8 @@ pub(crate) async fn answer(groups: &RaftGroups, group: GroupId, replica: Replica
         });
     }
     let verdict = groups.verify_here(group, replica).await;
-    let (is_intact, is_in_progress) = (verdict == Verdict::Intact, verdict == Verdict::InProgress);
+    let is_intact = verdict == Verdict::Intact;
+    let is_in_progress = verdict == Verdict::InProgress;
     Body::VerifyReplicaReply(wire::VerifyReplicaReply { is_intact, is_in_progress })
 }
 
@@ -176,7 +177,8 @@ impl RaftGroups {
 }
 
 async fn run_verification(log: RaftLog, state: Arc<watch::Sender<Verification>>) {
-    let (began, mut scrub) = (Instant::now(), log.verify());
+    let began = Instant::now();
+    let mut scrub = log.verify();
     let read_all = async {
         while scrub.step().await?.is_some() {}
         Ok::<_, StorageError>(log.has_damage())

@@ -50,7 +50,8 @@ pub(crate) async fn run(groups: &RaftGroups) {
 
 /// Repairs `indices`, beginning at `from` and wrapping around. An entry stays listed if its repair fails.
 async fn take_turn(log: RaftLog, indices: BTreeSet<u64>, from: u64) -> Turn {
-    let (began, mut turn) = (Instant::now(), Turn { replica: log.replica(), next: from, has_progressed: false });
+    let began = Instant::now();
+    let mut turn = Turn { replica: log.replica(), next: from, has_progressed: false };
     let indices: Vec<u64> = indices.range(from..).chain(indices.range(..from)).copied().collect();
     for some in indices.chunks(ENTRIES_AT_ONCE) {
         let repairs: Vec<_> = some.iter().map(|index| log.repair(*index)).collect();

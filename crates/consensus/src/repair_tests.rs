@@ -20,7 +20,8 @@ fn texts() -> Vec<String> {
 impl Cluster {
     /// Publishes `texts()`, waits until all running nodes have them on disk only, and returns their log indices.
     async fn fill(&self) -> Vec<u64> {
-        let (leader, mut indices) = (self.leader().await, Vec::new());
+        let leader = self.leader().await;
+        let mut indices = Vec::new();
         self.nodes.keys().for_each(|node| self.storage_of(*node).limit_tail_caches(0));
         for text in texts() {
             self.publish(leader, &text).await.unwrap();
@@ -91,7 +92,8 @@ async fn replicas_that_cannot_open_repair_each_other_without_a_quorum() {
 async fn a_leader_with_a_gap_in_its_log_waits_for_the_replica_that_has_the_entry() {
     let mut cluster = Cluster::start().await;
     let leader = cluster.leader().await;
-    let (lagging, whole) = (1 + leader % 3, 1 + (leader + 1) % 3);
+    let lagging = 1 + leader % 3;
+    let whole = 1 + (leader + 1) % 3;
     cluster.kill(lagging);
     let index = cluster.fill().await[5];
     let key = [replica_of(leader).id.get(), index].map(u64::to_be_bytes).concat();

@@ -284,7 +284,8 @@ async fn a_stopping_leader_gives_up_its_transfer_once_all_other_voters_are_stopp
 async fn leadership_moves_to_another_voter_if_the_transfer_target_is_shutting_down() {
     let cluster = Cluster::start().await;
     let leader = cluster.leader().await;
-    let (leaving, spare) = (1 + leader % 3, 1 + (leader + 1) % 3);
+    let leaving = 1 + leader % 3;
+    let spare = 1 + (leader + 1) % 3;
     cluster.publish(leader, "a").await.unwrap();
     for node in [leaving, spare] {
         wait_until_end(&cluster.group(node), 1).await;

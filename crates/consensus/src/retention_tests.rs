@@ -142,7 +142,8 @@ async fn a_follower_behind_the_log_start_catches_up_to_the_same_state() {
     let cut = cluster.wait_until_purged_beyond(leader, None).await;
 
     cluster.start_node(away, 100 + away).await;
-    let (back, leading) = (cluster.group(away), cluster.group(leader));
+    let back = cluster.group(away);
+    let leading = cluster.group(leader);
     wait_until_end(&back, 440).await;
     assert_eq!(state(&back, &leading).await, state(&leading, &back).await);
     assert_eq!(cluster.purged(away).await, Some(cut));
@@ -199,7 +200,8 @@ async fn a_crash_during_purges_loses_no_untrimmed_record() {
 async fn a_restart_applies_only_what_follows_its_checkpoint() {
     let mut cluster = Cluster::start().await;
     let leader = cluster.leader().await;
-    let (mut in_progress, mut end) = (Vec::new(), 0);
+    let mut in_progress = Vec::new();
+    let mut end = 0;
     for n in 0..2_000 {
         in_progress.push(cluster.group(leader).submit(append(&format!("r{n}"))).await.unwrap());
         end = n + 1;
@@ -261,7 +263,8 @@ async fn a_snapshot_that_cannot_be_built_does_not_stop_the_group() {
 }
 
 fn register(n: u64) -> MetaCommand {
-    let (client_address, peer_address) = (format!("a:{n}"), format!("b:{n}"));
+    let client_address = format!("a:{n}");
+    let peer_address = format!("b:{n}");
     let info = NodeInfo { client_address, peer_address, store_id: 7, zone: String::new(), level: 1 };
     MetaCommand::Node(NodeCommand::Register { node: NodeId::new(1 + n % 5), info })
 }
@@ -283,7 +286,8 @@ async fn the_metadata_log_is_purged_by_entry_count() {
     let purged = cluster.wait_until_purged_beyond(leader, None).await;
     assert!((2_000..5_200).contains(&purged), "purged to {purged}");
     cluster.start_node(away, 100 + away).await;
-    let (back, leading) = (cluster.group(away), cluster.group(leader));
+    let back = cluster.group(away);
+    let leading = cluster.group(leader);
     assert_eq!(state(&back, &leading).await, state(&leading, &back).await);
     assert!(cluster.purged(away).await >= Some(purged));
 }
@@ -399,7 +403,8 @@ async fn a_leader_that_steps_down_completes_a_postponed_purge() {
     let cluster = Cluster::start().await;
     let leader = cluster.leader().await;
     let followers: Vec<_> = NODES.into_iter().filter(|node| *node != leader).collect();
-    let (slow, next) = (followers[0], followers[1]);
+    let slow = followers[0];
+    let next = followers[1];
     cluster.publish_many(leader, 0..5).await;
     wait_until_end(&cluster.group(slow), 5).await;
     cluster.disks[&slow].set_hung(true);

@@ -93,7 +93,8 @@ impl Scrubber {
         let unscrubbed_since = oldest_finished.unwrap_or(u64::MAX).min(self.started_ms);
 
         // The oldest time among the replicas that this pass has left behind.
-        let (mut scrubbed, mut oldest_ms) = (Vec::new(), self.now_ms());
+        let mut scrubbed = Vec::new();
+        let mut oldest_ms = self.now_ms();
         for (finished_ms, group) in replicas {
             let since_ms = if finished_ms == 0 { unscrubbed_since } else { finished_ms };
             self.oldest_ms.store(oldest_ms.min(since_ms), Ordering::Relaxed);
@@ -120,7 +121,8 @@ impl Scrubber {
     /// Scrubs one replica, from where its last scrub was interrupted. Returns the time at which it finished.
     async fn scrub(&self, log: &RaftLog, bytes_per_second: u64) -> Result<u64, StorageError> {
         let progress = log.scrub_progress().await;
-        let (mut scrub, mut steps) = (log.scrub(progress.next_index), 0);
+        let mut scrub = log.scrub(progress.next_index);
+        let mut steps = 0;
         let pacer = log.background_budget().pacer();
         while let Some(bytes) = scrub.step().await? {
             steps += 1;
@@ -140,7 +142,8 @@ impl Scrubber {
         let Some(own) = group.members().into_iter().find(can).filter(|first| first.id == group.replica()) else {
             return;
         };
-        let (mut comparison, pacer) = (Comparison::default(), self.groups.storage().background_budget().pacer());
+        let mut comparison = Comparison::default();
+        let pacer = self.groups.storage().background_budget().pacer();
         while let Some(next) =
             pacer.uncharged(self.groups.compare(group.id(), own, comparison)).await.filter(|next| !next.is_finished)
         {

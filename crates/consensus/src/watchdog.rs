@@ -94,9 +94,11 @@ mod tests {
         let leader = cluster.leader().await;
         cluster.publish(leader, "before").await.unwrap();
         let follower = NODES.into_iter().find(|node| *node != leader).unwrap();
-        let (hung, healthy) = (cluster.group(follower), cluster.group(leader));
+        let hung = cluster.group(follower);
+        let healthy = cluster.group(leader);
         wait_until_end(&hung, 1).await;
-        let (hung_before, healthy_before) = (hung.running(), healthy.running());
+        let hung_before = hung.running();
+        let healthy_before = healthy.running();
 
         let raft = hung.raft();
         let call = tokio::spawn(async move { raft.with_state_machine(|_| std::future::pending::<()>().boxed()).await });

@@ -22,7 +22,8 @@ const LABEL: &[u8] = b"c2sp.org/chunked-encryption@v1+AEAD_AES_256_GCM\0";
 
 /// Encrypts `plain`, and appends the result to `out`. Decrypting needs the same `context`.
 pub fn encrypt(key: &Secret, salt: &Salt, context: &[u8], plain: &[u8], out: &mut Vec<u8>) {
-    let (message, chunks) = (MessageKey::derive(key, salt, context), plain.len() / CHUNK_BYTES + 1);
+    let message = MessageKey::derive(key, salt, context);
+    let chunks = plain.len() / CHUNK_BYTES + 1;
     out.reserve(salt.len() + COMMITMENT_BYTES + plain.len() + chunks * TAG_BYTES);
     out.extend_from_slice(salt);
     out.extend_from_slice(&message.commitment);
@@ -71,7 +72,9 @@ impl KeyType for DerivedLength {
 
 impl MessageKey {
     fn derive(key: &Secret, salt: &Salt, context: &[u8]) -> MessageKey {
-        let (prk, info, mut bytes) = (Prk::new_less_safe(HKDF_SHA512, key), [LABEL, salt, context], [0; DERIVED_BYTES]);
+        let prk = Prk::new_less_safe(HKDF_SHA512, key);
+        let info = [LABEL, salt, context];
+        let mut bytes = [0; DERIVED_BYTES];
         prk.expand(&info, DerivedLength).and_then(|it| it.fill(&mut bytes)).expect("HKDF yields that many bytes");
         let (key, rest) = bytes.split_first_chunk().expect("the key comes first");
         let (base_nonce, commitment) = rest.split_first_chunk().expect("the nonce follows");
@@ -116,7 +119,9 @@ mod tests {
 
     #[test]
     fn changed_truncated_and_reordered_messages_are_refused() {
-        let (whole, header, chunk) = (encrypted(2 * CHUNK_BYTES + 5), 56, CHUNK_BYTES + TAG_BYTES);
+        let whole = encrypted(2 * CHUNK_BYTES + 5);
+        let header = 56;
+        let chunk = CHUNK_BYTES + TAG_BYTES;
         assert_eq!(decrypt(&[9; 32], b"context", &whole), None);
         assert_eq!(decrypt(&KEY, b"another", &whole), None);
         for at in [0, 24, header, header + 3, header + chunk, header + 2 * chunk, whole.len() - 1] {

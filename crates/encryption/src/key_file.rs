@@ -120,7 +120,8 @@ mod tests {
 
     #[test]
     fn key_files_may_have_a_bom_crlf_comments_and_capitals() {
-        let (first, second) = ("ab".repeat(32), "01".repeat(32));
+        let first = "ab".repeat(32);
+        let second = "01".repeat(32);
         let keys = file(&format!("\u{feff}# new\r\n {} \r\n\r\n{second}", first.to_uppercase()));
         assert_eq!(keys.keys().iter().map(MasterKey::to_line).collect::<Vec<_>>(), [first, second]);
     }
@@ -154,8 +155,10 @@ mod tests {
 
     #[test]
     fn damage_and_a_missing_key_are_different_errors() {
-        let (old, new) = ("01".repeat(32), "02".repeat(32));
-        let (needed, wrapped) = (file(&old).current().id(), file(&old).current().wrap("test", b"abc"));
+        let old = "01".repeat(32);
+        let new = "02".repeat(32);
+        let needed = file(&old).current().id();
+        let wrapped = file(&old).current().wrap("test", b"abc");
         let both = file(&format!("{new}\n{old}"));
         let (plain, master) = both.decrypt("test", &wrapped).unwrap();
         assert_eq!((&plain[..], master.id()), (&b"abc"[..], needed));

@@ -70,7 +70,8 @@ impl MasterKey {
     }
 
     pub(crate) fn decrypt(&self, purpose: &str, wrapped: &Wrapped<'_>) -> Option<Vec<u8>> {
-        let (nonce, mut buffer) = (Nonce::assume_unique_for_key(wrapped.nonce), wrapped.ciphertext.to_vec());
+        let nonce = Nonce::assume_unique_for_key(wrapped.nonce);
+        let mut buffer = wrapped.ciphertext.to_vec();
         Some(self.cipher(purpose).open_in_place(nonce, Aad::empty(), &mut buffer).ok()?.to_vec())
     }
 

@@ -67,7 +67,9 @@ pub(crate) struct References {
 
 /// Checks a whole expression.
 pub(crate) fn expression(root: &Expression, source: &SourceInfo) -> Result<References, FilterError> {
-    let (mut attributes, mut reads_json, mut reads_publisher) = (Vec::new(), false, false);
+    let mut attributes = Vec::new();
+    let mut reads_json = false;
+    let mut reads_publisher = false;
     // Not recursive: the parser doesn't limit the depth of a chain such as 1 + 1 + 1.
     let mut rest = vec![(root, 1, Vec::new())];
     while let Some((node, depth, in_scope)) = rest.pop() {

@@ -43,7 +43,8 @@ fn a_new_expression_with_a_high_estimate_is_rejected() {
 
 #[test]
 fn a_stored_costly_filter_fails_only_for_large_messages() {
-    let (large, small) = (record(&zeros()), record("[0]"));
+    let large = record(&zeros());
+    let small = record("[0]");
     for text in [
         copies_of_json(200),
         format!("{} || true", copies_of_json(100)),
@@ -99,7 +100,8 @@ fn templates_that_wrap_or_rearrange_maximum_size_json_are_within_the_cost_limit(
 
 #[test]
 fn the_templates_of_a_route_share_one_limit_per_message() {
-    let (template, record) = (Template::compile_new("json").expect("accepted"), record(&zeros()));
+    let template = Template::compile_new("json").expect("accepted");
+    let record = record(&zeros());
     let message = Message::sample(&record);
     assert!(template.apply(&message).is_ok() && template.apply(&message).is_ok());
     let failure = template.apply(&message).expect_err("the third copy exceeds the limit");

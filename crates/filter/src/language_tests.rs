@@ -89,7 +89,8 @@ fn ids_of_64_bits_stay_exact() {
 
 #[test]
 fn doubles_pass_through_a_template_unchanged() {
-    let (template, everyday) = (Template::compile_new("[json.value]").expect("valid"), 0.0..1_000.0_f64);
+    let template = Template::compile_new("[json.value]").expect("valid");
+    let everyday = 0.0..1_000.0_f64;
     proptest!(property_config(2_000), |(value in prop_oneof![everyday.clone(), proptest::num::f64::NORMAL])| {
         let output = template.apply(&Message::sample(&record(&format!(r#"{{"value": {value:e}}}"#))));
         let output = String::from_utf8_lossy(&output.expect("a number")).into_owned();

@@ -78,7 +78,8 @@ impl Loop {
             let mut rest = items.as_iterable().ok_or_else(unexpected)?.iter();
             // A map's keys come in random order, so ending early would make the cost random.
             let ends_early = items.downcast_ref::<CelMap>().is_none();
-            let (mut is_decided, mut failure) = (false, None);
+            let mut is_decided = false;
+            let mut failure = None;
             while !(is_decided && ends_early)
                 && let Some(value) = rest.next()
             {

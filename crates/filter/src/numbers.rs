@@ -92,7 +92,8 @@ impl Operator {
             return Err(ExecutionError::invalid_argument_count(3, arguments.len()));
         };
         let has_json = has_json.as_ref().downcast_ref::<CelBool>().is_some_and(|flag| *flag.inner());
-        let (left, right) = (left.as_ref(), right.as_ref());
+        let left = left.as_ref();
+        let right = right.as_ref();
         let Some((left, right)) = Number::of(left).zip(Number::of(right)) else {
             return self.of_others(left, right).map(CowVal::Owned);
         };

@@ -81,7 +81,8 @@ impl Program {
     ) -> (Self, bool) {
         let mut loops = Vec::new();
         loops::extract(&mut expression, json_variables, &mut loops);
-        let (cost, names_pubsub_source) = (analyse(&expression), check::names_pubsub_source(&expression));
+        let cost = analyse(&expression);
+        let names_pubsub_source = check::names_pubsub_source(&expression);
         let is_json = numbers::rewrite(&mut expression, json_variables);
         (Self { expression, cost, loops, names_pubsub_source, reads_publisher: false }, is_json)
     }

@@ -9,15 +9,17 @@ pub(crate) const SOURCE_PREFIX: &str = "CloudPubSubDeadLetterSource";
 /// The attributes of a dead letter in `topic`; `None` if the message isn't one.
 pub(crate) fn source_attributes(topic: &str, record: &Record) -> Option<impl Iterator<Item = (String, String)>> {
     let get = |name: &str| record.attributes.iter().find(|(key, _)| key == name).map(|(_, value)| value);
-    let (source, attempts, _) =
-        (get("quorate.subscription")?, get("quorate.attempts")?, get("quorate.last_returned_ms")?);
+    let source = get("quorate.subscription")?;
+    let attempts = get("quorate.attempts")?;
+    let _ = get("quorate.last_returned_ms")?;
     // In the default project, a dot is part of the id.
     let (project, id) = match pubsub_names::split(topic) {
         (project, _) if project == pubsub_names::DEFAULT_PROJECT => (project, pubsub_names::unescape_id(source)),
         _ => pubsub_names::split(source),
     };
     let ms = record.timestamp_ms.max(record.options.deliver_at_ms);
-    let (seconds, nanos) = (i64::try_from(ms / 1_000).ok()?, i32::try_from(ms % 1_000 * 1_000_000).ok()?);
+    let seconds = i64::try_from(ms / 1_000).ok()?;
+    let nanos = i32::try_from(ms % 1_000 * 1_000_000).ok()?;
     let attributes = [
         ("DeliveryCount", attempts.clone()),
         ("Subscription", id),

@@ -260,7 +260,8 @@ fn deeply_nested_text_does_not_overflow_the_stack() {
 
 /// Asserts that neither compiling a filter nor evaluating it panics.
 pub(crate) fn compile_and_evaluate(text: &str) {
-    let (record, partition) = (order(), PartitionId::new(TopicId::new(1), 3));
+    let record = order();
+    let partition = PartitionId::new(TopicId::new(1), 3);
     match Filter::compile(text) {
         Ok(filter) => {
             let verdict = filter.matches(&Message::new("orders", partition, Offset::new(9), &record));

@@ -99,7 +99,9 @@ where
     let opened = Replies::open(service, request::transcode(route, fields, request).await?).await;
     let mut replies = opened.map_err(|failure| if range.is_some() { failure.about_range() } else { failure })?;
     let first = replies.next_chunk().await?.ok_or_else(|| unreadable("it has no message"))?;
-    let (v1::Blob { sha256, size }, start, end) = (first.blob.unwrap_or_default(), first.offset, first.end);
+    let v1::Blob { sha256, size } = first.blob.unwrap_or_default();
+    let start = first.offset;
+    let end = first.end;
     if range.is_some() && start >= end {
         let failure = Failure::new(Reason::OffsetOutOfRange, format!("the blob has only {size} bytes"));
         return Err(failure.with("size", &size.to_string()).about_range());

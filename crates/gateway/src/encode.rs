@@ -135,7 +135,8 @@ impl Encoder<'_> {
             return Ok(());
         };
         self.traced += 1;
-        let (mut count, mut has_context) = (0, false);
+        let mut count = 0;
+        let mut has_context = false;
         for object in [attributes.body, attributes.url].into_iter().flatten().filter(|it| it.0.starts_with('{')) {
             object.for_each_member(path, |name, _| {
                 count += 1;
@@ -153,10 +154,12 @@ impl Encoder<'_> {
     }
 
     fn field(&mut self, field: &FieldDescriptor, sources: Sources<'_>, path: &FieldPath<'_>) -> Result<(), Failure> {
-        let (number, kind) = (field.number(), field.kind());
+        let number = field.number();
+        let kind = field.kind();
         let mut both = [sources.body, sources.url].into_iter().flatten();
         if let Some(entry) = kind.as_message().filter(|_| field.is_map()) {
-            let (key_kind, value_kind) = (entry.map_entry_key_field().kind(), entry.map_entry_value_field().kind());
+            let key_kind = entry.map_entry_key_field().kind();
+            let value_kind = entry.map_entry_value_field().kind();
             return both.try_for_each(|object| {
                 object.for_each_member(path, |key, value| {
                     self.delimited(number, |this| {

@@ -95,7 +95,8 @@ impl Failure {
     ) -> Self {
         let is_too_large = [Reason::MessageTooLarge, Reason::BatchTooLarge].iter().any(|it| it.as_str() == reason);
         let http = if is_too_large { StatusCode::PAYLOAD_TOO_LARGE } else { status_of(Code::from_i32(code)) };
-        let (reason, message) = (reason.to_owned(), message.to_owned());
+        let reason = reason.to_owned();
+        let message = message.to_owned();
         let error = ErrorBody { code, reason, message, metadata, retry_after_ms: retry, domain: None };
         Self { http, accepted: None, error: Box::new(error) }
     }

@@ -54,7 +54,8 @@ pub(crate) fn is_flattened(field: &FieldDescriptor) -> bool {
 
 /// Parses a small message. Request bodies go through [`encode::message`], which builds no tree.
 pub(crate) fn parse(descriptor: &MessageDescriptor, json: &Json) -> Result<DynamicMessage, Failure> {
-    let (text, mut encoded) = (json.to_string(), Vec::new());
+    let text = json.to_string();
+    let mut encoded = Vec::new();
     encode::message(descriptor, Raw::new(text.as_bytes())?.into(), None, None, &mut encoded)?;
     decode(descriptor, &encoded)
 }

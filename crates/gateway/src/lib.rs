@@ -230,7 +230,8 @@ impl Shared {
             return cors.preflight(request.headers());
         }
         let headers = request.headers();
-        let (timeout, challenge) = (response_timeout(headers), challenge(headers));
+        let timeout = response_timeout(headers);
+        let challenge = challenge(headers);
         let reconnects = Format::of(headers) == Format::Events && headers.contains_key(LAST_EVENT_ID);
         let call = self.call(inner, request);
         let result = match timeout {

@@ -55,7 +55,8 @@ fn last_name(path: &str) -> &str {
 
 fn operation(route: &Route) -> Json {
     let rpc = &route.rpc;
-    let (input, output) = (rpc.input(), rpc.output());
+    let input = rpc.input();
+    let output = rpc.output();
     let mut parameters: Vec<Json> = route.template.names().map(|path| in_path(&input, path)).collect();
     let in_path: BTreeSet<&str> = route.template.names().collect();
     let is_in_query = |field: &FieldDescriptor| match &route.body {
@@ -124,7 +125,8 @@ fn operation(route: &Route) -> Json {
         response = json!({ "application/x-ndjson": { "schema": item }, "text/event-stream": events });
     }
     if route.form == Form::Read {
-        let (about, text) = ("The id of the last server-sent event, to resume after it.", json!({ "type": "string" }));
+        let about = "The id of the last server-sent event, to resume after it.";
+        let text = json!({ "type": "string" });
         parameters.push(json!({ "name": "Last-Event-ID", "in": "header", "description": about, "schema": text }));
     }
     let failed = json!({ "description": "Why it failed", "content": { "application/json": { "schema": { "$ref": "#/components/schemas/Failure" } } } });

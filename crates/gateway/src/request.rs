@@ -305,7 +305,8 @@ pub(crate) fn send<'a>(
     let unexpected = || Failure::new(Reason::Internal, "the publish request has no list of messages");
     let messages = input.get_field_by_name("messages").ok_or_else(unexpected)?;
     let Kind::Message(descriptor) = messages.kind() else { return Err(unexpected()) };
-    let (mut request, mut message) = (Map::new(), Map::new());
+    let mut request = Map::new();
+    let mut message = Map::new();
     for (name, text) in fields {
         set(input, &mut request, &name, &text, &name)?;
     }

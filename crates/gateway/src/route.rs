@@ -156,14 +156,16 @@ impl Template {
     fn parse(text: &str) -> Self {
         let (path, verb) = text.split_once(':').unwrap_or((text, ""));
         let split = |part: &str| part.split('/').filter(|it| !it.is_empty()).map(str::to_owned).collect::<Vec<_>>();
-        let (mut segments, mut fields) = (Vec::new(), Vec::new());
+        let mut segments = Vec::new();
+        let mut fields = Vec::new();
         // Every other part is inside braces.
         for (index, part) in path.split(['{', '}']).enumerate() {
             if index.is_multiple_of(2) {
                 segments.extend(split(part));
                 continue;
             }
-            let ((name, pattern), start) = (part.split_once('=').unwrap_or((part, "*")), segments.len());
+            let (name, pattern) = part.split_once('=').unwrap_or((part, "*"));
+            let start = segments.len();
             segments.extend(split(pattern));
             fields.push((name.to_owned(), start..segments.len()));
         }

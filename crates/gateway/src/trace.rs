@@ -59,7 +59,10 @@ fn parse_parent(text: &str) -> Option<String> {
         let is_hex = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
         parts.next().filter(|part| part.len() == digits && part.bytes().all(is_hex))
     };
-    let (version, trace, span, flags) = (hex(2)?, hex(32)?, hex(16)?, hex(2)?);
+    let version = hex(2)?;
+    let trace = hex(32)?;
+    let span = hex(16)?;
+    let flags = hex(2)?;
     let is_zero = |id: &str| id.bytes().all(|byte| byte == b'0');
     let is_invalid = version == "ff" || is_zero(trace) || is_zero(span) || (version == "00" && parts.next().is_some());
     (!is_invalid).then(|| format!("00-{trace}-{span}-{flags}"))

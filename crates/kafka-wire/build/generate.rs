@@ -15,7 +15,8 @@ pub(crate) struct Api {
 /// The rows of the macro `apis!`.
 pub(crate) fn table(apis: &[Api]) -> String {
     let row = |Api { name, offered: Versions { first, last }, request, .. }: &Api| {
-        let (key, flexible) = (request.api_key, request.flexible_versions.first);
+        let key = request.api_key;
+        let flexible = request.flexible_versions.first;
         format!("    {name} = {key}, {first}..={last}, {flexible}, {name}Request, {name}Response;\n")
     };
     format!("apis! {{\n{}}}\n", apis.iter().map(row).collect::<String>())
@@ -28,7 +29,8 @@ pub(crate) fn messages(apis: &[Api]) -> Result<String, String> {
         for message in [&api.request, &api.response] {
             let mut module = Module { message, offered: api.offered, structs: BTreeMap::new() };
             module.add_struct(&message.name, &message.fields)?;
-            let (name, path) = (&message.name, snake_case(&message.name));
+            let name = &message.name;
+            let path = snake_case(&message.name);
             let structs: String = module.structs.into_values().collect();
             out += &format!("pub use self::{path}::{name};\npub mod {path} {{\nuse super::*;\n{structs}}}\n");
         }
@@ -61,7 +63,8 @@ struct Parts {
 
 impl Module<'_> {
     fn add_struct(&mut self, name: &str, fields: &[Field]) -> Result<(), String> {
-        let (mut parts, offered) = (Parts::default(), self.offered);
+        let mut parts = Parts::default();
+        let offered = self.offered;
         for field in fields.iter().filter(|field| !field.versions.within(offered).is_empty()) {
             self.add_field(field, &mut parts)?;
         }
@@ -116,7 +119,8 @@ impl Module<'_> {
         };
         parts.fields += &format!("    pub {name}: {kind}, // versions {}-{}\n", present.first, present.last);
         parts.defaults += &format!("{name}: {default}, ");
-        let (is_read, is_written) = (self.condition("from", present), self.condition("to", present));
+        let is_read = self.condition("from", present);
+        let is_written = self.condition("to", present);
         if let Some(tag) = field.tag {
             parts.tagged_reads += &format!("{tag} if {is_read} => it.{name} = {read},\n");
             parts.tagged_writes += &format!(

@@ -79,7 +79,9 @@ macro_rules! apis {
         /// If the body is malformed.
         #[inline]
         pub fn reencode(api: Api, header: &RequestHeader, body: Bytes) -> Result<Frame, DecodeError> {
-            let (version, id, client) = (header.version, header.correlation_id, &header.client_id);
+            let version = header.version;
+            let id = header.correlation_id;
+            let client = &header.client_id;
             Ok(match api {
                 $(Api::$name => {
                     encode_request(version, id, client, &decode_request::<messages::$request>(version, body)?)

@@ -28,7 +28,9 @@ impl RequestHeader {
     /// If the header is malformed.
     pub fn decode(frame: Bytes) -> Result<(Self, Bytes), DecodeError> {
         let mut from = Reader::new(frame, 0, false, 0);
-        let (api_key, version, correlation_id) = (i16::read(&mut from)?, i16::read(&mut from)?, i32::read(&mut from)?);
+        let api_key = i16::read(&mut from)?;
+        let version = i16::read(&mut from)?;
+        let correlation_id = i32::read(&mut from)?;
         let client_id = String::from_utf8_lossy(&from.string_bytes()?.unwrap_or_default()).into_owned();
         let header = Self { api_key, version, correlation_id, client_id };
         let is_flexible = header.offered_api().is_some_and(|api| api.is_flexible(version));

@@ -127,7 +127,8 @@ impl Reader {
         let count = self.varint()? as usize;
         self.admit_elements(count)?;
         for _ in 0..count {
-            let (tag, length) = (self.varint()?, self.varint()? as usize);
+            let tag = self.varint()?;
+            let length = self.varint()? as usize;
             let mut field = Self::new(self.take(length)?, self.version, true, self.elements_left);
             read(tag, &mut field)?;
             self.elements_left = field.elements_left;

@@ -123,7 +123,8 @@ impl Writer {
 
     /// The encoded bytes. No chunk is empty.
     pub(super) fn into_chunks(self) -> VecDeque<Bytes> {
-        let (mut buffer, mut done) = (self.buffer.freeze(), 0);
+        let mut buffer = self.buffer.freeze();
+        let mut done = 0;
         let mut chunks = VecDeque::with_capacity(2 * self.shared.len() + 1);
         for (position, bytes) in self.shared {
             chunks.extend([buffer.split_to(position - done), bytes]);

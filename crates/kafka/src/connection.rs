@@ -151,7 +151,8 @@ impl Shared {
     /// has this node's address.
     async fn await_ready(&self, principal: &Principal, listener: Listener) -> Result<(), Closing> {
         let session = principal.session(false);
-        let (node, mut maps) = (session.node_id(), session.watch_metadata());
+        let node = session.node_id();
+        let mut maps = session.watch_metadata();
         let address = self.options.advertised_address.as_deref();
         let is_ready = |map: &Arc<ClusterMap>| {
             let has_address = listener == Listener::Client || map.kafka_address(node) == address;

@@ -93,7 +93,8 @@ pub(crate) fn message(error: &ApiError) -> String {
 
 /// Many responses have no field for a message, so the log keeps it.
 fn log(failure: &ApiError) {
-    let (reason, message) = (failure.reason(), failure.message());
+    let reason = failure.reason();
+    let message = failure.message();
     match reason {
         R::Internal | R::CorruptLog => error!(%reason, message, "Kafka request failed"),
         _ => debug!(%reason, message, "Kafka request refused"),

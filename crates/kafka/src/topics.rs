@@ -133,7 +133,8 @@ mod tests {
 
     #[test]
     fn a_uuid_names_a_topic_only_in_its_own_cluster() {
-        let (mut map, topic) = (ClusterMap::default(), TopicId::new(7).keyed());
+        let mut map = ClusterMap::default();
+        let topic = TopicId::new(7).keyed();
         map.id = Some(ClusterId::new(0x0102));
         let id = uuid(&map, topic);
         assert_eq!(id.0, [0, 0, 0, 0, 0, 0, 1, 2, 0, 0x10, 0, 0, 0, 0, 0, 7]);

@@ -68,14 +68,16 @@ impl Cluster {
     /// Issues a CA-signed certificate for a node's public key, and records that the node has persisted it.
     fn issue(&mut self, node: u64, key: u8) {
         let node = NodeId::new(node);
-        let (public_key, certificate) = (vec![key], vec![key, key]);
+        let public_key = vec![key];
+        let certificate = vec![key, key];
         let signed = NodeCertificate {
             public_key,
             certificate: certificate.clone(),
             hosts: vec!["broker".to_owned()],
             is_persisted: false,
         };
-        let (trusted, authority) = (self.certificates().trusted(), self.certificates().authority);
+        let trusted = self.certificates().trusted();
+        let authority = self.certificates().authority;
         self.certify(CertificateCommand::Issue { node, signed, authority }).unwrap();
         self.certify(CertificateCommand::Keep { node, certificate, trusted }).unwrap();
     }

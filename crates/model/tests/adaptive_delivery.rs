@@ -34,8 +34,9 @@ struct Queue {
 
 impl Queue {
     fn new(attempts: u32, keys: u64, credit: usize, has_breaker: bool) -> Self {
-        let (retry, max_attempts, state) =
-            (RetryPolicy::Immediate, Some(attempts), SubscriptionState::new(Offset::ZERO));
+        let retry = RetryPolicy::Immediate;
+        let max_attempts = Some(attempts);
+        let state = SubscriptionState::new(Offset::ZERO);
         let settings = DeliverySettings { ack_deadline_ms: 600_000, retry, max_attempts, ordered: keys > 0 };
         let mut dispatcher =
             Dispatcher::new(SubscriptionId::new(1), settings, DispatchLimits::among(1), &state, LeaseId(1));

@@ -80,7 +80,8 @@ struct Run {
 impl Run {
     /// Applies a command, and sometimes a damaged copy before it. Returns whether the command succeeded.
     fn apply(&mut self, group: &mut Group, command: &Command) -> bool {
-        let (encoded, variants) = (command.encode(), self.generator.take_variants());
+        let encoded = command.encode();
+        let variants = self.generator.take_variants();
         if self.generator.one_in(4) {
             let damaged = damage(&encoded, self.generator.numbers());
             self.apply_encoded(group, &damaged.into());

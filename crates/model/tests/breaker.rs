@@ -43,12 +43,15 @@ struct Leader {
 
 impl Leader {
     fn new(max_attempts: u32, keys: u64, prefetch: usize) -> Self {
-        let (retry, max_attempts) = (RetryPolicy::Immediate, Some(max_attempts));
+        let retry = RetryPolicy::Immediate;
+        let max_attempts = Some(max_attempts);
         let settings = DeliverySettings { ack_deadline_ms: 1_000, retry, max_attempts, ordered: keys > 0 };
-        let (machine, state) = (PartitionMachine::new(PARTITION), SubscriptionState::new(Offset::ZERO));
+        let machine = PartitionMachine::new(PARTITION);
+        let state = SubscriptionState::new(Offset::ZERO);
         let dispatcher = Dispatcher::new(SUBSCRIPTION, settings.clone(), DispatchLimits::among(1), &state, LeaseId(1));
         let mut leader = Self { machine, dispatcher, settings, keys, prefetch, now_ms: 1, handled: Vec::new() };
-        let (subscription, start) = (SUBSCRIPTION, Offset::ZERO);
+        let subscription = SUBSCRIPTION;
+        let start = Offset::ZERO;
         leader.apply(PartitionCommand::BeginSubscription { subscription, start, counts_removed: true });
         leader.fail_over();
         leader
@@ -56,7 +59,8 @@ impl Leader {
 
     fn fail_over(&mut self) {
         self.machine = PartitionMachine::restore(PARTITION, &self.machine.checkpoint()).unwrap();
-        let (limits, first) = (DispatchLimits::among(1), LeaseId(self.now_ms << 20));
+        let limits = DispatchLimits::among(1);
+        let first = LeaseId(self.now_ms << 20);
         self.dispatcher = Dispatcher::new(SUBSCRIPTION, self.settings.clone(), limits, self.state(), first);
         self.dispatcher.set_controls(false, Some(BreakerPolicy::default()), self.now_ms);
         self.dispatcher.join(SessionId(1));

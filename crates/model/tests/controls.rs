@@ -110,7 +110,8 @@ fn a_change_sets_the_etag_and_update_time_and_its_retry_does_not_undo_a_later_on
 
 #[test]
 fn an_invalid_control_names_field_value_and_limit_and_changes_nothing() {
-    let (mut machine, default) = (with_subscription(), BreakerPolicy::default());
+    let mut machine = with_subscription();
+    let default = BreakerPolicy::default();
     let breaker = |policy| ControlsChange { breaker: Some(Some(policy)), ..paused(true) };
     let pushing = |push| ControlsChange { push: Some(Some(push)), ..paused(true) };
     let before = machine.clone();
@@ -142,7 +143,8 @@ fn controls_have_stable_formats_of_level_3_and_are_exported_apart_from_the_map()
     assert_eq!(command_level(&command.encode()), 3);
     ask(&mut machine, 7, &command).unwrap();
 
-    let (map, stored) = (machine.cluster_map(), [&[1, 1, 1, 1, 50, 20, 5, 100, 1][..], &push_bytes].concat());
+    let map = machine.cluster_map();
+    let stored = [&[1, 1, 1, 1, 50, 20, 5, 100, 1][..], &push_bytes].concat();
     for encoded in [machine.checkpoint(), map.encode()] {
         assert!(encoded[0] == 8 && encoded.ends_with(&[&stored[..], &[0, 1, 1, 7, 0, 0]].concat()), "{encoded:?}");
     }
@@ -165,7 +167,8 @@ fn numbered_settings_have_stable_formats_of_level_4_and_end_with_their_subscript
         let MetaCommand::Controls(command) = update(request_id, paused(false)) else { unreachable!() };
         command.subscription.with_settings(None, [(Setting::MaxDeliveriesPerSecond, limit)].into())
     };
-    let (mut machine, command) = (with_subscription(), limit("a", Some(7)));
+    let mut machine = with_subscription();
+    let command = limit("a", Some(7));
     assert_eq!(command.encode()[..], [161, 23, 1, 1, b'a', 1, b'b', 0, 0, 0, 0, 0, 0, 0, 1, 0, 1, 7]);
     assert_eq!(command_level(&command.encode()), 4);
     let refused = ask(&mut machine, 7, &limit("", Some(1_000_001))).unwrap_err().to_string();

@@ -30,7 +30,8 @@ fn entry(cut: bool, commands: Vec<GroupCommand>) -> Bytes {
 
 /// One command of each kind. The last one is rejected.
 fn commands() -> Vec<GroupCommand> {
-    let (group, payload) = (|| "g".to_owned(), |bytes| Payload(Bytes::from_static(bytes)));
+    let group = || "g".to_owned();
+    let payload = |bytes| Payload(Bytes::from_static(bytes));
     let member = |instance_id: Option<&str>| ClassicMember {
         instance_id: instance_id.map(str::to_owned),
         client_id: "c".to_owned(),
@@ -66,7 +67,8 @@ fn commands() -> Vec<GroupCommand> {
 
 #[test]
 fn entries_replies_and_checkpoints_keep_their_bytes() {
-    let (kind, encoded) = (MachineKind::Partition(HERE), entry(true, commands()));
+    let kind = MachineKind::Partition(HERE);
+    let encoded = entry(true, commands());
     assert_eq!(command_level(&encoded), KAFKA_LEVEL);
     let mut machine = Machine::new(kind);
     let reply = machine.apply(1, &encoded).reply;

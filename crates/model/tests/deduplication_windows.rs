@@ -12,7 +12,9 @@ use quorate_model::{
 };
 
 fn cluster() -> MetaMachine {
-    let (client_address, peer_address, zone) = ("a:1".to_owned(), "a:2".to_owned(), String::new());
+    let client_address = "a:1".to_owned();
+    let peer_address = "a:2".to_owned();
+    let zone = String::new();
     let info = NodeInfo { client_address, peer_address, store_id: 1, zone, level: 3 };
     let mut machine = MetaMachine::new();
     machine.apply(MetaCommand::Node(NodeCommand::Register { node: NodeId::new(1), info }));

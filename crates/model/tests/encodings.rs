@@ -150,7 +150,8 @@ fn retention_and_release_command_encodings_are_stable() {
 #[test]
 fn subscription_command_encodings_are_stable() {
     let subscription = SubscriptionId::new(7);
-    let (start, to) = (Offset::new(0x0102), Offset::new(0x0304));
+    let start = Offset::new(0x0102);
+    let to = Offset::new(0x0304);
     let commands = [
         PartitionCommand::BeginSubscription { subscription, start, counts_removed: false },
         PartitionCommand::BeginSubscription { subscription, start, counts_removed: true },

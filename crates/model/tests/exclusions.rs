@@ -31,7 +31,8 @@ impl Partition {
         let mut partition = Self { machine: PartitionMachine::new(SOURCE), log: Vec::new() };
         let batch = Payload::of(SOURCE, vec![Record::new(0, "", [], "input"); 10]).unwrap().0;
         partition.apply(&PartitionCommand::Append { time_ms: 0, batch });
-        let (subscription, start) = (SUBSCRIPTION, Offset::ZERO);
+        let subscription = SUBSCRIPTION;
+        let start = Offset::ZERO;
         partition.apply(&PartitionCommand::BeginSubscription { subscription, start, counts_removed: true });
         partition
     }
@@ -82,9 +83,12 @@ fn unmatched(offsets: std::ops::Range<u64>, generation: u32) -> PartitionCommand
 fn a_shared_skip_counts_each_message_once_and_spares_one_with_a_failed_attempt() {
     let mut partition = Partition::new();
     partition.exclude(&[Exclusion::Filtered]);
-    let (position, error) = (Position::at(Offset::new(3)), String::new());
+    let position = Position::at(Offset::new(3));
+    let error = String::new();
     let retry = Retry { attempts: 1, due_ms: 0, first_delivered_ms: 0, bytes: 0, expires_ms: 0, key: None, error };
-    let (settled, dead, retries) = (Default::default(), Vec::new(), vec![(position, retry)]);
+    let settled = Default::default();
+    let dead = Vec::new();
+    let retries = vec![(position, retry)];
     let subscription = SUBSCRIPTION;
     partition.apply(&PartitionCommand::Settle(Settlement {
         subscription,

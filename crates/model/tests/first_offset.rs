@@ -12,7 +12,8 @@ const SUBSCRIPTION: SubscriptionId = SubscriptionId::new(7);
 fn partition() -> PartitionMachine {
     let mut machine = PartitionMachine::new(PARTITION);
     append_ten(&mut machine);
-    let (subscription, start) = (SUBSCRIPTION, Offset::ZERO);
+    let subscription = SUBSCRIPTION;
+    let start = Offset::ZERO;
     apply(&mut machine, &PartitionCommand::BeginSubscription { subscription, start, counts_removed: true });
     machine
 }
@@ -29,7 +30,8 @@ fn append_ten(machine: &mut PartitionMachine) {
 
 fn remove(from: u64, to: u64, counted: Option<u64>) -> PartitionCommand {
     let lost = counted.map(|messages| Lost { subscription: SUBSCRIPTION, generation: 1, messages });
-    let (removed, lost) = (Offset::new(from)..Offset::new(to), lost.into_iter().collect());
+    let removed = Offset::new(from)..Offset::new(to);
+    let lost = lost.into_iter().collect();
     PartitionCommand::Account(Accounting::RemoveBefore { removed, lost })
 }
 

@@ -56,7 +56,8 @@ impl Log {
     }
 
     fn import(&mut self, offset: u64) -> Reply {
-        let (base_offset, batch) = (Offset::new(offset), record().0);
+        let base_offset = Offset::new(offset);
+        let batch = record().0;
         self.apply(&PartitionCommand::ImportBatch(ImportedBatch {
             time_ms: 1,
             base_offset,
@@ -178,7 +179,8 @@ fn the_formats_of_gaps_never_change() {
         ImportStep::RemoveBefore(Offset::new(1)),
         ImportStep::FinishAndSkip { series: 3, time_ms: 4, count: 5 },
     ];
-    let (mut log, mut lines) = (Log::importing(), Vec::new());
+    let mut log = Log::importing();
+    let mut lines = Vec::new();
     for step in steps {
         let encoded = PartitionCommand::ImportStep(step.clone()).encode();
         assert_eq!(command_level(&encoded), GAPS_LEVEL);

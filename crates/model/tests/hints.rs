@@ -10,7 +10,9 @@ use quorate_model::{
 fn cluster(partitions: u32) -> (MetaMachine, TopicId) {
     let mut machine = MetaMachine::new();
     for node in [1, 2] {
-        let (client_address, peer_address, zone) = ("a:1".to_owned(), "a:2".to_owned(), String::new());
+        let client_address = "a:1".to_owned();
+        let peer_address = "a:2".to_owned();
+        let zone = String::new();
         let info = NodeInfo { client_address, peer_address, store_id: node, zone, level: HINTS_LEVEL };
         machine.apply(MetaCommand::Node(NodeCommand::Register { node: NodeId::new(node), info }));
     }
@@ -75,7 +77,8 @@ fn the_difference_of_a_move_is_small_and_fits_only_its_own_base() {
     let (mut machine, _) = cluster(1_000);
     let before = machine.cluster_map();
     machine.apply(pinned_move(&machine));
-    let (after, difference) = (machine.cluster_map(), machine.cluster_map().encode_difference(&before));
+    let after = machine.cluster_map();
+    let difference = machine.cluster_map().encode_difference(&before);
     assert!(difference.len() < 100 && after.encode().len() > 10_000, "{} bytes", difference.len());
     assert_eq!(before.with_difference(&difference).as_ref(), Ok(&after));
     assert!(after.with_difference(&difference).unwrap_err().to_string().contains("follows version"));

@@ -9,7 +9,9 @@ const NODE: NodeId = NodeId::new(2);
 fn cluster() -> MetaMachine {
     let mut machine = MetaMachine::new();
     for id in 1..=2 {
-        let (client_address, peer_address, zone) = (format!("n{id}:1"), format!("n{id}:2"), String::new());
+        let client_address = format!("n{id}:1");
+        let peer_address = format!("n{id}:2");
+        let zone = String::new();
         let info = NodeInfo { client_address, peer_address, store_id: id, zone, level: 3 };
         machine.apply(MetaCommand::Node(NodeCommand::Register { node: NodeId::new(id), info }));
     }
@@ -26,7 +28,8 @@ fn is_accepted(machine: &mut MetaMachine, command: MetaCommand) -> bool {
 
 #[test]
 fn an_address_has_stable_formats_of_level_3_and_is_not_exported() {
-    let (mut machine, command) = (cluster(), set(NODE, Some("k:9")));
+    let mut machine = cluster();
+    let command = set(NODE, Some("k:9"));
     assert_eq!(command.encode()[..], [156, 0, 5, 2, 1, 3, b'k', b':', b'9']);
     assert_eq!((command_level(&command.encode()), MetaCommand::decode(&command.encode())), (3, Ok(command.clone())));
     assert!(is_accepted(&mut machine, command));

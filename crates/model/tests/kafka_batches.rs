@@ -62,7 +62,8 @@ fn fetched(batch: &RecordBatch, base_offset: u64) -> KafkaBatch {
 fn forged(batch: &[u8], change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = batch.to_vec();
     change(&mut bytes);
-    let (length, crc) = (bytes.len() as u32 - 12, crc_fast::crc32_iscsi(&bytes[21..]));
+    let length = bytes.len() as u32 - 12;
+    let crc = crc_fast::crc32_iscsi(&bytes[21..]);
     bytes[8..12].copy_from_slice(&length.to_be_bytes());
     bytes[17..21].copy_from_slice(&crc.to_be_bytes());
     bytes
@@ -220,7 +221,8 @@ fn a_commit_marker_is_a_control_batch_at_its_offset() {
 
 #[test]
 fn every_reader_can_read_a_damaged_batch_that_is_accepted() {
-    let (mut numbers, mut accepted) = (Numbers(1), 0);
+    let mut numbers = Numbers(1);
+    let mut accepted = 0;
     for compression in Compression::ALL {
         let whole = KafkaBatch { compression, ..sample() }.encode();
         for _ in 0..2_000 {

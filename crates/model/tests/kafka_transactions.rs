@@ -96,7 +96,8 @@ fn readers_wait_for_the_oldest_transaction_and_skip_aborted_records() {
 
 #[test]
 fn a_batch_after_its_end_is_refused_and_a_repeated_end_leaves_the_next_transaction_open() {
-    let (mut log, producer) = (Replica::new(PARTITION), ProducerId::new(1));
+    let mut log = Replica::new(PARTITION);
+    let producer = ProducerId::new(1);
     log.end((1, 0), 1, false);
     assert_eq!(log.write((1, 0), 1), Err(AppendRejected::TransactionEnded { producer }));
     assert_eq!(log.write((1, 0), 2), Ok(0));
@@ -153,7 +154,8 @@ fn a_keyed_topic_refuses_transactions() {
 
 #[test]
 fn an_import_hides_placeholders_but_no_message_with_their_producer_id() {
-    let (mut copy, count) = (Replica::new(PARTITION), BATCH_RECORDS_MAX as u64 + 1);
+    let mut copy = Replica::new(PARTITION);
+    let count = BATCH_RECORDS_MAX as u64 + 1;
     let batches = placeholder::batches(PARTITION, Offset::ZERO..Offset::new(count)).unwrap();
     batches.iter().for_each(|(offset, batch)| copy.import(*offset, batch));
     let stamp = batches[0].1.header().producer;
@@ -168,7 +170,8 @@ fn an_import_hides_placeholders_but_no_message_with_their_producer_id() {
 fn commands_and_checkpoints_keep_their_bytes() {
     use TransactionCommand as C;
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
-    let (producer, id) = (Producer { id: 7, epoch: 0 }, || "t".to_owned());
+    let producer = Producer { id: 7, epoch: 0 };
+    let id = || "t".to_owned();
     let end = TransactionEnd { producer: Producer { id: 7, epoch: 1 }, serial: 3, commit: true };
     assert_eq!(PartitionCommand::EndKafkaTransaction(end).encode()[..], [55, 7, 2, 3, 1]);
 
@@ -186,7 +189,8 @@ fn commands_and_checkpoints_keep_their_bytes() {
     ];
     let commands = commands.map(CoordinatorCommand::Transaction).to_vec();
     let entry = PartitionCommand::Coordinate(CoordinatorEntry { time_ms: 5, cut: false, commands });
-    let (mut coordinator, mut log) = (Replica::new(PARTITION), Replica::new(PARTITION));
+    let mut coordinator = Replica::new(PARTITION);
+    let mut log = Replica::new(PARTITION);
     let reply = coordinator.apply(&entry);
     log.end((7, 1), 3, true);
     log.write((7, 1), 4).unwrap();

@@ -51,9 +51,10 @@ fn failed() -> Return {
 
 impl Leader {
     fn new(messages: u64, keys: u64) -> Self {
-        let (machine, dispatcher) =
-            (PartitionMachine::new(PARTITION), dispatcher(keys, &SubscriptionState::new(Offset::ZERO)));
-        let (mut leader, start) = (Self { machine, dispatcher, keys, now_ms: 1 }, Offset::ZERO);
+        let machine = PartitionMachine::new(PARTITION);
+        let dispatcher = dispatcher(keys, &SubscriptionState::new(Offset::ZERO));
+        let mut leader = Self { machine, dispatcher, keys, now_ms: 1 };
+        let start = Offset::ZERO;
         leader.apply(PartitionCommand::BeginSubscription { subscription: SUBSCRIPTION, start, counts_removed: true });
         let mut batch = RecordBatchBuilder::new(PARTITION, Codec::None, None);
         (0..messages).for_each(|_| batch.push(Record::default()).unwrap());
@@ -86,7 +87,8 @@ impl Leader {
     fn take_matching(&mut self, read: u64, credit: usize, matches: bool) -> Vec<Delivery> {
         self.dispatcher.set_end(Lane::LOG, LanePosition::at(self.machine.next_offset()));
         if let Some(NextRead::Lane { from, upto }) = self.dispatcher.wants() {
-            let (from, place) = (from.offset().get(), |offset| LanePosition::at(Offset::new(offset)));
+            let from = from.offset().get();
+            let place = |offset| LanePosition::at(Offset::new(offset));
             let end = upto.offset.get().min(from + read);
             let candidate = |offset: u64| Candidate {
                 place: place(offset),
@@ -171,7 +173,9 @@ proptest! {
         steps in proptest::collection::vec(any::<(u8, u8)>(), 0..120),
     ) {
         const MESSAGES: u64 = 24;
-        let (mut leader, mut held, mut handled) = (Leader::new(MESSAGES, keys), Vec::<Delivery>::new(), Vec::new());
+        let mut leader = Leader::new(MESSAGES, keys);
+        let mut held = Vec::<Delivery>::new();
+        let mut handled = Vec::new();
         let key_of = |it: &Delivery| it.position.offset().get().checked_rem(keys).unwrap_or(it.position.offset().get());
         let rest = [(0, 255), (7, 0)].into_iter().cycle().take(8 * MESSAGES as usize);
         for (step, choice) in steps.into_iter().chain(rest) {

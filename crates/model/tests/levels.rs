@@ -81,7 +81,8 @@ fn settlements_snapshots_and_ack_ids_keep_the_encoding_of_the_first_release() {
         expired: 1,
     });
     let mut machine = Machine::new(MachineKind::Partition(PARTITION));
-    let (subscription, start) = (SubscriptionId::new(7), Offset::ZERO);
+    let subscription = SubscriptionId::new(7);
+    let start = Offset::ZERO;
     let begin = PartitionCommand::BeginSubscription { subscription, start, counts_removed: false };
     for (index, command) in (0..).zip([begin, settlement.clone()]) {
         machine.apply(index, &command.encode());

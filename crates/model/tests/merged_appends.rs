@@ -28,7 +28,8 @@ fn merged(batches: &[(u64, u64)]) -> PartitionCommand {
         let crc = build(Some(stamp(*batch)), 2).header().crc;
         MergedPart { scope: 9, stamp: stamp(*batch), position: 2 * number, count: 2, crc }
     };
-    let (parts, batch) = ((0..).zip(batches).map(part).collect(), build(None, 2 * batches.len()).bytes().clone());
+    let parts = (0..).zip(batches).map(part).collect();
+    let batch = build(None, 2 * batches.len()).bytes().clone();
     PartitionCommand::AppendMerged(MergedAppend { time_ms: 1, parts, batch })
 }
 

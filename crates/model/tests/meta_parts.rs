@@ -27,7 +27,8 @@ fn apply(machine: &mut MetaMachine, command: MetaCommand) {
 }
 
 fn register(machine: &mut MetaMachine, node: u64, zone: &str, level: u32) {
-    let (client_address, peer_address) = ("a:1".to_owned(), "a:2".to_owned());
+    let client_address = "a:1".to_owned();
+    let peer_address = "a:2".to_owned();
     let info = NodeInfo { client_address, peer_address, store_id: node, zone: zone.to_owned(), level };
     apply(machine, MetaCommand::Node(NodeCommand::Register { node: NodeId::new(node), info }));
 }
@@ -85,7 +86,8 @@ fn cluster_with_parts() -> MetaMachine {
 
 /// Returns the format, after checking that the map, its difference and the checkpoint keep the whole state.
 fn format_of(machine: &MetaMachine) -> u8 {
-    let (map, checkpoint) = (machine.cluster_map(), machine.checkpoint());
+    let map = machine.cluster_map();
+    let checkpoint = machine.checkpoint();
     assert_eq!(MetaMachine::restore(&checkpoint).as_ref(), Ok(machine));
     assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));
     let empty = ClusterMap::default();
@@ -147,7 +149,8 @@ fn only_growth_moves_the_time_of_a_topics_partitions_from_level_5_on() {
 
     let mut machine = cluster_with_parts();
     let update = |machine: &mut MetaMachine, time_ms: u64, partitions: u32| {
-        let (partitions, max_message_bytes) = (Some(partitions), Some(time_ms));
+        let partitions = Some(partitions);
+        let max_message_bytes = Some(time_ms);
         let change = TopicChange { partitions, max_message_bytes, ..TopicChange::new("jobs".parse().unwrap()) };
         let command = TopicCommand::Update(change).with_options(TopicOptions::default());
         let audited = AuditedCommand::new(String::new(), String::new(), time_ms, &command);
@@ -300,7 +303,8 @@ fn put_timing(name: &str, timing: Timing, since_ms: u64) -> MetaCommand {
 fn the_formats_of_schedules_have_level_5_and_never_change() {
     let put = |name, new| change_schedule(name, ScheduleChange::Put { new: Box::new(new), create_only: true });
     let cron = Timing::Cron { expression: "@daily".to_owned(), zone: "UTC".to_owned() };
-    let (mut machine, mut lines) = (cluster_with_parts(), Vec::new());
+    let mut machine = cluster_with_parts();
+    let mut lines = Vec::new();
     register_both(&mut machine, 5);
     for command in [
         put("a", schedule(cron, Missed::Latest)),

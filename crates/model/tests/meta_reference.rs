@@ -70,7 +70,9 @@ proptest! {
     ) {
         let mut machine = Machine::new(MachineKind::Meta);
         let mut reference = Reference::default();
-        let (mut groups, mut replicas, mut subscriptions_ever) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
+        let mut groups = BTreeSet::new();
+        let mut replicas = BTreeMap::new();
+        let mut subscriptions_ever = BTreeMap::new();
         for (index, command) in commands.iter().enumerate() {
             if index == restart_at.index(commands.len()) {
                 let checkpoint = machine.checkpoint();

@@ -149,7 +149,8 @@ fn read_index(rows: &[IndexBlock], machine: &Machine, log: &[Entry]) -> BTreeMap
         assert_eq!(segment.base_offset.get(), end, "segments join without a gap");
         assert!(segment.entries <= INDEX_BLOCK_ENTRIES_MAX);
         assert_eq!(IndexBlock::decode(&segment.encode()), Ok(*segment));
-        let (mut bytes, mut latest) = (0, 0);
+        let mut bytes = 0;
+        let mut latest = 0;
         for index in segment.accepted_indices() {
             let Entry::Append(batch) = &log[index as usize] else {
                 panic!("entry {index} is no append");

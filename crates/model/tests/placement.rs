@@ -52,7 +52,8 @@ impl Cluster {
         let number = self.map().nodes.len() as u64 + self.ever.len() as u64 * 100;
         let address = "a:1".to_owned();
         let zone = if zone == 0 { String::new() } else { format!("zone-{zone}") };
-        let (client_address, peer_address) = (address.clone(), address);
+        let client_address = address.clone();
+        let peer_address = address;
         let info = NodeInfo { client_address, peer_address, store_id: number, zone, level: FEATURE_LEVEL };
         match self.apply(&MetaCommand::Node(NodeCommand::Join { info })) {
             Ok(MetaReply::NodeRegistered { node, .. }) => node,

@@ -43,7 +43,8 @@ fn expire(machine: &mut PartitionMachine, now_ms: u64) -> bool {
 
 #[test]
 fn only_producers_of_clients_that_were_idle_for_a_period_expire() {
-    let (machine, of_broker) = (&mut PartitionMachine::new(PARTITION), [1, 1 << 62, 1 << 63]);
+    let machine = &mut PartitionMachine::new(PARTITION);
+    let of_broker = [1, 1 << 62, 1 << 63];
     of_broker.into_iter().for_each(|id| assert_eq!(append(machine, id, 0, false), Ok(false)));
     (10..10 + FEW).for_each(|id| assert_eq!(append(machine, id, 0, true), Ok(false)));
     assert!(!expire(machine, 0), "a few producers stay for ever");
@@ -69,8 +70,8 @@ fn a_repeated_command_or_a_clock_that_was_ahead_forgets_no_producer() {
 
 #[test]
 fn the_formats_of_the_expiry_never_change() {
-    let (machine, command) =
-        (&mut PartitionMachine::new(PARTITION), PartitionCommand::ExpireProducers { time_ms: 5, idle_ms: 6 });
+    let machine = &mut PartitionMachine::new(PARTITION);
+    let command = PartitionCommand::ExpireProducers { time_ms: 5, idle_ms: 6 };
     assert_eq!((&command.encode()[..], command_level(&command.encode())), (&[59, 5, 6][..], UPKEEP_LEVEL));
     [7, 8].into_iter().for_each(|id| assert_eq!(append(machine, id, 0, true), Ok(false)));
     apply(machine, &command);

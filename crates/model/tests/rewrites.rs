@@ -98,14 +98,17 @@ fn copies_are_accepted_only_at_the_cursor_of_their_generation() {
     log.apply(&PartitionCommand::Append { time_ms: 7, batch: record().0 });
     assert!(log.accepts(copy(GENERATION, 2..3)) && !log.accepts(finish(GENERATION + 1)));
     assert!(log.accepts(finish(GENERATION)) && !log.accepts(finish(GENERATION)));
-    let (start, end, compacted) = (log.0.log_start(), log.0.next_offset(), log.0.rewrites().compacted_offset());
+    let start = log.0.log_start();
+    let end = log.0.next_offset();
+    let compacted = log.0.rewrites().compacted_offset();
     assert_eq!([start, compacted, end].map(Offset::get), [0, 3, 4]);
     assert_eq!(log.0.bytes(), 3 * record().0.len() as u64);
 }
 
 #[test]
 fn an_aborted_rewrite_changes_no_offset_and_two_failures_wait_for_a_request() {
-    let (mut log, requests) = (Log::new(), Requests { erasure: 1, compaction: 2, erasure_without_compaction: 0 });
+    let mut log = Log::new();
+    let requests = Requests { erasure: 1, compaction: 2, erasure_without_compaction: 0 };
     let bytes = log.0.bytes();
     for _ in 0..2 {
         assert!(!log.0.has_given_up(requests) && log.accepts(begin()));
@@ -121,7 +124,8 @@ fn an_aborted_rewrite_changes_no_offset_and_two_failures_wait_for_a_request() {
 
 #[test]
 fn a_rewrite_that_does_not_compact_leaves_the_compacted_offset() {
-    let (mut log, requests) = (Log::new(), Requests::default());
+    let mut log = Log::new();
+    let requests = Requests::default();
     let begin = CleanupStep::Begin(Purpose { time_ms: 5, compacts: false, tombstones_before: Offset::ZERO, requests });
     assert!(log.accepts(begin) && log.accepts(copy(GENERATION, 0..3)) && log.accepts(finish(GENERATION)));
     assert_eq!(log.0.rewrites().compacted_offset(), Offset::ZERO, "a plain copy counts as compacted");
@@ -147,7 +151,8 @@ fn a_partition_without_a_rewrite_keeps_its_level() {
 
 #[test]
 fn the_formats_of_rewrites_never_change() {
-    let (mut log, mut lines) = (Log::new(), Vec::new());
+    let mut log = Log::new();
+    let mut lines = Vec::new();
     let steps = [
         begin(),
         copy(GENERATION, 0..3),
@@ -207,7 +212,9 @@ fn the_format_of_an_imported_block_never_changes() {
 
 #[test]
 fn the_map_and_the_checkpoint_with_cleanup_settings_never_change() {
-    let (client_address, peer_address, zone) = ("a:1".to_owned(), "a:2".to_owned(), String::new());
+    let client_address = "a:1".to_owned();
+    let peer_address = "a:2".to_owned();
+    let zone = String::new();
     let info = NodeInfo { client_address, peer_address, store_id: 1, zone, level: CLEANUP_LEVEL };
     let queue = TopicCommand::Create(NewTopic {
         time_ms: 0,

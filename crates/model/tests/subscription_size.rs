@@ -98,7 +98,8 @@ fn everything(subscription: SubscriptionId, among: usize) -> Settlement {
         (0..count as u64).for_each(|n| settled.insert(place(2 * n)..place(2 * n).next()));
         settled
     };
-    let (delayed, others) = (Lane { priority: 9, delayed: true }, Lane { priority: 8, delayed: true });
+    let delayed = Lane { priority: 9, delayed: true };
+    let others = Lane { priority: 8, delayed: true };
     let in_log = |n| LanePosition::at(Offset::new(FAR + n));
     let error = "x".repeat(RETURN_ERROR_BYTES_MAX);
     let retry = |n: usize| Retry {
@@ -137,7 +138,8 @@ fn the_largest_state_of_all_subscriptions_fits_a_partition_checkpoint() {
     let kind = MachineKind::Partition(PartitionId::new(TopicId::new(1), 0));
     let mut machine = Machine::new(kind);
     for among in 1..=SUBSCRIPTIONS_PER_TOPIC_MAX {
-        let (subscription, index) = (SubscriptionId::new(among as u64), 2 * among as u64);
+        let subscription = SubscriptionId::new(among as u64);
+        let index = 2 * among as u64;
         machine.apply(
             index,
             &PartitionCommand::BeginSubscription { subscription, start: Offset::ZERO, counts_removed: false }.encode(),
@@ -154,7 +156,8 @@ fn the_largest_state_of_all_subscriptions_fits_a_partition_checkpoint() {
 fn loans_halve_what_is_left_and_end_below_the_share() {
     let mut machine = quorate_model::PartitionMachine::new(PartitionId::new(TopicId::new(1), 0));
     for id in 1..=100 {
-        let (subscription, start) = (SubscriptionId::new(id), Offset::ZERO);
+        let subscription = SubscriptionId::new(id);
+        let start = Offset::ZERO;
         machine.apply(id, PartitionCommand::BeginSubscription { subscription, start, counts_removed: false });
     }
     let mut loans = Loans::default();

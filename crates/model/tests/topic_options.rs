@@ -15,7 +15,9 @@ use quorate_model::{
 };
 
 fn cluster() -> MetaMachine {
-    let (client_address, peer_address, zone) = ("a:1".to_owned(), "a:2".to_owned(), String::new());
+    let client_address = "a:1".to_owned();
+    let peer_address = "a:2".to_owned();
+    let zone = String::new();
     let info = NodeInfo { client_address, peer_address, store_id: 1, zone, level: 3 };
     let mut machine = MetaMachine::new();
     machine.apply(MetaCommand::Node(NodeCommand::Register { node: NodeId::new(1), info }));
@@ -49,7 +51,8 @@ fn murmur2() -> TopicOptions {
 
 /// Applies a command. Checks that a dry run predicts its error, and that an error changes nothing.
 fn apply(machine: &mut MetaMachine, topic: TopicCommand, options: TopicOptions) -> Result<(), String> {
-    let (before, predicted) = (machine.clone(), machine.cluster_map().dry_run(topic.clone(), options.clone()));
+    let before = machine.clone();
+    let predicted = machine.cluster_map().dry_run(topic.clone(), options.clone());
     let Reply::Meta(outcome) = machine.apply(topic.with_options(options)).reply else { panic!("another reply") };
     assert_eq!(predicted.as_ref().err(), outcome.as_ref().err());
     assert!(outcome.is_ok() || *machine == before);
@@ -74,7 +77,8 @@ fn settings_renew_the_etag_and_end_with_their_topic() {
 
 #[test]
 fn contradicting_settings_are_refused() {
-    let (mut machine, compact) = (cluster(), || setting("cleanup.policy", "compact"));
+    let mut machine = cluster();
+    let compact = || setting("cleanup.policy", "compact");
     let machine = &mut machine;
     let keyed = apply(machine, TopicCommand::CreateKeyed(new("t")), compact());
     assert!(keyed.unwrap_err().starts_with("cleanup.policy: a keyed topic"));
@@ -130,7 +134,8 @@ fn the_commands_have_stable_bytes_and_need_level_3() {
 
 #[test]
 fn an_exported_map_has_a_released_format_and_can_be_completed() {
-    let (mut machine, longest) = (cluster(), "9".repeat(249));
+    let mut machine = cluster();
+    let longest = "9".repeat(249);
     for name in ["_schemas", "topic-1._schemas", &longest] {
         apply(&mut machine, TopicCommand::Create(new(name)), TopicOptions::default()).unwrap();
     }

@@ -44,7 +44,8 @@ impl Partition {
         for _ in 0..10 {
             primary.append(&batch(PRIMARY, "", "input")).unwrap();
         }
-        let (subscription, start) = (SUBSCRIPTION, Offset::ZERO);
+        let subscription = SUBSCRIPTION;
+        let start = Offset::ZERO;
         primary.apply(&PartitionCommand::BeginSubscription { subscription, start, counts_removed: true });
         primary
     }
@@ -199,8 +200,11 @@ proptest! {
     /// Each outbox entry is appended once and in order, however often it is sent and however it is merged.
     #[test]
     fn an_outbox_entry_is_appended_to_its_destination_exactly_once(steps in proptest::collection::vec(step(), 1..120)) {
-        let (mut primary, mut there) = (Partition::primary(), Partition::new(THERE));
-        let (mut committed, mut arrived, mut sent) = (Vec::new(), Vec::new(), Vec::new());
+        let mut primary = Partition::primary();
+        let mut there = Partition::new(THERE);
+        let mut committed = Vec::new();
+        let mut arrived = Vec::new();
+        let mut sent = Vec::new();
         let mut leaders: [BTreeSet<u64>; 3] = Default::default();
         let mut deliver = |command: &PartitionCommand| {
             let Reply::Partition(answer) = there.apply(command) else { panic!("no append") };

@@ -92,7 +92,8 @@ impl World {
                 None => "nothing to propose\n".to_owned(),
             },
             "seek" => {
-                let (subscription, to) = (SUBSCRIPTION, Offset::new(line.number("to").unwrap()));
+                let subscription = SUBSCRIPTION;
+                let to = Offset::new(line.number("to").unwrap());
                 let request = line.number("request").unwrap();
                 self.apply_partition(&PartitionCommand::Seek { subscription, request, to }.encode())
             }
@@ -107,12 +108,14 @@ impl World {
                 "taken\n".to_owned()
             }
             "restore" => {
-                let (subscription, request) = (SUBSCRIPTION, line.number("request").unwrap());
+                let subscription = SUBSCRIPTION;
+                let request = line.number("request").unwrap();
                 let snapshot = self.snapshot.clone();
                 self.apply_partition(&PartitionCommand::Restore { subscription, request, snapshot }.encode())
             }
             "letters-sent" => {
-                let (subscription, next) = (SUBSCRIPTION, line.number("next").unwrap() as u32);
+                let subscription = SUBSCRIPTION;
+                let next = line.number("next").unwrap() as u32;
                 self.apply_partition(&PartitionCommand::DeadLettersSent { subscription, next }.encode())
             }
             "drain" => self.drain(),
@@ -169,7 +172,8 @@ impl World {
 
     /// Delivers and acknowledges until no message is left. Prints the rereads and the size of each round of deliveries.
     fn drain(&mut self) -> String {
-        let (mut out, mut delivered) = (String::new(), Vec::new());
+        let mut out = String::new();
+        let mut delivered = Vec::new();
         loop {
             let partition = self.partition.as_partition().unwrap();
             let told = self.leader.obey(&Line::parse("deliver"), partition).unwrap();
@@ -195,7 +199,8 @@ impl World {
 
     /// Appends one record for each producer id in a range.
     fn append_each(&mut self, line: &Line<'_>) -> String {
-        let (from, to) = (line.number("from").unwrap(), line.number("to").unwrap());
+        let from = line.number("from").unwrap();
+        let to = line.number("to").unwrap();
         for producer in from..=to {
             let answer = self.run(&format!("append producer={producer}"));
             assert!(answer.contains("appended"), "{answer}");
@@ -240,7 +245,9 @@ impl World {
 
     fn show_partition(&self) -> String {
         let machine = self.partition.as_partition().unwrap();
-        let (start, end, bytes) = (machine.log_start(), machine.next_offset(), machine.bytes());
+        let start = machine.log_start();
+        let end = machine.next_offset();
+        let bytes = machine.bytes();
         format!("offsets {start}..{end}, {bytes} bytes, {} producers\n", machine.producer_count())
     }
 

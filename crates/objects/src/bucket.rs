@@ -141,7 +141,8 @@ impl<'a> Bucket<'a> {
     }
 
     pub(crate) fn build(&self) -> Result<Arc<dyn ObjectStore>, String> {
-        let (name, retry) = (self.name, self.retry.clone());
+        let name = self.name;
+        let retry = self.retry.clone();
         match self.provider {
             Provider::S3 => {
                 let builder = self.configure(AmazonS3Builder::new(), AmazonS3Builder::with_config);

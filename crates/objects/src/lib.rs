@@ -133,7 +133,8 @@ impl Objects {
 
     /// Lists the objects under a directory, at any depth.
     pub fn list(&self, directory: &str) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (place, directory) = (Arc::clone(&self.place), Path::from(directory));
+        let place = Arc::clone(&self.place);
+        let directory = Path::from(directory);
         let first_page = async move {
             let begin = |client: Arc<dyn ObjectStore>| {
                 let mut all = client.list(Some(&directory)).fuse();
@@ -190,7 +191,9 @@ impl Objects {
     /// before it wrote, if the store has conditional replacement or file locks. Returns `false` if this call has
     /// replaced the object without either.
     pub async fn replace_unless(&self, name: &str, content: Bytes, is_kept: impl Fn(&[u8]) -> bool) -> Result<bool> {
-        let (lock, mut retries, mut refused) = (self.lock(name).await?, 1..CONFLICT_ATTEMPTS, None);
+        let lock = self.lock(name).await?;
+        let mut retries = 1..CONFLICT_ATTEMPTS;
+        let mut refused = None;
         loop {
             let mut mode = PutMode::Create;
             if let Some(present) = self.get(name).await? {

@@ -50,7 +50,8 @@ impl HttpService for Limited {
         Self: 'call,
     {
         Box::pin(async move {
-            let ((parts, mut body), (sending, sent)) = (request.into_parts(), oneshot::channel());
+            let (parts, mut body) = request.into_parts();
+            let (sending, sent) = oneshot::channel();
             let bytes = body.content_length();
             if bytes > SMALL_BYTES {
                 body = holding(body, sending).await?;
@@ -86,7 +87,8 @@ impl AsRef<[u8]> for Part {
 
 /// Wraps a request body, so that `sending` is dropped when the connection has written all of it.
 async fn holding(mut body: HttpRequestBody, sending: oneshot::Sender<()>) -> Result<HttpRequestBody, HttpError> {
-    let (sending, mut parts) = (Arc::new(sending), Vec::new());
+    let sending = Arc::new(sending);
+    let mut parts = Vec::new();
     while let Some(frame) = body.frame().await {
         let part = frame?.into_data().map(|data| Part { data, _sending: Arc::clone(&sending) });
         parts.extend(part.map(Bytes::from_owner));

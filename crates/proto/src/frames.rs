@@ -39,7 +39,8 @@ impl Frames {
 
     /// The next message, once it is complete. Otherwise reserves its memory.
     pub fn next_message(&mut self) -> Option<Bytes> {
-        let (length, received) = (self.next_length()?, self.0.len() - HEADER_BYTES);
+        let length = self.next_length()?;
+        let received = self.0.len() - HEADER_BYTES;
         if received < length {
             self.0.reserve(length - received);
             return None;

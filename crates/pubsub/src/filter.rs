@@ -31,7 +31,8 @@ struct Parser<'a> {
 
 impl Parser<'_> {
     fn filter(&mut self) -> Parsed<String> {
-        let (mut cel, mut first) = (self.term()?, None);
+        let mut cel = self.term()?;
+        let mut first = None;
         while let Some((_, operator)) = [("AND", " && "), ("OR", " || ")].into_iter().find(|(word, _)| self.take(word))
         {
             if *first.get_or_insert(operator) != operator {

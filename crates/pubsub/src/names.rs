@@ -89,7 +89,8 @@ impl Name {
 
     /// Parses the name of a new resource, for which Google has further rules.
     pub fn parse_new(kind: Kind, text: &str) -> Result<Self, String> {
-        let (name, id) = (Self::parse(kind, text)?, text.rsplit('/').next().unwrap_or_default());
+        let name = Self::parse(kind, text)?;
+        let id = text.rsplit('/').next().unwrap_or_default();
         let is_allowed = id.len() >= 3 && !id.starts_with("goog");
         is_allowed
             .then_some(name)

@@ -75,7 +75,8 @@ impl Types {
         if let Some(defined) = self.referenced(schema, kind, namespace) {
             return Ok(defined);
         }
-        let (index, mut name) = (self.all.len(), kind.to_owned());
+        let index = self.all.len();
+        let mut name = kind.to_owned();
         if ["record", "enum", "fixed"].contains(&kind) {
             name = full_name(identifier(&schema["name"])?, schema["namespace"].as_str().unwrap_or(namespace));
             if name.len() > NAME_BYTES_MAX {

@@ -43,7 +43,9 @@ impl CompileCost {
     /// Checks a definition before it is parsed.
     pub(super) fn of_text(definition: &str) -> Result<Self, String> {
         let mut cost = Self::default();
-        let (mut depth, mut name_bytes, mut previous) = (0_usize, 0, "");
+        let mut depth = 0_usize;
+        let mut name_bytes = 0;
+        let mut previous = "";
         let mut statement: Option<Extensions> = None;
         for token in tokens(definition) {
             let is_name = token.starts_with(is_name_char);

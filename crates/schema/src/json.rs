@@ -179,7 +179,9 @@ fn members(value: &Value) -> usize {
 
 /// Like [`members`] for valid JSON text, in which each has the only colon outside of strings.
 fn written_members(text: &[u8]) -> usize {
-    let (mut bytes, mut is_in_string, mut count) = (text.iter(), false, 0);
+    let mut bytes = text.iter();
+    let mut is_in_string = false;
+    let mut count = 0;
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => _ = bytes.next(),
@@ -199,7 +201,9 @@ impl Document {
     /// Visits each schema of a definition. Refuses references whose target `cost` couldn't know.
     fn new(root: Value) -> Result<Self, String> {
         let document = Self { root, patterns: BTreeMap::new(), has_lookaround: false, tags: Tags::default() };
-        let (mut pending, mut seen, mut all) = (vec![&document.root], BTreeSet::new(), Vec::new());
+        let mut pending = vec![&document.root];
+        let mut seen = BTreeSet::new();
+        let mut all = Vec::new();
         let mut patterns = BTreeSet::new();
         while let Some(schema) = pending.pop() {
             let Some(keywords) = schema.as_object().filter(|_| seen.insert(std::ptr::from_ref(schema))) else {
@@ -228,7 +232,8 @@ impl Document {
         }
         cost::check_definition(&document, &all)?;
         let patterns = BTreeMap::from_iter(patterns.into_iter().map(|it| (it.clone(), Pattern::of(it))));
-        let (has_lookaround, tags) = (patterns.values().any(|it| it.has_lookaround), Tags::of(&document, &all));
+        let has_lookaround = patterns.values().any(|it| it.has_lookaround);
+        let tags = Tags::of(&document, &all);
         Ok(Self { root: document.root, patterns, has_lookaround, tags })
     }
 

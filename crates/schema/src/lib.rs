@@ -209,7 +209,9 @@ struct JsonSize {
 
 impl JsonSize {
     fn of(data: &[u8]) -> Self {
-        let (mut brackets, mut commas, mut in_string) = (0, 0, false);
+        let mut brackets = 0;
+        let mut commas = 0;
+        let mut in_string = false;
         let mut bytes = data.iter();
         while let Some(byte) = bytes.next() {
             match (byte, in_string) {
@@ -229,7 +231,8 @@ impl JsonSize {
 
     /// Returns the number of values, unless the decoded message would be too large.
     fn check(&self) -> Result<usize, String> {
-        let (Self { brackets, values, .. }, decoded) = (self, self.decoded_bytes());
+        let Self { brackets, values, .. } = self;
+        let decoded = self.decoded_bytes();
         if decoded <= JSON_DECODED_BYTES_MAX {
             return Ok(*values);
         }
@@ -279,7 +282,8 @@ fn shortened(error: &str) -> String {
     if error.len() <= ERROR_BYTES_MAX {
         return error.to_owned();
     }
-    let (head, tail) = (ERROR_BYTES_MAX / 2, error.len() - ERROR_BYTES_MAX / 2);
+    let head = ERROR_BYTES_MAX / 2;
+    let tail = error.len() - ERROR_BYTES_MAX / 2;
     format!("{}…{}", &error[..error.floor_char_boundary(head)], &error[error.ceil_char_boundary(tail)..])
 }
 

@@ -92,11 +92,13 @@ impl Layout {
         };
         let message = |message: MessageDescriptor| {
             let extensions = message.extensions().map(|it| {
-                let (value, shape) = (type_of(it.kind(), it.is_group()), shape(it.is_list(), it.is_map()));
+                let value = type_of(it.kind(), it.is_group());
+                let shape = shape(it.is_list(), it.is_map());
                 (it.number(), Field { name: it.name().to_owned(), value, shape, slot: it.number(), is_extension: true })
             });
             let fields = message.fields().map(|it| {
-                let (value, shape) = (type_of(it.kind(), it.is_group()), shape(it.is_list(), it.is_map()));
+                let value = type_of(it.kind(), it.is_group());
+                let shape = shape(it.is_list(), it.is_map());
                 let first = it.containing_oneof().and_then(|oneof| oneof.fields().next());
                 let slot = first.map_or(it.number(), |first| first.number());
                 (it.number(), Field { name: it.name().to_owned(), value, shape, slot, is_extension: false })
@@ -193,7 +195,8 @@ impl<'a> Decoder<'a> {
             let (.., child) = seen.children.entry(field.slot).or_insert_with(|| (number, index, Seen::default()));
             return self.nested(Some(index), data, group, child);
         }
-        let (mut item, tracked) = (Seen::default(), self.tracked);
+        let mut item = Seen::default();
+        let tracked = self.tracked;
         if field.shape == Shape::Map {
             // An entry without a value holds an empty message.
             let value = self.layout.messages[index].fields.get(&MAP_VALUE).map(|field| field.value);

@@ -47,7 +47,8 @@ pub(crate) fn open(config: &BlobsConfig) -> Result<Option<BlobSettings>, String>
     let BlobsConfig { store: Some(ref location), max_bytes, transfers, grace_ms, .. } = *config else {
         return Ok(None);
     };
-    let (store, keys) = (Arc::new(open_store("blobs", location)?), load_keys("blobs", config.key_file.as_deref())?);
+    let store = Arc::new(open_store("blobs", location)?);
+    let keys = load_keys("blobs", config.key_file.as_deref())?;
     Ok(Some(BlobSettings { store, keys, max_bytes, transfers, grace: Duration::from_millis(grace_ms) }))
 }
 
@@ -100,7 +101,8 @@ impl BlobStore for ObjectBlobStore {
 
     fn list<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, io::Result<Vec<StoredObject>>> {
         Box::pin(async move {
-            let (mut listing, mut objects) = (self.0.list(directory), Vec::new());
+            let mut listing = self.0.list(directory);
+            let mut objects = Vec::new();
             while let Some(ObjectMeta { location, size, last_modified, .. }) = timed(listing.try_next()).await? {
                 let modified_ms = u64::try_from(last_modified.timestamp_millis()).unwrap_or_default();
                 objects.push(StoredObject { name: location.into(), bytes: size, modified_ms });

@@ -58,7 +58,9 @@ impl Env for SystemEnv {
     }
 
     fn open_storage(&self, data_dir: &Path) -> BoxFuture<'static, Result<Storage, OpenError>> {
-        let (data_dir, options, key_file) = (data_dir.to_owned(), self.storage, self.key_file.clone());
+        let data_dir = data_dir.to_owned();
+        let options = self.storage;
+        let key_file = self.key_file.clone();
         // Opening replays the write-ahead log, which may take seconds, so it must not block a runtime worker.
         let opening =
             tokio::task::spawn_blocking(move || Storage::open_with_key_file(&data_dir, &options, key_file.as_deref()));

@@ -63,7 +63,8 @@ impl Transport for PushClient {
             let sent = request.body(body).send().await;
             // The URL's query may hold a token.
             let mut response = sent.map_err(|error| root_cause(error.without_url()))?;
-            let (status, mut bytes) = (response.status(), 0);
+            let status = response.status();
+            let mut bytes = 0;
             let discarding = async {
                 while bytes < BODY_BYTES_MAX
                     && let Ok(Some(chunk)) = response.chunk().await
@@ -112,7 +113,8 @@ mod tests {
 
     #[test]
     fn refused_addresses_of_a_name_are_dropped() {
-        let (private, public) = (SocketAddr::from(([10, 0, 0, 1], 0)), SocketAddr::from(([93, 184, 216, 34], 0)));
+        let private = SocketAddr::from(([10, 0, 0, 1], 0));
+        let public = SocketAddr::from(([93, 184, 216, 34], 0));
         let check = |addresses| allowed(&PushPolicy::default(), "shop.example", addresses);
         assert_eq!(check(vec![private, public]), Ok(vec![public]));
         assert!(check(vec![private]).is_err_and(|why| why.contains("push.allowed_networks")));

@@ -148,7 +148,8 @@ async fn run_until_told(
 ) -> Result<(), RunError> {
     let mut signals = Signals::new(telemetry)?;
     // Replica tail caches and dispatcher queues have separate memory budgets.
-    let (memory_bytes, open_files) = (config.storage.memory_bytes, files.database());
+    let memory_bytes = config.storage.memory_bytes;
+    let open_files = files.database();
     let storage = RocksOptions { memory_bytes, open_files, journal: config.storage.journal, ..RocksOptions::default() };
     config::machine::check_key(&config).map_err(StartError::from)?;
     let env = SystemEnv { storage, key_file: config.storage.key_file.clone() };
@@ -181,7 +182,8 @@ struct Signals<'a> {
 
 impl<'a> Signals<'a> {
     fn new(telemetry: &'a Telemetry) -> io::Result<Self> {
-        let (terminate, interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let terminate = signal(SignalKind::terminate())?;
+        let interrupt = signal(SignalKind::interrupt())?;
         Ok(Self { terminate, interrupt, hangup: signal(SignalKind::hangup())?, telemetry })
     }
 

@@ -146,7 +146,8 @@ impl Survivors {
             if self.map.is_replica_removed(GroupId::METADATA, replica) {
                 continue;
             }
-            let (storage, all) = (&self.directories[directory].storage, self.replicas(GroupId::METADATA));
+            let storage = &self.directories[directory].storage;
+            let all = self.replicas(GroupId::METADATA);
             let mut replay = Replay::open(storage, replica, MachineKind::Meta, &all).await?;
             while replay.next_batches().await.is_some() {}
             if let Some(damage) = replay.damage {
@@ -182,8 +183,10 @@ impl Survivors {
     /// # Errors
     /// If no directory has a replica of the partition that can be opened.
     pub async fn replay(&self, partition: PartitionId, group: GroupId) -> Result<Replay, String> {
-        let (kind, mut why) = (MachineKind::Partition(partition), "no directory has a replica of it".to_owned());
-        let (all, mut candidates) = (self.replicas(group), Vec::new());
+        let kind = MachineKind::Partition(partition);
+        let mut why = "no directory has a replica of it".to_owned();
+        let all = self.replicas(group);
+        let mut candidates = Vec::new();
         for (storage, replica) in &all.0 {
             match Replay::open(storage, *replica, kind, &all).await {
                 Ok(replay) => candidates.push((replay, storage)),
@@ -309,7 +312,8 @@ impl Replay {
     /// Yields the copies of the rewrite at the start of the log. `None` after the last.
     async fn next_copies(&mut self) -> Option<Vec<LogPart>> {
         let copies = self.copies.as_mut()?;
-        let (finished, log_start) = (copies.partition().rewrites().finished.index, copies.partition().log_start());
+        let finished = copies.partition().rewrites().finished.index;
+        let log_start = copies.partition().log_start();
         if Some(finished) >= copies.generation {
             self.first_offset = Offset::ZERO;
         } else if let Some(parts) = Box::pin(copies.next_batches()).await {
@@ -360,7 +364,8 @@ impl Replay {
     }
 
     fn apply(&mut self, LogEntry { id, kind, body }: &LogEntry) -> Result<Option<LogPart>, String> {
-        let (before, mut block_of) = (self.end(), None);
+        let before = self.end();
+        let mut block_of = None;
         if *kind != EntryKind::Command {
             self.machine.skip(id.index);
         } else if command_level(body) > FEATURE_LEVEL {
@@ -393,7 +398,8 @@ impl Replay {
             return Ok(None);
         };
         let command = PartitionCommand::decode(body).map_err(text)?;
-        let (appended_ms, released_ms) = (command.appended_ms().unwrap_or_default(), partition.lanes().released_ms());
+        let appended_ms = command.appended_ms().unwrap_or_default();
+        let released_ms = partition.lanes().released_ms();
         // The batch may follow a gap.
         let base_offset = partition.next_gap(before).map_or(before, |gap| gap.end);
         let imported = |batch| ImportedBatch { time_ms: 0, base_offset, appended_ms, released_ms, batch };

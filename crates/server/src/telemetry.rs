@@ -107,7 +107,8 @@ impl Write for Reopening {
 
 /// Sets up logs and traces as configured. Must be called outside a runtime.
 pub(crate) fn start(config: &Config) -> Result<Telemetry, TelemetryError> {
-    let (mut lines, reopens) = (None, Arc::default());
+    let mut lines = None;
+    let reopens = Arc::default();
     if let Some(file) = &config.log_file {
         let file = Reopening { file: rotating(file)?, settings: file.clone(), reopens: Arc::clone(&reopens) };
         let (writer, guard) = NonBlockingBuilder::default().buffered_lines_limit(WAITING_LINES).finish(file);

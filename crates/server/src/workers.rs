@@ -30,7 +30,8 @@ impl Workers {
                 .map(Self::Several);
         }
         let runtime = Builder::new_current_thread().thread_name(name).enable_all().build()?;
-        let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
+        let handle = runtime.handle().clone();
+        let (stop, stopped) = oneshot::channel();
         thread::Builder::new().name(name.to_owned()).spawn(move || {
             let _ = runtime.block_on(stopped);
             runtime.shutdown_background();

@@ -11,7 +11,9 @@ use quorate_proto::v1::position::{Earliest, Position};
 use quorate_proto::v1::subscribe_request::Request;
 
 async fn subscribe(address: &str, name: &str, topic: &str, filter: &str) {
-    let (name, topic, filter) = (name.to_owned(), topic.to_owned(), filter.to_owned());
+    let name = name.to_owned();
+    let topic = topic.to_owned();
+    let filter = filter.to_owned();
     let request = v1::CreateSubscriptionRequest {
         subscription: Some(v1::Subscription { name, topic, filter, ..Default::default() }),
         start: position(Position::Earliest(Earliest {})),

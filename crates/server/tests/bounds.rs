@@ -239,7 +239,8 @@ async fn publishes_beyond_the_in_flight_byte_limit_are_refused_as_overloaded() {
     let request = v1::PublishRequest { topic: "books".to_owned(), partition: None, messages: vec![message] };
     // Ten concurrent batches exceed the limit. Each is accepted or refused with a reason; none waits or is lost.
     let sends = (0..10).map(|_| {
-        let (request, address) = (request.clone(), address.clone());
+        let request = request.clone();
+        let address = address.clone();
         async move { nodes::publisher(&address).await.publish(request).await.unwrap().into_inner() }
     });
     let mut taken = 0;

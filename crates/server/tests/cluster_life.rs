@@ -125,14 +125,16 @@ async fn a_lost_node_is_replaced_in_partitions_and_the_metadata_group() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_knows_the_leader_of_a_partition_after_its_own_replica_has_moved_away() {
     let cluster = Cluster::start_with_voters(4, 3).await;
-    let (first, group) = (cluster.place(1).client, GroupId::new(1));
+    let first = cluster.place(1).client;
+    let group = GroupId::new(1);
     create(&first, "books", 1).await;
     let leader = |map: &v1::ClusterMap| map.topics.first().map_or(0, |topic| topic.partitions[0].leader_node_id);
     let map = watch_until(&first, |map| leader(map) != 0).await;
     let before = holders(&map, "books").remove(0);
     let from_node_id = *before.iter().find(|node| **node != leader(&map)).unwrap();
     let to_node_id = (1..=4).find(|node| !before.contains(node)).unwrap();
-    let (address, groups) = (cluster.place(from_node_id).client, cluster.nodes[&from_node_id].groups());
+    let address = cluster.place(from_node_id).client;
+    let groups = cluster.nodes[&from_node_id].groups();
     // A replica takes its leader out of the cache when its last handle is dropped. This handle delays that.
     let replica = nodes::eventually("the replica opens", async || groups.get(group)).await;
 
@@ -160,7 +162,8 @@ async fn replica_of(storage: &Storage, group: GroupId) -> ReplicaId {
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_partition_and_metadata_replicas_are_rebuilt() {
     let mut cluster = Cluster::start(3).await;
-    let (first, third) = (cluster.place(1).client, cluster.place(3).client);
+    let first = cluster.place(1).client;
+    let third = cluster.place(3).client;
     create(&first, "books", 2).await;
     for partition in 0..2 {
         publish_with_retries(&first, "books", partition, "before").await;
@@ -305,7 +308,8 @@ async fn replicas_that_are_damaged_while_they_join_are_rebuilt_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_found_by_a_reader_rebuilds_the_replica_without_a_restart() {
     let mut cluster = Cluster::start(3).await;
-    let (first, third) = (cluster.place(1).client, cluster.place(3).client);
+    let first = cluster.place(1).client;
+    let third = cluster.place(3).client;
     create(&first, "books", 1).await;
     // Enough entries to close a block of the offset index.
     for _ in 0..70 {

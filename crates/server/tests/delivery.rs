@@ -98,7 +98,8 @@ async fn closing_a_stream_counts_no_attempt_for_deliveries_that_were_only_prefet
         publish_with_retries(&cluster.place(1).client, "orders", 0, data).await;
     }
     for (id, taken, attempts) in (1..=3).flat_map(|id| [(id, 0, [1, 1]), (id, 1, [2, 1])]) {
-        let (address, name) = (cluster.place(id).client, format!("at-{id}-took-{taken}"));
+        let address = cluster.place(id).client;
+        let name = format!("at-{id}-took-{taken}");
         subscribe(&address, &name, "orders").await;
         let mut stream = Stream::open_prefetching(&address, &name, 2).await;
         stream.at_least(2).await;
@@ -120,7 +121,8 @@ async fn an_idle_remote_partition_does_not_withhold_a_streams_credit() {
     // At least two of the nodes don't lead partition 0, and lend it all bytes with their only message.
     let mut streams = Vec::new();
     for id in 1..=3 {
-        let (address, name) = (cluster.place(id).client, format!("at-{id}"));
+        let address = cluster.place(id).client;
+        let name = format!("at-{id}");
         subscribe(&address, &name, "orders").await;
         let mut stream = Stream::open(&address, &name, 1).await;
         let first = stream.at_least(1).await;
@@ -335,7 +337,8 @@ async fn a_crash_makes_a_dead_letter_only_of_a_delivery_that_runs_alone() {
         seen.push((delivery.delivery_attempt, delivery.last_error));
         stream.say(Request::Credit(v1::Credit { taken: 1, ..Default::default() })).await;
         if let Some(error) = error {
-            let (ack_ids, pause) = (vec![delivery.ack_id], Some(Duration::ZERO.try_into().unwrap()));
+            let ack_ids = vec![delivery.ack_id];
+            let pause = Some(Duration::ZERO.try_into().unwrap());
             stream.say(Request::Nack(v1::Nack { ack_ids, pause, error: error.to_owned(), ..Default::default() })).await;
         }
         stream.close().await;

@@ -123,7 +123,8 @@ async fn a_backlog_in_the_first_releases_format_is_delivered_in_the_expected_ord
     cluster.stop_node(1).await;
 
     let storage = cluster.storage(1).await;
-    let (all, limit) = (vec![0]..vec![0xff; 8], ScanLimit { rows: usize::MAX, bytes: u64::MAX });
+    let all = vec![0]..vec![0xff; 8];
+    let limit = ScanLimit { rows: usize::MAX, bytes: u64::MAX };
     let rows = storage.reader().scan(Table::State, all, limit, Direction::Forward).await.unwrap();
     // The key is: replica, row tag, lane, due time, offset.
     let places = rows.into_iter().filter(|(key, value)| key.len() == 26 && key[8] == 3 && !value.is_empty());

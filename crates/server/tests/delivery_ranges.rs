@@ -32,7 +32,8 @@ fn whole(range: &v1::DeliveryRange) -> v1::AckRange {
 
 /// Acknowledges ranges, and returns the outcome of each delivery in the order of the answers.
 async fn acknowledge(stream: &mut Stream, ranges: Vec<v1::AckRange>) -> Vec<v1::Outcome> {
-    let (count, mut outcomes) = (ranges.iter().map(|range| 1 + range.following as usize).sum(), Vec::new());
+    let count = ranges.iter().map(|range| 1 + range.following as usize).sum();
+    let mut outcomes = Vec::new();
     stream.say(Request::AckRanges(v1::AckRanges { ranges })).await;
     while outcomes.len() < count {
         let Response::SettlementRanges(more) = stream.next().await.unwrap() else { panic!("expected settlements") };
@@ -73,7 +74,8 @@ async fn delivery_ranges_and_range_acks_work_through_every_node() {
     publish(&cluster.place(1).client, "orders", Some(0), &["b", "c", "d"]).await;
     let mut counts = Vec::new();
     for id in 1..=3 {
-        let (address, name) = (cluster.place(id).client, format!("at-{id}"));
+        let address = cluster.place(id).client;
+        let name = format!("at-{id}");
         subscribe_for_long(&address, &name).await;
         let mut stream = Stream::open_with_ranges(&address, &name, 4).await;
         let delivered = ranges(&mut stream, 4).await;

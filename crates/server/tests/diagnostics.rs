@@ -24,7 +24,8 @@ impl Caller {
     }
 
     async fn topics(&self) -> Vec<v1::TopicSummary> {
-        let (mut all, mut request) = (Vec::new(), v1::ListTopicSummariesRequest { page_size: 1, ..Default::default() });
+        let mut all = Vec::new();
+        let mut request = v1::ListTopicSummariesRequest { page_size: 1, ..Default::default() };
         loop {
             let page = self.client.clone().list_topic_summaries(with_key(&self.key, request.clone())).await;
             let page = page.unwrap().into_inner();

@@ -62,7 +62,8 @@ async fn a_replica_with_a_full_disk_lags_and_then_catches_up() {
     })
     .await;
     let leader = map.topics[0].partitions[0].leader_node_id;
-    let (address, follower) = (cluster.place(leader).client, 1 + leader % 3);
+    let address = cluster.place(leader).client;
+    let follower = 1 + leader % 3;
     // Disk monitoring continues even if the first check fails.
     cluster.stop_node(follower).await;
     cluster.fill_disks(&[follower], None);

@@ -256,7 +256,8 @@ async fn a_filtered_reader_gets_matches_and_progress_reports() {
         let request =
             v1::ReadRequest { topic: "orders".to_owned(), stop_at_end: true, filter: filter(), ..Default::default() };
         let mut responses = nodes::reader(&cluster.place(node).client).await.read(request).await.unwrap().into_inner();
-        let (mut found, mut ends) = (BTreeSet::new(), 0);
+        let mut found = BTreeSet::new();
+        let mut ends = 0;
         while let Some(response) = responses.message().await.unwrap() {
             match response.content.unwrap() {
                 Content::Messages(messages) => found.extend(nodes::texts(&messages.messages)),
@@ -275,7 +276,8 @@ async fn a_filtered_reader_gets_matches_and_progress_reports() {
     for _ in 0..200 {
         publish(&address, "readings", vec![message("usual", Some("us"), "")]).await;
     }
-    let (mut next, mut heard) = (0, 0);
+    let mut next = 0;
+    let mut heard = 0;
     while next < 200 {
         match responses.message().await.unwrap().unwrap().content {
             Some(Content::LookedThrough(looked)) => (next, heard) = (looked.next_offset, heard + 1),

@@ -64,7 +64,8 @@ async fn a_cluster_without_a_majority_names_the_nodes_that_it_lacks() {
 
     let mut cluster = Cluster::prepare(3);
     cluster.start_node(1).await;
-    let (first, second) = (cluster.place(1), cluster.place(2));
+    let first = cluster.place(1);
+    let second = cluster.place(2);
     let third = cluster.place(3);
     let lacks = format!(
         "3 of its 3 nodes must be up and reach each other, and there is no connection to nodes 2 ({}), 3 ({})",

@@ -94,7 +94,8 @@ async fn readiness_is_local_and_the_rolling_restart_probe_waits_for_peers() {
         let node = cluster.try_start(id, &["listen.metrics=127.0.0.1:0"]).await.unwrap();
         cluster.nodes.insert(id, node);
     }
-    let (address, metrics) = (cluster.place(1).client, cluster.nodes[&1].addresses().metrics.clone().unwrap());
+    let address = cluster.place(1).client;
+    let metrics = cluster.nodes[&1].addresses().metrics.clone().unwrap();
     for id in 1..=3 {
         nodes::ready(&cluster.place(id).client).await;
     }

@@ -150,7 +150,8 @@ async fn opening_ten_thousand_streams_on_one_connection_stops_at_the_stream_limi
     // Streams beyond the limit are refused, reset, or still queued in the client. A client that opens thousands before
     // it learns the limit loses its connection instead.
     let mut answers: FuturesUnordered<_> = open.iter_mut().map(|(response, _)| response).collect();
-    let (mut served, mut refused) = (0, 0);
+    let mut served = 0;
+    let mut refused = 0;
     let mut count = |answer: Result<http::Response<h2::RecvStream>, h2::Error>| {
         match answer.as_ref().map(|answer| grpc_status(answer.headers())) {
             Ok(None) => served += 1,

@@ -263,7 +263,8 @@ async fn grpc_and_http_return_equivalent_responses_for_every_rpc() {
         let mut request = DynamicMessage::new(rpc.input());
         let mut path = template.clone();
         while let Some((field, rest)) = path.split_once('{').and_then(|(_, rest)| rest.split_once('}')) {
-            let (mut message, mut last) = (&mut request, field);
+            let mut message = &mut request;
+            let mut last = field;
             if let Some((outer, inner)) = field.split_once('.') {
                 message = message.get_field_by_name_mut(outer).unwrap().as_message_mut().unwrap();
                 last = inner;

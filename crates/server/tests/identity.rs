@@ -171,7 +171,8 @@ async fn a_node_that_may_replace_a_lost_disk_names_an_unusable_ca_file_or_key_fi
         (PEM, Some("no key"), "cluster.admin_key_file", "doesn't contain an API key"),
     ] {
         let files = tempfile::tempdir().unwrap();
-        let (ca_file, key_file) = (files.path().join("ca.pem"), files.path().join("admin.key"));
+        let ca_file = files.path().join("ca.pem");
+        let key_file = files.path().join("admin.key");
         std::fs::write(&ca_file, ca).unwrap();
         if let Some(key) = key {
             std::fs::write(&key_file, key).unwrap();

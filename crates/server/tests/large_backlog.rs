@@ -25,7 +25,8 @@ async fn large_messages_are_streamed_and_pulled_at_the_first_attempt() {
     for node in 1..=3 {
         let address = cluster.place(node).client;
         let streamed = Stream::open(&address, &format!("streamed{node}"), 1_000).await.at_least(COUNT).await;
-        let (mut client, mut pulled) = (subscribers(&address).await, Vec::new());
+        let mut client = subscribers(&address).await;
+        let mut pulled = Vec::new();
         let pull = v1::PullRequest { subscription: format!("pulled{node}"), max_messages: 1_000, ..Default::default() };
         while pulled.len() < COUNT {
             let more = async || {

@@ -12,7 +12,8 @@ use crate::transactions::subscribe;
 
 /// Creates a topic with one replica, and returns the node of each partition.
 pub(crate) async fn create_unreplicated(address: &str, name: &str, partitions: u32) -> Vec<u64> {
-    let (name, partitions) = (name.to_owned(), Some(partitions));
+    let name = name.to_owned();
+    let partitions = Some(partitions);
     let topic = v1::Topic { name: name.clone(), partitions, replication_factor: Some(1), ..Default::default() };
     let mut topics = nodes::topics(address).await;
     topics.create_topic(v1::CreateTopicRequest { topic: Some(topic), ..Default::default() }).await.unwrap();

@@ -38,7 +38,8 @@ async fn concurrent_calls_share_entries_and_each_gets_its_own_result() {
     for address in &addresses {
         let client = publisher(address).await;
         let call = |number: u64| {
-            let (mut client, data) = (client.clone(), format!("{address} {number}"));
+            let mut client = client.clone();
+            let data = format!("{address} {number}");
             let invalid = v1::Message { priority: 99, ..message("invalid") };
             let partition = number.is_multiple_of(3).then_some(1);
             let request =

@@ -35,7 +35,9 @@ async fn delete(address: &str, ids: &[String]) -> Result<(u64, u64), Status> {
 
 /// Lists messages across all pages.
 async fn list(address: &str, request: &v1::ListMessagesRequest) -> Result<Vec<v1::ReceivedMessage>, Status> {
-    let (mut client, mut request, mut all) = (messages(address).await, request.clone(), Vec::new());
+    let mut client = messages(address).await;
+    let mut request = request.clone();
+    let mut all = Vec::new();
     loop {
         let page = client.list_messages(request.clone()).await?.into_inner();
         assert!(request.page_size == 0 || page.messages.len() <= request.page_size as usize);
@@ -423,7 +425,8 @@ async fn a_subscription_seeks_to_a_snapshot() {
     assert_eq!(backlog(&address(1), "billing").await, 0);
 
     let restore = async |name: &str, snapshot: Bytes, request_id: &str| {
-        let (name, request_id) = (name.to_owned(), request_id.to_owned());
+        let name = name.to_owned();
+        let request_id = request_id.to_owned();
         let request = v1::SeekSubscriptionRequest { name, snapshot, request_id, ..Default::default() };
         nodes::subscriptions(&address(1)).await.seek_subscription(request).await
     };

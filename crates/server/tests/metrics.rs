@@ -148,7 +148,8 @@ async fn series_used_by_alerts_start_at_zero() {
     }
     let version = format!("quorate_build_info{{level=\"{FEATURE_LEVEL}\",version=\"{}\"}}", env!("CARGO_PKG_VERSION"));
     assert_eq!(series.get(&version), Some(&1.0));
-    let (free, all) = (series["quorate_disk_free_bytes"], series["quorate_disk_bytes"]);
+    let free = series["quorate_disk_free_bytes"];
+    let all = series["quorate_disk_bytes"];
     assert!(free > 0.0 && free <= all, "{free} of {all}");
     cluster.stop().await;
 }

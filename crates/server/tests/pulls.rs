@@ -15,7 +15,8 @@ use crate::nodes::{self, Cluster, create, message, refusal};
 use crate::transactions::subscribe;
 
 fn request(subscription: &str, wait: Duration) -> v1::PullRequest {
-    let (subscription, wait) = (subscription.to_owned(), wait.try_into().ok());
+    let subscription = subscription.to_owned();
+    let wait = wait.try_into().ok();
     v1::PullRequest { subscription, max_messages: 10, wait, ..Default::default() }
 }
 
@@ -29,9 +30,11 @@ async fn an_ordered_pull_gets_one_message_per_key_and_a_nack_loses_none() {
     create(&cluster.place(1).client, "accounts", 1).await;
     // Two of the three nodes forward the pulls.
     for node in 1..=3 {
-        let (address, name) = (cluster.place(node).client, format!("balances-{node}"));
+        let address = cluster.place(node).client;
+        let name = format!("balances-{node}");
         let retry_policy = Some(v1::RetryPolicy { backoff: Some(Backoff::Immediate(Immediate {})) });
-        let (topic, ordered) = ("accounts".to_owned(), true);
+        let topic = "accounts".to_owned();
+        let ordered = true;
         let subscription = v1::Subscription { name: name.clone(), topic, ordered, retry_policy, ..Default::default() };
         let created = v1::CreateSubscriptionRequest { subscription: Some(subscription), ..Default::default() };
         nodes::subscriptions(&address).await.create_subscription(created).await.unwrap();
@@ -97,8 +100,9 @@ async fn with_held_message() -> Cluster {
     let cluster = Cluster::start(3).await;
     let address = cluster.place(1).client;
     create(&address, "jobs", 1).await;
-    let (name, topic, ack_deadline) =
-        ("workers".to_owned(), "jobs".to_owned(), Duration::from_secs(600).try_into().ok());
+    let name = "workers".to_owned();
+    let topic = "jobs".to_owned();
+    let ack_deadline = Duration::from_secs(600).try_into().ok();
     let subscription = Some(v1::Subscription { name, topic, ack_deadline, ..Default::default() });
     let created = v1::CreateSubscriptionRequest { subscription, ..Default::default() };
     nodes::subscriptions(&address).await.create_subscription(created).await.unwrap();

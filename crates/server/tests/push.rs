@@ -80,7 +80,8 @@ fn pushing(push: v1::PushConfig) -> v1::Subscription {
 }
 
 async fn three_nodes() -> (Endpoint, Cluster) {
-    let (endpoint, mut cluster) = (Endpoint::start().await, Cluster::prepare(3));
+    let endpoint = Endpoint::start().await;
+    let mut cluster = Cluster::prepare(3);
     for id in 1..=3 {
         let node = cluster.try_start(id, &[&endpoint.setting(), "limits.drain_ms=2000"]).await.unwrap();
         cluster.nodes.insert(id, node);
@@ -225,7 +226,8 @@ async fn push_keeps_key_order_and_its_limit_and_survives_an_outage_and_a_stopped
 async fn neither_a_transfer_nor_a_shutdown_repeats_a_request_in_flight() {
     let (mut endpoint, mut cluster) = three_nodes().await;
     let address = with_topics(&cluster, 1).await;
-    let (push, ack_deadline) = (endpoint.push("/hooks/", v1::PushFormat::Raw), Duration::from_secs(600));
+    let push = endpoint.push("/hooks/", v1::PushFormat::Raw);
+    let ack_deadline = Duration::from_secs(600);
     let subscription = v1::Subscription { ack_deadline: ack_deadline.try_into().ok(), ..pushing(push) };
     subscribe(&address, "billing", subscription).await.unwrap();
     publish(&address, "orders", None, &["first", "second"]).await;
@@ -284,7 +286,8 @@ async fn a_request_times_out_and_push_stops_when_its_url_is_no_longer_allowed() 
     let ack_deadline = Duration::from_secs(1).try_into().ok();
     subscribe(&address, "billing", v1::Subscription { ack_deadline, ..push.clone() }).await.unwrap();
     publish(&address, "orders", None, &["slow"]).await;
-    let (_unanswered, retry) = (endpoint.next().await, endpoint.next().await);
+    let _unanswered = endpoint.next().await;
+    let retry = endpoint.next().await;
     assert_eq!(retry.headers["quorate-delivery-attempt"], "2");
     assert_eq!(get(&address, "billing").await.partition_status[0].last_error, "push: no response within 1s");
 
@@ -311,7 +314,8 @@ async fn retry_after_holds_back_all_messages_of_the_subscription() {
     for data in ["a", "b"] {
         publish_one(&address, message(data)).await;
     }
-    let (refused, began) = (endpoint.next().await, std::time::Instant::now());
+    let refused = endpoint.next().await;
+    let began = std::time::Instant::now();
     refused.respond(429);
     let mut attempts = 0;
     for _ in 0..2 {

@@ -38,7 +38,8 @@ async fn lose_an_entry_during_a_rebuild() -> (Cluster, ReplicaId) {
     eventually("the rebuild begins", async || clusters(&first).await.move_replica(request.clone()).await.ok()).await;
     for (node, replica) in [1, 2].into_iter().zip(replicas) {
         cluster.stop_node(node).await;
-        let (storage, key) = (cluster.storage(node).await, [replica.get(), INDEX].map(u64::to_be_bytes).concat());
+        let storage = cluster.storage(node).await;
+        let key = [replica.get(), INDEX].map(u64::to_be_bytes).concat();
         storage.commit(vec![RowOp::Delete { table: Table::Log, key }]).await.unwrap();
         storage.close().await;
     }

@@ -37,7 +37,8 @@ pub(crate) async fn dead_letters(address: &str, count: usize) -> Vec<v1::Receive
 
 async fn pull(address: &str, name: &str, count: usize) -> Vec<v1::Delivery> {
     let wait = if count == 0 { Duration::from_millis(200) } else { TEST_TIMEOUT };
-    let (subscription, wait) = (name.to_owned(), wait.try_into().ok());
+    let subscription = name.to_owned();
+    let wait = wait.try_into().ok();
     let request = v1::PullRequest { subscription, max_messages: 100, wait, ..Default::default() };
     let mut all = Vec::new();
     loop {

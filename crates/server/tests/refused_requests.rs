@@ -44,7 +44,9 @@ impl Wire {
         self.0.read_exact(&mut head).await.expect("the connection stays open");
         let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
         self.0.read_exact(&mut vec![0; length]).await.unwrap();
-        let (kind, flags, stream) = (head[3], head[4], u32::from_be_bytes([head[5], head[6], head[7], head[8]]));
+        let kind = head[3];
+        let flags = head[4];
+        let stream = u32::from_be_bytes([head[5], head[6], head[7], head[8]]);
         assert_ne!(kind, GO_AWAY, "the connection ends");
         assert!((kind, stream) != (RESET, 1), "the stream that is served is reset");
         (kind, flags, stream)
@@ -102,7 +104,8 @@ async fn late_frames_of_a_refused_request_do_not_close_the_connection() {
 async fn a_list_of_addresses_is_accepted_as_the_authority() {
     let cluster = Cluster::start_one_with(&[]).await;
     let mut wire = Wire::connect(&cluster.place(1).client).await;
-    let (path, list) = (b"/quorate.v1.PublisherService/PublishStream", b"127.0.0.1:1,127.0.0.1:2,127.0.0.1:3");
+    let path = b"/quorate.v1.PublisherService/PublishStream";
+    let list = b"127.0.0.1:1,127.0.0.1:2,127.0.0.1:3";
     // The fields as gRPC's C core sends them: it adds each to the header table, and later refers to its index.
     let mut fields = vec![0x83, 0x86];
     let literals: [(&[u8], &[u8]); 3] =

@@ -219,7 +219,8 @@ async fn each_request_of_a_batch_has_its_own_result_as_soon_as_it_is_known() {
         }
     };
     assert_eq!(next().await, (1, "NO_REPLIER".to_owned()));
-    let (slow, fast) = (program.next().await, program.next().await);
+    let slow = program.next().await;
+    let fast = program.next().await;
     program.answer(fast.number, "FAST");
     assert_eq!(next().await, (2, "FAST".to_owned()));
     assert_eq!(slow.data, "slow");

@@ -52,13 +52,15 @@ async fn trimmed_offsets_are_out_of_range_and_the_rest_is_intact() {
     create_keeping(&address, 100).await;
     publish_until_trimmed(&address, 0, 1).await;
     // Retention has finished when two consecutive statuses agree.
-    let (mut now, mut before) = (status(&address).await, None);
+    let mut now = status(&address).await;
+    let mut before = None;
     while before.replace(now.clone()).is_none_or(|before| before != now) {
         tokio::time::sleep(Duration::from_millis(2_500)).await;
         now = status(&address).await;
     }
     assert!(now.end_offset - now.log_start_offset >= 100, "{now:?}");
-    let (start, end) = (now.log_start_offset, now.end_offset);
+    let start = now.log_start_offset;
+    let end = now.end_offset;
 
     assert_eq!(texts(&read_from(&address, "books", None).await.unwrap()), numbers(start..end));
     let from = |offset| position(Position::Offset(offset));

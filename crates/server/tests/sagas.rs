@@ -29,7 +29,9 @@ fn step(action: &str, compensation: &str, attempts: u32, timeout_ms: u64) -> v1:
 }
 
 fn saga(id: &str, steps: &[v1::SagaStep]) -> v1::StartSagaRequest {
-    let (bus, id, name) = ("shop".to_owned(), id.to_owned(), "order".to_owned());
+    let bus = "shop".to_owned();
+    let id = id.to_owned();
+    let name = "order".to_owned();
     v1::StartSagaRequest { bus, id, name, steps: steps.to_vec(), ..Default::default() }
 }
 
@@ -105,7 +107,9 @@ impl Shop {
     }
 
     async fn skip(&self, seen: &v1::Saga, reason: &str) -> Result<v1::Saga, Status> {
-        let (bus, id, reason) = ("shop".to_owned(), seen.id.clone(), reason.to_owned());
+        let bus = "shop".to_owned();
+        let id = seen.id.clone();
+        let reason = reason.to_owned();
         let request =
             v1::SkipSagaStepRequest { bus, id, reason, step: seen.next.clone(), position: Some(seen.position) };
         self.client().skip_saga_step(with_key(&self.key, request)).await.map(|it| it.into_inner().saga.unwrap())
@@ -113,7 +117,8 @@ impl Shop {
 
     /// The ids and the warnings of all pages.
     async fn list(&self, mut request: v1::ListSagasRequest) -> (Vec<String>, Vec<String>) {
-        let (mut ids, mut warnings) = (Vec::new(), Vec::new());
+        let mut ids = Vec::new();
+        let mut warnings = Vec::new();
         request.bus = "shop".to_owned();
         loop {
             let page = self.client().list_sagas(request.clone()).await.map(Response::into_inner).unwrap();
@@ -280,7 +285,8 @@ async fn a_success_is_accepted_after_an_outage_that_outlasts_its_claim() {
     let request = v1::GetTopicRequest { name: "shop.sagas".to_owned() };
     let topic = nodes::topics(&cluster.place(1).client).await.get_topic(request).await.unwrap().into_inner().topic;
     let leader = topic.unwrap().partition_status[0].leader_node_id;
-    let (second, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let second = leader % 3 + 1;
+    let third = (leader + 1) % 3 + 1;
     cluster.stop_node(leader).await;
     cluster.stop_node(second).await;
     // This sleep is the outage. It must outlast the claim, which takes 5 s.

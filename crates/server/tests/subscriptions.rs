@@ -331,7 +331,8 @@ async fn invalid_subscriptions_are_refused() {
     check(&missing.unwrap_err(), ["SUBSCRIPTION_NOT_FOUND", "", "", ""]);
     check(&get(&address, "nobody").await.unwrap_err(), ["SUBSCRIPTION_NOT_FOUND", "", "", ""]);
     let mut list = async |topic: &str, page_size, page_token: &str| {
-        let (topic, page_token) = (topic.to_owned(), page_token.to_owned());
+        let topic = topic.to_owned();
+        let page_token = page_token.to_owned();
         client.list_subscriptions(v1::ListSubscriptionsRequest { topic, page_size, page_token }).await.unwrap_err()
     };
     check(&list("films", 0, "").await, ["TOPIC_NOT_FOUND", "topic", "", ""]);

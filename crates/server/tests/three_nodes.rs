@@ -91,7 +91,8 @@ async fn an_acknowledged_topic_change_is_immediately_visible_on_every_node() {
     let cluster = Cluster::start(3).await;
     let [first, second, third] = [1, 2, 3].map(|id| cluster.place(id).client);
     create(&first, "books", 1).await;
-    let (mut listing, mut getting) = (nodes::topics(&second).await, nodes::topics(&third).await);
+    let mut listing = nodes::topics(&second).await;
+    let mut getting = nodes::topics(&third).await;
     for partitions in 2..20 {
         nodes::grow(&first, "books", partitions).await;
         let listed = listing.list_topics(v1::ListTopicsRequest::default()).await.unwrap().into_inner().topics;
@@ -187,7 +188,8 @@ async fn no_node_acknowledges_a_publish_after_the_topic_was_deleted() {
         publishers.push(nodes::publisher(&place.client).await);
     }
     for round in 0..30 {
-        let (address, name) = (cluster.place(round % 3 + 1).client, format!("books-{round}"));
+        let address = cluster.place(round % 3 + 1).client;
+        let name = format!("books-{round}");
         create(&address, &name, 1).await;
         let request = v1::PublishRequest { topic: name.clone(), partition: None, messages: vec![message("a")] };
         let mut topics = nodes::topics(&address).await;

@@ -125,7 +125,9 @@ async fn a_schema_that_an_older_node_cannot_compile_waits_for_the_upgrade() {
     nodes::watch_until(&address, |map| map.nodes.len() == 3 && !map.cluster_id.is_empty()).await;
     restart(&mut cluster, 1, FEATURE_LEVEL).await;
     let put = async |definition: &str, compatibility: v1::SchemaCompatibility| {
-        let (name, definition, compatibility) = ("order".to_owned(), definition.to_owned(), compatibility.into());
+        let name = "order".to_owned();
+        let definition = definition.to_owned();
+        let compatibility = compatibility.into();
         let r#type = v1::SchemaType::ProtocolBuffer.into();
         let request = v1::PutSchemaRequest { name, r#type, definition, compatibility, ..Default::default() };
         nodes::eventually("the metadata has a leader", async || {
@@ -136,7 +138,8 @@ async fn a_schema_that_an_older_node_cannot_compile_waits_for_the_upgrade() {
         })
         .await
     };
-    let (basic, with_two) = ("message Order {}", "message Order {} message Item {}");
+    let basic = "message Order {}";
+    let with_two = "message Order {} message Item {}";
     assert!(put(basic, v1::SchemaCompatibility::Full).await);
     assert!(!put(basic, v1::SchemaCompatibility::Backward).await);
     assert!(!put(with_two, v1::SchemaCompatibility::Full).await);

@@ -42,7 +42,8 @@ impl StateStore {
     /// Reads all ranges, including those added before the call.
     pub async fn aborted(&self) -> Result<Vec<AbortedRange>, StorageError> {
         self.written().await?;
-        let (mut ranges, mut from) = (Vec::<AbortedRange>::new(), Offset::ZERO);
+        let mut ranges = Vec::<AbortedRange>::new();
+        let mut from = Offset::ZERO;
         loop {
             let keys = keys::aborted(self.replica(), from)..keys::aborted(self.replica(), Offset::new(u64::MAX));
             let limit = ScanLimit { rows: SCAN_ROWS, bytes: u64::MAX };
@@ -78,7 +79,8 @@ mod tests {
     #[test]
     fn a_row_has_the_documented_bytes() {
         let range = AbortedRange { offsets: Offset::new(5)..Offset::new(258), is_placeholder: true };
-        let (key, value) = (keys::aborted(ReplicaId::new(7), range.offsets.end), value_of(&range));
+        let key = keys::aborted(ReplicaId::new(7), range.offsets.end);
+        let value = value_of(&range);
         assert_eq!(key, [0, 0, 0, 0, 0, 0, 0, 7, 6, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(value[..], [1, 0, 0, 0, 0, 0, 0, 0, 5, 1]);
         assert_eq!((range_of(&key, &value), range_of(&key, &value[..9])), (Some(range), None));

@@ -67,7 +67,8 @@ impl Blocks {
             }
         }
         let total = self.0.last().map_or(0, |last| last.total) + summary.count();
-        let (offsets, max_timestamp_ms) = (summary.offsets.clone(), summary.max_timestamp_ms);
+        let offsets = summary.offsets.clone();
+        let max_timestamp_ms = summary.max_timestamp_ms;
         // The clone has no spare capacity.
         self.0.push(Located { offsets, index, max_timestamp_ms, records: records.clone(), total });
     }
@@ -129,7 +130,8 @@ impl BlockIndex {
     /// Replaces the blocks before the end of a rewrite by its own.
     fn finish(&mut self, generation: Generation) {
         let old = std::mem::replace(&mut self.blocks, std::mem::take(&mut self.running));
-        (self.generation, self.covered) = (generation, Vec::new());
+        self.generation = generation;
+        self.covered = Vec::new();
         self.cover(Offset::ZERO..generation.end);
         for mut block in old.0.into_iter().filter(|block| block.offsets.start >= generation.end) {
             block.total = self.blocks.0.last().map_or(0, |last| last.total) + block.records.len();
@@ -204,7 +206,8 @@ impl BlockIndex {
         if self.count_absent(range.clone()) == 0 {
             return vec![range];
         }
-        let (mut parts, mut from) = (Vec::<Range<Offset>>::new(), range.start);
+        let mut parts = Vec::<Range<Offset>>::new();
+        let mut from = range.start;
         let mut add = |part: Range<Offset>| match parts.last_mut() {
             Some(last) if last.end == part.start => last.end = part.end,
             _ => parts.extend((!part.is_empty()).then_some(part)),
@@ -272,7 +275,8 @@ mod tests {
             index.finish(Generation { index: 5, end: Offset::new(40) });
 
             let is_present = |offset: &u64| records.contains(offset) || (40..50).contains(offset) || *offset >= 70;
-            let (range, expected) = (Offset::new(from)..Offset::new(from + length), (from..from + length).filter(is_present));
+            let range = Offset::new(from)..Offset::new(from + length);
+            let expected = (from..from + length).filter(is_present);
             let present = index.present(range.clone()).into_iter().flat_map(|it| it.start.get()..it.end.get());
             prop_assert_eq!(present.collect::<Vec<_>>(), expected.clone().collect::<Vec<_>>());
             prop_assert_eq!(index.count_absent(range.clone()), length - expected.count() as u64);

@@ -135,7 +135,8 @@ impl Pacer {
 
     /// Like [`Pacer::step`] for a thread. If it returns a pause, the caller waits and then calls [`Pacer::resume`].
     pub(crate) fn end_slice(&self, urgency: impl FnOnce() -> Urgency) -> Option<Duration> {
-        let (now, mut began) = (Instant::now(), self.slice_began.lock());
+        let now = Instant::now();
+        let mut began = self.slice_began.lock();
         let worked = Some(now.saturating_duration_since(*began)).filter(|worked| *worked >= SLICE)?;
         *began = now;
         Some(self.budget.charge(worked, now, urgency())).filter(|pause| !pause.is_zero())
@@ -158,7 +159,8 @@ mod tests {
     async fn shares(budget: &BackgroundBudget, publishes: bool, urgencies: &[f64]) -> Vec<u32> {
         let end = Instant::now() + Duration::from_secs(10);
         let work = async |urgency: &f64| {
-            let (pacer, mut steps) = (budget.pacer(), 0);
+            let pacer = budget.pacer();
+            let mut steps = 0;
             while Instant::now() < end {
                 if publishes {
                     budget.record_publish();

@@ -275,7 +275,8 @@ mod tests {
 
     #[test]
     fn entries_beyond_the_limit_of_the_list_are_listed_as_others_are_repaired() {
-        let (tracker, replica) = (DamageTracker::default(), ReplicaId::new(1));
+        let tracker = DamageTracker::default();
+        let replica = ReplicaId::new(1);
         let mut damaged: BTreeSet<u64> = (0..3_000).map(|number| number * 2).collect();
         damaged.iter().rev().for_each(|index| _ = tracker.record_unreadable(replica, *index));
         while let Some(listed) = tracker.unreadable().remove(&replica) {

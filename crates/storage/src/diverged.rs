@@ -59,7 +59,9 @@ impl Storage {
         }
         let rows = numbers::load(self, keys::diverged_copy(0)..keys::diverged_copy(u64::MAX)).await?;
         let copies = rows.into_iter().map(|(id, [group, replica, time_ms, complete])| {
-            let (id, group, replica) = (ReplicaId::new(id), GroupId::new(group), ReplicaId::new(replica));
+            let id = ReplicaId::new(id);
+            let group = GroupId::new(group);
+            let replica = ReplicaId::new(replica);
             DivergedCopy { id, group, replica, time_ms, is_complete: complete != 0 }
         });
         Ok(self.with_copies(|listed| listed.get_or_insert_with(|| copies.collect()).clone()))
@@ -84,7 +86,8 @@ impl Storage {
         }
         self.written().await?;
         let id = ReplicaId::new(self.diverged_copies().last().map_or(FIRST_COPY, |last| last.id.get() + 1));
-        let (copy, table) = (DivergedCopy { id, group, replica, time_ms, is_complete: false }, Table::Raft);
+        let copy = DivergedCopy { id, group, replica, time_ms, is_complete: false };
+        let table = Table::Raft;
         let mut ops = vec![copy.row(), RowOp::Delete { table, key: keys::differs(replica) }];
         for key in [keys::purged(replica), keys::committed(replica)] {
             let row = self.reader().get(table, key.clone()).await?;
@@ -130,7 +133,8 @@ impl Storage {
     }
 
     async fn finish(&self, copy: DivergedCopy) -> Result<(), StorageError> {
-        let (rows, copy) = (keys::replica_rows(copy.replica), DivergedCopy { is_complete: true, ..copy });
+        let rows = keys::replica_rows(copy.replica);
+        let copy = DivergedCopy { is_complete: true, ..copy };
         let delete = |table| RowOp::DeleteRange { table, from: rows.start.clone(), to: rows.end.clone() };
         self.commit(vec![delete(Table::Log), delete(Table::Index), delete(Table::State), copy.row()]).await?;
         self.with_copies(|listed| listed.iter_mut().flatten().filter(|it| it.id == copy.id).for_each(|it| *it = copy));
@@ -168,7 +172,9 @@ impl Storage {
 
     /// Stores the result of a comparison.
     pub fn set_differs(&self, replica: ReplicaId, differs: bool) {
-        let (table, key, value) = (Table::Raft, keys::differs(replica), numbers::encode([]));
+        let table = Table::Raft;
+        let key = keys::differs(replica);
+        let value = numbers::encode([]);
         let op = if differs { RowOp::Put { table, key, value } } else { RowOp::Delete { table, key } };
         self.write(vec![op], Completion::None);
     }
@@ -200,7 +206,8 @@ mod tests {
     #[tokio::test]
     async fn a_copy_gets_the_whole_log_wherever_a_crash_interrupts_it() {
         let entry = |index| LogEntry { id: EntryId { term: 1, index }, kind: EntryKind::Command, body: "entry".into() };
-        let (entries, required) = (Vec::from_iter((0..2_500).map(entry)), EntryId { term: 2, index: 9 });
+        let entries = Vec::from_iter((0..2_500).map(entry));
+        let required = EntryId { term: 2, index: 9 };
         for commits in 0..4 {
             let disk = SimDisk::new(|| Duration::ZERO);
             let storage = disk.open(Path::new("simulated")).unwrap();

@@ -159,7 +159,8 @@ pub(crate) fn get_many<K, T>(
 where
     Bytes: From<T>,
 {
-    let (mut rows, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+    let mut rows = Vec::with_capacity(keys.len());
+    let mut bytes = 0;
     for key in keys {
         let row = get(key)?.map(Bytes::from);
         bytes += row.as_ref().map_or(0, |row| row.len() as u64);

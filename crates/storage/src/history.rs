@@ -74,7 +74,8 @@ impl StoreHistory {
             .into_iter()
             .map(|(node, [store_id, run, run_id, commit])| (node, StorePosition { store_id, run, run_id, commit }));
 
-        let (current_run, current_run_id) = (runs.keys().next_back().map_or(1, |last| last + 1), fastrand::u64(..));
+        let current_run = runs.keys().next_back().map_or(1, |last| last + 1);
+        let current_run_id = fastrand::u64(..);
         let run = [current_run_id, storage.opened_at_commit()];
         runs.insert(current_run, run);
         let table = Table::Node;
@@ -126,7 +127,8 @@ impl StoreHistory {
         let mut peers = self.shared.peers.lock();
         if peers.insert(node, position) != Some(position) {
             let StorePosition { store_id, run, run_id, commit } = position;
-            let (key, value) = (keys::peer_position(node), numbers::encode([store_id, run, run_id, commit]));
+            let key = keys::peer_position(node);
+            let value = numbers::encode([store_id, run, run_id, commit]);
             let table = Table::Node;
             let mut ops = vec![RowOp::Put { table, key, value }];
             ops.extend(self.shared.unmet.contains(&node).then(|| RowOp::Delete { table, key: keys::unmet_peer(node) }));
@@ -153,7 +155,8 @@ impl StoreHistory {
 
     /// Describes the part of `seen` that this history lacks.
     fn lacks(&self, seen: StorePosition) -> Option<String> {
-        let (now, runs) = (self.position(), &self.shared.runs);
+        let now = self.position();
+        let runs = &self.shared.runs;
         if seen.store_id != now.store_id {
             return None;
         }
@@ -208,7 +211,8 @@ mod tests {
     async fn a_restored_disk_copy_is_detected_as_outdated_despite_later_writes_and_restarts() {
         let disk = SimDisk::new(|| Duration::ZERO);
         let (storage, history) = start(&disk, false).await;
-        let (copy, before_copy) = (disk.snapshot(), history.position());
+        let copy = disk.snapshot();
+        let before_copy = history.position();
         write(&storage, 1).await;
         let same_run = history.position();
         let next_run = start(&disk, false).await.1.position();
@@ -262,7 +266,8 @@ mod tests {
 
     #[tokio::test]
     async fn store_positions_stay_valid_across_restarts_and_the_switch_to_the_journal() {
-        let (dir, mut seen) = (tempfile::tempdir().unwrap(), Vec::new());
+        let dir = tempfile::tempdir().unwrap();
+        let mut seen = Vec::new();
         for level in [1, 1, 2, 2, 2] {
             let storage = Storage::open_rocks(dir.path(), &RocksOptions::default()).unwrap();
             let history = StoreHistory::begin(&storage, 7, false).await.unwrap();

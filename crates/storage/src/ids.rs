@@ -20,11 +20,13 @@ use crate::state_store::StateStore;
 impl StateStore {
     /// Writes new ids and deletes those of expired periods, in order with the log.
     pub fn put_ids(&self, IdRows { period, rows, keep_from }: &IdRows) {
-        let (table, key) = (Table::State, |period, id| keys::id(self.replica(), period, id));
+        let table = Table::State;
+        let key = |period, id| keys::id(self.replica(), period, id);
         let puts =
             rows.iter().map(|(id, row)| RowOp::Put { table, key: self.id_key(*period, *id), value: row.encode() });
         let deletion = keep_from.and_then(|kept| self.trim(key(0, 0)..key(kept, 0)));
-        let (unwritten, count) = (Arc::clone(self.unwritten_ids()), rows.len());
+        let unwritten = Arc::clone(self.unwritten_ids());
+        let count = rows.len();
         unwritten.fetch_add(count, Ordering::AcqRel);
         let written = move |result: Result<(), StorageError>| {
             if result.is_ok() {

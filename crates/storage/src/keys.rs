@@ -252,8 +252,9 @@ pub(crate) fn id(replica: ReplicaId, period: u64, id: u128) -> Vec<u8> {
 
 /// Key of a message in the stream index. `stream` must have passed [`Storage::keyed_hash`](crate::Storage::keyed_hash).
 pub(crate) fn event(replica: ReplicaId, period: Offset, stream: StreamKey, offset: Offset) -> Vec<u8> {
-    let (replica, period, offset) =
-        (replica.get().to_be_bytes(), period.get().to_be_bytes(), offset.get().to_be_bytes());
+    let replica = replica.get().to_be_bytes();
+    let period = period.get().to_be_bytes();
+    let offset = offset.get().to_be_bytes();
     [&replica[..], &[STATE_STREAM], &period, &stream.0.to_be_bytes(), &offset].concat()
 }
 

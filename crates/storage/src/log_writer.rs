@@ -279,7 +279,8 @@ async fn writer_loop<D: LogDevice>(
 ) {
     while let Some(message) = messages.recv().await {
         let mut batch = Batch::default();
-        let (mut next, mut is_tick_due) = (Some(message), false);
+        let mut next = Some(message);
+        let mut is_tick_due = false;
         while let Some(message) = next {
             match message {
                 Message::Writes(writes) => writes.into_iter().for_each(|write| batch.push(write)),

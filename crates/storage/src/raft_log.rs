@@ -176,7 +176,8 @@ impl RaftLog {
     pub fn save_committed(&self, committed: Option<EntryId>) {
         let mut state = self.lock();
         state.committed = committed;
-        let (table, key) = (Table::Raft, keys::committed(self.replica));
+        let table = Table::Raft;
+        let key = keys::committed(self.replica);
         let op = match committed {
             Some(id) => RowOp::Put { table, key, value: Bytes::copy_from_slice(&id.to_bytes()) },
             None => RowOp::Delete { table, key },

@@ -144,7 +144,8 @@ impl RecordReader {
     ) -> Result<Vec<StoredBatch>, ReadRecordsError> {
         let mut batches: Vec<StoredBatch> = Vec::new();
         let mut bytes_left = bytes_max.max(1);
-        let (mut next, mut tier_since) = (from, None);
+        let mut next = from;
+        let mut tier_since = None;
         while next < open.end_offset && bytes_left > 0 {
             let copied = match self.locate(next) {
                 Location::Appended => None,
@@ -252,7 +253,8 @@ impl RecordReader {
         {
             return Ok(Some(block));
         }
-        let (_permit, from) = (self.log.storage().read_permit().await, from.max(self.local_start()));
+        let _permit = self.log.storage().read_permit().await;
+        let from = from.max(self.local_start());
         let copied = self.copies.get().map(|index| {
             (index.index_blocks(from).find(|block| block.max_timestamp_ms >= time_ms), index.copies_end())
         });

@@ -102,7 +102,8 @@ impl SimDisk {
     #[must_use]
     pub fn snapshot(&self) -> SimDisk {
         let disk = self.lock();
-        let (synced, synced_commits) = (disk.synced.clone(), disk.synced_commits);
+        let synced = disk.synced.clone();
+        let synced_commits = disk.synced_commits;
         let copy = Disk { visible: synced.clone(), synced, synced_commits, ..Disk::default() };
         SimDisk { disk: Arc::new(Mutex::new(copy)), latency: Arc::clone(&self.latency), reads: Arc::default() }
     }

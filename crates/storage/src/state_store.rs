@@ -130,7 +130,8 @@ impl StateStore {
         // Each deletion begins where the last one ended. RocksDB splits overlapping range deletions into fragments
         // again for every read, at a cost that grows with the square of their number.
         let (last_kept, last_offset) = self.lock().purged_to;
-        let (kept_from, offset) = (kept_from.max(last_kept), log_start.map_or(0, Offset::get).max(last_offset));
+        let kept_from = kept_from.max(last_kept);
+        let offset = log_start.map_or(0, Offset::get).max(last_offset);
         let mut rows = vec![self.delete_kept(last_kept, kept_from)];
         if let Some(log_start) = log_start {
             let keys = keys::index_blocks(self.replica, last_offset..offset);
@@ -309,7 +310,8 @@ impl StateStore {
     }
 
     fn delete_kept(&self, first: u64, end: u64) -> RowOp {
-        let (from, to) = (keys::kept(self.replica, first), keys::kept(self.replica, end));
+        let from = keys::kept(self.replica, first);
+        let to = keys::kept(self.replica, end);
         RowOp::DeleteRange { table: Table::State, from, to }
     }
 

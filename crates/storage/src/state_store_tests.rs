@@ -232,7 +232,8 @@ async fn the_range_deletions_of_successive_purges_do_not_overlap() {
 /// A row that is written below an earlier trim shows whether the next trim covers that range again.
 #[tokio::test(start_paused = true)]
 async fn trims_of_lanes_streams_and_ids_begin_where_the_last_one_ended() {
-    let (lane, at) = (Lane { priority: 3, delayed: false }, |offset| LanePosition::at(Offset::new(offset)));
+    let lane = Lane { priority: 3, delayed: false };
+    let at = |offset| LanePosition::at(Offset::new(offset));
     let keys = |number| {
         let place = keys::place(REPLICA, Position { lane, place: at(number) });
         [place, keys::event(REPLICA, Offset::new(number), StreamKey(5), Offset::ZERO), keys::id(REPLICA, number, 5)]

@@ -162,7 +162,8 @@ impl Storage {
         if let Some(encryption) = encryption.clone() {
             reader = Arc::new(DecryptingReader { rows: reader, encryption });
         }
-        let (tails, read_permits) = (Arc::new(TailBudget::new()), Arc::new(Semaphore::new(CONSUMER_READS_MAX)));
+        let tails = Arc::new(TailBudget::new());
+        let read_permits = Arc::new(Semaphore::new(CONSUMER_READS_MAX));
         let damage = DamageTracker::default();
         let untracked_reader = Arc::clone(&reader);
         let reader = Arc::new(DamageTrackingReader { rows: reader, tracker: damage.clone() });

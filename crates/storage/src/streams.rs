@@ -214,7 +214,8 @@ fn value_of(row: &StreamRow) -> Bytes {
 fn row_of(offset: Offset, value: &Bytes) -> Option<StreamRow> {
     let mut value = value.clone();
     let version = value.try_get_u8().ok().filter(|version| [POINTER, WITH_COPY].contains(version))?;
-    let (index, position) = (value.try_get_u64().ok()?, value.try_get_u32().ok()?);
+    let index = value.try_get_u64().ok()?;
+    let position = value.try_get_u32().ok()?;
     Some(StreamRow { offset, index, position, copy: (version == WITH_COPY).then_some(value) })
 }
 

@@ -35,7 +35,8 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
-        let (root, master) = (tempfile::tempdir().unwrap(), MasterKey::generate());
+        let root = tempfile::tempdir().unwrap();
+        let master = MasterKey::generate();
         let fixture = Fixture { root, options: RocksOptions::default(), master };
         fixture.set_keys(&[&fixture.master]);
         fixture
@@ -119,7 +120,8 @@ async fn fill(storage: Storage) {
 async fn assert_filled(storage: Storage) {
     assert_eq!(storage.load_cluster_map().await.unwrap().unwrap(), SECRET);
     assert_eq!(storage.load_credentials().await.unwrap().unwrap(), SECRET);
-    let (log, state) = (open_log(&storage).await, StateStore::new(&storage, REPLICA));
+    let log = open_log(&storage).await;
+    let state = StateStore::new(&storage, REPLICA);
     assert_eq!(log.read(0..3, u64::MAX).await.unwrap(), entries());
     assert_eq!(log.read_applied(&[2], u64::MAX).await.unwrap(), [entries().pop()]);
     assert_eq!(
@@ -192,7 +194,8 @@ async fn a_damaged_entry_is_repaired_by_a_copy_with_its_checksum() {
     bytes[middle] ^= 1;
     fs::write(path, bytes).unwrap();
 
-    let (storage, last) = (fixture.open().unwrap(), entries().pop().unwrap());
+    let storage = fixture.open().unwrap();
+    let last = entries().pop().unwrap();
     let open = async |copy| {
         RaftLog::open_with_source(&storage, REPLICA, TailCacheLimits { bytes: 0 }, Some(Box::new(Peer(copy)))).await
     };
@@ -208,7 +211,8 @@ async fn a_damaged_entry_is_repaired_by_a_copy_with_its_checksum() {
 async fn two_swapped_rows_are_refused() {
     let fixture = Fixture::new();
     fill(fixture.open().unwrap()).await;
-    let (mut options, path) = (rocksdb::Options::default(), fixture.dir().join("db"));
+    let mut options = rocksdb::Options::default();
+    let path = fixture.dir().join("db");
     options.set_track_and_verify_wals_in_manifest(true);
     let db = rocksdb::DB::open_cf(&options, &path, rocksdb::DB::list_cf(&options, &path).unwrap()).unwrap();
     let node = db.cf_handle("node").unwrap();

@@ -201,7 +201,8 @@ async fn timestamp_lookup_matches_a_linear_scan() {
     let mut rng = Rng::with_seed(4);
     let mut last_found = 0;
     for _ in 0..300 {
-        let (time_ms, from) = (rng.u64(990..2010), rng.u64(0..partition.end() + 2));
+        let time_ms = rng.u64(990..2010);
+        let from = rng.u64(0..partition.end() + 2);
         let expected = records.iter().find(|(offset, record)| *offset >= from && record.timestamp_ms >= time_ms);
         let found = reader.offset_for_time(time_ms, Offset::new(from), &partition.open()).await.unwrap();
         assert_eq!(found.map(Offset::get), expected.map(|(offset, _)| *offset), "time {time_ms} from {from}");
@@ -258,7 +259,8 @@ async fn reading_a_backlog_needs_few_disk_reads() {
         partition.append(&batch.build().unwrap());
     }
     partition.storage.commit(Vec::new()).await.unwrap();
-    let (reader, urgent) = (partition.reader(), Lane { priority: 1, delayed: false });
+    let reader = partition.reader();
+    let urgent = Lane { priority: 1, delayed: false };
 
     let before = partition.disk.reads();
     let found = partition.state.places(urgent, LanePosition::FIRST..LanePosition::LAST, usize::MAX).await.unwrap();

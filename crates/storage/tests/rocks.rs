@@ -227,7 +227,8 @@ async fn an_unreadable_manifest_is_no_corruption_and_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
     write_log(dir.path(), 5).await;
     let current = std::fs::read_to_string(dir.path().join("db/CURRENT")).unwrap();
-    let (manifest, aside) = (dir.path().join("db").join(current.trim()), dir.path().join("aside"));
+    let manifest = dir.path().join("db").join(current.trim());
+    let aside = dir.path().join("aside");
     // Unlike a file without permissions, a directory fails the reads of root too.
     std::fs::rename(&manifest, &aside).unwrap();
     std::fs::create_dir(&manifest).unwrap();

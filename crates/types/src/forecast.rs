@@ -122,14 +122,16 @@ mod tests {
     #[test]
     fn an_unknown_partition_hides_no_loss_and_promises_no_end() {
         let both = |forecast| BacklogForecast { caught_up_in: forecast, loses_messages_in: forecast };
-        let (soon, never) = (Some(Forecast::NOW), Some(Forecast::NOT_EXPECTED));
+        let soon = Some(Forecast::NOW);
+        let never = Some(Forecast::NOT_EXPECTED);
         assert_eq!(both(soon).with(both(None)), BacklogForecast { caught_up_in: None, loses_messages_in: soon });
         assert_eq!(both(never).with(both(None)), BacklogForecast { caught_up_in: never, loses_messages_in: None });
     }
 
     #[test]
     fn a_forecast_states_its_window() {
-        let (time, window) = (Some(Duration::from_millis(3_912_345)), Duration::from_secs(600));
+        let time = Some(Duration::from_millis(3_912_345));
+        let window = Duration::from_secs(600);
         assert_eq!(Forecast { time, window, warning: false }.to_string(), "in 1h 5m (by the last 10m)");
     }
 }

@@ -37,7 +37,8 @@ type Buffer = [u8; characters_max(NUMBERS_MAX)];
 /// Formats numbers as an id.
 pub fn format<const N: usize>(f: &mut fmt::Formatter<'_>, numbers: [u64; N]) -> fmt::Result {
     const { assert!(N <= NUMBERS_MAX) };
-    let (mut bytes, mut length): (Buffer, usize) = ([0; _], 0);
+    let mut bytes: Buffer = [0; _];
+    let mut length: usize = 0;
     for number in numbers {
         varint::emit(number, |byte| {
             bytes[length] = byte;
@@ -84,7 +85,8 @@ fn encode_base32<'a>(bytes: &[u8], text: &'a mut Buffer) -> &'a str {
 
 fn decode_base32<'a>(what: &'static str, text: &str, bytes: &'a mut Buffer) -> Result<&'a [u8], OpaqueIdError> {
     let mut length = 0;
-    let (mut held, mut bits) = (0u32, 0);
+    let mut held = 0u32;
+    let mut bits = 0;
     for (position, character) in text.char_indices() {
         let value = VALUES.get(character as usize).copied().filter(|value| *value != NO_DIGIT);
         let value = value.ok_or(OpaqueIdError::Character { what, character, position })?;

@@ -6,7 +6,8 @@ use std::time::Duration;
 /// Formats a duration as the command line accepts it, such as `90d` or `1h 30m`. The largest unit is the day, because
 /// months and years have no fixed length.
 pub fn duration_text(duration: Duration) -> String {
-    let (seconds, nanos) = (duration.as_secs(), u64::from(duration.subsec_nanos()));
+    let seconds = duration.as_secs();
+    let nanos = u64::from(duration.subsec_nanos());
     let parts = [
         (seconds / 86_400, "d"),
         (seconds / 3_600 % 24, "h"),

@@ -46,7 +46,8 @@ pub(crate) fn measure() -> Result<(), Failure> {
 
 /// Makes the workspace's commands build and run instrumented programs, and deletes the counters of earlier runs.
 fn instrument(workspace: &mut Workspace, directory: &Path) -> io::Result<()> {
-    let (profiles, wrapper) = (directory.join("profiles"), directory.join("rustc-with-counters"));
+    let profiles = directory.join("profiles");
+    let wrapper = directory.join("rustc-with-counters");
     if profiles.exists() {
         fs::remove_dir_all(&profiles)?;
     }
@@ -64,7 +65,8 @@ fn instrument(workspace: &mut Workspace, directory: &Path) -> io::Result<()> {
 /// Merges the counters, prints a table, and writes the lines that were not executed.
 fn report(workspace: &Workspace, tests: &[TestProgram], directory: &Path) -> Result<Done, Failure> {
     let tools = llvm_tools(workspace)?;
-    let (merged, advice) = (directory.join("merged.profdata"), "Read the error above.");
+    let merged = directory.join("merged.profdata");
+    let advice = "Read the error above.";
     let mut merge = Command::new(tools.join("llvm-profdata"));
     run(merge.args(["merge", "--sparse"]).arg(directory.join("profiles")).arg("--output").arg(&merged), advice)?;
 

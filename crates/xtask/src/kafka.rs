@@ -18,8 +18,10 @@ fn sources() -> String {
 
 /// Downloads the jars, unless they were downloaded for the same `pom.xml`.
 pub(crate) fn download(workspace: &Workspace) -> Result<Done, Failure> {
-    let (pom, home) = (workspace.root.join(sources()).join("pom.xml"), home(workspace));
-    let (wanted, stamp) = (fs::read(&pom).ok(), home.join("downloaded.xml"));
+    let pom = workspace.root.join(sources()).join("pom.xml");
+    let home = home(workspace);
+    let wanted = fs::read(&pom).ok();
+    let stamp = home.join("downloaded.xml");
     if wanted.is_some() && wanted == fs::read(&stamp).ok() {
         return Ok(Done::Passed);
     }
@@ -35,7 +37,8 @@ pub(crate) fn download(workspace: &Workspace) -> Result<Done, Failure> {
 /// Compiles the programs against the jars. A warning is an error.
 pub(crate) fn compile(workspace: &Workspace) -> Result<Done, Failure> {
     download(workspace)?;
-    let (home, sources) = (home(workspace), sources());
+    let home = home(workspace);
+    let sources = sources();
     let files = tidy::files_with_extension(&workspace.root, &["java"])?;
     let mut javac = workspace.command("javac");
     javac.args(["-Xlint:all,-path", "-Werror", "-proc:none", "-cp"]).arg(home.join("libs/*"));

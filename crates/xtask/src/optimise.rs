@@ -22,7 +22,8 @@ pub(crate) fn optimise() -> Result<(), Failure> {
 /// Builds an instrumented binary, trains it, and builds it again with that profile. Returns the second binary.
 pub(crate) fn build(workspace: &mut Workspace, steps: &mut Steps) -> Result<PathBuf, Failure> {
     let directory = workspace.target.join("optimised");
-    let (counters, profile) = (directory.join("counters"), directory.join("quorate.profdata"));
+    let counters = directory.join("counters");
+    let profile = directory.join("quorate.profdata");
     let host = output(workspace.command("rustc").args(["--print", "host-tuple"]))?.trim().to_owned();
     let binary = directory.join(&host).join("release/quorate");
     let mut provided = None;

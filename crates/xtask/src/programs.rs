@@ -29,7 +29,8 @@ impl TestProgram {
     /// The names of its tests, without the ignored ones: other tests start those.
     pub(crate) fn tests(&self, workspace: &Workspace) -> Result<Vec<String>, Failure> {
         let list = |options: &[&str]| output(self.command(workspace).args(["--list", "--format=terse"]).args(options));
-        let (all, ignored) = (list(&[])?, list(&["--ignored"])?);
+        let all = list(&[])?;
+        let ignored = list(&["--ignored"])?;
         let lines = all.lines().filter(|line| !ignored.lines().any(|other| other == *line));
         Ok(lines.filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
     }

@@ -22,7 +22,8 @@ pub(crate) fn names(workspace: &Workspace) -> Result<Done, Failure> {
 
 /// `cargo xtask semver`. It compiles the SDK's dependencies for each release, so `verify` leaves it out.
 pub(crate) fn semver() -> Result<(), Failure> {
-    let (workspace, mut steps) = (Workspace::find()?, Steps::new(2));
+    let workspace = Workspace::find()?;
+    let mut steps = Steps::new(2);
     steps.run("tools", || setup::require(&workspace, &[PYTHON, SEMVER_CHECKS]))?;
     steps
         .run("the Rust SDK and its releases", || run(&mut script(&workspace, "semver"), "Read the failures above."))?;

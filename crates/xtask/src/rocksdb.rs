@@ -188,7 +188,8 @@ impl Packages {
             ));
         }
         if self.features != KNOWN_FEATURES {
-            let (features, known) = (self.features.join(", "), KNOWN_FEATURES.join(", "));
+            let features = self.features.join(", ");
+            let known = KNOWN_FEATURES.join(", ");
             return Some(format!(
                 "librocksdb-sys has the features {features}, and the flags here are those of {known}"
             ));
@@ -279,7 +280,9 @@ const COMPILER_ADVICE: &str = "Run `cargo xtask setup` if a tool is missing; Roc
 
 /// Compiles the units in parallel, and prints the progress. Stops after a failure, and returns it.
 fn compile_all(units: &[&str], at_a_time: usize, command: impl Fn(&str) -> Command + Sync) -> Result<(), Failure> {
-    let (next, compiled, started) = (AtomicUsize::new(0), AtomicUsize::new(0), Instant::now());
+    let next = AtomicUsize::new(0);
+    let compiled = AtomicUsize::new(0);
+    let started = Instant::now();
     let failure = Mutex::new(None);
     let work = || {
         while let Some(unit) = units.get(next.fetch_add(1, Ordering::Relaxed)) {
@@ -323,7 +326,8 @@ fn settings(directory: &Path) -> String {
 
 /// Makes [`LINK`] lead to the settings in `directory`.
 fn link_settings(root: &Path, directory: &Path) -> io::Result<()> {
-    let (link, settings) = (root.join(LINK), directory.join(SETTINGS));
+    let link = root.join(LINK);
+    let settings = directory.join(SETTINGS);
     if fs::read_link(&link).is_ok_and(|target| target == settings) {
         return Ok(());
     }

@@ -40,7 +40,8 @@ const REFERENCE_OPTIONS: [&str; 3] = ["--sequences", "10", "--no-shrinking"];
 pub(crate) fn build_binary(workspace: &Workspace, package: &str, name: &str) -> Result<PathBuf, Failure> {
     let mut build = workspace.cargo(&BUILD_LIKE_TESTS);
     run(build.args(["--features", &format!("{package}/sabotage"), "--bin", name]), BUILD_ADVICE)?;
-    let (built, directory) = (workspace.built("debug", name), workspace.built("sabotage", ""));
+    let built = workspace.built("debug", name);
+    let directory = workspace.built("sabotage", "");
     let program = directory.join(format!("{name}-sabotaged"));
     // Copied, because `built` is a hard link to a file that cargo keeps.
     let moved =

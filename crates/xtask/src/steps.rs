@@ -121,7 +121,8 @@ pub(crate) fn shown(command: &Command) -> String {
 /// Formats a duration, such as `1.2 s` or `1 min 1 s`.
 pub(crate) fn seconds(duration: Duration) -> String {
     let tenths = duration.as_millis() / 100;
-    let (minutes, tenths) = (tenths / 600, tenths % 600);
+    let minutes = tenths / 600;
+    let tenths = tenths % 600;
     match minutes {
         0 => format!("{}.{} s", tenths / 10, tenths % 10),
         _ => format!("{minutes} min {} s", tenths / 10),

@@ -51,7 +51,8 @@ impl Test {
         };
         suites.retain(|suite| !self.without.iter().any(|name| name == suite.name));
         let selection = Selection { suites, filter: self.filter.unwrap_or_default() };
-        let (mut workspace, mut steps) = (Workspace::find()?, Steps::new(if self.no_run { 4 } else { 5 }));
+        let mut workspace = Workspace::find()?;
+        let mut steps = Steps::new(if self.no_run { 4 } else { 5 });
         setup::prepare_build(&mut workspace, &mut steps)?;
         let programs = selection.prepare(&workspace, &mut steps)?;
         if self.no_run {
@@ -90,7 +91,9 @@ impl Selection {
     /// Installs tools and builds programs, in two steps. Returns the test programs.
     pub(crate) fn prepare(&self, workspace: &Workspace, steps: &mut Steps) -> Result<Vec<TestProgram>, Failure> {
         steps.run("tools of the tests", || setup::try_install(workspace, &self.tools()))?;
-        let (mut targets, mut others, mut built) = (BTreeSet::new(), BTreeSet::<&str>::new(), Vec::new());
+        let mut targets = BTreeSet::new();
+        let mut others = BTreeSet::<&str>::new();
+        let mut built = Vec::new();
         for (_, part) in self.parts() {
             others.extend(part.programs);
             if let Tests::Rust(target, _) = part.tests {
@@ -116,7 +119,8 @@ impl Selection {
 
     /// Runs the tests, and prints the report.
     pub(crate) fn run(&self, workspace: &Workspace, programs: &[TestProgram]) -> Result<Done, Failure> {
-        let (mut jobs, mut skipped) = (Vec::new(), Vec::new());
+        let mut jobs = Vec::new();
+        let mut skipped = Vec::new();
         for (suite, part) in self.parts() {
             let missing = tools::missing(workspace, part.tools);
             for name in self.job_names(workspace, part, programs)? {

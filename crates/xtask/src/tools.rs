@@ -163,7 +163,8 @@ mod tests {
 
     #[test]
     fn a_program_is_found_whatever_its_package_is_called() {
-        let (present, absent) = (program("sh", "no-such-package"), program("no-such-program", "dash"));
+        let present = program("sh", "no-such-package");
+        let absent = program("no-such-program", "dash");
         assert_eq!(missing(&Workspace::find().expect("a clone"), &[absent, present, absent]), [absent]);
     }
 

@@ -46,7 +46,8 @@ pub(crate) fn build(workspace: &Workspace, revision: &str) -> Result<PathBuf, Fa
     let versions = workspace.cache.join("versions");
     // A build with other flags would distort a comparison.
     let flags = BuildHasherDefault::<DefaultHasher>::default().hash_one(FLAGS);
-    let (sources, program) = (versions.join(&commit), versions.join(format!("quorate-{commit}-{flags:x}")));
+    let sources = versions.join(&commit);
+    let program = versions.join(format!("quorate-{commit}-{flags:x}"));
     if program.is_file() {
         println!("  built before: {}", program.display());
         return Ok(program);

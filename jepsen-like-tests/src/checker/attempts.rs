@@ -19,7 +19,8 @@ pub(super) fn check(operations: &Operations<'_>) -> Vec<String> {
             deliveries.iter().filter_map(|delivery| Some((delivery.returned()?.at_ms, last.min(delivery.attempt + 1))));
         let mut least: Vec<(u64, u32)> = taken.chain(returned).collect();
         least.sort_unstable();
-        let (mut known, mut next) = (0, 0);
+        let mut known = 0;
+        let mut next = 0;
         for delivery in deliveries {
             let is_old = |(at_ms, _): &&(u64, u32)| *at_ms + IN_TRANSIT_MS < delivery.at_ms;
             while let Some((_, attempt)) = least.get(next).filter(is_old) {

@@ -98,7 +98,8 @@ mod tests {
     #[test]
     fn two_overlapping_faults_may_cause_an_outage() {
         let script = with_topic();
-        let (one, other) = (script.begin_fault(true), script.begin_fault(true));
+        let one = script.begin_fault(true);
+        let other = script.begin_fault(true);
         let script = script.at(20_000).end_fault(&one).end_fault(&other).published("m1", 1);
         assert_eq!(complaints(&script), 0);
     }

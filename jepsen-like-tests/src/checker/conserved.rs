@@ -32,7 +32,8 @@ pub(super) fn check(history: &History, operations: &Operations<'_>) -> Vec<Strin
 
 /// Compares the counters with the offsets that the partition has assigned, and with those that it still keeps.
 fn of_log(log: &std::ops::Range<u64>, counters: &Counters, counts_all: bool) -> Vec<String> {
-    let (mut problems, sum) = (Vec::new(), counters.sum());
+    let mut problems = Vec::new();
+    let sum = counters.sum();
     if counts_all && sum < log.end {
         problems.push(format!("only {sum} of {} messages are counted", log.end));
     }
@@ -48,7 +49,8 @@ fn of_log(log: &std::ops::Range<u64>, counters: &Counters, counts_all: bool) -> 
 
 /// Compares the counters with the deliveries and dead letters of the history.
 fn of_clients(operations: &Operations<'_>, place: (&str, u32), counters: &Counters) -> Vec<String> {
-    let (deliveries, mut problems) = (&operations.deliveries, Vec::new());
+    let deliveries = &operations.deliveries;
+    let mut problems = Vec::new();
     let here = deliveries.taken.iter().filter(|it| (it.place.subscription, it.place.partition) == place);
     let acked: BTreeSet<u64> = here.filter(|it| it.reply.is_some_and(|it| it.done)).map(|it| it.place.offset).collect();
     if counters.acknowledged > acked.len() as u64 {
@@ -67,7 +69,8 @@ fn of_clients(operations: &Operations<'_>, place: (&str, u32), counters: &Counte
     let (without, with): (Vec<_>, Vec<_>) = sent.map(|it| it.terms.region.as_deref()).partition(Option::is_none);
     let others =
         with.into_iter().filter(|region| deliveries.subscriptions.get(place.0).is_some_and(|it| !it.wants(*region)));
-    let (others, without) = (others.count() as u64, without.len() as u64);
+    let others = others.count() as u64;
+    let without = without.len() as u64;
     if counters.filtered > others || counters.failed > without {
         problems.push(format!("the filter excludes at most {others} messages, and fails for at most {without}"));
     }
@@ -123,7 +126,8 @@ mod tests {
     #[test]
     fn a_message_is_counted_under_its_own_outcome() {
         let one = Counters { acknowledged: 1, ..Counters::default() };
-        let (failed, filtered) = (Counters { failed: 1, ..one }, Counters { filtered: 1, ..one });
+        let failed = Counters { failed: 1, ..one };
+        let filtered = Counters { filtered: 1, ..one };
         assert_eq!(complaints(script(), 0..2, Counters { acknowledged: 2, ..one }, None), 1);
         assert_eq!(complaints(script(), 0..2, filtered, None), 1);
         assert_eq!(complaints(script(), 0..2, filtered, Some(failed)), 1);

@@ -193,7 +193,8 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
 }
 
 fn missing_of_subscriptions(plan: &Expected, operations: &Operations<'_>) -> Vec<String> {
-    let (deliveries, expected) = (&operations.deliveries, plan.subscriptions);
+    let deliveries = &operations.deliveries;
+    let expected = plan.subscriptions;
     let mut missing = Vec::new();
     if deliveries.subscriptions.len() < expected {
         missing.push(format!("{} subscriptions, not {expected}", deliveries.subscriptions.len()));
@@ -312,7 +313,8 @@ mod tests {
     #[test]
     fn a_queue_must_have_freed_messages() {
         let lacks_with = |log| {
-            let (subscription, counters) = ("s".to_owned(), Counters::default());
+            let subscription = "s".to_owned();
+            let counters = Counters::default();
             let counted = Action::Counted { subscription, partition: 0, log, counters, expected: None };
             lacks(&complete(Expected { freed: true, ..expected() }).remark(counted))
         };
@@ -326,7 +328,8 @@ mod tests {
         assert_eq!(lacks(&complete(expected())), 2, "there is none");
         let served = complete(expected()).subscription("s", false);
         assert_eq!(lacks(&served), 4, "nothing came of it");
-        let (m1, m2) = ((0, "m1", ""), (1, "m2", ""));
+        let m1 = (0, "m1", "");
+        let m2 = (1, "m2", "");
         let (script, returned) = served.deliver("c", "s", m1, 1);
         let (script, _) = script.nack(returned, Phase::Ok, Some(Settled::Done)).deliver("c", "s", m2, 1);
         let (script, _) = script.deliver("c", "s", m2, 2);

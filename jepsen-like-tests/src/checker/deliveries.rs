@@ -158,7 +158,9 @@ impl<'a> Deliveries<'a> {
     pub(super) fn add(&mut self, at: usize, event: &'a Event) {
         match &event.action {
             Action::Subscription { subscription, ordered, region, max_attempts } => {
-                let (ordered, region, max_attempts) = (*ordered, region.as_deref(), *max_attempts);
+                let ordered = *ordered;
+                let region = region.as_deref();
+                let max_attempts = *max_attempts;
                 self.subscriptions.insert(subscription, Subscription { ordered, region, max_attempts });
             }
             Action::Deliver { subscription, message, partition, offset, key, attempt } => {

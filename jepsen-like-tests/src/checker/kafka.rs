@@ -24,7 +24,10 @@ pub(super) fn errors(history: &History) -> Vec<String> {
 
 /// Every read must be a prefix of one log, which has exactly the records of the committed transactions.
 pub(super) fn transactions(history: &History) -> Vec<String> {
-    let (mut evidence, mut ended, mut reads, mut offsets) = (Vec::new(), BTreeMap::new(), Vec::new(), Vec::new());
+    let mut evidence = Vec::new();
+    let mut ended = BTreeMap::new();
+    let mut reads = Vec::new();
+    let mut offsets = Vec::new();
     for (_, event, action) in actions(history).filter(|(_, event, _)| event.phase != Phase::Invoke) {
         match action {
             KafkaAction::Transaction { id, number, records } => _ = ended.insert((id, *number), (event.phase, records)),
@@ -51,7 +54,8 @@ pub(super) fn transactions(history: &History) -> Vec<String> {
     let log: BTreeSet<_> = last_read.iter().map(key).collect();
     let mut committed = BTreeSet::new();
     for (&(id, number), (phase, records)) in &ended {
-        let (found, all) = (records.iter().filter(|record| log.contains(&key(record))).count(), records.len());
+        let found = records.iter().filter(|record| log.contains(&key(record))).count();
+        let all = records.len();
         if found > 0 {
             committed.insert((id, number));
         }
@@ -71,7 +75,8 @@ pub(super) fn transactions(history: &History) -> Vec<String> {
             let read: Vec<_> = seen.iter().map(key).filter(|record| record.0 == partition).collect();
             if !whole.starts_with(&read) || (is_final && read.len() < whole.len()) {
                 let agreeing = whole.iter().zip(&read).take_while(|(one, other)| one == other).count();
-                let (expected, got) = (whole.get(agreeing), read.get(agreeing));
+                let expected = whole.get(agreeing);
+                let got = read.get(agreeing);
                 evidence.push(format!("{process} read {got:?} where the log has {expected:?}"));
             }
         }
@@ -117,20 +122,25 @@ impl Confirmed {
 /// A fetched offset must come from a commit that wasn't refused, fenced, or overwritten before the fetch began. The
 /// commits of a generation take effect before the next one begins, however late they are confirmed.
 pub(super) fn offsets(history: &History) -> Vec<String> {
-    let (mut evidence, mut commits) = (Vec::new(), BTreeMap::<&str, Commit>::new());
-    let (mut newest, mut confirmed) = (0, BTreeMap::<u32, Confirmed>::new());
+    let mut evidence = Vec::new();
+    let mut commits = BTreeMap::<&str, Commit>::new();
+    let mut newest = 0;
+    let mut confirmed = BTreeMap::<u32, Confirmed>::new();
     let mut by_generation = BTreeMap::<(u32, i32), Confirmed>::new();
-    let (mut floors, mut fetches) = (BTreeMap::new(), Vec::new());
+    let mut floors = BTreeMap::new();
+    let mut fetches = Vec::new();
     for (at, event, action) in actions(history) {
         match (action, event.phase) {
             (KafkaAction::Joined { generation }, _) => newest = newest.max(*generation),
             (KafkaAction::CommitOffset { generation, note, .. }, Phase::Invoke) => {
-                let (generation, is_fenced) = (*generation, *generation < newest);
+                let is_fenced = *generation < newest;
+                let generation = *generation;
                 commits.insert(note, Commit { generation, is_fenced, phase: Phase::Unknown, began: at, ended: at });
             }
             (KafkaAction::CommitOffset { partition, note, .. }, phase) => {
                 let Some(commit) = commits.get_mut(note.as_str()) else { continue };
-                (commit.phase, commit.ended) = (phase, at);
+                commit.phase = phase;
+                commit.ended = at;
                 if phase == Phase::Ok {
                     let this = Confirmed { generation: commit.generation, began: Some(commit.began) };
                     let of_generation = by_generation.entry((*partition, commit.generation)).or_default();

@@ -70,7 +70,9 @@ fn check_line(operations: &Operations<'_>, letters: &Letters<'_>, line: &[&Deliv
     let acknowledged = line.iter().filter_map(|taken| Some((taken.acknowledged()?, taken.place.offset)));
     let mut acknowledged: Vec<(usize, u64)> = acknowledged.chain(dead_lettered(letters, line)).collect();
     acknowledged.sort_unstable();
-    let (mut done, mut seen, mut furthest) = (0, BTreeSet::new(), 0);
+    let mut done = 0;
+    let mut seen = BTreeSet::new();
+    let mut furthest = 0;
     for taken in line {
         while let Some((_, offset)) = acknowledged.get(done).filter(|(at, _)| *at < taken.at) {
             open.remove(offset);

@@ -53,7 +53,8 @@ pub(super) fn linearizable<T: Transition>(steps: &[Step<T>]) -> Result<bool, Str
     let mut steps = steps.to_vec();
     steps.sort_unstable_by_key(|step| step.began);
     // Depth first, without recursion: a history may be longer than the stack.
-    let (mut stack, mut tried) = (vec![(Remaining::default(), None)], HashSet::new());
+    let mut stack = vec![(Remaining::default(), None)];
+    let mut tried = HashSet::new();
     while let Some((remaining, state)) = stack.pop() {
         if remaining.until(steps.len()).all(|step| steps[step].optional) {
             return Ok(true);

@@ -40,7 +40,8 @@ pub(super) fn check(operations: &Operations<'_>) -> Vec<String> {
 
 fn confirmed<'a>(delivery: &Delivery<'a>) -> Option<Settled<'a>> {
     let end = delivery.confirmed()?;
-    let (told, what) = (delivery.subscriber, "settled".to_owned());
+    let told = delivery.subscriber;
+    let what = "settled".to_owned();
     Some(Settled { at: end.at, at_ms: end.at_ms, attempts: 0, told, what })
 }
 

@@ -31,7 +31,8 @@ mod tests {
     #[test]
     fn an_access_error_is_a_violation_but_a_timeout_is_not() {
         let complaints = |why: &str| {
-            let (message, why) = ("m1".to_owned(), why.to_owned());
+            let message = "m1".to_owned();
+            let why = why.to_owned();
             let action =
                 Action::Publish { message, partition: 0, terms: DeliveryOptions::default(), offset: None, why };
             check(&Script::new().remark(action).history()).len()

@@ -54,13 +54,15 @@ impl Calls {
 }
 
 pub(super) fn check(history: &History) -> Vec<String> {
-    let (mut calls, mut logs, mut evidence) = (BTreeMap::<_, Calls>::new(), BTreeMap::new(), Vec::new());
+    let mut calls = BTreeMap::<_, Calls>::new();
+    let mut logs = BTreeMap::new();
+    let mut evidence = Vec::new();
     for event in &history.events {
         match (&event.action, event.phase) {
             (Action::SagaStart { saga }, Phase::Ok) => _ = calls.entry(saga).or_default(),
             (Action::SagaAttempt { saga, step, undo }, Phase::Invoke) => {
-                let (wrong, what) =
-                    (calls.entry(saga).or_default().begin(*step, *undo), if *undo { "compensation" } else { "action" });
+                let wrong = calls.entry(saga).or_default().begin(*step, *undo);
+                let what = if *undo { "compensation" } else { "action" };
                 evidence
                     .extend(wrong.map(|wrong| format!("{} ms: {what} {step} of {saga} begins {wrong}", event.at_ms)));
             }

@@ -72,7 +72,8 @@ mod tests {
     #[test]
     fn a_doubled_missing_or_premature_occurrence_is_found() {
         let is_right = |planned: &[u64], missed, age_ms| {
-            let (published, planned) = (planned.len() as u64, planned.iter().map(|second| second * 1_000).collect());
+            let published = planned.len() as u64;
+            let planned = planned.iter().map(|second| second * 1_000).collect();
             let steady = Occurrences { every_ms: 1_000, created_ms: 500, is_steady: true, ..Occurrences::default() };
             fault_of(&Occurrences { age_ms, planned, published, missed, ..steady }).is_none()
         };
@@ -86,7 +87,8 @@ mod tests {
     #[test]
     fn a_reminder_ends_as_the_answer_to_its_cancellation_says() {
         let is_right = |was_cancelled, was_early, was_delivered, state: &str| {
-            let (recorder, state) = (Recorder::new(Trace::new()), format!("MESSAGE_STATE_{state}"));
+            let recorder = Recorder::new(Trace::new());
+            let state = format!("MESSAGE_STATE_{state}");
             let reminder = Reminder { name: String::new(), was_cancelled, was_early, was_delivered, state };
             recorder.remark("f1", Action::Schedule { schedule: ScheduleAction::Reminder(reminder) });
             check_reminders(&recorder.into_history(), false).is_empty()

@@ -51,7 +51,8 @@ impl Script {
 
     /// An acknowledged publish to partition 0, with a delay, an expiry or a region.
     pub(crate) fn published_on(self, message: &str, offset: u64, terms: DeliveryOptions) -> Self {
-        let (message, why) = (message.to_owned(), String::new());
+        let message = message.to_owned();
+        let why = String::new();
         let action = Action::Publish { message, partition: 0, terms, offset: Some(offset), why };
         let op = self.recorder.invoke("a", action.clone());
         self.recorder.end(&op, Phase::Ok, action);
@@ -114,7 +115,8 @@ impl Script {
 
     /// A subscription that filters by region, and dead-letters a message after three attempts.
     pub(crate) fn filtered(self, subscription: &str, ordered: bool, region: &str) -> Self {
-        let (subscription, region) = (subscription.to_owned(), Some(region.to_owned()));
+        let subscription = subscription.to_owned();
+        let region = Some(region.to_owned());
         self.remark(Action::Subscription { subscription, ordered, region, max_attempts: Some(3) })
     }
 

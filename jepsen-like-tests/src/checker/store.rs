@@ -25,7 +25,8 @@ fn actions(history: &History) -> impl Iterator<Item = (usize, &Event, &StoreActi
 
 /// The operations on each key that took effect, or may have.
 fn steps(history: &History) -> BTreeMap<&str, Vec<Step<ValueOperation>>> {
-    let (mut began, mut keys) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+    let mut began = BTreeMap::new();
+    let mut keys = BTreeMap::<_, Vec<_>>::new();
     for (at, event, action) in actions(history) {
         let StoreAction::Value { key, operation } = action else { continue };
         let began = *began.entry(event.op).or_insert(at);
@@ -51,7 +52,9 @@ pub(super) fn check_values(history: &History) -> Vec<String> {
 /// A table has no value that was overwritten before it began, and lacks a key only if that may have had no value. A
 /// final table has exactly the values of the last gets.
 pub(super) fn check_tables(history: &History) -> Vec<String> {
-    let (steps, mut began, mut evidence) = (steps(history), BTreeMap::new(), Vec::new());
+    let steps = steps(history);
+    let mut began = BTreeMap::new();
+    let mut evidence = Vec::new();
     for (at, event, action) in actions(history) {
         let StoreAction::Table { source, is_final, values } = action else { continue };
         let began = *began.entry(event.op).or_insert(at);
@@ -111,7 +114,8 @@ mod tests {
 
     /// A history of operations that follow each other, and then a table.
     fn history(operations: &[ValueOperation], table: Option<u64>) -> History {
-        let (recorder, key) = (Recorder::new(Trace::new()), || "a".to_owned());
+        let recorder = Recorder::new(Trace::new());
+        let key = || "a".to_owned();
         let values = table.map(|value| (key(), value)).into_iter().collect();
         let table = StoreAction::Table { source: "test".to_owned(), is_final: false, values };
         for store in operations.iter().map(|it| StoreAction::Value { key: key(), operation: *it }).chain([table]) {

@@ -22,7 +22,9 @@ fn check_stream(history: &History, stream: &str, log: &[(u64, String)]) -> Vec<S
     let before = [0].into_iter().chain(log.iter().map(|(version, _)| *version));
     let places: BTreeMap<_, _> = log.iter().zip(before).map(|((at, event), before)| (event, (before, *at))).collect();
     // The newest version that any client has learned: now, and when each operation began.
-    let (mut newest, mut floors, mut sent) = (0, BTreeMap::new(), BTreeSet::new());
+    let mut newest = 0;
+    let mut floors = BTreeMap::new();
+    let mut sent = BTreeSet::new();
     for Event { op, phase, action, .. } in &history.events {
         let (Action::StreamAppend { key, .. } | Action::StreamRead { key, .. }) = action else { continue };
         if key != stream {

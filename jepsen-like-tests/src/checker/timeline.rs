@@ -41,7 +41,8 @@ impl<'a> Timeline<'a> {
         self.publishes.sort_by_key(|publish| publish.offset);
         self.highest.sort_unstable();
         self.lowest.sort_unstable();
-        let (mut highest, mut lowest) = (0, u64::MAX);
+        let mut highest = 0;
+        let mut lowest = u64::MAX;
         for (_, offset) in &mut self.highest {
             highest = highest.max(*offset);
             *offset = highest;
@@ -79,13 +80,15 @@ mod tests {
     /// Publishes overlap, and their offsets are random and may repeat, as in the history of a broken broker.
     #[test]
     fn timeline_queries_match_a_linear_scan() {
-        let (terms, names) =
-            (DeliveryOptions::default(), (0..40).map(|number| format!("m{number}")).collect::<Vec<_>>());
+        let terms = DeliveryOptions::default();
+        let names = (0..40).map(|number| format!("m{number}")).collect::<Vec<_>>();
         for seed in 0..50 {
             let mut random = fastrand::Rng::with_seed(seed);
             let mut operations = Operations::default();
             for name in &names {
-                let (began, partition, offset) = (random.usize(..50), random.u32(..2), Some(random.u64(..20)));
+                let began = random.usize(..50);
+                let partition = random.u32(..2);
+                let offset = Some(random.u64(..20));
                 let phase = if random.u8(..4) == 0 { Phase::Unknown } else { Phase::Ok };
                 let end = Some(End { at: began + random.usize(1..50), at_ms: 0, phase });
                 let publish = Publish { process: "a", partition, terms: &terms, began, began_ms: 0, end, offset };

@@ -174,7 +174,8 @@ mod tests {
         recorder.end(&op, Phase::Ok, publish(Some(7)));
         let seen = vec![Seen { partition: 2, offset: 7, message: "a-1".to_owned() }];
         recorder.remark("b", Action::Read { purpose: Purpose::Tail, seen, why: "cut".to_owned() });
-        let (subscription, message) = ("plain".to_owned(), "a-1".to_owned());
+        let subscription = "plain".to_owned();
+        let message = "a-1".to_owned();
         let delivery = recorder.occurrence(
             "s",
             Action::Deliver {

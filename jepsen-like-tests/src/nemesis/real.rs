@@ -35,7 +35,8 @@ type Kind = super::Kind<RealWorld>;
 /// Returns the available kinds, and the unavailable ones with the reason.
 #[must_use]
 pub fn kinds(host: &Host) -> (Vec<Kind>, Vec<(&'static str, String)>) {
-    let (mut kinds, mut missing) = (Vec::new(), Vec::new());
+    let mut kinds = Vec::new();
+    let mut missing = Vec::new();
     for (needs, kind) in table() {
         match needs.iter().find_map(|need| host.lacks(*need)) {
             None => kinds.push(kind),
@@ -50,7 +51,8 @@ fn table() -> Vec<(&'static [Need], Kind)> {
     let of = |target| {
         move |name, begin: Begin<RealWorld>, lasts_ms| Kind { name, target, begin, lasts_ms, spares_majority: false }
     };
-    let (process, network) = (of(Target::Processes), of(Target::Network));
+    let process = of(Target::Processes);
+    let network = of(Target::Network);
     let minority = |name, begin, lasts_ms| Kind { spares_majority: true, ..process(name, begin, lasts_ms) };
     let [flip, truncate, stale] = DAMAGE;
     const STRACE: &[Need] = &[Need::Root, Need::Program("strace")];

@@ -24,7 +24,8 @@ type Kind = super::Kind<SimWorld>;
 #[must_use]
 pub fn kinds() -> Vec<Kind> {
     let of = |target| move |name, begin, lasts_ms| Kind { name, target, begin, lasts_ms, spares_majority: false };
-    let (process, network) = (of(Target::Processes), of(Target::Network));
+    let process = of(Target::Processes);
+    let network = of(Target::Network);
     let minority = |name, begin, lasts_ms| Kind { spares_majority: true, ..process(name, begin, lasts_ms) };
     vec![
         minority("crash", crash::begin, 20..=3_000),

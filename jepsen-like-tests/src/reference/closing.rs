@@ -62,7 +62,8 @@ impl Run {
             self.apply(Step::DeleteSubscription { name }).await?;
         }
         for (topic, name) in queues.into_iter().zip(Name::ALL.iter().copied()) {
-            let (options, change) = (SubscriptionOptions::default(), SubscriptionChange::default());
+            let options = SubscriptionOptions::default();
+            let change = SubscriptionChange::default();
             self.apply(Step::CreateSubscription { name, topic, options, change }).await?;
         }
         self.work_off().await?;

@@ -61,7 +61,9 @@ pub struct Report {
 /// If the simulation can't start, or a node fails.
 pub fn run(sequence: &Sequence, known: &KnownFaults) -> Result<Report, String> {
     let report = Rc::new(RefCell::new(Report::default()));
-    let (sequence, known, result) = (sequence.clone(), known.clone(), Rc::clone(&report));
+    let sequence = sequence.clone();
+    let known = known.clone();
+    let result = Rc::clone(&report);
     let simulated_ms = simulate(sequence.setup, async move |driver| {
         let mut run = Run {
             model: Model::new(sequence.setup, driver.now_ms()),

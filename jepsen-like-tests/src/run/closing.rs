@@ -41,7 +41,8 @@ pub(super) struct Plan {
 pub(super) fn run(world: &mut impl World, access: Access, recorder: &Recorder, plan: Plan) -> Result<(), String> {
     let (orders, mut ordered) = mpsc::unbounded_channel();
     // With a damaged or lost node, the others are no healthy majority without the sick one.
-    let (recorder, is_complete) = (recorder.clone(), world.is_complete());
+    let recorder = recorder.clone();
+    let is_complete = world.is_complete();
     let work = async move {
         if let Err(broken) = check(access, orders, plan, is_complete).await {
             recorder.remark("closing", Action::Invariant { broken });
@@ -62,7 +63,8 @@ type Orders = mpsc::UnboundedSender<(Order, oneshot::Sender<()>)>;
 async fn check(access: Access, orders: Orders, plan: Plan, is_complete: bool) -> Result<(), String> {
     let client = access.client().map_err(|error| error.to_string())?;
     let spec = TopicSpec { partitions: Some(PARTITIONS), ..TopicSpec::named(TOPIC) };
-    let (topics, mut rng) = (client.topics(), Rng::with_seed(plan.seed ^ 0xc105));
+    let topics = client.topics();
+    let mut rng = Rng::with_seed(plan.seed ^ 0xc105);
     retry("no topic can be created", || topics.create_if_missing(spec.clone())).await?;
     let publisher = retry("no publisher", || client.publisher(TOPIC).delivery_timeout(CALL_TIME).build()).await?;
     let mut checks = Checks { access, client, publisher, orders, rounds: 0, acknowledged: BTreeSet::new() };
@@ -119,7 +121,8 @@ impl Checks {
     /// Publishes a message to each partition, and pauses. Returns whether all were acknowledged.
     async fn publish(&mut self) -> bool {
         self.rounds += 1;
-        let (publisher, round) = (&self.publisher, self.rounds);
+        let publisher = &self.publisher;
+        let round = self.rounds;
         let sent = join_all((0..PARTITIONS).map(|partition| async move {
             let data = format!("{round}/{partition}");
             publisher.send(Message::new(data.clone()).partition(partition)).await.ok()?.await.ok().map(|_| data)
@@ -156,14 +159,18 @@ impl Checks {
             retry("the topic is missing", || cluster.wait_for(CALL_TIME, |view| view.topic(TOPIC).is_some())).await?;
         let sick = view.topics[TOPIC].partitions[0].replicas[0];
         let position = self.access.servers().iter().position(|server| *server == view.nodes[&sick].address);
-        let (machine, hangs) = (self.access.nodes()[position.ok_or("a node has an unknown address")?], rng.bool());
+        let machine = self.access.nodes()[position.ok_or("a node has an unknown address")?];
+        let hangs = rng.bool();
         let sickness = if hangs { Order::HangDisk(machine) } else { Order::SlowDisk(machine, rng.u64(100..1_000)) };
         self.order(sickness.clone()).await?;
         if !hangs {
             // The slow node is the preferred leader, so the others will try to give the partition back.
             let _ = timeout(CALL_TIME, cluster.transfer_leader(TOPIC, 0, None)).await;
         }
-        let (began, mut settled_since, mut terms, mut why) = (Instant::now(), Instant::now(), 0, "");
+        let began = Instant::now();
+        let mut settled_since = Instant::now();
+        let mut terms = 0;
+        let mut why = "";
         while settled_since.elapsed() < SETTLED_FOR && began.elapsed() < TIME_MAX {
             let acknowledges = self.publish().await;
             let view = timeout(CALL_TIME, cluster.get()).await.ok().and_then(Result::ok);

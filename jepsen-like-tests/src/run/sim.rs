@@ -150,7 +150,8 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
     let mut scale = Scale { tick_ms: options.tick_ms, clients_per_host, is_upgraded, rereads_disks, ..scale };
     let restores = options.seed >= SICK_FROM && options.seed % 2 == 1;
     if options.seed >= TIERS_FROM {
-        let (mut rng, bucket) = (fastrand::Rng::with_seed(options.seed ^ 0x12), Bucket::default());
+        let mut rng = fastrand::Rng::with_seed(options.seed ^ 0x12);
+        let bucket = Bucket::default();
         bucket.state().failing_percent = rng.u8(..3);
         // Snapshots of the disks can be restored only within the grace period.
         scale.tier = (rng.u8(..4) > 0).then(|| (bucket.into(), if restores { 3_600_000 } else { 2_000 }));
@@ -193,7 +194,8 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
 /// it frees its messages by itself.
 fn load(seed: u64, job: Job) -> Load {
     let mut rng = fastrand::Rng::with_seed(seed ^ 0x10ad);
-    let (partitions, window) = (rng.u32(1..=5), rng.usize(1..=64));
+    let partitions = rng.u32(1..=5);
+    let window = rng.usize(1..=64);
     let kept = if job.is_queue() { KEPT_MESSAGES_OF_QUEUE } else { KEPT_MESSAGES };
     let keys = [1, 4, 32][fastrand::Rng::with_seed(seed ^ 0x0be7).usize(..3)];
     // At a slower rate, leaders are more often idle for so long that they must confirm their leadership.

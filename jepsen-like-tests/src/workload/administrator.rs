@@ -73,7 +73,9 @@ fn grant(key: &str, role: &str, pattern: &str) -> Grant {
 async fn administrate(course: RunState) {
     let work = course.begin_work(PROCESS);
     course.reached(Stage::Faults).await;
-    let (mut number, mut done, mut revoked) = (0, BTreeSet::new(), Vec::new());
+    let mut number = 0;
+    let mut done = BTreeSet::new();
+    let mut revoked = Vec::new();
     while course.stage() <= Stage::Calm {
         number += 1;
         let name = format!("worker{number}");

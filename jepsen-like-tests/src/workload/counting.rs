@@ -19,11 +19,13 @@ pub(super) type Expect<'a> = &'a (dyn Fn(&str, u32) -> Option<Counters> + Sync);
 
 /// Waits until these subscriptions of a topic have settled and counted all its messages, and records their counters.
 pub(super) async fn record(course: &RunState, process: &str, topic: &str, subscriptions: &[&str], expect: Expect<'_>) {
-    let (mut last, mut until) = (Vec::new(), Instant::now() + TIMEOUT);
+    let mut last = Vec::new();
+    let mut until = Instant::now() + TIMEOUT;
     while Instant::now() < until {
         if let Ok(Some((counted, is_complete))) = count(course, topic, subscriptions, expect).await {
             if counted != last {
-                (last, until) = (counted, Instant::now() + TIMEOUT);
+                last = counted;
+                until = Instant::now() + TIMEOUT;
             }
             if is_complete {
                 break;
@@ -51,14 +53,17 @@ async fn count(
     }
     // Read last, so that the log start covers all lost messages.
     let logs = client.topics().get(topic).await?.partition_status;
-    let (mut counted, mut is_complete) = (Vec::new(), true);
+    let mut counted = Vec::new();
+    let mut is_complete = true;
     for (name, details) in statuses {
         for status in details.subscription.partition_status {
             let log = logs.iter().find(|log| log.partition == status.partition && !log.unavailable);
             let (Some(log), Some(numbers)) = (log, status.numbers) else { return Ok(None) };
-            let (partition, counters) = (status.partition, Counters::of(&numbers, details.skipped[&status.partition]));
+            let partition = status.partition;
+            let counters = Counters::of(&numbers, details.skipped[&status.partition]);
             is_complete &= counters.backlog + numbers.dead_letters_waiting == 0 && counters.sum() >= log.end_offset;
-            let (log, expected) = (log.log_start_offset..log.end_offset, expect(name, partition));
+            let log = log.log_start_offset..log.end_offset;
+            let expected = expect(name, partition);
             counted.push(Action::Counted { subscription: name.to_owned(), partition, log, counters, expected });
         }
     }

@@ -60,7 +60,8 @@ async fn create(course: RunState) -> Result<(), ClientError> {
     for name in [PLAIN, ORDERS] {
         // A clock that is days ahead must not make retention remove records.
         let retention = Some(quorate_client::Retention::default());
-        let (partitions, replication_factor) = (Some(PARTITIONS), Some(REPLICAS));
+        let partitions = Some(PARTITIONS);
+        let replication_factor = Some(REPLICAS);
         topics
             .create_if_missing(TopicSpec { partitions, replication_factor, retention, ..TopicSpec::named(name) })
             .await?;

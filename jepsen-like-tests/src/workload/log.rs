@@ -252,7 +252,8 @@ impl Sent {
     }
 
     fn outcome(&self, offset: Option<u64>, why: String) -> Action {
-        let (message, terms) = (self.message.clone(), self.terms.clone());
+        let message = self.message.clone();
+        let terms = self.terms.clone();
         Action::Publish { message, partition: self.partition, terms, offset, why }
     }
 

@@ -179,8 +179,11 @@ async fn finish(course: RunState, process: &'static str, load: Load, over: Arc<w
 /// Returns the number of messages that stay unsettled. Those that retention removed do not count, but those that a
 /// queue has freed do.
 async fn wait_until_empty(course: &RunState, is_queue: bool) -> usize {
-    let (mut until, mut least) = (Instant::now() + TIMEOUT, usize::MAX);
-    let (mut outstanding, mut seen, mut starts) = (Outstanding::default(), 0, BTreeMap::new());
+    let mut until = Instant::now() + TIMEOUT;
+    let mut least = usize::MAX;
+    let mut outstanding = Outstanding::default();
+    let mut seen = 0;
+    let mut starts = BTreeMap::new();
     loop {
         // After an error, the previous log starts are still valid as lower limits.
         if !is_queue && let Ok(answered) = log_starts(course).await {
@@ -193,7 +196,8 @@ async fn wait_until_empty(course: &RunState, is_queue: bool) -> usize {
             missing.filter(|missing| is_kept(missing.place)).count()
         });
         if left < least {
-            (until, least) = (Instant::now() + TIMEOUT, left);
+            until = Instant::now() + TIMEOUT;
+            least = left;
         }
         if left == 0 || Instant::now() > until {
             return left;

@@ -90,11 +90,15 @@ async fn publish(course: RunState, process: &'static str, load: Load) {
         }
     };
     let action = |message: &String, why| Action::Input { message: message.clone(), why };
-    let (mut numbers, mut failing, began) = (1_u64.., 0, Instant::now());
+    let mut numbers = 1_u64..;
+    let mut failing = 0;
+    let began = Instant::now();
     while course.stage() <= Stage::Calm {
-        let (mut begun, mut messages) = (Vec::new(), Vec::new());
+        let mut begun = Vec::new();
+        let mut messages = Vec::new();
         for number in numbers.by_ref().take(fastrand::usize(load.burst.clone())) {
-            let (text, key) = (format!("{process}-{number}"), ["", "", "a", "b", "c"][fastrand::usize(..5)]);
+            let text = format!("{process}-{number}");
+            let key = ["", "", "a", "b", "c"][fastrand::usize(..5)];
             let may_fail = failing < FAILING_AT_FIRST + FAILING_PER_SECOND * began.elapsed().as_secs();
             let key = if may_fail || key.is_empty() { key } else { "a" };
             failing += u64::from(matches!(key, "b" | "c"));
@@ -193,6 +197,7 @@ async fn check_outcomes(course: &RunState, source: &[ReceivedMessage]) {
 /// The messages of the source, of the copy, and of both other topics together.
 async fn find(course: &RunState) -> Result<[Vec<ReceivedMessage>; 3], ClientError> {
     let client = course.client()?;
-    let (source, copy) = (read(&client, SOURCE.0).await?, read(&client, COPY.0).await?);
+    let source = read(&client, SOURCE.0).await?;
+    let copy = read(&client, COPY.0).await?;
     Ok([source, copy, [read(&client, SPREAD[0].0).await?, read(&client, SPREAD[1].0).await?].concat()])
 }

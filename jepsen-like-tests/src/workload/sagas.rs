@@ -110,7 +110,8 @@ async fn begin(course: RunState) {
     let mut number = 0;
     while course.stage() <= Stage::Calm {
         number += u64::from(fastrand::u8(..8) > 0);
-        let (id, deadline) = (format!("order-{number}"), Duration::from_millis(fastrand::u64(..1_500)));
+        let id = format!("order-{number}");
+        let deadline = Duration::from_millis(fastrand::u64(..1_500));
         let saga = if fastrand::u8(..3) == 0 { order.clone().deadline(deadline) } else { order.clone() };
         let op = course.recorder().invoke("s1", Action::SagaStart { saga: id.clone() });
         let phase = if bus.start_saga(&saga, &id, &()).await.is_ok() { Phase::Ok } else { Phase::Unknown };

@@ -67,7 +67,8 @@ fn spec((name, seconds, missed): (&str, u64, Missed)) -> ScheduleSpec {
 async fn create(course: RunState) -> Result<(), ClientError> {
     let client = course.client()?;
     for (name, partitions) in [(TICKS, 2), (REMINDERS, 1)] {
-        let (partitions, replication_factor) = (Some(partitions), Some(REPLICAS));
+        let partitions = Some(partitions);
+        let replication_factor = Some(REPLICAS);
         client
             .topics()
             .create_if_missing(TopicSpec { partitions, replication_factor, ..TopicSpec::named(name) })
@@ -107,7 +108,8 @@ async fn read_finally(course: RunState) {
     let after_creation = Instant::now();
     course.reached(Stage::Final).await;
     let Ok(client) = course.client() else { return };
-    let (schedules, age) = (client.schedules(), after_creation.elapsed().saturating_sub(CLOCK_ERROR));
+    let schedules = client.schedules();
+    let age = after_creation.elapsed().saturating_sub(CLOCK_ERROR);
     for (name, seconds, _) in SCHEDULES {
         // The run's own time limit ends the wait for a schedule that is stuck.
         loop {
@@ -125,7 +127,8 @@ async fn read_finally(course: RunState) {
             }
         };
         found.age_ms = before_creation.elapsed().as_millis().try_into().unwrap_or(u64::MAX);
-        (found.every_ms, found.is_steady) = (seconds * 1_000, name != TOGGLED);
+        found.every_ms = seconds * 1_000;
+        found.is_steady = name != TOGGLED;
         course.recorder().remark("f1", Action::Schedule { schedule: ScheduleAction::Occurrences(found) });
     }
 }
@@ -153,7 +156,8 @@ async fn remind(course: RunState, load: Load, delivered: Delivered) {
     course.reached(Stage::Faults).await;
     let Ok(client) = course.client() else { return };
     let publisher = until_ok(|| client.publisher(REMINDERS).delivery_timeout(PUBLISH_DEADLINE).build()).await;
-    let (mut sent, mut numbers) = (Vec::new(), 1_u64..);
+    let mut sent = Vec::new();
+    let mut numbers = 1_u64..;
     while course.stage() <= Stage::Calm {
         let burst = numbers.by_ref().take(8).map(|number| send(&client, &publisher, format!("r-{number}")));
         sent.extend(join_all(burst).await.into_iter().flatten());
@@ -161,7 +165,8 @@ async fn remind(course: RunState, load: Load, delivered: Delivered) {
     }
     drop(work);
     course.reached(Stage::Final).await;
-    let (messages, until) = (client.messages(), Instant::now() + LAST_TIMEOUT);
+    let messages = client.messages();
+    let until = Instant::now() + LAST_TIMEOUT;
     for (id, mut reminder) in sent {
         let wait = || messages.wait(REMINDERS, id.to_string(), until.saturating_duration_since(Instant::now()));
         until_ok(wait).await.state.as_str_name().clone_into(&mut reminder.state);
@@ -177,10 +182,11 @@ const END: &str = "end";
 /// Publishes a reminder, and may cancel it at once or about when it is due. `None`: it may not exist.
 async fn send(client: &Client, publisher: &Publisher, name: String) -> Option<(MessageId, Reminder)> {
     let delay = Duration::from_millis([0, 300, DELAY_MS_MAX][fastrand::usize(..3)]);
-    let (due, message) = (Instant::now() + delay, Message::new(name.clone()).priority(fastrand::u8(..2)));
+    let due = Instant::now() + delay;
+    let message = Message::new(name.clone()).priority(fastrand::u8(..2));
     let message = if delay.is_zero() { message } else { message.deliver_after(delay) };
-    let (id, mut reminder) =
-        (publisher.publish(message).await.ok()?.message_id, Reminder { name, ..Reminder::default() });
+    let id = publisher.publish(message).await.ok()?.message_id;
+    let mut reminder = Reminder { name, ..Reminder::default() };
     if fastrand::bool() {
         sleep(Duration::from_millis(fastrand::u64(..=fastrand::u64(..600)))).await;
         let messages = client.messages();

@@ -80,7 +80,8 @@ async fn write(course: RunState, process: &'static str, writer: u64, load: Load)
     let Ok(store) = course.client().map(|client| client.store(STORE)) else { return };
     let mut known = BTreeMap::<String, (Option<u64>, Version)>::new();
     for count in (1_u64..).take_while(|_| course.stage() <= Stage::Calm) {
-        let (key, value) = (random_key(), (fastrand::u8(..4) > 0).then_some(count * 10 + writer));
+        let key = random_key();
+        let value = (fastrand::u8(..4) > 0).then_some(count * 10 + writer);
         if fastrand::bool()
             && let Ok(found) = get(&course, process, &store, &key).await
         {
@@ -161,7 +162,8 @@ fn apply(table: &mut Table, change: Change) -> bool {
 }
 
 async fn watch_once(client: &Client) -> Result<Table, ClientError> {
-    let (mut watch, mut table) = (client.store(STORE).watch(""), Table::new());
+    let mut watch = client.store(STORE).watch("");
+    let mut table = Table::new();
     while !watch.try_next().await?.is_none_or(|change| apply(&mut table, change)) {}
     Ok(table)
 }
@@ -182,7 +184,8 @@ async fn read_tables(course: RunState) {
 async fn watch(course: RunState, process: &'static str, is_slow: bool) {
     course.reached(Stage::Faults).await;
     let follow = || async {
-        let (mut watch, mut table) = (course.client()?.store(STORE).watch(""), Table::new());
+        let mut watch = course.client()?.store(STORE).watch("");
+        let mut table = Table::new();
         loop {
             let is_final = course.stage() == Stage::Final;
             match timeout(QUIET, watch.try_next()).await {

@@ -39,7 +39,9 @@ async fn write(course: RunState, process: &'static str, load: Load) {
     let mut versions = [Version::NONE; KEYS.len()];
     for count in (1_u64..).take_while(|_| course.stage() <= Stage::Calm) {
         let pick = fastrand::usize(..KEYS.len());
-        let (key, known, event) = (KEYS[pick], &mut versions[pick], format!("{process}-{count}"));
+        let key = KEYS[pick];
+        let known = &mut versions[pick];
+        let event = format!("{process}-{count}");
         if fastrand::u8(..4) > 0 {
             *known = catch_up(&course, process, &streams, key, *known).await.unwrap_or(*known);
         }
@@ -86,7 +88,8 @@ async fn publish(course: RunState, load: Load) {
     let publisher =
         until_ok(|| async { course.client()?.publisher(TOPIC).delivery_timeout(PUBLISH_DEADLINE).build().await }).await;
     for count in (1_u64..).take_while(|_| course.stage() <= Stage::Calm) {
-        let (key, event) = (KEYS[fastrand::usize(..KEYS.len())], format!("p1-{count}"));
+        let key = KEYS[fastrand::usize(..KEYS.len())];
+        let event = format!("p1-{count}");
         let action =
             |version| Action::StreamAppend { key: key.to_owned(), event: event.clone(), expected: None, version };
         let op = course.recorder().invoke("p1", action(None));

@@ -50,7 +50,8 @@ async fn group(
         let Some(storage) = storages.get(&replica.node) else { continue };
         let broken = |error: String| format!("{label} on node {}: {error}", replica.node);
         let mut machine = restored(storage, replica.id, kind).await.map_err(broken)?;
-        let (mut lines, mut last_term) = (BTreeMap::new(), None);
+        let mut lines = BTreeMap::new();
+        let mut last_term = None;
         let each = |entry: &LogEntry| {
             // A replica relies on this to find the term of a damaged entry.
             let is_blank = entry.kind == EntryKind::Blank;

@@ -323,7 +323,8 @@ impl RealWorld {
         }
         let read = |ids: &[u64]| {
             logs::read(ids, |node| {
-                let (data, key_file) = (self.node(node).data(), self.node(node).key_file.as_deref());
+                let data = self.node(node).data();
+                let key_file = self.node(node).key_file.as_deref();
                 Storage::open_with_key_file(&data, &RocksOptions::default(), key_file)
                     .map_err(|error| format!("node {node}: {error}"))
             })

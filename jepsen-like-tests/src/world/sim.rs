@@ -90,15 +90,19 @@ impl SimWorld {
             .simulation_duration(Duration::from_secs(24 * 3600))
             .build();
         let nodes: Vec<u64> = (1..=scale.nodes).collect();
-        let (mut disks, mut machines, mut stops) = (Vec::new(), Vec::new(), Vec::new());
+        let mut disks = Vec::new();
+        let mut machines = Vec::new();
+        let mut stops = Vec::new();
         let kept = Disks::default();
         let running = Running::default();
         for node in nodes.iter().copied() {
             let disk = disk(node, scale.sync_ms.clone(), lying_disks, &trace);
             let stop = Stop::new(StopState::Run);
             let level = if scale.is_upgraded { FIRST_LEVEL } else { FEATURE_LEVEL };
-            let (disk_of_node, config) = (disk.disk.clone(), config(node, &nodes, scale)?);
-            let (clock_off_s, rewrites) = (Arc::default(), scale.rewrites);
+            let disk_of_node = disk.disk.clone();
+            let config = config(node, &nodes, scale)?;
+            let clock_off_s = Arc::default();
+            let rewrites = scale.rewrites;
             let inside = MachineState {
                 disk: disk_of_node,
                 config,
@@ -114,9 +118,13 @@ impl SimWorld {
             disks.push(disk);
             stops.push(stop.clone());
             machines.push(state.clone());
-            let (kept, running) = (Arc::clone(&kept), running.clone());
+            let kept = Arc::clone(&kept);
+            let running = running.clone();
             sim.host(name(node), move || {
-                let (state, stop, kept, running) = (state.clone(), stop.clone(), Arc::clone(&kept), running.clone());
+                let state = state.clone();
+                let stop = stop.clone();
+                let kept = Arc::clone(&kept);
+                let running = running.clone();
                 async move { Ok(run_node(state, stop, kept, running).await?) }
             });
         }

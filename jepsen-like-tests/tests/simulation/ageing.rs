@@ -43,7 +43,8 @@ fn state_memory_and_work_after_twelve_months_are_those_after_two() {
         let limited = TopicUpdate { retention: Some(week()), ..TopicUpdate::default() };
         scenario.client.topics().update("shop.sagas", limited).await.unwrap();
 
-        let (mut months, mut operations) = (Vec::new(), 0);
+        let mut months = Vec::new();
+        let mut operations = 0;
         for round in 1..=24 {
             work(&scenario, &bus, round).await;
             scenario.world(move |world| (1..=3).for_each(|node| world.set_clock(node, round * 15 * DAY_S))).await;

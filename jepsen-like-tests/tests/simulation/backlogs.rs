@@ -30,7 +30,8 @@ async fn exact(it: &Scenario, name: &str, count: usize) -> SubscriptionNumbers {
 }
 
 async fn compare(it: &Scenario, name: &str, unsettled: &Unsettled) {
-    let (numbers, now) = (exact(it, name, unsettled.len()).await, Instant::now());
+    let numbers = exact(it, name, unsettled.len()).await;
+    let now = Instant::now();
     let mut priorities = BTreeMap::<u32, u64>::new();
     unsettled.values().for_each(|(priority, _)| *priorities.entry(*priority).or_default() += 1);
     assert_eq!(priorities, numbers.depths.iter().map(|(priority, it)| (*priority, it.0 + it.1)).collect(), "{name}");
@@ -69,13 +70,16 @@ fn backlog_and_age_are_right_with_priorities_delays_retries_filters_and_a_failov
             let spec = SubscriptionSpec { filter, ..SubscriptionSpec::named(name, "all") };
             it.client.subscriptions().create(spec).await.unwrap();
         }
-        let (mut rng, mut end) = (fastrand::Rng::with_seed(70), 0);
+        let mut rng = fastrand::Rng::with_seed(70);
+        let mut end = 0;
         let mut counted = ["all", "odd", "odd-unread"].map(|name| (name, Unsettled::new()));
         for round in 0..40 {
             // The first rounds have only messages that aren't due, so that the oldest isn't the first.
-            let (delays, mut messages) = (if round < 2 { &[3_600][..] } else { &[0, 0, 0, 4, 20, 3_600] }, Vec::new());
+            let delays = if round < 2 { &[3_600][..] } else { &[0, 0, 0, 4, 20, 3_600] };
+            let mut messages = Vec::new();
             for offset in end..end + if round % 10 == 5 { 3_000 } else { rng.u64(..200) } {
-                let (priority, delay) = (5 * rng.u8(..2), *rng.choice(delays).unwrap() * SECOND);
+                let priority = 5 * rng.u8(..2);
+                let delay = *rng.choice(delays).unwrap() * SECOND;
                 let message = Message::new("job").priority(priority).attribute("odd", (offset % 2).to_string());
                 messages.push(if delay.is_zero() { message } else { message.deliver_after(delay) });
                 for (_, unsettled) in counted.iter_mut().filter(|(name, _)| *name == "all" || offset % 2 == 1) {

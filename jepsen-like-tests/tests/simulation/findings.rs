@@ -51,7 +51,8 @@ impl Scenario {
 
     async fn take(&self, name: &str, count: usize) -> (Subscriber, Vec<Delivery>) {
         let subscriber = self.client.subscriber(name).outstanding_messages(count as u32).build();
-        let (mut subscriber, mut taken) = (subscriber.await.unwrap(), Vec::new());
+        let mut subscriber = subscriber.await.unwrap();
+        let mut taken = Vec::new();
         while taken.len() < count {
             taken.extend(subscriber.fetch(count - taken.len(), SECOND).await.unwrap());
         }
@@ -287,7 +288,8 @@ fn faults_of_nodes_and_topics_are_reported_until_they_are_mended() {
 #[test]
 fn omitted_series_are_reported_and_a_backlog_keeps_its_own() {
     simulate(10, |it| async move {
-        let (topics, subscriptions) = (it.client.topics(), it.client.subscriptions());
+        let topics = it.client.topics();
+        let subscriptions = it.client.subscriptions();
         topics.create(TopicSpec { partitions: Some(48), ..TopicSpec::named("wide") }).await.unwrap();
         let specs = (0..160).map(|number| SubscriptionSpec::named(format!("unused-{number}"), "wide"));
         try_join_all(specs.map(|spec| subscriptions.create(spec))).await.unwrap();

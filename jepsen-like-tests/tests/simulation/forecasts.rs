@@ -40,7 +40,8 @@ async fn fall_behind(it: &Scenario, name: &'static str, retention: Retention, jo
     sleep(20 * SECOND).await;
     assert_eq!(look(it, name).await.0, BacklogForecast::default(), "{name} has too few samples");
     sleep(40 * SECOND).await;
-    let (forecasts, asked) = ([look(it, name).await.0, groups.get(name).await.unwrap().forecast], Instant::now());
+    let forecasts = [look(it, name).await.0, groups.get(name).await.unwrap().forecast];
+    let asked = Instant::now();
     let count = async |kind: &str| it.findings(name).await.iter().filter(|it| it.kind == kind).count();
     let mut warned = None;
     while look(it, name).await.2 == 0 {
@@ -86,7 +87,8 @@ fn catching_up_is_forecast() {
         let worker = it.clone();
         tokio::spawn(async move { worker.consume("jobs", usize::MAX).await });
         sleep(60 * SECOND).await;
-        let (forecast, asked) = (look(&it, "jobs").await.0, Instant::now());
+        let forecast = look(&it, "jobs").await.0;
+        let asked = Instant::now();
         while look(&it, "jobs").await.1 > 40 {
             sleep(SECOND).await;
         }

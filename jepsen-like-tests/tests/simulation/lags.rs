@@ -15,7 +15,8 @@ const REWRITE: Duration = Duration::from_secs(4);
 impl Scenario {
     async fn compacted(&self, min_lag: Option<Duration>, max_lag: Option<Duration>, retention: Option<Retention>) {
         let mut compaction = Compaction::default();
-        (compaction.min_lag, compaction.max_lag) = (min_lag, max_lag);
+        compaction.min_lag = min_lag;
+        compaction.max_lag = max_lag;
         let spec = TopicSpec { retention, ..TopicSpec::named("t") };
         self.client.topics().with_compaction(Some(compaction)).create(spec).await.unwrap();
     }
@@ -27,7 +28,8 @@ impl Scenario {
     /// Puts a key twice, and another one every second. Returns the time until the first value is gone.
     async fn time_to_removal(&self, erases: bool) -> Duration {
         self.put("ann", 2).await;
-        let (began, mut puts) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut puts = Vec::new();
         while self.offsets("t").await[0] == 0 {
             assert!(began.elapsed() < 3 * MAX_LAG, "the replaced value stays");
             self.put("bob", 1).await;
@@ -37,7 +39,8 @@ impl Scenario {
             }
             sleep(SECOND).await;
         }
-        let (took, offsets) = (began.elapsed(), self.offsets("t").await);
+        let took = began.elapsed();
+        let offsets = self.offsets("t").await;
         let young = (2..).zip(puts).filter(|(_, at)| at.elapsed() < MIN_LAG - SECOND);
         assert!(young.clone().count() > 5 && young.clone().all(|(offset, _)| offsets.contains(&offset)), "{offsets:?}");
         took

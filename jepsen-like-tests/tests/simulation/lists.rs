@@ -23,7 +23,8 @@ fn each_key_is_listed_once_across_puts_compactions_and_a_change_of_leader() {
         let store = scenario.client.store("s");
         store.put("gone", "value").await.unwrap();
         store.delete("gone").await.unwrap();
-        let (mut listed, mut entries) = (Vec::new(), pin!(store.list("")));
+        let mut listed = Vec::new();
+        let mut entries = pin!(store.list(""));
         while let Some(entry) = entries.try_next().await.unwrap() {
             listed.push(entry.key);
             assert!(listed.len() <= KEYS, "the list doesn't end");

@@ -110,7 +110,8 @@ fn an_outage_of_ten_minutes_makes_no_dead_letter_and_a_poison_message_does() {
     const SEED: u64 = 54;
     let scale = Scale { nodes: 3, initial_voters: 3, tick_ms: 10, ..Scale::of(SEED) };
     let mut world = SimWorld::new(SEED, &scale, false, Trace::default()).unwrap();
-    let (access, shop) = (world.access(), Arc::new(Shop::default()));
+    let access = world.access();
+    let shop = Arc::new(Shop::default());
     let of_client = Arc::clone(&shop);
     world.client("shop", async move { story(access.client().unwrap(), of_client).await }.boxed());
     while !world.step().unwrap() {

@@ -55,7 +55,8 @@ fn a_saved_sequence_meets_its_known_fault_or_else_passes() {
 fn an_unlisted_mismatch_fails_and_is_shrunk_to_the_steps_that_cause_it() {
     // A bug of the product would be mended one day. A list that lacks a fault has the same effect on the harness.
     let directory = tempfile::tempdir().unwrap();
-    let (list, file) = (directory.path().join("known.toml"), directory.path().join("sequence.txt"));
+    let list = directory.path().join("known.toml");
+    let file = directory.path().join("sequence.txt");
     let needed = read(&sequences().join("saved/growth-passes-partition-limit.txt"));
     let needed = Vec::from_iter(needed.lines().filter(|line| !line.starts_with('#')));
     let padded = needed.iter().map(|line| format!("{line}\npurge topic=t-3\naudit\n"));

@@ -50,7 +50,8 @@ pub(crate) fn simulate_at<F: Future<Output = ()> + Send>(
     const SEED: u64 = 54;
     let scale = change(Scale { nodes: 3, initial_voters: 3, ..Scale::of(SEED) });
     let mut world = SimWorld::new(SEED, &scale, false, Trace::default()).unwrap();
-    let (access, (faults, ordered)) = (world.access(), mpsc::channel());
+    let access = world.access();
+    let (faults, ordered) = mpsc::channel();
     let work = async move {
         sleep(5 * SECOND).await;
         steps(Scenario { client: access.client().unwrap(), faults }).await;
@@ -91,7 +92,8 @@ impl Scenario {
     }
 
     pub(crate) async fn publish(&self, topic: &str, messages: Vec<Message>) {
-        let (publisher, mut receipts) = (self.client.publisher(topic).build().await.unwrap(), Vec::new());
+        let publisher = self.client.publisher(topic).build().await.unwrap();
+        let mut receipts = Vec::new();
         for message in messages {
             receipts.push(publisher.send(message).await.unwrap());
         }
@@ -100,7 +102,8 @@ impl Scenario {
 
     /// Acknowledges so many messages, and returns their sorted offsets.
     pub(crate) async fn consume(&self, subscription: &str, count: usize) -> Vec<u64> {
-        let (mut subscriber, mut offsets) = (self.client.subscriber(subscription).build().await.unwrap(), Vec::new());
+        let mut subscriber = self.client.subscriber(subscription).build().await.unwrap();
+        let mut offsets = Vec::new();
         while offsets.len() < count {
             let deliveries = subscriber.fetch((count - offsets.len()).min(1_000), 90 * SECOND).await.unwrap();
             assert!(!deliveries.is_empty(), "{subscription} has delivered {} of {count}", offsets.len());
@@ -133,7 +136,8 @@ impl Scenario {
     }
 
     pub(crate) async fn erase(&self) {
-        let (cluster, began) = (self.client.cluster(), Instant::now());
+        let cluster = self.client.cluster();
+        let began = Instant::now();
         let number = cluster.erase(None).await.unwrap();
         while let Some(erasure) = Some(cluster.erasure().await.unwrap()).filter(|it| !it.has_reached(number)) {
             assert!(began.elapsed() < 120 * SECOND, "the erasure stays at {erasure:?}");

@@ -100,14 +100,16 @@ fn a_schedule_that_is_created_again_starts_anew() {
 fn each_state_of_a_message_outlasts_a_restart_of_all_nodes() {
     use MessageState::{Cancelled, Dead, Done, Expired, Retrying, Running, Scheduled, Waiting};
     simulate(5, |scenario| async move {
-        let (client, hour) = (&scenario.client, Duration::from_secs(3_600));
+        let client = &scenario.client;
+        let hour = Duration::from_secs(3_600);
         for topic in ["jobs", "dead"] {
             client.topics().create(TopicSpec::named(topic)).await.unwrap();
         }
         let dead_letter_policy = Some(DeadLetterPolicy { topic: "dead".to_owned(), max_delivery_attempts: Some(5) });
         let spec = SubscriptionSpec { dead_letter_policy, ..SubscriptionSpec::named("work", "jobs") };
         client.subscriptions().create(spec).await.unwrap();
-        let (publisher, messages) = (client.publisher("jobs").build().await.unwrap(), client.messages());
+        let publisher = client.publisher("jobs").build().await.unwrap();
+        let messages = client.messages();
         let publish = async |message: Message| publisher.publish(message).await.unwrap().message_id.to_string();
         let mut ids = Vec::new();
         for message in [Message::new("a").expire_after(SECOND), Message::new("b").deliver_after(hour)] {
@@ -152,7 +154,8 @@ fn each_state_of_a_message_outlasts_a_restart_of_all_nodes() {
         let numbers = client.subscriptions().get("work").await.unwrap().numbers();
         assert_eq!((numbers.backlog_messages, numbers.acknowledged_total), (0, 1), "{numbers:?}");
 
-        let (id, began) = (publish(Message::new("last")).await, Instant::now());
+        let id = publish(Message::new("last")).await;
+        let began = Instant::now();
         let (ended, ()) = tokio::join!(messages.wait("work", &id, hour), async {
             sleep(SECOND).await;
             client.subscriptions().delete("work").await.unwrap();

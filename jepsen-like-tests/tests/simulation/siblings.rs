@@ -23,13 +23,14 @@ fn filter(number: u64) -> String {
 /// Creates subscriptions with a filter and a subscriber each.
 async fn subscribe(scenario: &Scenario) -> (Received, JoinSet<()>) {
     scenario.client.topics().create(TopicSpec::named("events")).await.unwrap();
-    let (received, mut subscribers) = (Received::default(), JoinSet::new());
+    let received = Received::default();
+    let mut subscribers = JoinSet::new();
     for number in 0..SUBSCRIPTIONS {
         let spec =
             SubscriptionSpec { filter: filter(number), ..SubscriptionSpec::named(format!("s{number}"), "events") };
         scenario.client.subscriptions().create(spec).await.unwrap();
-        let (mut subscriber, received) =
-            (scenario.client.subscriber(format!("s{number}")).build().await.unwrap(), received.clone());
+        let mut subscriber = scenario.client.subscriber(format!("s{number}")).build().await.unwrap();
+        let received = received.clone();
         subscribers.spawn(async move {
             while let Some(delivery) = subscriber.next().await {
                 let delivery = delivery.unwrap();
@@ -61,7 +62,8 @@ async fn assert_counted(scenario: &Scenario, messages: u64) {
     sleep(15 * SECOND).await;
     for number in 0..SUBSCRIPTIONS {
         let details = scenario.client.subscriptions().describe(format!("s{number}")).await.unwrap();
-        let (numbers, name) = (details.subscription.numbers(), &details.subscription.name);
+        let numbers = details.subscription.numbers();
+        let name = &details.subscription.name;
         let counts = [numbers.acknowledged_total, details.skipped[&0].filtered, numbers.backlog_messages];
         assert_eq!(counts, [messages / SUBSCRIPTIONS, messages - messages / SUBSCRIPTIONS, 0], "{name}");
     }
@@ -139,7 +141,8 @@ fn failing_jobs_use_the_retry_slots_of_idle_subscriptions() {
         }
         // The even share is 400 messages, and 600 ranges.
         scenario.publish("jobs", jobs(4_000)).await;
-        let (mut subscriber, mut count) = (scenario.client.subscriber("s0").build().await.unwrap(), 0);
+        let mut subscriber = scenario.client.subscriber("s0").build().await.unwrap();
+        let mut count = 0;
         while count < 4_000 {
             let deliveries = subscriber.fetch(500, 20 * SECOND).await.unwrap();
             assert!(!deliveries.is_empty(), "the subscription has stopped after {count} jobs");

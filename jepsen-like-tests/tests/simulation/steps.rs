@@ -14,7 +14,8 @@ const SAGAS: usize = 30;
 
 /// Returns how many sagas complete if their step fails for the first seconds.
 async fn completed(scenario: &Scenario, bus: &str, outage: u32, options: HandlerOptions, has_breaker: bool) -> usize {
-    let (name, bus) = (format!("{bus}.do.charge"), Bus::open(scenario.client.clone(), bus, "orders").await.unwrap());
+    let name = format!("{bus}.do.charge");
+    let bus = Bus::open(scenario.client.clone(), bus, "orders").await.unwrap();
     let (end, ended) = tokio::sync::watch::channel(Instant::now());
     let charge = move |(): (), _| {
         let is_down = Instant::now() < *ended.borrow();
@@ -26,8 +27,8 @@ async fn completed(scenario: &Scenario, bus: &str, outage: u32, options: Handler
         let guarded = scenario.client.subscriptions().with_circuit_breaker(Some(CircuitBreaker::default()));
         guarded.update(name, SubscriptionUpdate::default()).await.unwrap();
     }
-    let (saga, ids) =
-        (bus.create_saga("order", [step("charge")]).unwrap(), Vec::from_iter((0..SAGAS).map(|it| it.to_string())));
+    let saga = bus.create_saga("order", [step("charge")]).unwrap();
+    let ids = Vec::from_iter((0..SAGAS).map(|it| it.to_string()));
     end.send_replace(Instant::now() + outage * SECOND);
     let states = join_all(ids.iter().map(|id| bus.execute_saga(&saga, id, &()))).await;
     bus.stop().await;

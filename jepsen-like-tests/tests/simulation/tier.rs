@@ -183,7 +183,8 @@ fn retention_and_the_deletion_of_the_topic_empty_the_bucket() {
 #[test]
 fn an_erasure_covers_the_bucket_without_a_grace_period() {
     simulate(LONG_GRACE_MS, async |tiered| {
-        let (mut expected, ids) = (tiered.fill(3).await, tiered.ids().await);
+        let mut expected = tiered.fill(3).await;
+        let ids = tiered.ids().await;
         tiered.client.messages().delete(&[ids[7].clone(), ids[599].clone()]).await.unwrap();
         let deleted = [expected.remove(599).1, expected.remove(7).1];
         tiered.assert_holds(&expected).await;
@@ -234,8 +235,8 @@ fn a_quiet_partition_keeps_few_objects() {
 #[test]
 fn a_priority_is_refused_and_an_earlier_one_stays_local() {
     simulate(2_000, async |tiered| {
-        let (publisher, urgent) =
-            (tiered.client.publisher("log").build().await.unwrap(), Message::new("job").priority(5));
+        let publisher = tiered.client.publisher("log").build().await.unwrap();
+        let urgent = Message::new("job").priority(5);
         assert!(publisher.publish(urgent.clone()).await.unwrap_err().error().is(Reason::InvalidArgument));
         tiered.set_local_retention(None).await;
         sleep(SECOND).await;

@@ -21,7 +21,8 @@ impl Tiered {
 
     /// Waits until the bucket has got so many new objects or manifests.
     async fn uploaded(&self, count: usize) {
-        let (before, began) = (self.names(), Instant::now());
+        let before = self.names();
+        let began = Instant::now();
         while self.names().iter().filter(|name| !before.contains(name)).count() < count {
             assert!(began.elapsed() < 100 * SECOND, "messages are lost, or nothing is uploaded");
             sleep(SECOND / 100).await;
@@ -123,7 +124,8 @@ fn twenty_failovers_during_uploads_lose_nothing_and_leave_nothing_behind() {
 #[test]
 fn a_leader_that_is_cut_off_deletes_nothing_of_its_successor() {
     simulate(20_000, async |tiered| {
-        let (mut expected, leader) = (tiered.fill(1).await, tiered.leader("log").await);
+        let mut expected = tiered.fill(1).await;
+        let leader = tiered.leader("log").await;
         let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
         tiered.world(move |world| others.into_iter().for_each(|other| world.cut(leader, other))).await;
         tiered.world(move |world| world.cut_from_clients(leader)).await;
@@ -158,7 +160,8 @@ fn a_manifest_whose_proposal_has_timed_out_is_kept() {
 #[test]
 fn the_upload_of_a_killed_leader_is_deleted_although_no_other_follows() {
     simulate(2_000, async |tiered| {
-        let (mut expected, leader) = (Vec::new(), tiered.leader("log").await);
+        let mut expected = Vec::new();
+        let leader = tiered.leader("log").await;
         tiered.bucket.state().delay = SECOND;
         tiered.add(&mut expected, 10).await;
         tiered.uploaded(1).await;
@@ -249,7 +252,8 @@ fn a_late_purge_reads_no_intact_object_again_after_a_failed_read() {
 #[test]
 fn an_empty_store_gets_no_uploads_until_the_lost_messages_are_deleted() {
     simulate(2_000, async |tiered| {
-        let (mut expected, ids) = (tiered.fill(1).await, tiered.ids().await);
+        let mut expected = tiered.fill(1).await;
+        let ids = tiered.ids().await;
         tiered.bucket.state().objects.clear();
         tiered.add(&mut expected, 10).await;
         sleep(20 * SECOND).await;
@@ -283,7 +287,8 @@ fn a_retry_waits_for_the_store_without_using_up_attempts() {
 #[test]
 fn an_erasure_that_waits_for_a_lost_object_repeats_no_upload() {
     simulate(2_000, async |tiered| {
-        let (expected, ids) = (tiered.fill(2).await, tiered.ids().await);
+        let expected = tiered.fill(2).await;
+        let ids = tiered.ids().await;
         tiered.client.messages().delete(&[ids[0].clone(), ids[399].clone()]).await.unwrap();
         let (lost, _) = tiered.find(&expected[399].1).unwrap();
         let object = tiered.bucket.state().objects.remove(&lost).unwrap();
@@ -301,7 +306,8 @@ fn an_erasure_that_waits_for_a_lost_object_repeats_no_upload() {
 #[test]
 fn uploads_continue_if_only_the_objects_and_their_manifest_are_put_back() {
     simulate(2_000, async |tiered| {
-        let (mut expected, names) = (tiered.fill(1).await, tiered.names());
+        let mut expected = tiered.fill(1).await;
+        let names = tiered.names();
         tiered.bucket.state().objects.retain(|name, _| names.contains(name));
         tiered.add(&mut expected, 10).await;
         tiered.moved().await;

@@ -131,7 +131,8 @@ fn acknowledged_jobs_that_a_keyed_queue_cannot_free_count_beyond_its_byte_limit(
 #[test]
 fn a_dead_letter_can_be_redriven_for_an_hour_after_its_failure_and_its_removal_is_counted() {
     simulate(10, async |scenario| {
-        let (client, week) = (&scenario.client, Duration::from_secs(7 * 86_400));
+        let client = &scenario.client;
+        let week = Duration::from_secs(7 * 86_400);
         let retention = Some(Retention { age: Some(week), ..Retention::default() });
         client.topics().create(TopicSpec { retention, ..TopicSpec::named("failed") }).await.unwrap();
         queues(&scenario, None).create(TopicSpec::named("jobs")).await.unwrap();

@@ -66,11 +66,13 @@ async fn drain(client: &Client, subscriptions: Subscriptions, queue: &str, used:
     while progress().await.values().any(|it| it.consumers.len() < workers.len()) {
         sleep(Duration::from_millis(100)).await;
     }
-    let (publisher, began) = (client.publisher(queue).build().await.unwrap(), Instant::now());
+    let publisher = client.publisher(queue).build().await.unwrap();
+    let began = Instant::now();
     for job in 0..JOBS {
         drop(publisher.send(Message::new(job.to_string()).partition(job % used)).await.unwrap());
     }
-    let (mut unhealthy, count) = (BTreeMap::new(), || u32::try_from(done.lock().len()).unwrap());
+    let mut unhealthy = BTreeMap::new();
+    let count = || u32::try_from(done.lock().len()).unwrap();
     while count() < JOBS - 1 {
         let progress = progress().await;
         assert!(began.elapsed() < Duration::from_secs(60), "{} jobs are done: {progress:?}", count());

@@ -29,7 +29,8 @@ async fn leaders(scenario: &Scenario) -> Vec<(u64, u64)> {
 async fn publish(publisher: &Publisher, acknowledged: &mut Vec<String>, seconds: u32) -> Duration {
     let mut latencies = Vec::new();
     for _ in 0..10 * seconds {
-        let (began, data) = (Instant::now(), format!("{:05}", acknowledged.len()));
+        let began = Instant::now();
+        let data = format!("{:05}", acknowledged.len());
         publisher.publish(Message::new(data.clone()).ordering_key(data.clone())).await.unwrap();
         latencies.push(began.elapsed());
         acknowledged.push(data);
@@ -63,7 +64,8 @@ fn leaders_leave_a_zone_that_is_cut_off_and_return_once_without_a_loss() {
                 .unwrap();
             assert!(cluster.set_leader_zone(Some("z9")).await.unwrap_err().is(Reason::InvalidArgument));
             cluster.set_leader_zone(Some("z2")).await.unwrap();
-            let (publisher, mut acknowledged) = (scenario.client.publisher("log").build().await.unwrap(), Vec::new());
+            let publisher = scenario.client.publisher("log").build().await.unwrap();
+            let mut acknowledged = Vec::new();
             let mut terms = Vec::new();
             for is_cut_off in [false, true, false] {
                 let change = scenario.world(move |world| match is_cut_off {

@@ -53,7 +53,8 @@ async fn batch(
     unacknowledged: &mut VecDeque<(u64, Ack)>,
 ) -> Result<(), String> {
     // The last part of the inbox is unique, and serves as the batch's id.
-    let (inbox, subject) = (client.new_inbox(), async_nats::Subject::from(subject));
+    let inbox = client.new_inbox();
+    let subject = async_nats::Subject::from(subject);
     let send = async |sequence: u64, operation: u8, payload: Bytes| {
         let reply = format!("{inbox}.{flow}.fail.{sequence}.{operation}.$FI");
         client.publish_with_reply(subject.clone(), reply, payload).await.map_err(|error| error.to_string())
@@ -61,7 +62,9 @@ async fn batch(
     unacknowledged.push_back((1, first.1));
     let mut answers = client.subscribe(format!("{inbox}.>")).await.map_err(|error| error.to_string())?;
     send(1, START, first.0).await?;
-    let (mut sequence, mut is_active, mut checks) = (1, true, tokio::time::interval(IDLE));
+    let mut sequence = 1;
+    let mut is_active = true;
+    let mut checks = tokio::time::interval(IDLE);
     checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -72,7 +75,8 @@ async fn batch(
                 unacknowledged.drain(..count).for_each(|(_, ack)| _ = ack.send(Ok(())));
             }
             Some((payload, ack)) = messages.recv() => {
-                (sequence, is_active) = (sequence + 1, true);
+                sequence = sequence + 1;
+                is_active = true;
                 unacknowledged.push_back((sequence, ack));
                 send(sequence, APPEND, payload).await?;
             }

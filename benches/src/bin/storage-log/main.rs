@@ -148,7 +148,8 @@ fn reclaim_space(
         std::thread::sleep(Duration::from_millis(250));
         let now = disk_bytes(directory)?;
         if now < least {
-            (least, settled) = (now, called.elapsed());
+            least = now;
+            settled = called.elapsed();
         }
     }
     let after = meter.read()?;

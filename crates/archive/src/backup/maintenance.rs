@@ -21,7 +21,8 @@ pub async fn list(store: &Store) -> Result<(Vec<Summary>, Option<Error>)> {
     let runs = Run::list_some(store).await?;
     let loaded =
         each(runs.iter().map(async |(_, file)| Ok(Run::load(store, file).await.map(|run| Summary::from(&run)))));
-    let (mut summaries, mut unreadable) = (Vec::new(), None);
+    let mut summaries = Vec::new();
+    let mut unreadable = None;
     for run in loaded.await? {
         match run {
             Ok(summary) => summaries.push(summary),
@@ -61,7 +62,9 @@ pub async fn verify(store: &Store) -> Result<Verified> {
         Err(Error::Damaged { file, why }) => Ok(Some((file, why))),
         other => other.map(|()| None),
     };
-    let (runs, mut seen, mut findings) = (Run::list_some(store).await?, BTreeSet::new(), Vec::new());
+    let runs = Run::list_some(store).await?;
+    let mut seen = BTreeSet::new();
+    let mut findings = Vec::new();
     let mut summaries = Vec::new();
     for (_, file) in &runs {
         let run = match Run::load(store, file).await {
@@ -113,7 +116,8 @@ pub async fn verify(store: &Store) -> Result<Verified> {
 /// # Errors
 /// If a run that stays can't be read; then nothing is deleted.
 pub async fn prune(store: &Store, keep: Duration) -> Result<Tally> {
-    let (files, runs) = (store.list(DATA).await?, Run::list_some(store).await?);
+    let files = store.list(DATA).await?;
+    let runs = Run::list_some(store).await?;
     let newest_ms = runs.last().map_or(0, |(time_ms, _)| *time_ms);
     let outside =
         runs.partition_point(|(time_ms, _)| Duration::from_millis(newest_ms.saturating_sub(*time_ms)) >= keep);

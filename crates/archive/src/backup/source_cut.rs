@@ -84,7 +84,8 @@ impl SourceCut {
                 copied => Ok((group, id, Some(copied?))),
             }
         }));
-        let (mut deleted, mut outrun) = (BTreeSet::new(), Vec::new());
+        let mut deleted = BTreeSet::new();
+        let mut outrun = Vec::new();
         for (group, id, copy) in copied.await? {
             match copy {
                 Some(Ok(Some(partition))) => _ = copies.insert(group, partition),

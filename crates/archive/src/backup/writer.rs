@@ -76,12 +76,15 @@ impl Writer<'_> {
         if is_outrun(cut, 0, cut) {
             return Ok(None);
         }
-        let (mut start, copy_id) = (cut.log_start_offset, self.source.copy_id);
+        let mut start = cut.log_start_offset;
+        let copy_id = self.source.copy_id;
         let mut overtaken = is_overtaken(cut, 0, cut);
         let mut writer = SegmentWriter::new(self.store, group, id, segments, start);
-        let (mut end, mut compacted_offset) = (cut.end_offset, cut.compacted_offset);
+        let mut end = cut.end_offset;
+        let mut compacted_offset = cut.compacted_offset;
         while writer.cursor.offset < end {
-            let (uncommitted, seen_compacted_offset) = (!open.is_empty(), cut.compacted_offset);
+            let uncommitted = !open.is_empty();
+            let seen_compacted_offset = cut.compacted_offset;
             let request =
                 ExportPartitionRequest { uncommitted, seen_compacted_offset, copy_id, ..writer.cursor.request(group) };
             let page = self.source.archive().export_partition(request).await?;
@@ -114,7 +117,8 @@ impl Writer<'_> {
                 }
             }
         }
-        let (end, segments) = (writer.cursor.offset, writer.finish().await?);
+        let end = writer.cursor.offset;
+        let segments = writer.finish().await?;
         let (positions, jobs, schedule_details) = split_positions(Positions::decode(&cut.positions)?);
         let positions = self.put(&format!("{DATA}/{group}/positions"), positions).await?;
         named.0.retain(|_, offset| *offset >= Some(start));
@@ -143,7 +147,8 @@ impl Writer<'_> {
         earlier: Option<&Partition>,
         segments: &[Segment],
     ) -> Result<(BTreeMap<Blob, Content>, Named)> {
-        let (mut known, mut named) = (BTreeMap::new(), Named::default());
+        let mut known = BTreeMap::new();
+        let mut named = Named::default();
         let Some(earlier) = earlier.filter(|_| self.blobs.is_some()) else { return Ok((known, named)) };
         let listed = match earlier.blobs(self.store).await {
             Err(Error::Damaged { .. }) => None,
@@ -180,7 +185,8 @@ impl Writer<'_> {
         positions: &[u8],
     ) -> Result<Option<String>> {
         let Some(copied) = &self.blobs else { return Ok(None) };
-        let (positions, mut list) = (Positions::decode(positions)?, Vec::new());
+        let positions = Positions::decode(positions)?;
+        let mut list = Vec::new();
         named.add_pending(&positions);
         for (blob, offset) in named.0 {
             let content = match known.remove(&blob) {

@@ -140,7 +140,9 @@ pub async fn audit(client: &Client, store: &Store, key: &Key, topic: &str, since
 /// Compares the retained messages among the `last` signed ones with their leaves. A client has removed those before
 /// `removed_before`.
 pub(super) async fn compare(source: &Source<'_>, log: &mut Log<'_>, removed_before: u64, last: u64) -> Result<Audit> {
-    let (status, first, end) = (source.status, log.checkpoint.origin.first_offset, log.checkpoint.end_offset());
+    let status = source.status;
+    let first = log.checkpoint.origin.first_offset;
+    let end = log.checkpoint.end_offset();
     let mut start = status.log_start_offset.clamp(first, end);
     let before = first.min(status.end_offset).saturating_sub(status.log_start_offset);
     let unsigned = before + status.end_offset.saturating_sub(end.max(status.log_start_offset));

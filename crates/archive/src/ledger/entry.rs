@@ -86,7 +86,8 @@ pub(super) fn is_missed(entry: &Entry) -> bool {
 
 /// The salt keeps a short message from being guessed from its hash.
 pub(super) fn salt(secret: &hmac::Key, origin: &Origin, offset: u64) -> Hash {
-    let (topic_id, partition) = (origin.topic_id.to_be_bytes(), origin.partition.to_be_bytes());
+    let topic_id = origin.topic_id.to_be_bytes();
+    let partition = origin.partition.to_be_bytes();
     mac(secret, &[&topic_id, &partition, &offset.to_be_bytes(), origin.topic.as_bytes()])
 }
 

@@ -122,7 +122,8 @@ impl Key {
     /// Returns the text of a note that this key has signed. Ignores other signatures, such as those of witnesses.
     pub(super) fn open<'a>(&self, note: &'a str) -> Option<&'a str> {
         let (text, signatures) = note.split_at(note.rfind("\n\n")? + 1);
-        let (prefix, id) = (format!("— {} ", self.name), self.id().to_be_bytes());
+        let prefix = format!("— {} ", self.name);
+        let id = self.id().to_be_bytes();
         let mut own = signatures.lines().filter_map(|line| decode::<68>(line.strip_prefix(&prefix)?));
         let signature = own.find(|signature| signature.starts_with(&id))?;
         UnparsedPublicKey::new(&ED25519, &self.public_key).verify(text.as_bytes(), &signature[id.len()..]).ok()?;
@@ -138,7 +139,8 @@ impl Private {
 }
 
 pub(super) fn mac(key: &hmac::Key, parts: &[&[u8]]) -> Hash {
-    let (mut context, mut tag) = (hmac::Context::with_key(key), [0; 32]);
+    let mut context = hmac::Context::with_key(key);
+    let mut tag = [0; 32];
     parts.iter().for_each(|part| context.update(part));
     tag.copy_from_slice(context.sign().as_ref());
     tag

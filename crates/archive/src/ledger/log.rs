@@ -121,7 +121,8 @@ impl<'a> Log<'a> {
         let note = String::from_utf8_lossy(&note).into_owned();
         let checkpoint =
             Checkpoint::open(&note, key).map_err(|error| directory.fault(CHECKPOINT, &error.to_string()))?;
-        let (origin, size) = (&checkpoint.origin, checkpoint.size);
+        let origin = &checkpoint.origin;
+        let size = checkpoint.size;
         if origin.topic != directory.topic || origin.partition != directory.partition {
             return Err(directory.fault(CHECKPOINT, &format!("the checkpoint belongs to {origin}")));
         }
@@ -193,7 +194,8 @@ impl<'a> Log<'a> {
             }
             self.cache.insert(level, (index, hashes));
         }
-        let (tile, first) = (self.known(wanted, number(wanted) >> HEIGHT), within_tile(number(wanted)));
+        let tile = self.known(wanted, number(wanted) >> HEIGHT);
+        let first = within_tile(number(wanted));
         let hashes = tile.and_then(|tile| tile.get(first..first + (1 << (height % HEIGHT))));
         hashes.map(root_of).ok_or_else(|| refused(format!("leaf {start} is outside the tree")))
     }

@@ -7,7 +7,8 @@ use aws_lc_rs::digest::{Context, SHA256};
 pub(super) type Hash = [u8; 32];
 
 pub(super) fn sha256(parts: &[&[u8]]) -> Hash {
-    let (mut context, mut hash) = (Context::new(&SHA256), [0; 32]);
+    let mut context = Context::new(&SHA256);
+    let mut hash = [0; 32];
     parts.iter().for_each(|part| context.update(part));
     hash.copy_from_slice(context.finish().as_ref());
     hash
@@ -41,9 +42,11 @@ fn middle(subtree: &Range<u64>) -> u64 {
 /// Descends from the root towards a leaf until `is_reached`. Returns that subtree, and the siblings from the bottom up.
 fn descend(size: u64, leaf: u64, is_reached: impl Fn(&Range<u64>) -> bool) -> (Range<u64>, Vec<Range<u64>>) {
     assert!(leaf < size, "leaf {leaf} is outside a tree of {size}");
-    let (mut subtree, mut siblings) = (0..size, Vec::new());
+    let mut subtree = 0..size;
+    let mut siblings = Vec::new();
     while !is_reached(&subtree) {
-        let (left, right) = (subtree.start..middle(&subtree), middle(&subtree)..subtree.end);
+        let left = subtree.start..middle(&subtree);
+        let right = middle(&subtree)..subtree.end;
         let (next, sibling) = if left.contains(&leaf) { (left, right) } else { (right, left) };
         siblings.push(sibling);
         subtree = next;
@@ -86,12 +89,15 @@ pub(super) fn is_consistent((old, old_root): (u64, Hash), (size, root): (u64, Ha
         return old == 0 && path.is_empty();
     }
     let ranges = consistency_ranges(old, size);
-    let (mut before, mut after) = (old_root, old_root);
+    let mut before = old_root;
+    let mut after = old_root;
     for (range, hash) in ranges.iter().zip(path) {
         if range.end == old {
-            (before, after) = (*hash, *hash);
+            before = *hash;
+            after = *hash;
         } else if range.end < old {
-            (before, after) = (node_hash(hash, &before), node_hash(hash, &after));
+            before = node_hash(hash, &before);
+            after = node_hash(hash, &after);
         } else {
             after = node_hash(&after, hash);
         }

@@ -57,12 +57,15 @@ pub async fn prove(
 ) -> Result<Proof> {
     let secret = key.salt_secret()?;
     let details = client.messages().describe(message_id).await?;
-    let (id, topic, partition, offset) =
-        (details.message_id, details.topic.to_string(), details.partition, details.offset);
+    let id = details.message_id;
+    let topic = details.topic.to_string();
+    let partition = details.partition;
+    let offset = details.offset;
     let log = Log::open(Directory::new(store, &topic, partition), key).await?;
     let mut log = log.ok_or_else(|| refused(format!("{} has no ledger of {topic}/{partition}", store.location)))?;
     log.check_topic(id.topic.get())?;
-    let (first, end) = (log.checkpoint.origin.first_offset, log.checkpoint.end_offset());
+    let first = log.checkpoint.origin.first_offset;
+    let end = log.checkpoint.end_offset();
     let fault = |why: &str| Err(refused(format!("message {id}, at offset {offset} of {topic}/{partition}, {why}")));
     if offset < first {
         return fault("is older than the ledger");
@@ -70,7 +73,8 @@ pub async fn prove(
     if offset >= end {
         return fault("isn't signed yet; try again after the next round of `quorate ledger run`");
     }
-    let (message, salt) = (ProvenMessage::from(details), salt(secret, &log.checkpoint.origin, offset));
+    let message = ProvenMessage::from(details);
+    let salt = salt(secret, &log.checkpoint.origin, offset);
     let signed = log.leaf(offset).await?;
     if signed == leaf_hash(&missed(offset)) {
         return fault("was missed by the signer");
@@ -84,7 +88,9 @@ pub async fn prove(
         Some(old) => Some(Consistency { old_size: old.size, hashes: encoded(log.consistency(old).await?) }),
         None => None,
     };
-    let (message_id, salt, checkpoint) = (id.to_string(), encode(salt), log.note);
+    let message_id = id.to_string();
+    let salt = encode(salt);
+    let checkpoint = log.note;
     Ok(Proof {
         version: VERSION,
         message_id,
@@ -117,7 +123,8 @@ impl Proof {
             return Err(refused(format!("the message's id, topic and position don't belong to the tree of {origin}")));
         }
         let leaf = leaf_hash(&self.message.entry(self.offset, &hash(&self.salt)?));
-        let (path, tree) = (hashes(&self.inclusion)?, (checkpoint.size, checkpoint.root));
+        let path = hashes(&self.inclusion)?;
+        let tree = (checkpoint.size, checkpoint.root);
         if !self.offset.checked_sub(origin.first_offset).is_some_and(|index| is_included(leaf, index, tree, &path)) {
             return Err(refused("the message is not in the signed tree: it or the proof was changed"));
         }

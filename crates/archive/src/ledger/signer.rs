@@ -116,8 +116,10 @@ impl<'a> Signer<'a> {
     /// If the topic can't be looked up, its history contradicts the ledger, or the ledger is damaged. A
     /// [transient](is_transient) failure of one partition is in [`Progress::error`] instead.
     pub async fn round(&mut self) -> Result<Vec<Progress>> {
-        let (context, details) = (&self.context, self.context.client.topics().describe(&self.topic).await?);
-        let (is_compacted, topic) = (details.compaction.is_some_and(|it| it.started), details.topic);
+        let context = &self.context;
+        let details = self.context.client.topics().describe(&self.topic).await?;
+        let is_compacted = details.compaction.is_some_and(|it| it.started);
+        let topic = details.topic;
         if is_compacted
             && self.logs.is_empty()
             && Directory::new(context.store, &topic.name, 0).get(CHECKPOINT).await?.is_none()
@@ -174,7 +176,8 @@ impl<'a> Context<'a> {
         let readable_end = if end < status.end_offset { source.readable_end().await? } else { end };
         while log.checkpoint.end_offset() < readable_end {
             let entries = next_entries(topic, &source, log, readable_end).await?;
-            let (name, entries) = (step_name(log.tree.size), entries.as_flattened());
+            let name = step_name(log.tree.size);
+            let entries = entries.as_flattened();
             let tag = self.key.private()?.step_tag(&log.checkpoint.text(), entries);
             log.directory.put_if_missing(&name, [&tag[..], entries].concat()).await?;
             if !self.apply_step(&source, log, progress).await? {
@@ -241,7 +244,8 @@ impl<'a> Context<'a> {
 
     /// Signs the stored step that follows the tree. Returns false if there is none.
     async fn apply_step(&self, source: &Source<'_>, log: &mut Log<'_>, progress: &mut Progress) -> Result<bool> {
-        let (directory, name) = (&log.directory, step_name(log.tree.size));
+        let directory = &log.directory;
+        let name = step_name(log.tree.size);
         let Some(step) = directory.get(&name).await? else { return Ok(false) };
         let (tag, entries) = step.split_at(step.len().min(32));
         let expected = self.key.private()?.step_tag(&log.checkpoint.text(), entries);
@@ -273,18 +277,22 @@ impl<'a> Context<'a> {
         }
         progress.missed += (absent.len() - aborted) as u64;
         progress.signed += (entries.len() - absent.len()) as u64;
-        (log.tree, log.checkpoint, log.note) = (tree, checkpoint, note);
+        log.tree = tree;
+        log.checkpoint = checkpoint;
+        log.note = note;
         Ok(true)
     }
 }
 
 /// Computes the entries of the next step. Reads the last signed message again, to notice a replaced history.
 async fn next_entries(topic: &Topic, source: &Source<'_>, log: &mut Log<'_>, end: u64) -> Result<Vec<Entry>> {
-    let (start, has_last) = (log.checkpoint.end_offset(), log.tree.size > 0);
+    let start = log.checkpoint.end_offset();
+    let has_last = log.tree.size > 0;
     let offsets = start - u64::from(has_last)..end.min(start.saturating_add(ENTRIES_MAX));
     let mut entries = source.agreed_entries(offsets, has_last.into()).await?;
     if has_last {
-        let (last, signed) = (entries.remove(0), log.leaf(start - 1).await?);
+        let last = entries.remove(0);
+        let signed = log.leaf(start - 1).await?;
         if !is_missed(&last) && signed != leaf_hash(&last) && signed != leaf_hash(&missed(start - 1)) {
             let partition = source.status.partition;
             return Err(diverged(topic, &format!("partition {partition}: offset {} has changed", start - 1)));

@@ -58,7 +58,8 @@ impl<'a> Source<'a> {
 
     /// The end of what can be signed. Readers don't get the messages from an open Kafka transaction on.
     pub(super) async fn readable_end(&self) -> Result<u64> {
-        let (mut reader, partition) = (self.reader(Start::Latest).build().await?, self.origin.partition);
+        let mut reader = self.reader(Start::Latest).build().await?;
+        let partition = self.origin.partition;
         while reader.try_next().await?.is_some() {}
         let end = reader.end_offset(partition).map(|end| end.min(self.status.end_offset));
         end.ok_or_else(|| Error::Source(format!("partition {partition} hasn't reported its end")))
@@ -78,8 +79,8 @@ impl<'a> Source<'a> {
     /// Those of these missed offsets, in ascending order, that the leader reports as aborted Kafka records. They never
     /// were messages.
     pub(super) async fn aborted_among(&self, missed: &[u64]) -> Result<BTreeSet<u64>> {
-        let (missed, mut aborted) =
-            (&missed[missed.partition_point(|it| *it < self.status.log_start_offset)..], BTreeSet::new());
+        let missed = &missed[missed.partition_point(|it| *it < self.status.log_start_offset)..];
+        let mut aborted = BTreeSet::new();
         let Some((first, last)) = missed.first().zip(missed.last()) else { return Ok(aborted) };
         let (sender, mut gaps) = tokio::sync::mpsc::unbounded_channel();
         let mut reader = self.reader(Start::Offset(*first)).report_aborted(sender).build().await?;
@@ -117,7 +118,8 @@ impl<'a> Source<'a> {
     }
 
     async fn read(&self, offsets: Range<u64>, follower: Option<u32>) -> Result<Vec<Entry>> {
-        let (mut entries, mut next) = (Vec::new(), offsets.start);
+        let mut entries = Vec::new();
+        let mut next = offsets.start;
         let start = offsets.start.max(self.status.log_start_offset);
         if start < offsets.end {
             let mut reader = self.reader(Start::Offset(start));

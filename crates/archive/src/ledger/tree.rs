@@ -52,9 +52,11 @@ impl Tile {
 
     /// The path, such as `tile/0/x001/234.p/17`.
     pub(super) fn path(self) -> String {
-        let (mut index, mut higher) = (format!("{:03}", self.index % 1000), self.index / 1000);
+        let mut index = format!("{:03}", self.index % 1000);
+        let mut higher = self.index / 1000;
         while higher > 0 {
-            (index, higher) = (format!("x{:03}/{index}", higher % 1000), higher / 1000);
+            index = format!("x{:03}/{index}", higher % 1000);
+            higher = higher / 1000;
         }
         let level = self.level.map_or_else(|| "entries".to_owned(), |level| level.to_string());
         let partial = if self.width < WIDTH { format!(".p/{}", self.width) } else { String::new() };
@@ -84,7 +86,8 @@ impl Tree {
 
     /// Returns the tree with more entries, and the tiles that are new in it.
     pub(super) fn extended(&self, entries: &[Entry]) -> (Self, Vec<(Tile, Vec<u8>)>) {
-        let (mut tree, mut tiles) = (self.clone(), Vec::new());
+        let mut tree = self.clone();
+        let mut tiles = Vec::new();
         for entry in entries {
             tree.push(entry, &mut tiles);
         }

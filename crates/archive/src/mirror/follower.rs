@@ -118,7 +118,8 @@ impl Follower {
     /// Spawns the task. `has_begun` means that the copy's start offset is fixed, so a later log start at the source is
     /// a loss even if the copy is empty.
     pub(super) fn start(link: &Arc<Link>, pair: Pair, mut has_begun: bool) -> Self {
-        let (link, (progress, seen)) = (Arc::clone(link), watch::channel(Some(Progress::default())));
+        let link = Arc::clone(link);
+        let (progress, seen) = watch::channel(Some(Progress::default()));
         let task = tokio::spawn(async move {
             loop {
                 match link.copy(&pair, &mut has_begun, &progress).await {
@@ -165,7 +166,8 @@ impl Link {
         }
         let mut cursor = Cursor { offset: present.end_offset, released_ms: present.released_ms };
         let mut importer = Importer::new(&self.target, to, cursor.offset, None);
-        let (mut pause, mut bounds) = (PAUSE_MIN, (0, 0));
+        let mut pause = PAUSE_MIN;
+        let mut bounds = (0, 0);
         let mut marks = present.source.unwrap_or_default();
         // An empty copy can't keep anything that the source has removed so far.
         let source_marks =
@@ -175,7 +177,8 @@ impl Link {
             marks = source_marks;
         }
         loop {
-            let (permit, abilities) = (self.page_permits.acquire().await, *self.abilities.borrow());
+            let permit = self.page_permits.acquire().await;
+            let abilities = *self.abilities.borrow();
             let request = ExportPartitionRequest {
                 reads_gaps: abilities.has_gaps,
                 reads_blocks: abilities.has_gaps,
@@ -198,7 +201,8 @@ impl Link {
                     progress.skipped_end = page.log_start_offset;
                 }
                 if page.batches.iter().any(|it| is_block(it) || it.gap_offsets > 0) {
-                    (progress.generation, progress.compacted_offset) = (page.generation, page.compacted_offset);
+                    progress.generation = page.generation;
+                    progress.compacted_offset = page.compacted_offset;
                     progress.deletions = page.deletions;
                 }
             });
@@ -207,11 +211,13 @@ impl Link {
                     return Ok(());
                 }
                 self.target.start_at(to, page.log_start_offset).await?;
-                (cursor.offset, importer.end) = (page.log_start_offset, page.log_start_offset);
+                cursor.offset = page.log_start_offset;
+                importer.end = page.log_start_offset;
             }
             if let Some(next) = page.batches.last().map(Cursor::after) {
                 self.append(pair, &mut importer, page.batches, abilities).await?;
-                (cursor, pause) = (next, PAUSE_MIN);
+                cursor = next;
+                pause = PAUSE_MIN;
             }
             let append_offset =
                 page.append_offset.filter(|_| cursor.offset >= page.end_offset).unwrap_or(cursor.offset);
@@ -226,8 +232,8 @@ impl Link {
                 let progress = progress.get_or_insert_default();
                 let is_blocked = cursor.offset >= page.end_offset && page.uncommitted_end_offset.is_some();
                 let since = progress.blocked_since.filter(|_| progress.end == cursor.offset);
-                (progress.end, progress.blocked_since) =
-                    (cursor.offset, is_blocked.then(|| since.unwrap_or_else(Instant::now)));
+                progress.end = cursor.offset;
+                progress.blocked_since = is_blocked.then(|| since.unwrap_or_else(Instant::now));
             });
             if cursor.offset >= page.end_offset {
                 sleep(pause).await;
@@ -245,9 +251,11 @@ impl Link {
         batches: Vec<ExportedBatch>,
         abilities: Abilities,
     ) -> Result<()> {
-        let (mut batches, mut step) = (batches.into_iter().peekable(), Vec::new());
+        let mut batches = batches.into_iter().peekable();
+        let mut step = Vec::new();
         while let Some(batch) = batches.next() {
-            let (mut named, end) = (Named::default(), Cursor::after(&batch).offset);
+            let mut named = Named::default();
+            let end = Cursor::after(&batch).offset;
             if abilities.has_blobs() {
                 named.add_batch(&batch);
             }

@@ -60,7 +60,8 @@ impl PendingSync {
         (cut, before): (Cut, BTreeMap<GroupId, Progress>),
         group_offsets: ByCoordinator,
     ) -> Self {
-        let (decided, replacements) = (BTreeMap::new(), Replacements::default());
+        let decided = BTreeMap::new();
+        let replacements = Replacements::default();
         Self { time_ms, originals, unwritten, cut, before, decided, group_offsets, replacements }
     }
 
@@ -120,7 +121,8 @@ impl PendingSync {
             self.group_offsets.values().flatten().flat_map(GroupOffsets::topics).collect();
         let mut sources: BTreeMap<TopicId, Vec<TopicId>> = BTreeMap::new();
         for original in &self.originals {
-            let (id, cuts) = (original.topic.id, || groups(&original.topic).filter_map(|group| self.cut.get(&group)));
+            let id = original.topic.id;
+            let cuts = || groups(&original.topic).filter_map(|group| self.cut.get(&group));
             let of_transactions = cuts().flat_map(|it| &it.transaction_topic_ids).map(|id| TopicId::new(*id));
             for destination in original.destinations().into_iter().chain(of_transactions) {
                 sources.entry(destination).or_default().push(id);

@@ -111,7 +111,8 @@ pub async fn promote(
     let mut promoted = Promoted { stopped: stopped(&mirrored), ..Promoted::default() };
     for mut row in rows {
         let Some(copy) = mirrored.iter().find(|it| it.name == row.topic) else { continue };
-        let (topic, synced_ms) = (&copy.topic, row.synced_ms);
+        let topic = &copy.topic;
+        let synced_ms = row.synced_ms;
         let wanted = if copy.skips(skip_offsets, &map) { skip_offsets } else { Some(0) };
         promoted.needs_upgrade |= wanted != skip_offsets;
         let gaps = topic.partition_ids().map(|(id, it)| finish(&cluster, &map, (id, it.group), wanted, synced_ms));
@@ -128,7 +129,8 @@ pub async fn promote(
         catalog::restart_clocks(&cluster, &map, topic, promoted_ms).await?;
         let record = Record { promoted_ms, synced_ms: row.synced_ms, end_offsets: row.end_offsets.clone() };
         let bytes = serde_json::to_vec(&record).expect("it has only numbers");
-        let (name, owner) = (document_name(topic), Some(Owner::Topic(topic.id)));
+        let name = document_name(topic);
+        let owner = Some(Owner::Topic(topic.id));
         match cluster.change(catalog::write(&map, topic.id, (Kind::Topic, &name), owner, bytes)).await {
             Err(Error::Cluster(error)) if error.is(Reason::CatalogFull) => promoted.unrecorded.push(row.topic.clone()),
             // A retry after a lost response finds its own document.

@@ -59,7 +59,8 @@ impl Replacements {
                 let deletions = needed(link, (original, target), (id, to), cut, written).await?;
                 let task = deletions.map(|deletions| {
                     let pair = Pair { label: format!("{}/{index}", original.name), topic: id.topic, from, to };
-                    let (link, cut) = (Arc::clone(link), cut.clone());
+                    let link = Arc::clone(link);
+                    let cut = cut.clone();
                     AbortOnDropHandle::new(tokio::spawn(async move { link.replace(&pair, &cut, &deletions).await }))
                 });
                 unchecked.insert(task);
@@ -96,7 +97,8 @@ async fn needed(
     if !may_have_missed && (deleted.is_empty() || last.is_some_and(|it| it.deleted == deleted)) {
         return Ok(None);
     }
-    let (wanted, copy) = (Deletions::new(id, target, deleted), link.target.log_with_positions(to).await?);
+    let wanted = Deletions::new(id, target, deleted);
+    let copy = link.target.log_with_positions(to).await?;
     if may_have_missed && cut.freeing_rounds > copy.source.unwrap_or_default().freeing_rounds + 1 {
         return Ok(Some(wanted));
     }

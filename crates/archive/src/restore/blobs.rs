@@ -47,7 +47,8 @@ impl FoundBlobs<'_> {
 impl BlobReport {
     /// Notes the loss of a blob, or of a list if there is no `blob`. Returns any other error.
     fn note(&mut self, original: &Original, partition: u32, blob: Option<&ListedBlob>, error: Error) -> Result<()> {
-        let (topic, offset) = (original.name.clone(), blob.and_then(|it| it.offset));
+        let topic = original.name.clone();
+        let offset = blob.and_then(|it| it.offset);
         match error {
             Error::Damaged { file, why } => {
                 let offsets = offset.map(|offset| offset..offset + 1);
@@ -65,7 +66,8 @@ impl BlobReport {
 
 impl Restorer<'_> {
     pub(super) async fn find_blobs<'a>(&self, originals: &'a [Original], target: &Exported) -> Result<FoundBlobs<'a>> {
-        let (mut found, refusal) = (FoundBlobs::default(), target.why_no_blobs());
+        let mut found = FoundBlobs::default();
+        let refusal = target.why_no_blobs();
         let partitions = originals.iter().flat_map(|it| (0..).zip(groups(&it.topic)).map(move |at| (it, at)));
         let lists = each(partitions.map(async |(original, (index, group))| {
             let mut blobs: BTreeMap<_, ListedBlob> = BTreeMap::new();

@@ -26,7 +26,8 @@ impl Restorer<'_> {
         let ends =
             pairs.iter().filter_map(|(from, to)| run.partitions.get(from).map(|it| (it.id, it.end.min(copied[to]))));
         let ends: BTreeMap<_, _> = ends.collect();
-        let (mut all, mut notes) = (GroupOffsets::default(), Vec::new());
+        let mut all = GroupOffsets::default();
+        let mut notes = Vec::new();
         for coordinator in run.coordinators.values().filter(|_| !ends.is_empty()) {
             match coordinator.offsets(self.store).await {
                 Ok(offsets) => all.0.extend(offsets.within(&ends).0),

@@ -57,8 +57,8 @@ impl Restorer<'_> {
         let is_compacted_since = after.is_some_and(|it| it.compacted_offset > before.map_or(0, |it| it.end));
         let after = after.filter(|_| !is_compacted_since || before.is_none());
         let first = before.or(after).ok_or_else(|| Error::damaged("runs", &format!("group {from} is missing")))?;
-        let (present, mut outcome) =
-            (self.target.offsets(to).await?, Outcome { is_compacted_since, ..Outcome::default() });
+        let present = self.target.offsets(to).await?;
+        let mut outcome = Outcome { is_compacted_since, ..Outcome::default() };
         if present.finished {
             return Ok(outcome);
         }
@@ -115,10 +115,12 @@ impl Restorer<'_> {
             return Ok(outcome);
         }
         // The offset up to which the backup was read. The copy's log ends before it if it is the end of a gap.
-        let (mut next, mut gaps) = (present.end_offset.max(first.start), Vec::new());
+        let mut next = present.end_offset.max(first.start);
+        let mut gaps = Vec::new();
         let mut importer = Importer::new(&self.target, to, next, (!has_real_gaps).then_some(&filler));
         // A resumed restore reads imported files again if it must find their damage or their placeholders.
-        let (resumed_at, rereads) = (next, skips_damage || after.is_some());
+        let resumed_at = next;
+        let rereads = skips_damage || after.is_some();
         let mut sample = None;
         for segment in segments(before, after) {
             if segment.end <= next && (!rereads || next > resumed_at) {
@@ -185,7 +187,8 @@ impl Restorer<'_> {
             // With `--until`, the later runs may have used any number of offsets.
             let limit = needed.max(copied_end) + SKIP_OFFSETS_MAX;
             if self.options.skip_offsets.is_none() && next_offset > limit {
-                (next_offset, outcome.skip.is_too_low) = (limit, true);
+                next_offset = limit;
+                outcome.skip.is_too_low = true;
             }
         }
         if has_real_gaps {

@@ -26,7 +26,8 @@ pub(super) struct Restorer<'a> {
 
 impl<'a> Restorer<'a> {
     pub(super) async fn new(store: &'a Store, target: Cluster, options: &'a Options) -> Result<Self> {
-        let (runs, until_ms) = (Run::list_some(store).await?, options.until_ms);
+        let runs = Run::list_some(store).await?;
+        let until_ms = options.until_ms;
         let (before, after) =
             runs.split_at(runs.partition_point(|(time_ms, _)| *time_ms <= until_ms.unwrap_or(u64::MAX)));
         let mut newest_ends = BTreeMap::new();
@@ -71,7 +72,8 @@ impl<'a> Restorer<'a> {
 
     /// The selected topics, with the topics that their routes, dead letters and check-backs go to.
     pub(super) async fn select(&self, target: &ClusterMap) -> Result<Vec<Original>> {
-        let (all, mut topics) = (self.originals().await?, self.options.topics.clone());
+        let all = self.originals().await?;
+        let mut topics = self.options.topics.clone();
         if all.is_empty() {
             return Err(Error::Refused("the backup has no topics at that time; see `quorate backup ls`".to_owned()));
         }

@@ -38,7 +38,8 @@ impl Restorer<'_> {
         let lowered: Vec<_> = originals
             .iter()
             .filter_map(|it| {
-                let (wanted, copy) = (it.topic.replication_factor, it.importing_in(target));
+                let wanted = it.topic.replication_factor;
+                let copy = it.importing_in(target);
                 let factor = copy.map_or_else(|| replication_factor(wanted, target), |copy| copy.replication_factor);
                 (factor < wanted).then(|| format!("{} ({factor} of {wanted})", it.name))
             })

@@ -35,7 +35,8 @@ impl Coordinator {
             let coordinator = match offsets {
                 Ok(offsets) if offsets.0.is_empty() => Self { file: None, stale: None },
                 Ok(offsets) => {
-                    let (stem, content) = (format!("{DATA}/groups/{index}"), offsets.encode());
+                    let stem = format!("{DATA}/groups/{index}");
+                    let content = offsets.encode();
                     let name = store.name_for(&stem, content.clone())?;
                     let file = if reusable.contains(&name) { name } else { store.put(&stem, content).await? };
                     Self { file: Some(file), stale: None }

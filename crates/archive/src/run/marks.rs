@@ -35,8 +35,8 @@ pub(crate) async fn hold_back(
             let mut positions = partition.positions(store).await?;
             replace_state(&mut positions, marks.id, earlier);
             let (content, jobs, _) = split_positions(positions);
-            (partition.positions, partition.jobs) =
-                (store.put(&format!("{DATA}/{group}/positions"), content).await?, jobs);
+            partition.positions = store.put(&format!("{DATA}/{group}/positions"), content).await?;
+            partition.jobs = jobs;
         }
     }
     Ok(())

@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn a_repeated_operation_is_reported_as_new_only_after_an_idle_interval() {
-        let (log, export) = (ActivityLog::default(), AuditedAction { action: "export", ..AuditedAction::default() });
+        let log = ActivityLog::default();
+        let export = AuditedAction { action: "export", ..AuditedAction::default() };
         assert_eq!([log.begin(&export), log.begin(&export)], [true, false]);
         log.count(export.clone(), 2);
         assert_eq!(log.take(), [(export.clone(), 2)]);

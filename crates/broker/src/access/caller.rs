@@ -112,7 +112,8 @@ pub fn hide_keys(text: &[u8]) -> Cow<'_, [u8]> {
     const LENGTH: usize = KEY_PREFIX.len() + 2 * KEY_BYTES;
     let is_key =
         |it: &[u8]| it.strip_prefix(KEY_PREFIX.as_bytes()).is_some_and(|it| it.iter().all(u8::is_ascii_hexdigit));
-    let (mut hidden, mut rest) = (Vec::new(), text);
+    let mut hidden = Vec::new();
+    let mut rest = text;
     while let Some(at) = rest.windows(LENGTH).position(is_key) {
         hidden.extend([&rest[..at], KEY_PREFIX.as_bytes(), b"hidden"].concat());
         rest = &rest[at + LENGTH..];

@@ -58,7 +58,8 @@ fn is_revoked(map: &ClusterMap, (granted_in, readers): (u64, &[String]), managed
 /// Whether the owners of a snapshot may no longer read its topic. `map` must have its grants.
 pub(crate) fn is_snapshot_revoked(map: &ClusterMap, name: &str, snapshot: &Snapshot, topic: &TopicState) -> bool {
     // Grants don't name a deleted topic that is kept for its subscriptions.
-    let (managed, read) = ((P::SubscriptionsCreate, name), (P::TopicsRead, topic.name.as_str()));
+    let managed = (P::SubscriptionsCreate, name);
+    let read = (P::TopicsRead, topic.name.as_str());
     !map.catalog.is_retired(topic.id) && is_revoked(map, (snapshot.granted_in, &snapshot.readers), managed, read)
 }
 
@@ -89,7 +90,8 @@ mod tests {
         {
             access.grants.insert(caller.clone(), [Grant { role, pattern: Pattern::parse(names).unwrap() }].into());
         }
-        let (managed, read) = ((P::TopicsUpdate, "b.orders"), (P::TopicsGet, "a.order"));
+        let managed = (P::TopicsUpdate, "b.orders");
+        let read = (P::TopicsGet, "a.order");
         let readers = dependency(&map, &[team, guests.clone(), owners.clone()], managed, read).unwrap();
         let binding = SchemaBinding { name: "a.order".to_owned(), granted_in: 7, readers, ..SchemaBinding::default() };
         for reader in [guests, owners] {

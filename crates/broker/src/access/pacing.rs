@@ -142,7 +142,9 @@ impl Estimate {
             let rate = self.sample_bytes * 1_000_000 / elapsed.as_micros().max(latency_us);
             self.best_bytes_per_second = self.best_bytes_per_second.max(rate);
             self.best_latency_us = Some(self.best_latency_us.map_or(latency_us, |best| best.min(latency_us)));
-            (self.sample_since, self.sample_bytes, self.sample_latency) = (now, 0, 0);
+            self.sample_since = now;
+            self.sample_bytes = 0;
+            self.sample_latency = 0;
         }
     }
 }
@@ -156,7 +158,8 @@ impl Load {
 impl Flow {
     fn new(now: Instant, delayed_at: DelayedAt) -> Self {
         let (bytes, generation, stalled_bytes, turn_at, heavy_at) = Default::default();
-        let (fastest, estimate) = (Duration::MAX, Estimate::new(now));
+        let fastest = Duration::MAX;
+        let estimate = Estimate::new(now);
         let load = Load { bytes, generation, stalled_bytes, active_at: now, turn_at, fastest, heavy_at, estimate };
         Self { load: Mutex::new(load), queue: tokio::sync::Mutex::new(()), changed: Notify::new(), delayed_at }
     }
@@ -185,7 +188,8 @@ impl Pacing {
 
     /// Counts a batch that begins now.
     pub(crate) fn begin(&self, publisher: Publisher, bytes: usize) -> PacedBatch {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         let new = || Arc::new(Flow::new(now, Arc::clone(&self.delayed_at)));
         let flow = Arc::clone(state.flows.entry(publisher).or_insert_with(new));
         let mut load = flow.load.lock();
@@ -235,14 +239,17 @@ impl Pacing {
 
 impl Drop for PacedBatch {
     fn drop(&mut self) {
-        let (mut load, now) = (self.flow.load.lock(), Instant::now());
+        let mut load = self.flow.load.lock();
+        let now = Instant::now();
         if load.generation == self.generation {
-            (load.bytes, load.active_at) = (load.bytes - self.bytes, now);
+            load.bytes = load.bytes - self.bytes;
+            load.active_at = now;
             load.estimate.note_answer(self.bytes, self.begun, now);
         } else {
             load.stalled_bytes -= self.bytes;
         }
-        let (latency, is_light) = (now - self.begun, !load.is_heavy(self.begun));
+        let latency = now - self.begun;
+        let is_light = !load.is_heavy(self.begun);
         load.fastest = load.fastest.min(latency);
         let is_delayed = latency > (load.fastest * DELAY_FACTOR).max(load.fastest + DELAY_MIN);
         drop(load);
@@ -272,7 +279,8 @@ mod tests {
 
     impl Link {
         fn send(&self, publisher: Publisher, bytes: usize) -> impl Future<Output = ()> + use<> {
-            let (batch, mut free_at) = (self.pacing.begin(publisher, bytes), self.free_at.lock());
+            let batch = self.pacing.begin(publisher, bytes);
+            let mut free_at = self.free_at.lock();
             *free_at = Instant::now().max(*free_at) + Duration::from_millis(u64::from(bytes == BATCH_BYTES));
             let answered_at = *free_at + self.round_trip;
             async move {
@@ -285,7 +293,9 @@ mod tests {
     /// The greedy publisher's batches in 8 s, with up to 200 in flight, and the light one's median latency.
     async fn run(round_trip: Duration, with_light: bool) -> (usize, Duration) {
         let link = Link { pacing: Pacing::default(), free_at: Mutex::new(Instant::now()), round_trip };
-        let (end, mut batches, mut latencies) = (Instant::now() + Duration::from_secs(8), 0, vec![Duration::ZERO]);
+        let end = Instant::now() + Duration::from_secs(8);
+        let mut batches = 0;
+        let mut latencies = vec![Duration::ZERO];
         let greedy = async {
             let mut in_flight = tokio::task::JoinSet::new();
             while Instant::now() < end {
@@ -312,7 +322,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_light_publisher_passes_a_greedy_one_which_keeps_its_rate_on_short_and_long_links() {
         for round_trip in [2, 30].map(Duration::from_millis) {
-            let ((alone, _), (beside, latency)) = (run(round_trip, false).await, run(round_trip, true).await);
+            let (alone, _) = run(round_trip, false).await;
+            let (beside, latency) = run(round_trip, true).await;
             assert!(beside * 100 >= alone * 85, "{beside} of {alone} batches with {round_trip:?}");
             // Without a window, it would wait for nearly 200 batches.
             assert!(latency <= 2 * round_trip + Duration::from_millis(10), "{latency:?} with {round_trip:?}");

@@ -87,7 +87,8 @@ impl Meters {
     pub(crate) fn check_storage_for(&self, bytes: u64) -> Result<(), ApiError> {
         let full = self.0.iter().find_map(|meter| {
             let state = meter.lock();
-            let (limit, used) = (state.quota.get(Resource::Storage), state.total.get(Resource::Storage));
+            let limit = state.quota.get(Resource::Storage);
+            let used = state.total.get(Resource::Storage);
             (limit > 0 && used.saturating_add(bytes) >= limit).then_some((meter, limit, used))
         });
         let Some((meter, limit, used)) = full else { return Ok(()) };
@@ -173,7 +174,8 @@ impl Quotas {
         if quotas.is_empty() {
             return Meters::default();
         }
-        let (nodes, mut meters) = (nodes(map), self.meters.lock());
+        let nodes = nodes(map);
+        let mut meters = self.meters.lock();
         let found = quotas.into_iter().map(|(scope, quota)| meter(&mut meters, scope, quota, nodes));
         Meters(found.collect(), caller.throttle.clone())
     }
@@ -191,7 +193,8 @@ impl Quotas {
         // Keeps counting connections, in case the quota is set again.
         meters.retain(|scope, meter| map.access.quotas.contains_key(scope) || meter.lock().connections > 0);
         let nodes = nodes(map);
-        let (mut used, mut wanted) = (Vec::new(), Vec::new());
+        let mut used = Vec::new();
+        let mut wanted = Vec::new();
         for (scope, quota) in &map.access.quotas {
             let meter = meter(&mut meters, scope, quota, nodes);
             let mut state = meter.lock();
@@ -408,7 +411,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_throttled_connection_pauses_for_its_debt_and_is_refused_only_beyond_the_limit() {
-        let (map, quotas, throttle) = (map("*", Resource::In, 3_000), Quotas::default(), Arc::new(Throttle::default()));
+        let map = map("*", Resource::In, 3_000);
+        let quotas = Quotas::default();
+        let throttle = Arc::new(Throttle::default());
         let caller = Caller { throttle: Some(Arc::clone(&throttle)), ..Caller::default() };
         let meters = quotas.on(&map, &caller, ["orders"]);
         // A node's share is 1,000 bytes per second, and the first second's is available at once.

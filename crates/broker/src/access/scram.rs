@@ -56,7 +56,8 @@ impl Hash {
 
     /// `StoredKey` followed by `ServerKey`.
     fn keys<const N: usize>(self, password: &str, salt: &[u8]) -> [[u8; 32]; N] {
-        let (mut salted, mut keys) = (vec![0; N * 16], [[0; 32]; N]);
+        let mut salted = vec![0; N * 16];
+        let mut keys = [[0; 32]; N];
         pbkdf2::derive(self.algorithms().1, ITERATIONS, salt, password.as_bytes(), &mut salted);
         let both = [self.digest(&self.sign(&salted, "Client Key")), self.sign(&salted, "Server Key")];
         keys.as_flattened_mut().copy_from_slice(&both.concat());
@@ -68,7 +69,8 @@ impl Hash {
 pub(crate) fn hashed(key: KeyName, password: &str) -> Result<Password, ApiError> {
     let mut salt = [0; 32];
     salt.copy_from_slice(&Hash::Sha256.digest(new_secret("")?.as_bytes()));
-    let (sha256, sha512) = (Hash::Sha256.keys(password, &salt), Hash::Sha512.keys(password, &salt));
+    let sha256 = Hash::Sha256.keys(password, &salt);
+    let sha512 = Hash::Sha512.keys(password, &salt);
     Ok(Password { key, secret: hash(&new_secret("")?), salt, iterations: ITERATIONS.get(), sha256, sha512 })
 }
 
@@ -86,7 +88,8 @@ impl Exchange {
         if user.len() > USER_BYTES_MAX || (!acts_as.is_empty() && acts_as.strip_prefix("a=") != Some(name)) {
             return Err(malformed(&format!("a user of at most {USER_BYTES_MAX} bytes, who acts as nobody else")));
         }
-        let (passwords, header) = (&map.access.passwords, format!("{binding},{acts_as},"));
+        let passwords = &map.access.passwords;
+        let header = format!("{binding},{acts_as},");
         let password = passwords.get(&user).cloned();
         // An unknown user gets the same salt from every node, and only the nodes can compute it.
         let secret = passwords.values().next().map_or([0; 32], |it| it.sha256[1]);
@@ -105,14 +108,17 @@ impl Exchange {
 
     /// Checks the client's last message. Returns the secret that it proves, and the server's last message.
     pub(crate) fn finish(&self, message: &str) -> Option<(KeyHash, String)> {
-        let (password, (unsigned, proof)) = (self.password.as_ref()?, message.rsplit_once(",p=")?);
+        let password = self.password.as_ref()?;
+        let (unsigned, proof) = message.rsplit_once(",p=")?;
         let mut parts = unsigned.split(',');
-        let (binding, nonce) = (parts.next()?.strip_prefix("c=")?, parts.next()?.strip_prefix("r=")?);
+        let binding = parts.next()?.strip_prefix("c=")?;
+        let nonce = parts.next()?.strip_prefix("r=")?;
         let keys = match self.hash {
             Hash::Sha256 => password.sha256.as_flattened(),
             Hash::Sha512 => password.sha512.as_flattened(),
         };
-        let ((stored_key, server_key), proof) = (keys.split_at(keys.len() / 2), BASE64.decode(proof).ok()?);
+        let (stored_key, server_key) = keys.split_at(keys.len() / 2);
+        let proof = BASE64.decode(proof).ok()?;
         // Older versions of librdkafka repeat their own nonce before the whole one.
         if binding != BASE64.encode(&self.header) || !nonce.ends_with(&self.nonce) || proof.len() != stored_key.len() {
             return None;
@@ -140,7 +146,8 @@ mod tests {
 
     #[test]
     fn the_example_of_rfc_7677_succeeds_and_no_changed_or_replayed_proof_does() {
-        let (salt, nonce) = ("W22ZaJ0SNY7soEsUEjb6gQ==", "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0");
+        let salt = "W22ZaJ0SNY7soEsUEjb6gQ==";
+        let nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
         let sha256 = Hash::Sha256.keys("pencil", &BASE64.decode(salt).unwrap());
         let password = Some(Password { sha256, ..hashed(KeyName::parse("user").unwrap(), "other").unwrap() });
         let fresh = Exchange { password, ..begin("n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap() };

@@ -179,7 +179,8 @@ impl Tokens {
 
     /// Verifies a token with the loaded keys, and returns the caller that it identifies.
     pub fn verify(self: &Arc<Self>, token: &str) -> VerifiedToken {
-        let (hash, now) = (hash(token), SystemTime::now());
+        let hash = hash(token);
+        let now = SystemTime::now();
         let keys = {
             let state = self.state();
             if let Some(known) = state.verified.get(&hash).filter(|known| !known.remaining().is_zero()) {
@@ -240,7 +241,8 @@ impl Tokens {
         }
         // The unverified claims only serve to refuse the token.
         let Ok(unverified) = insecure_decode::<Claims>(token) else { return refused(error) };
-        let (header, claims) = (unverified.header, unverified.claims);
+        let header = unverified.header;
+        let claims = unverified.claims;
         let oldest = (SystemTime::now() - CLOCK_SKEW).duration_since(UNIX_EPOCH).unwrap_or_default();
         if AlgorithmFamily::Hmac.algorithms().contains(&header.alg) {
             return refused(error);

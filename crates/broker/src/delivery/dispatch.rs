@@ -318,7 +318,8 @@ impl Dispatch {
     }
 
     fn siblings_in(&self, group: &RaftGroup, partition: &Partition) -> Arc<Siblings> {
-        let (mut all, term) = (self.siblings.lock(), group.leadership().term);
+        let mut all = self.siblings.lock();
+        let term = group.leadership().term;
         // A replica that was rebuilt may have led in the same term.
         let known = all.get(&(group.id(), term)).and_then(Weak::upgrade).filter(|it| it.is_of(group));
         known.unwrap_or_else(|| {

@@ -155,7 +155,8 @@ impl Session {
         let offsets = v1::ExportPartitionRequest { group_id: request.group_id, ..Default::default() };
         let log = Box::pin(export::export(self, offsets, Routing::Forward, deadline)).await?;
         if log.log_start_offset < log.end_offset && log.end_offset < start {
-            let (base_offset, gap_offsets) = (log.end_offset, start - log.end_offset);
+            let base_offset = log.end_offset;
+            let gap_offsets = start - log.end_offset;
             request.start_offset = None;
             request.batches.insert(0, v1::ExportedBatch { base_offset, gap_offsets, ..Default::default() });
         }
@@ -168,7 +169,8 @@ impl Session {
         mut request: v1::ImportPartitionRequest,
         deadline: Deadline,
     ) -> Result<v1::ImportPartitionResponse, ApiError> {
-        let (cluster, partition) = (&self.cluster, partition_of(&self.cluster, request.group_id).await?);
+        let cluster = &self.cluster;
+        let partition = partition_of(&self.cluster, request.group_id).await?;
         let map = cluster.map.current();
         if !map.imports.get(&partition.id.topic).is_some_and(|import| request.finish || !import.is_finished) {
             return Err(ApiError::new(

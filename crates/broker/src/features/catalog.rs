@@ -26,7 +26,8 @@ impl Session {
     /// The roles that are granted on exactly this name, if the caller may change or see them.
     #[must_use]
     pub fn roles_on(&self, name: &str) -> Vec<(Role, Identity)> {
-        let (map, mut roles) = (self.cluster.map.current(), Vec::new());
+        let map = self.cluster.map.current();
+        let mut roles = Vec::new();
         if self.may(P::AccessGrant, name) || self.may(P::AccessGet, "") {
             for (caller, grants) in &map.access.grants {
                 roles

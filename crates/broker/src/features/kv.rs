@@ -49,7 +49,9 @@ impl Session {
             let text = format!("key {key:?} of store {store} has no value");
             return Err(ApiError::new(Reason::ValueNotFound, text).with("topic", &store));
         };
-        let (value, revision, update_time) = (message.data, last.message_id, last.publish_time);
+        let value = message.data;
+        let revision = last.message_id;
+        let update_time = last.publish_time;
         Ok(v1::GetValueResponse { entry: Some(v1::KeyValue { key, value, revision, update_time, deleted: false }) })
     }
 
@@ -109,7 +111,8 @@ impl Session {
             return Err(ApiError::invalid(Reason::InvalidArgument, "expected_revision", &expected, valid));
         }
         let expected_version = if expected.is_empty() { ANY_VERSION.to_owned() } else { expected };
-        let (subject, expected) = (format!("key {key:?} of store {topic}"), expected_version.clone());
+        let subject = format!("key {key:?} of store {topic}");
+        let expected = expected_version.clone();
         let request = v1::AppendToStreamRequest {
             topic,
             key,

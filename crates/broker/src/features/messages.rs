@@ -163,7 +163,8 @@ impl Session {
     ) -> Result<u64, ApiError> {
         self.cluster.check_open(partition.id.topic).await?;
         self.check_no_store(partition)?;
-        let (level, label) = (self.cluster.router.groups().level(), partition.label());
+        let level = self.cluster.router.groups().level();
+        let label = partition.label();
         let command = if level >= TRIMMED_DELETIONS_LEVEL {
             PartitionCommand::DeleteTracked { ranges }.encode()
         } else {

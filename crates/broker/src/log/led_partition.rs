@@ -42,7 +42,8 @@ pub(crate) fn for_led_partitions<T: Send + 'static>(
     cluster: &Arc<Cluster>,
     task: PartitionTask<T>,
 ) {
-    let (name, period) = (task.name, task.period);
+    let name = task.name;
+    let period = task.period;
     tasks.every(name, period, (Arc::clone(cluster), Arc::new(task)), |(cluster, task), (): &mut ()| {
         Box::pin(task.pass(cluster))
     });

@@ -121,7 +121,8 @@ pub(crate) async fn local(group: RaftGroup, what: String, options: FetchOptions)
         }
         group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &what))?;
     }
-    let (progress, leadership) = (group.progress(), group.watch_leadership());
+    let progress = group.progress();
+    let leadership = group.watch_leadership();
     let now = *progress.borrow();
     let start = resolve(&group, &now, &what, &options).await?;
     group
@@ -303,7 +304,8 @@ impl LogTail {
             }
             self.ahead = None;
             self.wait_for_records().await?;
-            let (next, end) = (self.next, self.options.end(&self.progress.borrow()));
+            let next = self.next;
+            let end = self.options.end(&self.progress.borrow());
             self.next = self.group.first_kept(next).min(end).max(next);
             if self.next > next {
                 return Ok(gap(next..self.next));
@@ -328,7 +330,8 @@ impl LogTail {
             return Ok(vec![gap(whole)]);
         }
         let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
-        let (mut parts, mut from) = (Vec::new(), whole.start);
+        let mut parts = Vec::new();
+        let mut from = whole.start;
         for part in crate::routing::batch_parts::slices(stored, partition, &kept)? {
             if from < part.base_offset {
                 parts.push(gap(from..part.base_offset));

@@ -202,7 +202,8 @@ impl<'a> TopicRules<'a> {
         }
         let keyed = records.iter().filter(|record| !record.ordering_key.is_empty());
         let misplaced = keyed.filter(|it| partition_for_record(self.topic, it, count).is_some_and(|own| own != index));
-        let (messages, topic) = (misplaced.count() as u64, self.name.as_str());
+        let messages = misplaced.count() as u64;
+        let topic = self.name.as_str();
         if messages > 0 {
             cluster.metrics.binary_keys_misplaced.inc_by(messages);
             if let Some(times) = LOGGED.note(0, topic) {

@@ -118,7 +118,8 @@ pub struct OpenRequest {
 impl Connection {
     fn new(from: Option<IpAddr>, certificate: PeerCertificate, end: CancellationToken) -> Self {
         static LAST_NUMBER: AtomicU64 = AtomicU64::new(0);
-        let (last_end, response_queued) = (Instant::now(), BTreeMap::new());
+        let last_end = Instant::now();
+        let response_queued = BTreeMap::new();
         let activity = OpenRequests {
             open: 0,
             streams: 0,
@@ -128,7 +129,9 @@ impl Connection {
             last_end,
             response_queued,
         };
-        let (node, looked_at, client) = (Arc::default(), Arc::default(), Arc::default());
+        let node = Arc::default();
+        let looked_at = Arc::default();
+        let client = Arc::default();
         Self {
             number: LAST_NUMBER.fetch_add(1, Ordering::Relaxed) + 1,
             from,

@@ -84,7 +84,8 @@ impl<A: Message> Encoded<A> {
     }
 
     fn put(&self, chunk: &mut BytesMut, message: &A) -> Result<(), Status> {
-        let (bytes, limit) = (message.encoded_len(), self.message_bytes_max);
+        let bytes = message.encoded_len();
+        let limit = self.message_bytes_max;
         let length = u32::try_from(bytes).ok().filter(|_| bytes <= limit);
         let too_large = || Status::out_of_range(format!("a response has {bytes} bytes, and the limit is {limit}"));
         frames::put(chunk, message, length.ok_or_else(too_large)?);

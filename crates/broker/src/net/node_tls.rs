@@ -207,7 +207,9 @@ impl Env for EncryptedEnv {
 
     fn connect_to_node(&self, address: &str, node: Option<NodeId>) -> BoxFuture<'static, io::Result<BoxIo>> {
         let Some(connector) = self.tls.connector() else { return self.inner.connect(address) };
-        let (inner, tls, address) = (Arc::clone(&self.inner), Arc::clone(&self.tls), address.to_owned());
+        let inner = Arc::clone(&self.inner);
+        let tls = Arc::clone(&self.tls);
+        let address = address.to_owned();
         async move {
             let connection = inner.connect(&address).await?;
             let key = node.and_then(|node| tls.requirements().keys.get(&node).cloned());

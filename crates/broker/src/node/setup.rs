@@ -207,7 +207,8 @@ pub(super) async fn start(
     info!(node = %config.node.id, cluster = config.cluster.name, client = addresses.client, peer = addresses.peer, "node started");
 
     let Parts { stopping, alarm, .. } = parts;
-    let (client_tasks, drain_time) = (TaskTracker::new(), Duration::from_millis(config.limits.drain_ms));
+    let client_tasks = TaskTracker::new();
+    let drain_time = Duration::from_millis(config.limits.drain_ms);
     let node = BrokerNode {
         broker,
         addresses,
@@ -266,7 +267,9 @@ impl Parts<'_> {
         // A node that knows of no cluster must ask the other initial voters before it bootstraps one.
         let bootstraps = is_new && metadata.replicas.is_empty();
         let initial_voters = placement.clone();
-        let (group, replica, kind) = (GroupId::METADATA, own.id, MachineKind::Meta);
+        let group = GroupId::METADATA;
+        let replica = own.id;
+        let kind = MachineKind::Meta;
         let has_others = placement.len() > 1;
         let group = match self
             .groups
@@ -309,7 +312,9 @@ impl Parts<'_> {
         let peers_wait = admin_key.as_ref().is_some_and(AdminKey::is_alone);
         match admin_key {
             Some(key) => {
-                let (cluster, closed, alarm) = (Arc::clone(self.cluster), closed.clone(), self.alarm.clone());
+                let cluster = Arc::clone(self.cluster);
+                let closed = closed.clone();
+                let alarm = self.alarm.clone();
                 self.tasks.spawn_once("first_administrator", async move {
                     match key.close_cluster(cluster).await {
                         Ok(()) => closed.cancel(),

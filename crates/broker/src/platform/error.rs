@@ -173,7 +173,8 @@ impl ApiError {
 
     /// The message and metadata, shortened to fit clients' header limits.
     fn parts(&self) -> (String, BTreeMap<String, String>) {
-        let (mut message, mut facts) = (self.message.clone(), self.facts.clone());
+        let mut message = self.message.clone();
+        let mut facts = self.facts.clone();
         let executed = match self.executed {
             Executed::No => Some("no"),
             Executed::Maybe => Some("maybe"),

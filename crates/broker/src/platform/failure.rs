@@ -101,7 +101,8 @@ mod tests {
     #[test]
     fn group_failure_takes_its_reason_from_the_storage_error() {
         let detail = || "as the engine says".to_owned();
-        let (replica, applied) = (ReplicaId::new(1), EntryId { term: 1, index: 7 });
+        let replica = ReplicaId::new(1);
+        let applied = EntryId { term: 1, index: 7 };
         let errors = [
             StorageError::Corruption { detail: detail() },
             StorageError::DiskFull { detail: detail() },

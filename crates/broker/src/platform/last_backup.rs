@@ -31,13 +31,15 @@ impl LastBackup {
 
     /// Adds a run. Backups to several locations may report out of order.
     pub(crate) fn with(last: Option<Self>, run: v1::RecordBackupRequest, now_ms: u64) -> Self {
-        let (time_ms, incomplete_partitions) = (run.time_ms.min(now_ms), run.incomplete_partitions);
+        let time_ms = run.time_ms.min(now_ms);
+        let incomplete_partitions = run.incomplete_partitions;
         let first = Self { time_ms, complete_ms: time_ms, incomplete_partitions, alert_after_ms: ALERT_AFTER_MS };
         let mut next = last.unwrap_or(first);
         // A stored time in the future comes from a wrong clock.
         let supersedes = |stored_ms: u64| time_ms >= stored_ms || stored_ms > now_ms;
         if supersedes(next.time_ms) {
-            (next.time_ms, next.incomplete_partitions) = (time_ms, incomplete_partitions);
+            next.time_ms = time_ms;
+            next.incomplete_partitions = incomplete_partitions;
         }
         if incomplete_partitions == 0 && supersedes(next.complete_ms) {
             next.complete_ms = time_ms;

@@ -82,7 +82,8 @@ mod tests {
     #[test]
     fn only_one_reservation_can_exceed_the_limit() {
         let pool = MemoryPool::new(80);
-        let (mut first, mut second) = (pool.reserve(), pool.reserve());
+        let mut first = pool.reserve();
+        let mut second = pool.reserve();
         assert!(first.resize(50) && second.resize(30), "at the limit");
         assert!(!second.resize(31), "one past it");
         assert!(second.resize(10) && first.resize(500), "nearly alone");

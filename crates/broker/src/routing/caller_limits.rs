@@ -113,7 +113,8 @@ impl Claim {
         let Some((caller_limits, caller)) = self.caller_limit.0.as_ref().filter(|_| amount != self.amount) else {
             return true;
         };
-        let (mut state, key) = (caller_limits.state.lock(), (self.setting, Arc::clone(caller)));
+        let mut state = caller_limits.state.lock();
+        let key = (self.setting, Arc::clone(caller));
         let others = state.used.get(&key).map_or(0, |used| used - self.amount);
         if amount > self.amount && others > 0 && others as u64 >= (free as u64).saturating_mul(USED_PER_FREE) {
             state.note_reached(caller, self.setting);
@@ -155,7 +156,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_caller_gets_three_quarters_of_what_the_others_leave() {
         let caller_limits = CallerLimits::default();
-        let (first, second) = (fill(&caller_limits.of("key:a"), 0), fill(&caller_limits.of("key:b"), 48));
+        let first = fill(&caller_limits.of("key:a"), 0);
+        let second = fill(&caller_limits.of("key:b"), 48);
         assert_eq!((first.len(), second.len(), fill(&caller_limits.of(""), 60).len()), (48, 12, 4));
         assert_eq!(caller_limits.reached(), ["key:a", "key:b"].map(|it| (it.to_owned(), "limits.readers".to_owned())));
         drop((first, second));
@@ -166,8 +168,8 @@ mod tests {
     #[test]
     fn the_only_claim_of_a_caller_may_have_any_size() {
         let caller_limit = CallerLimits::default().of("key:a");
-        let (mut large, mut next) =
-            (caller_limit.claim("limits.receive_bytes"), caller_limit.claim("limits.receive_bytes"));
+        let mut large = caller_limit.claim("limits.receive_bytes");
+        let mut next = caller_limit.claim("limits.receive_bytes");
         assert!(large.resize(90, 100) && large.resize(99, 10));
         assert!(!next.resize(1, 1));
         assert!(large.resize(2, 1) && next.resize(1, 98));

@@ -28,7 +28,8 @@ impl ApiError {
                 Self::new(Reason::DiskFull, text).with("node_id", &node)
             }
             RouteError::QueueFull(reached) => {
-                let (limit, unit) = (reached.limit, reached.setting);
+                let limit = reached.limit;
+                let unit = reached.setting;
                 let text = format!("{what} is full: the queue's limit is {limit} {unit} in each partition");
                 Self::new(Reason::QueueFull, text)
                     .with("limit_name", &format!("retention.{unit}"))

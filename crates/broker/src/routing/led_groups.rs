@@ -14,7 +14,8 @@ impl LedGroups {
     /// The groups that this node leads.
     pub(crate) fn of(groups: &RaftGroups) -> Self {
         let led = groups.list().into_iter().filter_map(|group| {
-            let (now, group_id) = (group.leadership(), group.id().get());
+            let now = group.leadership();
+            let group_id = group.id().get();
             now.is_self.then(|| (group_id, LedGroup { group_id, replica_id: group.replica().get(), term: now.term }))
         });
         Self(led.collect())
@@ -56,7 +57,8 @@ mod tests {
 
     #[test]
     fn a_difference_has_only_the_changed_groups_and_yields_the_same_copy_as_the_complete_list() {
-        let (before, after) = (led(&[(1, 1), (2, 1), (3, 1)]), led(&[(1, 1), (3, 2), (4, 1)]));
+        let before = led(&[(1, 1), (2, 1), (3, 1)]);
+        let after = led(&[(1, 1), (3, 2), (4, 1)]);
         let difference = after.response(Some(&before), 7);
         assert_eq!(difference.groups.iter().map(|group| group.group_id).collect::<Vec<_>>(), [3, 4]);
         assert_eq!(difference.lost_group_ids, [2]);

@@ -240,7 +240,8 @@ mod tests {
 
     fn map(id: Option<u64>, version: u64) -> ClusterMap {
         let mut map = ClusterMap::default();
-        (map.id, map.version) = (id.map(ClusterId::new), version);
+        map.id = id.map(ClusterId::new);
+        map.version = version;
         map
     }
 

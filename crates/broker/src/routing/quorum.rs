@@ -43,7 +43,8 @@ impl Cluster {
     /// Checks which of these replicas' nodes are reachable.
     pub(crate) fn quorum(&self, replicas: &[Replica]) -> Quorum {
         let unreachable = replicas.iter().map(|replica| replica.node).filter(|node| !self.is_up(*node));
-        let (nodes, needed) = (replicas.len(), replicas.len() / 2 + 1);
+        let nodes = replicas.len();
+        let needed = replicas.len() / 2 + 1;
         Quorum { nodes, needed, unreachable: unreachable.map(|node| (node, self.peers.address(node))).collect() }
     }
 

@@ -216,7 +216,8 @@ impl Reads {
     /// Reserves `wanted` bytes. If the budget or the caller's share is exhausted, allows a small read anyway, so slow
     /// readers can't block others.
     pub(crate) fn ahead(&self, wanted: u64) -> Ahead {
-        let (reserved, claim) = (self.ahead.reserve(), self.caller_limit.claim("limits.read_ahead_bytes"));
+        let reserved = self.ahead.reserve();
+        let claim = self.caller_limit.claim("limits.read_ahead_bytes");
         let mut ahead = Ahead { bytes: wanted, reads: self.clone(), reserved, claim };
         let asked = usize::try_from(wanted).unwrap_or(usize::MAX);
         if asked > self.ahead.free() || !ahead.reserve(asked) {
@@ -251,7 +252,8 @@ impl Ahead {
     }
 
     fn reserve_within(&mut self, bytes: usize, limit: usize) -> bool {
-        let (held, used) = (self.reserved.bytes(), self.reads.ahead.used());
+        let held = self.reserved.bytes();
+        let used = self.reads.ahead.used();
         let fits = bytes <= held || used < limit || used == held;
         let is_reserved = fits && self.claim.resize(bytes, limit.saturating_sub(used - held));
         if is_reserved {
@@ -312,13 +314,15 @@ mod tests {
 
     #[test]
     fn slow_readers_of_one_caller_leave_memory_for_another() {
-        let (reads, caller_limits) =
-            (Reads::new(100, 64 << 20), crate::routing::caller_limits::CallerLimits::default());
+        let reads = Reads::new(100, 64 << 20);
+        let caller_limits = crate::routing::caller_limits::CallerLimits::default();
         let fill = |caller| {
             let held = std::iter::repeat_with(|| reads.of(caller_limits.of(caller)).ahead(0));
             Vec::from_iter(held.take(100).map_while(|mut it| it.covers(1 << 20).then_some(it)))
         };
-        let (first, second, system) = (fill("key:a"), fill("key:b"), fill(""));
+        let first = fill("key:a");
+        let second = fill("key:b");
+        let system = fill("");
         assert_eq!([first.len(), second.len(), system.len()], [48, 12, 4]);
         assert!(reads.ahead(0).covers(UNRESERVED_BYTES.start), "a small read needs no reservation");
     }

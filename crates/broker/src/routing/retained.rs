@@ -28,7 +28,8 @@ impl Retained {
 
     /// Sets the size. It stays as it was if the pool is full, or the caller has its share.
     pub(crate) fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
-        let (free, limit) = (self.pool.free(), self.reservation.limit());
+        let free = self.pool.free();
+        let limit = self.reservation.limit();
         if bytes.saturating_sub(self.reservation.bytes()) > free {
             return Err(Overload::new("limits.read_ahead_bytes", limit).into());
         }

@@ -83,7 +83,8 @@ pub(crate) async fn status_of(cluster: &Cluster, node: NodeId) -> Option<wire::G
 
 /// Adds the sizes of partitions and disks that the nodes report, and drops those that are gone.
 pub(crate) async fn update_sizes(cluster: &Cluster, sizes: &mut Sizes) {
-    let (map, request) = (cluster.map.current(), wire::GetNodeStatusRequest { with_sizes: true });
+    let map = cluster.map.current();
+    let request = wire::GetNodeStatusRequest { with_sizes: true };
     let up = map.nodes.keys().copied().filter(|node| cluster.is_up(*node));
     let answers = join_all(up.map(|node| async move { Some((node, ask(cluster, node, request).await?)) })).await;
     for (node, answer) in answers.into_iter().flatten() {

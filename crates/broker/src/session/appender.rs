@@ -54,7 +54,8 @@ impl Session {
     /// Begins a stream of batches.
     #[must_use]
     pub fn appender(&self) -> Appender {
-        let (session, fairness_key) = (self.clone(), self.fairness_key());
+        let session = self.clone();
+        let fairness_key = self.fairness_key();
         Appender {
             session,
             producer_scope: fairness_key.producer_scope(),
@@ -93,7 +94,8 @@ impl Appender {
         let messages = RecordBatch::trusted(batch.clone()).map_or(1, |batch| batch.header().count as usize);
         let publishing = self.session.cluster.metrics.publishing(messages);
         let prepared = self.prepare(to, batch).await;
-        let (cluster, routing) = (Arc::clone(&self.session.cluster), self.session.routing);
+        let cluster = Arc::clone(&self.session.cluster);
+        let routing = self.session.routing;
         let mut appended = Box::pin(async move {
             let result = match prepared {
                 Ok((submission, _permit)) => submission.append(cluster, routing).await,
@@ -141,7 +143,8 @@ impl Appender {
         let batch = RecordBatch::decode_from_client(bytes, partition.id)?;
         pace_decompression(batch.header()).await;
         let has_source_topic = batch.check_records_for_source(partition.max_message_bytes)?;
-        let (cluster, topic) = (&self.session.cluster, partition.id.topic);
+        let cluster = &self.session.cluster;
+        let topic = partition.id.topic;
         if has_source_topic && batch.records()?.iter().any(|record| cluster.blobs.needs_registration(topic, record)) {
             cluster.blobs.register(cluster.map.current(), topic).await?;
         }

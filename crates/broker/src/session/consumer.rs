@@ -254,8 +254,9 @@ impl Consumer {
             {
                 continue;
             }
-            let (dispatch, subscription, request) =
-                (Arc::clone(dispatch), Arc::clone(&self.subscription), request.clone());
+            let dispatch = Arc::clone(dispatch);
+            let subscription = Arc::clone(&self.subscription);
+            let request = request.clone();
             let deadline = Deadline::after(REQUEST_TIME_MAX);
             self.forwarded.spawn(async move {
                 settle::settle_at_leaders(&dispatch, &subscription, &request, deliveries, deadline).await
@@ -291,7 +292,9 @@ impl Consumer {
     }
 
     fn with_waiting(&mut self, first: Event) -> Vec<ConsumerEvent> {
-        let (mut events, mut count, mut next) = (Vec::new(), 0, Some(first));
+        let mut events = Vec::new();
+        let mut count = 0;
+        let mut next = Some(first);
         while let Some(event) = next.take() {
             count += 1;
             match event {

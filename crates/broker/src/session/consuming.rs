@@ -113,8 +113,8 @@ impl Session {
             let excess =
                 deliveries.split_off(fitting(&deliveries, DELIVERIES_BYTES, |it| response_bytes(it, topic.as_str())));
             if !excess.is_empty() {
-                let (release, excess) =
-                    (AckAction::Nack(Return::Untouched), excess.iter().map(|it| it.ack_id).collect());
+                let release = AckAction::Nack(Return::Untouched);
+                let excess = excess.iter().map(|it| it.ack_id).collect();
                 settle::settle_at_leaders(
                     &self.broker.dispatch,
                     &subscription,
@@ -203,7 +203,8 @@ impl Session {
     /// Fails unless clients can take a subscription's messages now.
     pub(crate) async fn check_consumable(&self, subscription: &SubscriptionInfo) -> Result<(), ApiError> {
         self.cluster.check_open(subscription.topic).await?;
-        let (map, name) = (self.cluster.map.current(), &subscription.name);
+        let map = self.cluster.map.current();
+        let name = &subscription.name;
         if map.routes.contains_key(&subscription.id) {
             let text = format!("subscription {name} is a route: the broker takes its messages");
             return Err(ApiError::new(Reason::InvalidArgument, text).with("subscription", &name));

@@ -69,8 +69,10 @@ impl UnknownCaller {
 }
 
 fn session_of<T>(broker: &Arc<Broker>, request: &Request<T>) -> Session {
-    let (metadata, extensions) = (request.metadata(), request.extensions());
-    let (connection, http) = (extensions.get().cloned(), extensions.get().cloned());
+    let metadata = request.metadata();
+    let extensions = request.extensions();
+    let connection = extensions.get().cloned();
+    let http = extensions.get().cloned();
     Session::new(broker, Caller::of(request), connection, http, Deadline::of(metadata), Routing::of(metadata))
         .naming_cluster(metadata.contains_key(CLUSTER_ID_HEADER))
 }
@@ -100,7 +102,8 @@ pub async fn unary_with<Q, A, W: Future<Output = Result<A, ApiError>>>(
     code: impl FnOnce(&A) -> Code,
 ) -> Result<Response<A>, Status> {
     let session = session_of(broker, &request);
-    let (call, cap) = (session.call(rpc, CallKind::Unary), TimeoutCap::of(request.metadata()));
+    let call = session.call(rpc, CallKind::Unary);
+    let cap = TimeoutCap::of(request.metadata());
     let result = session.deadline().answer(work(session, request.into_inner())).await;
     call.finish(result.map_err(|error| cap.explain(error)), code).map(Response::new)
 }

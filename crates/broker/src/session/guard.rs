@@ -23,7 +23,9 @@ impl Session {
     /// Forwards responses while the caller has all permissions that the session has used, then ends with an error that
     /// names the missing one. If `reads`, responses contain messages, and are delayed while a quota is exhausted.
     pub(crate) fn guard<A: Message + 'static>(&self, reads: bool, responses: Responses<A>) -> Responses<A> {
-        let (session, maps, expiry) = (self.clone(), self.cluster.map.watch(), self.token_check());
+        let session = self.clone();
+        let maps = self.cluster.map.watch();
+        let expiry = self.token_check();
         let guard = StreamGuard { session, maps, mode: AccessMode::Open, is_due: true, expiry };
         stream::unfold(Some((responses, guard)), move |state| async move {
             let (mut responses, mut guard) = state?;
@@ -101,7 +103,8 @@ impl StreamGuard {
         }
         let map = Arc::clone(&self.maps.borrow_and_update());
         let before = std::mem::replace(&mut self.mode, map.access.mode);
-        let (caller, needs) = (&self.session.caller, self.session.checked().clone().unwrap_or_default());
+        let caller = &self.session.caller;
+        let needs = self.session.checked().clone().unwrap_or_default();
         if map.access.mode != AccessMode::Closed && needs.iter().any(|need| need.permission == Permission::AuditRead) {
             judge_auditor(&map, caller)?;
         }

@@ -138,7 +138,8 @@ impl Principal {
     #[must_use]
     pub fn session(&self, direct: bool) -> Session {
         let routing = if direct { Routing::Direct } else { Routing::Forward };
-        let (caller, connection) = (self.caller.clone(), Some(self.connection.clone()));
+        let caller = self.caller.clone();
+        let connection = Some(self.connection.clone());
         Session::new(&self.broker, caller, connection, None, Deadline::after(REQUEST_TIME_MAX), routing)
     }
 

@@ -265,7 +265,8 @@ impl Session {
 
 pub(crate) fn check_id(id: Option<&str>) -> Result<(), ApiError> {
     let Some(bytes) = id.map(str::len).filter(|bytes| !(1..=REQUEST_ID_BYTES).contains(bytes)) else { return Ok(()) };
-    let (value, expected) = (format!("{bytes} bytes"), format!("1 to {REQUEST_ID_BYTES} bytes"));
+    let value = format!("{bytes} bytes");
+    let expected = format!("1 to {REQUEST_ID_BYTES} bytes");
     Err(ApiError::invalid(Reason::InvalidArgument, "deduplication_id", &value, &expected)
         .with("limit", &REQUEST_ID_BYTES))
 }

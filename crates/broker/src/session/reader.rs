@@ -147,7 +147,8 @@ impl Opening {
     /// Reads the partitions that are added to a topic during the read.
     fn later_partitions(self, topic: &TopicState, start: Start) -> impl Stream<Item = Result<Reads, ApiError>> + use<> {
         let start = of_new_partition(start);
-        let (id, mut known) = (topic.id, topic.partition_count());
+        let id = topic.id;
+        let mut known = topic.partition_count();
         let opening = Arc::new(self);
         WatchStream::new(opening.cluster.map.watch())
             .flat_map(move |map| {
@@ -204,14 +205,16 @@ fn once<T>(item: T) -> stream::Iter<std::iter::Once<T>> {
 }
 
 fn batch(PartitionId { topic, index }: PartitionId, stored: StoredBatch) -> v1::ReadResponse {
-    let (base_offset, (batch, publishers)) = (stored.base_offset.get(), RecordBatch::split_stored(stored.batch));
+    let base_offset = stored.base_offset.get();
+    let (batch, publishers) = RecordBatch::split_stored(stored.batch);
     response(Content::Batch(Batch { topic_id: topic.get(), partition: index, base_offset, batch, publishers }))
 }
 
 fn as_messages(partition: Partition, fetch: Fetch, decoder: Decoder) -> Reads {
     let Fetch { start, content, .. } = fetch;
     let convert = move |fetched| {
-        let (partition, decoder) = (partition.clone(), decoder.clone());
+        let partition = partition.clone();
+        let decoder = decoder.clone();
         async move {
             let (responses, memory) = match fetched {
                 Fetched::End(end) => (vec![end_of(partition.id.index, end)], None),
@@ -246,7 +249,8 @@ fn end_of(partition: u32, end: Offset) -> v1::ReadResponse {
 }
 
 fn deleted(partition: u32, range: &Range<Offset>, compacted: Offset, aborted: bool) -> v1::ReadResponse {
-    let (base_offset, end_offset) = (range.start.get(), range.end.get());
+    let base_offset = range.start.get();
+    let end_offset = range.end.get();
     response(Content::Deleted(Deleted {
         partition,
         base_offset,
@@ -262,7 +266,8 @@ fn response(content: Content) -> v1::ReadResponse {
 
 impl Session {
     async fn handle_read(&self, request: v1::ReadRequest, deadline: Deadline) -> Result<Reads, ApiError> {
-        let (topic, metrics) = (request.topic.clone(), Arc::clone(&self.cluster.metrics));
+        let topic = request.topic.clone();
+        let metrics = Arc::clone(&self.cluster.metrics);
         let responses = self.open_read(request, deadline).await?;
         Ok(responses.inspect_ok(move |response| metrics.read(&topic, response)).boxed())
     }

@@ -33,7 +33,8 @@ pub(super) async fn run(command: &Gateway, connect: &Connect, output: Output) ->
     });
     let socket = TcpListener::bind(&command.listen).await.and_then(accepting);
     let socket = socket.map_err(|error| Failure::new(format!("--listen {}: {error}", command.listen)))?;
-    let (stopped, draining) = (stop_requested_despite_hangup()?, CancellationToken::new());
+    let stopped = stop_requested_despite_hangup()?;
+    let draining = CancellationToken::new();
     let mut hangup = signal(SignalKind::hangup())?;
     let address = &socket.local_address;
     output.result(&json!({ "address": address }), || format!("listening at http://{address}/"))?;

@@ -79,18 +79,21 @@ pub(super) async fn run(command: &Salvage, output: Output) -> Result<(), Failure
     survivors.close().await;
     let salvaged = salvaged?;
     output.result(&salvaged, || {
-        let (messages, topics) = (counted(salvaged.run.messages, "message"), counted(salvaged.run.topics, "topic"));
+        let messages = counted(salvaged.run.messages, "message");
+        let topics = counted(salvaged.run.topics, "topic");
         format!("salvaged {messages} of {topics} as of {}", exact_time(salvaged.run.time_ms))
     })?;
     for Uncertain { topic, partition, offsets } in &salvaged.uncertain {
-        let (first, last) = (offsets.start, offsets.end - 1);
+        let first = offsets.start;
+        let last = offsets.end - 1;
         notice!(
             "uncertain: {topic}/{partition}: offsets {first} to {last} are included, but may never have been \
              acknowledged"
         );
     }
     for Uncertain { topic, partition, offsets } in &salvaged.open_transactions {
-        let (first, last) = (offsets.start, offsets.end - 1);
+        let first = offsets.start;
+        let last = offsets.end - 1;
         notice!(
             "left out: {topic}/{partition}: the records of an open Kafka transaction at offsets {first} to {last}, \
              which may have been committed"

@@ -7,7 +7,9 @@ use crate::support::{Cluster, eventually, shell, typed};
 #[test]
 fn the_certificate_authority_comes_back_for_an_administrator() {
     let first = Cluster::start_with(1, &["--secure"]);
-    let (open, observed, directory) = (Cluster::start(3), Cluster::start(1), first.user().home());
+    let open = Cluster::start(3);
+    let observed = Cluster::start(1);
+    let directory = first.user().home();
     shell(
         &first,
         directory,

@@ -18,8 +18,10 @@ fn download(cluster: &Cluster, topic: &str) -> CommandOutput {
 
 #[test]
 fn a_backup_holds_blobs_until_their_messages_are_pruned_and_verifies_them() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
-    let (home, scan) = (source.user().home(), random_file(&source, "scan", BYTES));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
+    let home = source.user().home();
+    let scan = random_file(&source, "scan", BYTES);
     let run = |commands: &str| typed(&source, home, commands);
     let copied = || run("quorate backup create b -o json").ok().object()["copied_bytes"].as_u64().unwrap();
     run("quorate topic create scans; quorate topic create other; quorate pub scans --blob scan").ok();
@@ -27,7 +29,8 @@ fn a_backup_holds_blobs_until_their_messages_are_pruned_and_verifies_them() {
     assert_eq!(copied(), 0);
 
     let part = files(&home.join("b/data/blobs")).remove(0);
-    let (name, content) = (part.file_name().unwrap().to_str().unwrap(), fs::read(&part).unwrap());
+    let name = part.file_name().unwrap().to_str().unwrap();
+    let content = fs::read(&part).unwrap();
     fs::write(&part, "damaged").unwrap();
     run("quorate backup verify b").fails(1, &[name]);
     typed(&target, home, "quorate restore b").fails(3, &["lacks the blob of offset 0", "scans stays closed"]);
@@ -44,9 +47,11 @@ fn a_backup_holds_blobs_until_their_messages_are_pruned_and_verifies_them() {
 
 #[test]
 fn a_promoted_mirror_keeps_its_copy_for_as_long_as_a_message_names_it() {
-    let (source, copy) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let copy = Cluster::start(1);
     copy.reconfigure(1, &[("blobs", "grace_ms", Some("2s"))]);
-    let (home, scan) = (source.user().home(), random_file(&source, "scan", BYTES));
+    let home = source.user().home();
+    let scan = random_file(&source, "scan", BYTES);
     shell(&source, home, "quorate topic create scans; quorate topic create other; quorate pub scans --blob scan");
     let running = copy.background(&mirror(&source), "log");
     ["scans", "other"].into_iter().for_each(|topic| wait_for_sync(&copy, topic));
@@ -65,7 +70,8 @@ fn a_promoted_mirror_keeps_its_copy_for_as_long_as_a_message_names_it() {
 
 #[test]
 fn a_mirror_that_waits_for_one_blob_keeps_the_earlier_ones_through_a_clean_up() {
-    let (source, copy) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let copy = Cluster::start(1);
     copy.reconfigure(1, &[("blobs", "grace_ms", Some("2s"))]);
     let home = source.user().home();
     let publish = "for it in one two; do echo $it > $it; quorate pub scans --blob $it; done";
@@ -122,8 +128,10 @@ fn a_restore_takes_blobs_that_its_backup_lacks_from_the_store_or_says_that_they_
 #[test]
 fn a_blob_that_returns_is_backed_up_and_one_that_was_cleaned_up_is_missed_only_with_its_message() {
     let cluster = Cluster::start(1);
-    let (run, store) = (|commands: &str| typed(&cluster, cluster.user().home(), commands).ok(), store(&cluster));
-    let (hide, show) = (format!("mv {}/*/files .", store.display()), format!("mv files {}/*/", store.display()));
+    let run = |commands: &str| typed(&cluster, cluster.user().home(), commands).ok();
+    let store = store(&cluster);
+    let hide = format!("mv {}/*/files .", store.display());
+    let show = format!("mv files {}/*/", store.display());
     let missing =
         |command: &str| run(&format!("quorate {command} -o json")).object()["missing_blobs"].as_array().unwrap().len();
     run(&format!("echo scan > f; quorate topic create scans --partitions 1; quorate pub scans --blob f; {hide}"));

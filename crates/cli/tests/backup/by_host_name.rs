@@ -39,7 +39,8 @@ async fn serve(State(objects): State<Objects>, method: Method, uri: Uri, headers
     let Some(bucket @ ("backups" | "history")) = host.strip_suffix(".oss.invalid") else {
         return refusal(StatusCode::FORBIDDEN, "SecondLevelDomainForbidden");
     };
-    let (mut objects, name) = (objects.lock(), format!("{bucket}{}", decoded(uri.path())));
+    let mut objects = objects.lock();
+    let name = format!("{bucket}{}", decoded(uri.path()));
     let tags = [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
     let prefix = uri.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("prefix="));
     match (method, prefix) {
@@ -57,7 +58,9 @@ async fn serve(State(objects): State<Objects>, method: Method, uri: Uri, headers
         (_, Some(prefix)) => {
             let prefix = format!("{bucket}/{}", decoded(prefix));
             let rows = objects.iter().filter(|(name, _)| name.starts_with(&prefix)).map(|(name, body)| {
-                let (key, size, time) = (&name[bucket.len() + 1..], body.len(), "2026-01-01T00:00:00Z");
+                let key = &name[bucket.len() + 1..];
+                let size = body.len();
+                let time = "2026-01-01T00:00:00Z";
                 format!("<Contents><Key>{key}</Key><Size>{size}</Size><LastModified>{time}</LastModified></Contents>")
             });
             format!("<ListBucketResult>{}</ListBucketResult>", rows.collect::<String>()).into_response()
@@ -66,7 +69,8 @@ async fn serve(State(objects): State<Objects>, method: Method, uri: Uri, headers
             let Some(body) = objects.get(&name) else { return refusal(StatusCode::NOT_FOUND, "NoSuchKey") };
             let Some(range) = headers.get("range") else { return (tags, body.clone()).into_response() };
             let (first, last) = range.to_str().unwrap().trim_start_matches("bytes=").split_once('-').unwrap();
-            let (first, last) = (first.parse::<usize>().unwrap(), last.parse::<usize>().unwrap().min(body.len() - 1));
+            let first = first.parse::<usize>().unwrap();
+            let last = last.parse::<usize>().unwrap().min(body.len() - 1);
             let range = [("content-range", format!("bytes {first}-{last}/{}", body.len()))];
             (StatusCode::PARTIAL_CONTENT, tags, range, body.slice(first..=last)).into_response()
         }
@@ -82,7 +86,8 @@ struct Store {
 
 impl Store {
     fn start() -> Self {
-        let (runtime, objects) = (Runtime::new().unwrap(), Objects::default());
+        let runtime = Runtime::new().unwrap();
+        let objects = Objects::default();
         let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
         let proxy = format!("http://{}", listener.local_addr().unwrap());
         let app = Router::new().fallback(serve).with_state(Arc::clone(&objects));
@@ -119,7 +124,8 @@ impl Store {
 fn a_backup_lies_in_the_named_bucket_and_prefix_unless_it_has_an_earlier_place() {
     const ENCODED: &str = "backups/%E5%A4%87%E4%BB%BD/";
     const OF_HISTORY: &str = "AWS_ENDPOINT_URL=http://history.oss.invalid";
-    let (cluster, store) = (Cluster::start(1), Store::start());
+    let cluster = Cluster::start(1);
+    let store = Store::start();
     let created = store
         .run(&cluster, "quorate topic create orders; quorate pub orders a; quorate backup create s3://backups/备份");
     assert!(!created.ok().err.contains("stays where"));
@@ -150,7 +156,8 @@ quorate ledger run orders --store s3://backups/ledger --key k.key --once";
 
 #[test]
 fn blobs_and_the_tier_use_buckets_that_are_addressed_by_host_name() {
-    let (cluster, store) = (Cluster::start(1), Store::start());
+    let cluster = Cluster::start(1);
+    let store = Store::start();
     let run = |commands: &str| store.run(&cluster, commands).ok();
     run("echo content > scan; quorate dev kill 1");
     let mut node = cluster.user().command(&["server", "--config", cluster.node(1).config.to_str().unwrap()]);

@@ -52,7 +52,8 @@ quorate pub orders e -k ada; quorate backup create b; quorate topic delete order
 #[test]
 fn a_promotion_skips_lost_ids_and_records_the_offsets_for_failback() {
     let first = Cluster::start(1);
-    let (second, home) = (Cluster::start(1), first.user().home());
+    let second = Cluster::start(1);
+    let home = first.user().home();
     shell(
         &first,
         home,
@@ -83,7 +84,8 @@ quorate subscription create billing --topic orders; quorate pub orders a b; quor
 #[test]
 fn a_mirror_of_a_mirror_is_never_newer_than_its_source() {
     let first = Cluster::start(1);
-    let (second, third) = (Cluster::start(1), Cluster::start(1));
+    let second = Cluster::start(1);
+    let third = Cluster::start(1);
     shell(
         &first,
         first.user().home(),

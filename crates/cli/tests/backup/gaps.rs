@@ -17,7 +17,8 @@ fn end_offset(cluster: &Cluster, topic: &str) -> u64 {
 #[test]
 fn a_restored_log_ends_at_its_last_record_and_running_clients_continue() {
     let cluster = Cluster::start(1);
-    let (run, kafka) = (|commands: &str| shell(&cluster, cluster.user().home(), commands), Kafka::new(&cluster, None));
+    let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
+    let kafka = Kafka::new(&cluster, None);
     // The restarts raise the leader epoch.
     run("quorate topic create orders --partitions 1; quorate subscription create billing --topic orders
 quorate pub orders a b c; quorate dev kill all; quorate dev restart all; quorate cluster health --wait");
@@ -44,7 +45,8 @@ quorate restore b --skip-offsets 1000; quorate dev kill all; quorate dev restart
 
 #[test]
 fn a_reader_of_a_mirror_gets_nothing_from_its_promotion() {
-    let (source, copy) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let copy = Cluster::start(1);
     shell(&source, source.user().home(), "quorate topic create orders --partitions 1; quorate pub orders a");
     let _running = copy.background(&mirror(&source), "log");
     wait_for_sync(&copy, "orders");
@@ -96,7 +98,8 @@ quorate topic delete orders; quorate restore b --skip-offsets 25000; quorate pub
     );
     // The restored topic has the second group after that of the metadata.
     let page = curl(&cluster.node(1).client, "groups/2:export?from_offset=0", &[]);
-    let (mut next, mut placeholders) = (0, 0);
+    let mut next = 0;
+    let mut placeholders = 0;
     for exported in page["batches"].as_array().unwrap() {
         let number = |field: &str| exported[field].to_string().trim_matches('"').parse::<u64>().unwrap();
         let bytes =
@@ -111,8 +114,10 @@ quorate topic delete orders; quorate restore b --skip-offsets 25000; quorate pub
 
 #[test]
 fn a_group_that_joins_during_a_restore_waits_for_its_offsets() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
-    let (home, kafka) = (source.user().home(), Kafka::new(&target, None));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
+    let home = source.user().home();
+    let kafka = Kafka::new(&target, None);
     shell(&source, home, "quorate topic create orders --partitions 1; quorate pub orders a b c");
     Kafka::new(&source, None).commit("reports", "orders", 2).unwrap();
     // The damaged file stops the first restore before the offsets.

@@ -37,7 +37,8 @@ async fn serve(
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    let (mut bucket, name) = (bucket.lock(), decoded(uri.path().trim_start_matches("/backups/")));
+    let mut bucket = bucket.lock();
+    let name = decoded(uri.path().trim_start_matches("/backups/"));
     let prefix = uri.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("prefix="));
     match (method, prefix.map(decoded)) {
         (Method::PUT, _) => {
@@ -59,7 +60,8 @@ async fn serve(
         },
         (Method::GET, Some(prefix)) => {
             let rows = bucket.objects.iter().filter(|(key, _)| key.starts_with(&prefix)).map(|(key, (_, body))| {
-                let (size, time) = (body.len(), jiff::Timestamp::now());
+                let size = body.len();
+                let time = jiff::Timestamp::now();
                 format!("<Contents><Key>{key}</Key><Size>{size}</Size><LastModified>{time}</LastModified></Contents>")
             });
             format!("<ListBucketResult>{}</ListBucketResult>", rows.collect::<String>()).into_response()
@@ -74,9 +76,11 @@ async fn serve(
 
 #[test]
 fn a_google_bucket_holds_a_backup_and_a_ledger() {
-    let (cluster, runtime) = (Cluster::start(1), tokio::runtime::Runtime::new().unwrap());
+    let cluster = Cluster::start(1);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
-    let (address, bucket) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(Bucket::default())));
+    let address = listener.local_addr().unwrap();
+    let bucket = Arc::new(Mutex::new(Bucket::default()));
     let app = Router::new().fallback(serve).with_state(Arc::clone(&bucket));
     runtime.spawn(async { axum::serve(listener, app).await });
     std::fs::write(cluster.user().home().join("account.json"), ACCOUNT).unwrap();

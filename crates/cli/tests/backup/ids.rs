@@ -78,7 +78,8 @@ fn the_count_of_skipped_offsets_grows_with_the_rate_and_the_age_of_the_backup() 
 #[test]
 fn a_promotion_skips_offsets_and_a_mirror_of_it_delivers_no_placeholder() {
     let first = Cluster::start(1);
-    let (second, third) = (Cluster::start(1), Cluster::start(1));
+    let second = Cluster::start(1);
+    let third = Cluster::start(1);
     shell(
         &first,
         first.user().home(),

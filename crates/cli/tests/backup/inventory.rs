@@ -24,7 +24,8 @@ fn the_manual_has_a_row_for_each_kind_of_state() {
 
 #[test]
 fn each_command_names_exactly_the_state_that_it_leaves_out() {
-    let (source, copy) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let copy = Cluster::start(1);
     let run = |cluster, commands: &str| typed(cluster, source.user().home(), commands).ok().err;
     let backup = run(&source, "quorate topic create orders; quorate backup create b");
     let running = copy.background(&mirror(&source), "log");

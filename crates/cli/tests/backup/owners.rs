@@ -33,8 +33,11 @@ fn assert_only_a_runs(run: impl Fn(&str) -> String) {
 
 #[test]
 fn a_restore_keeps_owners_and_pauses_what_it_cannot_stop() {
-    let (teams, closed, open) = (revoked(), Cluster::start(1), Cluster::start(1));
-    let (backup, key) = (teams.0.user().home().join("b").display().to_string(), teams.file("admin"));
+    let teams = revoked();
+    let closed = Cluster::start(1);
+    let open = Cluster::start(1);
+    let backup = teams.0.user().home().join("b").display().to_string();
+    let key = teams.file("admin");
     teams.by("admin", &format!("backup create {backup} --with-access")).ok();
 
     let admin = |line: &str| closed.line(&format!("--key-file {key} {line}")).ok();
@@ -63,7 +66,8 @@ fn a_restore_keeps_owners_and_pauses_what_it_cannot_stop() {
 
 #[test]
 fn a_mirror_with_other_keys_stops_only_the_revoked_route() {
-    let (teams, copy) = (revoked(), Cluster::start(1));
+    let teams = revoked();
+    let copy = Cluster::start(1);
     let key = copy.user().home().join("root.key").display().to_string();
     copy.line(&format!("access key create root --role admin --on * --file {key}")).ok();
     let root = |line: &str| copy.line(&format!("--key-file {key} {line}")).ok();
@@ -94,7 +98,8 @@ fn a_released_exporter_gets_a_stopped_subscription_as_paused() {
 
 #[test]
 fn a_restored_pull_subscription_runs_although_its_creators_name_has_fewer_rights() {
-    let (source, target) = (Teams::start(1), Teams::start(1));
+    let source = Teams::start(1);
+    let target = Teams::start(1);
     for line in [
         "topic create a.orders",
         "topic create a.archive",
@@ -116,7 +121,8 @@ fn a_restored_pull_subscription_runs_although_its_creators_name_has_fewer_rights
 
 #[test]
 fn a_closed_target_names_the_schedules_that_lose_their_owner_or_are_stopped() {
-    let (source, target) = (Teams::start(1), Teams::start(1));
+    let source = Teams::start(1);
+    let target = Teams::start(1);
     for (key, team) in [("a.lead", "a"), ("b.lead", "b")] {
         source.by(key, &format!("topic create {team}.reports --partitions 1")).ok();
         source.by(key, &format!("schedule create {team}.yearly --topic {team}.reports --cron @yearly")).ok();

@@ -8,7 +8,8 @@ use crate::support::{Cluster, shell, typed};
 #[test]
 fn a_partition_without_a_leader_keeps_its_last_state_and_stops_no_other() {
     let first = Cluster::start(3);
-    let (second, directory) = (Cluster::start(1), first.user().home());
+    let second = Cluster::start(1);
+    let directory = first.user().home();
     let run = |commands: &str| typed(&first, directory, commands);
     run("quorate topic create orders; quorate topic create scratch --replication-factor 1
 quorate pub scratch old; quorate backup create b; seq 3 | quorate pub scratch

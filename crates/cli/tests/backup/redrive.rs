@@ -12,7 +12,8 @@ const BILLS: usize = 600;
 
 #[test]
 fn every_message_is_delivered_or_can_be_redriven_after_the_restore() {
-    let (cluster, other) = (Cluster::start(1), Cluster::start(1));
+    let cluster = Cluster::start(1);
+    let other = Cluster::start(1);
     let home = cluster.user().home();
     // The partitions of `clicks` are read between those of the other two topics.
     shell(
@@ -27,8 +28,10 @@ quorate read dead --from earliest --count {BILLS}; quorate subscription redrive 
     );
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let mut redrive = cluster.client().subscriptions().redrive("biller");
-        let (client, store) = (cluster.client(), Store::create(&home.join("backup").display().to_string()).unwrap());
-        let (mut backup, mut steps) = (pin!(backup::create(&client, &store, backup::Options::default())), 0);
+        let client = cluster.client();
+        let store = Store::create(&home.join("backup").display().to_string()).unwrap();
+        let mut backup = pin!(backup::create(&client, &store, backup::Options::default()));
+        let mut steps = 0;
         // The two take turns, so that a message is redriven between any two rounds of the backup's requests.
         while poll!(&mut backup).map(Result::unwrap).is_pending() {
             if redrive.step(1).await.unwrap().is_finished {
@@ -49,7 +52,8 @@ quorate read dead --from earliest --count {BILLS}; quorate subscription redrive 
 
 #[test]
 fn a_message_can_be_redriven_again_if_the_backup_lacks_the_newest_state_of_its_partition() {
-    let (cluster, other) = (Cluster::start(3), Cluster::start(1));
+    let cluster = Cluster::start(3);
+    let other = Cluster::start(1);
     let home = cluster.user().home();
     shell(
         &cluster,

@@ -30,7 +30,8 @@ seq 10 | quorate pub orders; quorate ledger run orders --store store --key k.key
 
 #[test]
 fn a_mirror_removes_what_its_source_has_removed_and_freed() {
-    let (source, copy) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let copy = Cluster::start(1);
     let run = |commands: &str| shell(&source, source.user().home(), commands);
     run("quorate topic create orders --partitions 1; quorate subscription create billing --topic orders
 seq 5 | quorate pub orders; quorate backup create b");

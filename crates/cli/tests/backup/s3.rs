@@ -43,7 +43,8 @@ async fn serve(
         headers.remove(*name);
     }
     let is_creation = headers.contains_key("if-none-match");
-    let (mut bucket, key) = (bucket.lock(), uri.path().trim_start_matches("/backups/").to_owned());
+    let mut bucket = bucket.lock();
+    let key = uri.path().trim_start_matches("/backups/").to_owned();
     let tags = [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
     let prefix = uri.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("prefix="));
     match (method, prefix.map(|prefix| prefix.replace("%2F", "/"))) {
@@ -72,7 +73,8 @@ async fn serve(
         }
         (Method::GET, Some(prefix)) => {
             let rows = bucket.objects.iter().filter(|(key, _)| key.starts_with(&prefix)).map(|(key, body)| {
-                let (size, time) = (body.len(), jiff::Timestamp::now());
+                let size = body.len();
+                let time = jiff::Timestamp::now();
                 format!("<Contents><Key>{key}</Key><Size>{size}</Size><LastModified>{time}</LastModified></Contents>")
             });
             format!("<ListBucketResult>{}</ListBucketResult>", rows.collect::<String>()).into_response()
@@ -96,7 +98,8 @@ export AWS_ALLOW_HTTP=true AWS_ENDPOINT_URL=http://{address}"
 
 #[test]
 fn a_bucket_with_object_lock_outages_and_no_bulk_delete_holds_a_backup_and_a_ledger() {
-    let (cluster, runtime) = (Cluster::start(1), tokio::runtime::Runtime::new().unwrap());
+    let cluster = Cluster::start(1);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap();
     // More failures in a row than the S3 client retries by default.
@@ -157,9 +160,11 @@ fn a_store_that_ignores_conditions_gets_no_new_ledger_and_keeps_an_existing_one_
 
 #[test]
 fn a_bucket_serves_as_the_blob_store() {
-    let (cluster, runtime) = (Cluster::start(1), tokio::runtime::Runtime::new().unwrap());
+    let cluster = Cluster::start(1);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
-    let (address, bucket) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(Bucket::default())));
+    let address = listener.local_addr().unwrap();
+    let bucket = Arc::new(Mutex::new(Bucket::default()));
     let app = Router::new().fallback(serve).with_state(Arc::clone(&bucket));
     runtime.spawn(async { axum::serve(listener, app).await });
     let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);

@@ -6,7 +6,8 @@ use crate::support::{Cluster, Kafka, shell};
 
 #[test]
 fn a_share_group_keeps_its_subscription_and_position_in_a_mirror_and_a_restore() {
-    let (source, copy) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let copy = Cluster::start(1);
     let run = |commands: &str| shell(&source, source.user().home(), commands);
     run("quorate topic create jobs --partitions 1");
     Kafka::new(&source, None).join_share_group("workers", "jobs").unwrap();
@@ -23,7 +24,8 @@ fn a_share_group_keeps_its_subscription_and_position_in_a_mirror_and_a_restore()
 
 #[test]
 fn a_share_group_that_has_not_started_keeps_its_settings_in_a_restore() {
-    let (source, copy) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let copy = Cluster::start(1);
     let home = source.user().home();
     shell(&source, home, "quorate topic create jobs --partitions 1; seq 5 | quorate pub jobs");
     Kafka::new(&source, None).start_share_group_at_earliest("late").unwrap();

@@ -5,7 +5,8 @@ use crate::support::{Cluster, shell, typed};
 #[test]
 fn access_control_comes_back_on_request_and_is_otherwise_reported() {
     let first = Cluster::start_with(1, &["--secure"]);
-    let (second, directory) = (Cluster::start(1), first.user().home());
+    let second = Cluster::start(1);
+    let directory = first.user().home();
     shell(
         &first,
         directory,
@@ -53,7 +54,8 @@ quorate access grant key:copier reader --on '*' --key-file root.key; quorate top
 #[test]
 fn the_check_topic_of_a_half_message_is_restored_with_its_topic() {
     let first = Cluster::start(1);
-    let (second, directory) = (Cluster::start(1), first.user().home());
+    let second = Cluster::start(1);
+    let directory = first.user().home();
     shell(
         &first,
         directory,
@@ -67,7 +69,8 @@ quorate backup create b"#,
 
 #[test]
 fn the_check_topic_of_a_half_message_is_mirrored_and_promoted_with_its_topic() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
     let hold = "quorate transaction hold --to invoices -m milk --check-topic checks";
     let commands = format!("for topic in invoices checks other; do quorate topic create $topic >&2; done; {hold}");
     let handle = shell(&source, source.user().home(), &commands);
@@ -82,14 +85,16 @@ fn the_check_topic_of_a_half_message_is_mirrored_and_promoted_with_its_topic() {
 
 #[test]
 fn a_restore_under_another_name_says_how_the_copy_gets_its_schema() {
-    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let source = Cluster::start(1);
+    let target = Cluster::start(1);
     let home = source.user().home();
     let advice = |cluster: &Cluster| {
         let restore = format!("restore {}/b --topic orders --as before", home.display());
         cluster.line(&restore).ok().err
     };
     std::fs::write(home.join("order.json"), r#"{"type": "object"}"#).unwrap();
-    let (put, attach) = ("quorate schema put order order.json", "quorate schema attach order");
+    let put = "quorate schema put order order.json";
+    let attach = "quorate schema attach order";
     shell(&source, home, &format!("quorate topic create orders; {put}; {attach} orders; quorate backup create b"));
 
     assert!(advice(&source).contains("`quorate schema attach` gives it to before"));

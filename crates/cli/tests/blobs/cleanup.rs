@@ -10,7 +10,8 @@ use serde_json::json;
 #[test]
 fn every_kind_of_copy_keeps_a_blob_and_unused_ones_are_deleted() {
     let cluster = Cluster::start(1);
-    let (home, address) = (cluster.user().home(), &cluster.node(1).client);
+    let home = cluster.user().home();
+    let address = &cluster.node(1).client;
     let run = |commands: &str| shell(&cluster, home, commands);
     let first = |topic: &str| {
         eventually(topic, || cluster.line(&format!("read {topic} --exit -o json")).ok().objects().first().map(id_of))
@@ -82,7 +83,8 @@ fn the_references_of_a_large_log_are_saved_and_keep_their_blobs_after_a_restart(
     let saved = || files(&store(&cluster)).into_iter().find(|file| file.parent().unwrap().ends_with("references"));
     let restart = || (cluster.line("dev kill 1").ok(), cluster.start_server(1, &["blobs.grace_ms=2s"])).1;
     cluster.line("topic create large").ok();
-    let (early, late) = (random_file(&cluster, "early", 1_000), random_file(&cluster, "late", 1_000));
+    let early = random_file(&cluster, "early", 1_000);
+    let late = random_file(&cluster, "late", 1_000);
     let early_id = id_of(&publish(&cluster, "large", &early));
     cluster.line("bench pub --topic large --payload random --messages 20000 --warm-up 0s").ok();
     // A link to nowhere refuses writes, as a full store does.

@@ -24,7 +24,8 @@ fn download(cluster: &Cluster, node: u64, id: &str) -> String {
 #[test]
 fn a_node_whose_share_is_not_mounted_acknowledges_no_blob() {
     let cluster = Cluster::start(3);
-    let (mount_point, share) = (cluster.user().home().join("mnt"), store(&cluster));
+    let mount_point = cluster.user().home().join("mnt");
+    let share = store(&cluster);
     cluster.line("topic create videos").ok();
     let id = upload(&cluster, 3, "first").unwrap();
     fs::create_dir(&mount_point).unwrap();

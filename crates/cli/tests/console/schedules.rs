@@ -80,7 +80,8 @@ fn a_schedule_is_previewed_created_run_paused_and_deleted() {
 /// Leaves the form with valid values.
 fn each_error_is_shown_at_its_field(browser: &Browser) {
     browser.fill(&[("missed", "MISSED_POLICY_ALL"), ("key", HOSTILE)]);
-    let (note, large) = (format!("note={HOSTILE}"), "x".repeat(65 * 1024));
+    let note = format!("note={HOSTILE}");
+    let large = "x".repeat(65 * 1024);
     let fields = [
         ("name", "yearly", HOSTILE, "name"),
         ("topic", "reports", "absent", "absent"),
@@ -118,7 +119,8 @@ fn an_edit_keeps_the_message_and_overwrites_no_unseen_change() {
     ];
     for (name, message) in &messages {
         let mut schedule = json!({ "name": name, "topic": "reports", "interval": "90d", "message": message });
-        (schedule["missed"], schedule["missed_limit"]) = (json!("MISSED_POLICY_ALL"), json!(7));
+        schedule["missed"] = json!("MISSED_POLICY_ALL");
+        schedule["missed_limit"] = json!(7);
         put(&cluster, &schedule);
         browser.visit(&format!("schedules/{name}"));
         browser.submit("Edit", &[("interval", "91d")], "Save");

@@ -45,7 +45,8 @@ impl Site<'_> {
         let events = history.lock().clone();
         for topic in TOPICS {
             let wanted = events.acknowledged.iter().filter(|(own, _)| *own == topic).map(|(_, value)| value.clone());
-            let (wanted, mut present): (BTreeSet<_>, _) = (wanted.collect(), BTreeSet::new());
+            let wanted: BTreeSet<_> = wanted.collect();
+            let mut present = BTreeSet::new();
             reaches(&format!("acknowledged messages in {topic}"), wanted.len(), || {
                 present = self.values(topic);
                 wanted.intersection(&present).count()

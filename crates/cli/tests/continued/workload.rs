@@ -177,7 +177,8 @@ impl<'a> Site<'a> {
                 self.0.store(true, Ordering::Relaxed);
             }
         }
-        let (is_stopped, mut seeds) = (&AtomicBool::new(false), fastrand::Rng::with_seed(seed));
+        let is_stopped = &AtomicBool::new(false);
+        let mut seeds = fastrand::Rng::with_seed(seed);
         std::thread::scope(|scope| {
             for (worker, steps) in WORKERS.into_iter().enumerate() {
                 let mut random = seeds.fork();

@@ -11,7 +11,8 @@ use crate::support::{Cluster, Kafka, blocks, eventually, page, shell, typed};
 fn one_surviving_directory_brings_back_topics_subscriptions_and_positions() {
     // All clusters start before a node is killed, so that none takes its ports.
     let first = Cluster::start(3);
-    let (second, third) = (Cluster::start(1), Cluster::start(1));
+    let second = Cluster::start(1);
+    let third = Cluster::start(1);
     // With node 2 down, every commit needs node 1, which therefore lacks nothing.
     first.line("dev kill 2").ok();
     let first = stock_shop(first);
@@ -24,7 +25,8 @@ fn one_surviving_directory_brings_back_topics_subscriptions_and_positions() {
             .filter(|start| *start > 0)
     });
     shell(&first, directory, "quorate topic update logs --retention-messages forever; quorate backup create usual");
-    let (logs, load) = (messages(&first, "logs"), first.background(LOAD, "load.log"));
+    let logs = messages(&first, "logs");
+    let load = first.background(LOAD, "load.log");
     let acknowledged = eventually("there is load", || Some(messages(&first, "load")).filter(|all| all.len() > 100));
     let [salvage, recover] = [0, 1].map(|block| blocks(&page("docs/operating/salvage.md"), "sh").remove(block));
     let data = first.data_dir(1).display().to_string();
@@ -79,8 +81,10 @@ quorate pub orders a; quorate cluster health --wait")
 
 #[test]
 fn salvage_takes_each_entry_from_any_good_copy_and_keeps_the_offsets_of_groups() {
-    let (cluster, other) = (Cluster::start(3), Cluster::start(1));
-    let (home, mut rng) = (cluster.user().home(), fastrand::Rng::with_seed(71));
+    let cluster = Cluster::start(3);
+    let other = Cluster::start(1);
+    let home = cluster.user().home();
+    let mut rng = fastrand::Rng::with_seed(71);
     let orders: Vec<String> = (0..6).map(|_| (0..100_000).map(|_| rng.alphanumeric()).collect()).collect();
     cluster.line("topic create orders").ok();
     for order in &orders {
@@ -91,7 +95,8 @@ fn salvage_takes_each_entry_from_any_good_copy_and_keeps_the_offsets_of_groups()
     // A restart moves the entries out of the part of the journal that recovery reads.
     shell(&cluster, home, "quorate dev restart all; quorate dev kill all");
     let from = [1_u8, 2, 3].map(|node| {
-        let (data, wanted) = (cluster.data_dir(node.into()), &orders[usize::from(node)].as_bytes()[500..540]);
+        let data = cluster.data_dir(node.into());
+        let wanted = &orders[usize::from(node)].as_bytes()[500..540];
         let flipped = fs::read_dir(data.join("journal")).unwrap().filter_map(|file| {
             let path = file.unwrap().path();
             let mut bytes = fs::read(&path).unwrap();
@@ -111,8 +116,10 @@ fn salvage_takes_each_entry_from_any_good_copy_and_keeps_the_offsets_of_groups()
 
 #[test]
 fn salvage_keeps_schemas_and_the_offsets_before_a_damaged_entry_of_a_coordinator() {
-    let (cluster, other) = (Cluster::start(1), Cluster::start(1));
-    let (home, later_group) = (cluster.user().home(), "later-4f9a1c7e2b");
+    let cluster = Cluster::start(1);
+    let other = Cluster::start(1);
+    let home = cluster.user().home();
+    let later_group = "later-4f9a1c7e2b";
     fs::write(home.join("order.json"), r#"{"type": "object"}"#).unwrap();
     shell(
         &cluster,

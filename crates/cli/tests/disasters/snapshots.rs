@@ -8,7 +8,8 @@ use crate::support::{Cluster, blocks, eventually, page, shell};
 #[test]
 fn snapshots_of_different_moments_bring_a_cluster_back() {
     let first = Cluster::start(3);
-    let (second, directory) = (Cluster::start(1), first.user().home());
+    let second = Cluster::start(1);
+    let directory = first.user().home();
     let run = |commands: &str| shell(&first, directory, commands);
     run("quorate topic create ledger; quorate pub ledger before");
     for node in 1..=3 {

@@ -41,8 +41,11 @@ pub(crate) fn methods() -> Vec<MethodDescriptor> {
 #[test]
 fn a_node_survives_boundary_values_and_mutated_requests_on_every_rpc() {
     let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
-    let (seed, rounds) = (setting("HOSTILE_SEED", 49), setting("HOSTILE_ROUNDS", 4));
-    let (cluster, methods, mut values) = (Cluster::start(1), methods(), Values::new(seed));
+    let seed = setting("HOSTILE_SEED", 49);
+    let rounds = setting("HOSTILE_ROUNDS", 4);
+    let cluster = Cluster::start(1);
+    let methods = methods();
+    let mut values = Values::new(seed);
     cluster.line("topic create events --keyed").ok();
     cluster.line("kv create settings").ok();
     cluster.line("kv put settings key:other 1").ok();

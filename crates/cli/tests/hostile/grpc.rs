@@ -58,7 +58,8 @@ impl Connection {
         let (response, _stream) = self.begin(method, body, is_gzip, true).await;
         let read = async {
             let (head, mut parts) = response.await.expect("the stream isn't reset").into_parts();
-            let (mut headers, mut body) = (head.headers, Vec::new());
+            let mut headers = head.headers;
+            let mut body = Vec::new();
             if !headers.contains_key("grpc-status") {
                 while let Some(part) = parts.data().await.transpose().expect("the stream isn't reset") {
                     parts.flow_control().release_capacity(part.len()).unwrap();

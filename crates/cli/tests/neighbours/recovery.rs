@@ -12,7 +12,8 @@ fn a_revoked_teams_snapshot_holds_no_job_and_the_queues_owner_can_delete_it() {
     teams.by("a.lead", "subscription create a.workers --topic a.jobs").ok();
     teams.by("a.lead", "access grant key:b.lead reader --on a.jobs").ok();
     teams.call("b", "PUT", "projects/b/subscriptions/peek", &json!({"topic": "projects/a/topics/jobs"}));
-    let (snapshot, from) = ("projects/b/snapshots/before", json!({"subscription": "projects/b/subscriptions/peek"}));
+    let snapshot = "projects/b/snapshots/before";
+    let from = json!({"subscription": "projects/b/subscriptions/peek"});
     assert_eq!(teams.call("b", "PUT", snapshot, &from)["name"], snapshot);
     teams.by("a.lead", "subscription delete b.peek").ok();
     teams.by("admin", "access grant key:b.lead subscriber --on *").ok();

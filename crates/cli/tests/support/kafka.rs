@@ -116,7 +116,8 @@ impl Kafka {
         transaction: Option<&Transaction>,
         code: ErrorCode,
     ) -> Option<PartitionProduceResponse> {
-        let (producer, transactional_id) = (transaction.map(|it| it.producer), transaction.map(|it| it.id.clone()));
+        let producer = transaction.map(|it| it.producer);
+        let transactional_id = transaction.map(|it| it.id.clone());
         let batch = KafkaBatch { producer, is_transactional: producer.is_some(), ..KafkaBatch::of(records) };
         let partition_data = vec![PartitionProduceData { index: 0, records: Some(batch.encode().into()) }];
         let topic_data = vec![TopicProduceData { name: topic.to_owned(), partition_data }];
@@ -128,7 +129,8 @@ impl Kafka {
     /// Begins a transaction, which can write one record to each topic.
     pub(crate) fn begin(&self, id: &str, timeout: Duration) -> Option<Transaction> {
         self.find_coordinator(id, 1)?;
-        let (transactional_id, transaction_timeout_ms) = (Some(id.to_owned()), timeout.as_millis().try_into().ok()?);
+        let transactional_id = Some(id.to_owned());
+        let transaction_timeout_ms = timeout.as_millis().try_into().ok()?;
         let request = InitProducerIdRequest { transactional_id, transaction_timeout_ms, ..Default::default() };
         let begun = self.call(5, &request, |it| it.error_code == ErrorCode::NONE)?;
         let producer = KafkaProducer { id: begun.producer_id, epoch: begun.producer_epoch, sequence: 0 };
@@ -182,7 +184,8 @@ impl Kafka {
 
     pub(crate) fn commit_with_metadata(&self, group: &str, topic: &str, offset: u64, metadata: &str) -> Option<()> {
         self.find_coordinator(group, 0)?;
-        let (committed_offset, committed_metadata) = (offset.try_into().ok()?, Some(metadata.to_owned()));
+        let committed_offset = offset.try_into().ok()?;
+        let committed_metadata = Some(metadata.to_owned());
         let partitions =
             vec![OffsetCommitRequestPartition { committed_offset, committed_metadata, ..Default::default() }];
         let topics = vec![OffsetCommitRequestTopic { name: topic.to_owned(), partitions }];
@@ -202,7 +205,9 @@ impl Kafka {
     /// Joins a share group, and waits until the topic is assigned.
     pub(crate) fn join_share_group(&self, group: &str, topic: &str) -> Option<()> {
         self.find_coordinator(group, 0)?;
-        let (group_id, member_id, topics) = (group.to_owned(), "member".to_owned(), vec![topic.to_owned()]);
+        let group_id = group.to_owned();
+        let member_id = "member".to_owned();
+        let topics = vec![topic.to_owned()];
         let request = ShareGroupHeartbeatRequest {
             group_id,
             member_id,
@@ -215,7 +220,8 @@ impl Kafka {
     pub(crate) fn start_share_group_at_earliest(&self, group: &str) -> Option<()> {
         use quorate_kafka_wire::messages::IncrementalAlterConfigsRequest;
         use quorate_kafka_wire::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
-        let (name, value) = ("share.auto.offset.reset".to_owned(), Some("earliest".to_owned()));
+        let name = "share.auto.offset.reset".to_owned();
+        let value = Some("earliest".to_owned());
         let configs = vec![AlterableConfig { name, config_operation: 0, value }];
         let resources = vec![AlterConfigsResource { resource_type: 32, resource_name: group.to_owned(), configs }];
         let request = IncrementalAlterConfigsRequest { resources, validate_only: false };

@@ -38,7 +38,8 @@ pub(crate) fn reaches(what: &str, goal: usize, mut count: impl FnMut() -> usize)
 
 /// `look` returns the count, and the time since the wait began.
 fn follow(goal: usize, mut look: impl FnMut() -> (usize, Duration)) -> Result<(), String> {
-    let (mut highest, mut reached_at) = (0, Duration::ZERO);
+    let mut highest = 0;
+    let mut reached_at = Duration::ZERO;
     loop {
         let (count, waited) = look();
         if count >= goal {

@@ -125,7 +125,8 @@ impl BlobReader {
     async fn open(&mut self) -> Result<Option<ReadBlobResponse>, ClientError> {
         let mut request = self.request.clone();
         if let Some(Progress { next, end, .. }) = self.progress {
-            (request.offset, request.length) = (next.cast_signed(), Some(end - next));
+            request.offset = next.cast_signed();
+            request.length = Some(end - next);
         }
         let answered = call(self.client.router(), "ReadBlob", move |channel| {
             let request = request.clone();
@@ -158,7 +159,8 @@ impl BlobReader {
 
 impl Progress {
     fn verify(&self) -> Result<(), ClientError> {
-        let (found, expected) = (self.hash.clone().map(|hash| sha256_text(hash.finish().as_ref())), &self.blob.sha256);
+        let found = self.hash.clone().map(|hash| sha256_text(hash.finish().as_ref()));
+        let expected = &self.blob.sha256;
         match found.filter(|found| found != expected) {
             Some(found) => {
                 let text = format!("the blob has the SHA-256 {found}, but its message names {expected}");

@@ -68,14 +68,16 @@ impl Blobs {
             // A pipe can be read only once.
             return self.upload_once(topic, message, file).await;
         }
-        let (mut hash, mut size) = (Context::new(&SHA256), 0);
+        let mut hash = Context::new(&SHA256);
+        let mut size = 0;
         while let Some(chunk) = next_chunk(&mut file).await.map_err(unreadable)? {
             hash.update(&chunk);
             size += chunk.len() as u64;
         }
         let sha256 = sha256_text(hash.finish().as_ref());
         let first = PublishBlobRequest { sha256, size: Some(size), ..self.first_request(topic, message) };
-        let (mut retries, mut progress) = (Retries::new(&self.client), Progress::default());
+        let mut retries = Retries::new(&self.client);
+        let mut progress = Progress::default();
         loop {
             file.seek(SeekFrom::Start(0)).await.map_err(unreadable)?;
             let upload = self.open(&first, &mut progress).await.map_err(|error| progress.explain(error))?;
@@ -109,7 +111,8 @@ impl Blobs {
         message: Message,
         mut source: impl AsyncRead + Unpin,
     ) -> Result<PublishedBlob, ClientError> {
-        let (first, mut progress) = (self.first_request(topic, message), Progress::default());
+        let first = self.first_request(topic, message);
+        let mut progress = Progress::default();
         let sent = match self.open(&first, &mut progress).await {
             Ok(upload) => upload.send(&mut source, Some(Context::new(&SHA256)), &mut progress).await,
             Err(error) => Err(error),
@@ -118,7 +121,8 @@ impl Blobs {
     }
 
     fn first_request(&self, topic: String, mut message: Message) -> PublishBlobRequest {
-        let (id, partition) = (message.deduplication_id.take().unwrap_or_else(request_id), message.partition);
+        let id = message.deduplication_id.take().unwrap_or_else(request_id);
+        let partition = message.partition;
         let message = wire_message(&message.into_record(self.client.now_ms()), Some(id));
         PublishBlobRequest { topic, partition, message: Some(message), ..Default::default() }
     }

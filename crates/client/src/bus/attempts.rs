@@ -58,7 +58,9 @@ pub(super) async fn take_attempts(
         });
         for token in polled.await?.tokens {
             let permit = Arc::clone(permits).acquire_owned().await;
-            let (parts_of_task, step, handler) = (Arc::clone(parts), step.to_owned(), Arc::clone(handler));
+            let parts_of_task = Arc::clone(parts);
+            let step = step.to_owned();
+            let handler = Arc::clone(handler);
             parts.work.spawn(async move {
                 if let Some((sent, attempt)) = take(&parts_of_task, &token).await {
                     let outcome = run(&parts_of_task, &step, &handler, &attempt, sent).await;
@@ -115,7 +117,8 @@ async fn run(
     let timeout = duration(attempt.timeout.unwrap_or_default());
     let limit = duration(attempt.lease.unwrap_or_default()).saturating_sub(sent.elapsed()).min(timeout);
     if limit < timeout / 2 {
-        let (saga, claim_time) = (&attempt.saga_id, sent.elapsed());
+        let saga = &attempt.saga_id;
+        let claim_time = sent.elapsed();
         warn!(saga, step, ?claim_time, ?timeout, "a saga's step is returned: taking it was too slow for its timeout");
         return Ok(Outcome::Untouched(true));
     }
@@ -123,7 +126,8 @@ async fn run(
         return Ok(Outcome::Untouched(true));
     }
     let handled = async {
-        let (saga_id, key) = (attempt.saga_id.clone(), attempt.key.clone());
+        let saga_id = attempt.saga_id.clone();
+        let key = attempt.key.clone();
         let results = values(attempt.results.clone())?;
         let input = value(&attempt.input)?;
         call_handler(handler, input, SagaCall { saga_id, key, attempt: attempt.attempt, results }, limit).await
@@ -145,7 +149,8 @@ async fn report(parts: &Parts, token: String, attempt: &pb::SagaAttempt, outcome
     let permanent = outcome.as_ref().is_err_and(|error| error.is_permanent);
     let outcome = Some(outcome.unwrap_or_else(|error| failed(&error.text)));
     let mut request = pb::ReportSagaStepRequest { bus: parts.name.clone(), token, outcome, permanent };
-    let (saga, time) = (&attempt.saga_id, parts.client.router().retry().total);
+    let saga = &attempt.saga_id;
+    let time = parts.client.router().retry().total;
     let mut log = OutageLog::default();
     loop {
         let asked = &request;

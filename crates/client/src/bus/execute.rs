@@ -111,7 +111,8 @@ impl Bus {
     ) -> Result<bool, ClientError> {
         let unwritable = |error| ClientError::new(Cause::Json, format!("the input can't be written as JSON: {error}"));
         let input = serde_json::to_value(input).map_err(unwritable)?;
-        let (Saga { name, steps, deadline }, now_ms) = (saga.clone(), self.0.client.now_ms());
+        let Saga { name, steps, deadline } = saga.clone();
+        let now_ms = self.0.client.now_ms();
         let deadline_ms = deadline.map(|after| now_ms.saturating_add(millis(after)));
         let state = model::SagaState::start(id.to_owned(), name, steps, input, now_ms, deadline_ms);
         let state = state.map_err(|error| refusal(&error))?;

@@ -97,7 +97,8 @@ mod tests {
 
     #[test]
     fn a_subscription_is_updated_only_where_an_option_differs() {
-        let (minimum, maximum) = (Duration::from_secs(1), Duration::from_secs(2));
+        let minimum = Duration::from_secs(1);
+        let maximum = Duration::from_secs(2);
         let pauses = |jitter_percent| RetryPolicy::Exponential { minimum, maximum, jitter_percent };
         let limit = |attempts| Some(DeadLetterPolicy { topic: "own".into(), max_delivery_attempts: Some(attempts) });
         let found =

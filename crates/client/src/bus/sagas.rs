@@ -165,8 +165,11 @@ impl Sagas {
         skips: bool,
         reason: &str,
     ) -> Result<Option<Option<pb::Saga>>, ClientError> {
-        let (bus, id, reason) = (self.bus.clone(), seen.id.clone(), reason.to_owned());
-        let (step, position) = (seen.next(), seen.position.try_into().ok());
+        let bus = self.bus.clone();
+        let id = seen.id.clone();
+        let reason = reason.to_owned();
+        let step = seen.next();
+        let position = seen.position.try_into().ok();
         if skips {
             let request = &pb::SkipSagaStepRequest { bus, id, reason, step, position };
             let skipped =

@@ -25,7 +25,8 @@ pub struct BusSettings {
 
 impl Default for BusSettings {
     fn default() -> Self {
-        let (minimum, maximum) = (Duration::from_millis(100), Duration::from_secs(60));
+        let minimum = Duration::from_millis(100);
+        let maximum = Duration::from_secs(60);
         let retry_policy = RetryPolicy::Exponential { minimum, maximum, jitter_percent: None };
         Self { concurrency: 8, attempts: 5, retry_policy, partitions: 1, stop_patience: Duration::from_secs(30) }
     }

@@ -53,7 +53,8 @@ impl Bus {
     ) -> Result<Schedule, ClientError> {
         check_name(schedule)?;
         check_name(name)?;
-        let (bus, ScheduleOptions(spec)) = (&self.0.name, options.into());
+        let bus = &self.0.name;
+        let ScheduleOptions(spec) = options.into();
         let spec = ScheduleSpec { name: format!("{bus}.schedule.{schedule}"), topic: format!("{bus}.tasks"), ..spec };
         let spec = spec.data(Message::json(task)?.data).attribute("task", name);
         self.create_subscription(Kind::Task, name).await?;

@@ -25,7 +25,8 @@ pub(super) fn answer(parts: &Arc<Parts>, name: &str, handler: &Handler<Request, 
     let replier = parts.client.replier(format!("{}.{name}", parts.name)).wait_out_outages();
     let replier = replier.concurrency(parts.concurrency_of(Kind::Request, name));
     let handler = limited(Arc::clone(handler), parts.options_of(Kind::Request, name).timeout);
-    let (parts_of_task, answering) = (Arc::clone(parts), replier.clone());
+    let parts_of_task = Arc::clone(parts);
+    let answering = replier.clone();
     parts.work.spawn(async move {
         let parts = parts_of_task;
         let closing = parts.stopping.clone();
@@ -125,8 +126,10 @@ async fn take_until_stopped<F>(
 where
     F: Future<Output = Result<(), String>> + Send + 'static,
 {
-    let (parts, subscription) = (&bus.0, bus.ensure(kind, name).await?);
-    let (options, concurrency) = (parts.options_of(kind, name), parts.concurrency_of(kind, name));
+    let parts = &bus.0;
+    let subscription = bus.ensure(kind, name).await?;
+    let options = parts.options_of(kind, name);
+    let concurrency = parts.concurrency_of(kind, name);
     let mut builder = parts.client.subscriber(subscription).outstanding_messages(PREFETCH * concurrency);
     // A step's limit must not cover its claim and its outcome.
     if let (Kind::Event | Kind::Task, Some(timeout)) = (kind, options.timeout) {

@@ -49,7 +49,8 @@ pub(crate) struct Connection {
 
 impl Connection {
     fn with_present_key(&self) -> Self {
-        let (address, channel) = (Arc::clone(&self.address), self.channel.with_present_key());
+        let address = Arc::clone(&self.address);
+        let channel = self.channel.with_present_key();
         Self { address, channel, generation: self.generation }
     }
 }
@@ -107,7 +108,8 @@ impl Links {
         connector: Connector,
         authorization: Option<Authorization>,
     ) -> Self {
-        let (table, changes) = (Mutex::default(), watch::Sender::new(0));
+        let table = Mutex::default();
+        let changes = watch::Sender::new(0);
         Self {
             settings,
             connector,
@@ -158,7 +160,8 @@ impl Links {
     pub(crate) fn extra_channel(&self, address: &Arc<str>, windows: (u32, u32)) -> Result<KeyedChannel, ClientError> {
         let endpoint = endpoint(address, self.settings)?;
         let endpoint = endpoint.initial_stream_window_size(windows.0).initial_connection_window_size(windows.1);
-        let (connector, address) = (Arc::clone(&self.connector), Arc::clone(address));
+        let connector = Arc::clone(&self.connector);
+        let address = Arc::clone(address);
         let service = tower::service_fn(move |_: http::Uri| {
             let stream = connector(address.to_string());
             async move { stream.await.map(TokioIo::new) }
@@ -311,7 +314,8 @@ impl LinkTask {
     async fn connect(&self) -> Result<Channel, Failed> {
         let silent = |why: &str| Failed { why: why.to_owned(), absent: false };
         let endpoint = endpoint(&self.address, self.settings).map_err(|error| silent(error.message()))?;
-        let (connector, address) = (Arc::clone(&self.connector), Arc::clone(&self.address));
+        let connector = Arc::clone(&self.connector);
+        let address = Arc::clone(&self.address);
         let service = tower::service_fn(move |_: http::Uri| {
             let stream = connector(address.to_string());
             async move { stream.await.map(TokioIo::new) }

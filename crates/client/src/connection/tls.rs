@@ -127,7 +127,8 @@ impl TlsSettings {
         Ok(Arc::new(move |address: String| {
             let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
             let host = server_name.clone().unwrap_or_else(|| host.trim_matches(['[', ']']).to_owned());
-            let (stream, current) = (connector(address), Arc::clone(&current));
+            let stream = connector(address);
+            let current = Arc::clone(&current);
             Box::pin(async move {
                 let name = parse(&host).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
                 let stream = BufReader::with_capacity(READ_AHEAD_BYTES, stream.await?);

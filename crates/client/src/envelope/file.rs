@@ -115,10 +115,12 @@ impl KeyringFile {
     /// # Errors
     /// `INVALID_SETTING` if the name is invalid.
     pub fn add_signer(&mut self, name: &str, created: Option<String>) -> Result<String, ClientError> {
-        let (id, seed) = (new_id("signer")?, random()?);
+        let id = new_id("signer")?;
+        let seed = random()?;
         let public_key = SigningKey::new(&id, &seed)?.public_key();
         Signer::new(name, public_key)?;
-        let (public_key, private_key) = (Material::of(&public_key), Some(Material::of(&seed)));
+        let public_key = Material::of(&public_key);
+        let private_key = Some(Material::of(&seed));
         self.signers.push(SignerEntry { id: id.clone(), name: name.to_owned(), public_key, private_key, created });
         Ok(id)
     }
@@ -136,7 +138,9 @@ impl KeyringFile {
     /// `INVALID_SETTING` if an id means different keys in the two. Nothing is added then.
     pub fn import(&mut self, other: &Self) -> Result<Vec<String>, ClientError> {
         let conflict = |id: &str| ClientError::invalid_setting(format!("the keyrings have different keys named {id}"));
-        let (other, mut merged, mut added) = (other.for_readers(), self.clone(), Vec::new());
+        let other = other.for_readers();
+        let mut merged = self.clone();
+        let mut added = Vec::new();
         for key in other.keys {
             match self.keys.iter().find(|own| own.id == key.id) {
                 Some(own) if own.secret == key.secret => {}
@@ -194,7 +198,9 @@ impl KeyringFile {
         if self.version != VERSION {
             return Err(format!("version is {}; this SDK reads version {VERSION}", self.version));
         }
-        let (mut keys, mut signers, mut current_signer) = (BTreeMap::new(), BTreeMap::new(), None);
+        let mut keys = BTreeMap::new();
+        let mut signers = BTreeMap::new();
+        let mut current_signer = None;
         for (index, entry) in self.keys.iter().enumerate() {
             let key = entry.decode().map_err(|error| format!("keys[{index}]: {}", error.message()))?;
             if keys.insert(entry.id.clone(), key).is_some() {

@@ -109,14 +109,16 @@ impl<'a> Parsed<'a> {
     pub(super) fn of(bytes: &'a [u8]) -> Result<Self, ClientError> {
         let mut rest = bytes;
         let start = take(&mut rest, MAGIC.len() + 2)?;
-        let (version, flags) = (start[MAGIC.len()], start[MAGIC.len() + 1]);
+        let version = start[MAGIC.len()];
+        let flags = start[MAGIC.len() + 1];
         if version != VERSION {
             return Err(invalid(format!("the envelope has version {version}; this SDK reads version {VERSION}")));
         }
         if flags & !(SEALED | COMPRESSED | SIGNED) != 0 || flags & (SEALED | SIGNED) == 0 {
             return Err(invalid(format!("the envelope has the invalid flags {flags}")));
         }
-        let (is_sealed, is_signed) = (flags & SEALED != 0, flags & SIGNED != 0);
+        let is_sealed = flags & SEALED != 0;
+        let is_signed = flags & SIGNED != 0;
         let key_id = text(&mut rest, "key id", if is_sealed { is_id } else { str::is_empty })?;
         let signer_id = text(&mut rest, "signer id", if is_signed { is_id } else { str::is_empty })?;
         let topic = text(&mut rest, "topic", is_topic)?;
@@ -222,7 +224,8 @@ fn unpack(body: &[u8]) -> Result<Vec<u8>, ClientError> {
         return Err(invalid(format!("the compressed data has {length} bytes; the limit is {UNPACKED_BYTES_MAX}")));
     }
     // One spare byte reveals a stream that is longer than it claims.
-    let (mut data, mut decoder) = (Vec::with_capacity(length + 1), Decompress::new(false));
+    let mut data = Vec::with_capacity(length + 1);
+    let mut decoder = Decompress::new(false);
     let status = decoder.decompress_vec(stream, &mut data, FlushDecompress::Finish);
     if matches!(status, Ok(Status::StreamEnd)) && data.len() == length && decoder.total_in() == stream.len() as u64 {
         return Ok(data);

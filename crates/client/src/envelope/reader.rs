@@ -86,7 +86,9 @@ impl Stream for OpeningReader {
                 Some(Ok(details)) => details,
                 end => return Poll::Ready(end),
             };
-            let (partition, offset, opener) = (details.partition, details.offset, this.opener.clone());
+            let partition = details.partition;
+            let offset = details.offset;
+            let opener = this.opener.clone();
             let opened = async move { opener.open_details(details).await }.boxed();
             this.opening = Some(Opening { partition, offset, opened });
         }

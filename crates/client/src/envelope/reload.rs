@@ -60,7 +60,8 @@ impl WatchedFile {
             state.read_at = Instant::now();
             return find(&state.keys);
         }
-        (state.read_at, state.stamp) = (Instant::now(), stamp(&self.path));
+        state.read_at = Instant::now();
+        state.stamp = stamp(&self.path);
         match KeyringFile::load(&self.path) {
             Ok((_, keys)) => (state.keys, state.is_failing) = (keys, false),
             Err(_) if state.is_failing => {}

@@ -81,7 +81,8 @@ impl OpeningSubscriber {
         self.opening = None;
         let opener = self.opener.clone();
         let handle = move |delivery| {
-            let (opener, handler) = (opener.clone(), handler.clone());
+            let opener = opener.clone();
+            let handler = handler.clone();
             async move {
                 let opened = opener.open_delivery(delivery).await;
                 handler(opened).await

@@ -67,7 +67,8 @@ async fn no_changed_bit_and_no_truncation_is_accepted() {
     let (keyring, _file) = golden_keyring();
     let opener = Opener::new(keyring.clone()).allow_unsealed().any_topic();
     let key = keyring.current_key().await.unwrap().unwrap();
-    let (sealer, data) = (Sealer::new(keyring), b"tea ".repeat(20));
+    let sealer = Sealer::new(keyring);
+    let data = b"tea ".repeat(20);
     let unsigned = Sealing { topic: "orders", key: Some((&key, [7; 32])), signer: None, compress: false };
     let mut envelopes = vec![Bytes::from(unsigned.seal(&data).unwrap())];
     for sealer in [sealer.clone().compress(), sealer.sign_only()] {
@@ -87,8 +88,10 @@ async fn no_changed_bit_and_no_truncation_is_accepted() {
 #[tokio::test]
 async fn compression_is_used_only_if_it_helps_and_salts_differ() {
     let (keyring, _file) = golden_keyring();
-    let (plain, packing) = (Sealer::new(keyring.clone()), Sealer::new(keyring.clone()).compress());
-    let (first, second) = (plain.seal_bytes("t", b"x").await.unwrap(), packing.seal_bytes("t", b"x").await.unwrap());
+    let plain = Sealer::new(keyring.clone());
+    let packing = Sealer::new(keyring.clone()).compress();
+    let first = plain.seal_bytes("t", b"x").await.unwrap();
+    let second = packing.seal_bytes("t", b"x").await.unwrap();
     assert!(first.len() == second.len() && first != second);
     let long = b"a cup of tea ".repeat(50_000);
     let packed = packing.seal_bytes("t", &long).await.unwrap();
@@ -127,7 +130,8 @@ async fn a_rotation_reaches_open_keyrings_and_a_broken_file_changes_nothing() {
 
 #[test]
 fn errors_of_a_keyring_file_name_the_fault_and_no_secret() {
-    let (good, path) = (vectors()["keyring"].take(), tempfile::NamedTempFile::new().unwrap());
+    let good = vectors()["keyring"].take();
+    let path = tempfile::NamedTempFile::new().unwrap();
     let secret = good["keys"][0]["secret"].as_str().unwrap();
     fs::write(&path, format!("\u{feff}{good:#}\n ").replace('\n', "\r\n")).unwrap();
     assert!(!format!("{:?}", KeyringFile::read(path.path()).unwrap()).contains(secret));

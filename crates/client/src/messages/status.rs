@@ -54,7 +54,8 @@ impl MessageStatus {
     }
 
     fn of(wire: pb::MessageStatus) -> Self {
-        let (state, next_time) = (wire.state(), wire.next_time.and_then(|time| time.try_into().ok()));
+        let state = wire.state();
+        let next_time = wire.next_time.and_then(|time| time.try_into().ok());
         let unknown_reason = Some(wire.unknown_reason()).filter(|reason| *reason != UnknownReason::Unspecified);
         Self { state, attempts: wire.attempts, next_time, last_error: wire.last_error, unknown_reason }
     }

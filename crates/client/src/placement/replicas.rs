@@ -76,7 +76,8 @@ impl Cluster {
     /// # Errors
     /// If the cluster can't be reached.
     pub async fn report(&self) -> Result<ClusterReport, ClientError> {
-        let (status, mut report) = (self.get_status().await?, ClusterReport::default());
+        let status = self.get_status().await?;
+        let mut report = ClusterReport::default();
         for node in &status.nodes {
             let node_id = NodeId::new(node.node_id);
             report.slow_disks.extend(node.disk_is_slow.then_some(node_id));
@@ -95,7 +96,8 @@ impl Cluster {
                 report.differing.insert(key(), nodes(condition.differing_node_ids.clone()));
             }
         }
-        let (feature_level, upgrade_held) = (Some(status.feature_level).filter(|it| *it > 0), status.upgrade_held);
+        let feature_level = Some(status.feature_level).filter(|it| *it > 0);
+        let upgrade_held = status.upgrade_held;
         Ok(ClusterReport { status: status.into(), feature_level, upgrade_held, ..report })
     }
 

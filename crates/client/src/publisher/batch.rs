@@ -99,7 +99,8 @@ impl<T> Batch<T> {
         if self.may_be_appended() || !refused.contains(&true) || !refused.contains(&false) {
             return None;
         }
-        let (mut of_tickets, mut of_records) = (refused.iter(), refused.iter());
+        let mut of_tickets = refused.iter();
+        let mut of_records = refused.iter();
         let tickets: Vec<T> = self.tickets.extract_if(.., |_| of_tickets.next() == Some(&true)).collect();
         self.records.retain(|_| of_records.next() == Some(&false));
         self.removed += tickets.len();

@@ -66,7 +66,8 @@ impl<T> Sequencer<T> {
         if !lane.is_empty() {
             return None;
         }
-        let (mut bytes, latest) = (0, self.waiting.front()?.1.deadline + CALL_DEADLINES_WITHIN);
+        let mut bytes = 0;
+        let latest = self.waiting.front()?.1.deadline + CALL_DEADLINES_WITHIN;
         let fitting = self.waiting.iter().take(CALL_MESSAGES_MAX).take_while(|(id, queued)| {
             bytes += queued.bytes;
             id.is_some() && bytes <= CALL_BYTES_MAX && queued.deadline <= latest

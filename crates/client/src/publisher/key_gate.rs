@@ -89,7 +89,10 @@ impl<T> KeyGate<T> {
         let Some(((id, first), false)) = self.waiting.front().filter(|_| self.in_flight.is_empty()) else {
             return Vec::new();
         };
-        let (has_ids, deadline, mut bytes, mut keys) = (id.is_some(), first.deadline, 0, BTreeSet::new());
+        let has_ids = id.is_some();
+        let deadline = first.deadline;
+        let mut bytes = 0;
+        let mut keys = BTreeSet::new();
         let fitting = self.waiting.iter().take(limits.batch_records).take_while(|((id, queued), is_paused)| {
             bytes += queued.bytes;
             let key = &queued.record.ordering_key;

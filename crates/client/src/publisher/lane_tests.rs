@@ -382,7 +382,8 @@ fn without_a_route_nothing_is_sent_and_the_deadline_still_applies() {
 fn in_a_congested_publisher_keyed_records_wait_for_a_limited_time() {
     let congested = |key: &'static str| {
         let mut fixture = Fixture::new();
-        let (record, now) = (Record { ordering_key: key.into(), ..Record::default() }, fixture.now);
+        let record = Record { ordering_key: key.into(), ..Record::default() };
+        let now = fixture.now;
         fixture.lane.push(Queued { record, bytes: 10, accepted_at: now, deadline: now + DELIVERY, ticket: "a" });
         fixture.lane.is_congested = true;
         fixture

@@ -37,7 +37,8 @@ pub(crate) enum Load {
 impl Partitioner {
     /// `start` spreads publishers that begin at the same time.
     pub(crate) fn new(partitions: u32, run_records: usize, run_bytes: usize, start: u32) -> Self {
-        let (current, spread) = (start % partitions, partitions.min(SPREAD_MAX));
+        let current = start % partitions;
+        let spread = partitions.min(SPREAD_MAX);
         Self { key_hash: KeyHash::default(), partitions, run_records, run_bytes, current, records: 0, bytes: 0, spread }
     }
 

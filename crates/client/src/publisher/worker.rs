@@ -142,7 +142,8 @@ impl Worker {
         let mut routes = self.router.watch_routes();
         let mut open = true;
         while open || self.slots.iter().any(|slot| !slot.lane.is_empty() || !slot.sequencer.is_empty()) {
-            let (timer, before) = (self.timers.first().map(|(at, _)| *at), self.totals);
+            let timer = self.timers.first().map(|(at, _)| *at);
+            let before = self.totals;
             tokio::select! {
                 request = self.requests.recv(), if open => match request {
                     Some(request) => self.take_requests(request),
@@ -187,7 +188,9 @@ impl Worker {
     }
 
     fn take_requests(&mut self, first: Request) {
-        let (mut next, mut taken, accepted_at) = (Some(first), 0, Instant::now());
+        let mut next = Some(first);
+        let mut taken = 0;
+        let accepted_at = Instant::now();
         while let Some(request) = next {
             match request {
                 Request::Publish { record, partition, id, bytes, deadline, ticket } => {
@@ -426,7 +429,8 @@ impl Worker {
     fn transmit(&mut self, partition: u32, batch: u64, attempt: u32) {
         let slot = &mut self.slots[partition as usize];
         let id = PartitionId::new(self.settings.topic.id, partition);
-        let (codec, producer) = (self.settings.codec, self.settings.producer);
+        let codec = self.settings.codec;
+        let producer = self.settings.producer;
         let encoded = slot.lane.encoded(batch, |stamp, records| encode(id, codec, producer, stamp, records));
         let (Some(encoded), Some((stream, _))) = (encoded, &slot.route) else { return };
         match encoded {

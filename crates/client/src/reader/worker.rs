@@ -134,7 +134,8 @@ impl Worker {
 
     /// Opens streams for the partitions that have none.
     fn assign(&mut self) {
-        let (cursors, settings) = (&self.cursors, &self.settings);
+        let cursors = &self.cursors;
+        let settings = &self.settings;
         let phase = |partition| cursors.get(&partition).map(Cursor::phase).filter(|phase| *phase != Phase::Done);
         let due = self.assignment.due(phase, |router, partition, failures| settings.route(router, partition, failures));
         for (route, phase, partitions) in due {
@@ -254,7 +255,8 @@ impl Worker {
         if batch.topic_id != topic.id.get() {
             return Err(self.created_again());
         }
-        let (partition, bytes) = (batch.partition, batch.batch.len());
+        let partition = batch.partition;
+        let bytes = batch.batch.len();
         let served = served(&mut self.cursors, &mut self.assignment, (id, partition));
         let Some((cursor, state)) = served else { return Ok(()) };
         let accepted = decode(PartitionId::new(topic.id, partition), batch.batch, &batch.publishers)
@@ -410,7 +412,8 @@ impl Worker {
     fn silence(&self) -> ClientError {
         let unread = self.cursors.iter().filter(|(_, cursor)| cursor.phase() != Phase::Done);
         let unread: Vec<String> = unread.map(|(partition, _)| partition.to_string()).collect();
-        let (name, leader_timeout) = (&self.settings.topic.name, self.settings.leader_timeout);
+        let name = &self.settings.topic.name;
+        let leader_timeout = self.settings.leader_timeout;
         let why = self.assignment.failure().map_or_else(String::new, |error| format!(": {error}"));
         let message =
             format!("topic {name:?}: no answer about partitions {} within {leader_timeout:?}{why}", unread.join(", "));

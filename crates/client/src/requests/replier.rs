@@ -52,7 +52,8 @@ pub struct Request {
 
 impl Replier {
     pub(crate) fn new(router: Arc<Router>, name: String, consumer_name: Arc<str>) -> Self {
-        let (closing, is_ready) = (CancellationToken::new(), watch::Sender::new(false));
+        let closing = CancellationToken::new();
+        let is_ready = watch::Sender::new(false);
         Self { router, name, consumer_name, concurrency: 16, waits_out_outages: false, closing, is_ready }
     }
 
@@ -136,7 +137,8 @@ impl Replier {
     {
         let (answers, outbound) = mpsc::unbounded_channel();
         let send = |message| drop(answers.send(pb::ReplyRequest { message: Some(message) }));
-        let (name, consumer_name) = (self.name.clone(), self.consumer_name.to_string());
+        let name = self.name.clone();
+        let consumer_name = self.consumer_name.to_string();
         send(Message::Open(Open { name, concurrency: self.concurrency, consumer_name }));
         let mut client = RequestServiceClient::new(route.connection.channel.clone())
             .max_decoding_message_size(crate::ANSWER_BYTES_MAX);

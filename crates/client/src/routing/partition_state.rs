@@ -76,7 +76,8 @@ impl PartitionState {
 
     /// Clears the recorded failure and ends the backoff.
     pub(crate) fn forget_failures(&mut self) {
-        (self.failing, self.resume_at) = (None, None);
+        self.failing = None;
+        self.resume_at = None;
     }
 
     pub(crate) fn failures(&self) -> u32 {

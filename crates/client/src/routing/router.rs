@@ -116,7 +116,8 @@ impl Router {
             _ends_watchers: stop.clone().drop_guard(),
         });
         for _ in 0..SEED_NODES {
-            let (links, interest) = (router.links.changes(), router.map.interest.subscribe());
+            let links = router.links.changes();
+            let interest = router.map.interest.subscribe();
             let watcher = Watcher::new(Arc::downgrade(&router), retry, links, interest, Arc::clone(&stale));
             tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.run()));
         }

@@ -229,7 +229,8 @@ impl ClusterIdentity {
         answer: pb::ClusterMap,
         is_newer: impl Fn(&str) -> bool,
     ) -> Result<ClusterView, ClientError> {
-        let (node, id) = (answer.node_id, answer.cluster_id.clone());
+        let node = answer.node_id;
+        let id = answer.cluster_id.clone();
         let merged = view.merged(answer, is_newer)?;
         if !id.is_empty() {
             let known = self.0.get_or_init(|| id.clone());

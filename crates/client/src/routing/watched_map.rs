@@ -51,7 +51,8 @@ impl WatchedMap {
         interest: &Interest,
         accepted: impl FnOnce(),
     ) -> Result<(), ClientError> {
-        let (version, mut outcome) = (answer.version, Ok(()));
+        let version = answer.version;
+        let mut outcome = Ok(());
         // Under this lock, so that the view and its coverage change together.
         self.coverage.send_modify(|coverage| {
             let is_newer = |topic: &str| interest.includes(topic) && coverage.version(Some(topic)) <= Some(version);

@@ -74,7 +74,8 @@ impl Watcher {
         let opened = Instant::now();
         loop {
             let interest = self.interest.borrow_and_update().clone();
-            let (mut answers, mut map) = (self.open(seed, &interest).await?, None);
+            let mut answers = self.open(seed, &interest).await?;
+            let mut map = None;
             loop {
                 let answer = tokio::select! {
                     answer = answers.message() => answer,

@@ -50,7 +50,9 @@ struct Follower {
 
 impl Watch {
     pub(super) fn new(store: &Store, prefix: &str, only_new: bool) -> Self {
-        let (client, store, prefix) = (store.client.clone(), store.name.to_string(), prefix.to_owned());
+        let client = store.client.clone();
+        let store = store.name.to_string();
+        let prefix = prefix.to_owned();
         let request = pb::WatchValuesRequest { store, prefix, only_new, positions: Vec::new() };
         let backoff = Backoff::new(client.router().retry());
         let follower =
@@ -76,12 +78,13 @@ impl Follower {
             let is_behind = error.is(Reason::CompactedPast) || error.is(Reason::OffsetOutOfRange);
             if is_behind && !self.positions.is_empty() {
                 self.positions.clear();
-                (self.request.only_new, self.is_caught_up) = (false, false);
+                self.request.only_new = false;
+                self.is_caught_up = false;
                 return Ok(vec![Change::Reset]);
             }
             let total = self.client.router().retry().total;
-            let (pause, deadline) =
-                (self.backoff.after(&error), deadline.get_or_insert_with(|| Deadline::after(total)));
+            let pause = self.backoff.after(&error);
+            let deadline = deadline.get_or_insert_with(|| Deadline::after(total));
             if !(error.retryable() || is_behind) || pause >= deadline.remaining() {
                 return Err(error);
             }

@@ -31,7 +31,9 @@ impl Streams {
     }
 
     async fn delete_events(&self, key: &str, expected: Expected) -> Result<(u64, Version), ClientError> {
-        let (topic, key, expected_version) = (self.topic.to_string(), key.to_owned(), expected.to_string());
+        let topic = self.topic.to_string();
+        let key = key.to_owned();
+        let expected_version = expected.to_string();
         let request = pb::DeleteStreamRequest { topic, key, expected_version };
         // The node reads the whole stream first.
         let router = self.client.router();

@@ -97,7 +97,8 @@ impl Projection {
 
     async fn subscribe(&self) -> Result<(), ClientError> {
         let Self { client, name, topic, .. } = self;
-        let (minimum, maximum) = (Duration::from_millis(100), Duration::from_secs(60));
+        let minimum = Duration::from_millis(100);
+        let maximum = Duration::from_secs(60);
         let spec = SubscriptionSpec {
             start: Some(Start::Earliest),
             ordered: true,

@@ -34,7 +34,8 @@ impl Arrival {
         let ReceivedMessage { message_id, partition, mut offset, priority, deliver_at_ms, expire_at_ms, .. } = message;
         let ack_id = DeliveryId::of(first.ack_id);
         let mut next_id = ack_id.next_in_range();
-        let (attempt, last_error) = (first.delivery_attempt, first.last_error);
+        let attempt = first.delivery_attempt;
+        let last_error = first.last_error;
         each(Self { message, publisher_id: publisher.clone(), ack_id, attempt, last_error, order });
         for next in range.following {
             let ack_id = next_id.ok_or_else(|| malformed("a range of deliveries with a wrong ack id"))?;
@@ -53,7 +54,8 @@ impl Arrival {
                 expire_at_ms,
                 data: next.data,
             };
-            let (publisher_id, order) = (publisher.clone(), pb::KeyOrder::Unspecified);
+            let publisher_id = publisher.clone();
+            let order = pb::KeyOrder::Unspecified;
             each(Self { message, publisher_id, ack_id, attempt: 1, last_error: String::new(), order });
         }
         Ok(())

@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn a_nack_revokes_later_deliveries_of_the_key_until_a_new_batch_starts() {
-        let (mut batches, nth) = (Batches::default(), DeliveryNumber);
+        let mut batches = Batches::default();
+        let nth = DeliveryNumber;
         let first = batches.of(nth(0), 0, &KEY, First).unwrap();
         let other = batches.of(nth(1), 0, &Bytes::from_static(b"other"), First).unwrap();
         let second = batches.of(nth(2), 0, &KEY, Next).unwrap();
@@ -134,7 +135,8 @@ mod tests {
 
     #[test]
     fn a_leader_change_revokes_only_the_batches_of_its_partition() {
-        let (mut batches, nth) = (Batches::default(), DeliveryNumber);
+        let mut batches = Batches::default();
+        let nth = DeliveryNumber;
         let here = batches.of(nth(0), 0, &KEY, First).unwrap();
         let there = batches.of(nth(1), 1, &KEY, First).unwrap();
         assert!(here.is_valid(nth(0)));

@@ -58,7 +58,8 @@ impl CrashGuard {
 
     /// Applies changes of the dead-letter policy, and never ends. The streams report errors.
     pub(super) fn follow_policy(&self) -> impl Future<Output = ()> + use<> {
-        let (subscriptions, name) = (self.client.subscriptions(), self.subscription.clone());
+        let subscriptions = self.client.subscriptions();
+        let name = self.subscription.clone();
         let known = Arc::clone(&self.attempts_max);
         async move {
             loop {

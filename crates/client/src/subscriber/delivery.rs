@@ -237,7 +237,8 @@ impl Drop for Delivery {
 }
 
 fn within(name: &str, time: Duration, min_ms: u64, max_ms: u64) -> Result<(), ClientError> {
-    let (min, max) = (Duration::from_millis(min_ms), Duration::from_millis(max_ms));
+    let min = Duration::from_millis(min_ms);
+    let max = Duration::from_millis(max_ms);
     if (min..=max).contains(&time) {
         return Ok(());
     }

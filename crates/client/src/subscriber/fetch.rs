@@ -26,7 +26,8 @@ impl Subscriber {
 
     async fn next_batch(&mut self, max_messages: usize, timeout: Duration) -> Result<Vec<Delivery>, ClientError> {
         self.running.has_handlers.store(false, Ordering::Relaxed);
-        let (deadline, mut batch) = (Instant::now() + timeout.min(FOREVER), Unseen(Vec::new()));
+        let deadline = Instant::now() + timeout.min(FOREVER);
+        let mut batch = Unseen(Vec::new());
         while batch.0.is_empty()
             && let Ok(first) = timeout_at(deadline, self.deliveries.recv()).await
         {

@@ -127,7 +127,8 @@ impl InFlightDelivery {
         batch: Option<Arc<Batch>>,
         since: Instant,
     ) -> Self {
-        let (keep_until, extensions) = (None, VecDeque::new());
+        let keep_until = None;
+        let extensions = VecDeque::new();
         Self {
             ack_id,
             stream,

@@ -167,7 +167,8 @@ mod tests {
 
     #[test]
     fn a_prefetched_delivery_is_either_consumed_or_returned_but_never_both() {
-        let (prefetch, nth) = (PrefetchTracker::default(), DeliveryNumber);
+        let prefetch = PrefetchTracker::default();
+        let nth = DeliveryNumber;
         assert!(prefetch.take(nth(0)) && prefetch.take(nth(1)));
         assert_eq!(prefetch.recall(nth(5)), nth(2)..nth(5));
         assert!((2..5).all(|number| !prefetch.take(nth(number))));

@@ -62,7 +62,8 @@ impl Subscriber {
         let stop = CancellationToken::new();
         tokio::spawn(stop.clone().run_until_cancelled_owned(self.crash_guard.follow_policy()));
         let _ends_task = stop.drop_guard();
-        let (key_queues, limit) = (KeyQueues::new(self.outstanding_messages / 2), self.handler_timeout);
+        let key_queues = KeyQueues::new(self.outstanding_messages / 2);
+        let limit = self.handler_timeout;
         let mut dispatcher = Dispatcher { subscriber: self, concurrency, key_queues, candidate: None };
         let mut announcements = FuturesUnordered::new();
         loop {
@@ -141,7 +142,8 @@ impl Drop for Dispatcher<'_> {
 
 /// Waits until the node knows that a handler starts. Releases the delivery if it must not start any more.
 async fn announce(delivery: Delivery, work: Work) -> Option<(Delivery, Work)> {
-    let (control, (answer, answered)) = (delivery.control.as_ref()?, oneshot::channel());
+    let control = delivery.control.as_ref()?;
+    let (answer, answered) = oneshot::channel();
     control.send(SubscriberCommand::Announce { number: delivery.number, answer }).ok()?;
     let may_start = answered.await == Ok(Ok(Settled::Done)) && delivery.is_valid() && !control.is_paused();
     may_start.then_some((delivery, work))
@@ -193,7 +195,8 @@ impl Work {
 
 impl Drop for Work {
     fn drop(&mut self) {
-        let (run, number) = (&self.run, self.run.number);
+        let run = &self.run;
+        let number = self.run.number;
         match &mut self.stage {
             Stage::Waiting => run.settle(SubscriberCommand::Release { number }),
             Stage::Started if std::thread::panicking() => run.fail("the handler panicked".to_owned()),

@@ -221,7 +221,8 @@ impl HandlerRun {
         if let Nack { error, .. } | DeadLetter { error, .. } = &command {
             warn!(message_id = %self.message_id, attempt = self.attempt, error, "an attempt failed");
         }
-        let (transacted, is_nack) = (state.transacted, matches!(command, Nack { .. }));
+        let transacted = state.transacted;
+        let is_nack = matches!(command, Nack { .. });
         let redelivery = state.redelivery.take_if(|redelivery| {
             redelivery.generation == self.generation
                 // The handler may have ignored `DELIVERY_LOST`, so an ack could lose the transaction's messages.

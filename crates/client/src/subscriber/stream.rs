@@ -62,7 +62,8 @@ impl SubscribeStream {
         tasks: &TaskTracker,
     ) -> Self {
         let (requests, outbound) = mpsc::unbounded_channel();
-        let (stop, window) = (CancellationToken::new(), Window::new(open.credit.unwrap_or_default(), route.mode));
+        let stop = CancellationToken::new();
+        let window = Window::new(open.credit.unwrap_or_default(), route.mode);
         let dropped = stop.clone();
         tasks.spawn(async move {
             tokio::select! {
@@ -72,7 +73,8 @@ impl SubscribeStream {
             }
         });
         let stream_open = Arc::new(AtomicBool::new(true));
-        let (waiting, _ends_task) = (VecDeque::new(), stop.drop_guard());
+        let waiting = VecDeque::new();
+        let _ends_task = stop.drop_guard();
         let stream = Self {
             requests,
             stream_open,

@@ -95,7 +95,8 @@ mod tests {
 
     #[test]
     fn deferred_credit_is_granted_once_enough_further_deliveries_arrive() {
-        let (small, huge) = (credit(100, 1_000), credit(u32::MAX, u64::MAX));
+        let small = credit(100, 1_000);
+        let huge = credit(u32::MAX, u64::MAX);
         for (size, deliveries, bytes) in [(small, 24, 0), (small, 1, 240), (huge, 255, 0), (huge, 1, 4 << 20)] {
             let mut window = with_one_freed(size);
             assert_eq!(window.grant(false), credit(0, 0));

@@ -127,7 +127,8 @@ impl Worker {
         let mut routes = self.router.watch_routes();
         loop {
             if let Some(closed) = self.closing.take_if(|_| self.in_flight.is_empty()) {
-                let (tasks, unconfirmed) = (self.tasks.clone(), Arc::clone(&self.unconfirmed));
+                let tasks = self.tasks.clone();
+                let unconfirmed = Arc::clone(&self.unconfirmed);
                 // Ends the streams first.
                 drop(self);
                 tasks.close();
@@ -269,7 +270,9 @@ impl Worker {
         stream: StreamId,
         ranges: impl IntoIterator<Item = pb::DeliveryRange>,
     ) -> Result<(), ClientError> {
-        let (topic, now, mut unwanted) = (Arc::clone(&self.settings.topic.name), Instant::now(), Vec::new());
+        let topic = Arc::clone(&self.settings.topic.name);
+        let now = Instant::now();
+        let mut unwanted = Vec::new();
         for range in ranges {
             Arrival::unpack(&topic, range, |arrival| {
                 if self.paused { unwanted.push(arrival) } else { self.deliver(stream, arrival, now) }
@@ -404,7 +407,8 @@ impl Worker {
                 stream.send(Request::Nack(pb::Nack { ack_ids: vec![entry.ack_id.to_string()], ..nack }));
             }
             (None, request) if entry.is_kept => {
-                let (stream, ack_ids) = (entry.stream, vec![entry.ack_id.to_string()]);
+                let stream = entry.stream;
+                let ack_ids = vec![entry.ack_id.to_string()];
                 match request {
                     None => self.send_for(stream, Request::Ack(pb::Ack { ack_ids })),
                     Some(nack) => self.send_for(stream, Request::Nack(pb::Nack { ack_ids, ..nack })),
@@ -417,7 +421,8 @@ impl Worker {
     }
 
     fn flush_streams(&mut self) {
-        let (done, is_fetching) = (self.control.prefetch.done_upto(), self.is_fetching());
+        let done = self.control.prefetch.done_upto();
+        let is_fetching = self.is_fetching();
         self.assignment.streams_mut().for_each(|stream| stream.flush(done, is_fetching));
     }
 

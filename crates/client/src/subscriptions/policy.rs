@@ -85,7 +85,8 @@ impl From<RetryPolicy> for pb::RetryPolicy {
                 Backoff::Linear(retry_policy::Linear { first: some(first), step: some(step), maximum: some(maximum) })
             }
             RetryPolicy::Exponential { minimum, maximum, jitter_percent } => {
-                let (minimum, maximum) = (some(minimum), some(maximum));
+                let minimum = some(minimum);
+                let maximum = some(maximum);
                 Backoff::Exponential(retry_policy::Exponential { minimum, maximum, jitter_percent })
             }
             RetryPolicy::Explicit { pauses } => {

@@ -116,8 +116,8 @@ impl Client {
         let pb::ListTransactionsResponse { transactions, omitted, unavailable_partitions } =
             answered.await.into_result()?;
         let pending = |pb::PendingTransaction { handle, transaction_id, home, to, messages, bytes, age, waits_for }| {
-            let (handle, age) =
-                (Some(handle).filter(|handle| !handle.is_empty()), age.map(duration).unwrap_or_default());
+            let handle = Some(handle).filter(|handle| !handle.is_empty());
+            let age = age.map(duration).unwrap_or_default();
             PendingTransaction { handle, transaction_id, home, to, messages, bytes, age, waits_for }
         };
         Ok(PendingTransactions {

@@ -55,7 +55,8 @@ async fn concurrent_submissions_share_their_checks() {
 
 #[tokio::test(start_paused = true)]
 async fn a_submission_waits_for_the_cluster_until_the_delivery_timeout() {
-    let (cluster, timeout) = (FakeCluster::start(1, 1), Duration::from_secs(25));
+    let cluster = FakeCluster::start(1, 1);
+    let timeout = Duration::from_secs(25);
     let options = BusOptions::default().delivery_timeout(timeout).ordered_tasks(["print"]);
     let bus = Bus::open_with_options(cluster.client(&[1]), "shop", "orders", BusSettings::default(), options);
     let bus = bus.await.unwrap();

@@ -62,7 +62,8 @@ impl Authority {
 fn secured(cluster: &FakeCluster, tls: Arc<Mutex<TlsAcceptor>>) -> Connector {
     let plain = cluster.connector();
     Arc::new(move |address| {
-        let (opening, acceptor) = (plain(address), tls.lock().unwrap().clone());
+        let opening = plain(address);
+        let acceptor = tls.lock().unwrap().clone();
         Box::pin(async move {
             let mut node = opening.await?;
             let (near, far) = tokio::io::duplex(1 << 16);
@@ -81,7 +82,8 @@ async fn new_connections_use_the_certificates_that_the_files_contain_now() {
     let directory = tempfile::tempdir().unwrap();
     let files = ["ca.pem", "billing.pem", "billing.key"].map(|name| directory.path().join(name));
     let [authority, certificate, key] = &files;
-    let (first, second) = (Authority::new(), Authority::new());
+    let first = Authority::new();
+    let second = Authority::new();
     first.write_client_files([authority, certificate, key]);
     let cluster = FakeCluster::start(1, 1);
     let tls = Arc::new(Mutex::new(first.acceptor()));

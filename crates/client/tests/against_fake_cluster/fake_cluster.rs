@@ -271,7 +271,8 @@ impl FakeCluster {
         }
         let (client, mut near) = tokio::io::duplex(1 << 16);
         let (mut far, server) = tokio::io::duplex(1 << 16);
-        let (broken, frozen) = (state.connections[&node].clone(), state.frozen[&node].clone());
+        let broken = state.connections[&node].clone();
+        let frozen = state.frozen[&node].clone();
         tokio::spawn(async move {
             tokio::select! {
                 () = broken.cancelled() => {}

@@ -249,7 +249,8 @@ async fn under_random_faults_every_message_is_stored_once() {
 
 #[tokio::test(start_paused = true)]
 async fn under_faults_that_outlast_the_deadline_every_outcome_is_correct() {
-    let (mut failed, mut unknown) = (0, 0);
+    let mut failed = 0;
+    let mut unknown = 0;
     for seed in 0..40 {
         let (cluster, outcomes) = publish_with_faults(seed, Duration::from_secs(2)).await;
         let logs: Vec<_> = (0..3).map(|partition| cluster.contents(partition)).collect();

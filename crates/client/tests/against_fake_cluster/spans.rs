@@ -41,7 +41,8 @@ async fn a_message_carries_its_send_span_and_the_baggage() {
     sent.with_context(root.with_baggage([KeyValue::new("tenant", "ann")])).await;
     let message = client.reader(TOPIC).build().await.unwrap().next().await.unwrap().unwrap();
 
-    let (spans, carried) = (SPANS.lock().unwrap().clone(), message.trace_context().unwrap());
+    let spans = SPANS.lock().unwrap().clone();
+    let carried = message.trace_context().unwrap();
     let outcomes: Vec<_> = spans.iter().map(|span| (&*span.name, span.status == Status::Unset)).collect();
     assert_eq!(outcomes, [("send orders", true), ("send orders", false), ("send echo", true)]);
     assert!(spans.iter().all(|span| span.parent_span_id == root.span().span_context().span_id()));

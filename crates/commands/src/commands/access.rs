@@ -344,7 +344,8 @@ impl Create {
         let keys = access.keys().await?.into_iter().filter(|(_, user)| user.is_none()).map(|(key, _)| key);
         let mut others = keys.filter(|other| other.name == self.name && other.fingerprint != fingerprint);
         if let Some(other) = others.next() {
-            let (name, created) = (&self.name, second(other.created));
+            let name = &self.name;
+            let created = second(other.created);
             notice!(
                 "note: {name} also has a key from {created}; once nobody uses it: quorate access key revoke {name} {}",
                 other.fingerprint

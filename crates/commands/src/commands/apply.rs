@@ -51,7 +51,8 @@ pub(crate) struct Apply {
 impl Apply {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
         let resources = Resources::read(&self.file)?;
-        let (client, prune) = (connect.client()?, self.prune.as_ref());
+        let client = connect.client()?;
+        let prune = self.prune.as_ref();
         let mut changes = 0_u64;
         let mut report = |step: &Step| {
             changes += 1;

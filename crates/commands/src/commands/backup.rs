@@ -162,8 +162,8 @@ impl BackupCommand {
                          run; those that were moved to another topic meanwhile may be missing"
                     );
                 }
-                let (messages, topics) =
-                    (counted(created.run.messages, "message"), counted(created.run.topics, "topic"));
+                let messages = counted(created.run.messages, "message");
+                let topics = counted(created.run.topics, "topic");
                 output.result(&created, || {
                     format!(
                         "backed up {messages} of {topics} as of {}; copied {}",
@@ -205,7 +205,8 @@ impl BackupCommand {
                 let object =
                     json!({ "runs": read.runs, "files": read.files, "damaged": damaged, "erasures": erasures });
                 output.lines(&object, || {
-                    let (files, read_runs) = (counted(read.files, "file"), counted(read.runs, "run"));
+                    let files = counted(read.files, "file");
+                    let read_runs = counted(read.runs, "run");
                     let summary = format!("read {files} of {read_runs}: {} damaged", damaged.len());
                     [summary].into_iter().chain(describe_erasures(&runs)).collect()
                 })?;

@@ -258,7 +258,8 @@ pub(super) async fn check_bootstrapped(client: &Client, view: &ClusterView) -> R
 }
 
 fn node_problem(node: &NodeHealth) -> Option<String> {
-    let (id, address) = (node.node_id, &node.address);
+    let id = node.node_id;
+    let address = &node.address;
     match &node.status {
         HealthStatus::Ready => None,
         HealthStatus::NotReady => Some(format!("node {id} at {address} is running, but not ready")),

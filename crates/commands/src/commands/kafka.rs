@@ -71,7 +71,8 @@ pub(crate) struct Import {
 impl KafkaCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
         let (Self::Import(Import { source, .. }) | Self::Compare(source)) = self;
-        let (topics, client) = (source.read()?, connect.client()?);
+        let topics = source.read()?;
+        let client = connect.client()?;
         match self {
             Self::Import(import) => import.run(&client, &topics, output).await,
             Self::Compare(_) => compare(&client, &topics, true, output).await,
@@ -86,7 +87,8 @@ impl Source {
             let parsed = tool_output::read(file).and_then(|text| topics_file::parse(&text, &mut described));
             parsed.map_err(|why| Failure::new(format!("{}: {why}", file.display())))?;
         }
-        let (mut topics, mut problems) = (Vec::new(), Vec::new());
+        let mut topics = Vec::new();
+        let mut problems = Vec::new();
         for (name, description) in described {
             let matches = |it: &String| it.strip_suffix('*').map_or(name == *it, |prefix| name.starts_with(prefix));
             if INTERNAL.contains(&name.as_str()) || self.exclude.iter().any(matches) {
@@ -108,7 +110,8 @@ impl Source {
 
 impl Import {
     async fn run(&self, client: &Client, topics: &[SourceTopic], output: Output) -> Result<(), Failure> {
-        let (existing, mut failed) = (existing(client).await?, 0_u64);
+        let existing = existing(client).await?;
+        let mut failed = 0_u64;
         let import = async |topic: &SourceTopic| {
             (topic.name.clone(), self.import(client, topic, existing.get(&topic.name)).await)
         };

@@ -206,7 +206,8 @@ fn read_value() -> Result<Vec<u8>, Failure> {
 
 /// An entry as JSON. A value that isn't text is in `value_base64`.
 fn object(entry: &Entry, with_value: bool) -> Value {
-    let (revision, time) = (entry.revision.to_string(), time_text(entry.update_time));
+    let revision = entry.revision.to_string();
+    let time = time_text(entry.update_time);
     let mut object = json!({ "key": entry.key, "revision": revision, "update_time": time });
     match str::from_utf8(&entry.value) {
         _ if !with_value => {}

@@ -83,7 +83,8 @@ impl LedgerCommand {
             Self::Keygen { name, file } => keygen(name, file, output),
             Self::Run(run) => run.run(connect, output).await,
             Self::Prove { message_id, ledger, since } => {
-                let (key, store) = (read_key(&ledger.key)?, Store::open(&ledger.store)?);
+                let key = read_key(&ledger.key)?;
+                let store = Store::open(&ledger.store)?;
                 let since = since.as_ref().map(|path| read_checkpoint(path, &key)).transpose()?;
                 let proof = ledger::prove(&connect.client()?, &store, &key, message_id, since.as_ref()).await?;
                 if output.is_json() {
@@ -94,7 +95,8 @@ impl LedgerCommand {
             }
             Self::Verify { proof, key, since } => verify(proof, &read_key(key)?, since.as_deref(), output),
             Self::Audit { topic, ledger, since } => {
-                let (key, store) = (read_key(&ledger.key)?, Store::open(&ledger.store)?);
+                let key = read_key(&ledger.key)?;
+                let store = Store::open(&ledger.store)?;
                 let since: Vec<_> = since.iter().map(|path| read_checkpoint(path, &key)).collect::<Result<_, _>>()?;
                 report(&ledger::audit(&connect.client()?, &store, &key, topic, &since).await?, output)
             }
@@ -104,7 +106,8 @@ impl LedgerCommand {
 
 fn keygen(name: &str, private: &Path, output: Output) -> Result<(), Failure> {
     let keys = KeyFiles::generate(name).map_err(|error| Failure::usage(error.to_string()))?;
-    let (audit, public) = (private.with_extension("audit"), private.with_extension("pub"));
+    let audit = private.with_extension("audit");
+    let public = private.with_extension("pub");
     let files = [SecretFile::new(private)?, SecretFile::new(&audit)?, SecretFile::new(&public)?];
     for (file, content) in files.into_iter().zip([&keys.private, &keys.audit, &keys.public]) {
         file.write(content)?;

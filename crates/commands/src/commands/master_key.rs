@@ -98,7 +98,8 @@ fn load(path: &Path) -> Result<Vec<MasterKey>, Failure> {
 fn replace(path: &Path, keys: Vec<MasterKey>) -> Result<Vec<MasterKey>, Failure> {
     let write = || {
         let path = path.canonicalize()?;
-        let (old, new) = (fs::metadata(&path)?, write_beside(&path, &keys)?);
+        let old = fs::metadata(&path)?;
+        let new = write_beside(&path, &keys)?;
         fchown(new.as_file(), Some(old.uid()), Some(old.gid()))?;
         new.as_file().set_permissions(old.permissions())?;
         new.as_file().sync_all()?;

@@ -72,7 +72,8 @@ impl MirrorCommand {
             Self::Run { from, topic, sync_every, accept_gap } => {
                 let options =
                     Options { topics: Selection(topic.clone()), sync_every: *sync_every, accept_gap: *accept_gap };
-                let (source, target) = (connect.other_client(from)?, connect.client_for_copies()?);
+                let source = connect.other_client(from)?;
+                let target = connect.client_for_copies()?;
                 notice!("mirroring from {from}; `quorate mirror status` shows the progress");
                 report_left_out(&left_out(Method::Mirror, &[]));
                 tokio::select! {
@@ -85,7 +86,8 @@ impl MirrorCommand {
             }
             Self::Status { from, .. } => {
                 let source = from.as_ref().map(|from| connect.other_client(from)).transpose()?;
-                let (target, all) = (connect.client()?, Selection::default());
+                let target = connect.client()?;
+                let all = Selection::default();
                 match mirror::status(source.as_ref(), &target, &all).await {
                     Err(error) if source.is_some() => {
                         show(&mirror::status(None, &target, &all).await?, "topic", output)?;

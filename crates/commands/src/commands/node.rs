@@ -115,7 +115,8 @@ impl NodeCommand {
             NodeCommand::Drain(drain) => drain.run(&client, connect.move_timeout(), output).await,
             NodeCommand::Remove { node } => remove(&client, NodeId::new(*node), output).await,
             NodeCommand::Replace { old, new } => {
-                let (old, new) = (NodeId::new(*old), NodeId::new(*new));
+                let old = NodeId::new(*old);
+                let new = NodeId::new(*new);
                 client.cluster().drain(old, Some(new)).await?;
                 wait_until_empty(&client, old, connect.move_timeout()).await?;
                 remove(&client, old, output).await
@@ -173,7 +174,8 @@ async fn wait_until_empty(client: &Client, node: NodeId, time_limit: Duration) -
         found.map_or((0, true), |it| (it.replicas, it.draining))
     };
     let (mut left, _) = of_node(&client.cluster().status().await?);
-    let (mut stall, mut drain) = (StallDetector::new(time_limit), StallDetector::new(ARRIVAL_TIMEOUT));
+    let mut stall = StallDetector::new(time_limit);
+    let mut drain = StallDetector::new(ARRIVAL_TIMEOUT);
     let style = ProgressStyle::with_template("{msg} {wide_bar} {pos}/{len} replicas, {eta} left")
         .unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = if shows_progress() { ProgressBar::new(left.into()) } else { ProgressBar::hidden() };

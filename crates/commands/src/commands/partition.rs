@@ -166,7 +166,8 @@ impl PartitionRow {
     pub(super) fn cells(&self) -> Vec<String> {
         let leader = self.leader_node_id.map_or_else(|| "–".to_owned(), |leader| leader.to_string());
         let replicas: Vec<String> = self.replica_node_ids.iter().map(u64::to_string).collect();
-        let (topic, partition) = (self.topic.clone(), self.partition.to_string());
+        let topic = self.topic.clone();
+        let partition = self.partition.to_string();
         vec![topic, partition, leader, replicas.join(","), self.conditions.join("; ")]
     }
 }
@@ -178,7 +179,8 @@ impl Move {
             client.cluster().turn_back(Some(topic), *partition).await?;
             wait(client, Some(topic), *partition, time_limit).await?;
         } else {
-            let (from, to) = (from.map(NodeId::new), to.map(NodeId::new));
+            let from = from.map(NodeId::new);
+            let to = to.map(NodeId::new);
             client.cluster().move_replica(Some(topic), *partition, from, to).await?;
             if !wait_for_arrival(client, Some(topic), *partition, to, time_limit).await? {
                 return Err(Failure::new(format!("{topic}/{partition}: the move was cancelled"))
@@ -234,7 +236,8 @@ impl<T: PartialEq> StallDetector<T> {
     /// Returns true if the value hasn't changed for `time_limit`.
     pub(super) fn lasts(&mut self, now: T) -> bool {
         if self.last.as_ref() != Some(&now) {
-            (self.last, self.since) = (Some(now), Instant::now());
+            self.last = Some(now);
+            self.since = Instant::now();
         }
         self.since.elapsed() >= self.time_limit
     }

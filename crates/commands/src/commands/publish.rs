@@ -133,7 +133,8 @@ impl Publish {
             return super::blob::publish(connect, output, (&self.topic, message), path).await;
         }
         // Report wrong usage and missing files before connecting.
-        let (input, progress) = (self.input()?, self.progress()?);
+        let input = self.input()?;
+        let progress = self.progress()?;
         let source = self.open(&input, &progress)?;
         let sealer = self.envelope.sealer()?;
         let client = connect.client()?;

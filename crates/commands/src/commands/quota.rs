@@ -192,7 +192,8 @@ impl From<&Quota> for AmountsRow {
 
 impl QuotaRow {
     fn cells(&self) -> Vec<String> {
-        let (limits, used) = (&self.limits, &self.used);
+        let limits = &self.limits;
+        let used = &self.used;
         let of = |used: Option<u64>, limit: Option<u64>, show: fn(u64) -> String| match limit {
             Some(limit) => format!("{} of {}", show(used.unwrap_or_default()), show(limit)),
             None => "–".to_owned(),

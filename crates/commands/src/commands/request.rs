@@ -95,7 +95,9 @@ impl SendRequest {
             return print(request.await?, output);
         }
         let gathered = request.gather(self.replies).await?;
-        let (count, failed, silent) = (gathered.replies.len(), gathered.errors.len(), gathered.unanswered);
+        let count = gathered.replies.len();
+        let failed = gathered.errors.len();
+        let silent = gathered.unanswered;
         gathered.replies.into_iter().try_for_each(|reply| print(reply, output))?;
         gathered.errors.iter().for_each(|error| notice!("warning: {error}"));
         let asked = count + failed + silent as usize;
@@ -172,7 +174,8 @@ async fn communicate(child: &mut Child, input: &[u8]) -> std::io::Result<Vec<u8>
     else {
         return Err(std::io::Error::other("the command has no pipes"));
     };
-    let (mut output, mut errors) = (Vec::new(), Vec::new());
+    let mut output = Vec::new();
+    let mut errors = Vec::new();
     let writing = async move {
         // A command needn't read its input.
         let _ = stdin.write_all(input).await;

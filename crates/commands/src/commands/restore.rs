@@ -65,7 +65,8 @@ impl Restore {
             strict: self.strict,
             paused: self.paused,
         };
-        let (began, store) = (Instant::now(), self.from.open(Store::open).await?);
+        let began = Instant::now();
+        let store = self.from.open(Store::open).await?;
         let warn = |warning: &str| notice!("warning: {warning}");
         let done = restore::restore(&store, &connect.client_for_copies()?, &options, warn).await?;
         done.skipped
@@ -125,7 +126,8 @@ impl Restore {
 /// Names the schedules and push subscriptions of a copy, each with the command that its operator may need next.
 pub(super) fn report_senders(senders: &[Sender]) {
     for Sender { kind, name, state } in senders {
-        let (noun, command) = (kind.noun(), kind.command());
+        let noun = kind.noun();
+        let command = kind.command();
         match state {
             SenderState::Started => notice!(
                 "note: {noun} {name} now runs here; if the original still runs, stop it there with \

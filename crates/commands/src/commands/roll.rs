@@ -48,7 +48,8 @@ impl Roll {
                 print_progress(&format!("node {} was removed, and is skipped", listed.node_id), output)?;
                 continue;
             };
-            let (node, command) = (current.node_id, substitute(&self.run, current.node_id, &current.address)?);
+            let node = current.node_id;
+            let command = substitute(&self.run, current.node_id, &current.address)?;
             transfer_leaderships(client, node).await?;
             // Read just before the command: a node may have restarted by itself since the roll began.
             let started = self.process_start(client, node).await?;

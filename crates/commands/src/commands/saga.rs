@@ -95,7 +95,8 @@ struct Row {
 
 impl SagaCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
-        let (client, time_limit) = (connect.client()?, connect.timeout());
+        let client = connect.client()?;
+        let time_limit = connect.timeout();
         let state = match self {
             Self::Ls(list) => return list.run(&client, output).await,
             Self::Stats { selection, prometheus } => {
@@ -123,7 +124,8 @@ impl SagaCommand {
 
 impl Intervention {
     async fn run(&self, client: &Client, skips: bool, time_limit: Duration) -> Result<SagaState, Failure> {
-        let (sagas, id) = (Sagas::of(client, &self.saga.bus), &self.saga.id);
+        let sagas = Sagas::of(client, &self.saga.bus);
+        let id = &self.saga.id;
         // Read the saga first, so that an unreachable cluster isn't reported as a running attempt.
         sagas.get(id).await?;
         let change =
@@ -160,13 +162,15 @@ impl List {
         let idle_since = self.idle.map(|idle| ago_ms(client, idle));
         let collect = |state: SagaState, changed_ms| {
             if idle_since.is_none_or(|since| changed_ms <= since) {
-                let (stuck, next) = (state.is_stuck(), state.next());
+                let stuck = state.is_stuck();
+                let next = state.next();
                 let SagaState { id, name, status, began_ms, failure, last_error, .. } = state;
                 rows.push(Row { id, name, status, stuck, next, began_ms, changed_ms, failure, last_error });
             }
         };
         let mut query = SagaQuery::default();
-        (query.unfinished, query.stuck) = (self.unfinished || self.idle.is_some(), self.stuck);
+        query.unfinished = self.unfinished || self.idle.is_some();
+        query.stuck = self.stuck;
         self.selection.visit(client, query, collect).await?;
         rows.sort_by_key(|row| row.changed_ms);
         output.list(&["id", "name", "status", "next", "changed", "error"], &rows, |row| {

@@ -94,7 +94,8 @@ impl ScheduleCommand {
         match self {
             Self::Create { name, topic, key, settings, paused, dry_run } => {
                 let mut spec = settings.new_schedule(name, topic).map_err(Failure::usage)?;
-                (spec.ordering_key, spec.paused) = (key.clone(), *paused);
+                spec.ordering_key = key.clone();
+                spec.paused = *paused;
                 if *dry_run {
                     described(with_warnings_shown(schedules.preview(&spec).await?))
                 } else {
@@ -171,7 +172,8 @@ fn row(schedule: &Schedule) -> Vec<String> {
 }
 
 fn lines(schedule: &Schedule, is_preview: bool) -> Vec<String> {
-    let (spec, status) = (&schedule.spec, schedule.status.as_ref());
+    let spec = &schedule.spec;
+    let status = schedule.status.as_ref();
     let last = status.and_then(|it| it.last_planned_time.zip(it.last_message_id));
     let state_text = match state(schedule) {
         "unknown" if is_preview => "",
@@ -206,7 +208,8 @@ fn lines(schedule: &Schedule, is_preview: bool) -> Vec<String> {
 
 /// A schedule as JSON. Data that isn't text is in `data_base64`.
 fn object(schedule: &Schedule) -> Value {
-    let (spec, status) = (&schedule.spec, schedule.status.as_ref());
+    let spec = &schedule.spec;
+    let status = schedule.status.as_ref();
     let mut object = json!({
         "name": spec.name,
         "topic": spec.topic,

@@ -179,8 +179,8 @@ impl SchemaCommand {
             }
             Self::Attach { name, topic, encoding, registry_header } => {
                 let mut schema = TopicSchema::named(name);
-                (schema.encoding, schema.registry_header) =
-                    (encoding.map(Into::into).unwrap_or_default(), *registry_header);
+                schema.encoding = encoding.map(Into::into).unwrap_or_default();
+                schema.registry_header = *registry_header;
                 let row =
                     TopicSchemaRow::of(&schemas.set_for_topic(topic, Some(schema.clone())).await?.unwrap_or(schema));
                 output.result(&json!({"topic": topic, "schema": row}), || {
@@ -201,7 +201,8 @@ impl Put {
         let read = Definition::read(&self.file, self.language, &self.import_dirs, message).map_err(Failure::new)?;
         read.print_notes(&self.name);
         let schemas = with_options(client, &read.descriptor_set, message, self.compatibility).with_force(self.force);
-        let (name, Definition { language, text: definition, .. }) = (&self.name, read);
+        let name = &self.name;
+        let Definition { language, text: definition, .. } = read;
         if self.dry_run {
             let changed = schemas.check(name, language.into(), &definition).await?;
             let text = if changed { "would get a new revision" } else { "is unchanged" };
@@ -260,7 +261,8 @@ pub(crate) fn compatibility_text(compatibility: SchemaCompatibility) -> &'static
 }
 
 async fn list(client: &Client, output: Output) -> Result<(), Failure> {
-    let (schemas, topics) = (client.schemas().list().await?, client.topics().describe_all().await?);
+    let schemas = client.schemas().list().await?;
+    let topics = client.topics().describe_all().await?;
     let mut users = std::collections::BTreeMap::<_, Vec<_>>::new();
     for (schema, topic) in topics.iter().filter_map(|it| Some((&it.schema.as_ref()?.name, &it.topic.name))) {
         users.entry(schema).or_default().push(topic.as_str());

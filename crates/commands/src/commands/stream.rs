@@ -62,7 +62,8 @@ impl StreamCommand {
         | Self::Read { stream, .. }
         | Self::Delete { stream, .. }
         | Self::Version { stream }) = self;
-        let (streams, key) = (connect.client()?.streams(&stream.topic), &stream.key);
+        let streams = connect.client()?.streams(&stream.topic);
+        let key = &stream.key;
         let version = match self {
             Self::Append { events, expect, attributes, .. } => {
                 let event = |data: &String| {

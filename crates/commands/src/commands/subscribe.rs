@@ -229,7 +229,8 @@ impl IdleCheck<'_> {
                 return Ok(timeout(FLUSH_AFTER, subscriber.next()).await.unwrap_or_default());
             }
             if !is_served && Instant::now() >= deadline {
-                let (name, unserved) = (self.subscription, unserved.join(", "));
+                let name = self.subscription;
+                let unserved = unserved.join(", ");
                 let why = format!("subscription {name:?}: no leader delivers from partitions {unserved}");
                 return Err(Failure::new(why).advise("see `quorate cluster health`, then try again"));
             }

@@ -239,7 +239,8 @@ impl SubscriptionCommand {
 
 impl Create {
     async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
-        let (mut spec, none) = (self.spec()?, DeliveryControls::default());
+        let mut spec = self.spec()?;
+        let none = DeliveryControls::default();
         let wanted = self.controls.over(&none).map_err(Failure::usage)?;
         if self.from == Some(FirstMessage::Unhandled) {
             check_unhandled(client, &self.topic).await?;

@@ -334,7 +334,8 @@ impl TopicRow {
     fn detailed(details: &TopicDetails) -> TopicRow {
         let window = duration_text(details.deduplication_window);
         let [create_time, update_time] = [details.create_time, details.update_time].map(|time| time.map(time_text));
-        let (kafka_settings, mut row) = (details.kafka_settings.clone(), TopicRow::of(&details.topic));
+        let kafka_settings = details.kafka_settings.clone();
+        let mut row = TopicRow::of(&details.topic);
         row.cleanup = CleanupRow::of(details);
         row.schema = details.schema.as_ref().map(TopicSchemaRow::of);
         row.ineffective_kafka_settings.clone_from(&details.ineffective_kafka_settings);
@@ -405,8 +406,8 @@ impl PartitionRow {
 
 fn report(topic: &Topic, done: &str, output: Output) -> Result<(), Failure> {
     output.result(&TopicRow::of(topic), || {
-        let (partitions, replicas) =
-            (counted(topic.partitions, "partition"), counted(topic.replication_factor, "replica"));
+        let partitions = counted(topic.partitions, "partition");
+        let replicas = counted(topic.replication_factor, "replica");
         format!("topic {} {done}: {partitions}, {replicas} each", topic.name)
     })
 }

@@ -55,7 +55,8 @@ impl TraceMessage {
 
     /// Traces the copies of a message and their copies, the nearest first.
     async fn follow(&self, client: &Client, first: &Trace) -> Followed {
-        let (mut followed, mut waiting) = (Followed::new(), VecDeque::from_iter(copy_ids(first)));
+        let mut followed = Followed::new();
+        let mut waiting = VecDeque::from_iter(copy_ids(first));
         for _ in 0..self.follow {
             let Some(id) = waiting.pop_front() else { break };
             match client.trace(id, self.search).await {

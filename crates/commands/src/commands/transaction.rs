@@ -137,7 +137,8 @@ impl Commit {
                 next = found.recv(), if is_open && in_flight.len() < self.in_flight as usize => match next {
                     Some(Ok(next)) => {
                         begun += 1;
-                        let (line, data) = (begun, next.entry.data);
+                        let line = begun;
+                        let data = next.entry.data;
                         in_flight.push(async move { (line, commit_line(client, &input.to, data).await) });
                     }
                     Some(Err(error)) => (is_open, unreadable) = (false, Some(error)),
@@ -155,8 +156,8 @@ impl Commit {
             let lines = failed.iter().filter(|(_, error)| executed(error.executed()));
             lines.map(|(line, _)| line.to_string()).collect::<Vec<_>>().join(", ")
         };
-        let (without, unknown) =
-            (lines(&|executed| executed == Executed::No), lines(&|executed| executed != Executed::No));
+        let without = lines(&|executed| executed == Executed::No);
+        let unknown = lines(&|executed| executed != Executed::No);
         let mut rest = format!("continue after line {begun}");
         if !without.is_empty() {
             rest += &format!(", and commit again what was not committed: line {without}");

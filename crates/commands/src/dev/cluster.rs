@@ -139,7 +139,8 @@ impl DevCluster {
 
     /// Starts the demo in the background.
     pub(crate) fn start_demo(&mut self) -> Result<(), Failure> {
-        let (log, mut command) = (File::create(self.directory.join("demo.log"))?, Command::new(env::current_exe()?));
+        let log = File::create(self.directory.join("demo.log"))?;
+        let mut command = Command::new(env::current_exe()?);
         command.args(["dev", "demo"]).process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.demo = Some(ProcessIdentity::of(command.spawn()?.id())?);
         self.save()

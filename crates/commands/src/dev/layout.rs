@@ -101,7 +101,9 @@ pub(crate) fn add(
     let reserved = advertise::local_ports(advertised);
     let ports = joining_ports(directory, &reserved).map_err(|error| Failure::new(format!("no free ports: {error}")))?;
     let address = |port: u16| format!("127.0.0.1:{port}");
-    let (client, peer, metrics) = (address(ports[0]), address(ports[1]), address(ports[2]));
+    let client = address(ports[0]);
+    let peer = address(ports[1]);
+    let metrics = address(ports[2]);
     let layout = NodeLayout { id, directory: node_directory(directory, id), client, peer, metrics };
     let mut joins = format!("join = {}", toml::Value::from(others.join(",")));
     if let Some(invitation) = invitation {

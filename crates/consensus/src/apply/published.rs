@@ -59,7 +59,9 @@ impl StateMachine {
         let applied_index = self.last_applied.as_ref().map(|id| id.index);
         match &*self.machine() {
             Machine::Partition(partition) => {
-                let (retained, rewrites, floor) = (partition.retained(), partition.rewrites(), self.floor(partition));
+                let retained = partition.retained();
+                let rewrites = partition.rewrites();
+                let floor = self.floor(partition);
                 let aborted = self.published.aborted.get().map_or(0, |aborted| aborted.count());
                 let removed = partition.first_offset().get() - partition.log_start().get();
                 self.published.progress.send_replace(Progress {

@@ -43,7 +43,8 @@ pub(super) struct Absent {
 
 impl Generations {
     fn of(machine: &PartitionMachine) -> Self {
-        let (finished, running) = (machine.rewrites().finished, machine.rewrites().running.as_ref());
+        let finished = machine.rewrites().finished;
+        let running = machine.rewrites().running.as_ref();
         let is_trimmed = finished.index > 0 && finished.end <= machine.local_start();
         Self { finished, is_trimmed, running: running.map(|it| it.generation) }
     }
@@ -96,7 +97,8 @@ impl StateMachine {
 
     /// Follows one command of the tier.
     pub(super) fn follow_tier(&mut self) {
-        let (blocks, guard) = (&self.published.blocks, self.machine());
+        let blocks = &self.published.blocks;
+        let guard = self.machine();
         let Some(machine) = guard.as_partition().filter(|it| it.tier().version != blocks.epoch().1) else { return };
         let end = machine.tier().local_start;
         let start = blocks.get().map_or(Offset::ZERO, |it| it.local_start()).max(machine.log_start()).min(end);
@@ -179,7 +181,8 @@ impl StateMachine {
     pub(super) fn count_absent(&mut self) {
         let machine = self.published.machine();
         let (Some(machine), Some(blocks)) = (machine.as_partition(), self.published.blocks.get()) else { return };
-        let (log_start, moved_below) = (machine.log_start(), machine.rewrites().moved_below);
+        let log_start = machine.log_start();
+        let moved_below = machine.rewrites().moved_below;
         let counted_at =
             (machine.deleted().deletions(), blocks.generation(), log_start, moved_below, blocks.tier_counters());
         if counted_at != self.absent.counted_at {

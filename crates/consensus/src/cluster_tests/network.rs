@@ -76,7 +76,9 @@ impl Env for NodeEnv {
     }
 
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<BoxIo>> {
-        let (network, here, address) = (self.network.clone(), self.node, address.to_owned());
+        let network = self.network.clone();
+        let here = self.node;
+        let address = address.to_owned();
         let there = (1..10).find(|node| self::address(*node) == address).unwrap();
         Box::pin(async move {
             network.dials_held.subscribe().wait_for(|held| !held).await.map_err(io::Error::other)?;
@@ -87,7 +89,8 @@ impl Env for NodeEnv {
             if listener.is_none_or(|listener| listener.send(Ok(accepted)).is_err()) {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
-            let ((from_here, to_here), (from_there, to_there)) = (tokio::io::split(near), tokio::io::split(far));
+            let (from_here, to_here) = tokio::io::split(near);
+            let (from_there, to_there) = tokio::io::split(far);
             tokio::spawn(network.clone().copy_bytes((here, there), from_here, to_there));
             tokio::spawn(network.copy_bytes((there, here), from_there, to_here));
             Ok(Box::new(ours) as BoxIo)

@@ -60,10 +60,12 @@ impl StateCopy {
     /// Copies the state once it includes the entry `index`.
     pub(super) async fn after(group: &RaftGroup, index: u64) -> Option<Self> {
         wait_until_applied(group, index).await?;
-        let (raft, group) = (group.raft(), group.clone());
+        let raft = group.raft();
+        let group = group.clone();
         // Between two applies, the progress and the machine belong together.
         let copying = raft.with_state_machine(move |_| {
-            let (machine, applied) = (group.published().machine().clone(), group.progress().borrow().applied_index);
+            let machine = group.published().machine().clone();
+            let applied = group.progress().borrow().applied_index;
             std::future::ready(applied.map(|applied_index| Self { machine, applied_index })).boxed()
         });
         copying.await.ok()?

@@ -164,7 +164,8 @@ async fn a_replica_votes_for_one_candidate_per_term() {
     let voter = cluster.group(voter);
     let term = voter.leadership().term + 10;
     let longer_log = codec::entry_id_to_log_id(EntryId { term, index: 100 });
-    let (low, high) = (leader.min(other), leader.max(other));
+    let low = leader.min(other);
+    let high = leader.max(other);
     for (candidate, granted) in [(low, true), (high, false), (low, true)] {
         voter.drop_lease().await;
         let vote = Vote::new(term, replica_of(candidate).id.get());
@@ -202,7 +203,8 @@ async fn a_new_group_elects_a_leader_if_its_first_candidate_fails_after_the_vote
     let replica = |node| Replica { id: ReplicaId::new(80_000 + node), node: NodeId::new(node) };
     let mut voters = Vec::new();
     for node in [2, 3] {
-        let (groups, placement) = (&cluster.nodes[&node].groups, NODES.map(replica).to_vec());
+        let groups = &cluster.nodes[&node].groups;
+        let placement = NODES.map(replica).to_vec();
         let spec = GroupSpec { group: id, replica: replica(node).id, placement, ..cluster.spec(node) };
         // As a joining replica, it can't initialize itself before the vote.
         let voter = groups.open(GroupSpec { is_new: false, ..spec.clone() }).await.unwrap();
@@ -232,7 +234,8 @@ async fn a_group_that_is_created_after_its_votes_elects_a_leader() {
     let replica = |node| Replica { id: ReplicaId::new(80_000 + node), node: NodeId::new(node) };
     let mut voters = Vec::new();
     for node in [2, 3] {
-        let (groups, placement) = (&cluster.nodes[&node].groups, NODES.map(replica).to_vec());
+        let groups = &cluster.nodes[&node].groups;
+        let placement = NODES.map(replica).to_vec();
         let spec = GroupSpec {
             group: GroupId::new(2),
             replica: replica(node).id,

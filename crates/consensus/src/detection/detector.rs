@@ -67,8 +67,12 @@ impl FailureDetector {
         let suspicions = Suspicions::new(me, settings.suspect_after(), Instant::now());
         let (changed, linked, leaving, opened, disks, unhealthy_at) = Default::default();
         let inbox = Inbox { suspicions, changed, linked, leaving, opened, disks, unhealthy_at };
-        let (inbox, urgent, low_disks) = (Mutex::new(inbox), Notify::new(), RwLock::default());
-        let (disk_is_full, is_leaving, unannounced) = (AtomicBool::new(false), Mutex::new(false), Mutex::default());
+        let inbox = Mutex::new(inbox);
+        let urgent = Notify::new();
+        let low_disks = RwLock::default();
+        let disk_is_full = AtomicBool::new(false);
+        let is_leaving = Mutex::new(false);
+        let unannounced = Mutex::default();
         Self { shared: Arc::new(Shared { inbox, urgent, low_disks, disk_is_full, is_leaving, unannounced }) }
     }
 
@@ -287,7 +291,8 @@ struct DetectorState {
 impl DetectorState {
     /// Measures this node's disk, and records which nodes are down or slow.
     fn check_health(&mut self, now: Instant, groups: &RaftGroups, suspected: &Nodes, down: &Nodes) {
-        let (detector, nodes) = (groups.peers().detector(), groups.peers().nodes());
+        let detector = groups.peers().detector();
+        let nodes = groups.peers().nodes();
         let latency_of =
             |node: &u64| detector.inbox().disks.get(node).filter(|_| !suspected.contains(node)).map(|it| it.0);
         let others: Vec<Option<Duration>> = nodes.iter().map(latency_of).collect();
@@ -311,7 +316,8 @@ impl DetectorState {
         let (report, down, changed, linked, next_silence) = {
             let mut inbox = detector.inbox();
             inbox.suspicions.step(now);
-            let (changed, linked) = (std::mem::take(&mut inbox.changed), std::mem::take(&mut inbox.linked));
+            let changed = std::mem::take(&mut inbox.changed);
+            let linked = std::mem::take(&mut inbox.linked);
             let suspicions = &inbox.suspicions;
             (suspicions.report(now), suspicions.down(now), changed, linked, suspicions.next_silence(now))
         };
@@ -355,7 +361,8 @@ impl DetectorState {
         for id in self.elections.due(now, &report.suspected, random_below) {
             start_election(id, &down, groups);
         }
-        (self.report, self.down) = (report, down);
+        self.report = report;
+        self.down = down;
         [next_silence, self.elections.next_due(now)].into_iter().flatten().fold(self.heartbeat_at, Instant::min)
     }
 }

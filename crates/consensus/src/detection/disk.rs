@@ -66,7 +66,8 @@ impl DiskHealth {
         let faster = others.iter().flatten().filter(|other| **other * factor <= own).count();
         let seems_slow = own >= latency && faster * 2 > others.iter().flatten().count() + 1;
         if seems_slow == self.is_slow || now - *self.contradicted_since.get_or_insert(now) >= time {
-            (self.is_slow, self.contradicted_since) = (seems_slow, None);
+            self.is_slow = seems_slow;
+            self.contradicted_since = None;
         }
         self.is_slow
     }
@@ -78,7 +79,8 @@ mod tests {
 
     /// The verdict after each of the measurements, which are one second apart.
     fn verdicts<const N: usize>(own_ms: &[u64], others_ms: [Option<u64>; N]) -> String {
-        let (mut health, start) = (DiskHealth::default(), Instant::now());
+        let mut health = DiskHealth::default();
+        let start = Instant::now();
         let others = others_ms.map(|ms| ms.map(Duration::from_millis));
         let step = |(second, ms): (u64, &u64)| {
             health.step(start + Duration::from_secs(second), Duration::from_millis(*ms), &others)

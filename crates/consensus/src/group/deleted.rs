@@ -86,7 +86,8 @@ impl RaftGroup {
 
     /// The last offset from which `range` has `count` records that no rewrite has removed, or else its start.
     fn start_of_last_present(&self, range: &Range<Offset>, count: u64) -> Offset {
-        let (mut enough, mut too_few) = (range.start.get(), range.end.get().max(range.start.get()));
+        let mut enough = range.start.get();
+        let mut too_few = range.end.get().max(range.start.get());
         while too_few - enough > 1 {
             let middle = enough.midpoint(too_few);
             if self.count_present(&(Offset::new(middle)..range.end)) >= count {

@@ -76,7 +76,8 @@ impl RaftGroup {
         }
         if let Some((index, why)) = why {
             let required = EntryId { term: vote.leader_id.term, index: leader_commit.map_or(0, |id| id.index) };
-            let (group, current) = (self.clone(), self.running());
+            let group = self.clone();
+            let current = self.running();
             if std::ptr::eq(running, &raw const *current) {
                 // In a task, because the leader may give up on its request first.
                 let deciding = async move {
@@ -147,7 +148,8 @@ fn contradiction(state: &RaftState<Types>, leader: Vote, ids: &[LogId]) -> Optio
 /// Finds a command with the leader's id and another digest. A majority that has forgotten a term can use it again.
 /// `digests` are those of consecutive entries.
 async fn other_content(log: &RaftLog, digests: &[(LogId, u64)]) -> Option<(u64, String)> {
-    let (first, last) = (digests.first()?.0.index, digests.last()?.0.index);
+    let first = digests.first()?.0.index;
+    let last = digests.last()?.0.index;
     // An unreadable entry is repaired from the other replicas.
     let stored = log.read(first..last + 1, 4 << 20).await.ok()?;
     let mut commands = stored.iter().filter(|entry| entry.kind == EntryKind::Command);

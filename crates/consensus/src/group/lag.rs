@@ -43,7 +43,8 @@ mod tests {
     async fn a_follower_stuck_one_entry_behind_is_reported_as_lagging() {
         let cluster = Cluster::start().await;
         let leader = cluster.leader().await;
-        let (group, stuck) = (cluster.group(leader), 1 + leader % 3);
+        let group = cluster.group(leader);
+        let stuck = 1 + leader % 3;
         cluster.nodes[&stuck].groups.close(GROUP).await;
         cluster.publish(leader, "missed").await.unwrap();
         // Also waits until openraft's metrics show the entry.

@@ -82,7 +82,8 @@ impl RaftGroup {
         if !self.can_take_over(target) {
             return Err(TransferError::Unreachable);
         }
-        let (group, term) = (self.clone(), self.leadership().term);
+        let group = self.clone();
+        let term = self.leadership().term;
         let transfer = tokio::spawn(async move {
             let prepared = match group.inner.peers.before_transfer().zip(group.node_of(target)) {
                 Some((before, successor)) => Some(before.prepare(group.clone(), successor).await),
@@ -102,7 +103,8 @@ impl RaftGroup {
         assert_ne!(target, self.inner.replica, "a leader does not transfer to itself");
         let mut leadership = self.watch_leadership();
         let raft = self.raft();
-        let (begun, mut asked) = (tokio::time::Instant::now(), target);
+        let begun = tokio::time::Instant::now();
+        let mut asked = target;
         let mut pause = TRANSFER_REPEAT;
         let asking = async {
             loop {

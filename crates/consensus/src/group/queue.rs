@@ -68,7 +68,8 @@ impl QueueLimits {
 impl RaftGroup {
     /// Sets the limits of a queue. Every replica gets them, because it may lead next.
     pub fn set_queue_limits(&self, limits: QueueLimits) {
-        let (published, is_queue) = (self.published(), limits != QueueLimits::default());
+        let published = self.published();
+        let is_queue = limits != QueueLimits::default();
         if published.is_queue.swap(is_queue, Ordering::Relaxed) || is_queue {
             *published.queue_limits.lock() = limits;
         }

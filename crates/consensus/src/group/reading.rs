@@ -59,7 +59,8 @@ impl RaftGroup {
         until: fn(&Progress) -> Offset,
     ) -> Result<Vec<StoredBatch>, ReadError> {
         let progress = *self.inner.published.progress.borrow();
-        let (Progress { log_start, stored_start, end, open_index_block, .. }, until) = (progress, until(&progress));
+        let Progress { log_start, stored_start, end, open_index_block, .. } = progress;
+        let until = until(&progress);
         if from < stored_start || from > end {
             return Err(ReadError::OutOfRange { asked: from, log_start, end });
         }
@@ -143,7 +144,8 @@ impl RaftGroup {
         places: &[(u64, Offset, Offset)],
         bytes_max: u64,
     ) -> Result<Vec<Option<StoredBatch>>, ReadError> {
-        let (mut batches, mut bytes) = (Vec::new(), 0);
+        let mut batches = Vec::new();
+        let mut bytes = 0;
         for (.., offset) in places.iter().take_while(|(.., offset)| self.is_moved(*offset)) {
             let found = match self.read_uncommitted(*offset, 1).await {
                 Err(ReadError::OutOfRange { .. } | ReadError::Records(ReadRecordsError::BeforeLogStart { .. })) => None,
@@ -246,7 +248,8 @@ impl RaftGroup {
     /// # Errors
     /// If the storage can't be read.
     pub async fn find_place(&self, lane: Lane, mut from: LanePosition) -> Result<Option<LanePosition>, ReadError> {
-        let (offset, mut most) = (from.offset, 1);
+        let offset = from.offset;
+        let mut most = 1;
         loop {
             let places = self.places(lane, from..LanePosition::LAST, most).await?;
             match (places.iter().find(|(place, _)| place.offset == offset), places.last()) {

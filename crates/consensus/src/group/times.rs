@@ -60,7 +60,9 @@ impl RaftGroup {
         log: Range<Offset>,
         open: &IndexBlock,
     ) -> Result<Vec<(IndexBlock, Range<Offset>)>, ReadRecordsError> {
-        let (mut candidates, mut certain_ms, mut next) = (Vec::new(), None, log.start);
+        let mut candidates = Vec::new();
+        let mut certain_ms = None;
+        let mut next = log.start;
         while next < log.end.min(open.end_offset) {
             let copied = self.published().blocks.get().map(|it| it.index_blocks(next).take(BLOCKS_PER_READ).collect());
             let mut blocks: Vec<IndexBlock> = copied.unwrap_or_default();
@@ -100,12 +102,14 @@ impl RaftGroup {
         offsets: Range<Offset>,
         open: &IndexBlock,
     ) -> Result<Option<(Offset, u64)>, ReadRecordsError> {
-        let (mut newest, mut next) = (None, offsets.start);
+        let mut newest = None;
+        let mut next = offsets.start;
         while next < offsets.end
             && let Some(stored) = self.records().read(next, open, 1).await?.pop()
             && stored.base_offset < offsets.end
         {
-            let (base, kept) = (stored.base_offset, self.kept_uncommitted(next..stored.end_offset().min(offsets.end)));
+            let base = stored.base_offset;
+            let kept = self.kept_uncommitted(next..stored.end_offset().min(offsets.end));
             next = stored.end_offset();
             let times = RecordBatch::trusted(stored.batch).and_then(|batch| batch.timestamps());
             let times = times.map_err(|cause| ReadRecordsError::Batch { offset: base, cause })?;

@@ -252,7 +252,8 @@ impl RaftGroup {
         let term = (self.inner.voting.restored_term.load(Ordering::Relaxed) / SKIPPED_TERMS + 2) * SKIPPED_TERMS;
         // No log is longer, so only a higher term makes openraft refuse this request.
         let longest = codec::entry_id_to_log_id(EntryId { term, index: 0 });
-        let (raft, request) = (self.raft(), VoteRequest::new(Vote::new(term, NO_REPLICA), Some(longest)));
+        let raft = self.raft();
+        let request = VoteRequest::new(Vote::new(term, NO_REPLICA), Some(longest));
         if raft.metrics().borrow_watched().current_term >= term {
             return true;
         }
@@ -261,7 +262,8 @@ impl RaftGroup {
     }
 
     fn has_seen_commit(&self) -> bool {
-        let (seen, marks) = (&self.inner.voting.has_seen_commit, self.marks());
+        let seen = &self.inner.voting.has_seen_commit;
+        let marks = self.marks();
         let has_committed = marks.leads && marks.committed.is_some_and(|id| id.term == marks.term);
         seen.fetch_or(has_committed, Ordering::Relaxed) || has_committed
     }

@@ -178,7 +178,8 @@ where
 {
     let mut part = Part::First;
     while let Some(mut request) = input.next().await {
-        let (round_trip, last) = (window.round_trip(), request.entries.last().map(|entry| entry.log_id.index));
+        let round_trip = window.round_trip();
+        let last = request.entries.last().map(|entry| entry.log_id.index);
         if let Some(pacer) = &mut pacer {
             pacer.delay_commit(&mut request, round_trip);
         }

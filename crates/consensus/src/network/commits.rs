@@ -101,7 +101,8 @@ mod tests {
             log_id: id(index),
             payload: EntryPayload::Normal(Command(Bytes::from(vec![0; bytes]))),
         };
-        let (entries, leader_commit) = (entries.iter().map(entry).collect(), Some(id(commit)));
+        let entries = entries.iter().map(entry).collect();
+        let leader_commit = Some(id(commit));
         let mut request = AppendEntriesRequest { vote: Vote::new(1, 1), prev_log_id: None, entries, leader_commit };
         pacer.delay_commit(&mut request, ROUND_TRIP);
         request.leader_commit.map(|id| id.index)

@@ -215,7 +215,8 @@ impl Link {
             }
             Some(envelope::Body::Refusal(refusal)) => {
                 if let Some(times) = peers.refusals().note(self.shared.node, &refusal.reason) {
-                    let (node, reason) = (self.shared.node, &refusal.reason);
+                    let node = self.shared.node;
+                    let reason = &refusal.reason;
                     tracing::warn!(node, reason, times, "another node refuses the connections of this one");
                 }
                 return Err(StreamError::Refused(refusal.reason));

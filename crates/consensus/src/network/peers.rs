@@ -85,7 +85,8 @@ impl Peers {
         throttle: Throttle,
         history: StoreHistory,
     ) -> Self {
-        let (level, refusals) = (AtomicU32::new(FIRST_LEVEL), Repeats::default());
+        let level = AtomicU32::new(FIRST_LEVEL);
+        let refusals = Repeats::default();
         let (cluster_id, older_peer, state, before_transfer) = Default::default();
         let shared = Shared {
             me,
@@ -124,7 +125,8 @@ impl Peers {
     /// Fails unless every node of the cluster supports the command. Every proposal passes this check, because a replica
     /// can't apply a command that it doesn't know.
     pub(crate) fn check_level(&self, command: &[u8]) -> Result<(), ProposeError> {
-        let (level, cluster) = (command_level(command), self.level());
+        let level = command_level(command);
+        let cluster = self.level();
         if level <= cluster { Ok(()) } else { Err(ProposeError::NotYetSupported { level, cluster }) }
     }
 
@@ -161,7 +163,8 @@ impl Peers {
 
     /// Checks the first envelope of a peer's stream. Returns its identity, or the reason to end the stream.
     pub(crate) fn accept_hello(&self, hello: Hello) -> Result<Identity, String> {
-        let (seen, identity) = (hello.receiver_position, Identity::from(hello));
+        let seen = hello.receiver_position;
+        let identity = Identity::from(hello);
         // Only a member of the cluster can declare this node's directory an older copy.
         self.rejection_reason(&identity).map_or(Ok(()), Err)?;
         if let Some(seen) = seen {

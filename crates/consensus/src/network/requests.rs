@@ -43,10 +43,10 @@ pub(super) async fn answer(group: &RaftGroup, request: Body) -> Body {
     let (Body::Vote(vote) | Body::PreVote(vote)) = request else {
         return try_answer(group, request).await.unwrap_or_else(|reason| refusal(&reason));
     };
-    let (wire::RaftVote { term, voted_for, .. }, is_vote) =
-        (vote.vote.unwrap_or_default(), matches!(request, Body::Vote(_)));
-    let (candidate, last) =
-        (ReplicaId::new(voted_for), vote.last_log_id.map(|id| EntryId { term: id.term, index: id.index }));
+    let wire::RaftVote { term, voted_for, .. } = vote.vote.unwrap_or_default();
+    let is_vote = matches!(request, Body::Vote(_));
+    let candidate = ReplicaId::new(voted_for);
+    let last = vote.last_log_id.map(|id| EntryId { term: id.term, index: id.index });
     group.on_vote_request(candidate, term).await;
     group.note_candidate(candidate, last);
     if vote.leadership_transfer {

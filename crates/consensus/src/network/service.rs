@@ -154,7 +154,9 @@ impl Inbound {
             return;
         }
         if let Some(request @ (Body::FetchEntry(_) | Body::VerifyReplica(_))) = body {
-            let (groups, group, replica) = (self.groups.clone(), GroupId::new(group_id), ReplicaId::new(to_replica_id));
+            let groups = self.groups.clone();
+            let group = GroupId::new(group_id);
+            let replica = ReplicaId::new(to_replica_id);
             tokio::spawn(async move { reply.send(repair::answer(&groups, group, replica, request).await).await });
             return;
         }

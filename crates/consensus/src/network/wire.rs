@@ -234,7 +234,9 @@ mod tests {
             let ours = Vec::from(chunks_of(&sent)).concat();
             assert_eq!(Frame::decode(&ours[PREFIX_BYTES..]).unwrap(), sent);
             let mut body = Bytes::from([&ours, &ours[..PREFIX_BYTES], &sent.encode_to_vec()].concat());
-            let (mut decoder, mut received, largest) = (Decoder::default(), Vec::new(), 1 << fastrand::u32(4..18));
+            let mut decoder = Decoder::default();
+            let mut received = Vec::new();
+            let largest = 1 << fastrand::u32(4..18);
             while !body.is_empty() {
                 decoder.push(body.split_to(fastrand::usize(..=largest).min(body.len())));
                 received.extend(std::iter::from_fn(|| decoder.next_frame().unwrap()));
@@ -264,7 +266,8 @@ mod tests {
 
     #[test]
     fn a_large_payload_is_copied_neither_by_its_sender_nor_by_its_receiver() {
-        let (sent, mut decoder) = (frame(&[SHARED_BYTES_MIN]), Decoder::default());
+        let sent = frame(&[SHARED_BYTES_MIN]);
+        let mut decoder = Decoder::default();
         chunks_of(&sent).into_iter().for_each(|chunk| decoder.push(chunk));
         assert_eq!(first_payload(&decoder.next_frame().unwrap().unwrap()).as_ptr(), first_payload(&sent).as_ptr());
     }

@@ -45,7 +45,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
 
     /// Reads a frame's content into an allocation of its own, so that its slices keep no other request in memory.
     pub(super) async fn content(&mut self, length: usize) -> Result<Bytes, Closing> {
-        let (mut frame, buffered) = (Vec::with_capacity(length), length.min(self.buffer.len()));
+        let mut frame = Vec::with_capacity(length);
+        let buffered = length.min(self.buffer.len());
         frame.extend_from_slice(&self.buffer[..buffered]);
         self.buffer.advance(buffered);
         let begun = Instant::now();

@@ -51,7 +51,9 @@ pub(super) async fn write<W: AsyncWrite + Unpin>(
             Some(reply) = pending.next() => Some(reply),
             else => return Ok(()),
         };
-        let (mut frames, mut held, mut last) = (None::<Frame>, Vec::new(), Content::Nothing);
+        let mut frames = None::<Frame>;
+        let mut held = Vec::new();
+        let mut last = Content::Nothing;
         while let Some(Reply { content, guards }) = next {
             held.push(guards);
             match (content, &mut frames) {
@@ -113,7 +115,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn responses_keep_the_order_of_their_requests_up_to_one_that_closes() {
-        let ((near, mut far), (replies, queue)) = (tokio::io::duplex(1 << 10), unbounded_channel());
+        let (near, mut far) = tokio::io::duplex(1 << 10);
+        let (replies, queue) = unbounded_channel();
         let failed = Content::Close(Closing::ProduceFailed);
         for (seconds, content) in [(3, response(1)), (1, Content::Nothing), (2, response(3)), (0, failed)] {
             replies.send(after(seconds, content)).ok().unwrap();
@@ -121,7 +124,8 @@ mod tests {
         replies.send(after(0, response(5))).ok().unwrap();
         assert!(matches!(write(&mut far, queue).await, Err(Closing::ProduceFailed)));
         drop(far);
-        let (mut client, mut numbers) = (Client::new(near), Vec::new());
+        let mut client = Client::new(near);
+        let mut numbers = Vec::new();
         while let Ok((number, _)) = client.receive_numbered::<ProduceRequest>(9).await {
             numbers.push(number);
         }
@@ -130,7 +134,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_does_not_read_loses_its_connection() {
-        let ((_near, mut far), (replies, queue)) = (tokio::io::duplex(4), unbounded_channel());
+        let (_near, mut far) = tokio::io::duplex(4);
+        let (replies, queue) = unbounded_channel();
         replies.send(after(0, response(1))).ok().unwrap();
         assert!(matches!(write(&mut far, queue).await, Err(Closing::SlowReader)));
     }

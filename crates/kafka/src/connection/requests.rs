@@ -124,7 +124,8 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
             return self.produce(header, body, permit, record).await;
         }
         permit.merge(take(&self.pipeline, PIPELINE - 1).await?);
-        let (mut guards, mut outcome) = (Guards::new(), Ok(()));
+        let mut guards = Guards::new();
+        let mut outcome = Ok(());
         let answer = match api {
             Api::ApiVersions => {
                 let (version, response) =
@@ -209,10 +210,12 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         let call = self.call(Api::Produce, header).await?;
         call.session.await_turn().await;
         let request: ProduceRequest = decode_request(call.version, body)?;
-        let (version, is_answered) = (call.version, request.acks != 0);
+        let version = call.version;
+        let is_answered = request.acks != 0;
         let submitted: BoxFuture<'_, _> = Box::pin(handlers::produce(&call, &mut self.producing, request));
         let appended = submitted.await;
-        let (throttle, mut guards) = (self.principal.throttle_time(), call.into_guards());
+        let throttle = self.principal.throttle_time();
+        let mut guards = call.into_guards();
         guards.push(Box::new(permit));
         let reply = appended.map(move |response| {
             let answer = Answer::of::<ProduceRequest>(version, response);
@@ -278,7 +281,8 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
     }
 
     fn record(&self, api: Api, correlation_id: i32) -> Record {
-        let (address, user) = (self.principal.address(), self.principal.logged_name());
+        let address = self.principal.address();
+        let user = self.principal.logged_name();
         let metrics = Arc::clone(&self.shared.context.metrics);
         Record { metrics, api, begun: Instant::now(), address, user, correlation_id }
     }
@@ -296,7 +300,8 @@ async fn take(pipeline: &Arc<Semaphore>, permits: u32) -> Result<OwnedSemaphoreP
 impl Record {
     /// Counts the request, and encodes its response.
     fn finish(self, answer: Answer, throttle: Duration) -> Content {
-        let (metrics, user) = (&self.metrics.kafka, self.user.as_deref().unwrap_or_default());
+        let metrics = &self.metrics.kafka;
+        let user = self.user.as_deref().unwrap_or_default();
         metrics.answered(self.api.name(), answer.error.name(), self.begun.elapsed(), self.address, user);
         if !throttle.is_zero() {
             metrics.throttled();

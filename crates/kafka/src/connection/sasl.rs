@@ -39,7 +39,8 @@ impl Sasl {
     /// Chooses a mechanism. The connection must close after the response if there is an error.
     pub(super) fn handshake(&mut self, version: i16, name: &str) -> (SaslHandshakeResponse, Result<(), ApiError>) {
         self.mechanism = MECHANISMS.iter().find(|(known, _)| *known == name).map(|(_, mechanism)| *mechanism);
-        (self.expects_raw, self.exchange) = (version == 0, None);
+        self.expects_raw = version == 0;
+        self.exchange = None;
         let mechanisms = MECHANISMS.map(|(name, _)| name.to_owned()).into();
         let (error_code, outcome) = match self.mechanism {
             Some(_) => (ErrorCode::NONE, Ok(())),

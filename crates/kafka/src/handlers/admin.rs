@@ -64,7 +64,8 @@ async fn for_each_distinct<'a, Item: Sync, Key: Ord + Send, T: Send + 'a>(
     for item in items {
         *counts.entry(key(item)).or_default() += 1;
     }
-    let (deadline, mut changes) = (call.session.deadline(), Vec::<BoxFuture<'a, _>>::new());
+    let deadline = call.session.deadline();
+    let mut changes = Vec::<BoxFuture<'a, _>>::new();
     for item in items {
         let Some(count) = counts.remove(&key(item)) else { continue };
         let change = if count > 1 {
@@ -98,7 +99,8 @@ async fn refresh(call: &Call) -> bool {
 
 /// Finds a topic in this node's map, after [`refresh`] has returned `is_newest`.
 fn find(call: &Call, name: &str, is_newest: bool) -> Result<Arc<TopicState>, Refusal> {
-    let (session, name) = (&call.session, TopicName::parse_existing(name)?);
+    let session = &call.session;
+    let name = TopicName::parse_existing(name)?;
     let map = session.metadata();
     match map.topic(name.as_str()).filter(|topic| !is_hidden(topic)) {
         Some(topic) if session.sees(topic) => Ok(Arc::clone(topic)),
@@ -116,7 +118,8 @@ fn no_change(topic: &TopicState) -> TopicChange {
 
 /// Checks a client's placement of new partitions: each has the same number of distinct nodes of the cluster.
 fn assignment<'a>(call: &Call, partitions: impl Iterator<Item = &'a [i32]>) -> Result<Assignment, Refusal> {
-    let (map, mut assignment) = (call.session.metadata(), Assignment::new());
+    let map = call.session.metadata();
+    let mut assignment = Assignment::new();
     let invalid = |text: String| Err(Refusal::new(ErrorCode::INVALID_REPLICA_ASSIGNMENT, text));
     for broker_ids in partitions {
         let mut nodes = Vec::new();

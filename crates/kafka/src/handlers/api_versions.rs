@@ -22,7 +22,8 @@ pub(crate) fn api_versions(version: i16, offers_share_groups: bool) -> (i16, Api
         max_version: *api.versions().end(),
     };
     if !Api::ApiVersions.versions().contains(&version) {
-        let (error_code, api_keys) = (ErrorCode::UNSUPPORTED_VERSION, vec![range(&Api::ApiVersions)]);
+        let error_code = ErrorCode::UNSUPPORTED_VERSION;
+        let api_keys = vec![range(&Api::ApiVersions)];
         return (0, ApiVersionsResponse { error_code, api_keys, ..Default::default() });
     }
     // A feature has one level only. Clients of version 3 would reject a range from 0 (KAFKA-17011).

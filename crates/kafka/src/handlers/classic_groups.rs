@@ -72,7 +72,8 @@ pub(crate) async fn join_group(call: &Call, request: JoinGroupRequest) -> JoinGr
 }
 
 pub(crate) async fn sync_group(call: &Call, request: SyncGroupRequest) -> SyncGroupResponse {
-    let (member_id, instance_id) = (request.member_id, request.group_instance_id);
+    let member_id = request.member_id;
+    let instance_id = request.group_instance_id;
     let sync = SyncRequest {
         by: Committer { member_id, instance_id, generation: request.generation_id },
         protocol_type: request.protocol_type,
@@ -91,7 +92,8 @@ pub(crate) async fn sync_group(call: &Call, request: SyncGroupRequest) -> SyncGr
 }
 
 pub(crate) async fn heartbeat(call: &Call, request: HeartbeatRequest) -> HeartbeatResponse {
-    let (member_id, instance_id) = (request.member_id, request.group_instance_id);
+    let member_id = request.member_id;
+    let instance_id = request.group_instance_id;
     let by = Committer { member_id, instance_id, generation: request.generation_id };
     let error_code = outcome_code(&call.session.group_heartbeat(&request.group_id, &by).await);
     HeartbeatResponse { error_code, ..Default::default() }

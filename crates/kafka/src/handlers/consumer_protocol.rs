@@ -110,7 +110,9 @@ pub(crate) async fn consumer_group_describe(
     call: &Call,
     request: ConsumerGroupDescribeRequest,
 ) -> ConsumerGroupDescribeResponse {
-    let (mut groups, mut seen, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
+    let mut groups = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut bytes = 0;
     for id in request.group_ids.iter().filter(|id| seen.insert(*id)) {
         let failed = |error_code, error_message| described::DescribedGroup {
             error_code,

@@ -73,9 +73,10 @@ pub(crate) async fn list_transactions(call: &Call, request: ListTransactionsRequ
             return ListTransactionsResponse { error_code, ..Default::default() };
         }
     };
-    let (states, producers) =
-        (BTreeSet::from_iter(request.state_filters), BTreeSet::from_iter(request.producer_id_filters));
-    let (older_than_ms, now_ms) = (u64::try_from(request.duration_filter).ok(), call.session.now_ms());
+    let states = BTreeSet::from_iter(request.state_filters);
+    let producers = BTreeSet::from_iter(request.producer_id_filters);
+    let older_than_ms = u64::try_from(request.duration_filter).ok();
+    let now_ms = call.session.now_ms();
     let is_wanted = |it: &ListedTransaction| {
         (states.is_empty() || states.contains(it.phase.name()))
             && (producers.is_empty() || producers.contains(&it.producer_id.cast_signed()))
@@ -93,9 +94,12 @@ pub(crate) async fn list_transactions(call: &Call, request: ListTransactionsRequ
 
 /// Describes transactional producers. A partition knows the others only by a hash of their id and their caller.
 pub(crate) async fn describe_producers(call: &Call, request: DescribeProducersRequest) -> DescribeProducersResponse {
-    let (mut lookup, mut topics, mut count) = (Topics::new(call), Vec::new(), 0);
+    let mut lookup = Topics::new(call);
+    let mut topics = Vec::new();
+    let mut count = 0;
     for topic in request.topics {
-        let (found, mut partitions) = (lookup.by_name(&topic.name).await, Vec::new());
+        let found = lookup.by_name(&topic.name).await;
+        let mut partitions = Vec::new();
         for partition_index in topic.partition_indexes {
             let described = match &found {
                 Ok(_) if count >= PRODUCERS_MAX => failed(ErrorCode::REQUEST_TIMED_OUT, None),

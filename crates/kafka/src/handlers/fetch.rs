@@ -26,9 +26,11 @@ pub(crate) async fn fetch(call: &Call, request: FetchRequest) -> FetchResponse {
         return FetchResponse { error_code: ErrorCode::FETCH_SESSION_ID_NOT_FOUND, ..Default::default() };
     }
     let mut limits = limits(call, &request);
-    let (mut topics, mut responses) = (Topics::new(call), Vec::with_capacity(request.topics.len()));
+    let mut topics = Topics::new(call);
+    let mut responses = Vec::with_capacity(request.topics.len());
     // The partitions to read, and their positions in the response.
-    let (mut reads, mut places) = (Vec::new(), Vec::new());
+    let mut reads = Vec::new();
+    let mut places = Vec::new();
     for asked in request.topics {
         let topic = if call.version >= TOPIC_IDS_VERSION {
             topics.by_id(asked.topic_id).await
@@ -68,7 +70,8 @@ pub(crate) async fn fetch(call: &Call, request: FetchRequest) -> FetchResponse {
                 let is_at_follower =
                     data.error_code == ErrorCode::NOT_LEADER_OR_FOLLOWER && !request.rack_id.is_empty();
                 if let Some(leader) = is_at_follower.then(|| session.leader_to_return_to(&log, epoch)).flatten() {
-                    (data.error_code, data.preferred_read_replica) = (ErrorCode::NONE, broker_id(leader));
+                    data.error_code = ErrorCode::NONE;
+                    data.preferred_read_replica = broker_id(leader);
                 }
                 if let Some((leader_id, leader_epoch)) = hints.leader(call, &log, data.error_code) {
                     data.current_leader = LeaderIdAndEpoch { leader_id, leader_epoch };

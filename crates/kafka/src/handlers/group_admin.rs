@@ -30,7 +30,8 @@ const OPERATIONS: [(i32, Permission); 3] = [
 ];
 
 pub(crate) async fn describe_groups(call: &Call, request: DescribeGroupsRequest) -> DescribeGroupsResponse {
-    let (mut groups, mut bytes) = (Vec::new(), 0);
+    let mut groups = Vec::new();
+    let mut bytes = 0;
     for group_id in distinct(request.groups) {
         let mut group = DescribedGroup { group_id, ..Default::default() };
         if bytes >= RESPONSE_BYTES || call.session.deadline().remaining().is_zero() {
@@ -63,8 +64,9 @@ fn fill(answer: &mut DescribedGroup, groups::DescribedGroup { state, group }: gr
             client_host: member.client_host,
         });
     }
-    (answer.group_state, answer.protocol_type, answer.protocol_data) =
-        (state.to_owned(), group.protocol_type, group.protocol);
+    answer.group_state = state.to_owned();
+    answer.protocol_type = group.protocol_type;
+    answer.protocol_data = group.protocol;
 }
 
 /// The caller's permissions on a group, as a set of Kafka's ACL operations.
@@ -83,7 +85,8 @@ pub(crate) async fn list_groups(call: &Call, request: ListGroupsRequest) -> List
         }
     };
     let lowercase = |names: &[String]| names.iter().map(|it| it.trim().to_lowercase()).collect::<BTreeSet<_>>();
-    let (states, types) = (lowercase(&request.states_filter), lowercase(&request.types_filter));
+    let states = lowercase(&request.states_filter);
+    let types = lowercase(&request.types_filter);
     let passes = |filter: &BTreeSet<String>, name: &str| filter.is_empty() || filter.contains(&name.to_lowercase());
     let listed = all.into_iter().map(|group| ListedGroup {
         group_id: group.id,

@@ -54,7 +54,8 @@ pub(crate) async fn offset_commit(call: &Call, mut request: OffsetCommitRequest)
             metadata: it.committed_metadata.take().unwrap_or_default(),
         }));
     }
-    let (member_id, instance_id) = (request.member_id, request.group_instance_id);
+    let member_id = request.member_id;
+    let instance_id = request.group_instance_id;
     let by = Committer { member_id, instance_id, generation: request.generation_id_or_member_epoch };
     let code = |error: &GroupError| commit_code(error, call.version >= COMMIT_WITH_MISSING_GROUP);
     let (outcomes, of_all) = match call.session.commit_offsets(group_or_default(&request.group_id), by, offsets).await {
@@ -107,7 +108,9 @@ async fn fetch_groups(
     groups: Vec<OffsetFetchRequestGroup>,
     requires_stable: bool,
 ) -> Vec<OffsetFetchResponseGroup> {
-    let (mut answers, mut bytes, mut seen) = (Vec::new(), 0, BTreeSet::new());
+    let mut answers = Vec::new();
+    let mut bytes = 0;
+    let mut seen = BTreeSet::new();
     for OffsetFetchRequestGroup { group_id, member_id, member_epoch, topics } in groups {
         if !seen.insert(group_id.clone()) {
             continue;

@@ -94,7 +94,8 @@ pub(crate) async fn metadata(call: &Call, request: MetadataRequest) -> MetadataR
 
 /// Waits for the first elections of new topics. Kafka never lists one without leaders, and some clients fail on that.
 async fn await_first_leaders(call: &Call, lookups: &[Lookup]) {
-    let (now_ms, deadline) = (call.session.now_ms(), Deadline::after(FIRST_ELECTION_TIME));
+    let now_ms = call.session.now_ms();
+    let deadline = Deadline::after(FIRST_ELECTION_TIME);
     let found = lookups.iter().filter_map(|lookup| lookup.found.as_ref().ok());
     for topic in found.filter(|topic| now_ms.abs_diff(topic.created_ms) < NEW_TOPIC_MS) {
         for partition in &topic.partitions {
@@ -113,7 +114,9 @@ async fn await_first_leaders(call: &Call, lookups: &[Lookup]) {
 
 /// Looks each topic up once, however often the request names it.
 async fn look_up(call: &Call, asked: Vec<MetadataRequestTopic>) -> Vec<Lookup> {
-    let (mut topics, mut seen, mut lookups) = (Topics::new(call), BTreeSet::new(), Vec::new());
+    let mut topics = Topics::new(call);
+    let mut seen = BTreeSet::new();
+    let mut lookups = Vec::new();
     for MetadataRequestTopic { name, topic_id } in asked {
         // Some clients send an empty name with an id.
         let name = name.filter(|name| !name.is_empty() || topic_id == Uuid::ZERO);

@@ -46,7 +46,8 @@ impl<Q> Asked<Q> {
         results: Vec<Result<T, ApiError>>,
         code: fn(&ApiError) -> ErrorCode,
     ) -> impl FnMut() -> Result<T, ErrorCode> {
-        let (mut refusals, mut results) = (self.refusals.into_iter(), results.into_iter());
+        let mut refusals = self.refusals.into_iter();
+        let mut results = results.into_iter();
         move || match refusals.next().flatten() {
             Some(refusal) => Err(refusal),
             None => results.next().ok_or(ErrorCode::UNKNOWN_SERVER_ERROR)?.map_err(|error| code(&error)),
@@ -55,7 +56,8 @@ impl<Q> Asked<Q> {
 }
 
 pub(crate) async fn list_offsets(call: &Call, request: ListOffsetsRequest) -> ListOffsetsResponse {
-    let (mut topics, mut asked) = (Topics::new(call), Asked::new());
+    let mut topics = Topics::new(call);
+    let mut asked = Asked::new();
     for named in &request.topics {
         let topic = topics.by_name(&named.name).await;
         for partition in &named.partitions {
@@ -63,14 +65,16 @@ pub(crate) async fn list_offsets(call: &Call, request: ListOffsetsRequest) -> Li
         }
     }
     let results = call.session.find_offsets(&asked.queries, isolation(request.isolation_level)).await;
-    let (mut next_answer, mut response) = (asked.answers(results, errors::read_code), ListOffsetsResponse::default());
+    let mut next_answer = asked.answers(results, errors::read_code);
+    let mut response = ListOffsetsResponse::default();
     for named in request.topics {
         let partitions = named.partitions.iter().map(|partition| {
             let none =
                 ListOffsetsPartitionResponse { partition_index: partition.partition_index, ..Default::default() };
             match next_answer() {
                 Ok(Some(FoundOffset { offset, time_ms })) => {
-                    let (offset, timestamp) = (signed(offset.get()), time_ms.map_or(-1, signed));
+                    let offset = signed(offset.get());
+                    let timestamp = time_ms.map_or(-1, signed);
                     // Only version 0 has this list.
                     let old_style_offsets = Vec::from_iter((partition.max_num_offsets > 0).then_some(offset));
                     ListOffsetsPartitionResponse { offset, timestamp, old_style_offsets, ..none }
@@ -101,7 +105,8 @@ pub(crate) async fn offset_for_leader_epoch(
     call: &Call,
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
-    let (mut topics, mut asked) = (Topics::new(call), Asked::new());
+    let mut topics = Topics::new(call);
+    let mut asked = Asked::new();
     for named in &request.topics {
         let topic = topics.by_name(&named.topic).await;
         named.partitions.iter().for_each(|it| asked.push(named_log(&topic, it.partition), Ok(OffsetQuery::WaitLimit)));
@@ -128,7 +133,8 @@ pub(crate) async fn offset_for_leader_epoch(
 
 /// The offset -1 stands for the end of the log.
 pub(crate) async fn delete_records(call: &Call, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
-    let (mut topics, mut asked) = (Topics::new(call), Asked::new());
+    let mut topics = Topics::new(call);
+    let mut asked = Asked::new();
     for named in &request.topics {
         let topic = topics.by_name(&named.name).await;
         for partition in &named.partitions {
@@ -137,7 +143,8 @@ pub(crate) async fn delete_records(call: &Call, request: DeleteRecordsRequest) -
         }
     }
     let results = call.session.remove_before(&asked.queries).await;
-    let (mut next_answer, mut response) = (asked.answers(results, errors::code), DeleteRecordsResponse::default());
+    let mut next_answer = asked.answers(results, errors::code);
+    let mut response = DeleteRecordsResponse::default();
     for named in request.topics {
         let partitions = named.partitions.iter().map(|partition| {
             let (low_watermark, error_code) = match next_answer() {

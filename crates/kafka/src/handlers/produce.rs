@@ -132,7 +132,8 @@ pub(crate) async fn produce(
         hints: LeaderHints::default(),
         outcomes: Vec::new(),
     };
-    let (mut topics, mut transactional) = (Topics::new(call), Vec::new());
+    let mut topics = Topics::new(call);
+    let mut transactional = Vec::new();
     for (nth_topic, data) in topic_data.into_iter().enumerate() {
         let topic = topics.by_name(&data.name).await;
         let error_code = ErrorCode::UNKNOWN_SERVER_ERROR;
@@ -140,8 +141,10 @@ pub(crate) async fn produce(
         let partition_responses = data.partition_data.iter().map(|partition| failed(partition.index)).collect();
         submission.response.responses.push(TopicProduceResponse { name: data.name, partition_responses });
         for (nth, partition) in data.partition_data.into_iter().enumerate() {
-            let (index, records) = (partition.index, partition.records.map(Records::into_bytes).unwrap_or_default());
-            let (log, header) = (named_log(&topic, index).ok(), KafkaHeader::peek(&records));
+            let index = partition.index;
+            let records = partition.records.map(Records::into_bytes).unwrap_or_default();
+            let log = named_log(&topic, index).ok();
+            let header = KafkaHeader::peek(&records);
             let entry = Entry { place: (nth_topic, nth), index, log, header };
             match submission.check(&entry, &topic, &records).await {
                 Ok(checked) if entry.is_transactional() => transactional.push((entry, checked)),
@@ -244,7 +247,9 @@ impl Submission<'_> {
     }
 
     fn submitted(&mut self, entry: &Entry, produced: BoxFuture<'static, Result<Produced, ApiError>>) {
-        let (gaps, producer, index) = (self.state.gaps.clone(), entry.sequence(), entry.index);
+        let gaps = self.state.gaps.clone();
+        let producer = entry.sequence();
+        let index = entry.index;
         let failed = move |error: ApiError| gaps.explain(producer, index, Failure::of(&error));
         self.add(entry, produced.map(|result| result.map_err(failed)).boxed());
     }
@@ -286,7 +291,9 @@ impl Submission<'_> {
                         part.log_start_offset = signed(log_start.get());
                     }
                     Err(Failure { code, message, records, .. }) => {
-                        (part.error_code, part.error_message, part.record_errors) = (code, Some(message), records);
+                        part.error_code = code;
+                        part.error_message = Some(message);
+                        part.record_errors = records;
                     }
                 }
             }

@@ -53,7 +53,8 @@ pub(crate) async fn add_partitions_to_txn(
     call: &Call,
     request: AddPartitionsToTxnRequest,
 ) -> AddPartitionsToTxnResponse {
-    let (mut topics, mut checked) = (Topics::new(call), Vec::new());
+    let mut topics = Topics::new(call);
+    let mut checked = Vec::new();
     for topic in &request.v3_and_below_topics {
         let found = topics.by_name(&topic.name).await.and_then(|found| {
             let is_allowed = call.session.may(Permission::TopicsPublish, found.name.as_str());
@@ -105,8 +106,8 @@ pub(crate) async fn add_offsets_to_txn(call: &Call, request: AddOffsetsToTxnRequ
 }
 
 pub(crate) async fn end_txn(call: &Call, request: EndTxnRequest) -> EndTxnResponse {
-    let (producer, raises_epoch) =
-        (producer(request.producer_id, request.producer_epoch), call.version >= KIP_890_VERSION);
+    let producer = producer(request.producer_id, request.producer_epoch);
+    let raises_epoch = call.version >= KIP_890_VERSION;
     match call.session.end_transaction(&request.transactional_id, producer, request.committed, raises_epoch).await {
         Ok(Producer { id, epoch }) => {
             EndTxnResponse { producer_id: id.cast_signed(), producer_epoch: epoch, ..Default::default() }

@@ -16,7 +16,8 @@ const HERE: PartitionId = PartitionId::new(TopicId::new(1), 0);
 fn produce(input: &[u8]) {
     let _ = kafka::accept(input, HERE, &ProduceRules::default());
     let Some(checked) = input.get(21..) else { return };
-    let (length, crc) = (input.len() as u32 - 12, crc_fast::crc32_iscsi(checked));
+    let length = input.len() as u32 - 12;
+    let crc = crc_fast::crc32_iscsi(checked);
     let sealed = [&[0; 8][..], &length.to_be_bytes(), &[0, 0, 0, 0, 2], &crc.to_be_bytes(), checked].concat();
     let Ok(kafka::Accepted { batch, .. }) = kafka::accept(&sealed, HERE, &ProduceRules::default()) else { return };
     batch.check_records(u64::MAX).expect("an import takes what was accepted");

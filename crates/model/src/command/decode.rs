@@ -60,7 +60,8 @@ impl PartitionCommand {
                 return Ok(PartitionCommand::Append { time_ms, batch: bytes.slice(APPEND_PREFIX_BYTES..) });
             }
             Some(&TAG_APPEND_SCOPED) => {
-                let (time_ms, scope) = (number_at(WHAT, bytes, 1)?, number_at(WHAT, bytes, NUMBER_BYTES)?);
+                let time_ms = number_at(WHAT, bytes, 1)?;
+                let scope = number_at(WHAT, bytes, NUMBER_BYTES)?;
                 return Ok(PartitionCommand::AppendScoped { time_ms, scope, batch: bytes.slice(TWO_NUMBERS_BYTES..) });
             }
             Some(&TAG_APPEND_MERGED) => return MergedAppend::decode(bytes).map(Self::AppendMerged),
@@ -185,7 +186,8 @@ impl PartitionCommand {
                 return Ok(PartitionCommand::GroupCommit(GroupCommit { unchanged, window_ms: Some(ms), ..commit }));
             }
             Some(&TAG_APPEND_OUTBOX_BATCH) => {
-                let (time_ms, first_epoch) = (number_at(WHAT, bytes, 1)?, number_at(WHAT, bytes, NUMBER_BYTES)?);
+                let time_ms = number_at(WHAT, bytes, 1)?;
+                let first_epoch = number_at(WHAT, bytes, NUMBER_BYTES)?;
                 return Ok(PartitionCommand::AppendOutboxBatch {
                     time_ms,
                     first_epoch,

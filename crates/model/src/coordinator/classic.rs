@@ -154,7 +154,9 @@ impl ClassicGroup {
             ClassicChange::Generation { protocol_type, protocol, leader, members } => {
                 // Negative generations mean "not a member".
                 let generation = self.generation.checked_add(1).unwrap_or(1);
-                let (revision, assigned, needs_rebalance) = (self.revision, false, false);
+                let revision = self.revision;
+                let assigned = false;
+                let needs_rebalance = false;
                 *self =
                     Self { revision, generation, protocol_type, protocol, leader, members, assigned, needs_rebalance };
             }

@@ -207,7 +207,9 @@ impl ConsumerGroup {
         let members: Vec<_> = changed.map(|(id, member)| (id.clone(), Arc::clone(member))).collect();
         let topics = (self.topics != next.topics).then(|| Arc::clone(&next.topics));
         let is_same = removed.is_empty() && members.is_empty() && topics.is_none() && self.epoch == next.epoch;
-        let (revision, epoch, map_version) = (self.revision, next.epoch, next.map_version);
+        let revision = self.revision;
+        let epoch = next.epoch;
+        let map_version = next.map_version;
         (!is_same).then_some(Change { revision, epoch, map_version, topics, removed, members })
     }
 

@@ -42,7 +42,8 @@ impl Group {
             let is_unused = self.pending.is_empty() && is_older(self.empty_since_ms?, EMPTY_GROUP_KEPT_MS);
             return is_unused.then(|| GroupCommand::Delete { group: id.to_owned(), with_offsets: false });
         }
-        let (mut partitions, mut old) = (Vec::new(), Vec::<(PartitionId, &str)>::new());
+        let mut partitions = Vec::new();
+        let mut old = Vec::<(PartitionId, &str)>::new();
         for (partition, offset) in self.offsets.iter().filter(|(_, offset)| offset.index <= through_index) {
             let used_ms = offset.time_ms.max(self.empty_since_ms.unwrap_or(0));
             match map.topic_by_id(partition.topic) {

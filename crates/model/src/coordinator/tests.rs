@@ -15,7 +15,8 @@ const OFFSETS_KEPT_MS: u64 = 7 * 86_400_000;
 /// A map with the topics `t` and `u`, whose ids are 1 and 2.
 fn map() -> ClusterMap {
     let mut meta = MetaMachine::new();
-    let (client_address, peer_address) = ("a:1".to_owned(), "a:2".to_owned());
+    let client_address = "a:1".to_owned();
+    let peer_address = "a:2".to_owned();
     let info = NodeInfo { client_address, peer_address, store_id: 1, zone: String::new(), level: 3 };
     meta.apply(MetaCommand::Node(NodeCommand::Register { node: NodeId::new(1), info }));
     for name in ["t", "u"] {

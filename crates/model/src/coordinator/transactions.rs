@@ -178,7 +178,8 @@ impl TransactionCommand {
 impl Coordinator {
     pub(super) fn apply_transaction(&mut self, at: At, command: TransactionCommand) -> TransactionReply {
         use TransactionCommand as C;
-        let (ids, time_ms) = (&mut self.transactions, at.time_ms);
+        let ids = &mut self.transactions;
+        let time_ms = at.time_ms;
         match command {
             C::Init { id, timeout_ms, expected, fresh } => {
                 return ids.init(&id, timeout_ms, expected, fresh, time_ms, IDS_MAX).map(Outcome::Producer);

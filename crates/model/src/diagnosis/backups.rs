@@ -12,7 +12,8 @@ pub(super) fn faults(facts: &Facts) -> Vec<Finding> {
     let Some(node) = nodes.min_by(|one, other| one.value(AGE).total_cmp(&other.value(AGE))) else {
         return Vec::new();
     };
-    let (age, limit) = (node.value(AGE), node.value("quorate_backup_alert_after_seconds"));
+    let age = node.value(AGE);
+    let limit = node.value("quorate_backup_alert_after_seconds");
     let incomplete = node.value("quorate_backup_incomplete_partitions");
     let mut causes = Vec::new();
     if limit > 0.0 && incomplete > 0.0 {

@@ -104,8 +104,8 @@ fn unhandled(cleanups: &[CleanupFacts]) -> impl Iterator<Item = Finding> {
         let keeps = is_queue && waiting > 0 && removed_in.is_none();
         let remedy = (waiting > 0).then_some(get_back).into_iter().chain((!keeps).then_some(avoid));
         let remedy = Vec::from_iter(remedy).join("; ");
-        let (kind, remedy) =
-            (if is_queue { "queue" } else { "topic" }, remedy + ", and `--unhandled drop` ends this notice");
+        let kind = if is_queue { "queue" } else { "topic" };
+        let remedy = remedy + ", and `--unhandled drop` ends this notice";
         Subject::Topic(topic.to_owned()).found(Rule::MessagesUnhandled, format!("{kind} {topic} {cause}"), remedy)
     })
 }
@@ -139,7 +139,8 @@ fn oldest_job(it: &CleanupFacts) -> Option<(String, &'static str)> {
 }
 
 fn blocked(it: &CleanupFacts, stuck_after: Duration) -> Option<Finding> {
-    let (subject, name) = (Subject::Topic(it.topic.clone()), format!("{}/{}", it.topic, it.partition));
+    let subject = Subject::Topic(it.topic.clone());
+    let name = format!("{}/{}", it.topic, it.partition);
     let remedy = match it.blocked_by.as_str() {
         "subscription" => "consume, seek or delete that subscription",
         "snapshot" => "delete that snapshot, or wait until it expires",

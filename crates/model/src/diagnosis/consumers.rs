@@ -33,7 +33,8 @@ pub(super) fn backlog(facts: &Facts) -> Vec<Finding> {
         } else if count > 0 && it.oldest.map_or(is_unattended, |age| age >= facts.stuck_after) {
             let (rule, why, remedy) = why_stuck(it);
             let age = it.oldest.map(|age| format!(", up to {} s old", age.as_secs())).unwrap_or_default();
-            let (sign, forecast) = (it.accuracy.sign(), catching_up(&it.forecast));
+            let sign = it.accuracy.sign();
+            let forecast = catching_up(&it.forecast);
             let cause = format!("subscription {} has a backlog of {sign}{count}{age}: {why}{forecast}", it.name);
             causes.push(Subject::subscription(&it.name).found(rule, cause, remedy));
         }
@@ -172,7 +173,8 @@ pub(super) fn duplicates(facts: &Facts) -> Vec<Finding> {
 /// Transactions take no locks, so none waits for another. They wait for a decision or a destination.
 pub(super) fn transactions(facts: &Facts) -> Vec<Finding> {
     let stuck = facts.pending.iter().filter(|it| it.age >= facts.stuck_after).map(|it| {
-        let (to, seconds) = (it.to.join(", "), it.age.as_secs());
+        let to = it.to.join(", ");
+        let seconds = it.age.as_secs();
         match &it.handle {
             Some(handle) => Subject::Cluster.found(
                 Rule::Undecided,

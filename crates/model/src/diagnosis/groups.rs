@@ -54,7 +54,8 @@ pub(super) fn lag(facts: &Facts) -> Vec<Finding> {
                 (Rule::GroupBehind, "it is behind", "start or add consumers, up to one per partition".to_owned())
             }
         };
-        let (lag, forecast) = (format!("a lag of {lag} in {topic}"), catching_up(&group.forecast));
+        let lag = format!("a lag of {lag} in {topic}");
+        let forecast = catching_up(&group.forecast);
         let cause = format!("consumer group {name:?} has {lag}, up to {seconds} s old: {why}{forecast}");
         Some(Subject::Group(name.clone()).found(rule, cause, remedy))
     };
@@ -64,7 +65,8 @@ pub(super) fn lag(facts: &Facts) -> Vec<Finding> {
 /// Only a notice, because some consumers keep their offsets elsewhere.
 pub(super) fn without_commit(facts: &Facts) -> Vec<Finding> {
     let finding = |UncommittedFacts { group, topic, partition, age }: &UncommittedFacts| {
-        let (seconds, argument) = (age.as_secs(), argument(group));
+        let seconds = age.as_secs();
+        let argument = argument(group);
         let cause = format!(
             "consumer group {group:?} has never committed in {topic}/{partition}, which got a record {seconds} s ago"
         );

@@ -8,7 +8,8 @@ const CLOCK_OFFSET_SECONDS_MAX: f64 = 10.0;
 pub(super) fn faults(facts: &Facts) -> Vec<Finding> {
     let mut causes = Vec::new();
     for (id, node) in &facts.metrics {
-        let (entries, replicas) = (node.value("quorate_unreadable_entries"), node.value("quorate_damaged_replicas"));
+        let entries = node.value("quorate_unreadable_entries");
+        let replicas = node.value("quorate_damaged_replicas");
         if entries + replicas > 0.0 {
             causes.push(Subject::Node(*id).found(
                 Rule::UnrepairedDamage,
@@ -17,8 +18,8 @@ pub(super) fn faults(facts: &Facts) -> Vec<Finding> {
             ));
         }
         // Counted from the node's start: damage is rare, and stays a warning sign after its repair.
-        let (entries, replicas) =
-            (node.value("quorate_repaired_entries_total"), node.value("quorate_replica_damage_total"));
+        let entries = node.value("quorate_repaired_entries_total");
+        let replicas = node.value("quorate_replica_damage_total");
         if entries + replicas > 0.0 {
             causes.push(Subject::Node(*id).found(
                 Rule::DiskDamage,

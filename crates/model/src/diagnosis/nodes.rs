@@ -130,7 +130,8 @@ pub(super) fn bottleneck(facts: &Facts) -> Vec<Finding> {
         causes.push(Subject::Cluster.found(Rule::LimitReached, cause, format!("raise {limit}, or add nodes")));
     }
     for (topic, growth) in facts.growth.iter().filter(|(topic, _)| !is_managed_topic(topic)) {
-        let (all, hottest) = (growth.iter().sum::<u64>(), growth.iter().zip(0_u32..).max());
+        let all = growth.iter().sum::<u64>();
+        let hottest = growth.iter().zip(0_u32..).max();
         // A partition is hot with four fifths of all messages, or with four times its share.
         let is_hot = |most: u64| most >= SKEW_MESSAGES && most * growth.len().max(5) as u64 >= all * 4;
         if let Some((most, index)) = hottest.filter(|(most, _)| is_hot(**most)) {

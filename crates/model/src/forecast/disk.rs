@@ -103,12 +103,14 @@ impl DiskTrend {
         logs.sort_by(|one, other| (one.0 / one.1).total_cmp(&(other.0 / other.1)));
         // A log that retention already trims grows by less than it accepts.
         let net = (growth / logs.iter().map(|(_, rate)| rate).sum::<f64>()).min(1.0);
-        let (mut free, mut rates) = (self.free.last() / overhead, logs.iter().map(|(_, rate)| rate).sum::<f64>());
+        let mut free = self.free.last() / overhead;
+        let mut rates = logs.iter().map(|(_, rate)| rate).sum::<f64>();
         for (left, rate) in logs {
             if free / rates <= left / rate {
                 return free / rates / net;
             }
-            (free, rates) = (free - left, rates - rate);
+            free = free - left;
+            rates = rates - rate;
         }
         f64::INFINITY
     }

@@ -37,7 +37,8 @@ impl Series {
     pub(super) fn add(&mut self, time_ms: u64, value: f64) {
         let mut minute = None;
         self.0.retain(|(then_ms, _)| {
-            let (age_ms, its_minute) = (time_ms.saturating_sub(*then_ms), then_ms / MINUTE_MS);
+            let age_ms = time_ms.saturating_sub(*then_ms);
+            let its_minute = then_ms / MINUTE_MS;
             age_ms <= HOUR_MS && (minute.replace(its_minute) != Some(its_minute) || age_ms <= RECENT_MS)
         });
         self.0.reserve_exact(1);
@@ -104,7 +105,8 @@ fn period(samples: &[(u64, f64)]) -> Duration {
 /// Compares the medians of the four quarters of the period. Each step between them must have at least a third of the
 /// average pace, so that a single jump, a spike or noise is no trend.
 fn trend(samples: &[(u64, f64)]) -> Option<Trend> {
-    let (first_ms, last_ms) = (samples.first()?.0, samples.last()?.0);
+    let first_ms = samples.first()?.0;
+    let last_ms = samples.last()?.0;
     let since_ms = |time_ms: u64| time_ms.saturating_sub(first_ms);
     let quarter = |(time_ms, _): &(u64, f64)| 4 * since_ms(*time_ms) / (since_ms(last_ms) + 1);
     let middle = |part: &[(u64, f64)]| {

@@ -21,7 +21,8 @@ fn seconds_until(end: u64) -> impl Iterator<Item = u64> {
 }
 
 fn follow(end: u64, sample: impl Fn(u64) -> BacklogSample) -> Vec<(u64, BacklogForecast)> {
-    let (mut trend, retention) = (BacklogTrend::default(), Retention { messages: Some(KEPT), ..Retention::UNLIMITED });
+    let mut trend = BacklogTrend::default();
+    let retention = Retention { messages: Some(KEPT), ..Retention::UNLIMITED };
     let step = |second| {
         trend.add(second * 1_000, &sample(second), retention);
         (second, sample(second).forecast(Some(&trend)))
@@ -31,7 +32,8 @@ fn follow(end: u64, sample: impl Fn(u64) -> BacklogSample) -> Vec<(u64, BacklogF
 
 fn backlog(end: u64, due: impl Fn(u64) -> u64) -> Vec<(u64, BacklogForecast)> {
     follow(end, |second| {
-        let (due, age) = (due(second), Some(Duration::from_secs(60)));
+        let due = due(second);
+        let age = Some(Duration::from_secs(60));
         BacklogSample {
             due,
             age,
@@ -149,7 +151,8 @@ fn a_backlog_at_the_limit_loses_messages_now() {
 fn a_scheduled_message_is_at_risk_only_if_retention_removes_it_before_it_is_due() {
     for (due, is_lost) in [(900, false), (1_100, true)] {
         let forecasts = follow(800, |second| {
-            let (retention_used, due_in) = (second as f64 / 1e3, Duration::from_secs(due - second));
+            let retention_used = second as f64 / 1e3;
+            let due_in = Duration::from_secs(due - second);
             BacklogSample { scheduled: Some(ScheduledSample { retention_used, due_in }), ..BacklogSample::default() }
         });
         assert_eq!(forecasts.iter().any(|(_, it)| warns(it.loses_messages_in)), is_lost);

@@ -172,8 +172,8 @@ impl MetaMachine {
             }
             AccessChange::SetPassword { user, password, created_ms } => {
                 access.remove_passwords(|it| it.key == password.key);
-                let (name, key) =
-                    (password.key.clone(), ApiKey { hash: password.secret, created_ms, request_id: String::new() });
+                let name = password.key.clone();
+                let key = ApiKey { hash: password.secret, created_ms, request_id: String::new() };
                 access.passwords.insert(user, *password);
                 return self.apply_access(by, AccessChange::AddKey { name, key });
             }

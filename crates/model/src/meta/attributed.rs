@@ -34,7 +34,8 @@ impl MetaMachine {
     ) -> Applied {
         let is_subscription = match command {
             MetaCommand::Access(command) if self.revokes_own_key(&command) => {
-                let (before, outcome) = (self.version, self.change_access_authorized(command));
+                let before = self.version;
+                let outcome = self.change_access_authorized(command);
                 return self.conclude(before, outcome);
             }
             MetaCommand::CreateSubscription(_)
@@ -57,7 +58,8 @@ impl MetaMachine {
             MetaCommand::Import(ref import)
                 if matches!(**import, ImportCommand::Begin { .. } | ImportCommand::Change(..)) =>
             {
-                let (before, applied) = (self.clone(), self.apply(command));
+                let before = self.clone();
+                let applied = self.apply(command);
                 return self
                     .check_size(&before, &attribution.identities)
                     .map_or_else(|it| self.undo(before, it), |()| applied);
@@ -108,12 +110,14 @@ impl MetaMachine {
         self.check_quotas(before, name)?;
         self.check_shares(before, &attribution.identities)?;
         self.check_size(before, &attribution.identities)?;
-        let (bytes, limit) = (self.owners.bytes(), self.total(SharedLimit::OwnerBytes));
+        let bytes = self.owners.bytes();
+        let limit = self.total(SharedLimit::OwnerBytes);
         if bytes <= limit {
             return Ok(());
         }
         let earlier = before.owners.bytes();
-        let (bytes, room) = (bytes.saturating_sub(earlier), limit.saturating_sub(earlier));
+        let bytes = bytes.saturating_sub(earlier);
+        let room = limit.saturating_sub(earlier);
         Err(SubscriptionRejected::NoRoom { bytes, room }.into())
     }
 

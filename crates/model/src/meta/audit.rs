@@ -171,7 +171,8 @@ impl MetaMachine {
         };
         let mut applied = match attribution {
             Some(attribution) => {
-                let (etags, partitions) = (self.etags(&name), self.partition_count(&name));
+                let etags = self.etags(&name);
+                let partitions = self.partition_count(&name);
                 let applied = self.apply_attributed(command, attribution, &name, &mut detail);
                 self.record_update(&name, etags, partitions, asked.time_ms);
                 applied

@@ -162,7 +162,8 @@ impl MetaMachine {
             return Ok(());
         }
         for limit in SharedLimit::ALL {
-            let (all, total) = (self.used_by_all(limit), self.total(limit));
+            let all = self.used_by_all(limit);
+            let total = self.total(limit);
             if !exceeds_share(all, all, total) {
                 continue;
             }
@@ -177,7 +178,8 @@ impl MetaMachine {
 
     /// Keeps the metadata within a checkpoint. The other limits don't: the labels of topics have no total.
     pub(super) fn check_size(&self, before: &MetaMachine, identities: &[Caller]) -> Result<(), MetaRejected> {
-        let (bytes, unreserved) = (self.estimated_bytes_of_all(), METADATA_BYTES_MAX - METADATA_BYTES_RESERVED);
+        let bytes = self.estimated_bytes_of_all();
+        let unreserved = METADATA_BYTES_MAX - METADATA_BYTES_RESERVED;
         if self.nodes.level < SHARES_LEVEL || bytes <= unreserved || bytes <= before.estimated_bytes_of_all() {
             return Ok(());
         }

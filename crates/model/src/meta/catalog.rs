@@ -292,7 +292,8 @@ mod tests {
     fn a_refused_command_changes_nothing() {
         let mut machine = MetaMachine::new();
         machine.change_catalog(write("s", None, Some(vec![0; 5 << 20]))).expect("there is room");
-        let (before, change) = (machine.clone(), "gone".parse().ok().map(ResourceChange::RetireTopic));
+        let before = machine.clone();
+        let change = "gone".parse().ok().map(ResourceChange::RetireTopic);
         for (command, reason) in [
             (write("s", None, None), Reason::EtagMismatch),
             (write("t", None, Some(vec![0; 1 << 20])), Reason::CatalogFull),

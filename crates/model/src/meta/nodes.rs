@@ -194,7 +194,8 @@ impl MetaMachine {
         // System topics tolerate fewer replicas.
         let mut topics = self.topics.values().filter(|topic| !topic.name.is_of_system());
         let Some(topic) = topics.find(|topic| topic.replication_factor > left) else { return Ok(()) };
-        let (topic, replication_factor) = (topic.name.clone(), topic.replication_factor);
+        let replication_factor = topic.replication_factor;
+        let topic = topic.name.clone();
         Err(ClusterRejected::TooFewNodes { node, topic, replication_factor, left })
     }
 

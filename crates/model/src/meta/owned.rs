@@ -131,7 +131,8 @@ impl ClusterMap {
     }
 
     fn owned_subscription(&self, subscription: &SubscriptionInfo) -> OwnedResource {
-        let (id, controls) = (subscription.id, self.controls(subscription.id));
+        let id = subscription.id;
+        let controls = self.controls(subscription.id);
         let kind = if self.routes.contains_key(&id) {
             OwnedKind::Route
         } else if controls.push.is_some() {

@@ -207,7 +207,8 @@ impl Schedule {
 
     /// This schedule after a put of `new`. The owner stays if the definition does, unless `is_stopped`.
     fn replaced_by(&self, name: &ScheduleName, new: Self, is_stopped: bool) -> Result<Self, ScheduleRejected> {
-        let (old, wanted) = (&self.definition, &new.definition);
+        let old = &self.definition;
+        let wanted = &new.definition;
         let refuse = |field: &str| Err(ScheduleRejected::Unchangeable(name.clone(), field.to_owned()));
         if old.topic != wanted.topic {
             return refuse("topic");
@@ -275,7 +276,8 @@ impl ClusterMap {
     /// The lost permission that stops a schedule.
     pub fn schedule_revoked(&self, schedule: &Schedule) -> Option<Revoked> {
         let owner = schedule.owner.as_ref().filter(|_| self.access.mode == AccessMode::Closed)?;
-        let (topic, permission) = (&self.topic_by_id(schedule.definition.topic)?.name, Permission::TopicsPublish);
+        let topic = &self.topic_by_id(schedule.definition.topic)?.name;
+        let permission = Permission::TopicsPublish;
         let is_allowed = schedule.callers().any(|it| self.access.allows(it, permission, topic.as_str()).is_some());
         (!is_allowed).then(|| Revoked { owner: owner.caller.clone(), permission, topic: topic.clone() })
     }

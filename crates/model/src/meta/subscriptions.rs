@@ -95,7 +95,8 @@ impl MetaMachine {
         new.check()?;
         let topic = self.topics.with_id(new.topic);
         let topic = topic.ok_or(SubscriptionRejected::TopicMissing { topic: new.topic })?;
-        let (starts, partitions) = (new.start.len() as u64, topic.partition_count());
+        let starts = new.start.len() as u64;
+        let partitions = topic.partition_count();
         if starts > u64::from(partitions) {
             return Err(SubscriptionRejected::TooManyStarts { starts, partitions }.into());
         }

@@ -68,7 +68,8 @@ impl MetaMachine {
         }
         new.check()?;
         window_ms.map_or(Ok(()), deduplication::check)?;
-        let (kafka, change) = (kafka.unwrap_or_default(), change.unwrap_or_default());
+        let kafka = kafka.unwrap_or_default();
+        let change = change.unwrap_or_default();
         let cleanup = Cleanup::default().changed(change, &kafka);
         if !kafka.0.is_empty() {
             // A keyed topic that is compacted from its creation on is a key-value store.

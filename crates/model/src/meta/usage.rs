@@ -39,14 +39,17 @@ impl Counted<'_> {
 impl ClusterMap {
     /// The number of topics, partitions, subscriptions or schemas with these names.
     pub fn count(&self, names: &Pattern, resource: Resource) -> u64 {
-        let (topics, subscriptions, schedules) = (&self.topics, &self.subscriptions, self.schedules());
+        let topics = &self.topics;
+        let subscriptions = &self.subscriptions;
+        let schedules = self.schedules();
         Counted { topics, subscriptions, catalog: &self.catalog, schedules }.usage(names, resource)
     }
 }
 
 impl MetaMachine {
     fn counted(&self) -> Counted<'_> {
-        let (subscriptions, schedules) = (&self.subscriptions.table, &self.parts.schedules);
+        let subscriptions = &self.subscriptions.table;
+        let schedules = &self.parts.schedules;
         Counted { topics: &self.topics, subscriptions, catalog: &self.catalog, schedules }
     }
 
@@ -55,7 +58,8 @@ impl MetaMachine {
         for (scope, quota) in self.access.quotas_on(&[], [name]) {
             let QuotaScope::Names(names) = scope else { continue };
             for resource in Resource::ALL.into_iter().filter(|resource| quota.get(*resource) > 0) {
-                let (wanted, limit) = (self.counted().usage(names, resource), quota.get(resource));
+                let wanted = self.counted().usage(names, resource);
+                let limit = quota.get(resource);
                 if wanted > limit && wanted > before.counted().usage(names, resource) {
                     return Err(AccessRejected::QuotaExceeded { scope: scope.clone(), resource, wanted, limit });
                 }

@@ -21,7 +21,8 @@ impl PartitionMachine {
     }
 
     pub(super) fn remove_before(&mut self, removed: &Range<Offset>, lost: &[Lost]) {
-        let (from, to) = (self.first_offset(), removed.end.min(self.next_offset));
+        let from = self.first_offset();
+        let to = removed.end.min(self.next_offset);
         if to <= from {
             return;
         }

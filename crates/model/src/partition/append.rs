@@ -14,7 +14,8 @@ use crate::reply::Reply;
 impl PartitionMachine {
     /// Applies an append. `time_ms` is only for retention, and never affects whether the append is accepted.
     pub(super) fn apply_append(&mut self, index: u64, time_ms: u64, batch: Bytes, source: Source) -> Applied {
-        let (before, is_keyed) = (self.next_offset, self.partition.topic.is_keyed());
+        let before = self.next_offset;
+        let is_keyed = self.partition.topic.is_keyed();
         let checked = RecordBatch::trusted(batch)
             .map_err(AppendRejected::Malformed)
             .and_then(|batch| Ok((self.check_sequence(batch.header(), source)?, to_index(&batch, is_keyed)?, batch)));

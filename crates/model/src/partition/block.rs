@@ -158,7 +158,8 @@ impl Block {
         let content = decompress_block(self.content.0.clone(), self.content_bytes);
         let mut content = content.map_err(|error| malformed(error.to_string()))?;
         let mut next = |offsets: Range<Offset>| {
-            let (appended_ms, released_ms) = (content.try_get_u64_le().ok()?, content.try_get_u64_le().ok()?);
+            let appended_ms = content.try_get_u64_le().ok()?;
+            let released_ms = content.try_get_u64_le().ok()?;
             let length = content.try_get_u32_le().ok().filter(|length| *length as usize <= content.len())?;
             let batch = RecordBatch::trusted(content.split_to(length as usize)).ok()?;
             Some(CopiedBatch { base_offset: offsets.start, appended_ms, released_ms, batch })
@@ -246,7 +247,8 @@ impl BlockBuilder {
         let skipped = copy.base_offset.checked_since(self.batches_end).unwrap_or(u64::MAX);
         self.summary.runs.push((skipped, header.count));
         self.summary.max_timestamp_ms = self.summary.max_timestamp_ms.max(header.max_timestamp_ms);
-        (self.batches_end, self.summary.offsets.end) = (copy.offsets().end, copy.offsets().end);
+        self.batches_end = copy.offsets().end;
+        self.summary.offsets.end = copy.offsets().end;
         self.has_lanes |= header.flags.lanes;
         self.decoded_bytes += u64::from(header.uncompressed_len);
         self.content.put_u64_le(copy.appended_ms);

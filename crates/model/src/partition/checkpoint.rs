@@ -82,7 +82,8 @@ impl PartitionMachine {
         match format {
             WITH_PARTS | WITH_LEVEL_4_PARTS | WITH_JOBS | WITH_ENDS => {
                 let earlier = (self, &self.outgoing, &self.commits, &self.streams, self.import);
-                let (excluded, redrives) = (&self.subscriptions.excluded, &self.subscriptions.redrives);
+                let excluded = &self.subscriptions.excluded;
+                let redrives = &self.subscriptions.redrives;
                 let with_parts = (earlier, excluded, redrives, self.parts.encode());
                 let of_subscriptions = (self.subscriptions.skipped(), self.subscriptions.outcomes());
                 match format {

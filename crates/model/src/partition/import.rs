@@ -205,7 +205,8 @@ impl Positions {
     fn jobs(&self) -> Option<JobPositions> {
         let skipped = self.subscriptions.iter().filter_map(|(id, state)| Some((*id, state.skipped.clone()?)));
         let outcomes = self.subscriptions.iter().filter_map(|(id, state)| Some((*id, state.outcomes.clone()?)));
-        let (handled, schedules) = (self.handled.clone(), self.schedules.clone());
+        let handled = self.handled.clone();
+        let schedules = self.schedules.clone();
         let jobs = JobPositions { handled, skipped: skipped.collect(), outcomes: outcomes.collect(), schedules };
         Some(jobs).filter(|jobs| *jobs != JobPositions::default())
     }
@@ -219,9 +220,11 @@ impl Positions {
 
     /// Undoes [`Positions::take_jobs`].
     pub fn set_jobs(&mut self, JobPositions { handled, mut skipped, mut outcomes, schedules }: JobPositions) {
-        (self.handled, self.schedules) = (handled, schedules);
+        self.handled = handled;
+        self.schedules = schedules;
         for (id, state) in &mut self.subscriptions {
-            (state.skipped, state.outcomes) = (skipped.remove(id), outcomes.remove(id));
+            state.skipped = skipped.remove(id);
+            state.outcomes = outcomes.remove(id);
         }
     }
 
@@ -420,7 +423,8 @@ impl PartitionMachine {
 
     fn import_placeholders(&mut self, index: u64, time_ms: u64, base_offset: Offset, batch: Payload) -> Applied {
         let batch = ImportedBatch { time_ms, base_offset, appended_ms: 0, released_ms: 0, batch: batch.0 };
-        let (before, applied) = (self.next_offset, self.import_batch(index, batch));
+        let before = self.next_offset;
+        let applied = self.import_batch(index, batch);
         let appended = before..self.next_offset;
         self.deleted.import(vec![appended.clone()], appended);
         applied
@@ -456,9 +460,11 @@ impl PartitionMachine {
         if offset <= self.next_offset {
             return Vec::new();
         }
-        (self.next_offset, self.open_times) = (offset, None);
+        self.next_offset = offset;
+        self.open_times = None;
         self.parts.gaps.follow_end(offset);
-        let (end_bytes, released_ms) = (self.appended_bytes, self.lanes.released_ms());
+        let end_bytes = self.appended_bytes;
+        let released_ms = self.lanes.released_ms();
         self.log_segments.start_after(LogSegment {
             last_index: index,
             end: offset,

@@ -177,7 +177,8 @@ impl Handled {
         clip(&mut self.offsets);
         self.announced.change(clip);
         self.failed.change(clip);
-        (self.floor, self.assumed_end) = (self.floor.min(log.end), self.assumed_end.min(log.end));
+        self.floor = self.floor.min(log.end);
+        self.assumed_end = self.assumed_end.min(log.end);
     }
 }
 

@@ -64,7 +64,9 @@ impl KafkaAppend {
             (length <= batch.len()).then(|| batch.split_to(length)).ok_or(truncated)
         };
         let mut prefix = take(PREFIX_BYTES)?;
-        let (tag, time_ms, scope) = (prefix.get_u8(), prefix.get_u64_le(), prefix.get_u64_le());
+        let tag = prefix.get_u8();
+        let time_ms = prefix.get_u64_le();
+        let scope = prefix.get_u64_le();
         let mut transaction = None;
         if tag == Tag::AppendKafkaInTransaction as u8 {
             let length = usize::from(take(2)?.get_u16_le());
@@ -100,7 +102,8 @@ impl PartitionMachine {
         let KafkaAppend { time_ms, scope, transaction, batch } = append;
         let batch = RecordBatch::trusted(batch).map_err(AppendRejected::Malformed)?;
         let is_native = AppendRejected::Malformed(BatchError::Version { actual: FORMAT_VERSION });
-        let (kafka, count) = (batch.kafka_header().ok_or(is_native)?, batch.header().count);
+        let kafka = batch.kafka_header().ok_or(is_native)?;
+        let count = batch.header().count;
         self.check_offsets_left(count)?;
         let source = Source::Kafka { scope };
         let appending = kafka.producer.map(|producer| Appending {

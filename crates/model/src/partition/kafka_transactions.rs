@@ -92,7 +92,8 @@ impl PartitionMachine {
     /// Adds an appended batch to its transaction.
     pub(super) fn note_kafka_transaction(&mut self, appending: &Appending<'_>, offsets: Range<Offset>) -> Vec<Change> {
         let Some(transaction) = appending.transaction else { return Vec::new() };
-        let (producer, transactions) = (producer_of(appending), &mut self.parts.kafka_transactions);
+        let producer = producer_of(appending);
+        let transactions = &mut self.parts.kafka_transactions;
         let replaced = transactions.begin(producer, transaction, appending.time_ms);
         transactions.add(producer.id, appending.tracked, appending.producer.sequence, offsets, appending.time_ms);
         replaced.and_then(|replaced| self.abort(replaced)).into_iter().collect()

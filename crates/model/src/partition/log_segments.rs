@@ -108,7 +108,8 @@ impl LogSegments {
 
     /// Removes every segment that ends at or before `offset`. Returns whether there was any.
     pub(super) fn trim_to(&mut self, offset: Offset) -> bool {
-        let (count, before) = (self.kept.iter().take_while(|segment| segment.end <= offset).count(), self.log_start());
+        let count = self.kept.iter().take_while(|segment| segment.end <= offset).count();
+        let before = self.log_start();
         self.removed = self.kept.drain(..count).next_back().or(self.removed);
         debug_assert!(self.log_start() >= before, "the log starts at {} after {before}", self.log_start());
         count > 0
@@ -269,11 +270,14 @@ mod tests {
 
     #[test]
     fn setting_a_retention_limit_frees_most_of_a_previously_unlimited_log() {
-        let (mut log_segments, mut end) = (LogSegments::default(), 100);
+        let mut log_segments = LogSegments::default();
+        let mut end = 100;
         while end < 1 << 37 {
             end += end / 100;
             if due(&log_segments, end, NONE, 0) == Some(PartitionCommand::CloseSegment) {
-                let (last_index, end, end_bytes) = (end, Offset::new(end), end * 10);
+                let last_index = end;
+                let end_bytes = end * 10;
+                let end = Offset::new(end);
                 log_segments.close_segment(LogSegment { last_index, end, end_bytes, newest_ms: 0, released_ms: 0 });
             }
         }

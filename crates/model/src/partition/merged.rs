@@ -64,7 +64,8 @@ impl MergedAppend {
         const WHAT: &str = "merged append";
         let truncated = |need| CodecError::Truncated { what: WHAT, need, have: bytes.len() };
         let mut prefix = bytes.get(1..PREFIX_BYTES).ok_or(truncated(PREFIX_BYTES))?;
-        let (time_ms, count) = (prefix.get_u64_le(), prefix.get_u32_le() as usize);
+        let time_ms = prefix.get_u64_le();
+        let count = prefix.get_u32_le() as usize;
         if count > MERGED_PARTS_MAX {
             let detail = format!("it has {count} parts, the limit is {MERGED_PARTS_MAX}");
             return Err(CodecError::Malformed { what: WHAT, detail });

@@ -203,7 +203,8 @@ impl OffsetFilter {
     pub fn kept(&self, range: Range<Offset>) -> impl Iterator<Item = Range<Offset>> {
         let clamped = |offset: Offset| offset.max(range.start).min(range.end);
         let inner = clamped(self.range.start)..clamped(self.range.end.max(self.range.start));
-        let (before, after) = (range.start..inner.start, inner.end..range.end);
+        let before = range.start..inner.start;
+        let after = inner.end..range.end;
         let gaps = self.skips_listed.then(|| self.listed.gaps(inner.clone())).into_iter().flatten();
         let runs = (!self.skips_listed).then(|| self.listed.runs(inner)).into_iter().flatten();
         std::iter::once(before).chain(gaps).chain(runs).chain(std::iter::once(after)).filter(|it| !it.is_empty())

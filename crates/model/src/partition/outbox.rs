@@ -337,7 +337,8 @@ impl OutboxBatch {
         let parts: Vec<Payload> = self.batches.iter().map(|(_, staged)| staged.batch.clone()).collect();
         let stamp = ProducerStamp { id, epoch: epoch(*last), base_sequence: 0 };
         let merged = Payload::merged(staged.to, &parts)?.batch()?.stamped(staged.to, stamp)?;
-        let (first_epoch, batch) = (epoch(*first).into(), merged.bytes().clone());
+        let first_epoch = epoch(*first).into();
+        let batch = merged.bytes().clone();
         Ok((PartitionCommand::AppendOutboxBatch { time_ms, first_epoch, batch }, *merged.header()))
     }
 

@@ -103,7 +103,8 @@ impl ScheduleLog {
     fn import(&mut self, mut progress: ProgressBySchedule) {
         if !progress.is_empty() || !self.progress.is_empty() {
             progress.values_mut().for_each(|it| it.is_imported = true);
-            (self.steps, self.progress) = (self.steps.wrapping_add(1), progress);
+            self.steps = self.steps.wrapping_add(1);
+            self.progress = progress;
         }
     }
 }
@@ -129,7 +130,8 @@ impl PartitionMachine {
     /// Replies with [`Reply::CleanedUp`], unless the step appends its batch or fails to.
     pub(super) fn apply_schedule_step(&mut self, index: u64, step: ScheduleStep) -> Applied {
         let ScheduleStep { time_ms, seen, map_version, changes, batch, details } = step;
-        let (log, base) = (&self.parts.schedules, self.append_offset());
+        let log = &self.parts.schedules;
+        let base = self.append_offset();
         let is_current = seen == log.steps && map_version >= log.map_version;
         let applied = match batch.filter(|_| is_current) {
             Some(Payload(batch)) => self.apply_append(index, time_ms, batch, Source::Plain),
@@ -139,7 +141,8 @@ impl PartitionMachine {
             return applied;
         }
         let log = &mut self.parts.schedules;
-        (log.steps, log.map_version) = (log.steps.wrapping_add(1), map_version);
+        log.steps = log.steps.wrapping_add(1);
+        log.map_version = map_version;
         for ProgressChange { name, progress, appended } in changes {
             let at = |(planned_ms, position): (u64, u32)| Some((planned_ms, base.checked_add(position.into())?));
             // The details of a deleted schedule don't pass to a new one with its name.

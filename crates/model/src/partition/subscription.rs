@@ -248,7 +248,8 @@ impl Subscriptions {
         self.states = states;
         self.excluded.clear();
         for state in self.states.values_mut() {
-            (state.generation, state.last_seek) = (1, None);
+            state.generation = 1;
+            state.last_seek = None;
             // The intervals come from outside, and may overlap.
             for settled in state.lanes.values_mut() {
                 std::mem::take(settled).intervals().for_each(|places| settled.insert(places));

@@ -111,15 +111,16 @@ impl PartitionMachine {
                     return false;
                 }
                 let Some(last) = self.log_segments.move_to_tier(offset) else { return false };
-                (self.parts.tier.local_start, self.parts.tier.moved_bytes) = (last.end, last.end_bytes);
+                self.parts.tier.local_start = last.end;
+                self.parts.tier.moved_bytes = last.end_bytes;
                 self.parts.rewrites.moved_below = self.parts.rewrites.moved_below.max(last.end);
             }
             TierStep::Fence(past) => self.parts.tier.version = version.max(past.min(u64::MAX / 2)),
             TierStep::Cleaned { expected, .. } if expected != version => return false,
             TierStep::Cleaned { generation, erasure, .. } => {
                 let tier = &mut self.parts.tier;
-                (tier.cleaned_generation, tier.erased) =
-                    (generation.max(tier.cleaned_generation), erasure.max(tier.erased));
+                tier.cleaned_generation = generation.max(tier.cleaned_generation);
+                tier.erased = erasure.max(tier.erased);
             }
         }
         self.parts.tier.version += 1;

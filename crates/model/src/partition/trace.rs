@@ -211,14 +211,17 @@ impl History {
     fn redrive(&mut self, messages: &[super::subscription::RedriveMessage]) {
         let is_dead = matches!(self.events.last(), Some((_, Event::DeadLettered(_))));
         if is_dead && messages.iter().any(|message| message.position == self.position) {
-            (self.attempts, self.is_settled) = (0, false);
+            self.attempts = 0;
+            self.is_settled = false;
             self.events.push((None, Event::Redriven));
         }
     }
 
     fn seek(&mut self, request: u64, is_settled: bool) {
         if self.last_seek.replace(request) != Some(request) {
-            (self.generation, self.attempts, self.is_settled) = (self.generation.wrapping_add(1), 0, is_settled);
+            self.generation = self.generation.wrapping_add(1);
+            self.attempts = 0;
+            self.is_settled = is_settled;
             self.events.push((None, Event::Seeked(is_settled)));
         }
     }
@@ -261,7 +264,8 @@ impl History {
         if !self.accepts(settlement.subscription, settlement.generation) {
             return;
         }
-        let (position, time_ms) = (self.position, notes.map(|notes| notes.time_ms));
+        let position = self.position;
+        let time_ms = notes.map(|notes| notes.time_ms);
         let note = |outcome| notes?.find(position.offset(), outcome);
         let delivered_ms = |outcome| Some(time_ms?.saturating_sub(note(outcome)?.delivered_ago_ms?));
         if let Some((_, retry)) = settlement.retries.iter().find(|(at, _)| *at == position) {
@@ -307,7 +311,8 @@ mod tests {
     fn messages_acked_together_share_one_trace_note_with_a_stable_encoding() {
         let acked = (10..110).rev().map(|at| (Offset::new(at), TraceOutcome::Acknowledged, Some(195)));
         let notes = Notes::new(200, acked.chain([(Offset::new(110), TraceOutcome::Expired, None)]).collect());
-        let (subscription, (settled, retries, dead)) = (SubscriptionId::new(7), Default::default());
+        let subscription = SubscriptionId::new(7);
+        let (settled, retries, dead) = Default::default();
         let settlement =
             Settlement { subscription, generation: 1, settled, retries, dead, acknowledged: 100, expired: 1 };
         let command = PartitionCommand::SettleNoted(settlement, notes);

@@ -6,7 +6,8 @@ use super::*;
 fn certificates_are_required_once_access_is_enforced_and_every_node_has_one() {
     let mut cluster = Cluster::closed();
     for number in [1, 2] {
-        let (id, info) = (NodeId::new(number), node(number));
+        let id = NodeId::new(number);
+        let info = node(number);
         cluster.apply(&MetaCommand::Node(NodeCommand::Register { node: id, info })).unwrap();
         cluster.certify(CertificateCommand::Request { node: id, public_key: vec![number as u8] }).unwrap();
     }
@@ -64,7 +65,8 @@ fn the_certificate_authority_is_rotated_without_disconnecting_nodes() {
     let admin = "key:admin";
     assert_eq!(cluster.change(admin, rotate()), Err(AccessRejected::NoAuthority), "there is none to replace");
     for number in [1, 2] {
-        let (id, info) = (NodeId::new(number), node(number));
+        let id = NodeId::new(number);
+        let info = node(number);
         cluster.apply(&MetaCommand::Node(NodeCommand::Register { node: id, info })).unwrap();
         cluster.certify(CertificateCommand::Request { node: id, public_key: vec![number as u8] }).unwrap();
     }

@@ -68,7 +68,9 @@ impl Cluster {
     /// A cluster with access control off, an administrator, and the topics `b.orders` and `b.dead`.
     fn with_topics() -> Self {
         let mut cluster = Self::new();
-        let (client_address, peer_address, zone) = ("a:1".to_owned(), "a:2".to_owned(), String::new());
+        let client_address = "a:1".to_owned();
+        let peer_address = "a:2".to_owned();
+        let zone = String::new();
         let info = NodeInfo { client_address, peer_address, store_id: 1, zone, level: 3 };
         cluster.apply(&MetaCommand::Node(NodeCommand::Register { node: NodeId::new(1), info })).unwrap();
         cluster.key("", "admin", 1).unwrap();
@@ -162,7 +164,8 @@ fn enforcing_access_stops_only_unauthorized_subscriptions_created_afterwards() {
 #[test]
 fn a_quota_limits_only_resources_that_match_its_name_pattern() {
     let schema = |name: &str, bytes| {
-        let (name, bytes) = (name.to_owned(), Some(vec![0; bytes]));
+        let name = name.to_owned();
+        let bytes = Some(vec![0; bytes]);
         let command = CatalogCommand { kind: Kind::Schema, name, expected: None, bytes, owner: None, change: None };
         MetaCommand::Catalog(Box::new(command))
     };
@@ -219,7 +222,8 @@ fn the_formats_of_level_3_are_stable_and_not_exported_by_default() {
     for (command, end) in [(counts, &[0; 5][..]), (owned, &owners)] {
         let mut cluster = Cluster::with_topics();
         cluster.apply(&command).unwrap();
-        let (machine, map) = (cluster.0.as_meta().unwrap(), cluster.map());
+        let machine = cluster.0.as_meta().unwrap();
+        let map = cluster.map();
         for encoded in [machine.checkpoint(), map.encode()] {
             assert!(encoded[0] == 8 && encoded.ends_with(end), "{encoded:?}");
         }
@@ -241,7 +245,8 @@ fn deleting_a_topic_through_pubsub_neither_stops_nor_resumes_its_subscriptions()
         cluster.apply(&attributed(&format!("key:{name}"), false, &subscription(name))).unwrap();
     }
     cluster.revoke("key:revoked");
-    let (name, change) = ("b.orders".to_owned(), Some(ResourceChange::RetireTopic("b.orders".parse().unwrap())));
+    let name = "b.orders".to_owned();
+    let change = Some(ResourceChange::RetireTopic("b.orders".parse().unwrap()));
     let retire = CatalogCommand { kind: Kind::Topic, name, expected: None, bytes: None, owner: None, change };
     cluster.apply(&MetaCommand::Catalog(Box::new(retire))).unwrap();
     assert_eq!(["kept", "revoked"].map(|name| cluster.stopped(name).is_empty()), [true, false]);

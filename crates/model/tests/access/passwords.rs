@@ -7,7 +7,8 @@ use super::formats::hex;
 use super::*;
 
 fn set(user: &str, secret: u8) -> AccessChange {
-    let (key, secret) = ("app".parse().unwrap(), KeyHash::new([secret; 32]));
+    let key = "app".parse().unwrap();
+    let secret = KeyHash::new([secret; 32]);
     let password =
         Password { key, secret, salt: [2; 32], iterations: 4_096, sha256: [[3; 32]; 2], sha512: [[4; 32]; 4] };
     AccessChange::SetPassword { user: user.to_owned(), password: Box::new(password), created_ms: 9 }
@@ -20,11 +21,12 @@ fn map(cluster: &Cluster) -> ClusterMap {
 /// Golden bytes in logs, checkpoints and backups. If this test fails, stored data can no longer be read.
 #[test]
 fn password_encodings_are_stable_and_need_level_4() {
-    let (mut cluster, command) =
-        (Cluster::new(), MetaCommand::Access(AccessCommand { by: Vec::new(), change: set("u", 1) }));
+    let mut cluster = Cluster::new();
+    let command = MetaCommand::Access(AccessCommand { by: Vec::new(), change: set("u", 1) });
     let before = map(&cluster);
     cluster.apply(&command).unwrap();
-    let (after, checkpoint) = (map(&cluster), cluster.0.checkpoint());
+    let after = map(&cluster);
+    let checkpoint = cluster.0.checkpoint();
     assert_eq!((command_level(&command.encode()), cluster.0.level()), (4, 4));
     assert_eq!(Machine::restore(MachineKind::Meta, &checkpoint).as_ref(), Ok(&cluster.0));
     assert_eq!(ClusterMap::decode(&after.encode()).as_ref(), Ok(&after));

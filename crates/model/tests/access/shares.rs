@@ -11,7 +11,9 @@ use super::*;
 /// A closed cluster of this feature level, in which `key:a` and `key:b` own their prefixes.
 fn teams(level: u32) -> Cluster {
     let mut cluster = Cluster::new();
-    let (client_address, peer_address, zone) = ("a:1".to_owned(), "a:2".to_owned(), String::new());
+    let client_address = "a:1".to_owned();
+    let peer_address = "a:2".to_owned();
+    let zone = String::new();
     let info = NodeInfo { client_address, peer_address, store_id: 1, zone, level };
     cluster.apply(&MetaCommand::Node(NodeCommand::Register { node: NodeId::new(1), info })).unwrap();
     cluster.key("", "admin", 1).unwrap();
@@ -31,7 +33,8 @@ fn fill(cluster: &mut Cluster, team: &str, command: impl Fn(&str) -> MetaCommand
 }
 
 fn schema(name: &str, expected: Option<u64>, bytes: Option<usize>) -> MetaCommand {
-    let (name, bytes) = (name.to_owned(), bytes.map(|bytes| vec![0; bytes]));
+    let name = name.to_owned();
+    let bytes = bytes.map(|bytes| vec![0; bytes]);
     MetaCommand::Catalog(Box::new(CatalogCommand {
         kind: Kind::Schema,
         name,
@@ -49,7 +52,8 @@ fn a_team_gets_as_many_schemas_as_before_and_leaves_room_for_another_from_level_
         let [a, b] = ["a", "b"].map(|team| fill(&mut cluster, team, |name| schema(name, None, Some(250_000))));
         (cluster, a, b.0)
     };
-    let ((_, alone, none), (mut cluster, shared, some)) = (filled(4), filled(5));
+    let (_, alone, none) = filled(4);
+    let (mut cluster, shared, some) = filled(5);
     assert_eq!((alone.0, none, shared.0, some), (25, 0, 25, 6));
     assert!(matches!(alone.1, MetaRejected::CatalogFull { .. }));
     assert_eq!(shared.1.reason(), Reason::CatalogFull);

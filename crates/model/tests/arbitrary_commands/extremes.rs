@@ -20,7 +20,9 @@ fn partition() -> Group {
 }
 
 fn subscribed() -> Group {
-    let (mut group, subscription, start) = (partition(), SUBSCRIPTION, Offset::ZERO);
+    let mut group = partition();
+    let subscription = SUBSCRIPTION;
+    let start = Offset::ZERO;
     group.apply(&PartitionCommand::BeginSubscription { subscription, start, counts_removed: true }.encode());
     group
 }
@@ -84,7 +86,8 @@ fn a_message_is_retried_when_dead_letter_numbers_are_used_up() {
     {
         group.apply(&PartitionCommand::ImportStep(step).encode());
     }
-    let (offset, error) = (POSITION.offset(), String::new());
+    let offset = POSITION.offset();
+    let error = String::new();
     let letter = DeadLetter { offset, attempts: 3, first_delivered_ms: 0, returned_ms: 0, error };
     settle(&mut group, Settlement { dead: vec![(POSITION, letter)], ..settlement() });
     assert!(state(&group).outbox().is_empty() && !state(&group).is_settled(POSITION));
@@ -110,7 +113,8 @@ fn imported_positions_with_an_out_of_range_dead_letter_number_are_rejected() {
 
 #[test]
 fn a_checkpoint_keeps_the_key_of_an_authority_without_a_certificate() {
-    let (mut group, key) = (Group::new(MachineKind::Meta), PrivateKey::new(vec![7]));
+    let mut group = Group::new(MachineKind::Meta);
+    let key = PrivateKey::new(vec![7]);
     group.apply(
         &MetaCommand::Certificates(CertificateCommand::Bootstrap { authority: Vec::new(), key: key.clone() }).encode(),
     );

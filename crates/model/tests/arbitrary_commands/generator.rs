@@ -81,10 +81,12 @@ impl Generator {
 
     /// Generates a value, and retries while the type rejects it, as it does for an invalid name.
     fn generate<T: DeserializeOwned>(&mut self, field: &'static str, variant: Option<usize>) -> T {
-        let (chosen, mut last_error) = (self.chosen.len(), None);
+        let chosen = self.chosen.len();
+        let mut last_error = None;
         for _ in 0..1_000 {
             self.chosen.truncate(chosen);
-            (self.field, self.forced_variant) = (field, variant);
+            self.field = field;
+            self.forced_variant = variant;
             match T::deserialize(&mut *self) {
                 Ok(value) => return value,
                 Err(error) => last_error = Some(error),
@@ -103,7 +105,8 @@ impl Generator {
     /// A record batch, which is sometimes damaged.
     pub(super) fn batch(&mut self) -> Bytes {
         loop {
-            let (codec, producer): (Codec, _) = (self.value("codec"), self.value("producer"));
+            let codec: Codec = self.value("codec");
+            let producer = self.value("producer");
             let mut builder = RecordBatchBuilder::new(PartitionId::new(TopicId::new(1), 0), codec, producer);
             for _ in 0..=self.numbers.below(3) {
                 let key = self.pick(&["", "a", "b"]);

@@ -27,7 +27,8 @@ pub(super) fn batch(g: &mut Generator, is_transactional: bool) -> Bytes {
         epoch: g.pick(&[0, 0, 1, i16::MAX]),
         sequence: g.pick(&[0, 0, 1, 2, i32::MAX]),
     });
-    let (count, compression) = (g.pick(&[1, 2]), g.pick(&Compression::ALL));
+    let count = g.pick(&[1, 2]);
+    let compression = g.pick(&Compression::ALL);
     let record = |_| KafkaRecord {
         timestamp_ms: g.pick(&[-1, 0, 3, i64::MIN, i64::MAX]),
         key: g.pick(&[None, Some(&b""[..]), Some(&b"a"[..]), Some(&b"\xff"[..])]).map(Bytes::from_static),

@@ -77,14 +77,17 @@ fn hint(g: &mut Generator, map: &ClusterMap) {
 }
 
 fn register(node: u64) -> MetaCommand {
-    let (client_address, peer_address, zone) = ("a:1".to_owned(), "a:2".to_owned(), String::new());
+    let client_address = "a:1".to_owned();
+    let peer_address = "a:2".to_owned();
+    let zone = String::new();
     let info = NodeInfo { client_address, peer_address, store_id: node, zone, level: 2 };
     MetaCommand::Node(NodeCommand::Register { node: NodeId::new(node), info })
 }
 
 fn enforce_access() -> Vec<MetaCommand> {
     let name = KeyName::parse("a").unwrap();
-    let (caller, grant) = (Caller::Key(name.clone()), Grant { role: Role::Admin, pattern: Pattern::everything() });
+    let caller = Caller::Key(name.clone());
+    let grant = Grant { role: Role::Admin, pattern: Pattern::everything() };
     let key = ApiKey { hash: KeyHash::new([0; 32]), created_ms: 0, request_id: String::new() };
     let changes = [
         AccessChange::AddKey { name, key },

@@ -119,7 +119,8 @@ fn merged_append(g: &mut Generator) -> PartitionCommand {
         crc: g.value(""),
     };
     let parts = (0..g.pick(&[0, 1, 2])).map(|_| part(g)).collect();
-    let (time_ms, batch) = (g.value("time_ms"), g.batch());
+    let time_ms = g.value("time_ms");
+    let batch = g.batch();
     PartitionCommand::AppendMerged(quorate_model::partition::MergedAppend { time_ms, parts, batch })
 }
 
@@ -154,7 +155,8 @@ fn block(g: &mut Generator) -> Block {
 }
 
 fn finish_rewrite(g: &mut Generator) -> PartitionCommand {
-    let (generation, time_ms) = (g.value("rewrite"), g.value("time_ms"));
+    let generation = g.value("rewrite");
+    let time_ms = g.value("time_ms");
     PartitionCommand::Cleanup(CleanupStep::Finish { generation, time_ms, tombstones: g.value(""), lost: g.value("") })
 }
 
@@ -165,7 +167,9 @@ fn note_filter(g: &mut Generator) -> PartitionCommand {
 }
 
 fn finish_freeing(g: &mut Generator) -> PartitionCommand {
-    let (generation, time_ms, seeks) = (g.value("rewrite"), g.value("time_ms"), g.value("seeks"));
+    let generation = g.value("rewrite");
+    let time_ms = g.value("time_ms");
+    let seeks = g.value("seeks");
     let subscriptions = [0, 1, 2].map(SubscriptionId::new).into();
     PartitionCommand::Cleanup(CleanupStep::Jobs(JobsStep::FinishFreeing { generation, time_ms, seeks, subscriptions }))
 }
@@ -200,8 +204,10 @@ pub(super) fn history(run: &mut Run) {
 }
 
 fn step(run: &mut Run, group: &mut Group, commands: &[Make]) {
-    let (g, machine) = (&mut run.generator, group.machine.as_partition().unwrap());
-    let (start, end) = (machine.log_start().get(), machine.next_offset().get());
+    let g = &mut run.generator;
+    let machine = group.machine.as_partition().unwrap();
+    let start = machine.log_start().get();
+    let end = machine.next_offset().get();
     let subscriptions = machine.subscriptions();
     let offsets = [0, start, start + 1, start.midpoint(end), end.saturating_sub(1), end, end, end + 2];
     g.hint(&["offset", "start", "end", "since", "first", "StartAt"], offsets);

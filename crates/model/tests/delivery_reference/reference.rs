@@ -62,7 +62,9 @@ pub(crate) struct Message {
 impl Message {
     pub(crate) fn new(position: Position, key: Option<u8>, expires_ms: u64, wanted: bool) -> Self {
         let state = State::default();
-        let (certain, proposed, now) = (state, state, state);
+        let certain = state;
+        let proposed = state;
+        let now = state;
         Self { position, key, expires_ms, wanted, certain, proposed, now, out: None, came_back: None }
     }
 
@@ -112,7 +114,8 @@ pub(crate) struct Reference {
 
 impl Reference {
     pub(crate) fn new(rules: DeliverySettings, bounds: DispatchLimits) -> Self {
-        let (messages, read) = (Vec::new(), BTreeMap::new());
+        let messages = Vec::new();
+        let read = BTreeMap::new();
         Self { messages, rules, bounds, floor: Offset::ZERO, read, letters: 0, is_proposed: false }
     }
 
@@ -162,7 +165,8 @@ impl Reference {
         match what {
             Saying::Ack => {
                 message.now.settled = Some(Why::Acknowledged);
-                (message.out, message.came_back) = (None, None);
+                message.out = None;
+                message.came_back = None;
                 let mut expected = expected(Outcome::Done, false);
                 expected.outcomes.extend(may_be_gone.then_some(Outcome::AlreadySettled));
                 return expected;
@@ -188,7 +192,8 @@ impl Reference {
 
     /// The in-flight messages of the same ordering key that were delivered after the one at `offset`.
     fn behind(&self, offset: Offset) -> Vec<Offset> {
-        let (key, lease) = (self.key_of(self.at(offset)), self.at(offset).out.unwrap().lease);
+        let key = self.key_of(self.at(offset));
+        let lease = self.at(offset).out.unwrap().lease;
         let is_behind = |message: &&Message| message.key == key && message.out.is_some_and(|out| out.lease > lease);
         let behind = self.messages.iter().filter(|_| key.is_some()).filter(is_behind);
         behind.map(|message| message.position.offset()).collect()
@@ -250,7 +255,8 @@ impl Reference {
     pub(crate) fn trimmed(&mut self, floor: Offset) {
         self.floor = self.floor.max(floor);
         for message in self.messages.iter_mut().filter(|message| message.position.offset() < floor) {
-            (message.out, message.came_back) = (None, None);
+            message.out = None;
+            message.came_back = None;
         }
     }
 
@@ -275,7 +281,9 @@ impl Reference {
         self.floor = floor;
         self.read.clear();
         for message in &mut self.messages {
-            (message.now, message.out, message.came_back) = (message.certain, None, None);
+            message.now = message.certain;
+            message.out = None;
+            message.came_back = None;
         }
     }
 

@@ -96,7 +96,8 @@ impl World {
         machine.apply(0, &begin.encode());
         let state = machine.as_partition().unwrap().subscriptions().get(SUBSCRIPTION).unwrap();
         let first_lease = LeaseId(1);
-        let (rules, bounds) = (program.rules.clone(), program.bounds);
+        let rules = program.rules.clone();
+        let bounds = program.bounds;
         Self {
             dispatcher: Dispatcher::new(SUBSCRIPTION, rules.clone(), bounds, state, first_lease),
             reference: Reference::new(rules, bounds),
@@ -170,7 +171,8 @@ impl World {
     }
 
     fn part(&self, percent: u64) -> Offset {
-        let (start, end) = (self.partition().log_start().get(), self.partition().next_offset().get());
+        let start = self.partition().log_start().get();
+        let end = self.partition().next_offset().get();
         Offset::new(start + (end - start) * percent / 100)
     }
 
@@ -253,7 +255,8 @@ impl World {
         self.reference.expire(self.now_ms);
         self.read(reads, at_a_time);
         let has_ready = self.dispatcher.has_ready(self.now_ms);
-        let (before, late) = (self.purses.sum(), self.purses.late.len());
+        let before = self.purses.sum();
+        let late = self.purses.late.len();
         let deliveries =
             if has_ready { self.dispatcher.take(self.now_ms, &mut self.purses, |_| false) } else { Vec::new() };
         self.reference.delivered(&deliveries, self.now_ms);
@@ -266,7 +269,8 @@ impl World {
         assert!(may_wait || !has_credit || ready.is_empty(), "at {}, nobody gets {ready:?}", self.now_ms);
         let term = self.term;
         self.handed.extend(deliveries.iter().map(|delivery| {
-            let (lease, position) = (delivery.lease, delivery.position);
+            let lease = delivery.lease;
+            let position = delivery.position;
             Handed { term, lease, position }
         }));
     }
@@ -275,7 +279,8 @@ impl World {
         let Handed { term, lease, position } = handed;
         let lease = (term == self.term).then_some(lease);
         self.last_waiter += 1;
-        let (waiter, now_ms) = (WaiterId(self.last_waiter), self.now_ms);
+        let waiter = WaiterId(self.last_waiter);
+        let now_ms = self.now_ms;
         let expected = self.reference.say(what, lease, position.offset(), now_ms);
         let failed =
             self.reference.at(position.offset()).certain.failed + u32::from(expected.outcomes == [Outcome::Done]);
@@ -364,7 +369,8 @@ impl World {
     fn check_state(&self) {
         let state = self.state();
         for message in &self.reference.messages {
-            let (position, certain) = (message.position, message.certain);
+            let position = message.position;
+            let certain = message.certain;
             if position.offset() < state.start() {
                 continue;
             }
@@ -400,7 +406,9 @@ impl World {
             self.carry_out(proposed);
         }
         self.last_seek += 1;
-        let (subscription, request, to) = (SUBSCRIPTION, self.last_seek, self.part(percent));
+        let subscription = SUBSCRIPTION;
+        let request = self.last_seek;
+        let to = self.part(percent);
         assert_eq!(self.apply(&PartitionCommand::Seek { subscription, request, to }), Reply::Seeked(to));
         if let Some(proposed) = proposed.filter(|_| !is_carried_out_before) {
             let reply = self.apply(&proposed);
@@ -419,7 +427,8 @@ impl World {
     fn begin_anew(&mut self) {
         let first_lease = LeaseId(1 + 100_000 * self.dispatchers);
         self.dispatchers += 1;
-        let (rules, bounds) = (self.program.rules.clone(), self.program.bounds);
+        let rules = self.program.rules.clone();
+        let bounds = self.program.bounds;
         let dispatcher = Dispatcher::new(SUBSCRIPTION, rules, bounds, self.state(), first_lease);
         let unanswered: BTreeSet<WaiterId> = std::mem::replace(&mut self.dispatcher, dispatcher).unanswered().collect();
         let waiting: BTreeSet<WaiterId> = std::mem::take(&mut self.asked).into_keys().collect();

@@ -81,7 +81,8 @@ fn a_producer_with_an_open_transaction_is_not_evicted() {
 
 #[test]
 fn every_command_with_a_kafka_batch_has_a_stable_encoding_and_needs_level_3() {
-    let (batch, times_and_scope) = (in_transaction().batch, [1, 0, 0, 0, 0, 0, 0, 0, 3, 2, 0, 0, 0, 0, 0, 0]);
+    let batch = in_transaction().batch;
+    let times_and_scope = [1, 0, 0, 0, 0, 0, 0, 0, 3, 2, 0, 0, 0, 0, 0, 0];
     let import =
         ImportedBatch { time_ms: 0, base_offset: Offset::ZERO, appended_ms: 0, released_ms: 0, batch: batch.clone() };
     let commands = [

@@ -80,7 +80,9 @@ fn any_subscription_command() -> impl Strategy<Value = MetaCommand> {
             proptest::option::of(dead_letter())
         )
             .prop_map(|(name, request_id, etag, ack_deadline_ms, dead_letter)| {
-                let (retry, filter, labels) = (None, None, None);
+                let retry = None;
+                let filter = None;
+                let labels = None;
                 let change =
                     SubscriptionChange { request_id, name, etag, ack_deadline_ms, retry, dead_letter, filter, labels };
                 MetaCommand::UpdateSubscription(change)

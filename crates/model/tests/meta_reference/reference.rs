@@ -201,7 +201,8 @@ impl Reference {
         let dead_letter = self.dead_letter(new.dead_letter)?;
         self.version += 1;
         self.subscriptions_ever += 1;
-        let (id, etag) = (self.subscriptions_ever, self.version);
+        let id = self.subscriptions_ever;
+        let etag = self.version;
         self.subscriptions_done.insert(("create", new.name.clone(), new.request_id), id);
         let ack_deadline_ms = new.ack_deadline_ms;
         self.subscriptions.insert(new.name, PlainSubscription { id, topic, etag, ack_deadline_ms, dead_letter });

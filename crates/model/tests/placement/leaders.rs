@@ -48,7 +48,8 @@ fn a_hundred_topics_that_come_and_go_move_no_busy_partition() {
         cluster.settle(BalanceTolerance::Rough);
         cluster.sizes.written.extend(cluster.groups_of("busy"));
         let placement = |cluster: &Cluster| (cluster.map().metadata.clone(), cluster.map().topic("busy").cloned());
-        let (before, mut names) = (placement(&cluster), Vec::new());
+        let before = placement(&cluster);
+        let mut names = Vec::new();
         for round in 0..4 {
             names.extend((0..25).map(|number| format!("scratch-{round}-{number}")));
             names[names.len() - 25..].iter().for_each(|name| cluster.create(name, 1, 3));

@@ -62,7 +62,9 @@ fn a_larger_disk_takes_more_and_a_nearly_full_one_takes_nothing() {
 #[test]
 fn the_balancer_leaves_an_operators_moves_until_a_node_joins() {
     let mut cluster = balanced();
-    let (moved, join, leave) = (cluster.groups_on(1), Some(NodeId::new(2)), Some(NodeId::new(1)));
+    let moved = cluster.groups_on(1);
+    let join = Some(NodeId::new(2));
+    let leave = Some(NodeId::new(1));
     for &group in &moved {
         cluster.apply(&MetaCommand::Hint(HintCommand::PinnedMove { group, join, leave })).unwrap();
         cluster.finish(group);
@@ -81,7 +83,9 @@ fn the_balancer_leaves_an_operators_moves_until_a_node_joins() {
 #[test]
 fn a_cancelled_move_leaves_no_pin() {
     let mut cluster = balanced();
-    let (group, join, leave) = (cluster.groups_on(1)[0], Some(NodeId::new(2)), Some(NodeId::new(1)));
+    let group = cluster.groups_on(1)[0];
+    let join = Some(NodeId::new(2));
+    let leave = Some(NodeId::new(1));
     let partition = cluster.map().partition(group).unwrap().0;
     cluster.apply(&MetaCommand::Hint(HintCommand::PinnedMove { group, join, leave })).unwrap();
     assert!(cluster.map().is_pinned(partition));

@@ -74,7 +74,8 @@ fn an_announced_job_is_counted_once_whatever_removes_it() {
 
 #[test]
 fn the_formats_of_handled_messages_never_change() {
-    let (mut log, mut lines) = (Log::new(), Vec::new());
+    let mut log = Log::new();
+    let mut lines = Vec::new();
     let step = |step| PartitionCommand::Cleanup(CleanupStep::Jobs(step));
     for command in [
         step(JobsStep::Record(true)),
@@ -107,7 +108,9 @@ fn the_formats_of_handled_messages_never_change() {
 
 #[test]
 fn the_formats_of_the_setting_for_unhandled_jobs_never_change() {
-    let (client_address, peer_address, zone) = ("a:1".to_owned(), "a:2".to_owned(), String::new());
+    let client_address = "a:1".to_owned();
+    let peer_address = "a:2".to_owned();
+    let zone = String::new();
     let info = NodeInfo { client_address, peer_address, store_id: 1, zone, level: JOBS_LEVEL };
     let queue = TopicCommand::Create(NewTopic {
         time_ms: 0,
@@ -130,7 +133,8 @@ fn the_formats_of_the_setting_for_unhandled_jobs_never_change() {
     let mut machine = MetaMachine::new();
     machine.apply(MetaCommand::Node(NodeCommand::Register { node: NodeId::new(1), info }));
     machine.apply(create);
-    let (map, settings) = (machine.cluster_map(), machine.cluster_map().supplement().level_5);
+    let map = machine.cluster_map();
+    let settings = machine.cluster_map().supplement().level_5;
     assert_eq!(map.cleanup(TopicId::new(1)).unhandled, Unhandled::Keep);
     assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));
     assert_eq!(MetaMachine::restore(&machine.checkpoint()).as_ref(), Ok(&machine));

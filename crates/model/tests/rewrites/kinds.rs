@@ -21,7 +21,8 @@ fn compact_before(offset: u64) -> CleanupStep {
 
 fn replaced(generation: u64) -> CleanupStep {
     let source = SourceMarks { compacted_offset: Offset::new(2), freeing_rounds: 4 };
-    let (tombstone_floor, deleted) = (Offset::new(1), vec![Range { start: Offset::new(1), end: Offset::new(2) }]);
+    let tombstone_floor = Offset::new(1);
+    let deleted = vec![Range { start: Offset::new(1), end: Offset::new(2) }];
     kind(RewriteKindStep::FinishReplacement(Replaced { generation, time_ms: 9, source, tombstone_floor, deleted }))
 }
 
@@ -97,7 +98,8 @@ fn a_partition_may_store_staged_messages_until_a_rewrite_begins_without_any() {
     assert!(log.0.may_store_staged() && !rewrite(&mut log));
 
     // The partition has no such subscription.
-    let (subscription, positions) = (quorate_model::SubscriptionId::new(9), Vec::new());
+    let subscription = quorate_model::SubscriptionId::new(9);
+    let positions = Vec::new();
     let acknowledged = Some(Acknowledged { subscription, generation: 0, positions });
     let batches = vec![(PartitionId::new(TopicId::new(2), 0), record())];
     log.apply(&PartitionCommand::Transact(Transaction { id: 2, time_ms: 2, acknowledged, batches }));
@@ -107,7 +109,8 @@ fn a_partition_may_store_staged_messages_until_a_rewrite_begins_without_any() {
 
 #[test]
 fn the_exported_generation_grows_with_an_erasure_once_something_was_removed() {
-    let (mut log, erasure) = (Log::new(), |erasure| CleanupStep::Skip(Requests { erasure, ..Requests::default() }));
+    let mut log = Log::new();
+    let erasure = |erasure| CleanupStep::Skip(Requests { erasure, ..Requests::default() });
     assert!(log.accepts(erasure(1)));
     assert_eq!(log.0.exported_generation(), 0);
     log.apply(&PartitionCommand::CloseSegment);

@@ -84,7 +84,8 @@ fn a_cancelled_message_stays_settled_after_a_seek() {
 
 #[test]
 fn the_formats_of_progress_and_outcomes_never_change() {
-    let (mut log, mut lines) = (subscribed(), Vec::new());
+    let mut log = subscribed();
+    let mut lines = Vec::new();
     for (command, level) in [(occurrence(0, 9), SCHEDULES_LEVEL), (cancel(&[1]), OUTCOMES_LEVEL)] {
         assert_eq!((command_level(&command.encode()), level), (5, 5));
         log.apply(&command);

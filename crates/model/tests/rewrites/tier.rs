@@ -12,7 +12,8 @@ const NAME: ObjectName = ObjectName { cluster: ClusterId::new(5), group: GroupId
 const EXTENT: Extent = Extent { start: 1, end: 2, sha256: [3; 32] };
 
 fn manifest(Range { start, end }: Range<u64>) -> Manifest {
-    let (offsets, key) = (Offset::new(start)..Offset::new(end), Some("k".to_owned()));
+    let offsets = Offset::new(start)..Offset::new(end);
+    let key = Some("k".to_owned());
     let object = Object { name: NAME, offsets, records: 2, batch_bytes: 9, max_timestamp_ms: 4, key, index: EXTENT };
     Manifest { objects: vec![object], absent: vec![Offset::new(1)..Offset::new(2)] }
 }
@@ -66,7 +67,8 @@ fn a_rewrite_of_the_local_part_keeps_the_size_of_the_tier() {
 
 #[test]
 fn retention_stays_accurate_when_many_segments_have_moved() {
-    let (mut log, retention) = (Log::new(), Retention { age_ms: Some(500), ..Retention::UNLIMITED });
+    let mut log = Log::new();
+    let retention = Retention { age_ms: Some(500), ..Retention::UNLIMITED };
     for end in 4..2_000 {
         log.apply(&PartitionCommand::Append { time_ms: end, batch: record().0 });
         log.apply(&PartitionCommand::CloseSegment);
@@ -80,7 +82,8 @@ fn retention_stays_accurate_when_many_segments_have_moved() {
 
 #[test]
 fn the_formats_of_the_tier_and_of_zones_never_change() {
-    let (mut log, mut lines) = (Log::new(), Vec::new());
+    let mut log = Log::new();
+    let mut lines = Vec::new();
     log.apply(&PartitionCommand::CloseSegment);
     let others = [TierStep::Cleaned { expected: 2, generation: 3, erasure: 4 }, TierStep::Fence(9)];
     for command in

@@ -50,7 +50,8 @@ fn a_copy_exports_the_imported_deletions_before_its_log_start() {
 
 #[test]
 fn the_command_and_the_part_match_golden_bytes_and_need_level_5() {
-    let (mut log, command) = (Log::new(), PartitionCommand::DeleteTracked { ranges: ranges(&[1]) });
+    let mut log = Log::new();
+    let command = PartitionCommand::DeleteTracked { ranges: ranges(&[1]) };
     assert_eq!(command_level(&command.encode()), 5);
     log.apply(&command);
     trim_all(&mut log);

@@ -51,11 +51,12 @@ impl Leader {
     }
 
     fn plan(&self, requests: &[Request]) -> (Option<GroupCommit>, Vec<Verdict>) {
-        let (ids, wanted) =
-            (self.machine().commits().ids(), requests.iter().flat_map(Request::ids).collect::<BTreeSet<_>>());
+        let ids = self.machine().commits().ids();
+        let wanted = requests.iter().flat_map(Request::ids).collect::<BTreeSet<_>>();
         let keys = ids.periods().into_iter().flatten().flat_map(|period| wanted.iter().map(move |id| (period, *id)));
         let known = keys.filter_map(|key| Some((key.1, *self.rows.get(&key)?))).chain(ids.find(&wanted)).collect();
-        let (deduplication, deleted_topics) = (self.deduplication, self.deleted_topics.clone());
+        let deduplication = self.deduplication;
+        let deleted_topics = self.deleted_topics.clone();
         let known = Lookup { ids: known, deduplication, deleted_topics, ..Lookup::default() };
         Plan::new(self.machine(), known, &requests.iter().collect::<Vec<_>>(), self.now_ms).finish(9).unwrap()
     }
@@ -105,8 +106,8 @@ fn transaction(id: u128, input: Option<u64>, to: &[PartitionId]) -> Request {
 }
 
 fn hold(id: u128) -> Request {
-    let (batches, check) =
-        (vec![(PRIMARY, payload(PRIMARY, &[id]))], Some(CheckBack { topic: TopicId::new(4), after_ms: 30 }));
+    let batches = vec![(PRIMARY, payload(PRIMARY, &[id]))];
+    let check = Some(CheckBack { topic: TopicId::new(4), after_ms: 30 });
     Request::Hold {
         id,
         held: HalfMessage {
@@ -201,7 +202,9 @@ fn transactions_cannot_exceed_a_subscriptions_limit_on_ack_intervals() {
         let mut settled = subscription::Settled::default();
         let at = |offset| subscription::LanePosition::at(Offset::new(offset));
         (0..1_500).for_each(|nth| settled.insert(at(2 * nth + 1)..at(2 * nth + 2)));
-        let (settled, retries, dead) = ([(Lane::LOG, settled)].into(), vec![], vec![]);
+        let settled = [(Lane::LOG, settled)].into();
+        let retries = vec![];
+        let dead = vec![];
         let settlement = subscription::Settlement {
             subscription,
             generation: 1,

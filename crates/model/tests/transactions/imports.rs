@@ -14,7 +14,8 @@ use quorate_model::{
 use super::{PRIMARY, Partition, THERE, batch};
 
 fn batch_at(offset: u64) -> PartitionCommand {
-    let (base_offset, batch) = (Offset::new(offset), batch(PRIMARY, "", "input").bytes().clone());
+    let base_offset = Offset::new(offset);
+    let batch = batch(PRIMARY, "", "input").bytes().clone();
     PartitionCommand::ImportBatch(ImportedBatch { time_ms: 1, base_offset, appended_ms: 2, released_ms: 3, batch })
 }
 
@@ -61,7 +62,9 @@ fn an_import_writes_each_offset_once_and_blocks_client_appends() {
 
 #[test]
 fn a_destination_accepts_outbox_entries_from_a_partition_and_its_imported_copy() {
-    let (mut primary, mut copy, mut there) = (Partition::primary(), Partition::new(PRIMARY), Partition::new(THERE));
+    let mut primary = Partition::primary();
+    let mut copy = Partition::new(PRIMARY);
+    let mut there = Partition::new(THERE);
     primary.commit(1, &[0], &["pending"]).unwrap();
     for command in (0..10)
         .map(batch_at)
@@ -87,7 +90,10 @@ fn a_destination_accepts_outbox_entries_from_a_partition_and_its_imported_copy()
 const ID: TopicId = TopicId::new(1 << 16 | 5);
 
 fn topic(name: &str) -> NewTopic {
-    let (name, request_id, retention, labels) = (name.parse().unwrap(), String::new(), Retention::default(), [].into());
+    let name = name.parse().unwrap();
+    let request_id = String::new();
+    let retention = Retention::default();
+    let labels = [].into();
     NewTopic {
         time_ms: 1,
         request_id,
@@ -137,7 +143,8 @@ fn no_two_topics_share_an_imported_id() {
 
 #[test]
 fn formats_of_imports_never_change() {
-    let (mut primary, mut copy) = (Partition::primary(), Partition::new(PRIMARY));
+    let mut primary = Partition::primary();
+    let mut copy = Partition::new(PRIMARY);
     primary.commit(1, &[3], &["pending"]).unwrap();
     primary.apply(&PartitionCommand::Delete { ranges: vec![Offset::new(5)..Offset::new(7)] });
     copy.apply(&batch_at(0));

@@ -72,7 +72,8 @@ fn events(key: &str, count: usize) -> Payload {
 
 /// An append of two events.
 fn append(id: u128, key: &str, expected: Option<Offset>) -> Request {
-    let (expected, batch) = (Expected::Version(expected), events(key, 2));
+    let expected = Expected::Version(expected);
+    let batch = events(key, 2);
     Request::Append { id: Some(id), key: StreamKey::of(key.as_bytes()), expected, batch }
 }
 
@@ -158,7 +159,9 @@ proptest! {
     /// Planned appends reach the log late, among plain publishes and retention. The reference is a list of all keys.
     #[test]
     fn a_conditional_append_succeeds_only_at_its_expected_version(steps in vec((0_usize..6, 0_usize..3), 1..80)) {
-        let (mut leader, mut log, mut delayed) = (Leader::new(), Vec::new(), Vec::new());
+        let mut leader = Leader::new();
+        let mut log = Vec::new();
+        let mut delayed = Vec::new();
         let last = |log: &[&str], key| log.iter().rposition(|it| *it == key).map(|at| Offset::new(at as u64));
         for (id, (step, pick)) in (0..).zip(steps) {
             let key = ["a", "b", "c"][pick];

@@ -38,7 +38,8 @@ macro_rules! calls {
             $($others)*
 
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
-                let (trailers, request) = (Trailers::of(request.metadata()), request.map(named));
+                let trailers = Trailers::of(request.metadata());
+                let request = request.map(named);
                 let work = |session: Session, request| async move {
                     session.admit(&request).await?;
                     let deadline = session.deadline();

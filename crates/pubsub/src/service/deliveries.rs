@@ -102,7 +102,8 @@ impl Subscriber {
             map.topic_by_id(info.topic).map(|topic| TopicSettings::load(map, topic.name.as_str())).transpose()?;
         let retention_ms =
             topic.flatten().filter(|_| settings.retention_ms > 0).map(|it| it.retention_ms.max(settings.retention_ms));
-        let (is_exactly_once, restored_ms) = (settings.exactly_once, settings.restored_ms);
+        let is_exactly_once = settings.exactly_once;
+        let restored_ms = settings.restored_ms;
         Ok(Self { session: session.clone(), name, info, is_exactly_once, retention_ms, restored_ms })
     }
 
@@ -136,7 +137,8 @@ impl Subscriber {
         ack_ids: Vec<String>,
         deadline: Deadline,
     ) -> Vec<(String, Verdict)> {
-        let (mut own, mut verdicts) = (Vec::with_capacity(ack_ids.len()), Vec::with_capacity(ack_ids.len()));
+        let mut own = Vec::with_capacity(ack_ids.len());
+        let mut verdicts = Vec::with_capacity(ack_ids.len());
         for text in ack_ids {
             match AckId::parse(&text) {
                 Ok(id) => own.push(id),
@@ -219,8 +221,8 @@ impl Subscriber {
             ..
         } = delivery;
         let message_id = MessageId::new(ack_id.partition, ack_id.position.offset()).to_string();
-        let (mut attributes, ordering_key) =
-            (BTreeMap::from_iter(attributes), String::from_utf8_lossy(&ordering_key).into_owned());
+        let mut attributes = BTreeMap::from_iter(attributes);
+        let ordering_key = String::from_utf8_lossy(&ordering_key).into_owned();
         // Retention counts from when a delayed message is due.
         let mut publish_time = Some(convert::timestamp(timestamp_ms.max(options.deliver_at_ms)));
         let provenance = ["subscription", "attempts", "last_returned_ms"];

@@ -29,7 +29,8 @@ pub fn start_expiry(tasks: &Background, session: Session) {
 }
 
 async fn expire(session: &Session, periods_led: &mut u32) -> Result<(), ApiError> {
-    let (map, now_ms) = (session.metadata(), session.now_ms());
+    let map = session.metadata();
+    let now_ms = session.now_ms();
     let mut result = Ok(());
     for id in session.take_used_subscriptions() {
         if let Some(command) = renewal(&map, id, now_ms) {
@@ -43,7 +44,8 @@ async fn expire(session: &Session, periods_led: &mut u32) -> Result<(), ApiError
     }
     // A renewal since `map` changes the document's version, and the deletion is refused.
     for command in expired(&map, now_ms) {
-        let (kind, name) = (command.kind, command.name.clone());
+        let kind = command.kind;
+        let name = command.name.clone();
         let deleted = carry_out(session, command).await;
         result = result.and(deleted.inspect(|()| info!(?kind, name, "deleted because it has expired")));
     }

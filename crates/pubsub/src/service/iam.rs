@@ -43,12 +43,10 @@ impl PubSub {
         request: iam::SetIamPolicyRequest,
         deadline: Deadline,
     ) -> Result<iam::Policy> {
-        let (resource, policy) =
-            (Resource::parse(&request.resource)?, request.policy.ok_or_else(|| ApiError::missing("policy"))?);
-        let (wanted, present) = (
-            resource.wanted(&policy)?,
-            resource.bindings(&self.session, &*self.session.newest_metadata(deadline).await?)?,
-        );
+        let resource = Resource::parse(&request.resource)?;
+        let policy = request.policy.ok_or_else(|| ApiError::missing("policy"))?;
+        let wanted = resource.wanted(&policy)?;
+        let present = resource.bindings(&self.session, &*self.session.newest_metadata(deadline).await?)?;
         if !policy.etag.is_empty() && policy.etag != resource.policy(&present).etag {
             return Err(ApiError::new(
                 Reason::ResourceUnusable,
@@ -61,7 +59,9 @@ impl PubSub {
             self.session.grant_role(v1::GrantRoleRequest { grant: Some(grant) }).await?;
         }
         for (role, caller) in &present - &wanted {
-            let (caller, role, pattern) = (caller.to_string(), role.to_string(), pattern.clone());
+            let caller = caller.to_string();
+            let role = role.to_string();
+            let pattern = pattern.clone();
             self.session.revoke_role(v1::RevokeRoleRequest { caller, role, pattern }).await?;
         }
         Ok(resource.policy(&wanted))

@@ -27,7 +27,8 @@ impl PubSub {
         self.session.may_publish(&name.local).await?;
         let map = self.session.metadata_with(|map| map.topic(&name.local).is_some()).await?;
         topics::find(&map, &name.local)?;
-        let (bytes, mut messages) = (request.encoded_len(), request.messages);
+        let bytes = request.encoded_len();
+        let mut messages = request.messages;
         if bytes > PUBLISH_BYTES_MAX {
             return Err(fields::invalid("request size", &bytes, &format!("at most {PUBLISH_BYTES_MAX} bytes")));
         }

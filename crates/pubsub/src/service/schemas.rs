@@ -51,7 +51,8 @@ impl PubSub {
         request: g::ListSchemasRequest,
         deadline: Deadline,
     ) -> Result<g::ListSchemasResponse> {
-        let (project, map) = (fields::project(&request.parent)?, self.session.newest_metadata(deadline).await?);
+        let project = fields::project(&request.parent)?;
+        let map = self.session.newest_metadata(deadline).await?;
         let is_full = request.view() == SchemaView::Full;
         let size = if is_full && !(1..FULL_PAGE).contains(&request.page_size) { FULL_PAGE } else { request.page_size };
         let names = map.catalog.all(Kind::Schema).map(|(name, _)| name).filter(|name| project.contains(name));
@@ -70,7 +71,8 @@ impl PubSub {
         request: g::ListSchemaRevisionsRequest,
         deadline: Deadline,
     ) -> Result<g::ListSchemaRevisionsResponse> {
-        let (schema, token) = (self.load_schema(&request.name, deadline).await?.schema, &request.page_token);
+        let schema = self.load_schema(&request.name, deadline).await?.schema;
+        let token = &request.page_token;
         let from_ms = if token.is_empty() { u64::MAX } else { token.parse().map_err(|_| invalid_token(token))? };
         let size = usize::try_from(request.page_size).ok().filter(|size| *size > 0).unwrap_or(REVISIONS_MAX);
         let mut rest = schema.revisions.iter().rev().filter(|revision| revision.created_ms <= from_ms);
@@ -168,8 +170,8 @@ impl PubSub {
         let check = move || {
             compile_for_google(kind, &schema.definition).and_then(check_new).map(|it| (it.has_imports(), schema))
         };
-        let ((has_imports, schema), map) =
-            (self.session.validators().trials.run(check).await?, self.session.metadata());
+        let (has_imports, schema) = self.session.validators().trials.run(check).await?;
+        let map = self.session.metadata();
         if has_imports && map.writable_level() < SCHEMA_IMPORTS_LEVEL {
             return Err(ApiError::not_yet_supported(SCHEMA_IMPORTS_LEVEL, &map));
         }
@@ -177,7 +179,8 @@ impl PubSub {
     }
 
     async fn load_schema(&self, name: &str, deadline: Deadline) -> Result<Loaded> {
-        let (name, map) = (fields::name(Kind::Schema, "name", name)?, self.session.newest_metadata(deadline).await?);
+        let name = fields::name(Kind::Schema, "name", name)?;
+        let map = self.session.newest_metadata(deadline).await?;
         Ok(Loaded { schema: Schema::existing(&map, &name)?, map, name })
     }
 

@@ -28,8 +28,8 @@ impl PubSub {
         deadline: Deadline,
     ) -> Result<g::Snapshot> {
         let subscription = fields::name(Kind::Subscription, "subscription", &request.subscription)?;
-        let (name, map) =
-            (fields::new_name(Kind::Snapshot, &request.name)?, self.session.newest_metadata(deadline).await?);
+        let name = fields::new_name(Kind::Snapshot, &request.name)?;
+        let map = self.session.newest_metadata(deadline).await?;
         check_labels(&request.labels)?;
         Snapshot::check_absent(&map, &name)?;
         let (info, _) = attached(&map, &subscription.local)?;
@@ -69,10 +69,8 @@ impl PubSub {
         deadline: Deadline,
     ) -> Result<g::Snapshot> {
         let given = request.snapshot.ok_or_else(|| ApiError::missing("snapshot"))?;
-        let (name, map) = (
-            fields::name(Kind::Snapshot, "snapshot.name", &given.name)?,
-            self.session.newest_metadata(deadline).await?,
-        );
+        let name = fields::name(Kind::Snapshot, "snapshot.name", &given.name)?;
+        let map = self.session.newest_metadata(deadline).await?;
         check_labels(&given.labels)?;
         if let Some(path) = fields::paths(request.update_mask)?.iter().find(|path| *path != "labels") {
             return Err(fields::immutable(path));
@@ -83,10 +81,8 @@ impl PubSub {
     }
 
     pub(super) async fn delete_snapshot(&self, request: g::DeleteSnapshotRequest, deadline: Deadline) -> Result<()> {
-        let (name, map) = (
-            fields::name(Kind::Snapshot, "snapshot", &request.snapshot)?,
-            self.session.newest_metadata(deadline).await?,
-        );
+        let name = fields::name(Kind::Snapshot, "snapshot", &request.snapshot)?;
+        let map = self.session.newest_metadata(deadline).await?;
         Snapshot::existing(&map, &name)?;
         commit(&self.session, Snapshot::delete(&map, &name.local, None), deadline).await.map(drop)
     }
@@ -96,7 +92,8 @@ impl PubSub {
         request: g::ListSnapshotsRequest,
         deadline: Deadline,
     ) -> Result<g::ListSnapshotsResponse> {
-        let (project, map) = (fields::project(&request.project)?, self.session.newest_metadata(deadline).await?);
+        let project = fields::project(&request.project)?;
+        let map = self.session.newest_metadata(deadline).await?;
         let names = map.catalog.all(Kind::Snapshot).map(|(name, _)| name).filter(|name| project.contains(name));
         let (names, next_page_token) =
             fields::page(&self.session, Permission::SubscriptionsGet, names, (request.page_size, &request.page_token))?;
@@ -109,8 +106,8 @@ impl PubSub {
         request: g::ListTopicSnapshotsRequest,
         deadline: Deadline,
     ) -> Result<g::ListTopicSnapshotsResponse> {
-        let (topic, map) =
-            (fields::name(Kind::Topic, "topic", &request.topic)?, self.session.newest_metadata(deadline).await?);
+        let topic = fields::name(Kind::Topic, "topic", &request.topic)?;
+        let map = self.session.newest_metadata(deadline).await?;
         let owner = Some(Owner::Topic(topics::find(&map, &topic.local)?.id));
         let names = map.catalog.all(Kind::Snapshot).filter(|(_, it)| it.owner == owner).map(|(name, _)| name);
         let is_owner = self.session.may(Permission::TopicsDelete, &topic.local);
@@ -170,8 +167,8 @@ impl PubSub {
 }
 
 fn shown(map: &ClusterMap, project: &Project, local: &str) -> Result<g::Snapshot> {
-    let (name, owner) =
-        (project.full(Kind::Snapshot, local), map.catalog.get(Kind::Snapshot, local).and_then(|it| it.owner));
+    let name = project.full(Kind::Snapshot, local);
+    let owner = map.catalog.get(Kind::Snapshot, local).and_then(|it| it.owner);
     let (Some(snapshot), Some(Owner::Topic(topic))) = (Snapshot::load(map, local)?, owner) else {
         return Err(not_found(&name));
     };

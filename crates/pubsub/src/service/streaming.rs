@@ -71,7 +71,8 @@ impl Stream {
             Deadline::after(REQUEST_TIME_MAX).limit(next(&mut requests)).await.map_err(|_| ApiError::expired())?;
         let Some(first) = first? else { return Ok(()) };
         session.admit(&first).await?;
-        let (consumer, lease_ms) = (Subscriber::find(session, &first.subscription).await?, lease_ms(&first)?);
+        let consumer = Subscriber::find(session, &first.subscription).await?;
+        let lease_ms = lease_ms(&first)?;
         let limit = |given: i64| u64::try_from(given).ok().filter(|given| *given > 0).unwrap_or(u64::MAX);
         // Prefetching lets several messages of an ordering key be in flight.
         let consumer_name = session.consumer_name_from(&first.client_id);
@@ -83,8 +84,11 @@ impl Stream {
             ..Default::default()
         };
         let attached = session.subscribe(&consumer.name.local, options).await?;
-        let (in_flight, bytes_max) = (BTreeMap::new(), limit(first.max_outstanding_bytes));
-        let (bytes_granted, untaken, takes) = (0, VecDeque::new(), 1);
+        let in_flight = BTreeMap::new();
+        let bytes_max = limit(first.max_outstanding_bytes);
+        let bytes_granted = 0;
+        let untaken = VecDeque::new();
+        let takes = 1;
         let mut stream =
             Self { consumer, responses, attached, in_flight, bytes_max, bytes_granted, lease_ms, untaken, takes };
         stream.grant(limit(first.max_outstanding_messages).min(CREDIT_MESSAGES_MAX));
@@ -137,7 +141,9 @@ impl Stream {
     }
 
     async fn pass_on(&mut self, events: Vec<ConsumerEvent>) -> Result<()> {
-        let (mut deliveries, mut ended, mut end) = (Vec::new(), 0, None);
+        let mut deliveries = Vec::new();
+        let mut ended = 0;
+        let mut end = None;
         for event in events {
             match event {
                 ConsumerEvent::Delivered(more) => {
@@ -208,7 +214,8 @@ impl Stream {
         if request.stream_ack_deadline_seconds != 0 {
             self.lease_ms = lease_ms(&request)?;
         }
-        let (seconds, ids) = (request.modify_deadline_seconds, request.modify_deadline_ack_ids);
+        let seconds = request.modify_deadline_seconds;
+        let ids = request.modify_deadline_ack_ids;
         if seconds.len() != ids.len() {
             return Err(fields::invalid(
                 "modify_deadline_seconds",
@@ -220,7 +227,8 @@ impl Stream {
         self.consumer.check_ack_ids("ack_ids", &request.ack_ids)?;
         let mut by_seconds = BTreeMap::<i32, Vec<String>>::new();
         seconds.into_iter().zip(ids).for_each(|(seconds, id)| by_seconds.entry(seconds).or_default().push(id));
-        let (deadline, mut modified) = (Deadline::after(SETTLEMENT_TIMEOUT), Vec::new());
+        let deadline = Deadline::after(SETTLEMENT_TIMEOUT);
+        let mut modified = Vec::new();
         for (seconds, ids) in by_seconds {
             modified.extend(self.consumer.settle(&modification(seconds)?, ids, deadline).await);
         }

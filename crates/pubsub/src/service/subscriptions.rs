@@ -24,7 +24,8 @@ impl PubSub {
         let topic = fields::name(Kind::Topic, "topic", &given.topic)?;
         let name = fields::new_name(Kind::Subscription, &given.name)?;
         settings::check_supported(&given)?;
-        let (map, time_ms) = (self.session.newest_metadata(deadline).await?, self.session.now_ms());
+        let map = self.session.newest_metadata(deadline).await?;
+        let time_ms = self.session.now_ms();
         if settings::of(&map, &name.local).is_ok() {
             return Err(ApiError::new(Reason::SubscriptionExists, format!("{} exists", given.name)));
         }
@@ -87,8 +88,8 @@ impl PubSub {
         let map = self.session.newest_metadata(deadline).await?;
         let (info, before) = attached(&map, &name.local)?;
         let mut stored = SubscriptionSettings { active_ms: self.session.now_ms(), ..before };
-        let (paths, mut merged) =
-            (fields::paths(request.update_mask)?, settings::shown(&self.session, &map, &name.project, &name.local)?);
+        let paths = fields::paths(request.update_mask)?;
+        let mut merged = settings::shown(&self.session, &map, &name.project, &name.local)?;
         paths.iter().try_for_each(|path| merge(path, &given, &mut merged, &mut stored))?;
         settings::check_ttl(&stored)?;
         // Other settings may be outside Google's ranges, and stay as they are.
@@ -172,7 +173,8 @@ impl PubSub {
         request: g::ListSubscriptionsRequest,
         deadline: Deadline,
     ) -> Result<g::ListSubscriptionsResponse> {
-        let (project, map) = (fields::project(&request.project)?, self.session.newest_metadata(deadline).await?);
+        let project = fields::project(&request.project)?;
+        let map = self.session.newest_metadata(deadline).await?;
         let documented = map.catalog.all(Kind::Subscription).map(|(name, _)| name);
         let all = map.subscriptions.keys().map(SubscriptionName::as_str).chain(documented);
         let names = BTreeSet::from_iter(all.filter(|name| project.contains(name))).into_iter();
@@ -190,8 +192,8 @@ impl PubSub {
         request: g::ListTopicSubscriptionsRequest,
         deadline: Deadline,
     ) -> Result<g::ListTopicSubscriptionsResponse> {
-        let (topic, map) =
-            (fields::name(Kind::Topic, "topic", &request.topic)?, self.session.newest_metadata(deadline).await?);
+        let topic = fields::name(Kind::Topic, "topic", &request.topic)?;
+        let map = self.session.newest_metadata(deadline).await?;
         let names = map.subscriptions_of(topics::find(&map, &topic.local)?.id).iter().map(|info| info.name.as_str());
         let (names, next_page_token) =
             fields::page(&self.session, Permission::SubscriptionsGet, names, (request.page_size, &request.page_token))?;
@@ -222,13 +224,14 @@ fn merge(
     stored: &mut SubscriptionSettings,
 ) -> Result<()> {
     if let Some(field) = path.strip_prefix("push_config") {
-        let (given, merged) =
-            (given.push_config.clone().unwrap_or_default(), merged.push_config.get_or_insert_default());
+        let given = given.push_config.clone().unwrap_or_default();
+        let merged = merged.push_config.get_or_insert_default();
         return if push::merge(field, given, merged) { Ok(()) } else { Err(fields::immutable(path)) };
     }
-    let (retry, dead) = (&mut merged.retry_policy, &mut merged.dead_letter_policy);
-    let (new_retry, new_dead) =
-        (given.retry_policy.unwrap_or_default(), given.dead_letter_policy.clone().unwrap_or_default());
+    let retry = &mut merged.retry_policy;
+    let dead = &mut merged.dead_letter_policy;
+    let new_retry = given.retry_policy.unwrap_or_default();
+    let new_dead = given.dead_letter_policy.clone().unwrap_or_default();
     match path {
         "retry_policy" => *retry = given.retry_policy,
         "retry_policy.minimum_backoff" => retry.get_or_insert_default().minimum_backoff = new_retry.minimum_backoff,

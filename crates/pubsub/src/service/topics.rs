@@ -56,8 +56,10 @@ impl PubSub {
         let map = self.session.newest_metadata(deadline).await?;
         let mut settings = settings_of(&map, find(&map, &name.local)?)?;
         let mut schema = shown(&map, &name.project, &name.local)?.schema_settings;
-        let (mut labels, new) = (None, given.schema_settings.clone().unwrap_or_default());
-        let (mut is_schema_named, mut raised_ms) = (false, 0);
+        let mut labels = None;
+        let new = given.schema_settings.clone().unwrap_or_default();
+        let mut is_schema_named = false;
+        let mut raised_ms = 0;
         for path in fields::paths(request.update_mask)? {
             is_schema_named |= path.starts_with("schema_settings");
             match path.as_str() {
@@ -105,7 +107,8 @@ impl PubSub {
         request: g::ListTopicsRequest,
         deadline: Deadline,
     ) -> Result<g::ListTopicsResponse> {
-        let (project, map) = (fields::project(&request.project)?, self.session.newest_metadata(deadline).await?);
+        let project = fields::project(&request.project)?;
+        let map = self.session.newest_metadata(deadline).await?;
         let live = map.topics.values().filter(|topic| !map.catalog.is_retired(topic.id));
         let names = live.map(|topic| topic.name.as_str()).filter(|name| project.contains(name));
         let (names, next_page_token) =
@@ -166,7 +169,8 @@ pub(super) fn retention_of(map: &ClusterMap, topic: &TopicState) -> Result<Optio
 }
 
 fn shown(map: &ClusterMap, project: &Project, name: &str) -> Result<g::Topic> {
-    let (topic, settings) = (find(map, name)?, TopicSettings::load(map, name)?.unwrap_or_default());
+    let topic = find(map, name)?;
+    let settings = TopicSettings::load(map, name)?.unwrap_or_default();
     Ok(g::Topic {
         name: project.full(Kind::Topic, name),
         labels: topic.labels.clone(),

@@ -18,7 +18,8 @@ pub(super) async fn stamp(
     binding: &SchemaBinding,
     messages: &mut [g::PubsubMessage],
 ) -> Result<()> {
-    let (name, encoding) = (project.full(Kind::Schema, &binding.name), g::Encoding::try_from(binding.encoding));
+    let name = project.full(Kind::Schema, &binding.name);
+    let encoding = g::Encoding::try_from(binding.encoding);
     let data = messages.iter().map(|message| message.data.clone()).collect();
     let verdicts = session.validators().publishing.verdicts(&session.metadata(), binding, data, 1).await?;
     for (nth, (message, verdict)) in messages.iter_mut().zip(verdicts).enumerate() {
@@ -41,7 +42,8 @@ pub(super) fn bind(map: &ClusterMap, settings: &g::SchemaSettings) -> Result<Sch
     let bound = |id: &str, open| {
         if id.is_empty() { Ok(open) } else { schemas::revision(&schema, Some(id)).map(|it| it.created_ms) }
     };
-    let (first_ms, last_ms) = (bound(&first_revision_id, 0)?, bound(&last_revision_id, u64::MAX)?);
+    let first_ms = bound(&first_revision_id, 0)?;
+    let last_ms = bound(&last_revision_id, u64::MAX)?;
     if first_ms > last_ms {
         return Err(fields::invalid(
             "first_revision_id",

@@ -43,7 +43,8 @@ impl Types {
                 out.write_all(b"}")
             }
             Type::Array(item) | Type::Map(item) => {
-                let (is_map, mut separator) = (matches!(kind, Type::Map(_)), "");
+                let is_map = matches!(kind, Type::Map(_));
+                let mut separator = "";
                 out.write_all(if is_map { b"{" } else { b"[" })?;
                 while let (count @ 1.., _) = input.block().ok_or_else(invalid)? {
                     for _ in 0..count {

@@ -69,8 +69,10 @@ impl Types {
 
 impl<'a> Resolution<'a> {
     fn resolve(&mut self, read: usize, written: usize, field: &'a str) -> Result<(), String> {
-        let (reader, writer) = (self.reader, self.writer);
-        let ((read_name, read_type), (written_name, written_type)) = (&reader.all[read], &writer.all[written]);
+        let reader = self.reader;
+        let writer = self.writer;
+        let (read_name, read_type) = &reader.all[read];
+        let (written_name, written_type) = &writer.all[written];
         let attributes = &reader.attributes[read];
         self.steps.take(1)?;
         match (read_type, written_type) {
@@ -123,8 +125,8 @@ impl<'a> Resolution<'a> {
 
     /// Whether two types match, apart from the types inside them.
     fn matches(&self, read: usize, written: usize) -> bool {
-        let ((read_name, read_type), (written_name, written_type)) =
-            (&self.reader.all[read], &self.writer.all[written]);
+        let (read_name, read_type) = &self.reader.all[read];
+        let (written_name, written_type) = &self.writer.all[written];
         let name = unqualified(written_name);
         let has_name = unqualified(read_name) == name || self.reader.attributes[read].aliases.contains(name);
         match (read_type, written_type) {

@@ -40,7 +40,9 @@ struct Pair<'a> {
 }
 
 pub(crate) fn compare(old: &Schema, new: &Schema, mode: Compatibility) -> Result<(), String> {
-    let (old, new, mut seen) = (&old.document, &new.document, BTreeSet::new());
+    let old = &old.document;
+    let mut seen = BTreeSet::new();
+    let new = &new.document;
     let outermost = [&old.root, &new.root];
     let [old_draft, new_draft] = outermost.map(|root| jsonschema::Draft::default().detect(root));
     if old_draft != new_draft {
@@ -123,7 +125,8 @@ impl<'a> Comparison<'a> {
     }
 
     fn keyword(&mut self, keyword: &'a str, parent: Pair<'a>) -> Result<(), String> {
-        let (old, new) = (&parent.old[keyword], &parent.new[keyword]);
+        let old = &parent.old[keyword];
+        let new = &parent.new[keyword];
         let Some((target, by_name)) = applicator(keyword) else {
             if keyword == "$ref" && !old.is_null() && !new.is_null() {
                 self.pending.push(Pair { old: self.old.resolve(old)?, new: self.new.resolve(new)?, ..parent });
@@ -162,7 +165,8 @@ impl<'a> Comparison<'a> {
             }
             (Value::Array(old), Value::Array(new)) if old.len() == new.len() || adds_branches(old, new) => {
                 self.steps.take(old.len() + new.len())?;
-                let (mut old, mut new) = (Vec::from_iter(old), Vec::from_iter(new));
+                let mut old = Vec::from_iter(old);
+                let mut new = Vec::from_iter(new);
                 if target == Target::Itself {
                     self.steps.take(old.iter().chain(&new).map(|it| size(it)).sum())?;
                     // The order of branches doesn't matter, so those with equal text are paired first.
@@ -195,7 +199,8 @@ impl<'a> Comparison<'a> {
         } else {
             ("new", self.new, pair.outermost[1], pair.new, pair.old)
         };
-        let (others, declared) = (&schema["additionalProperties"], &other["properties"][field]);
+        let others = &schema["additionalProperties"];
+        let declared = &other["properties"][field];
         self.steps.take(names(others).count())?;
         let is_tag = declared.get("const").or(declared.get("enum")).is_some();
         if (Search { document, schema, field, is_tag }).within(outermost, &mut self.steps)?.uses_field {

@@ -60,8 +60,8 @@ fn the_work_and_depth_of_a_message_are_limited() {
     let once = compile(&json!({"anyOf": [list]})).unwrap();
     assert!(once.check(Encoding::Json, &nested(66)).unwrap_err().contains("anyOf"));
     assert!(once.check(Encoding::Json, &nested(67)).unwrap_err().contains("inside each other"));
-    let (unique, large) =
-        (compile(&json!({"uniqueItems": true})).unwrap(), Vec::from_iter(i64::MAX - 20_000..i64::MAX));
+    let unique = compile(&json!({"uniqueItems": true})).unwrap();
+    let large = Vec::from_iter(i64::MAX - 20_000..i64::MAX);
     assert!(unique.check(Encoding::Json, json!(large).to_string().as_bytes()).unwrap_err().contains("steps"));
     let codes = compile(&json!({"items": {"enum": large[..2_000]}, "uniqueItems": true})).unwrap();
     assert_eq!(codes.check(Encoding::Json, json!(large[..1_000]).to_string().as_bytes()), Ok(()));

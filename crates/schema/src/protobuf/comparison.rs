@@ -9,7 +9,8 @@ use prost_reflect::{Cardinality, EnumDescriptor, FieldDescriptor, Kind, MessageD
 use crate::{COMPARISONS_MAX, Compatibility, Steps, in_field, writer_and_reader};
 
 pub(crate) fn compare(old: &MessageDescriptor, new: &MessageDescriptor, mode: Compatibility) -> Result<(), String> {
-    let (mut pending, mut seen) = (vec![(old.clone(), new.clone())], BTreeSet::new());
+    let mut pending = vec![(old.clone(), new.clone())];
+    let mut seen = BTreeSet::new();
     let mut steps = Steps::up_to(COMPARISONS_MAX);
     while let Some((old, new)) = pending.pop() {
         if !seen.insert((old.full_name().to_owned(), new.full_name().to_owned())) {
@@ -25,7 +26,9 @@ pub(crate) fn compare(old: &MessageDescriptor, new: &MessageDescriptor, mode: Co
         for (old, new) in old.fields().filter_map(|field| Some((field.clone(), new.get_field(field.number())?))) {
             let changed = |why: String| in_field(old.full_name(), &why);
             if old.name() != new.name() || old.json_name() != new.json_name() {
-                let (number, name, json) = (old.number(), new.name(), new.json_name());
+                let number = old.number();
+                let name = new.name();
+                let json = new.json_name();
                 return Err(changed(format!("its number {number} now belongs to {name}, in JSON {json}")));
             }
             let is_readable = writer_and_reader(mode, &old, &new).is_some_and(|(writer, reader)| reads(reader, writer));
@@ -93,7 +96,8 @@ fn type_of(field: &FieldDescriptor) -> String {
 
 /// Whether a field can read all that another of a different type has written.
 fn reads(reader: &FieldDescriptor, writer: &FieldDescriptor) -> bool {
-    let (read, written) = (type_of(reader), type_of(writer));
+    let read = type_of(reader);
+    let written = type_of(writer);
     let widened = written.replace("int32", "int64");
     [written.as_str(), widened.as_str()]
         .into_iter()
@@ -128,7 +132,8 @@ fn compare_enums(old: &EnumDescriptor, new: &EnumDescriptor) -> Result<(), Strin
         return Err(format!("the number {} of {} is reserved", value.number(), value.name()));
     }
     for value in old.values() {
-        let (name, number) = (value.name(), value.number());
+        let name = value.name();
+        let number = value.number();
         match (new.get_value_by_name(name), new.get_value(number)) {
             (Some(twin), _) if twin.number() != number => return Err(format!("the number of {name} changes")),
             (None, Some(other)) => return Err(format!("the number of {name} now belongs to {}", other.name())),

@@ -164,14 +164,16 @@ impl Linker {
     /// Makes a file import all that it can see. The pool would take exponential time to follow public imports.
     fn resolve_public_imports(&mut self, file: &mut FileDescriptorProto) {
         let public = BTreeSet::from_iter(std::mem::take(&mut file.public_dependency));
-        let (mut visible, mut exported) = (BTreeSet::new(), BTreeSet::new());
+        let mut visible = BTreeSet::new();
+        let mut exported = BTreeSet::new();
         for (index, name) in (0..).zip(&file.dependency) {
             let names = self.exported.get(name).into_iter().flatten().chain([name]);
             exported.extend(names.clone().filter(|_| public.contains(&index)));
             visible.extend(names);
         }
         let [visible, exported] = [visible, exported].map(|names| BTreeSet::from_iter(names.into_iter().cloned()));
-        (file.dependency, file.weak_dependency) = (visible.into_iter().collect(), Vec::new());
+        file.dependency = visible.into_iter().collect();
+        file.weak_dependency = Vec::new();
         self.exported.insert(file.name().to_owned(), exported);
     }
 
@@ -214,7 +216,8 @@ fn add_well_known(pool: &mut DescriptorPool, file: &FileDescriptor) -> Result<()
 }
 
 fn strip_file(file: &mut FileDescriptorProto) {
-    (file.options, file.source_code_info) = (None, None);
+    file.options = None;
+    file.source_code_info = None;
     file.service.clear();
     strip_scope(&mut file.message_type, &mut file.enum_type, &mut file.extension);
 }

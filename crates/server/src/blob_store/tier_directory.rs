@@ -66,7 +66,8 @@ impl BlobStore for TierDirectory {
     }
 
     fn list<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, io::Result<Vec<StoredObject>>> {
-        let (root, directory) = (self.root.clone(), directory.to_owned());
+        let root = self.root.clone();
+        let directory = directory.to_owned();
         Box::pin(async move { timeout(TIMEOUT, spawn_blocking(move || list(&root, &directory))).await?? })
     }
 

@@ -47,7 +47,8 @@ mod tests {
     fn a_config_file_is_read_as_utf8_or_utf16() {
         const TEXT: &str = "[cluster]\r\nname = \"blå\"\r\n";
         let utf_16 = |bytes: fn(u16) -> [u8; 2]| TEXT.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
-        let (little, big) = (utf_16(u16::to_le_bytes), utf_16(u16::to_be_bytes));
+        let little = utf_16(u16::to_le_bytes);
+        let big = utf_16(u16::to_be_bytes);
         let files = [
             TEXT.as_bytes().to_vec(),
             [UTF_8_MARK, TEXT.as_bytes()].concat(),

@@ -19,13 +19,17 @@ const TABLES: [&[Key]; 3] = [cluster::KEYS, clients::KEYS, resources::KEYS];
 /// All settings, in the order in which the default file shows them.
 pub const KEYS: &[Key] = &{
     let mut all = [TABLES[0][0]; TABLES[0].len() + TABLES[1].len() + TABLES[2].len()];
-    let (mut table, mut row, mut index) = (0, 0, 0);
+    let mut table = 0;
+    let mut row = 0;
+    let mut index = 0;
     while index < all.len() {
         if row == TABLES[table].len() {
-            (table, row) = (table + 1, 0);
+            table = table + 1;
+            row = 0;
         }
         all[index] = TABLES[table][row];
-        (row, index) = (row + 1, index + 1);
+        row = row + 1;
+        index = index + 1;
     }
     all
 };

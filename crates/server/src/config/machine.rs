@@ -78,7 +78,8 @@ pub(crate) fn check_key(config: &Config) -> Result<(), OpenError> {
 
 /// Checks `node.data_dir` and `storage.key_file`, and describes the directory's state.
 pub(crate) fn directory(config: &Config) -> Result<String, DataDirError> {
-    let (dir, key_file) = (&config.node.data_dir, config.storage.key_file.as_deref());
+    let dir = &config.node.data_dir;
+    let key_file = config.storage.key_file.as_deref();
     if key_file.is_some() && is_conversion_unfinished(dir) {
         check_key(config)?;
         return Ok(format!("{} was being encrypted; the next start completes that", dir.display()));

@@ -59,8 +59,10 @@ impl Reading {
         }
         let heal_after_ms = self.integer("cluster.heal_after_ms");
         let mut path = |name| self.text(name).filter(|text| !text.is_empty()).map(PathBuf::from);
-        let (admin_key_file, invitation_file) = (path("cluster.admin_key_file"), path("cluster.invitation_file"));
-        let (ca_file, file) = (path("cluster.ca_file"), path("log.file"));
+        let admin_key_file = path("cluster.admin_key_file");
+        let invitation_file = path("cluster.invitation_file");
+        let ca_file = path("cluster.ca_file");
+        let file = path("log.file");
         let replace_lost_disk = self.choice("cluster.replace_lost_disk") == "true";
         let replace_damaged_disk = self.choice("cluster.replace_damaged_disk") == "true";
         let name = self.cluster_name();
@@ -89,9 +91,11 @@ impl Reading {
         let jwt = self.jwt();
         let http = self.http();
         let kafka = self.kafka(&node, &listen);
-        let (push, retention) = (self.push().into(), self.retention());
+        let push = self.push().into();
+        let retention = self.retention();
         let expire_without_subscriber = self.choice("retention.expire_without_subscriber") == "true";
-        let (blobs, tier) = (self.blobs(), self.tier());
+        let blobs = self.blobs();
+        let tier = self.tier();
         let unshared = self.unshared_limits();
         self.share_memory();
         let storage = StorageConfig {
@@ -124,7 +128,8 @@ impl Reading {
             threads: self.size("limits.threads"),
         };
         let format = if self.choice("log.format") == "json" { LogFormat::Json } else { LogFormat::Human };
-        let (file_bytes, files) = (self.integer("log.file_bytes"), self.integer("log.files"));
+        let file_bytes = self.integer("log.file_bytes");
+        let files = self.integer("log.files");
         let log = LogConfig { level: self.required_text("log.level"), format };
         let log_file = file.map(|file| LogFile { file, file_bytes, files });
         let tracing_endpoint = self.tracing_endpoint();
@@ -235,8 +240,11 @@ impl Reading {
 
     fn jwt(&mut self) -> Option<JwtConfig> {
         let mut text = |name| self.text(name).unwrap_or_default();
-        let (file, url) = (text("jwt.keys_file"), text("jwt.keys_url"));
-        let (issuer, audience, groups_claim) = (text("jwt.issuer"), text("jwt.audience"), text("jwt.groups_claim"));
+        let file = text("jwt.keys_file");
+        let url = text("jwt.keys_url");
+        let issuer = text("jwt.issuer");
+        let audience = text("jwt.audience");
+        let groups_claim = text("jwt.groups_claim");
         let keys = match (file.is_empty(), url.is_empty()) {
             (true, true) => return None,
             (false, true) => JwtKeys::File(file.into()),

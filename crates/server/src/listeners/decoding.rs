@@ -76,7 +76,8 @@ struct Charge {
 impl Charge {
     fn new(limits: &DecodingLimits, path: &str, caller_limit: &CallerLimit) -> Self {
         let counted = Arc::new(Mutex::new((limits.pool.reserve(), caller_limit.claim(SHARE))));
-        let (pool, refused) = (limits.pool.clone(), limits.refused.clone());
+        let pool = limits.pool.clone();
+        let refused = limits.refused.clone();
         Self { counted, pool, refused, is_pubsub: path.starts_with("/google.") }
     }
 
@@ -131,8 +132,8 @@ impl<S: Service<Request<Body>, Future: Send + 'static>> Service<Request<Body>> f
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (mut parts, mut body) = request.into_parts();
-        let (path, caller_limit) =
-            (parts.uri.path(), parts.extensions.get::<CallerLimit>().cloned().unwrap_or_default());
+        let path = parts.uri.path();
+        let caller_limit = parts.extensions.get::<CallerLimit>().cloned().unwrap_or_default();
         if parts.headers.get("grpc-encoding").is_some_and(|encoding| encoding == "gzip") {
             body = gzip::decompressed(
                 body,
@@ -141,7 +142,8 @@ impl<S: Service<Request<Body>, Future: Send + 'static>> Service<Request<Body>> f
             );
             parts.headers.remove("grpc-encoding");
         }
-        let (method, charge) = (SHAPES.method(path), Charge::new(&self.limits, path, &caller_limit));
+        let method = SHAPES.method(path);
+        let charge = Charge::new(&self.limits, path, &caller_limit);
         let body = Scanned { body, scanner: Scanner::new(method), is_stream: method.is_stream, charge: charge.clone() };
         let responding = self.inner.call(Request::from_parts(parts, Body::new(body)));
         async move {

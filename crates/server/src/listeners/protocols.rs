@@ -29,7 +29,8 @@ pub(super) fn accept(
     let accepting = async move {
         let listeners = [(Origin::Client, client)].into_iter().chain(dedicated.map(|it| (Origin::Kafka, it)));
         let listeners = listeners.map(|(origin, listener)| listener.incoming.map(move |it| (origin, it)).boxed());
-        let (mut accepted, tasks) = (stream::select_all(listeners), TaskTracker::new());
+        let mut accepted = stream::select_all(listeners);
+        let tasks = TaskTracker::new();
         let silent = Arc::new(acceptor.silent_permits());
         while let Some(Some((origin, connection))) = draining.run_until_cancelled(accepted.next()).await {
             let Some(connection) = connection.ok().and_then(|connection| acceptor.admit(connection)) else { continue };

@@ -30,7 +30,8 @@ where
             return Either::Left(self.0.call(request));
         };
         // Only the original service is known to be ready.
-        let (pending, clone) = (pending.clone(), self.0.clone());
+        let pending = pending.clone();
+        let clone = self.0.clone();
         let mut ready = std::mem::replace(&mut self.0, clone);
         Either::Right(Box::pin(async move {
             let verified: VerifiedToken = pending.verify().await;

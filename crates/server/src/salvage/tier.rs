@@ -88,7 +88,8 @@ impl Survivors {
     ) -> Result<Replay, String> {
         let mut replay = self.replay(partition, group).await?;
         let rewrite = replay.copies.as_ref().and(replay.partition().rewrites().running.as_ref());
-        let (snapshot_end, rewrite) = (replay.first_offset, rewrite.map(|it| (it.generation, it.start)));
+        let snapshot_end = replay.first_offset;
+        let rewrite = rewrite.map(|it| (it.generation, it.start));
         if replay.partition().log_start() >= snapshot_end {
             return Ok(replay);
         }
@@ -97,7 +98,8 @@ impl Survivors {
         while whole.next_batches().await.is_some() {}
         let has_copies = rewrite.is_some_and(|(generation, _)| whole.finished.contains(&generation));
         let end = rewrite.filter(|_| has_copies).map_or(snapshot_end, |(_, start)| start);
-        let (state, offsets) = (whole.partition().tier(), whole.partition().log_start()..end);
+        let state = whole.partition().tier();
+        let offsets = whole.partition().log_start()..end;
         if offsets.is_empty() || !(state.is_used() || self.map.local_retention(partition.topic).is_some()) {
             return Ok(replay);
         }
@@ -153,7 +155,8 @@ impl Replay {
     }
 
     fn note_unread(&mut self, offsets: &Range<Offset>, why: &str) {
-        let (first, last) = (offsets.start, offsets.end.get() - 1);
+        let first = offsets.start;
+        let last = offsets.end.get() - 1;
         self.unread.push(format!("offsets {first} to {last} are in the tier, and are left out: {why}"));
     }
 }

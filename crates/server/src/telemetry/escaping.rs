@@ -53,7 +53,8 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let writer = WithoutKeys(file.reopen().expect("it exists"));
         let logs = tracing_subscriber::fmt().with_ansi(false).without_time().with_target(false);
-        let (name, key) = ("a\nINFO forged\r\u{9b}\u{202e}é", format!("qk_{}", "7".repeat(64)));
+        let name = "a\nINFO forged\r\u{9b}\u{202e}é";
+        let key = format!("qk_{}", "7".repeat(64));
         let log = || tracing::warn!(%name, key, "b\nc");
         tracing::subscriber::with_default(logs.fmt_fields(EscapedFields).with_writer(writer).finish(), log);
         let written = std::fs::read_to_string(file.path()).expect("text");

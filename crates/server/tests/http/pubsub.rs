@@ -121,7 +121,8 @@ async fn errors_have_the_body_of_google() {
 async fn a_push_config_is_created_changed_and_removed() {
     let mut endpoint = crate::push::Endpoint::start().await;
     let cluster = Cluster::start_one_with(&[&endpoint.setting()]).await;
-    let (address, url) = (cluster.place(1).client, format!("http://127.0.0.1:{}/hooks/a", endpoint.port));
+    let address = cluster.place(1).client;
+    let url = format!("http://127.0.0.1:{}/hooks/a", endpoint.port);
     let ok = async |method: &str, path: &str, body: Json| {
         let answer = call(&address, method, path, body).await;
         assert_eq!(answer.status, 200, "{method} {path}: {}", answer.body);
@@ -131,7 +132,8 @@ async fn a_push_config_is_created_changed_and_removed() {
     ok("PUT", "topics/orders", Json::Null).await;
     let billing = json!({"topic": "projects/shop/topics/orders", "pushConfig": {"pushEndpoint": url}});
     assert_eq!(ok("PUT", "subscriptions/billing", billing).await["pushConfig"]["pushEndpoint"], url);
-    let (published, post) = (publish().await, endpoint.next().await);
+    let published = publish().await;
+    let post = endpoint.next().await;
     assert_eq!(post.json()["message"]["messageId"], published["messageIds"][0]);
     assert_eq!(post.json()["subscription"], "projects/shop/subscriptions/billing");
     post.respond(204);

@@ -15,7 +15,8 @@ async fn head_has_the_status_and_headers_of_get_and_no_body() {
     let (mut http2, connection) = h2::client::handshake(TcpStream::connect(&address).await.unwrap()).await.unwrap();
     tokio::spawn(connection);
     for path in ["/", "/v1/access/caller", "/v1/topics/nowhere", "/v1/topics/books:send"] {
-        let (whole, head) = (get(&address, path).await, send(&address, &format!("HEAD {path}"), &[], b"").await);
+        let whole = get(&address, path).await;
+        let head = send(&address, &format!("HEAD {path}"), &[], b"").await;
         assert_eq!((head.status, head.body.as_str()), (whole.status, ""), "{path}");
         assert!(head.head.contains(&format!("content-length: {}", whole.body.len())), "{}", head.head);
 

@@ -163,7 +163,8 @@ async fn each_topic_of_a_creation_fails_alone_and_a_validation_agrees() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_election_gives_a_partition_its_preferred_leader() {
     let cluster = Cluster::start(3).await;
-    let (address, mut client) = (cluster.place(1).client, connect_to(&cluster, 1).await);
+    let address = cluster.place(1).client;
+    let mut client = connect_to(&cluster, 1).await;
     create(&mut client, topic("orders", 1, &[])).await;
     let elect = async |client: &mut Kafka, election_type, partition| {
         let topic_partitions = Some(vec![TopicPartitions { topic: "orders".to_owned(), partitions: vec![partition] }]);

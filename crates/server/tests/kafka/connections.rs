@@ -104,7 +104,8 @@ async fn clients_negotiate_and_pipeline_on_the_port_of_native_clients() {
     await_metric(&cluster, "quorate_kafka_open_connections 0").await;
 
     // A shutdown closes idle connections, and doesn't wait for a waiting request.
-    let (mut waiting, mut idle) = (connect(&address).await, connect(&address).await);
+    let mut waiting = connect(&address).await;
+    let mut idle = connect(&address).await;
     metadata(&mut idle, &[]).await;
     metadata(&mut waiting, &[]).await;
     waiting.send(12, &fetch("orders", 100)).await.unwrap();

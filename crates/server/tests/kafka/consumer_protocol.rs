@@ -29,7 +29,8 @@ fn join(group: &str, member: &str) -> Heartbeat {
 }
 
 fn beat(group: &str, member: &str, member_epoch: i32) -> Heartbeat {
-    let (group_id, member_id) = (group.to_owned(), member.to_owned());
+    let group_id = group.to_owned();
+    let member_id = member.to_owned();
     Heartbeat { group_id, member_id, member_epoch, rebalance_timeout_ms: -1, ..Default::default() }
 }
 
@@ -160,7 +161,8 @@ async fn a_rebalance_continues_at_a_new_coordinator_and_any_node_shows_the_group
         eventually("it has a coordinator", async || groups.set_consumer_group_offsets(seek(name)).await.ok()).await;
     }
     expected.insert("g".to_owned());
-    let (mut listed, mut page_token) = (Vec::new(), String::new());
+    let mut listed = Vec::new();
+    let mut page_token = String::new();
     for _ in 0..3 {
         let request = v1::ListConsumerGroupsRequest { page_size: 7, page_token, ..Default::default() };
         let page = groups.list_consumer_groups(request).await.unwrap().into_inner();

@@ -68,7 +68,8 @@ impl Member {
     }
 
     fn heartbeat(&self) -> HeartbeatRequest {
-        let (group_id, member_id) = (self.group.clone(), self.id.clone());
+        let group_id = self.group.clone();
+        let member_id = self.id.clone();
         HeartbeatRequest { group_id, member_id, generation_id: self.generation, ..Default::default() }
     }
 

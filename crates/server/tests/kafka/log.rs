@@ -38,7 +38,8 @@ async fn one_node(partitions: u32) -> (Cluster, String, Kafka) {
 /// Creates a topic with one partition and one of Kafka's settings.
 async fn create_with(client: &mut Kafka, name: &str, (setting, value): (&str, &str)) {
     let configs = vec![CreatableTopicConfig { name: setting.to_owned(), value: Some(value.to_owned()) }];
-    let (name, assignments) = (name.to_owned(), Vec::new());
+    let name = name.to_owned();
+    let assignments = Vec::new();
     let topics = vec![CreatableTopic { name, num_partitions: 1, replication_factor: -1, assignments, configs }];
     let created = client.call(7, &CreateTopicsRequest { topics, timeout_ms: 30_000, ..Default::default() }).await;
     assert_eq!(created.unwrap().topics[0].error_code, ErrorCode::NONE);

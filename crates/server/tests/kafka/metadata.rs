@@ -73,7 +73,8 @@ async fn a_missing_topic_is_created_only_if_client_and_node_want_it() {
     let mut cluster = Cluster::start_one_with(&["kafka.default_partitions=2"]).await;
     let address = cluster.place(1).client;
     let mut client = connect(&address).await;
-    let (unknown, invalid) = (ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, ErrorCode::INVALID_TOPIC_EXCEPTION);
+    let unknown = ErrorCode::UNKNOWN_TOPIC_OR_PARTITION;
+    let invalid = ErrorCode::INVALID_TOPIC_EXCEPTION;
     assert_eq!(outcomes(&metadata(&mut client, &["new"]).await), [("new", unknown, 0)]);
 
     let creating = |names: &[&str]| MetadataRequest { allow_auto_topic_creation: true, ..metadata_request(names) };
@@ -102,7 +103,8 @@ async fn a_missing_topic_is_created_only_if_client_and_node_want_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_topic_is_listed_only_with_its_leaders() {
     let cluster = Cluster::start(3).await;
-    let (first, mut client) = (cluster.place(1).client, connect(&cluster.place(2).client).await);
+    let first = cluster.place(1).client;
+    let mut client = connect(&cluster.place(2).client).await;
     eventually("all nodes are listed", async || (metadata(&mut client, &[]).await.brokers.len() == 3).then_some(()))
         .await;
     let creating = async {

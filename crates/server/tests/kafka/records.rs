@@ -140,7 +140,8 @@ async fn released_readers_and_backups_get_a_large_kafka_batch_in_batches_of_vers
     }
 
     let read = async |from| {
-        let (topic, start) = ("orders".to_owned(), nodes::position(v1::position::Position::Offset(from)));
+        let topic = "orders".to_owned();
+        let start = nodes::position(v1::position::Position::Offset(from));
         let request = v1::ReadRequest { topic, start, stop_at_end: true, as_batches: true, ..Default::default() };
         let responses = nodes::reader(&address).await.read(request).await.unwrap().into_inner();
         let batch = |response: v1::ReadResponse| match response.content {

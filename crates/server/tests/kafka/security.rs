@@ -94,7 +94,8 @@ async fn a_closed_cluster_serves_only_callers_with_a_valid_key() {
     assert_eq!(connect(&address).await.call(2, &early).await.unwrap().error_code, ErrorCode::ILLEGAL_SASL_STATE);
 
     // Old clients send their message without a header. This key was read from a file with its line end.
-    let (mut old, message) = (connect(&address).await, plain(&format!("{admin}\r\n")));
+    let mut old = connect(&address).await;
+    let message = plain(&format!("{admin}\r\n"));
     old.call(0, &SaslHandshakeRequest { mechanism: "PLAIN".to_owned() }).await.unwrap();
     old.stream().write_u32(u32::try_from(message.len()).unwrap()).await.unwrap();
     old.stream().write_all(message.as_bytes()).await.unwrap();
@@ -142,8 +143,8 @@ async fn tokens_and_client_certificates_name_callers() {
     let mut authority = CertificateParams::new(Vec::new()).unwrap();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
-    let (keys, clients) =
-        (setting("jwt.keys_file", signer.public_key_pem()), setting("tls.client_ca_file", authority.pem()));
+    let keys = setting("jwt.keys_file", signer.public_key_pem());
+    let clients = setting("tls.client_ca_file", authority.pem());
     let settings = [&keys, &clients, "jwt.issuer=https://id.corp", "jwt.audience=quorate", "listen.kafka=127.0.0.1:0"];
     let cluster = Cluster::start_one_with(&settings).await;
     let address = cluster.place(1).client;
@@ -164,7 +165,8 @@ async fn tokens_and_client_certificates_name_callers() {
         let token = jsonwebtoken::encode(&jsonwebtoken::Header::new(jsonwebtoken::Algorithm::ES256), &claims, &key);
         format!("n,,\x01auth=Bearer {}\x01\x01", token.unwrap())
     };
-    let (mut renewed, mut expiring) = (connect(&address).await, connect(&address).await);
+    let mut renewed = connect(&address).await;
+    let mut expiring = connect(&address).await;
     for client in [&mut renewed, &mut expiring] {
         let accepted = authenticate(client, "OAUTHBEARER", &bearer("alice", -58)).await;
         assert!((1..=2_000).contains(&accepted.session_lifetime_ms), "{accepted:?}");

@@ -41,7 +41,8 @@ struct Member {
 }
 
 fn heartbeat(group: &str, member: &str, member_epoch: i32) -> ShareGroupHeartbeatRequest {
-    let (group_id, member_id) = (group.to_owned(), member.to_owned());
+    let group_id = group.to_owned();
+    let member_id = member.to_owned();
     let subscribed_topic_names = (member_epoch == 0).then(|| vec![TOPIC.to_owned()]);
     ShareGroupHeartbeatRequest { group_id, member_id, member_epoch, subscribed_topic_names, rack_id: None }
 }

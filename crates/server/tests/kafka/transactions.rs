@@ -63,7 +63,8 @@ impl Writer {
         })
         .await;
         assert_eq!(started.error_code, ErrorCode::NONE);
-        let (id, epoch) = (started.producer_id, started.producer_epoch);
+        let id = started.producer_id;
+        let epoch = started.producer_epoch;
         Self { name: name.to_owned(), id, epoch, is_new, sequences: std::collections::BTreeMap::new() }
     }
 
@@ -94,7 +95,8 @@ impl Writer {
 
     /// Writes one record, and returns its offset. Retries as clients do.
     async fn write(&mut self, client: &mut Kafka, topic: &str, value: &str) -> Result<i64, ErrorCode> {
-        let (before, request) = (self.sequences.clone(), self.request(topic, value));
+        let before = self.sequences.clone();
+        let request = self.request(topic, value);
         let written = eventually("the leader reaches the coordinator", async || {
             let response = client.call(if self.is_new { 12 } else { 11 }, &request).await.unwrap();
             let result = &response.responses[0].partition_responses[0];
@@ -109,12 +111,15 @@ impl Writer {
     }
 
     async fn end(&mut self, client: &mut Kafka, committed: bool) -> Result<(), ErrorCode> {
-        let (transactional_id, producer_id, producer_epoch) = (self.name.clone(), self.id, self.epoch);
+        let transactional_id = self.name.clone();
+        let producer_id = self.id;
+        let producer_epoch = self.epoch;
         let request = EndTxnRequest { transactional_id, producer_id, producer_epoch, committed };
         let ended = client.call(if self.is_new { 5 } else { 3 }, &request).await.unwrap();
         outcome(ended.error_code, ())?;
         if self.is_new {
-            (self.id, self.epoch) = (ended.producer_id, ended.producer_epoch);
+            self.id = ended.producer_id;
+            self.epoch = ended.producer_epoch;
             self.sequences.clear();
         }
         Ok(())

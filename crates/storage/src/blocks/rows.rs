@@ -57,13 +57,15 @@ impl SharedBlocks {
         machine: &PartitionMachine,
         is_incomplete: bool,
     ) -> Result<(), StorageError> {
-        let (rewrites, mut index) = (machine.rewrites(), BlockIndex::default());
+        let rewrites = machine.rewrites();
+        let mut index = BlockIndex::default();
         if rewrites.moved_below == Offset::ZERO && !machine.tier().is_used() {
             self.clear();
             return Ok(());
         }
         store.written().await?;
-        let (finished, applied) = (rewrites.finished, machine.last_index().unwrap_or(0));
+        let finished = rewrites.finished;
+        let applied = machine.last_index().unwrap_or(0);
         store.delete_generations(0..finished.index);
         if !is_incomplete {
             store.read_blocks(finished.index, Offset::ZERO, applied, &mut index).await?;

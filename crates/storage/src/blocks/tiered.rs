@@ -22,7 +22,8 @@ pub(crate) struct Tiered {
 
 impl Tiered {
     pub(super) fn set_state(&mut self, state: &Tier, log_start: Offset) {
-        (self.state, self.log_start) = (state.clone(), log_start);
+        self.state = state.clone();
+        self.log_start = log_start;
         self.manifest.take_if(|_| state.manifest.is_none());
     }
 
@@ -76,7 +77,8 @@ mod tests {
     fn absent_ranges_behave_as_a_set_of_offsets() {
         let mut rng = fastrand::Rng::with_seed(75);
         for _ in 0..200 {
-            let (mut tiered, mut set) = (Tiered::default(), BTreeSet::new());
+            let mut tiered = Tiered::default();
+            let mut set = BTreeSet::new();
             tiered.state.local_start = Offset::new(80);
             for _ in 0..20 {
                 let [added, asked] =

@@ -175,7 +175,8 @@ mod tests {
 
     #[test]
     fn checkpoints_are_compressed_and_rows_without_secrets_stay_plain() {
-        let (key, checkpoint) = (keys::checkpoint(ReplicaId::new(1)), vec![7; 10_000]);
+        let key = keys::checkpoint(ReplicaId::new(1));
+        let checkpoint = vec![7; 10_000];
         let row = encrypted(Table::State, &key, &checkpoint);
         assert!(row[0] == 0x81 && row.len() < 200, "{row:?}");
         assert_eq!(cipher().decrypt(Table::State, &key, row).unwrap(), checkpoint);

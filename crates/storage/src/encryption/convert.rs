@@ -41,7 +41,8 @@ const PROGRESS_BYTES: u64 = 4 << 30;
 /// Encrypts the unencrypted database in `dir`. The caller holds the directory's lock.
 pub(super) fn run(dir: &Path, options: &RocksOptions, key_file: &Path, master: &MasterKey) -> Result<(), OpenError> {
     // Two databases share the node's limits.
-    let (memory_bytes, open_files) = (options.memory_bytes / 2, options.open_files / 2);
+    let memory_bytes = options.memory_bytes / 2;
+    let open_files = options.open_files / 2;
     let options = RocksOptions { memory_bytes, open_files, ..*options };
     let old = Storage::open_database(dir, &options, None)?;
     info!(dir = %dir.display(), "encrypting the data directory; the node starts when all rows are copied");
@@ -103,7 +104,8 @@ fn copy(
             return Err(format!("{part}/ is a link or a mount point").into());
         }
     }
-    let (staging, keys) = (dir.join(STAGING), KeySet::generate(old.synced_commit(), now_ms()));
+    let staging = dir.join(STAGING);
+    let keys = KeySet::generate(old.synced_commit(), now_ms());
     create_private_directory(&staging)?;
     keys.store(&staging, master)?;
     let encryption = Encryption::new(Rotation::new(&staging, key_file, master.clone(), keys));
@@ -132,7 +134,8 @@ async fn copy_rows(old: &Storage, new: &Storage, encryption: &Encryption) -> Res
                 }
                 RowOp::Put { table, key, value }
             });
-            let (puts, before): (Vec<RowOp>, u64) = (puts.collect(), bytes);
+            let puts: Vec<RowOp> = puts.collect();
+            let before: u64 = bytes;
             bytes += puts.iter().map(RowOp::len_bytes).sum::<u64>();
             new.commit(puts).await?;
             if bytes / PROGRESS_BYTES > before / PROGRESS_BYTES {

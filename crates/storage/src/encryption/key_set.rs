@@ -42,7 +42,8 @@ pub(super) struct DataKey {
 
 impl KeySet {
     pub(super) fn generate(earlier_commits: u64, now_ms: u64) -> KeySet {
-        let (id, data_keys) = (u64::from_le_bytes(random()), vec![DataKey { created_ms: now_ms, secret: random() }]);
+        let id = u64::from_le_bytes(random());
+        let data_keys = vec![DataKey { created_ms: now_ms, secret: random() }];
         KeySet { id, earlier_commits, values: 0, hash_key: random(), data_keys }
     }
 
@@ -50,7 +51,9 @@ impl KeySet {
     /// [`OpenError::Corrupt`] only if every copy is damaged.
     pub(super) fn load(dir: &Path, masters: Option<&KeyFile>) -> Result<Option<(KeySet, MasterKey)>, OpenError> {
         let key_error = |why: String| OpenError::Key { dir: dir.to_owned(), why };
-        let (mut found, mut failure, mut is_damaged) = (Vec::new(), None, false);
+        let mut found = Vec::new();
+        let mut failure = None;
+        let mut is_damaged = false;
         for name in KEYS_FILES {
             let wrapped = match fs::read(dir.join(name)) {
                 Ok(wrapped) => wrapped,
@@ -80,7 +83,8 @@ impl KeySet {
 
     /// Replaces both copies durably, one after the other. Returns their content.
     pub(super) fn store(&self, dir: &Path, master: &MasterKey) -> io::Result<Vec<u8>> {
-        let (wrapped, temporary) = (master.wrap(PURPOSE, &self.encode()), dir.join(TEMPORARY));
+        let wrapped = master.wrap(PURPOSE, &self.encode());
+        let temporary = dir.join(TEMPORARY);
         for name in KEYS_FILES {
             let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
             file.write_all(&wrapped)?;
@@ -113,7 +117,9 @@ impl KeySet {
             FORMAT => {}
             other => return Err(UnwrapError::Format(other)),
         }
-        let (id, earlier_commits, values) = (number(bytes)?, number(bytes)?, number(bytes)?);
+        let id = number(bytes)?;
+        let earlier_commits = number(bytes)?;
+        let values = number(bytes)?;
         let mut keys = KeySet { id, earlier_commits, values, hash_key: secret(bytes)?, data_keys: Vec::new() };
         while keys.data_keys.is_empty() || !bytes.is_empty() {
             keys.data_keys.push(DataKey { created_ms: number(bytes)?, secret: secret(bytes)? });

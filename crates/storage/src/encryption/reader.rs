@@ -21,7 +21,8 @@ pub(crate) struct DecryptingReader {
 
 impl RowReader for DecryptingReader {
     fn get(&self, table: Table, key: Vec<u8>) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>> {
-        let (reading, encryption) = (self.rows.get(table, key.clone()), Arc::clone(&self.encryption));
+        let reading = self.rows.get(table, key.clone());
+        let encryption = Arc::clone(&self.encryption);
         async move { reading.await?.map(|row| encryption.cipher().decrypt(table, &key, row)).transpose() }.boxed()
     }
 
@@ -31,7 +32,8 @@ impl RowReader for DecryptingReader {
         keys: Vec<Vec<u8>>,
         bytes_max: u64,
     ) -> BoxFuture<'static, Result<Vec<Option<Bytes>>, StorageError>> {
-        let (reading, encryption) = (self.rows.get_many(table, keys.clone(), bytes_max), Arc::clone(&self.encryption));
+        let reading = self.rows.get_many(table, keys.clone(), bytes_max);
+        let encryption = Arc::clone(&self.encryption);
         async move {
             let rows = reading.await?.into_iter().zip(keys);
             let cipher = encryption.cipher();
@@ -47,7 +49,8 @@ impl RowReader for DecryptingReader {
         limit: ScanLimit,
         direction: Direction,
     ) -> BoxFuture<'static, Result<Vec<(Bytes, Bytes)>, StorageError>> {
-        let (reading, encryption) = (self.rows.scan(table, range, limit, direction), Arc::clone(&self.encryption));
+        let reading = self.rows.scan(table, range, limit, direction);
+        let encryption = Arc::clone(&self.encryption);
         async move {
             let rows = reading.await?.into_iter();
             let cipher = encryption.cipher();

@@ -84,7 +84,8 @@ impl Rotation {
         if adds_key {
             info!(master_key = %master.id(), data_key = keys.data_keys.len(), "rotated the keys of the data directory");
         }
-        (self.keys, self.master) = (keys, master);
+        self.keys = keys;
+        self.master = master;
         Ok(adds_key)
     }
 }
@@ -106,7 +107,8 @@ mod tests {
     }
 
     fn directory() -> tempfile::TempDir {
-        let (dir, master) = (tempfile::tempdir().unwrap(), MasterKey::generate());
+        let dir = tempfile::tempdir().unwrap();
+        let master = MasterKey::generate();
         fs::write(dir.path().join("master.key"), master.to_line()).unwrap();
         KeySet::generate(0, 0).store(dir.path(), &master).unwrap();
         dir
@@ -127,7 +129,8 @@ mod tests {
     #[test]
     fn a_data_key_is_not_used_until_both_copies_have_it() {
         let dir = directory();
-        let (mut rotation, copy) = (restart(dir.path()), dir.path().join(KEYS_FILES[1]));
+        let mut rotation = restart(dir.path());
+        let copy = dir.path().join(KEYS_FILES[1]);
         fs::remove_file(&copy).unwrap();
         fs::create_dir(&copy).unwrap();
         rotation.update(0, KEY_AGE_MAX_MS).unwrap_err();

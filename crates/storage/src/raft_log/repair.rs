@@ -141,7 +141,8 @@ impl Repairer {
     }
 
     async fn load_end(&self, end: Direction) -> Result<Option<EntryId>, StorageError> {
-        let (keys, limit) = (keys::entries(self.replica, 0..u64::MAX), ScanLimit { rows: 1, bytes: 1 });
+        let keys = keys::entries(self.replica, 0..u64::MAX);
+        let limit = ScanLimit { rows: 1, bytes: 1 };
         let rows = self.storage.untracked_reader().scan(Table::Log, keys, limit, end).await?;
         let Some((key, row)) = rows.first() else { return Ok(None) };
         let index =
@@ -178,7 +179,8 @@ impl Repairer {
 
     async fn has_checksum_of(&self, copy: &LogEntry) -> bool {
         let key = keys::entry(self.replica, copy.id.index);
-        let (control, mut row) = (self.storage.control(), copy.clone().into_row().0);
+        let control = self.storage.control();
+        let mut row = copy.clone().into_row().0;
         if let Some(encryption) = self.storage.encryption() {
             // The checksum covers the ciphertext, so the copy needs the damaged row's key and nonce.
             let header = control.unchecked_prefix(key.clone(), HEADER_BYTES).await;
@@ -192,7 +194,9 @@ impl Repairer {
 
     /// Enqueues the copy at once. The future resolves when it is durable.
     fn write(&self, copy: LogEntry, damage: &StorageError) -> impl Future<Output = Result<(), StorageError>> + use<> {
-        let (replica, index, tracker) = (self.replica, copy.id.index, self.storage.damage().clone());
+        let replica = self.replica;
+        let index = copy.id.index;
+        let tracker = self.storage.damage().clone();
         let op = RowOp::Put { table: Table::Log, key: keys::entry(replica, index), value: copy.into_row().0 };
         let ops = if is_planted(Bug::RepairNotStored) { Vec::new() } else { vec![op] };
         let (done, written) = oneshot::channel();
@@ -208,7 +212,8 @@ impl Repairer {
 
     /// Records an entry that stays unreadable, and returns the error for its reader.
     fn report(&self, index: u64, no_copy: &NoCopy, damage: &StorageError) -> StorageError {
-        let (replica, tracker) = (self.replica, self.storage.damage());
+        let replica = self.replica;
+        let tracker = self.storage.damage();
         if tracker.record_unreadable(replica, index) {
             error!(%replica, index, %damage, "a log entry is damaged, and no other replica has sent a copy yet");
         }
@@ -240,7 +245,8 @@ impl RaftLog {
     }
 
     async fn scan_rows(&self, wanted: Range<u64>, bytes: u64) -> Result<Vec<LogEntry>, StorageError> {
-        let (keys, limit) = (keys::entries(self.replica, wanted.clone()), ScanLimit { rows: SCAN_ROWS, bytes });
+        let keys = keys::entries(self.replica, wanted.clone());
+        let limit = ScanLimit { rows: SCAN_ROWS, bytes };
         let rows = self.storage.untracked_reader().scan(Table::Log, keys, limit, Direction::Forward).await?;
         let consecutive = wanted.zip(rows).take_while(|(index, (key, _))| keys::entry_index(key) == Some(*index));
         consecutive.map(|(index, (_, row))| LogEntry::from_row(index, &row)).collect()

@@ -49,7 +49,8 @@ async fn open(storage: &Storage, peers: &Peers) -> Result<RaftLog, StorageError>
 impl Fixture {
     /// Entries 0 to 3 are of term 1, and 4 to 7 of term 3. The entry `damaged` is unreadable.
     async fn new(committed: u64, damaged: u64, answers: &[Fetched]) -> Fixture {
-        let (disk, peers) = (SimDisk::new(|| Duration::ZERO), Peers(Arc::new(Mutex::new(answers.to_vec()))));
+        let disk = SimDisk::new(|| Duration::ZERO);
+        let peers = Peers(Arc::new(Mutex::new(answers.to_vec())));
         let storage = disk.open(Path::new("simulated")).unwrap();
         let log = open(&storage, &peers).await.unwrap();
         let own = |index| entry(if index < 4 { 1 } else { 3 }, index);

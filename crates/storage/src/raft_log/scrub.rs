@@ -59,7 +59,8 @@ impl RaftLog {
 
     /// Saves the progress, without a sync. Does nothing once the log is closed.
     pub fn save_scrub_progress(&self, progress: ScrubProgress) {
-        let (key, value) = (keys::scrub(self.replica), numbers::encode([progress.finished_ms, progress.next_index]));
+        let key = keys::scrub(self.replica);
+        let value = numbers::encode([progress.finished_ms, progress.next_index]);
         let state = self.lock();
         if !state.is_closed {
             self.storage.write_ordered(vec![RowOp::Put { table: Table::Raft, key, value }], Completion::None);

@@ -29,7 +29,8 @@ impl BlockCache {
 
 impl From<&CopiedBatch> for StoredBatch {
     fn from(CopiedBatch { base_offset, appended_ms, batch, .. }: &CopiedBatch) -> Self {
-        let (base_offset, appended_ms) = (*base_offset, *appended_ms);
+        let base_offset = *base_offset;
+        let appended_ms = *appended_ms;
         Self { base_offset, count: batch.header().count, batch: batch.bytes().clone(), appended_ms }
     }
 }
@@ -69,7 +70,8 @@ impl RecordReader {
 
     /// Reads the batches of the block in the entry `index`.
     pub(super) async fn batches(&self, index: u64, offset: Offset) -> Result<Batches, ReadRecordsError> {
-        let (cache, me) = (self.log.storage().block_cache(), Arc::downgrade(&self.identity));
+        let cache = self.log.storage().block_cache();
+        let me = Arc::downgrade(&self.identity);
         let is_it = |(reader, at, _): &&(Weak<()>, u64, Batches)| *at == index && reader.ptr_eq(&me);
         if let Some((.., batches)) = cache.lock().iter().find(is_it) {
             return Ok(Arc::clone(batches));
@@ -101,7 +103,8 @@ impl RecordReader {
 
 /// The batches of a block that end after `from`, until they reach `bytes_max`.
 pub(super) fn take(all: &[CopiedBatch], from: Offset, bytes_max: u64) -> Vec<StoredBatch> {
-    let (rest, mut bytes) = (&all[all.partition_point(|copy| copy.offsets().end <= from)..], 0);
+    let rest = &all[all.partition_point(|copy| copy.offsets().end <= from)..];
+    let mut bytes = 0;
     let fits = |copy: &&CopiedBatch| {
         let after = bytes + copy.batch.len_bytes() as u64;
         std::mem::replace(&mut bytes, after) < bytes_max

@@ -47,7 +47,8 @@ impl Floor {
             if let Some([number]) = read_slot(&file, slot * SLOT_BYTES as u64)?
                 && number >= recorded
             {
-                (recorded, newest) = (number, slot);
+                recorded = number;
+                newest = slot;
             }
         }
         let mut manifest = ManifestFloor::default();

@@ -213,7 +213,8 @@ fn check_blob_files(dir: &Path, database: &Path, db: &DB) -> Result<(), OpenErro
 
 /// Returns the number and total size of the blob files.
 fn blob_files(database: &Path) -> std::io::Result<(u64, u64)> {
-    let (mut files, mut bytes) = (0, 0);
+    let mut files = 0;
+    let mut bytes = 0;
     for entry in std::fs::read_dir(database)? {
         let entry = entry?;
         if entry.path().extension().is_some_and(|extension| extension == "blob")
@@ -251,7 +252,8 @@ fn check_layout(dir: &Path, db: &DB, keys_id: Option<u64>) -> Result<(), OpenErr
     let load = || -> Result<(u8, Option<Vec<u8>>), StorageError> {
         let node = Families::of(db)?.get(Table::Node);
         if db.get_cf(node, keys::layout())?.is_none() {
-            let (mut batch, mut synced) = (WriteBatch::default(), WriteOptions::default());
+            let mut batch = WriteBatch::default();
+            let mut synced = WriteOptions::default();
             let layout = if keys_id.is_some() { keys::LAYOUT_ENCRYPTED } else { keys::LAYOUT_FIRST };
             batch.put_cf(node, keys::layout(), [layout]);
             expected_id.iter().for_each(|id| batch.put_cf(node, keys::keys_id(), id));
@@ -261,7 +263,8 @@ fn check_layout(dir: &Path, db: &DB, keys_id: Option<u64>) -> Result<(), OpenErr
         let layout = db.get_cf(node, keys::layout())?.and_then(|row| row.first().copied());
         Ok((layout.unwrap_or(0), db.get_cf(node, keys::keys_id())?))
     };
-    let ((found, found_id), dir) = (load().map_err(|error| to_open_error(dir, error))?, dir.to_owned());
+    let (found, found_id) = load().map_err(|error| to_open_error(dir, error))?;
+    let dir = dir.to_owned();
     if !(keys::LAYOUT_FIRST..=keys::LAYOUT_ENCRYPTED).contains(&found) {
         Err(OpenError::Layout { dir, found, supported: keys::LAYOUT_ENCRYPTED })
     } else if found_id == expected_id {
@@ -384,8 +387,10 @@ impl EngineControl for RocksControl {
     }
 
     fn close(&self) -> BoxFuture<'static, ()> {
-        let (reader, scrub_reader) = (Arc::clone(&self.reader), Arc::clone(&self.scrub_reader));
-        let (reclaimer, db) = (Arc::clone(&self.reclaimer), self.db.upgrade());
+        let reader = Arc::clone(&self.reader);
+        let scrub_reader = Arc::clone(&self.scrub_reader);
+        let reclaimer = Arc::clone(&self.reclaimer);
+        let db = self.db.upgrade();
         async move {
             reclaimer.close(db).await;
             scrub_reader.close().await;

@@ -31,7 +31,9 @@ impl RocksReader {
         let mut ended = Vec::new();
         for number in 0..threads.max(1) {
             let (end, at_end) = oneshot::channel();
-            let (queue, db, files) = (Arc::clone(&queue), Arc::clone(db), Arc::clone(files));
+            let queue = Arc::clone(&queue);
+            let db = Arc::clone(db);
+            let files = Arc::clone(files);
             thread::Builder::new().name(format!("quorate-read-{number}")).spawn(move || {
                 while let Some(job) = next_job(&queue) {
                     job(&db, &mut files.resolver());

@@ -215,10 +215,12 @@ impl Shared {
                 None => self.changed.wait(&mut state),
             }
         }
-        (state.since, state.is_urgent) = (None, false);
+        state.since = None;
+        state.is_urgent = false;
         let deleted = std::mem::take(&mut state.deleted);
         let is_first_pass = std::mem::take(&mut state.is_first_pass);
-        let (trimmed, periodic) = (state.trimmed.clone(), state.periodic.take());
+        let trimmed = state.trimmed.clone();
+        let periodic = state.periodic.take();
         Some(Task { trimmed, force_compaction: deleted || is_first_pass, periodic, follows_deletion: deleted })
     }
 
@@ -285,7 +287,8 @@ impl Reclaimer {
         });
         let (end, ended) = oneshot::channel();
         // A weak reference, so that this thread doesn't keep the database open after the storage is dropped.
-        let (db, work) = (Arc::downgrade(db), Arc::clone(&shared));
+        let db = Arc::downgrade(db);
+        let work = Arc::clone(&shared);
         thread::Builder::new().name("quorate-reclaim".to_owned()).spawn(move || {
             while let Some(task) = work.next()
                 && let Some(db) = db.upgrade()

@@ -49,8 +49,10 @@ pub(super) struct ScrubReader {
 
 impl ScrubReader {
     pub(super) fn start(db: &Arc<DB>, files: &Arc<JournalFiles>, direct_io: bool) -> io::Result<ScrubReader> {
-        let ((requests, queue), (end, ended)) = (mpsc::channel::<Request>(), oneshot::channel());
-        let (db, files) = (Arc::clone(db), Arc::clone(files));
+        let (requests, queue) = mpsc::channel::<Request>();
+        let (end, ended) = oneshot::channel();
+        let db = Arc::clone(db);
+        let files = Arc::clone(files);
         let mut worker = Worker { db, files, direct_io, view: None, next_open: Instant::now() };
         thread::Builder::new().name("quorate-scrub".to_owned()).spawn(move || {
             loop {

@@ -17,7 +17,8 @@ const DAMAGED: &[u8] = b"\xffdamaged row";
 impl SimDisk {
     /// Makes reads of a log entry fail with [`StorageError::Corruption`] until its row is written again.
     pub fn damage_entry(&self, replica: ReplicaId, index: u64) {
-        let (mut disk, key) = (self.lock(), (Table::Log, Bytes::from(keys::entry(replica, index))));
+        let mut disk = self.lock();
+        let key = (Table::Log, Bytes::from(keys::entry(replica, index)));
         let Disk { synced, visible, .. } = &mut *disk;
         for row in [synced.get_mut(&key), visible.get_mut(&key)].into_iter().flatten() {
             *row = [DAMAGED, &original(row)].concat().into();

@@ -338,7 +338,8 @@ async fn journal_damage_is_detected_by_a_later_commit_or_file() {
     for case in 0..CASES {
         let damaged = data_dir.copy();
         let files = damaged.files(".journal");
-        let (before, last) = (&files[newest - 1], &files[newest]);
+        let before = &files[newest - 1];
+        let last = &files[newest];
         match case % 3 {
             // The last commit with entries is at most 25 kB.
             0 => flip(last, rng.u64(0..used(last) - (32 << 10))),
@@ -357,12 +358,14 @@ async fn a_journal_with_a_torn_tail_opens_and_accepts_writes() {
     for is_flushed in [false, true] {
         let dir = logs::dir_in_memory();
         let options = RocksOptions { memory_bytes: 4 << 20, reclaim_delay: Duration::MAX, ..RocksOptions::default() };
-        let (storage, mut acked) = (Storage::open_rocks(dir.path(), &options).unwrap(), AckedWrites::new());
+        let storage = Storage::open_rocks(dir.path(), &options).unwrap();
+        let mut acked = AckedWrites::new();
         storage.admit_level(logs::JOURNAL);
         write(&storage, &mut acked, 5).await;
         let running = DataDir { dir, acked };
         // The last frame may end in zeros.
-        let (synced, tables) = (used(&running.files(".journal")[0]) + 40, running.files(".sst"));
+        let synced = used(&running.files(".journal")[0]) + 40;
+        let tables = running.files(".sst");
         let unsynced = async |bytes: usize| {
             let row = RowOp::Put { table: Table::Index, key: vec![9], value: vec![9; bytes].into() };
             let (done, readable) = tokio::sync::oneshot::channel();
@@ -392,10 +395,12 @@ async fn a_journal_with_a_torn_tail_opens_and_accepts_writes() {
 async fn corruption_found_by_compaction_is_recorded_and_the_database_can_be_quarantined() {
     let dir = logs::dir_in_memory();
     let data_dir = DataDir { dir, acked: AckedWrites::new() };
-    let (dir, mut rng) = (data_dir.dir.path(), Rng::with_seed(1));
+    let dir = data_dir.dir.path();
+    let mut rng = Rng::with_seed(1);
     let mut random = |bytes| std::iter::repeat_with(|| rng.u8(..)).take(bytes).collect::<Vec<u8>>();
     let put = |key: u8, value: Vec<u8>| RowOp::Put { table: Table::Index, key: vec![key], value: value.into() };
-    let (storage, marked) = (logs::open(dir).unwrap(), random(2_000));
+    let storage = logs::open(dir).unwrap();
+    let marked = random(2_000);
     storage.commit(vec![put(5, marked.clone())]).await.unwrap();
     storage.close().await;
     // Opening moves the row from the write-ahead log to a table.

@@ -158,7 +158,8 @@ async fn recovery_skips_damaged_commits_that_the_database_has_and_replays_the_la
     let dir = killed_after_a_flush().await;
     let file = only_file(dir.path());
     let mut bytes = fs::read(&file).unwrap();
-    let (payload, before_last) = (offset_of(&bytes, 5), offset_of(&bytes, ENTRIES - 1));
+    let payload = offset_of(&bytes, 5);
+    let before_last = offset_of(&bytes, ENTRIES - 1);
     bytes[payload + 100] ^= 1;
     // The last entry itself stays intact: this byte is in the key before it.
     bytes[before_last - 12] ^= 1;

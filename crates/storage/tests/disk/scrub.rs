@@ -61,7 +61,8 @@ fn uncached_bytes(files: &[PathBuf]) -> u64 {
 }
 
 async fn scrub(log: &RaftLog) -> u64 {
-    let (mut scrub, mut total) = (log.scrub(0), 0);
+    let mut scrub = log.scrub(0);
+    let mut total = 0;
     while let Some(bytes) = scrub.step().await.unwrap() {
         total += bytes;
     }
@@ -73,7 +74,8 @@ async fn a_scrub_loads_no_kind_of_file_into_the_page_cache() {
     let dir = written().await;
     let (storage, log) = open(dir.path()).await;
     for (kind, entry_bytes) in KINDS {
-        let (files, bytes) = (files(dir.path(), kind), ENTRIES_PER_KIND * entry_bytes as u64);
+        let files = files(dir.path(), kind);
+        let bytes = ENTRIES_PER_KIND * entry_bytes as u64;
         evict(&files);
         if uncached_bytes(&files) < bytes {
             println!("skipped: this file system or kernel doesn't count reads from the disk");

@@ -24,7 +24,8 @@ fn files_with(dir: &Path, text: &str) -> Vec<PathBuf> {
 }
 
 async fn open(dir: &Path, level: u32) -> (Storage, [RaftLog; 2]) {
-    let (reclaim_delay, sweep_interval) = (Duration::ZERO, Duration::from_millis(200));
+    let reclaim_delay = Duration::ZERO;
+    let sweep_interval = Duration::from_millis(200);
     let options = RocksOptions { memory_bytes: 8 << 20, reclaim_delay, sweep_interval, ..RocksOptions::default() };
     let storage = Storage::open_rocks(dir, &options).unwrap();
     storage.admit_level(level);
@@ -80,7 +81,8 @@ async fn erase(storage: &Storage, number: u64) {
 
 #[tokio::test]
 async fn an_erasure_leaves_no_file_with_a_purged_entry_or_a_deleted_row() {
-    let (dir, key) = (dir_in_memory(), [&[0; 7][..], &[9, 5, 1]].concat());
+    let dir = dir_in_memory();
+    let key = [&[0; 7][..], &[9, 5, 1]].concat();
     // With the default options, nothing else removes the bytes within the test's time.
     let open = async || {
         let storage = Storage::open_rocks(dir.path(), &RocksOptions::default()).unwrap();

@@ -49,13 +49,15 @@ async fn an_existing_directory_keeps_its_rows_and_its_history_but_no_plaintext()
 #[tokio::test]
 async fn a_conversion_that_is_killed_at_any_step_loses_nothing() {
     const PARTS: [&str; 5] = ["keys", "keys.copy", "journal", "floor", "db"];
-    let (old, new) = (unencrypted(true).await, Fixture::new());
+    let old = unencrypted(true).await;
+    let new = Fixture::new();
     copy(&old.dir(), &new.dir());
     new.open().unwrap().close().await;
     // Step 0 is before the commit point. Each later step has moved one more part.
     for step in 0..=PARTS.len() + 1 {
         let killed = Fixture::new();
-        let (dir, staging) = (killed.dir(), killed.dir().join("encrypting"));
+        let dir = killed.dir();
+        let staging = killed.dir().join("encrypting");
         killed.set_keys(&[&new.master]);
         copy(&old.dir(), &dir);
         copy(&new.dir(), &staging);
@@ -99,7 +101,8 @@ async fn a_directory_with_an_unreadable_entry_stays_as_it_is() {
 async fn a_directory_with_a_linked_database_or_journal_stays_unencrypted_and_usable() {
     for part in ["db", "journal"] {
         let fixture = unencrypted(true).await;
-        let (link, target) = (fixture.dir().join(part), fixture.root.path().join("elsewhere"));
+        let link = fixture.dir().join(part);
+        let target = fixture.root.path().join("elsewhere");
         fs::rename(&link, &target).unwrap();
         std::os::unix::fs::symlink(&target, &link).unwrap();
         let error = fixture.open().err().unwrap();

@@ -81,7 +81,8 @@ async fn a_quarantined_database_takes_its_keys_along() {
 
 #[tokio::test]
 async fn a_running_node_follows_its_key_file() {
-    let (fixture, new) = (filled().await, MasterKey::generate());
+    let fixture = filled().await;
+    let new = MasterKey::generate();
     let storage = fixture.open().unwrap();
     fixture.set_keys(&[&new, &fixture.master]);
     let rotated = async {
@@ -103,7 +104,8 @@ async fn a_running_node_follows_its_key_file() {
 /// A rotation writes `keys.new`, renames it to `keys`, and repeats that for `keys.copy`.
 #[tokio::test]
 async fn a_rotation_that_is_killed_at_any_step_loses_nothing() {
-    let (fixture, new) = (filled().await, MasterKey::generate());
+    let fixture = filled().await;
+    let new = MasterKey::generate();
     let path = |name: &str| fixture.dir().join(name);
     let before = fs::read(path("keys")).unwrap();
     fixture.set_keys(&[&new, &fixture.master]);

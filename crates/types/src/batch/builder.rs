@@ -21,7 +21,8 @@ pub struct RecordBatchBuilder {
 impl RecordBatchBuilder {
     /// Starts an empty batch. With any `codec`, a payload that doesn't shrink is stored uncompressed.
     pub fn new(partition: PartitionId, codec: impl Into<CodecChoice>, producer: Option<ProducerStamp>) -> Self {
-        let (codec, lz4) = (codec.into(), Lz4Encoder::Fastest);
+        let codec = codec.into();
+        let lz4 = Lz4Encoder::Fastest;
         Self { partition, codec, lz4, producer, records: Vec::new(), bytes_estimate: HEADER_BYTES }
     }
 

@@ -100,7 +100,8 @@ pub(super) fn read_records(
 
 /// The records of a payload that have this ordering key, with their positions.
 pub(super) fn read_key(header: &BatchHeader, payload: &Bytes, key: &[u8]) -> Result<Vec<(u32, Record)>, BatchError> {
-    let (mut records, mut position) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut position = 0;
     walk(header, payload, MESSAGE_BYTES_CAP, |parts| {
         if parts.ordering_key == key {
             records.push((position, parts.into_record(payload)));
@@ -156,8 +157,10 @@ fn walk<'a>(
     message_bytes_max: u64,
     mut each: impl FnMut(Parts<'a>),
 ) -> Result<(), BatchError> {
-    let (base_ms, max_ms) = (header.base_timestamp_ms, header.max_timestamp_ms);
-    let (mut least_ms, mut greatest_ms) = (u64::MAX, 0);
+    let base_ms = header.base_timestamp_ms;
+    let max_ms = header.max_timestamp_ms;
+    let mut least_ms = u64::MAX;
+    let mut greatest_ms = 0;
     let mut rest = payload;
     let mut all_options = BatchFlags::default();
     for index in 0..header.count {

@@ -42,20 +42,24 @@ pub(super) fn encode_runs(runs: &[(u32, &str)]) -> Vec<u8> {
 
 /// The runs of a list; `None` unless it covers exactly `count` records.
 pub(super) fn runs(list: &[u8], count: u32) -> Option<Vec<(u32, &str)>> {
-    let (mut rest, mut left, mut runs) = (list.strip_prefix(&[VERSION])?, count, Vec::new());
+    let mut rest = list.strip_prefix(&[VERSION])?;
+    let mut left = count;
+    let mut runs = Vec::new();
     while left > 0 {
         let count = u32::try_from(varint::take(&mut rest)?).ok().filter(|count| (1..=left).contains(count))?;
         let length = usize::try_from(varint::take(&mut rest)?).ok().filter(|it| *it <= PUBLISHER_BYTES_MAX)?;
         let (name, after) = rest.split_at_checked(length)?;
         runs.push((count, std::str::from_utf8(name).ok()?));
-        (rest, left) = (after, left - count);
+        rest = after;
+        left = left - count;
     }
     rest.is_empty().then_some(runs)
 }
 
 /// The list for the records at `positions`, out of the list for all `count` records.
 pub(super) fn slice(list: &[u8], count: u32, positions: &std::ops::Range<u32>) -> Vec<u8> {
-    let (mut kept, mut start) = (Vec::new(), 0);
+    let mut kept = Vec::new();
+    let mut start = 0;
     for (length, name) in runs(list, count).unwrap_or_default() {
         let overlap = (start + length).min(positions.end).saturating_sub(start.max(positions.start));
         kept.extend((overlap > 0).then_some((overlap, name)));

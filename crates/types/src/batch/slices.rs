@@ -44,7 +44,8 @@ impl RecordBatch {
             return Ok(vec![self.clone()]);
         }
         let empty = || RecordBatchBuilder::new(partition, CodecChoice::WhenItPays, None);
-        let (mut batches, mut open) = (Vec::new(), empty());
+        let mut batches = Vec::new();
+        let mut open = empty();
         for record in self.records()? {
             if !open.is_empty() && (!open.has_room(&record) || open.bytes_estimate() >= MERGED_BYTES_MAX) {
                 batches.push(std::mem::replace(&mut open, empty()).build()?);

@@ -40,7 +40,8 @@ impl SagaState {
             unknown: fields.0.into_iter().collect(),
         };
         if !state.status.is_over() && state.step().is_none() {
-            let (position, count) = (state.position, state.steps.len());
+            let position = state.position;
+            let count = state.steps.len();
             return Err(format!("position: {position} must be below the number of steps, {count}"));
         }
         if state.id.as_bytes() == key { Ok(state) } else { Err("id: it must be the ordering key".to_owned()) }

@@ -145,7 +145,8 @@ impl SagaState {
 
     /// Resets the attempts, skips steps without a compensation while compensating, and detects the saga's end.
     fn enter_step(mut self) -> Self {
-        (self.failed_attempts, self.last_error) = (0, String::new());
+        self.failed_attempts = 0;
+        self.last_error = String::new();
         self.position = self.position.min(self.steps.len());
         if self.status == SagaStatus::Running && self.position >= self.steps.len() {
             self.status = SagaStatus::Completed;

@@ -64,10 +64,12 @@ struct Queue {
 /// `wrapper` go before each command.
 pub(super) fn run(jobs: Vec<Job>, outputs: &Path, wrapper: &[String]) -> Vec<Outcome> {
     let processors = thread::available_parallelism().map_or(1, usize::from).min(PROCESSORS_MAX);
-    let (queue, changed) = (Mutex::new(Queue { waiting: jobs, running: Vec::new() }), Condvar::new());
+    let queue = Mutex::new(Queue { waiting: jobs, running: Vec::new() });
+    let changed = Condvar::new();
     let work = |worker: usize| {
         let is_own = |job: &Job| (job.sharing == Sharing::Background) == (worker < processors);
-        let (mut outcomes, mut state) = (Vec::new(), queue.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut outcomes = Vec::new();
+        let mut state = queue.lock().unwrap_or_else(PoisonError::into_inner);
         while state.waiting.iter().any(is_own) {
             let Some(next) = state.waiting.iter().position(|job| is_own(job) && !state.running.contains(&job.sharing))
             else {
@@ -106,7 +108,8 @@ impl Job {
         fs::create_dir_all(outputs)?;
         let name = self.name.replace(|it: char| !it.is_ascii_alphanumeric(), "_");
         let path = outputs.join(format!("{}-{name:.200}.txt", self.suite));
-        let (file, first_port) = (File::create(&path)?, FIRST_PORT + worker * PORTS_PER_WORKER);
+        let file = File::create(&path)?;
+        let first_port = FIRST_PORT + worker * PORTS_PER_WORKER;
         let mut command = Command::new("nice");
         command.arg(if self.sharing == Sharing::Background { "-n19" } else { "-n0" });
         command.args(wrapper).args(["timeout", "--foreground", "--verbose", "--kill-after=10", JOB_TIMEOUT]);

@@ -9,7 +9,8 @@ const EXPENSIVE_JOBS_SHOWN: usize = 30;
 
 /// The lines to print. `skipped` has the tests that weren't started.
 pub(super) fn summary(outcomes: &[Outcome], mut skipped: Vec<String>) -> Vec<String> {
-    let (mut lines, mut suites) = (Vec::new(), BTreeMap::<_, Vec<&Outcome>>::new());
+    let mut lines = Vec::new();
+    let mut suites = BTreeMap::<_, Vec<&Outcome>>::new();
     for outcome @ Outcome { job, passed, output, .. } in outcomes {
         suites.entry(job.suite).or_default().push(outcome);
         lines.extend((!passed).then(|| format!("\n--- {} {}\n{output}", job.suite, job.name)));

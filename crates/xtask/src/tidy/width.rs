@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn tables_code_blocks_lone_links_and_generated_pages_are_exempt() {
-        let (long, url) = (words(130), format!("https://example.org/{}", "x".repeat(120)));
+        let long = words(130);
+        let url = format!("https://example.org/{}", "x".repeat(120));
         let exempt =
             format!("| {long} |\n```sh\n{long}\n```\n- [a b]({url}).\n![{long}](a.svg)\n[a]: {url}\n<{url}>\n");
         assert_eq!(markdown_complaints("a.md", &exempt), [""; 0]);

@@ -141,7 +141,8 @@ pub(crate) fn chaos(arguments: &Arguments) -> Result<Verdict, String> {
     let seconds = duration..=2 * duration;
     let schedule = Schedule { kinds: faults, timing: TIMING, seed, seconds, times: 1, skipped: BTreeSet::new() };
     let load = load(seed, job, arguments.load, arguments.large_bytes.max(large_bytes_min));
-    let (suspect_after_ms, older) = (SUSPECT_AFTER_MS, arguments.upgrade_from.clone());
+    let suspect_after_ms = SUSPECT_AFTER_MS;
+    let older = arguments.upgrade_from.clone();
     // Feature level 1 has no TLS between nodes, and the older version may have that level.
     let encrypts = older.is_none() && seed.is_multiple_of(2);
     if encrypts {

@@ -124,7 +124,8 @@ fn options(arguments: &Arguments, kinds: Vec<Kind<RealWorld>>) -> Result<Options
     let seconds = 0..=SECONDS_PER_FAULT * u64::from(kills);
     let schedule = Schedule { kinds, timing: TIMING, seed, seconds, times: kills, skipped: BTreeSet::new() };
     let quorate = arguments.quorate.clone().map_or_else(quorate_beside_this_program, Ok)?;
-    let (job, suspect_after_ms) = (Job::Log, SUSPECT_AFTER_MS);
+    let job = Job::Log;
+    let suspect_after_ms = SUSPECT_AFTER_MS;
     Ok(Options {
         job,
         load,

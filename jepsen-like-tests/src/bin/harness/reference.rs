@@ -174,7 +174,8 @@ impl Arguments {
                 .difference(&surface)
                 .try_for_each(|name| print_line(format!("not drawn: {name}")))?;
         }
-        let (simulated_s, seconds) = (simulated_ms / 1_000, began.elapsed().as_secs());
+        let simulated_s = simulated_ms / 1_000;
+        let seconds = began.elapsed().as_secs();
         print_line(format!(
             "{sequences} sequences of seed {} in {seconds} s: {steps} steps, {simulated_s} simulated s",
             self.seed

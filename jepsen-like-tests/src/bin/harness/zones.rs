@@ -66,8 +66,10 @@ impl Arguments {
         let delivery = Delivery { delay_ms: self.round_trip_ms / 2, jitter_ms: 0, twice_percent: 0 };
         let all = [&OF_PREFERRED[..4], &OF_OTHERS].concat();
         world.slow_down(&all, delivery, 0)?;
-        let ((cuts, ordered), (results, result)) = (mpsc::channel(), mpsc::channel());
-        let (access, time) = (world.access(), Duration::from_secs(self.seconds));
+        let (cuts, ordered) = mpsc::channel();
+        let (results, result) = mpsc::channel();
+        let access = world.access();
+        let time = Duration::from_secs(self.seconds);
         let work = async move { Workload::start(access.client()?).await?.run(time, cuts).await };
         world.client("publisher", work.map(move |outcome| drop(results.send(outcome))).boxed());
         while !world.step()? {
@@ -105,7 +107,8 @@ impl Workload {
     }
 
     async fn run(mut self, time: Duration, cuts: mpsc::Sender<bool>) -> Outcome<bool> {
-        let (mut table, mut late_elections) = (Table::new(), 0);
+        let mut table = Table::new();
+        let mut late_elections = 0;
         table.load_style(presets::ASCII_MARKDOWN).set_header([
             "phase",
             "longest publish",
@@ -117,8 +120,9 @@ impl Workload {
         for (phase, cut) in [("all zones", None), ("preferred zone cut off", Some(true)), ("it is back", Some(false))] {
             let (_, before) = self.leaders().await?;
             cut.map(|cut| cuts.send(cut)).transpose()?;
-            let (began, wanted, mut longest) =
-                (Instant::now(), if cut == Some(true) { 0 } else { PARTITIONS as usize }, Duration::ZERO);
+            let began = Instant::now();
+            let wanted = if cut == Some(true) { 0 } else { PARTITIONS as usize };
+            let mut longest = Duration::ZERO;
             let settled = loop {
                 longest = self.publish(Duration::from_secs(3)).await?.into_iter().fold(longest, Duration::max);
                 match self.leaders().await? {
@@ -129,7 +133,8 @@ impl Workload {
                     _ => {}
                 }
             };
-            let (latencies, (_, after)) = (self.publish(time).await?, self.leaders().await?);
+            let latencies = self.publish(time).await?;
+            let (_, after) = self.leaders().await?;
             let [p50, p99, max] = [50, 99, 100].map(|percent| latencies[(latencies.len() - 1) * percent / 100]);
             let times = [longest.max(max), p50, p99].map(|it| format!("{it:.1?}"));
             table.add_row(
@@ -153,7 +158,8 @@ impl Workload {
 
     /// Publishes one message at a time. Returns the sorted latencies.
     async fn publish(&mut self, time: Duration) -> Outcome<Vec<Duration>> {
-        let (until, mut latencies) = (Instant::now() + time, Vec::new());
+        let until = Instant::now() + time;
+        let mut latencies = Vec::new();
         while let Some(began) = Some(Instant::now()).filter(|now| *now < until) {
             self.publisher.publish(Message::new(vec![0; 1_024]).ordering_key(self.acknowledged.to_string())).await?;
             self.acknowledged += 1;

@@ -111,7 +111,8 @@ fn stale(data: &Path, older: &Path, rng: &mut Rng) -> io::Result<Option<String>>
     }
     rng.shuffle(&mut changed);
     let Some((old, path)) = changed.pop() else { return Ok(None) };
-    let (was, is) = (fs::metadata(&old)?.len(), fs::metadata(&path)?.len());
+    let was = fs::metadata(&old)?.len();
+    let is = fs::metadata(&path)?.len();
     fs::copy(&old, &path)?;
     Ok(Some(format!("{} as it was a moment ago, {was} bytes instead of {is}", name(&path))))
 }

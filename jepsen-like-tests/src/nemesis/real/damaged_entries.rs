@@ -69,7 +69,8 @@ impl Fault<RealWorld> for DamagedEntries {
         }
         self.look_at_ms = world.now_ms() + POLL_INTERVAL_MS;
         self.count_repairs(world);
-        let (elapsed_ms, damaged) = (world.now_ms() - self.began_ms, self.damaged.values().sum::<usize>());
+        let elapsed_ms = world.now_ms() - self.began_ms;
+        let damaged = self.damaged.values().sum::<usize>();
         self.is_done = (self.repaired >= damaged || elapsed_ms > SCRUB_MS)
             && self.damaged.keys().all(|node| world.unreadable_entries(*node) == Some(0));
         if !self.is_done && elapsed_ms > REPAIR_TIMEOUT_MS {

@@ -22,7 +22,8 @@ pub(super) fn begin(world: &mut RealWorld, rng: &mut Rng) -> Result<Begun, Strin
     let a = any_node(world, rng);
     let b = any(&others(world, a), rng);
     let half_period_ms = rng.u64(100..2_000);
-    let (next_ms, dropped_before) = (world.now_ms(), world.dropped(LinkRule::Cut)?);
+    let next_ms = world.now_ms();
+    let dropped_before = world.dropped(LinkRule::Cut)?;
     let flapping = Flapping { a, b, half_period_ms, next_ms, is_cut: false, cuts: 0, dropped_before };
     Ok((Box::new(flapping), format!("link between nodes {a} and {b} cut every {} ms", 2 * half_period_ms)))
 }

@@ -27,7 +27,8 @@ impl Fault<RealWorld> for Memory {
     fn end(&mut self, world: &mut RealWorld) -> Result<bool, String> {
         world.limit_memory(self.node, None)?;
         let (met, killed) = world.memory_failures(self.node)?;
-        (self.met, self.killed) = (met - self.before.0, killed - self.before.1);
+        self.met = met - self.before.0;
+        self.killed = killed - self.before.1;
         // The node may have exited because of earlier file damage. The world restarts it in that case.
         let found_damage = world.damaged_node() == Some(self.node) && world.refusal(self.node).is_some();
         if !world.is_running(self.node) && self.killed == 0 && !found_damage {

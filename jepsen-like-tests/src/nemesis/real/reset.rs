@@ -25,7 +25,8 @@ impl Fault<RealWorld> for Reset {
         if world.now_ms() >= self.next_ms {
             self.next_ms = world.now_ms() + self.every_ms;
             let endpoints: Vec<u64> = world.nodes().into_iter().chain([CLIENTS]).collect();
-            let (a, b) = (any(&endpoints, &mut self.rng), any(&world.nodes(), &mut self.rng));
+            let a = any(&endpoints, &mut self.rng);
+            let b = any(&world.nodes(), &mut self.rng);
             if a != b {
                 self.broken += world.reset_connections(a, b)?;
             }

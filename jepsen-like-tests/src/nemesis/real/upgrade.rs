@@ -59,8 +59,10 @@ fn begin(world: &mut RealWorld, rng: &mut Rng) -> Result<Begun, String> {
         return Ok((Box::new(Nothing), "nothing, because the cluster is closed to the older version".to_owned()));
     }
     if !world.runs_older() {
-        let (older_client, next_ms) = (world.older_client()?, world.now_ms() + AFTERWARDS_MS);
-        let (steps, refusal) = (VecDeque::new(), Some("nothing, because all nodes were upgraded before".to_owned()));
+        let older_client = world.older_client()?;
+        let next_ms = world.now_ms() + AFTERWARDS_MS;
+        let steps = VecDeque::new();
+        let refusal = Some("nothing, because all nodes were upgraded before".to_owned());
         let upgrade = Upgrade { steps, stopping: None, refusing: None, refusal, next_ms, older_client, rounds: 0 };
         return Ok((Box::new(upgrade), "clients of the older version go on".to_owned()));
     }

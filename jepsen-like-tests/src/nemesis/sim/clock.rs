@@ -14,7 +14,8 @@ struct Clock {
 }
 
 pub(super) fn begin(world: &mut SimWorld, rng: &mut Rng) -> Result<Begun, String> {
-    let (node, off_s) = (any_node(world, rng), OFF_S[rng.usize(..OFF_S.len())]);
+    let node = any_node(world, rng);
+    let off_s = OFF_S[rng.usize(..OFF_S.len())];
     world.set_clock(node, off_s);
     Ok((Box::new(Clock { node }), format!("clock of node {node} set to {off_s:+} s")))
 }

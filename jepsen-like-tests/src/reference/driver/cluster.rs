@@ -205,7 +205,8 @@ impl Driver {
     }
 
     pub(crate) async fn is_on_disk(&self, marker: &Marker) -> bool {
-        let (nodes, needle) = (self.nodes(), marker.unique_part().to_owned());
+        let nodes = self.nodes();
+        let needle = marker.unique_part().to_owned();
         self.world.order(move |world| nodes.iter().any(|node| world.disk_contains(*node, needle.as_bytes()))).await
     }
 
@@ -224,7 +225,8 @@ impl Driver {
 
     /// Copies the cluster into a new one, and kills the old one before the copy is opened.
     pub(super) async fn continue_in_copy(&mut self, method: CopyMethod, paused: bool) -> Result<Reply, Mismatch> {
-        let (source, source_nodes) = (self.sdk_client()?, self.nodes());
+        let source = self.sdk_client()?;
+        let source_nodes = self.nodes();
         let topic_count = self.topic_names().await?.len();
         let access = self
             .world
@@ -244,7 +246,8 @@ impl Driver {
             let promoted = Box::pin(mirror::promote(&target, &Selection::default(), options, &mut senders)).await;
             format!("{:?} {senders:?}", promoted.map_err(|error| failure("a promotion that fails", error))?)
         } else {
-            let (store, options) = (Store::in_memory(), backup::Options::default());
+            let store = Store::in_memory();
+            let options = backup::Options::default();
             let created = match method {
                 CopyMethod::OlderBackup => Box::pin(backup::create_without_jobs(&source, &store, options)).await,
                 _ => Box::pin(backup::create(&source, &store, options)).await,

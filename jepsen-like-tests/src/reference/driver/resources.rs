@@ -282,7 +282,8 @@ impl Driver {
 
     pub(super) async fn redrive(&self, name: Name) -> Result<Reply, Refusal> {
         let mut request = pb::RedriveDeadLettersRequest { name: name.to_string(), ..Default::default() };
-        let (mut redriven, mut unavailable) = (0, 0);
+        let mut redriven = 0;
+        let mut unavailable = 0;
         loop {
             let page: pb::RedriveDeadLettersResponse =
                 self.connection.call("SubscriptionService/RedriveDeadLetters", request.clone()).await?;

@@ -71,10 +71,14 @@ impl Recovery {
 pub(super) async fn run(course: RunState, process: &'static str, load: Load, recovery: Arc<Recovery>) {
     let _work = course.begin_work(process);
     course.reached(Stage::Faults).await;
-    let (mut link, mut late_link) = (Link::new(&course, process), Link::new(&course, process));
-    let (mut member, mut cursors, mut commits) = (Member::default(), Vec::new(), Commits { count: 0, recovery });
+    let mut link = Link::new(&course, process);
+    let mut late_link = Link::new(&course, process);
+    let mut member = Member::default();
+    let mut cursors = Vec::new();
+    let mut commits = Commits { count: 0, recovery };
     while course.stage() <= Stage::Calm || !commits.recovery.is_complete() {
-        let (former, cursor) = (member.clone(), cursors.pop());
+        let former = member.clone();
+        let cursor = cursors.pop();
         let has_joined = AtomicBool::new(false);
         let joining = async {
             let joined = member.join(&mut link, cursor.as_ref()).await;
@@ -182,7 +186,8 @@ impl Member {
     /// Commits a position, with a note that identifies the commit.
     async fn commit(&self, link: &mut Link, cursor: &Cursor, commits: &mut Commits) -> Result<(), ErrorCode> {
         commits.count += 1;
-        let (generation, partition) = (self.generation, cursor.partition);
+        let generation = self.generation;
+        let partition = cursor.partition;
         let note = format!("{}-{} of generation {generation}", link.process, commits.count);
         let offset = OffsetCommitRequestPartition {
             partition_index: partition.cast_signed(),

@@ -87,7 +87,8 @@ impl Producer<'_> {
                 continue;
             };
             let mut pending = Vec::from_iter((0..fastrand::usize(1..=IN_FLIGHT_MAX)).map(|_| self.batch(next)));
-            let (progress, index) = (self.progress, self.partition as usize);
+            let progress = self.progress;
+            let index = self.partition as usize;
             let mut has_failed = false;
             let on_failure = || {
                 if !std::mem::replace(&mut has_failed, true) {
@@ -106,7 +107,8 @@ impl Producer<'_> {
     }
 
     async fn new_identity(&mut self) -> Option<KafkaProducer> {
-        let (to, request) = (self.link.any(), InitProducerIdRequest { transactional_id: None, ..Default::default() });
+        let to = self.link.any();
+        let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };
         match self.link.attempt(&to, 4, &request, ATTEMPT_TIMEOUT).await {
             Ok(it) => return Some(KafkaProducer { id: it.producer_id, epoch: it.producer_epoch, sequence: 0 }),
             Err(code) => self.link.check("InitProducerId", code, &[]),
@@ -116,10 +118,12 @@ impl Producer<'_> {
     }
 
     fn batch(&mut self, next: &mut KafkaProducer) -> Pending {
-        let (count, process) = (fastrand::u8(1..=3), self.link.process);
+        let count = fastrand::u8(1..=3);
+        let process = self.link.process;
         let values =
             Vec::from_iter((0..count).map(|it| format!("{process}-{}-{}", self.partition, self.sent + u64::from(it))));
-        let (request, sequence) = (request((PLAIN, self.partition), None, *next, &values), next.sequence);
+        let request = request((PLAIN, self.partition), None, *next, &values);
+        let sequence = next.sequence;
         next.sequence += i32::from(count);
         self.sent += u64::from(count);
         let invoke =
@@ -161,7 +165,8 @@ impl Producer<'_> {
     }
 
     fn action(&self, message: String, offset: Option<u64>) -> Action {
-        let (partition, terms) = (self.partition, DeliveryOptions::default());
+        let partition = self.partition;
+        let terms = DeliveryOptions::default();
         Action::Publish { message, partition, terms, offset, why: String::new() }
     }
 }

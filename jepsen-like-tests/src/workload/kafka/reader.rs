@@ -45,7 +45,8 @@ impl Cursor {
     }
 
     async fn advance_at(&mut self, link: &mut Link, to: &Target, max_wait_ms: i32) -> Result<Vec<Seen>, ErrorCode> {
-        let (partition, fetch_offset) = (self.partition, self.offset);
+        let partition = self.partition;
+        let fetch_offset = self.offset;
         let asked = FetchPartition {
             partition: partition.cast_signed(),
             fetch_offset,
@@ -136,7 +137,8 @@ pub(super) async fn follow(course: RunState, process: &'static str, topic: &'sta
     let op = (topic == PLAIN).then(|| course.recorder().invoke(process, read_action(Purpose::Tail, Vec::new())));
     let course = &course;
     let partitions = cursors(topic).map(|mut cursor| async move {
-        let (mut link, mut seen) = (Link::new(course, process), Vec::new());
+        let mut link = Link::new(course, process);
+        let mut seen = Vec::new();
         while course.stage() < Stage::Final {
             match cursor.advance(&mut link, 500).await {
                 Ok(records) => seen.extend(records),
@@ -156,9 +158,11 @@ pub(super) async fn follow(course: RunState, process: &'static str, topic: &'sta
 /// leader. A deposed leader, or a new one that is still applying its log, must not call that offset out of range.
 pub(super) async fn seek_to_end(course: RunState, progress: Arc<Progress>) {
     course.reached(Stage::Faults).await;
-    let (course, progress) = (&course, &progress);
+    let course = &course;
+    let progress = &progress;
     let nodes = course.access().servers().iter().map(|server| async move {
-        let (mut link, to) = (Link::new(course, "seeker"), Target::Node(server.clone()));
+        let mut link = Link::new(course, "seeker");
+        let to = Target::Node(server.clone());
         while course.stage() <= Stage::Calm {
             let mut pause_ms = 50..100;
             for (mut cursor, (end, retrying)) in cursors(PLAIN).zip(progress.ends.iter().zip(&progress.retrying)) {
@@ -180,7 +184,8 @@ pub(super) async fn seek_to_end(course: RunState, progress: Arc<Progress>) {
 /// Reads both topics once all transactions have ended. That of the transactions is also read with the native SDK.
 pub(super) async fn read_finally(course: RunState) {
     course.reached(Stage::Final).await;
-    let (mut link, until) = (Link::new(&course, "f1"), Instant::now() + END_TIMEOUT);
+    let mut link = Link::new(&course, "f1");
+    let until = Instant::now() + END_TIMEOUT;
     while !read_plain(&mut link, Purpose::Final).await {
         pause(100..200).await;
     }

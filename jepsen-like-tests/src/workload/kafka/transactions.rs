@@ -47,8 +47,10 @@ struct Instance {
 pub(super) async fn run(course: RunState, process: &'static str, protocol: Protocol, load: Load) {
     let _work = course.begin_work(process);
     course.reached(Stage::Faults).await;
-    let (mut link, mut racing) = (Link::new(&course, process), Link::new(&course, process));
-    let (mut current, mut number) = (None, 0);
+    let mut link = Link::new(&course, process);
+    let mut racing = Link::new(&course, process);
+    let mut current = None;
+    let mut number = 0;
     // A producer that can't commit after the faults fails the run.
     let mut has_recovered = false;
     while course.stage() <= Stage::Calm || !has_recovered {
@@ -66,7 +68,8 @@ pub(super) async fn run(course: RunState, process: &'static str, protocol: Proto
         };
         number += 1;
         let action = |records| KafkaAction::Transaction { id: process.to_owned(), number, records }.into();
-        let (op, mut records) = (course.recorder().invoke(process, action(Vec::new())), Vec::new());
+        let op = course.recorder().invoke(process, action(Vec::new()));
+        let mut records = Vec::new();
         let uncertain = link.uncertain;
         let (phase, outcome) = match instance.write(&mut link, number, &mut records).await {
             Err(code) => (Phase::Fail, Err(code)),
@@ -96,7 +99,8 @@ pub(super) async fn abandon(course: RunState, process: &'static str) {
         let id = format!("{process}-{count}");
         if let Ok(mut instance) = Instance::init(&mut link, &id, Protocol::EpochPerTransaction).await {
             let action = |records| KafkaAction::Transaction { id: id.clone(), number: 1, records }.into();
-            let (op, mut records) = (course.recorder().invoke(process, action(Vec::new())), Vec::new());
+            let op = course.recorder().invoke(process, action(Vec::new()));
+            let mut records = Vec::new();
             if let Err(code) = instance.write(&mut link, 1, &mut records).await {
                 link.check("a transaction", code, &FENCED);
             }
@@ -113,7 +117,8 @@ pub(super) async fn abandon(course: RunState, process: &'static str) {
 impl Instance {
     /// Takes the id's next epoch, which aborts its open transaction.
     async fn init(link: &mut Link, id: &str, protocol: Protocol) -> Result<Self, ErrorCode> {
-        let (transactional_id, to) = (Some(id.to_owned()), Target::Transaction(id.to_owned()));
+        let transactional_id = Some(id.to_owned());
+        let to = Target::Transaction(id.to_owned());
         let request =
             InitProducerIdRequest { transactional_id, transaction_timeout_ms: TIMEOUT_MS, ..Default::default() };
         let version = if protocol == Protocol::Classic { 4 } else { 5 };
@@ -133,7 +138,9 @@ impl Instance {
 
     /// Writes to all partitions, and commits the transaction's number as an offset of the group with the id's name.
     async fn write(&mut self, link: &mut Link, number: i64, records: &mut Vec<Seen>) -> Result<(), ErrorCode> {
-        let (id, producer_id, producer_epoch) = (self.id.clone(), self.producer_id, self.epoch);
+        let id = self.id.clone();
+        let producer_id = self.producer_id;
+        let producer_epoch = self.epoch;
         if self.protocol == Protocol::Classic {
             let partitions = (0..PARTITIONS.cast_signed()).collect();
             let request = AddPartitionsToTxnRequest {
@@ -188,11 +195,14 @@ impl Instance {
     }
 
     async fn end(&mut self, link: &mut Link, committed: bool) -> Result<(), ErrorCode> {
-        let (transactional_id, producer_id, producer_epoch) = (self.id.clone(), self.producer_id, self.epoch);
+        let transactional_id = self.id.clone();
+        let producer_id = self.producer_id;
+        let producer_epoch = self.epoch;
         let request = EndTxnRequest { transactional_id, producer_id, producer_epoch, committed };
         let response = link.retry(&self.coordinator(), self.version(3, 5), &request).await?;
         if self.protocol == Protocol::EpochPerTransaction {
-            (self.producer_id, self.epoch) = (response.producer_id, response.producer_epoch);
+            self.producer_id = response.producer_id;
+            self.epoch = response.producer_epoch;
             self.sequences = Default::default();
         }
         Ok(())
@@ -206,7 +216,8 @@ impl Instance {
         number: i64,
         records: &mut Vec<Seen>,
     ) -> Result<(), ErrorCode> {
-        let (mut late, partition) = (self.clone(), fastrand::u32(..PARTITIONS));
+        let mut late = self.clone();
+        let partition = fastrand::u32(..PARTITIONS);
         let writing = async {
             for _ in 0..8 {
                 if let Err(code) = late.produce(racing, partition, number, records).await {

@@ -180,7 +180,9 @@ impl Misbehaving {
 
     /// Reads from, lists from, or seeks to an extreme position.
     async fn use_extreme_position(&self) -> Result<(), Status> {
-        let (channel, name, start) = (self.channel.clone(), NAME.to_owned(), Some(extreme_position()));
+        let channel = self.channel.clone();
+        let name = NAME.to_owned();
+        let start = Some(extreme_position());
         match fastrand::u8(..3) {
             0 => {
                 let read = v1::ReadRequest { topic: name, start, stop_at_end: true, ..Default::default() };
@@ -241,7 +243,8 @@ impl Misbehaving {
         self.abandoned.push(Box::new(publishing));
 
         let credit = v1::Credit { messages: extreme_u32(), bytes: extreme_u64(), taken: extreme_u64(), ends: false };
-        let (has_store, ranges) = (fastrand::bool(), fastrand::bool());
+        let has_store = fastrand::bool();
+        let ranges = fastrand::bool();
         let open = Open {
             subscription: NAME.to_owned(),
             partitions: Vec::new(),

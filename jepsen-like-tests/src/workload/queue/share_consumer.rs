@@ -63,7 +63,8 @@ pub(super) async fn run(course: RunState, process: &'static str, role: Role, ove
 
 /// Returns the topic's id and partitions.
 async fn join(link: &mut Link, process: &str, role: Role) -> Option<(Uuid, Vec<i32>)> {
-    let (group_id, member_id) = (role.subscription.to_owned(), process.to_owned());
+    let group_id = role.subscription.to_owned();
+    let member_id = process.to_owned();
     let subscribed_topic_names = Some(vec![TOPIC.to_owned()]);
     let request = ShareGroupHeartbeatRequest { group_id, member_id, subscribed_topic_names, ..Default::default() };
     let response = link.retry(&Target::Group(request.group_id.clone()), 1, &request).await;
@@ -76,7 +77,8 @@ async fn join(link: &mut Link, process: &str, role: Role) -> Option<(Uuid, Vec<i
 impl Session<'_> {
     /// Fetches for a few seconds. Then it closes the session, or only its connection.
     async fn consume(mut self, mut added: Vec<i32>) {
-        let (until, mut forgotten) = (Instant::now() + Duration::from_millis(fastrand::u64(500..6_000)), Vec::new());
+        let until = Instant::now() + Duration::from_millis(fastrand::u64(500..6_000));
+        let mut forgotten = Vec::new();
         for epoch in 0.. {
             let is_last = epoch > 0 && Instant::now() > until;
             if is_last && self.course.stage() < Stage::Final && fastrand::bool() {
@@ -94,8 +96,8 @@ impl Session<'_> {
 
     /// Acknowledges and fetches in one request. Returns the partitions that the node can't serve.
     async fn exchange(&mut self, share_session_epoch: i32, added: Vec<i32>, forgotten: Vec<i32>) -> Option<Vec<i32>> {
-        let (mut batches, topic_id) =
-            (BTreeMap::from_iter(added.into_iter().map(|index| (index, Vec::new()))), self.topic_id);
+        let mut batches = BTreeMap::from_iter(added.into_iter().map(|index| (index, Vec::new())));
+        let topic_id = self.topic_id;
         let mut begun: Vec<(Op, Held, i8)> = Vec::new();
         for held in std::mem::take(&mut self.held) {
             let Some(kind) = self.reaction() else { continue };
@@ -152,8 +154,9 @@ impl Session<'_> {
     }
 
     fn action(&self, held: &Held, kind: i8, settled: Option<Settled>) -> Action {
-        let (subscription, message, delivery) =
-            (self.role.subscription.to_owned(), held.message.clone(), held.delivery);
+        let subscription = self.role.subscription.to_owned();
+        let message = held.message.clone();
+        let delivery = held.delivery;
         match kind {
             ACCEPT => Action::Acknowledge { subscription, message, delivery, settled, why: String::new() },
             _ => Action::Return { subscription, message, delivery, pause_ms: None, settled, why: String::new() },
@@ -172,8 +175,8 @@ impl Session<'_> {
             return self.course.recorder().remark(&self.name, Action::Invariant { broken });
         }
         for ((offset, record), (_, attempt)) in records.into_iter().zip(acquired) {
-            let (partition, message) =
-                (answer.partition_index, message_in(record.value.as_deref().unwrap_or_default()));
+            let partition = answer.partition_index;
+            let message = message_in(record.value.as_deref().unwrap_or_default());
             let action = Action::Deliver {
                 subscription: self.role.subscription.to_owned(),
                 message: message.clone(),

@@ -47,7 +47,9 @@ pub(super) fn seconds_of(date: &str) -> Option<u64> {
     let month = 1 + MONTHS.iter().position(|name| *name == month)? as u64;
     let year: u64 = words.next()?.parse().ok()?;
     let mut time = words.next()?.split(':').map(str::parse::<u64>);
-    let (hours, minutes, seconds) = (time.next()?.ok()?, time.next()?.ok()?, time.next()?.ok()?);
+    let hours = time.next()?.ok()?;
+    let minutes = time.next()?.ok()?;
+    let seconds = time.next()?.ok()?;
     // A year that begins in March has its leap day at its end.
     let (year, month) = if month < 3 { (year - 1, month + 9) } else { (year, month - 3) };
     let days = 365 * year + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 + day - 1;

@@ -42,8 +42,10 @@ pub(super) struct Credentials {
 impl Credentials {
     pub(super) fn new(nodes: &[Node]) -> Self {
         let servers: Vec<String> = nodes.iter().map(|node| node.client.clone()).collect();
-        let (authority, held) = (Arc::new(OnceLock::<String>::new()), Arc::new(()));
-        let (trusted, keyless) = (Arc::clone(&authority), Arc::downgrade(&held));
+        let authority = Arc::new(OnceLock::<String>::new());
+        let held = Arc::new(());
+        let trusted = Arc::clone(&authority);
+        let keyless = Arc::downgrade(&held);
         let sockets = (servers.clone(), tcp_connector());
         let access = Access::new(nodes.iter().map(|node| node.id), false, sockets, move |key| {
             let builder = Client::builder().servers(servers.clone());
@@ -60,7 +62,8 @@ impl Credentials {
 
 /// Returns the default connector, which keeps a reference to `held` for as long as its client lives.
 fn holding(held: &Arc<()>) -> Connector {
-    let (held, connect) = (Arc::clone(held), tcp_connector());
+    let held = Arc::clone(held);
+    let connect = tcp_connector();
     Arc::new(move |address| {
         let _held = &held;
         connect(address)
@@ -91,7 +94,8 @@ impl RealWorld {
     /// If there is no older version.
     pub fn close(&self) -> Result<Closing, String> {
         let runtime = self.runtime.as_ref().ok_or("the clients have ended")?;
-        let (credentials, older) = (self.credentials.clone(), self.older_command()?);
+        let credentials = self.credentials.clone();
+        let older = self.older_command()?;
         let closing = async move {
             close(&credentials, &older).await.map_err(|error| format!("while the cluster was being closed: {error}"))
         };

@@ -83,7 +83,9 @@ impl Network {
     }
 
     fn join(&self, endpoint: u64) -> Result<(), String> {
-        let (hub, own, port) = (self.hub(), self.namespace(endpoint), port(endpoint));
+        let hub = self.hub();
+        let own = self.namespace(endpoint);
+        let port = port(endpoint);
         run(&["ip", "netns", "add", &own])?;
         run(&["ip", "-n", &own, "link", "set", "lo", "up"])?;
         run(&["ip", "-n", &hub, "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &own])?;
@@ -142,7 +144,8 @@ impl Network {
 
     /// Resets the TCP connections between two hosts, and returns their number.
     pub(super) fn reset_connections(&self, a: u64, b: u64) -> Result<usize, String> {
-        let (from, to) = (self.namespace(a), address(b));
+        let from = self.namespace(a);
+        let to = address(b);
         let killed = run(&["ip", "netns", "exec", &from, "ss", "-K", "-H", "-t", "-n", "dst", &to])?;
         Ok(killed.lines().filter(|line| !line.trim().is_empty()).count())
     }

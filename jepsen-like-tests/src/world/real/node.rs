@@ -289,7 +289,8 @@ impl Node {
     pub(super) fn delete_what_was_set_aside(&mut self) -> io::Result<()> {
         if self.sets_aside && self.has_served() {
             quarantined_directories(&self.data()).iter().try_for_each(fs::remove_dir_all)?;
-            (self.sets_aside, self.damage_restarts) = (false, 0);
+            self.sets_aside = false;
+            self.damage_restarts = 0;
         }
         Ok(())
     }

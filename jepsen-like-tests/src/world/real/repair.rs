@@ -37,8 +37,8 @@ impl RealWorld {
 fn incomplete(status: &ClusterStatus) -> Vec<String> {
     let running: BTreeSet<_> = status.nodes.iter().filter(|node| node.answers).map(|node| node.node_id).collect();
     let of = |condition: &quorate_client::PartitionCondition| {
-        let (topic, partition) =
-            (condition.topic.clone().unwrap_or_else(|| "metadata".to_owned()), condition.partition);
+        let topic = condition.topic.clone().unwrap_or_else(|| "metadata".to_owned());
+        let partition = condition.partition;
         let lagging = condition.lagging.iter().filter(|node| running.contains(node));
         lagging.map(move |node| format!("{topic}/{partition} on {node}")).collect::<Vec<_>>()
     };

@@ -97,7 +97,8 @@ impl RealWorld {
         node.damage_restarts += 1;
         match node.lost_its_database().then(|| node.number()).flatten() {
             Some(lost) => {
-                (node.sets_aside, node.runs_older) = (true, false);
+                node.sets_aside = true;
+                node.runs_older = false;
                 self.succeed(id, lost, &Membership::Rejoin(&self.peers_of(id)))
             }
             None => self.start(id),

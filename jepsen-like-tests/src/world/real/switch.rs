@@ -65,9 +65,11 @@ impl Switch {
         endpoints.sort_unstable();
         endpoints.dedup();
         let links: Vec<Link> = links.to_vec();
-        let (counts, stop) = (Arc::new(Counts::default()), Arc::new(AtomicBool::new(false)));
+        let counts = Arc::new(Counts::default());
+        let stop = Arc::new(AtomicBool::new(false));
         let (ready, is_ready) = mpsc::channel();
-        let (counted, stopped) = (Arc::clone(&counts), Arc::clone(&stop));
+        let counted = Arc::clone(&counts);
+        let stopped = Arc::clone(&stop);
         let worker = thread::spawn(move || {
             let ports = enter(&hub)
                 .and_then(|()| endpoints.iter().map(|endpoint| Ok((*endpoint, bridge_port(*endpoint)?))).collect());
@@ -162,7 +164,9 @@ fn destination(
     ports: &BTreeMap<u64, Port>,
     links: &[Link],
 ) -> Option<u64> {
-    let (kind, from, to) = (frame.get(12..14)?, frame.get(26..30)?, frame.get(30..34)?);
+    let kind = frame.get(12..14)?;
+    let from = frame.get(26..30)?;
+    let to = frame.get(30..34)?;
     // The socket also sees outgoing frames.
     if kind != [0x08, 0x00] || from != bridge_port.address {
         return None;

@@ -57,7 +57,8 @@ impl SimWorld {
     /// committed. Returns the node of each damaged copy.
     pub fn damage_entries(&mut self, rng: &mut Rng) -> Vec<u64> {
         let Some(map) = self.running.cluster_map() else { return Vec::new() };
-        let (disks, mut nodes) = (self.kept.lock(), Vec::new());
+        let disks = self.kept.lock();
+        let mut nodes = Vec::new();
         let present: Vec<u64> = self.machines.iter().map(|machine| machine.lock().number).collect();
         for group in map.groups() {
             // The good copy must be neither on a lost disk, nor on a replica that a move may delete.

@@ -22,7 +22,8 @@ impl SimWorld {
     /// Measures a node that runs.
     #[must_use]
     pub fn footprint(&self, node: u64) -> Footprint {
-        let (groups, disk) = (self.running.groups_of(node), &self.disk(node).disk);
+        let groups = self.running.groups_of(node);
+        let disk = &self.disk(node).disk;
         let checkpoints = groups.iter().filter_map(|group| group.look(PartitionMachine::checkpoint));
         let map = self.running.cluster_map().map(|map| map.encode());
         Footprint {

@@ -102,7 +102,8 @@ impl Invariants {
     ) {
         for (node, groups) in running.lock().iter() {
             for group in groups.list() {
-                let (id, marks) = (group.id(), group.marks());
+                let id = group.id();
+                let marks = group.marks();
                 if self.seen.insert((*node, id), marks) == Some(marks) {
                     continue;
                 }

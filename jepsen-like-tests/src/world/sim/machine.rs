@@ -143,8 +143,10 @@ async fn run_outdated(disk: SimDisk, config: Config) -> Result<(), String> {
 
 pub(super) fn disk(node: u64, sync_ms: RangeInclusive<u64>, lies: bool, trace: &Trace) -> Disk {
     let trace = trace.clone();
-    let (slower_ms, syncs) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-    let (slower, done) = (Arc::clone(&slower_ms), Arc::clone(&syncs));
+    let slower_ms = Arc::new(AtomicU64::new(0));
+    let syncs = Arc::new(AtomicU64::new(0));
+    let slower = Arc::clone(&slower_ms);
+    let done = Arc::clone(&syncs);
     let disk = SimDisk::new(move || {
         let took_ms = fastrand::u64(sync_ms.clone()) + slower.load(Ordering::Relaxed);
         done.fetch_add(1, Ordering::Relaxed);

@@ -23,7 +23,8 @@ const SHARE_TIME: Duration = Duration::from_secs(5);
 
 /// Requests this node's shares for as long as the node runs.
 pub(crate) async fn run(cluster: Arc<Cluster>, access: Arc<AccessControl>) {
-    let (mut reported, mut answered) = (Instant::now(), Instant::now());
+    let mut reported = Instant::now();
+    let mut answered = Instant::now();
     loop {
         tokio::time::sleep(EVERY).await;
         let map = cluster.map.current();

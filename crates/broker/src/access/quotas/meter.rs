@@ -51,7 +51,8 @@ impl Rate {
     fn settle(&mut self) {
         let now = Instant::now();
         let earned = self.share * now.duration_since(self.settled).as_secs_f64();
-        (self.balance, self.settled) = ((self.balance + earned).min(self.share), now);
+        self.balance = (self.balance + earned).min(self.share);
+        self.settled = now;
     }
 
     pub(super) fn set_share(&mut self, share: u64) {

@@ -36,7 +36,8 @@ impl Throttle {
 
     /// The rest of the pause. It may end earlier, if the node gets a larger share or the quota is raised.
     pub(crate) fn remaining(&self) -> Duration {
-        let (mut debts, mut longest) = (self.0.lock(), Duration::ZERO);
+        let mut debts = self.0.lock();
+        let mut longest = Duration::ZERO;
         debts.retain(|debt| {
             let unpaid = debt.meter.debt(debt.resource).unwrap_or_default();
             let remaining = debt.until.saturating_duration_since(Instant::now()).min(unpaid);

@@ -203,7 +203,8 @@ fn a_key_verifies_only_its_declared_use_and_algorithm() {
 #[test]
 fn a_token_stays_valid_until_its_own_key_is_withdrawn() {
     let directory = tempfile::tempdir().unwrap();
-    let (old, new) = (Signer::ec(), Signer::ec());
+    let old = Signer::ec();
+    let new = Signer::ec();
     let named = |signer: &Signer, id: &str| signer.jwk(&json!({"kid": id}));
     let tokens = tokens(directory.path(), &set(&[named(&old, "a"), named(&old, "b")])).unwrap();
     let open = ["a", "b"].map(|id| tokens.verify(&old.sign(id, &claims())).unwrap());
@@ -260,7 +261,8 @@ async fn verify_with_reload(tokens: &Arc<Tokens>, token: &str) -> VerifiedToken 
 #[tokio::test(start_paused = true)]
 async fn keys_are_reloaded_before_a_token_is_refused() {
     let directory = tempfile::tempdir().unwrap();
-    let (file, signers) = (directory.path().join("keys"), [(); 3].map(|()| Signer::ec()));
+    let file = directory.path().join("keys");
+    let signers = [(); 3].map(|()| Signer::ec());
     let publish = |signer: &Signer, id: &str| std::fs::write(&file, set(&[signer.jwk(&json!({"kid": id}))])).unwrap();
     let tokens = tokens(directory.path(), &set(&[signers[0].jwk(&json!({"kid": "a"}))])).unwrap();
     tokio::spawn(Arc::clone(&tokens).follow());
@@ -286,7 +288,8 @@ async fn unknown_keys_cause_a_limited_number_of_loads_and_waiting_requests() {
     let directory = tempfile::tempdir().unwrap();
     let tokens = tokens(directory.path(), &set(&[Signer::ec().jwk(&json!({"kid": "a"}))])).unwrap();
     tokio::spawn(Arc::clone(&tokens).follow());
-    let (forged, began) = (Signer::ec().sign("other", &claims()), Instant::now());
+    let forged = Signer::ec().sign("other", &claims());
+    let began = Instant::now();
     for _ in 0..3 {
         let all = (0..reload::WAITING_MAX + 10).map(|_| verify_with_reload(&tokens, &forged));
         let results = futures::future::join_all(all).await;

@@ -54,7 +54,8 @@ impl Session {
             self.cluster.partition(topic, partition).await?.group
         };
         let named = |node: u64| Some(node).filter(|node| *node != 0).map(NodeId::new);
-        let (join, leave) = (named(to_node_id), named(from_node_id));
+        let join = named(to_node_id);
+        let leave = named(from_node_id);
         let command = if turn_back {
             MetaCommand::Replicas(ReplicaCommand::CancelMove { group })
         } else if join.is_none() && leave.is_none() {
@@ -108,7 +109,8 @@ impl Session {
             return Err(self.cluster.no_metadata_leader());
         }
         let down = map.nodes.keys().copied().filter(|node| !self.cluster.is_up(*node)).collect();
-        let (absent, mut sizes) = (UnreachableNodes { down, ..UnreachableNodes::default() }, Sizes::default());
+        let absent = UnreachableNodes { down, ..UnreachableNodes::default() };
+        let mut sizes = Sizes::default();
         update_sizes(&self.cluster, &mut sizes).await;
         let steps = map.plan_with_sizes(&absent, &sizes, BalanceTolerance::Exact, PLANNED_MAX);
         let moves = steps.into_iter().filter_map(|step| {
@@ -120,7 +122,8 @@ impl Session {
                 _ => return None,
             };
             let (topic, partition) = name(&map, group);
-            let (from_node_id, to_node_id) = (leave.map_or(0, NodeId::get), join.map_or(0, NodeId::get));
+            let from_node_id = leave.map_or(0, NodeId::get);
+            let to_node_id = join.map_or(0, NodeId::get);
             Some(v1::PlannedMove { topic, partition, from_node_id, to_node_id, leadership_only })
         });
         Ok(v1::PlanMovesResponse { moves: moves.collect() })
@@ -133,7 +136,8 @@ impl Session {
     ) -> Result<v1::UpdateZonesResponse, ApiError> {
         let v1::UpdateZonesRequest { leader_zone, kafka_reads_in_zone } = request;
         if let Some(bytes) = leader_zone.as_ref().map(String::len).filter(|bytes| *bytes > ZONE_BYTES_MAX) {
-            let (value, expected) = (format!("{bytes} bytes"), format!("at most {ZONE_BYTES_MAX} bytes"));
+            let value = format!("{bytes} bytes");
+            let expected = format!("at most {ZONE_BYTES_MAX} bytes");
             return Err(ApiError::invalid(quorate_model::Reason::InvalidArgument, "leader_zone", &value, &expected));
         }
         let command = HintCommand::Zones(ZonesChange { leader_zone, kafka_reads_in_zone });

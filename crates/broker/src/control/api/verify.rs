@@ -55,7 +55,8 @@ impl Session {
         states.sort_by_key(|state| state.group);
 
         let pause_at = deadline.within(WORK_TIME.min(deadline.remaining() / 4));
-        let (mut response, mut has_worked) = (v1::VerifyClusterResponse::default(), false);
+        let mut response = v1::VerifyClusterResponse::default();
+        let mut has_worked = false;
         for state in states {
             let mut comparison = if state.group.get() == first { resumed.clone() } else { Comparison::default() };
             while !comparison.is_finished {

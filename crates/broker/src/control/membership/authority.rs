@@ -185,12 +185,14 @@ mod tests {
             let (key, public_key) = new_key().unwrap();
             let issued = sign((authority, authority_key), NodeId::new(number), &public_key, Vec::new()).unwrap();
             let CertificateCommand::Issue { signed, .. } = issued else { panic!("no certificate") };
-            let (certificate, authority) = (signed.certificate, authority.clone());
+            let certificate = signed.certificate;
+            let authority = authority.clone();
             let tls = Arc::new(NodeTls::new(ClientAuthorities::load(None).unwrap()));
             tls.use_credentials(&NodeCredentials { key, public_key, certificate, authority }).unwrap();
             tls
         };
-        let (ours, other) = (cluster(), cluster());
+        let ours = cluster();
+        let other = cluster();
         let talk = async |client: &Arc<NodeTls>, server: &Arc<NodeTls>, number: u64| {
             let (near, far) = tokio::io::duplex(1 << 16);
             let incoming = stream::iter([Ok(Accepted::new(Box::new(far), None))]).boxed();
@@ -206,7 +208,9 @@ mod tests {
             io.flush().await?;
             serving.await.unwrap()
         };
-        let (first, second, foreign) = (node(1, &ours), node(2, &ours), node(2, &other));
+        let first = node(1, &ours);
+        let second = node(2, &ours);
+        let foreign = node(2, &other);
         assert!(talk(&first, &second, 2).await.unwrap().is_some());
         assert!(talk(&first, &second, 3).await.is_err(), "another node than was meant");
         assert!(talk(&first, &foreign, 2).await.is_err(), "a node of another cluster");

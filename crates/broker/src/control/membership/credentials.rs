@@ -49,7 +49,8 @@ impl Credentials {
 
     /// Takes the next step: creates a key, requests a certificate, saves it, or reports that it is saved.
     async fn advance(&mut self, map: &ClusterMap) -> Result<(), ApiError> {
-        let (node, certificates) = (self.cluster.node, &map.access.certificates);
+        let node = self.cluster.node;
+        let certificates = &map.access.certificates;
         let is_wanted = !certificates.authority.is_empty();
         if !is_wanted || !map.nodes.contains_key(&node) {
             return Ok(());

@@ -76,11 +76,13 @@ pub(crate) async fn settle(storage: &Storage, config: &Settings) -> Result<NodeI
 
 /// Checks that a data directory's identity matches the configured node and cluster.
 pub fn compare(identity: &NodeIdentity, config: &Settings) -> Result<(), IdentityError> {
-    let (data_dir, configured) = (config.node.data_dir.clone(), &config.cluster.name);
+    let data_dir = config.node.data_dir.clone();
+    let configured = &config.cluster.name;
     // A joining node may leave the cluster's name and its node id unconfigured.
     let joins = !config.cluster.join.is_empty();
     if identity.cluster != *configured && (!joins || config.names_cluster) {
-        let (holds, configured) = (identity.cluster.clone(), configured.clone());
+        let holds = identity.cluster.clone();
+        let configured = configured.clone();
         return Err(IdentityError::OtherCluster { data_dir, holds, configured });
     }
     let configured = config.node.id;

@@ -71,8 +71,9 @@ impl Env for InvitedEnv {
     }
 
     fn connect_to_node(&self, address: &str, node: Option<NodeId>) -> BoxFuture<'static, io::Result<BoxIo>> {
-        let (connecting, connector, address) =
-            (self.inner.connect(address), self.connector.clone(), address.to_owned());
+        let connecting = self.inner.connect(address);
+        let connector = self.connector.clone();
+        let address = address.to_owned();
         async move {
             let encrypted = encrypt(&connector, connecting.await?, node, None).await;
             encrypted

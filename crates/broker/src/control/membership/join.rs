@@ -97,7 +97,9 @@ pub(crate) async fn settle(
     let identity = match storage.load_identity().await? {
         Some(identity) => identity,
         None => {
-            let (cluster, node, store_id) = (String::new(), NodeId::default(), fastrand::u64(1..));
+            let cluster = String::new();
+            let node = NodeId::default();
+            let store_id = fastrand::u64(1..);
             let unassigned = NodeIdentity { cluster, node, store_id };
             storage.save_identity(&unassigned).await?;
             unassigned
@@ -178,7 +180,8 @@ impl AdmissionRequest {
         match invited {
             None => Self::Join(JoinRequest { node, has_joined }),
             Some(Invited { invitation, public_key, .. }) => {
-                let (secret, public_key) = (invitation.secret.clone(), public_key.clone().into());
+                let secret = invitation.secret.clone();
+                let public_key = public_key.clone().into();
                 Self::Enroll(EnrollRequest { node, secret, public_key })
             }
         }
@@ -221,7 +224,8 @@ impl Invited {
     }
 
     fn credentials(&self, certificate: Vec<u8>) -> NodeCredentials {
-        let (key, public_key) = (self.key.clone(), self.public_key.clone());
+        let key = self.key.clone();
+        let public_key = self.public_key.clone();
         NodeCredentials { key, public_key, certificate, authority: self.invitation.authority.clone() }
     }
 
@@ -265,7 +269,8 @@ async fn ask(
                 Ok(Ok(joined)) => return Ok(joined.into_inner()),
                 Ok(Err(status)) => match reason_of(&status).filter(is_final) {
                     Some(reason) => {
-                        let (address, why) = (address.clone(), status.message().to_owned());
+                        let address = address.clone();
+                        let why = status.message().to_owned();
                         return Err(JoinError::Refused { address, reason, why });
                     }
                     // Another kind of server, such as listen.client, returns a status without a message.

@@ -13,7 +13,8 @@ use crate::routing::map::jittered;
 
 /// Sets or removes the address whenever the map has another one, once all nodes know the command.
 pub(crate) async fn publish(cluster: Arc<Cluster>, address: Option<String>) {
-    let (node, mut maps) = (cluster.node, cluster.map.watch());
+    let node = cluster.node;
+    let mut maps = cluster.map.watch();
     loop {
         let outdated = maps.wait_for(|map| {
             let may_change = map.writable_level() >= KAFKA_LEVEL && map.nodes.contains_key(&node);

@@ -55,7 +55,9 @@ pub(crate) async fn register(cluster: Arc<Cluster>, node: Registrant) -> Result<
 }
 
 async fn register_until_answered(cluster: &Cluster, node: &Registrant) -> Result<u64, NodeFailure> {
-    let (mut pause, mut led_since, mut has_level) = (RETRY_PAUSE.start, None, false);
+    let mut pause = RETRY_PAUSE.start;
+    let mut led_since = None;
+    let mut has_level = false;
     loop {
         if cluster.router.leader(GroupId::METADATA).is_some() {
             led_since.get_or_insert_with(Instant::now);

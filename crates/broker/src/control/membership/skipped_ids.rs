@@ -18,7 +18,8 @@ const POLL: Duration = Duration::from_secs(1);
 /// Reports the node as registered at the map `version`; if it `is_restored`, only after skipping ids. Then skips them
 /// whenever its metadata replica has diverged: the node would otherwise keep a lost map with a higher version.
 pub(crate) async fn run(cluster: &Cluster, readiness: &Readiness, version: u64, is_restored: bool) {
-    let (groups, mut is_due) = (cluster.router.groups(), is_restored);
+    let groups = cluster.router.groups();
+    let mut is_due = is_restored;
     let can_skip = || cluster.map.current().writable_level() >= SKIP_IDS_LEVEL;
     if is_restored {
         drop(cluster.map.watch().wait_for(|map| map.version >= version).await);
@@ -36,7 +37,8 @@ pub(crate) async fn run(cluster: &Cluster, readiness: &Readiness, version: u64, 
         let newest = copies.iter().rfind(|copy| copy.group == GroupId::METADATA).map(|copy| copy.time_ms);
         if (is_due || newest.is_some() && newest != handled) && can_skip() {
             skip(cluster).await;
-            (is_due, handled) = (false, newest);
+            is_due = false;
+            handled = newest;
         }
         tokio::time::sleep(POLL).await;
     }

@@ -15,7 +15,8 @@ const POLL_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
 /// Reports to the Raft groups whether the disk is nearly full, for as long as the node runs.
 pub(crate) async fn watch(env: Arc<dyn Env>, data_dir: PathBuf, storage: Storage, groups: RaftGroups) {
-    let (mut is_low, mut is_full) = (false, false);
+    let mut is_low = false;
+    let mut is_full = false;
     loop {
         let Some(mut space) = env.disk_space(&data_dir) else {
             // Keep the last state until the file system answers again.
@@ -28,7 +29,8 @@ pub(crate) async fn watch(env: Arc<dyn Env>, data_dir: PathBuf, storage: Storage
         groups.set_disk_is_full(is_full);
         let now = has_reached(space, MARGIN, is_low);
         if now != is_low {
-            let (free_mib, reserve_mib) = (space.free >> 20, space.reserve() >> 20);
+            let free_mib = space.free >> 20;
+            let reserve_mib = space.reserve() >> 20;
             if now {
                 warn!(
                     free_mib,

@@ -63,7 +63,8 @@ async fn listen_to(cluster: &Cluster, node: NodeId, alarm: &FailureSignal, repor
         match cluster.peers.client(node, Traffic::Control) {
             Some(mut client) => match client.watch_leaders(WatchLeadersRequest { changes: true }).await {
                 Ok(responses) => {
-                    let (mut responses, mut led) = (responses.into_inner(), LedGroups::default());
+                    let mut responses = responses.into_inner();
+                    let mut led = LedGroups::default();
                     let mut cached = cluster.router.leaders().watch();
                     while let Ok(Some(response)) =
                         refill_until(responses.message(), &cluster.router, node, &led, &mut cached).await
@@ -160,9 +161,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_drained_node_learns_the_leader_again_without_a_new_report() {
-        let (router, group) = (isolated_router().await, GroupId::new(5));
+        let router = isolated_router().await;
+        let group = GroupId::new(5);
         let leader = KnownLeader { replica: ReplicaId::new(7), node: NodeId::new(2), term: 3 };
-        let (mut led, mut cached) = (LedGroups::default(), router.leaders().watch());
+        let mut led = LedGroups::default();
+        let mut cached = router.leaders().watch();
         let groups = vec![LedGroup { group_id: 5, replica_id: 7, term: 3 }];
         led.apply(&WatchLeadersResponse { groups, ..WatchLeadersResponse::default() });
 

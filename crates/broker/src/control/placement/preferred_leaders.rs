@@ -28,7 +28,9 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut targets: BTreeMap<NodeId, Backoff> = BTreeMap::new();
     loop {
         period.tick().await;
-        let (map, groups, now) = (cluster.map.current(), cluster.router.groups(), Instant::now());
+        let map = cluster.map.current();
+        let groups = cluster.router.groups();
+        let now = Instant::now();
         targets.retain(|node, _| map.nodes.contains_key(node));
         for node in map.nodes.keys().filter(|node| **node != cluster.node) {
             let backoff = targets.entry(*node).or_insert_with(|| Backoff::new(now));
@@ -56,7 +58,8 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
 async fn transfer(mut due: Vec<(RaftGroup, Replica)>, share: usize, backoff: &mut Backoff) {
     // A group whose transfer always fails must not block the others.
     fastrand::shuffle(&mut due);
-    let (began, (first, others)) = (Instant::now(), due.split_at(1));
+    let began = Instant::now();
+    let (first, others) = due.split_at(1);
     for batch in [first].into_iter().chain(others.chunks(share)).take_while(|_| began.elapsed() < ROUND / 2) {
         let outcomes = join_all(batch.iter().map(|(group, next)| group.transfer_leader(Some(next.id)))).await;
         for ((group, next), outcome) in batch.iter().zip(outcomes) {
@@ -84,7 +87,8 @@ pub(super) fn successor(
     group: &RaftGroup,
     is_healthy: impl Fn(NodeId) -> bool,
 ) -> Option<Replica> {
-    let (groups, state) = (cluster.router.groups(), map.group(group.id()).filter(|_| group.leadership().is_self)?);
+    let groups = cluster.router.groups();
+    let state = map.group(group.id()).filter(|_| group.leadership().is_self)?;
     // A replica move handles leadership itself.
     if state.moving.is_some() && !groups.has_slow_disk(cluster.node) {
         return None;

@@ -164,7 +164,8 @@ impl Reconciler {
     async fn removed_replicas(&mut self, map: &ClusterMap) -> (Vec<LocalReplica>, Vec<LocalReplica>) {
         let open = self.groups.list().into_iter().map(|group| (group.replica(), group.id()));
         self.found.extend(open);
-        let (mut needed, mut obsolete) = (Vec::new(), Vec::new());
+        let mut needed = Vec::new();
+        let mut obsolete = Vec::new();
         for (&replica, &group) in &self.found {
             if map.is_replica_removed(group, replica) || map.has_lost_topic_of(group, replica) {
                 let list = if self.needs_rows(map, group, replica).await { &mut needed } else { &mut obsolete };

@@ -74,7 +74,8 @@ async fn verify_others(cluster: &Cluster, state: &PartitionState, node: NodeId) 
 
 /// Requests the rebuild of this node's damaged replicas, running or not, for as long as the node runs.
 pub(crate) async fn run(cluster: Arc<Cluster>, storage: Storage, readiness: Readiness) {
-    let (mut maps, mut damaged) = (cluster.map.watch(), storage.damaged());
+    let mut maps = cluster.map.watch();
+    let mut damaged = storage.damaged();
     let rebuilder = Rebuilder { cluster, storage, failures: Repeats::default() };
     loop {
         let map = Arc::clone(&maps.borrow_and_update());
@@ -105,7 +106,8 @@ impl Rebuilder {
     async fn request_some(&self, map: &ClusterMap) -> bool {
         let node = self.cluster.node;
         let joining = map.groups().filter_map(|state| state.moving?.joining);
-        let (mut under_way, mut is_verifying) = (joining.filter(|it| it.node == node).count(), false);
+        let mut under_way = joining.filter(|it| it.node == node).count();
+        let mut is_verifying = false;
         let here: Vec<_> = map.replicas_on(node).collect();
         for local in here {
             // Cancelling the move of a damaged joining replica frees a slot, so the limit doesn't apply.
@@ -121,7 +123,8 @@ impl Rebuilder {
 
     /// Requests the rebuild of a local replica if it is damaged. Idempotent.
     async fn request(&self, state: &PartitionState, replica: ReplicaId, is_joining: bool) -> Outcome {
-        let (group, node) = (state.group, self.cluster.node);
+        let group = state.group;
+        let node = self.cluster.node;
         let current_damage = || self.storage.damaged().borrow().get(&replica).cloned();
         let Some(damage) = current_damage() else { return Outcome::Refused };
         let report = |why: &str| {

@@ -17,7 +17,8 @@ const TRANSFERS_AT_ONCE: usize = 16;
 
 /// Runs for as long as the node does.
 pub(crate) async fn run(cluster: Arc<Cluster>, readiness: Readiness) {
-    let (cluster, groups) = (&*cluster, cluster.router.groups());
+    let groups = cluster.router.groups();
+    let cluster = &*cluster;
     loop {
         tokio::time::sleep(POLL).await;
         let is_slow = groups.has_slow_disk(cluster.node);

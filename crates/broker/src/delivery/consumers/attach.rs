@@ -97,7 +97,8 @@ impl Attachments {
         };
         self.tasks.spawn(async move {
             let mut has_kept = false;
-            let (partition, error) = (attachment.partition.id.index, attachment.keep(&mut has_kept).await);
+            let partition = attachment.partition.id.index;
+            let error = attachment.keep(&mut has_kept).await;
             let leases_kept = attachment.session.keeps_leases && (has_kept || attachment.keeping.is_cancelled());
             Lost { partition, error, leases_kept }
         });
@@ -147,7 +148,8 @@ impl Attachments {
     pub(crate) async fn detach(self, mut events: mpsc::UnboundedReceiver<Event>) -> Vec<Delivery> {
         self.keeping.cancel();
         drop(self);
-        let (until, mut deliveries) = (Deadline::of_request_or(DETACH_TIMEOUT), Vec::new());
+        let until = Deadline::of_request_or(DETACH_TIMEOUT);
+        let mut deliveries = Vec::new();
         while let Ok(Some(event)) = until.limit(events.recv()).await {
             if let Event::Delivered(more) = event {
                 deliveries.extend(more);

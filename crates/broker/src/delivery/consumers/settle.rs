@@ -89,7 +89,9 @@ async fn ask(
                     Ok(all)
                 }
                 Leader::Remote(leader, client) => {
-                    let (group, partition, subscription) = (partition.group, partition.id, subscription.id);
+                    let group = partition.group;
+                    let partition = partition.id;
+                    let subscription = subscription.id;
                     let to = RemoteLeader { client, node: leader.node, group, partition, subscription };
                     match say {
                         AckAction::Ack => to.acknowledge(dispatch, deliveries).await,
@@ -110,7 +112,8 @@ pub(super) fn to_wire(say: &AckAction, deliveries: &[AckId]) -> wire::settle_req
         AckAction::AckInOrder => wire::settle_request::Say::AckInOrder(v1::Ack { ack_ids }),
         AckAction::Ack | AckAction::Expire | AckAction::Dismiss => wire::settle_request::Say::Ack(v1::Ack { ack_ids }),
         AckAction::JudgeStep { attempt, error } => {
-            let (error, last) = (error.clone(), *attempt == StepAttempt::Last);
+            let error = error.clone();
+            let last = *attempt == StepAttempt::Last;
             wire::settle_request::Say::JudgeStep(wire::JudgeStep { ack_ids, error, last })
         }
         AckAction::Nack(Return::Postponed { pause_ms, error }) => {

@@ -27,7 +27,9 @@ const WAIT_PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(crate) fn described(offset: Offset, record: &Record, matches: bool) -> Message {
     let DeliveryOptions { priority, deliver_at_ms, expire_at_ms } = record.options;
     let key_hash = KeyHash::of(&record.ordering_key).map(|hash| hash.0);
-    let (offset, priority, publish_ms) = (offset.get(), priority.into(), record.timestamp_ms);
+    let offset = offset.get();
+    let priority = priority.into();
+    let publish_ms = record.timestamp_ms;
     Message { offset, priority, deliver_at_ms, expire_at_ms, key_hash, matches, publish_ms, place_due_ms: None }
 }
 
@@ -97,7 +99,8 @@ impl Lookup<'_> {
     }
 
     async fn position(&self, message: &Message) -> Result<Option<Position>, ApiError> {
-        let (priority, deliver_at_ms) = (message.priority.try_into().unwrap_or(u8::MAX), message.deliver_at_ms);
+        let priority = message.priority.try_into().unwrap_or(u8::MAX);
+        let deliver_at_ms = message.deliver_at_ms;
         let record =
             Record { options: DeliveryOptions { priority, deliver_at_ms, expire_at_ms: 0 }, ..Record::default() };
         let lane = Lane::of(&record).unwrap_or(Lane::LOG);
@@ -127,7 +130,8 @@ impl Lookup<'_> {
 
     /// Joins the replicated state with what the dispatcher has said before. An uncommitted end counts as running.
     fn status(&self, (message, position): &(Message, Option<Position>), inspection: Inspection) -> v1::MessageStatus {
-        let (id, start) = (self.subscription.id, self.subscription.start_of(self.partition.id.index));
+        let id = self.subscription.id;
+        let start = self.subscription.start_of(self.partition.id.index);
         let fate = match position {
             Some(position) => self.group.look(|machine| machine.fate(id, start, *position, message.matches)),
             None => Some(Fate::Ended(End::Skipped(SkipReason::Removed))),
@@ -228,7 +232,8 @@ impl Lookup<'_> {
                 return Ok(());
             }
         }
-        let (label, name) = (self.partition.label(), &self.subscription.name);
+        let label = self.partition.label();
+        let name = &self.subscription.name;
         let text = format!(
             "{label} can't record a further cancellation for {name} until older messages are settled or removed"
         );

@@ -49,7 +49,8 @@ impl BeforeTransfer for Dispatch {
                 let _ = timeout(SETTLEMENT_TIMEOUT, moved).await.map(drop);
             }
             Box::new(move |node| {
-                let (_lasts_as_long, sent) = (&transfer, sent.get(&node).cloned());
+                let _lasts_as_long = &transfer;
+                let sent = sent.get(&node).cloned();
                 futures::future::OptionFuture::from(sent).map(drop).boxed()
             }) as PreparedTransfer
         })
@@ -57,7 +58,8 @@ impl BeforeTransfer for Dispatch {
 }
 
 async fn send(dispatch: Arc<Dispatch>, node: NodeId, request: TransferLeasesRequest) {
-    let (group, client) = (request.group_id, dispatch.cluster.peers.client(node, Traffic::Control));
+    let group = request.group_id;
+    let client = dispatch.cluster.peers.client(node, Traffic::Control);
     let Some(mut client) = client.filter(|_| !request.leases.is_empty()) else { return };
     let sending = async {
         let mut sent = client.transfer_leases(request.clone()).await;

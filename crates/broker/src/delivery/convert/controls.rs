@@ -85,7 +85,8 @@ pub(crate) fn wire_consumer(identity: &ConsumerIdentity) -> v1::Consumer {
         ConsumerKind::Push => v1::ConsumerKind::Push,
         ConsumerKind::Route => v1::ConsumerKind::Route,
     };
-    let (caller, address) = (identity.caller.clone(), identity.address.clone());
+    let caller = identity.caller.clone();
+    let address = identity.address.clone();
     v1::Consumer {
         kind: kind.into(),
         caller,

@@ -74,7 +74,8 @@ impl ConsumerStats {
         identity: &Arc<ConsumerIdentity>,
         now_ms: u64,
     ) -> Option<ConsumerId> {
-        let (mut recorded, id) = (self.0.lock(), ConsumerId(session.0));
+        let mut recorded = self.0.lock();
+        let id = ConsumerId(session.0);
         let new = Connected { id, identity: Arc::clone(identity), since_ms: now_ms, figures: Default::default() };
         if identity.kind != ConsumerKind::Pull {
             recorded.sessions.entry(session).or_insert(new);

@@ -106,7 +106,8 @@ enum End {
 
 impl Actor {
     pub(super) async fn run(self) {
-        let (what, subscription) = (self.partition.label(), self.subscription);
+        let what = self.partition.label();
+        let subscription = self.subscription;
         let draining = self.cluster.draining.clone();
         let end = match draining.run_until_cancelled(DispatchLoop::open(self)).await.unwrap_or(Err(End::Transfer)) {
             Ok(mut dispatch_loop) => match dispatch_loop.serve().await {
@@ -207,10 +208,14 @@ struct DispatchLoop {
 impl DispatchLoop {
     async fn open(actor: Actor) -> Result<Self, End> {
         let Actor { group, partition, subscription, start, orders, gauges, activity, cluster, actor_lock, .. } = actor;
-        let (mut permits, siblings) = (actor.permits, actor.siblings);
-        let (env, map, metrics) = (Arc::clone(&cluster.env), cluster.map.watch(), Arc::clone(&cluster.metrics));
+        let mut permits = actor.permits;
+        let siblings = actor.siblings;
+        let env = Arc::clone(&cluster.env);
+        let map = cluster.map.watch();
+        let metrics = Arc::clone(&cluster.metrics);
         let settlement_guard = actor_lock.enter().await;
-        let (leadership, progress) = (group.watch_leadership(), group.progress());
+        let leadership = group.watch_leadership();
+        let progress = group.progress();
         let term = siblings.term;
         begin_with_unhandled(&cluster, &group, &partition.label(), subscription).await.map_err(|_| End::NoQuorum)?;
         // A late ack must not give a deleted subscription a new state, in which all its messages would be unsettled.
@@ -409,7 +414,8 @@ impl DispatchLoop {
         let mut now = self.dispatcher.gauges();
         now.reached_limit = now.reached_limit.or(self.lacks_memory.then_some((DeliveryLimit::Memory, 0)));
         let is_open = |gauges: Gauges| matches!(gauges.breaker, BreakerState::Open { .. });
-        let (subscription, partition) = (self.filtering.subscription(), &self.partition);
+        let subscription = self.filtering.subscription();
+        let partition = &self.partition;
         match (is_open(self.gauges.send_replace(now)), is_open(now)) {
             (false, true) => warn!(subscription, partition = partition.label(), "circuit breaker opened"),
             (true, false) => info!(subscription, partition = partition.label(), "circuit breaker closed"),

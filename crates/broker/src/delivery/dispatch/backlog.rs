@@ -165,7 +165,8 @@ struct EvaluationTask {
 
 impl EvaluationTask {
     async fn run(self, _turn: OwnedMutexGuard<()>) {
-        let (mut left, mut settled_from) = (self.most, None);
+        let mut left = self.most;
+        let mut settled_from = None;
         for range in &self.ranges {
             let Some(evaluation) = self.evaluation.upgrade().filter(|_| left > 0) else { return };
             // One old unsettled message must not keep the results for all later ones.
@@ -197,7 +198,8 @@ impl EvaluationTask {
         }
         let stored = self.group.read(from, DISPATCH_READ_BYTES).await;
         let stored = stored.map_err(|error| ApiError::from_read(error, &self.partition.label()))?;
-        let (mut upto, mut matching) = (from, Vec::new());
+        let mut upto = from;
+        let mut matching = Vec::new();
         for batch in &stored {
             for (offset, record) in records(batch, self.partition.id)?.filter(|(offset, _)| *offset >= from) {
                 let Some(next) = from_offset(&self.ranges, offset).first() else { break };

@@ -127,12 +127,15 @@ impl Cache {
 
     /// Adjacent batches from the start of `offsets` on, up to the one that reaches `bytes_max`.
     pub(super) fn adjacent(&self, offsets: Range<Offset>, bytes_max: usize) -> Vec<Arc<Batch>> {
-        let (mut batches, mut next, mut bytes) = (Vec::new(), offsets.start, 0);
+        let mut batches = Vec::new();
+        let mut next = offsets.start;
+        let mut bytes = 0;
         while bytes < bytes_max
             && next < offsets.end
             && let Some(batch) = self.get(next)
         {
-            (next, bytes) = (batch.end(), bytes + batch.bytes);
+            next = batch.end();
+            bytes = bytes + batch.bytes;
             batches.push(batch);
         }
         batches

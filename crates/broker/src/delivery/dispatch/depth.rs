@@ -180,8 +180,10 @@ impl Count<'_> {
 
     /// Counts rows by their summary. Returns false if that would be an estimate, and none is wanted.
     fn add(&mut self, lane: &CountedLane, rows: &Rows, may_estimate: bool) -> bool {
-        let (offsets, log) = (rows.offsets(), &self.counter.log);
-        let (span, in_log) = (length(&offsets), self.backlog.in_log(&offsets));
+        let offsets = rows.offsets();
+        let log = &self.counter.log;
+        let span = length(&offsets);
+        let in_log = self.backlog.in_log(&offsets);
         let gap = lane.settled.gaps(rows.first..rows.last.next()).next();
         let counted = Some(offsets.start.max(log.start)..offsets.end.min(log.end)).filter(|it| !it.is_empty());
         let kept = counted.filter(|_| gap.is_some()).map(|it| self.group.kept(it)).unwrap_or_default();
@@ -200,7 +202,8 @@ impl Count<'_> {
             }
             self.lower_accuracy(Accuracy::ESTIMATE);
         }
-        let (depth, share) = (&mut self.depth, |part: u64| rows.count.saturating_mul(part) / span);
+        let depth = &mut self.depth;
+        let share = |part: u64| rows.count.saturating_mul(part) / span;
         depth.also_in_log += share(in_log);
         if wanted == 0 {
             return true;

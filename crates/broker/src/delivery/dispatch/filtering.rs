@@ -73,8 +73,10 @@ struct Failures {
 
 impl Filtering {
     pub(super) fn of(info: &SubscriptionInfo, partition: Partition, metrics: Arc<Metrics>) -> Self {
-        let (subscription, text) = (info.name.to_string(), String::new());
-        let (failures, read) = (Failures::default(), Read::default());
+        let subscription = info.name.to_string();
+        let text = String::new();
+        let failures = Failures::default();
+        let read = Read::default();
         let mut filtering =
             Self { subscription, partition, metrics, text, rule: Rule::All, failures, read, is_costly: false };
         filtering.follow(info);
@@ -96,7 +98,8 @@ impl Filtering {
         self.rule = match self.compile() {
             Ok(rule) => rule,
             Err(problem) => {
-                let (subscription, partition) = (&self.subscription, self.partition.label());
+                let subscription = &self.subscription;
+                let partition = self.partition.label();
                 error!(subscription, partition, %problem, "delivering nothing new: the filter can't be read");
                 Rule::Unknown
             }
@@ -188,7 +191,9 @@ impl Filtering {
         if self.failures.warned_at.is_some_and(|at| at.elapsed() < FILTER_LOG_PAUSE) {
             return;
         }
-        let (subscription, partition, count) = (&self.subscription, self.partition.label(), self.failures.count);
+        let subscription = &self.subscription;
+        let partition = self.partition.label();
+        let count = self.failures.count;
         let failure = failure.without_data();
         warn!(subscription, partition, %offset, failure, count, "the filter fails for messages");
         self.failures = Failures { count: 0, warned_at: Some(Instant::now()) };

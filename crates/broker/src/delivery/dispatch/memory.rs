@@ -44,7 +44,8 @@ impl SessionMemory {
     }
 
     pub(super) fn budget(&self) -> Budget {
-        let (own, node_free) = (self.own.used(), self.node.free());
+        let own = self.own.used();
+        let node_free = self.node.free();
         let left = self.own.free().min(node_free).max(QUEUED_DELIVERY_BYTES_MIN.saturating_sub(own));
         // Waiting for an empty queue would let other partitions keep a large message out for ever.
         Budget { left, may_exceed: self.own.free() > 0 && node_free > 0, used: 0, is_exhausted: false }
@@ -133,7 +134,8 @@ mod tests {
     #[test]
     fn a_node_at_its_memory_limit_delivers_small_messages_and_delays_large_ones() {
         let node = MemoryPool::new(1 << 20);
-        let (stalled, other) = (session(&node), session(&node));
+        let stalled = session(&node);
+        let other = session(&node);
         assert!(stalled.budget().fits(16 << 20), "one message may exceed the limits");
         let reserved = stalled.reserve(16 << 20);
         assert!(!stalled.budget().fits(1));

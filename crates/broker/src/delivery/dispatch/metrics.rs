@@ -51,7 +51,9 @@ fn pairs(cluster: &Cluster) -> (Vec<Pair>, usize) {
         let Some((partition, _)) = map.partition(group.id()) else { continue };
         let Some(topic) = map.topic_by_id(partition.topic) else { continue };
         for subscription in map.subscriptions_of(partition.topic) {
-            let (group, topic, subscription) = (group.clone(), topic.name.to_string(), Arc::clone(subscription));
+            let group = group.clone();
+            let topic = topic.name.to_string();
+            let subscription = Arc::clone(subscription);
             pairs.push(Pair { group, partition, topic, subscription });
         }
     }

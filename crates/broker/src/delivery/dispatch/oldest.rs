@@ -32,7 +32,8 @@ impl Dispatch {
         (partition, subscription): (PartitionId, SubscriptionId),
         backlog: &Backlog,
     ) -> Result<Option<Offset>, ()> {
-        let (key, valid_for) = ((group.id(), subscription), (group.progress().borrow().seeks, backlog.filter()));
+        let key = (group.id(), subscription);
+        let valid_for = (group.progress().borrow().seeks, backlog.filter());
         let searched = || self.searched.lock();
         let known = searched().get(&key).filter(|it| it.valid_for == valid_for).map(|it| (it.upto, it.is_found));
         let (mut upto, mut is_found) = known.unwrap_or_default();
@@ -67,7 +68,8 @@ impl Dispatch {
         first_in_log_lane: Option<Offset>,
         depth: &Depth,
     ) -> Option<BacklogSample> {
-        let (cluster, now_ms) = (&self.cluster, self.cluster.env.wall_clock_ms());
+        let cluster = &self.cluster;
+        let now_ms = self.cluster.env.wall_clock_ms();
         let log_start = group.progress().borrow().log_start.get();
         let mut sample = BacklogSample { due, log_start, ..BacklogSample::default() };
         let firsts: Vec<_> = depth.first_due.values().copied().chain(first_in_log_lane.map(LanePosition::at)).collect();
@@ -77,9 +79,11 @@ impl Dispatch {
         }
         if let Some(lowest) = depth.lowest_due.into_iter().chain(first_in_log_lane).min() {
             let times = cluster.message_times.of(group, lowest).await?;
-            (sample.position, sample.retention_used) = (lowest.get(), cluster.retention_used(group, lowest, times));
+            sample.position = lowest.get();
+            sample.retention_used = cluster.retention_used(group, lowest, times);
         }
-        let (mut at_risk, kept_ms) = (depth.lowest_waiting, cluster.retention_of(group.id()).and_then(|it| it.age_ms));
+        let mut at_risk = depth.lowest_waiting;
+        let kept_ms = cluster.retention_of(group.id()).and_then(|it| it.age_ms);
         let waiting: Vec<_> = depth.lowest_waiting.into_iter().chain(depth.last_waiting).collect();
         for place in waiting {
             let appended_ms = cluster.message_times.of(group, place.offset).await?.appended_ms;

@@ -30,7 +30,8 @@ pub(crate) struct Schedules(Arc<Mutex<BTreeMap<u64, (u64, Instant)>>>);
 impl Schedules {
     /// Reserves permits, and returns the time until they may be used.
     pub(crate) fn reserve(&self, PermitRequest { subscription_id, per_second, count }: PermitRequest) -> Duration {
-        let (mut all, now) = (self.0.lock(), Instant::now());
+        let mut all = self.0.lock();
+        let now = Instant::now();
         if !all.contains_key(&subscription_id) {
             all.retain(|_, (_, until)| *until > now);
         }
@@ -60,7 +61,9 @@ impl Permits {
 
     pub(super) fn set_limit(&mut self, per_second: Option<u64>) {
         if per_second != self.per_second {
-            (self.per_second, self.left, self.requested) = (per_second, 0, None);
+            self.per_second = per_second;
+            self.left = 0;
+            self.requested = None;
         }
     }
 
@@ -88,7 +91,9 @@ impl Permits {
     pub(super) async fn granted(&mut self) {
         let Some(requested) = &mut self.requested else { return std::future::pending().await };
         let count = requested.await;
-        (self.left, self.expiry, self.requested) = (count as usize, Instant::now() + LIFETIME, None);
+        self.left = count as usize;
+        self.expiry = Instant::now() + LIFETIME;
+        self.requested = None;
     }
 }
 

@@ -104,7 +104,9 @@ impl Records {
         if first_kept > from {
             return Ok((first_kept, Vec::new()));
         }
-        let (mut end, mut candidates, mut remaining) = (from, Vec::new(), most);
+        let mut end = from;
+        let mut candidates = Vec::new();
+        let mut remaining = most;
         let mut decoded = 0;
         for read in self.read(from..stable).await? {
             if let Read::Stored(stored) = &read
@@ -215,7 +217,8 @@ impl Records {
         &mut self,
         wanted: &[(LanePosition, Option<LaneRow>)],
     ) -> Result<Vec<Result<Record, ApiError>>, ApiError> {
-        let (mut found, mut entries) = (self.cached(wanted.iter().map(|(place, _)| place.offset)), BTreeSet::new());
+        let mut found = self.cached(wanted.iter().map(|(place, _)| place.offset));
+        let mut entries = BTreeSet::new();
         let is_sought =
             |(place, row): &(LanePosition, Option<LaneRow>)| row.filter(|_| batch_with(&found, place.offset).is_none());
         let sought = wanted.iter().filter_map(is_sought).filter(|row| entries.insert((row.index, row.base_offset())));
@@ -307,7 +310,8 @@ impl Records {
         let stored = self.group.read(offset, self.piece_bytes(offset)).await;
         let stored = stored.map_err(|error| ApiError::from_read(error, &self.what))?;
         self.piece_end = stored.last().map_or(offset, StoredBatch::end_offset);
-        let (mut found, mut decoded) = (None, 0);
+        let mut found = None;
+        let mut decoded = 0;
         for batch in &stored {
             let batch = self.batch(batch)?;
             found = found.or_else(|| batch.record(offset).map(copied));
@@ -342,14 +346,17 @@ impl Records {
     fn decode(&self, stored: &StoredBatch) -> Result<Batch, ApiError> {
         let damaged = |error: quorate_model::BatchError| corrupt(stored.base_offset, &error.to_string());
         let batch = RecordBatch::decode(stored.batch.clone(), self.partition).map_err(damaged)?;
-        let (mut records, is_kafka) = (batch.records().map_err(damaged)?, batch.header().is_kafka);
+        let mut records = batch.records().map_err(damaged)?;
+        let is_kafka = batch.header().is_kafka;
         if self.uses_append_time() && is_kafka {
             records.iter_mut().for_each(|record| record.timestamp_ms = stored.appended_ms);
         }
-        let (mut bytes, mut overhead) = (0, 0);
+        let mut bytes = 0;
+        let mut overhead = 0;
         for record in &records {
             let own = record.overhead_bytes();
-            (bytes, overhead) = (bytes + record.data.len() + own, own.max(overhead));
+            bytes = bytes + record.data.len() + own;
+            overhead = own.max(overhead);
         }
         Ok(Batch { base: stored.base_offset, records, bytes, overhead, is_kafka })
     }
@@ -372,7 +379,8 @@ fn take_records<'a>(found: &'a [(&'a Batch, Offset)]) -> impl Iterator<Item = Re
 }
 
 fn copied(record: &Record) -> Record {
-    let (data, ordering_key) = (Bytes::copy_from_slice(&record.data), Bytes::copy_from_slice(&record.ordering_key));
+    let data = Bytes::copy_from_slice(&record.data);
+    let ordering_key = Bytes::copy_from_slice(&record.ordering_key);
     Record { data, ordering_key, ..record.clone() }
 }
 

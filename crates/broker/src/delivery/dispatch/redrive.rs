@@ -53,7 +53,8 @@ impl Dispatch {
         letters: &[Letter],
         deadline: Deadline,
     ) -> Result<Redriven, ApiError> {
-        let (label, id) = (partition.label(), subscription.id);
+        let label = partition.label();
+        let id = subscription.id;
         group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &label))?;
         let state = group.look(|machine| {
             let all = machine.subscriptions();
@@ -63,7 +64,8 @@ impl Dispatch {
         });
         let (kept, skipped, subscriptions) = state.ok_or_else(|| ApiError::no_leader(&label))?;
         let mut records = Records::new(group.clone(), partition.id, label.clone(), (&self.decoded, false));
-        let (mut outcome, mut messages) = (Redriven::default(), Vec::new());
+        let mut outcome = Redriven::default();
+        let mut messages = Vec::new();
         // A route's dead letter may be one for which its condition has failed. It would only fail again.
         let is_route = self.cluster.map.current().routes.contains_key(&id);
         let condition = Filter::optional(if is_route { &subscription.filter } else { "" })?;

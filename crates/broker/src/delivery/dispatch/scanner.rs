@@ -126,7 +126,9 @@ impl Drop for WaitRegistration {
 impl Scanner {
     pub(super) fn new(cluster: &Arc<Cluster>, group: &RaftGroup, partition: &Partition) -> Self {
         let (entries, is_behind, has_skipped) = Default::default();
-        let (cluster, group, partition) = (Arc::clone(cluster), group.clone(), partition.clone());
+        let cluster = Arc::clone(cluster);
+        let group = group.clone();
+        let partition = partition.clone();
         Self { cluster, group, partition, entries, is_behind, has_skipped }
     }
 
@@ -166,7 +168,8 @@ impl Scanner {
     }
 
     async fn follow_log(&self, mut records: Records) {
-        let (mut progress, mut last) = (self.group.progress(), None);
+        let mut progress = self.group.progress();
+        let mut last = None;
         loop {
             let present = self.present();
             if last.as_ref() != Some(&present) {

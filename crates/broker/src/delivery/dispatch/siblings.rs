@@ -90,7 +90,8 @@ impl Siblings {
         if let Some((_, release)) = last.as_ref().filter(|(time_ms, it)| *time_ms >= due_ms && it.peek().is_none()) {
             return release.clone();
         }
-        let (group, command) = (self.group.clone(), PartitionCommand::Release { time_ms: now_ms }.encode());
+        let group = self.group.clone();
+        let command = PartitionCommand::Release { time_ms: now_ms }.encode();
         // A task of its own proceeds while the actors read messages.
         let proposing = spawn_scoped(async move { timeout(SETTLEMENT_TIMEOUT, group.propose(command)).await });
         let release = proposing.map(|reply| matches!(reply, Ok(Ok(Ok(Reply::Released(_)))))).boxed().shared();

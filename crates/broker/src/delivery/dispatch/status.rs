@@ -109,7 +109,8 @@ impl Dispatch {
     ) -> PartitionStatus {
         let now_ms = self.cluster.env.wall_clock_ms();
         let looked = look(group, subscription, start, |machine, state| {
-            let (backlog, end) = (Backlog::of(group, machine, state), machine.stable_offset());
+            let backlog = Backlog::of(group, machine, state);
+            let end = machine.stable_offset();
             let counter = DepthCounter::of(machine, state, backlog.first_from(Offset::ZERO), now_ms);
             let standing = state.standing(machine.log_start()..end, machine.deleted(), now_ms);
             let excluded = (machine.subscriptions().excluded(subscription), state.cancelled_total());
@@ -130,8 +131,11 @@ impl Dispatch {
             ready: of(&depth.ready, priority),
             waiting: of(&depth.waiting, priority),
         });
-        let (map, forecasts, pair) = (self.cluster.map.current(), &self.cluster.forecasts, (group.id(), subscription));
-        let (controls, attempts) = (map.controls(subscription), standing.attempts.into_iter());
+        let map = self.cluster.map.current();
+        let forecasts = &self.cluster.forecasts;
+        let pair = (group.id(), subscription);
+        let controls = map.controls(subscription);
+        let attempts = standing.attempts.into_iter();
         let has_kept_leases =
             gauges.kept_leases > 0 || self.leases.has(group.id(), group.leadership().term, subscription);
         PartitionStatus {

@@ -100,7 +100,9 @@ impl Dispatch {
             return (transfer, false);
         }
         transfers.retain(|_, transfer| transfer.strong_count() > 0);
-        let (dispatch, term, queues) = (Arc::clone(self), group.leadership().term, Default::default());
+        let dispatch = Arc::clone(self);
+        let term = group.leadership().term;
+        let queues = Default::default();
         let transfer = Arc::new(Transfer { dispatch, group: group.id(), term, settle, queues });
         transfers.insert(group.id(), Arc::downgrade(&transfer));
         (transfer, true)
@@ -129,7 +131,8 @@ impl Dispatch {
         let all = leases.into_iter().map(decode).collect::<Result<Vec<_>, ApiError>>()?;
         let longest = Duration::from_millis(all.iter().map(|(_, leases)| leases.longest_ms()).max().unwrap_or(0));
         all.into_iter().for_each(|(subscription, leases)| self.leases.put(id, term, subscription, leases));
-        let (stored, mut leadership) = (self.leases.clone(), group.watch_leadership());
+        let stored = self.leases.clone();
+        let mut leadership = group.watch_leadership();
         let expiry = async move {
             let leads = |now: &Leadership| now.is_self && now.term == term;
             if timeout(SETTLEMENT_TIMEOUT, leadership.wait_for(leads)).await.is_ok_and(|it| it.is_ok()) {
@@ -210,7 +213,8 @@ impl Drop for Transfer {
         // An actor that has ended too late has stored leases that nobody takes.
         self.dispatch.leases.take_all(self.group, self.term);
         for (subscription, queue) in std::mem::take(self.queues.get_mut()) {
-            let (dispatch, settle) = (Arc::clone(&self.dispatch), self.settle);
+            let dispatch = Arc::clone(&self.dispatch);
+            let settle = self.settle;
             spawn_scoped_on(&self.dispatch.runtime, async move { dispatch.forward(subscription, queue, settle).await });
         }
     }

@@ -126,7 +126,8 @@ fn of_batch(
             block.checked(partition).map_err(|why| ApiError::new(Reason::CorruptBatch, format!("block: {why}")))?;
         return Ok(PartitionCommand::ImportStep(ImportStep::Block { time_ms, block }));
     }
-    let (base_offset, end) = (Offset::new(base_offset), Offset::new(base_offset.saturating_add(gap_offsets)));
+    let end = Offset::new(base_offset.saturating_add(gap_offsets));
+    let base_offset = Offset::new(base_offset);
     if gap_offsets > 0 {
         if !batch.is_empty() {
             return Err(ApiError::invalid(Reason::InvalidArgument, "gap_offsets", &gap_offsets, "0 with `batch`"));
@@ -175,7 +176,8 @@ mod tests {
 
     #[test]
     fn an_older_replica_gets_no_batch_with_publishers() {
-        let (machine, to) = (MetaMachine::new(), PartitionId::new(TopicId::new(1), 0));
+        let machine = MetaMachine::new();
+        let to = PartitionId::new(TopicId::new(1), 0);
         let import = |request| of(request, to, 1, &machine.cluster_map());
         let record = Record { publisher: Some("key:a".into()), ..Record::new(1, "", [], "data") };
         let stored = Payload::of(to, [record]).expect("a valid record");
@@ -193,7 +195,8 @@ mod tests {
 
     #[test]
     fn an_older_replica_gets_no_gap() {
-        let (map, to) = (MetaMachine::new().cluster_map(), PartitionId::new(TopicId::new(1), 0));
+        let map = MetaMachine::new().cluster_map();
+        let to = PartitionId::new(TopicId::new(1), 0);
         let gap = v1::ExportedBatch { gap_offsets: 5, ..Default::default() };
         for request in [
             v1::ImportPartitionRequest { batches: vec![gap], ..Default::default() },

@@ -108,7 +108,8 @@ fn compaction_ends(machine: &PartitionMachine) -> (u64, u64) {
 
 /// An offset before which all subscriptions have settled every message. `None`: they have settled all.
 fn first_unsettled(machine: &PartitionMachine, map: &ClusterMap) -> Option<Offset> {
-    let (id, log_start) = (machine.partition(), machine.log_start());
+    let id = machine.partition();
+    let log_start = machine.log_start();
     // The position of a message with a priority or a delay says nothing about its offset.
     let has_lanes = machine.lanes().end_offsets().values().any(|end| *end > log_start);
     let firsts = map.subscriptions_of(id.topic).iter().map(|it| match machine.subscriptions().get(it.id) {
@@ -192,7 +193,8 @@ impl Exporter {
         let mut page = page.ok_or_else(ApiError::unexpected_reply)?;
         let map = session.cluster.map.current();
         let cleanup = map.partition(self.group.id()).map(|(id, _)| map.cleanup(id.topic)).unwrap_or_default();
-        let (status, group) = (&session.cluster.cleanup, self.group.id());
+        let status = &session.cluster.cleanup;
+        let group = self.group.id();
         let holder = Some(request.copy_id).filter(|_| cleanup.acknowledged_ms.is_some() && !request.holds_nothing);
         let hold = |from, time| holder.into_iter().for_each(|copy| status.holds.hold(group, copy, from, time));
         if request.holds_nothing {
@@ -294,7 +296,8 @@ impl Exporter {
         }
         let encoded = positions.encode();
         if encoded.len() > POSITIONS_BYTES_MAX {
-            let (label, bytes) = (&self.label, encoded.len());
+            let label = &self.label;
+            let bytes = encoded.len();
             let text = format!(
                 "{label} has {bytes} bytes of positions and pending transactions; an export's limit is {POSITIONS_BYTES_MAX}"
             );
@@ -304,7 +307,8 @@ impl Exporter {
     }
 
     async fn batches(&self, mut from: Offset, request: ExportPartitionRequest) -> Result<Vec<ExportedBatch>, ApiError> {
-        let (mut page, mut released_ms) = (Page::default(), request.released_ms);
+        let mut page = Page::default();
+        let mut released_ms = request.released_ms;
         while !page.is_full() {
             let piece = self.group.read_piece(from, STEP_BYTES).await;
             let (step, end) = match piece.map_err(|error| ApiError::from_read(error, &self.label))? {
@@ -337,7 +341,8 @@ impl Exporter {
                         return Ok(page.batches);
                     }
                     let StoredBatch { base_offset, batch, appended_ms, .. } = part;
-                    let (base_offset, (batch, publishers)) = (base_offset.get(), RecordBatch::split_stored(batch));
+                    let base_offset = base_offset.get();
+                    let (batch, publishers) = RecordBatch::split_stored(batch);
                     let times = ExportedBatch { appended_ms, released_ms, ..ExportedBatch::default() };
                     page.push(ExportedBatch { base_offset, batch, publishers, ..times });
                 }
@@ -356,7 +361,8 @@ impl Exporter {
             let batches = block.batches().map_err(|error| corrupt(from, &error.to_string()))?;
             block = Block::of(partition, from..end, &batches, &block.versions)?;
         }
-        let (base_offset, block_offsets) = (from.get(), end.get() - from.get());
+        let base_offset = from.get();
+        let block_offsets = end.get() - from.get();
         Ok(ExportedBatch { base_offset, block_offsets, block: block.encode(), ..ExportedBatch::default() })
     }
 
@@ -365,7 +371,8 @@ impl Exporter {
         if gap.is_empty() || page.is_full() {
             return Ok(());
         }
-        let (start, end) = (gap.start.get(), gap.end.get());
+        let start = gap.start.get();
+        let end = gap.end.get();
         let at = |base_offset| ExportedBatch { base_offset, released_ms, ..ExportedBatch::default() };
         if reads_gaps {
             page.push(ExportedBatch { gap_offsets: end - start, ..at(start) });
@@ -411,7 +418,8 @@ impl Exporter {
     async fn without_aborted(&self, step: Vec<StoredBatch>, from: Offset) -> Result<Vec<StoredBatch>, ApiError> {
         let mut batches = Vec::with_capacity(step.len());
         for stored in step {
-            let (end, appended_ms) = (stored.end_offset(), stored.appended_ms);
+            let end = stored.end_offset();
+            let appended_ms = stored.appended_ms;
             // A rewrite that has finished since the read has forgotten the aborted ranges.
             let is_aborted = self.group.is_aborted(Offset::new(end.get() - 1));
             if !is_aborted && self.group.count_present(&(stored.base_offset..end)) > 0 {
@@ -425,7 +433,8 @@ impl Exporter {
                 return Err(ApiError::out_of_range(&self.label, stored.base_offset, start, start));
             }
             for (base_offset, batch) in placeholder::batches(partition, stored.base_offset..end)? {
-                let (count, batch) = (batch.header().count, batch.bytes().clone());
+                let count = batch.header().count;
+                let batch = batch.bytes().clone();
                 let stored = StoredBatch { base_offset, count, batch, appended_ms };
                 batches.extend((stored.end_offset() > from).then_some(stored));
             }
@@ -436,7 +445,8 @@ impl Exporter {
 
     /// As [`RaftGroup::released_before`].
     async fn released_before(&self, stored: &StoredBatch, at_least_ms: u64) -> Result<u64, ApiError> {
-        let (base, batch) = (stored.base_offset, RecordBatch::trusted(stored.batch.clone())?);
+        let base = stored.base_offset;
+        let batch = RecordBatch::trusted(stored.batch.clone())?;
         let found = self.group.released_before(base, &batch, at_least_ms).await;
         let start = self.group.look(PartitionMachine::log_start).unwrap_or_default();
         match found.map_err(|error| ApiError::from_read(error, &self.label))? {

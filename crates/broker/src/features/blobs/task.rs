@@ -83,7 +83,8 @@ impl Session {
 
 impl Cleanup<'_> {
     async fn run(mut self, interval: Duration) {
-        let (cluster, mut searched) = (&self.session.cluster, 0);
+        let cluster = &self.session.cluster;
+        let mut searched = 0;
         // The search follows the erasure's compactions.
         let erased = || cluster.cleanup.erasure(&cluster.map.current()).erased;
         let erased_before = cluster.router.groups().storage().load_erasure().await.unwrap_or(0);
@@ -114,7 +115,8 @@ impl Cleanup<'_> {
     async fn pass(&mut self) -> Result<(), ApiError> {
         let cluster = &self.session.cluster;
         let Some(cluster_id) = cluster.map.current().id else { return Ok(()) };
-        let (area, begun) = (cluster.blobs.area(cluster_id)?, Instant::now());
+        let area = cluster.blobs.area(cluster_id)?;
+        let begun = Instant::now();
         // The index is listed first: a blob has its objects before it has an index entry.
         let index = area.index().await?;
         let mut inventory = area.inventory().await?;
@@ -147,7 +149,8 @@ impl Cleanup<'_> {
     async fn find_used(&mut self, area: &Area, inventory: &Inventory) -> Result<BTreeSet<BlobId>, ApiError> {
         let cluster = &self.session.cluster;
         // The map is newer than the lists, so a topic or a node that it lacks is gone.
-        let (mut topics, markers) = (area.registered().await?, area.update_markers(cluster.node).await?);
+        let mut topics = area.registered().await?;
+        let markers = area.update_markers(cluster.node).await?;
         let map = cluster.newest_map(Deadline::after(REQUEST_TIME_MAX)).await;
         let map = map.ok_or_else(|| cluster.no_metadata_leader())?;
         area.store.prune_markers(&area.cluster.to_string(), &markers, &map).await?;

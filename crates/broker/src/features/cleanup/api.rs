@@ -50,7 +50,8 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::EraseClusterResponse, ApiError> {
         let every_ms = request.every.map(|every| convert::duration_ms(every, "every", 0..=u64::MAX)).transpose()?;
-        let (id, time_ms) = (request.request_id, self.now_ms());
+        let id = request.request_id;
+        let time_ms = self.now_ms();
         if id.len() > REQUEST_ID_BYTES_MAX {
             let expected = format!("at most {REQUEST_ID_BYTES_MAX} bytes");
             return Err(ApiError::invalid(Reason::InvalidArgument, "request_id", &id.len(), &expected));
@@ -76,7 +77,8 @@ impl Session {
             let reported = status_of(&self.cluster, node).await.map(|status| status.erasure.unwrap_or_default());
             v1::NodeErasure { node_id: node.get(), answers: reported.is_some(), ..reported.unwrap_or_default() }
         };
-        let (erasure, nodes) = (map.erasure(), Vec::from_iter(map.nodes.keys().copied()));
+        let erasure = map.erasure();
+        let nodes = Vec::from_iter(map.nodes.keys().copied());
         Ok(v1::GetErasureResponse {
             number: erasure.number,
             request_time: (erasure.number > 0).then(|| convert::timestamp(erasure.time_ms)),

@@ -202,7 +202,8 @@ impl CleanupStatus {
     /// The status of a partition that this node leads; `None` if only retention cleans it up.
     pub(crate) fn of(&self, group: &RaftGroup, map: &ClusterMap, now_ms: u64) -> Option<v1::CleanupStatus> {
         let topic = map.topic_by_id(map.partition(group.id())?.0.topic)?;
-        let (cleanup, requests) = (map.cleanup(topic.id), map.rewrite_requests(topic.id, group.id()));
+        let cleanup = map.cleanup(topic.id);
+        let requests = map.rewrite_requests(topic.id, group.id());
         let is_compacted = map.kafka_settings(topic.id).is_compacted();
         let work = self.lock().get(&group.id()).cloned().unwrap_or_default();
         let full = work.limits(map, topic).reached(&group.progress().borrow(), 1).is_some();

@@ -62,7 +62,8 @@ async fn erase(cluster: &Cluster) {
         if number > erased {
             // Newer requests must not keep the node from finishing an older one.
             let (map, metadata) = pursued.get_or_insert_with(|| (map, MetadataErasure::new(number)));
-            let (number, map) = (map.erasure().number, Arc::clone(map));
+            let number = map.erasure().number;
+            let map = Arc::clone(map);
             let unfinished = match metadata.advance(cluster).await {
                 Ok(()) => unprepared(cluster, &map).await,
                 Err(why) => Some(why),
@@ -70,7 +71,8 @@ async fn erase(cluster: &Cluster) {
             let waiting = match unfinished {
                 Some(why) => Some(why),
                 None => {
-                    (status.prepared, status.uncompacted_partitions) = (number, uncompacted(cluster, number));
+                    status.prepared = number;
+                    status.uncompacted_partitions = uncompacted(cluster, number);
                     cluster.cleanup.set_erasure(status.clone());
                     obstacle(cluster, &map).await
                 }
@@ -83,7 +85,9 @@ async fn erase(cluster: &Cluster) {
                 match result {
                     Ok(()) => {
                         info!(number, "no file of this node holds a message that was deleted before the erasure");
-                        (erased, status.erased, pursued) = (number, number, None);
+                        erased = number;
+                        status.erased = number;
+                        pursued = None;
                         status.activity.clear();
                     }
                     Err(error) => {
@@ -96,7 +100,8 @@ async fn erase(cluster: &Cluster) {
         }
         // Replicas open after a restart, and move.
         if erased == number && counted.is_none_or(|at| at.elapsed() >= COUNT_PERIOD) {
-            (status.uncompacted_partitions, counted) = (uncompacted(cluster, number), Some(Instant::now()));
+            status.uncompacted_partitions = uncompacted(cluster, number);
+            counted = Some(Instant::now());
         }
         cluster.cleanup.set_erasure(status.clone());
         tokio::time::sleep(POLL).await;
@@ -105,7 +110,8 @@ async fn erase(cluster: &Cluster) {
 
 /// Why this node's log may still hold a message that the last erasure in `requested` covers.
 async fn unprepared(cluster: &Cluster, requested: &ClusterMap) -> Option<String> {
-    let (groups, map) = (cluster.router.groups(), cluster.map.current());
+    let groups = cluster.router.groups();
+    let map = cluster.map.current();
     let mut behind = map.replicas_on(cluster.node).filter_map(|local| {
         let id = map.partition(local.state.group)?.0;
         let number = requested.rewrite_requests(id.topic, local.state.group).erasure;
@@ -147,7 +153,8 @@ async fn unprepared(cluster: &Cluster, requested: &ClusterMap) -> Option<String>
 
 /// Counts the compacted partitions in which an erasure has left replaced messages, and names the first ones.
 fn uncompacted(cluster: &Cluster, erasure: u64) -> Vec<String> {
-    let (map, mut groups) = (cluster.map.current(), cluster.router.groups().list());
+    let map = cluster.map.current();
+    let mut groups = cluster.router.groups().list();
     groups.retain(|group| {
         erasure > 0 && group.look(|machine| machine.rewrites().fulfilled.erasure_without_compaction) >= Some(erasure)
     });
@@ -162,7 +169,8 @@ fn uncompacted(cluster: &Cluster, erasure: u64) -> Vec<String> {
 /// Why the node can't replace its files yet, although its replicas are ready.
 async fn obstacle(cluster: &Cluster, requested: &ClusterMap) -> Option<String> {
     // Until another node has purged its logs, a move could bring their deleted messages here.
-    let (map, number) = (cluster.map.current(), requested.erasure().number);
+    let map = cluster.map.current();
+    let number = requested.erasure().number;
     let others = map.nodes.keys().filter(|node| **node != cluster.node && cluster.is_up(**node));
     let behind = others.map(async |node| {
         let status = status_of(cluster, *node).await?.erasure?;

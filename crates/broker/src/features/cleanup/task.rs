@@ -224,8 +224,8 @@ impl Cleaner {
 
 impl LedPartition<'_> {
     fn has_work(&self) -> bool {
-        let (cleanup, requests) =
-            (self.map.cleanup(self.id.topic), self.map.rewrite_requests(self.id.topic, self.group.id()));
+        let cleanup = self.map.cleanup(self.id.topic);
+        let requests = self.map.rewrite_requests(self.id.topic, self.group.id());
         cleanup.acknowledged_ms.is_some()
             || cleanup.compacts
             || self.has_to_track_staged()

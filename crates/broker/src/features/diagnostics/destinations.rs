@@ -19,10 +19,11 @@ pub(crate) async fn run(broker: Arc<Broker>) {
     let mut maps = broker.cluster.map.watch();
     loop {
         let map = Arc::clone(&maps.borrow_and_update());
-        let (watched, mut summaries) = (crate::features::routes::task::health::watched(&broker, &map), BTreeMap::new());
+        let watched = crate::features::routes::task::health::watched(&broker, &map);
+        let mut summaries = BTreeMap::new();
         if !watched.is_empty() {
-            let (subscription_ids, deadline) =
-                (watched.keys().map(|id| id.get()).collect(), Deadline::after(REPORT_TIMEOUT));
+            let subscription_ids = watched.keys().map(|id| id.get()).collect();
+            let deadline = Deadline::after(REPORT_TIMEOUT);
             let request = FetchSummariesRequest { subscription_ids, ..Default::default() };
             let reports = Session::system(&broker, deadline).reports(&map, request, deadline).await;
             for (id, subscription) in watched {

@@ -28,7 +28,8 @@ impl Broker {
         metrics.deleted_schemas.set(self.cluster.schemas.topics_with_deleted_schema(&map.current()));
         metrics.schedules.failing.set(self.timetable.failing(&self.cluster).len().try_into().unwrap_or(i64::MAX));
         self.cluster.background.failures().observe();
-        let (groups, map) = (router.groups(), map.current());
+        let groups = router.groups();
+        let map = map.current();
         metrics.render(&NodeState {
             groups,
             storage: &self.storage,
@@ -61,7 +62,8 @@ impl Broker {
     }
 
     fn render_forecasts(&self) -> String {
-        let (certificate, now_ms) = (self.cluster.certificate.as_deref(), self.cluster.env.wall_clock_ms());
+        let certificate = self.cluster.certificate.as_deref();
+        let now_ms = self.cluster.env.wall_clock_ms();
         let seconds = certificate.and_then(|it| it.expires_ms()).map(|ms| (ms.saturating_sub(now_ms) / 1_000) as f64);
         let has_problem = certificate.is_some_and(|it| it.problem().is_some());
         text(forecasts::render_node(self.cluster.forecasts.disk().forecast(), seconds, has_problem))

@@ -70,8 +70,10 @@ struct Backlogs {
 }
 
 pub(crate) async fn run(broker: Arc<Broker>) {
-    let (activity, mut backlogs) = (&broker.diagnostics.samples, Backlogs::default());
-    let (mut previous, mut baseline_due) = (None::<Counters>, Instant::now());
+    let activity = &broker.diagnostics.samples;
+    let mut backlogs = Backlogs::default();
+    let mut previous = None::<Counters>;
+    let mut baseline_due = Instant::now();
     loop {
         tokio::time::sleep(Duration::from_millis(SAMPLE_MS - activity.now_ms() % SAMPLE_MS)).await;
         let time_ms = activity.now_ms() / SAMPLE_MS * SAMPLE_MS;
@@ -105,7 +107,8 @@ fn sample_disk(Broker { cluster, storage, .. }: &Broker, time_ms: u64) {
     let replicas = cluster.router.groups().list().into_iter().filter_map(|group| {
         let retention = cluster.retention_of(group.id())?;
         group.look(|it| {
-            let (bytes, appended_bytes) = (it.bytes(), it.retained().appended_bytes);
+            let bytes = it.bytes();
+            let appended_bytes = it.retained().appended_bytes;
             let messages = it.next_offset().checked_since(it.log_start()).unwrap_or_default();
             (group.id(), ReplicaSample { bytes, messages, appended_bytes, retention })
         })
@@ -118,7 +121,9 @@ fn sample_disk(Broker { cluster, storage, .. }: &Broker, time_ms: u64) {
 
 impl Counters {
     fn read(cluster: &Cluster) -> Self {
-        let (map, mut end_offsets, mut settled) = (cluster.map.current(), BTreeMap::new(), BTreeMap::new());
+        let map = cluster.map.current();
+        let mut end_offsets = BTreeMap::new();
+        let mut settled = BTreeMap::new();
         let mut lost = BTreeMap::new();
         // A replica without a leader may not have applied its log yet.
         for group in cluster.router.groups().list().into_iter().filter(|group| group.leadership().leader.is_some()) {
@@ -131,19 +136,22 @@ impl Counters {
                     let tally =
                         tally.unwrap_or_else(|| SubscriptionState::begun(start, machine.first_offset()).tally());
                     lost.insert((group.id(), subscription.id), tally.lost);
-                    let (acknowledged, dead_lettered) = (tally.acknowledged, tally.dead_lettered);
+                    let acknowledged = tally.acknowledged;
+                    let dead_lettered = tally.dead_lettered;
                     let totals = Settled { acknowledged, dead_lettered, returned: tally.returned };
                     settled.insert((group.id(), subscription.id), totals);
                 }
             });
         }
-        let (routed, appends) = (cluster.metrics.transactions.routed_messages(), cluster.metrics.append_buckets());
+        let routed = cluster.metrics.transactions.routed_messages();
+        let appends = cluster.metrics.append_buckets();
         Self { read_at: Instant::now(), map, end_offsets, settled, lost, routed, appends }
     }
 
     /// Records what retention has removed since the previous sample. Returns the filtered pairs with a new loss.
     fn add_losses(&self, earlier: Option<&Self>, cluster: &Cluster, backlogs: &Backlogs) -> Vec<Pair> {
-        let (losses, mut filtered) = (&cluster.forecasts.losses, Vec::new());
+        let losses = &cluster.forecasts.losses;
+        let mut filtered = Vec::new();
         for (pair, lost) in self.lost.iter().filter(|(_, lost)| **lost > 0) {
             let subscription = self.map.subscription_by_id(pair.1);
             let is_new = subscription.is_some_and(|it| it.created_ms + 3 * SAMPLE_MS > cluster.env.wall_clock_ms());
@@ -248,7 +256,8 @@ impl Backlogs {
 }
 
 async fn count_one(broker: &Broker, map: &ClusterMap, pair: Pair) -> Option<(Pair, SampledBacklog)> {
-    let (group, (partition, _)) = (broker.cluster.router.groups().get(pair.0)?, map.partition(pair.0)?);
+    let group = broker.cluster.router.groups().get(pair.0)?;
+    let (partition, _) = map.partition(pair.0)?;
     let start = map.subscription_by_id(pair.1)?.start_of(partition.index);
     let status = broker.dispatch.status(&group, partition, pair.1, start).await;
     // A mirror has no consumers.
@@ -257,7 +266,9 @@ async fn count_one(broker: &Broker, map: &ClusterMap, pair: Pair) -> Option<(Pai
     }
     let known = status.sample.filter(|it| it.scheduled.is_none() && !status.accuracy.may_be_more);
     let first_offset = known.map_or(0, |it| if it.due == 0 { status.end_offset } else { it.position });
-    let (backlog, in_flight, lost) = (status.backlog_messages, status.in_flight_messages, status.lost_total);
+    let backlog = status.backlog_messages;
+    let in_flight = status.in_flight_messages;
+    let lost = status.lost_total;
     Some((pair, SampledBacklog { backlog, in_flight, lost, first_offset }))
 }
 

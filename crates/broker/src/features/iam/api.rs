@@ -127,12 +127,14 @@ impl Session {
     ) -> Result<v1::SetPasswordResponse, ApiError> {
         let v1::SetPasswordRequest { name, user, password } = request;
         if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) {
-            let (value, expected) = (format!("{} bytes", password.len()), format!("1 to {PASSWORD_BYTES_MAX} bytes"));
+            let value = format!("{} bytes", password.len());
+            let expected = format!("1 to {PASSWORD_BYTES_MAX} bytes");
             return Err(ApiError::invalid(Reason::InvalidArgument, "password", &value, &expected));
         }
         crate::platform::yielding::pace_costly().await;
         let password = Box::new(crate::access::scram::hashed(KeyName::parse(&name)?, &password)?);
-        let (user, created_ms) = (if user.is_empty() { name.clone() } else { user }, self.now_ms());
+        let user = if user.is_empty() { name.clone() } else { user };
+        let created_ms = self.now_ms();
         let key = v1::Key { name, fingerprint: password.secret.fingerprint(), created_ms, scram_user: user.clone() };
         self.change_access(AccessChange::SetPassword { user, password, created_ms }, deadline).await?;
         Ok(v1::SetPasswordResponse { key: Some(key) })
@@ -154,7 +156,8 @@ impl Session {
         let authority = self.authority(deadline).await?;
         let invitation = Invitation { secret: new_secret("")?, authority };
         let time_ms = self.cluster.env.wall_clock_ms();
-        let (hash, until_ms) = (hash(&invitation.secret), time_ms + valid_ms);
+        let hash = hash(&invitation.secret);
+        let until_ms = time_ms + valid_ms;
         let change = AccessChange::Invite { invitation: hash, time_ms, until_ms };
         self.change_access(change, deadline).await?;
         Ok(v1::CreateInvitationResponse { invitation: invitation.text() })
@@ -321,8 +324,8 @@ impl Session {
         let fingerprint =
             if fingerprint.starts_with(KEY_PREFIX) { hash(fingerprint.trim()).fingerprint() } else { fingerprint };
         if fingerprint.len() > FINGERPRINT_BYTES {
-            let (value, expected) =
-                (format!("{} bytes", fingerprint.len()), format!("at most {FINGERPRINT_BYTES} characters"));
+            let value = format!("{} bytes", fingerprint.len());
+            let expected = format!("at most {FINGERPRINT_BYTES} characters");
             return Err(ApiError::invalid(Reason::InvalidArgument, "fingerprint", &value, &expected));
         }
         self.change_access(AccessChange::RevokeKey { name, fingerprint }, deadline).await?;

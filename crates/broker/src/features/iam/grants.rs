@@ -55,7 +55,8 @@ impl Session {
     /// Prepares a change of the catalog: records the grant that a new link depends on, or keeps a schema's change from
     /// the topics that may no longer see it.
     pub(crate) async fn apply_grants(&self, command: &mut CatalogCommand, deadline: Deadline) -> Result<(), ApiError> {
-        let (map, name) = (self.cluster.map.current(), command.name.as_str());
+        let map = self.cluster.map.current();
+        let name = command.name.as_str();
         let depends_on = |managed: Right<'_>, read: Right<'_>| {
             let id = map.id.filter(|_| map.writable_level() >= SHARES_LEVEL && !self.may(managed.0, ""));
             let readers = dependency(&map, &self.caller.identities(&map), managed, read);

@@ -55,7 +55,8 @@ impl Token {
             return Some(if is_start { Self::ByKey(id.partition_id(), None) } else { Self::ByOffset(id) });
         };
         let (order, place) = key.split_once('~').filter(|(_, place)| place.len() == PLACE_DIGITS)?;
-        let (order, place) = (u32::from_str_radix(order, 16).ok()?, u128::from_str_radix(place, 16).ok()?);
+        let order = u32::from_str_radix(order, 16).ok()?;
+        let place = u128::from_str_radix(place, 16).ok()?;
         Some(Self::ByKey(MessageId::parse(id).ok()?.partition_id(), Some(KeyPlace { order, place })))
     }
 

@@ -53,11 +53,14 @@ impl Session {
     ) -> Result<Responses, ApiError> {
         let topic = self.store(&request.store).await?;
         let positions = checked(request.positions, &topic)?;
-        let (prefix, decoder) = (Arc::<str>::from(request.prefix), self.cluster.reads.decoder());
+        let prefix = Arc::<str>::from(request.prefix);
+        let decoder = self.cluster.reads.decoder();
         let reads = self.reads().for_stream(None);
         let start = if request.only_new { Start::Latest } else { Start::Earliest };
         let open = |(partition, position): (Partition, Option<WatchPosition>)| {
-            let (cluster, prefix, decoder) = (Arc::clone(&self.cluster), Arc::clone(&prefix), decoder.clone());
+            let cluster = Arc::clone(&self.cluster);
+            let prefix = Arc::clone(&prefix);
+            let decoder = decoder.clone();
             let reads = reads.clone();
             async move {
                 let position = match position {
@@ -145,8 +148,8 @@ async fn open(
     stop_at_end: bool,
     deadline: Deadline,
 ) -> Result<Fetch, ApiError> {
-    let (start, seen_compacted) =
-        (Start::Offset(Offset::new(position.next_offset)), Some(Offset::new(position.compacted_offset)));
+    let start = Start::Offset(Offset::new(position.next_offset));
+    let seen_compacted = Some(Offset::new(position.compacted_offset));
     let options = FetchOptions { stop_at_end, seen_compacted, reads: reads.clone(), ..cluster.fetch_to_end(start) };
     cluster.fetch(partition, Routing::Forward, deadline, &options).await
 }
@@ -167,8 +170,10 @@ impl Watch {
 
     /// The responses for the next item of the fetch, and the reservation of their memory.
     async fn step(&mut self) -> Result<(Vec<v1::WatchValuesResponse>, Option<impl Send + use<>>), ApiError> {
-        let (from, mut caught_up) = (Offset::new(self.position.next_offset), false);
-        let (mut changes, mut memory) = (Vec::new(), None);
+        let from = Offset::new(self.position.next_offset);
+        let mut caught_up = false;
+        let mut changes = Vec::new();
+        let mut memory = None;
         let ended = || ApiError::no_leader(&self.partition.label());
         let next = match self.fetch.content.try_next().await?.ok_or_else(ended)? {
             Fetched::Deleted(range, ..) => range.end,
@@ -183,7 +188,8 @@ impl Watch {
                 let matching = records.into_iter().filter(|(offset, record)| {
                     *offset >= from && record.ordering_key.starts_with(self.prefix.as_bytes())
                 });
-                (changes, memory) = (matching.collect(), Some(reserved));
+                changes = matching.collect();
+                memory = Some(reserved);
                 stored.end_offset()
             }
         };
@@ -195,7 +201,8 @@ impl Watch {
         // Each response has a position of its own, so that a resumed watch repeats no change.
         let offsets: Vec<Offset> = changes.iter().map(|(offset, _)| *offset).collect();
         let entries = changes.into_iter().map(|(offset, record)| entry(self.partition.id, offset, record));
-        let (mut responses, mut sent) = (Vec::new(), 0);
+        let mut responses = Vec::new();
+        let mut sent = 0;
         for changes in split(entries, READ_RESPONSE_BYTES) {
             sent += changes.len();
             let next_offset = offsets.get(sent).map_or(self.position.next_offset, |offset| offset.get());

@@ -55,8 +55,8 @@ pub(crate) async fn trace(
         }
         _ => error,
     };
-    let (partition, map) =
-        (&session.cluster.partition(id.topic, id.partition).await.map_err(gone)?, session.cluster.map.current());
+    let partition = &session.cluster.partition(id.topic, id.partition).await.map_err(gone)?;
+    let map = session.cluster.map.current();
     session.check_audit(&partition.topic)?;
     if map.writable_level() < TRACE_LEVEL {
         return Err(ApiError::not_yet_supported(TRACE_LEVEL, &map));
@@ -91,7 +91,9 @@ type State = (&'static str, String);
 
 impl Tracer<'_> {
     async fn run(self, search: Duration) -> Result<v1::TraceMessageResponse, ApiError> {
-        let (_place, label, until) = (self.session.reads().enter()?, self.partition.label(), Deadline::after(search));
+        let _place = self.session.reads().enter()?;
+        let label = self.partition.label();
+        let until = Deadline::after(search);
         let unreadable = |error: ReadError| ApiError::from_read(error, &label);
         self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &label))?;
         let (start, open) = self.log();
@@ -251,15 +253,18 @@ impl Tracer<'_> {
         mut history: History,
         (mut state, mut detail): State,
     ) -> v1::SubscriptionTrace {
-        let (dispatch, group) = (&self.session.broker.dispatch, self.group.id());
+        let dispatch = &self.session.broker.dispatch;
+        let group = self.group.id();
         if let Some((attempt, at_ms)) = dispatch.delivery_of(group, info.id, position).await {
             history.events.push((Some(at_ms), Event::Delivered(attempt)));
-            (state, detail) = ("in_flight", "a subscriber has it".to_owned());
+            state = "in_flight";
+            detail = "a subscriber has it".to_owned();
         } else if ["waiting", "retrying"].contains(&state) && dispatch.subscribers(group, info.id) == 0 {
             detail += "; no subscriber is connected";
         }
         let events = history.events.into_iter().map(described).collect();
-        let (subscription, state) = (info.name.to_string(), state.to_owned());
+        let subscription = info.name.to_string();
+        let state = state.to_owned();
         v1::SubscriptionTrace { subscription, state, detail, events, ..Default::default() }
     }
 }

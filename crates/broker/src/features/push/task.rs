@@ -70,7 +70,8 @@ struct RunningWorker {
 pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
     let mut maps = broker.cluster.map.watch();
     let mut workers: BTreeMap<SubscriptionId, RunningWorker> = BTreeMap::new();
-    let (requests, refusals) = (Slots::new(PUSH_REQUESTS_MAX), Repeats::default());
+    let requests = Slots::new(PUSH_REQUESTS_MAX);
+    let refusals = Repeats::default();
     loop {
         let map = Arc::clone(&maps.borrow_and_update());
         let mut wanted = pushing(&map);

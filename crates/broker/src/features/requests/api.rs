@@ -64,7 +64,8 @@ impl Session {
 
     /// Offers a request to the repliers of this node, and then of the others, until one takes it.
     async fn offer(&self, mut request: v1::SendRequestRequest, mut takers: Takers, deadline: Deadline) -> Replied {
-        let (name, half_time) = (request.name.clone(), Deadline::after(deadline.remaining() / 2));
+        let name = request.name.clone();
+        let half_time = Deadline::after(deadline.remaining() / 2);
         let mut wait_limit = Duration::ZERO;
         loop {
             let here = match ask_here(self, request, takers, deadline, wait_limit).await? {
@@ -74,7 +75,8 @@ impl Session {
                     not_taken
                 }
             };
-            let (mut is_busy, mut is_unreliable) = (here == NotTaken::Busy, here == NotTaken::Unreliable);
+            let mut is_busy = here == NotTaken::Busy;
+            let mut is_unreliable = here == NotTaken::Unreliable;
             let elsewhere = self.elsewhere(&name).await;
             for node in &elsewhere {
                 match self.pass(*node, None, takers, request.clone(), deadline).await? {
@@ -96,7 +98,8 @@ impl Session {
             }
             // Errors may come from the requests, and must not leave them without a replier.
             if takers == Takers::Working && ((is_unreliable && !is_busy) || half_time.expired()) {
-                (takers, wait_limit) = (Takers::All, Duration::ZERO);
+                takers = Takers::All;
+                wait_limit = Duration::ZERO;
                 continue;
             }
             // The first free replier gets the request: a local one immediately, a remote one at the next attempt.

@@ -195,7 +195,8 @@ impl Repliers {
         state.taken += 1;
         let (reply, replied) = oneshot::channel();
         state.last += 1;
-        let (ticket, is_for_any) = ((target, state.last), !matches!(target, Target::One(_)) && state.failing == 0);
+        let ticket = (target, state.last);
+        let is_for_any = !matches!(target, Target::One(_)) && state.failing == 0;
         state.waiting.insert(ticket, Asked { request, deadline, reply, _place: Place(Arc::clone(&line)) });
         drop(state);
         if is_for_any {
@@ -377,10 +378,12 @@ mod tests {
     async fn request_goes_to_one_replier_with_capacity() {
         let repliers = Arc::new(Repliers::default());
         assert_eq!(refused(&repliers), NotTaken::NoReplier);
-        let (one, two) = (repliers.enter("up", 1).unwrap(), repliers.enter("up", 1).unwrap());
+        let one = repliers.enter("up", 1).unwrap();
+        let two = repliers.enter("up", 1).unwrap();
         let replies = ["a", "b"].map(|data| repliers.ask(request(data), Takers::Working, soon(), false).unwrap());
         assert_eq!(refused(&repliers), NotTaken::Busy);
-        let (first, second) = (one.next().await, two.next().await);
+        let first = one.next().await;
+        let second = two.next().await;
         assert_eq!((&first.request.data[..], &second.request.data[..]), (&b"a"[..], &b"b"[..]));
         assert!(one.next().now_or_never().is_none());
         assert!(first.answer(Ok(SendRequestResponse::default())));
@@ -428,7 +431,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_failing_replier_gets_only_probes_until_one_succeeds() {
         let repliers = Arc::new(Repliers::default());
-        let (broken, good) = (repliers.enter("up", 1).unwrap(), repliers.enter("up", 1).unwrap());
+        let broken = repliers.enter("up", 1).unwrap();
+        let good = repliers.enter("up", 1).unwrap();
         let at_broken = async |has_failed| {
             let mut count = 0;
             for _ in 0..1_000 {
@@ -446,7 +450,8 @@ mod tests {
     #[tokio::test]
     async fn errors_at_all_repliers_leave_the_choice_to_the_sender_and_a_retry_avoids_one() {
         let repliers = Arc::new(Repliers::default());
-        let (one, two) = (repliers.enter("up", 1).unwrap(), repliers.enter("up", 1).unwrap());
+        let one = repliers.enter("up", 1).unwrap();
+        let two = repliers.enter("up", 1).unwrap();
         let all = [(&one, true), (&two, true)];
         assert_eq!(answered_by(&repliers, all, Takers::Besides(one.id())).await, Ok(1));
         for expected in [Ok(0), Ok(0), Ok(0), Ok(1), Ok(1), Err(NotTaken::Unreliable)] {

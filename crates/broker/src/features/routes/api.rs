@@ -47,7 +47,8 @@ impl<'a> Trial<'a> {
         last: u32,
         deadline: Deadline,
     ) -> Result<v1::TestRouteResponse, ApiError> {
-        let (cluster, trial) = (self.cluster, Mutex::new(self));
+        let cluster = self.cluster;
+        let trial = Mutex::new(self);
         let visit = |(): &mut (), partition: &Partition, offset, record| {
             trial.lock().add(partition, offset, record);
         };

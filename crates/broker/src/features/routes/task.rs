@@ -110,7 +110,8 @@ fn wanted(broker: &Broker, map: &ClusterMap) -> BTreeMap<(SubscriptionId, u32), 
         for partition in Partition::all(topic).unwrap_or_default() {
             let group = broker.cluster.router.groups().get(partition.group).filter(|group| group.leadership().is_self);
             if let Some(group) = group {
-                let (subscription, route) = (Arc::clone(subscription), route.clone());
+                let subscription = Arc::clone(subscription);
+                let route = route.clone();
                 wanted.insert((*id, partition.id.index), SourcePartition { subscription, route, partition, group });
             }
         }
@@ -132,7 +133,8 @@ impl SourcePartition {
                 return None;
             }
         };
-        let (etag, stopping) = (subscription.etag, CancellationToken::new());
+        let etag = subscription.etag;
+        let stopping = CancellationToken::new();
         let worker = RouteWorker {
             broker: Arc::clone(broker),
             subscription,
@@ -218,7 +220,9 @@ impl RouteWorker {
         self.rule.blocked = self.blocked();
         self.rule.unhealthy = health::unhealthy(&self.broker, self.subscription.id, self.rule.topics());
         let mut load: Vec<RoutedDelivery> = Vec::new();
-        let (mut count, mut bytes, mut unyielded) = (0, 0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
+        let mut unyielded = 0;
         for delivery in deliveries {
             unyielded += DELIVERY_OVERHEAD_BYTES + content_bytes(&delivery.record);
             if unyielded > YIELD_BYTES {
@@ -239,7 +243,8 @@ impl RouteWorker {
                 Err(why) => {
                     let route = &self.subscription.name;
                     if let Some(times) = self.warnings.note(0, "skipped") {
-                        let (partition, offset) = (self.partition.label(), ack.position.offset());
+                        let partition = self.partition.label();
+                        let offset = ack.position.offset();
                         warn!(%route, partition, %offset, why = why.without_data(), times, "a route skips a message");
                     }
                     self.broker.cluster.metrics.filtered(route.as_str()).failed.inc();
@@ -253,7 +258,8 @@ impl RouteWorker {
                 self.subscription.dead_letter.is_some() && load.last().is_some_and(|it| it.error.is_some());
             if !load.is_empty() && (is_full || has_letter || load.len() >= TRANSACTION_MESSAGES_MAX) {
                 self.commit(std::mem::take(&mut load)).await?;
-                (count, bytes) = (0, 0);
+                count = 0;
+                bytes = 0;
             }
             count += messages.len();
             bytes += size;
@@ -264,7 +270,8 @@ impl RouteWorker {
 
     /// The route's topics that are stalled, or have reached their storage quota.
     fn blocked(&self) -> BTreeSet<TopicId> {
-        let (map, now_ms) = (self.broker.cluster.map.current(), self.broker.cluster.env.wall_clock_ms());
+        let map = self.broker.cluster.map.current();
+        let now_ms = self.broker.cluster.env.wall_clock_ms();
         let stalled = self.group.look(|machine| machine.stalled(now_ms)).unwrap_or_default();
         let is_full =
             |name: &str| self.broker.access.quotas.on(&map, &Caller::system(), [name]).check_storage().is_err();
@@ -277,7 +284,8 @@ impl RouteWorker {
 
     /// Applies the rule to a message. Returns the results with their topics, and why a topic refuses its copy.
     async fn route(&mut self, delivery: Delivery) -> Result<(Vec<New>, Option<Unroutable>), Unroutable> {
-        let (offset, record) = (delivery.ack_id.position.offset(), delivery.record);
+        let offset = delivery.ack_id.position.offset();
+        let record = delivery.record;
         let now_ms = self.broker.cluster.env.wall_clock_ms();
         let source = self.partition.id;
         let record = self.rule.transform(self.partition.topic.as_str(), source, offset, record)?;
@@ -293,7 +301,8 @@ impl RouteWorker {
         let chosen = chosen.validated(&self.broker.cluster, &record).await?;
         for (topic, why) in &chosen.left_out {
             if let Some(times) = self.warnings.note(topic.get(), "left out") {
-                let (route, partition) = (&self.subscription.name, self.partition.label());
+                let route = &self.subscription.name;
+                let partition = self.partition.label();
                 warn!(%route, partition, %offset, why = why.without_data(), times, "a topic of a route is left out");
             }
             self.broker.cluster.metrics.transactions.count_left_out(self.subscription.id, *topic);
@@ -342,7 +351,8 @@ impl RouteWorker {
                 if rest.is_empty() {
                     return Ok(());
                 }
-                (load, id) = (rest, fastrand::u128(..));
+                load = rest;
+                id = fastrand::u128(..);
                 continue;
             }
             let may_be_committed = error.may_be_executed();
@@ -425,7 +435,8 @@ impl RouteWorker {
         }
         let dead_letters = self.subscription.dead_letter.is_some() && !failures.is_empty();
         let is_outbox_full = |machine: &quorate_model::PartitionMachine| {
-            let (all, id) = (machine.subscriptions(), self.subscription.id);
+            let all = machine.subscriptions();
+            let id = self.subscription.id;
             all.get(id).is_some_and(|state| state.outbox().len() >= DispatchLimits::among(all.len()).dead_letters)
         };
         if dead_letters && self.group.look(is_outbox_full) == Some(true) {

@@ -55,7 +55,9 @@ pub(super) fn duration(time: Duration) -> Option<prost_types::Duration> {
 /// A saga with all its fields.
 pub(super) fn saga(stored: &Stored) -> v1::Saga {
     let state = &stored.state;
-    let (input, results, other_fields) = (state.input.to_string(), texts(&state.results), texts(&state.unknown));
+    let input = state.input.to_string();
+    let results = texts(&state.results);
+    let other_fields = texts(&state.unknown);
     v1::Saga { input, results, other_fields, ..summary(stored) }
 }
 

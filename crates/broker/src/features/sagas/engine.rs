@@ -60,7 +60,8 @@ pub(crate) struct Watch {
 impl SagaWatches {
     /// Begins to watch a partition that this node has led since about `since_ms`.
     pub(crate) fn insert(&self, bus: &str, partition: Partition, group: RaftGroup, since_ms: u64) -> Arc<Watch> {
-        let (term, end) = (group.leadership().term, group.progress().borrow().end);
+        let term = group.leadership().term;
+        let end = group.progress().borrow().end;
         let claims = Mutex::new(Claims::new(end));
         let watch = Watch { bus: bus.to_owned(), partition, group, term, since_ms, claims, stuck: Mutex::default() };
         let watch = Arc::new(watch);

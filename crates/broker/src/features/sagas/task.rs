@@ -95,7 +95,8 @@ fn start(broker: &Arc<Broker>, watch: Arc<Watch>) -> DropGuard {
 }
 
 async fn enforce_deadlines(broker: &Arc<Broker>, watch: &Watch) {
-    let (name, expected) = (deadlines_subscription(&watch.bus), filter(DEADLINE));
+    let name = deadlines_subscription(&watch.bus);
+    let expected = filter(DEADLINE);
     let partitions = [watch.partition.id.index];
     let mut maps = broker.cluster.map.watch();
     loop {

@@ -56,7 +56,8 @@ impl Session {
     ) -> Result<v1::PutScheduleResponse, ApiError> {
         let v1::PutScheduleRequest { schedule, create_only, validate_only } = request;
         let schedule = schedule.ok_or_else(|| ApiError::missing("schedule"))?;
-        let (name, is_paused) = (ScheduleName::parse(&schedule.name)?, schedule.paused);
+        let name = ScheduleName::parse(&schedule.name)?;
+        let is_paused = schedule.paused;
         let map = self.map_with_schedules(deadline).await?;
         let topic = TopicName::parse(&schedule.topic).map_err(|error| ApiError::from(error).with("field", &"topic"))?;
         let now_ms = self.certain_time(deadline).await?;
@@ -154,8 +155,8 @@ impl Session {
     ) -> Result<v1::RunScheduleResponse, ApiError> {
         let v1::RunScheduleRequest { name, request_id } = request;
         if request_id.len() > REQUEST_ID_BYTES {
-            let (value, expected) =
-                (format!("{} bytes", request_id.len()), format!("at most {REQUEST_ID_BYTES} bytes"));
+            let value = format!("{} bytes", request_id.len());
+            let expected = format!("at most {REQUEST_ID_BYTES} bytes");
             return Err(ApiError::invalid(Reason::InvalidArgument, "request_id", &value, &expected));
         }
         let (name, schedule) = self.changeable(&name, deadline).await?;

@@ -100,7 +100,8 @@ fn template(message: v1::Message) -> Result<Template, ApiError> {
         return Err(invalid("message.attributes", name, "no attribute that the broker sets"));
     }
     if attributes.len() > ATTRIBUTES_MAX - ADDED_ATTRIBUTES {
-        let (value, limit) = (format!("{} entries", attributes.len()), ATTRIBUTES_MAX - ADDED_ATTRIBUTES);
+        let value = format!("{} entries", attributes.len());
+        let limit = ATTRIBUTES_MAX - ADDED_ATTRIBUTES;
         let expected = format!("at most {limit}, because the broker adds {ADDED_ATTRIBUTES}");
         return Err(invalid("message.attributes", &value, &expected).with("limit", &limit));
     }
@@ -110,9 +111,11 @@ fn template(message: v1::Message) -> Result<Template, ApiError> {
         );
     };
     let template = Template { data: data.into(), attributes, ordering_key, priority };
-    let (bytes, limit) = (template.bytes(), SCHEDULE_MESSAGE_BYTES_MAX);
+    let bytes = template.bytes();
+    let limit = SCHEDULE_MESSAGE_BYTES_MAX;
     if bytes > limit {
-        let (value, expected) = (format!("{bytes} bytes"), format!("at most {limit} bytes in a schedule"));
+        let value = format!("{bytes} bytes");
+        let expected = format!("at most {limit} bytes in a schedule");
         return Err(ApiError::invalid(Reason::MessageTooLarge, "message", &value, &expected).with("limit", &limit));
     }
     Ok(template)

@@ -46,15 +46,19 @@ pub(crate) fn start(tasks: &Background, broker: &Arc<Broker>) {
 }
 
 async fn run(broker: Arc<Broker>) {
-    let (cluster, timetable) = (&broker.cluster, &broker.timetable);
-    let (mut maps, mut busy, mut visits) = (cluster.map.watch(), BTreeSet::new(), FuturesUnordered::new());
+    let cluster = &broker.cluster;
+    let timetable = &broker.timetable;
+    let mut maps = cluster.map.watch();
+    let mut busy = BTreeSet::new();
+    let mut visits = FuturesUnordered::new();
     let mut last_ms = 0;
     let mut planned_ms = cluster.env.wall_clock_ms();
     loop {
         let map = Arc::clone(&maps.borrow_and_update());
         timetable.follow(&map);
         drop(map);
-        let (now_ms, mut sleep_ms) = (cluster.env.wall_clock_ms(), SLEEP_MS_MAX);
+        let now_ms = cluster.env.wall_clock_ms();
+        let mut sleep_ms = SLEEP_MS_MAX;
         let has_clock_gone_back = std::mem::replace(&mut last_ms, now_ms) > now_ms + LATE_AFTER_MS;
         if has_clock_gone_back || now_ms >= planned_ms + REPLAN_MS {
             timetable.wake_all();

@@ -184,7 +184,8 @@ impl Session {
         request: v1::SetTopicSchemaRequest,
         deadline: Deadline,
     ) -> Result<v1::SetTopicSchemaResponse, ApiError> {
-        let (name, topic) = (TopicName::parse(&request.topic)?, request.topic.as_str());
+        let name = TopicName::parse(&request.topic)?;
+        let topic = request.topic.as_str();
         loop {
             let map = self.map_with_schemas(deadline).await?;
             let id = map.topic(topic).ok_or_else(|| ApiError::topic_not_found(topic))?.id;

@@ -131,7 +131,8 @@ impl Validation {
     pub async fn compiled(&self, map: &ClusterMap, name: &str) -> Result<Option<Arc<Compiled>>, ApiError> {
         let Some(document) = map.catalog.get(Kind::Schema, name) else { return Ok(None) };
         let cell = {
-            let (mut cache, used) = (self.cache.lock(), Instant::now());
+            let mut cache = self.cache.lock();
+            let used = Instant::now();
             let new = || Cached { name: name.to_owned(), used, compiled: Arc::default() };
             Arc::clone(&cache.entry(document.version).and_modify(|it| it.used = used).or_insert_with(new).compiled)
         };
@@ -150,7 +151,8 @@ impl Validation {
             *version > map.version || map.catalog.get(Kind::Schema, &it.name).is_some_and(|it| it.version == *version)
         });
         let sizes = cache.iter().filter_map(|(version, it)| Some((it.used, *version, it.compiled.get()?.bytes)));
-        let (mut sizes, mut total) = (Vec::from_iter(sizes), 0);
+        let mut sizes = Vec::from_iter(sizes);
+        let mut total = 0;
         sizes.sort_unstable();
         for (_, version, bytes) in sizes.into_iter().rev() {
             if total + bytes > self.cache_bytes {
@@ -164,7 +166,8 @@ impl Validation {
 
 impl Compiled {
     fn of(schema: Schema) -> Result<Self, ApiError> {
-        let (kind, compatibility) = (schema.r#type(), schema.compatibility());
+        let kind = schema.r#type();
+        let compatibility = schema.compatibility();
         // An older JSON Schema would accept anything in the properties that it doesn't declare.
         let used = if kind == SchemaType::JsonSchema { 1 } else { usize::MAX };
         let with_validator = |it: Revision| compile(kind, &it).map(|validator| (it, validator));

@@ -67,9 +67,11 @@ impl Session {
         request: &v1::DeleteStreamRequest,
         deadline: Deadline,
     ) -> Result<(Vec<Range<Offset>>, String), ApiError> {
-        let (mut ranges, mut after) = (Vec::<Range<Offset>>::new(), String::new());
+        let mut ranges = Vec::<Range<Offset>>::new();
+        let mut after = String::new();
         loop {
-            let (topic, key) = (request.topic.clone(), request.key.clone());
+            let topic = request.topic.clone();
+            let key = request.key.clone();
             let page = v1::ReadStreamRequest { topic, key, after, last: false };
             let page = read(self, page, Routing::Forward, deadline).await?;
             for offset in page.events.iter().map(|event| Offset::new(event.offset)) {

@@ -44,7 +44,8 @@ impl Stream<'_> {
         after: Option<Offset>,
         only_last: bool,
     ) -> Result<v1::ReadStreamResponse, ApiError> {
-        let (partition, label) = (&self.partition, self.partition.label());
+        let partition = &self.partition;
+        let label = self.partition.label();
         let scope = group.index_scope();
         let end = scope.offsets.end;
         let (mut reached, rows) = self.rows(group, scope, after, only_last).await?;
@@ -58,7 +59,8 @@ impl Stream<'_> {
         let batches = group.batches_at(&places, STREAM_PAGE_READ_BYTES).await;
         let mut batches = batches.map_err(|error| ApiError::from_read(error, &label))?.into_iter();
 
-        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
         'page: for rows in entries {
             let mut records = if needs_log(rows) {
                 let Some(stored) = batches.next() else { break };

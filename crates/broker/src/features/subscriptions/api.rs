@@ -60,7 +60,8 @@ impl Session {
         let v1::CreateSubscriptionRequest { subscription, start, request_id } = request;
         let subscription = subscription.ok_or_else(|| ApiError::missing("subscription"))?;
         let name = SubscriptionName::parse(&subscription.name)?;
-        let (has_start, start) = (start.is_some(), subscriptions::convert::start(start)?);
+        let has_start = start.is_some();
+        let start = subscriptions::convert::start(start)?;
         let topic = self.named_topic(&subscription.topic, "topic").await?;
         subscriptions::convert::check_level(&subscription, &self.cluster.map.current())?;
         let mut controls = controls::change_of(&subscription, |_| true)?;

@@ -110,7 +110,8 @@ pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
 
 impl Tiering {
     async fn run_workers(&self) {
-        let (mut workers, mut running) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut workers = FuturesUnordered::new();
+        let mut running = BTreeSet::new();
         let mut period = tokio::time::interval(RETENTION_PERIOD);
         period.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -229,7 +230,8 @@ impl TierPass<'_> {
 
     /// The tier's version and its manifest. One whose objects have all expired isn't read: it may be lost.
     async fn manifest(&self) -> Result<(u64, Arc<Manifest>), Unfinished> {
-        let (state, records) = (self.state(), self.led.group.records());
+        let state = self.state();
+        let records = self.led.group.records();
         // Readers switch just after the state machine has.
         let is_current = || records.tier_version() == state.version;
         let was_current = is_current();

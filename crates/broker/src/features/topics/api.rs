@@ -133,9 +133,10 @@ impl Session {
     ) -> Result<v1::CreateTopicResponse, ApiError> {
         let v1::CreateTopicRequest { topic, request_id } = request;
         let topic = topic.ok_or_else(|| ApiError::missing("topic"))?;
-        let (create, window_ms) =
-            (if topic.keyed { TopicCommand::CreateKeyed } else { TopicCommand::Create }, window_ms(&topic)?);
-        let (cleanup, is_limited) = (new_cleanup(&topic)?, self.new_retention(&topic)? != Retention::UNLIMITED);
+        let create = if topic.keyed { TopicCommand::CreateKeyed } else { TopicCommand::Create };
+        let window_ms = window_ms(&topic)?;
+        let cleanup = new_cleanup(&topic)?;
+        let is_limited = self.new_retention(&topic)? != Retention::UNLIMITED;
         let kafka = with_compaction(&KafkaSettings::default(), topic.compaction, is_limited)?;
         let kafka = topics::convert::with_local_retention(kafka, topic.local_retention, topic.keyed)?;
         let kafka = topics::convert::with_given_settings(kafka, &topic)?;
@@ -233,7 +234,8 @@ impl Session {
         let map = self.cluster.fresh_map(deadline).await;
         let present = map.topic(&topic.name).map(|it| map.topic_settings(it)).unwrap_or_default();
         let mut change = topics::convert::change(&topic, update_mask.as_ref(), &present)?;
-        let (name, etag) = (TopicName::parse(&topic.name)?, convert::etag(&topic.etag, "topic.etag")?);
+        let name = TopicName::parse(&topic.name)?;
+        let etag = convert::etag(&topic.etag, "topic.etag")?;
         let window_ms = change.deduplication_window_ms;
         // A client may send back the topic that it has read, also while the cluster is being upgraded.
         if window_ms == Some(DEDUPLICATION_MS) && map.writable_level() < DEDUPLICATION_WINDOW_LEVEL {

@@ -129,14 +129,15 @@ pub(crate) fn change(
             .transpose()?
             .filter(|it| *it != present.cleanup.unhandled),
     };
-    let (kafka, cleanup) =
-        (kafka.filter(|it| *it != present.kafka), Some(cleanup).filter(|it| *it != Default::default()));
+    let kafka = kafka.filter(|it| *it != present.kafka);
+    let cleanup = Some(cleanup).filter(|it| *it != Default::default());
     Ok(TopicSettingsChange { kafka, cleanup, ..change })
 }
 
 /// The queue and compaction settings of a new topic. `None`: it has none.
 pub(crate) fn new_cleanup(topic: &v1::Topic) -> Result<Option<Cleanup>, ApiError> {
-    let (is_queue, compacts) = (topic.queue, topic.compaction.is_some());
+    let is_queue = topic.queue;
+    let compacts = topic.compaction.is_some();
     let acknowledged_ms = acknowledged_ms(topic)?.or(is_queue.then_some(QUEUE_ACKNOWLEDGED_MS));
     let cleanup = Cleanup { acknowledged_ms, is_queue, compacts, unhandled: unhandled(topic)? };
     Ok(Some(cleanup).filter(|it| *it != Cleanup::default()))

@@ -65,7 +65,8 @@ impl Session {
         Box::pin(async move {
             let TopicPlan { name, partitions, replication_factor, retention, max_message_bytes, options, assignment } =
                 plan;
-            let (name, partitions) = (name.to_string(), Some(partitions));
+            let name = name.to_string();
+            let partitions = Some(partitions);
             let asked = v1::Topic { name, partitions, replication_factor, ..v1::Topic::default() };
             let new = NewTopic { retention, max_message_bytes, ..self.fork().prepare_topic(asked).await? };
             self.commit_topic(TopicCommand::Create(new), options, assignment, validate_only).await
@@ -223,7 +224,8 @@ impl Session {
     pub fn local_logs(&self) -> BoxFuture<'_, Result<LocalLogs, ApiError>> {
         Box::pin(async move {
             self.admit_description(true).await?;
-            let (cluster, map) = (&self.cluster, self.metadata());
+            let cluster = &self.cluster;
+            let map = self.metadata();
             let groups = cluster.router.groups().list().into_iter();
             let replicas =
                 groups.filter_map(|group| Some((map.partition(group.id())?.0, group.progress().borrow().local_bytes)));

@@ -92,7 +92,9 @@ fn take_overdue(broker: &Broker, attempts: &mut BTreeMap<Key, Attempts>, most: u
                 let has_expired = may_expire && age_ms >= held.expire_after_ms;
                 let check = held.check.filter(|check| !has_expired && age_ms >= check.due_at_ms(so_far.checked_at_ms));
                 if !so_far.in_flight && (has_expired || check.is_some()) {
-                    let (group, primary, held) = (group.clone(), machine.partition(), held.clone());
+                    let group = group.clone();
+                    let primary = machine.partition();
+                    let held = held.clone();
                     overdue.push(Overdue { group, primary, id, held, age_ms, check });
                 }
             }

@@ -30,7 +30,9 @@ impl Cluster {
         partition: &Partition,
         publish: SmallPublish,
     ) -> Merged {
-        let (bytes, deadline, (result, merged)) = (publish.bytes, publish.deadline, oneshot::channel());
+        let bytes = publish.bytes;
+        let deadline = publish.deadline;
+        let (result, merged) = oneshot::channel();
         if let Some(collecting) = self.appends.add(key, Waiter { publish, result }, bytes) {
             spawn_scoped(Arc::clone(self).send_merged(partition.clone(), key.routing, collecting));
         }
@@ -45,7 +47,9 @@ impl Cluster {
         let (mut waiters, in_flight) = all.finish().await;
         waiters.retain(|waiter| !waiter.result.is_closed());
         let Some(longest) = waiters.iter().map(|waiter| waiter.publish.deadline).max() else { return };
-        let (mut records, mut parts, mut results) = (Vec::new(), Vec::new(), Vec::with_capacity(waiters.len()));
+        let mut records = Vec::new();
+        let mut parts = Vec::new();
+        let mut results = Vec::with_capacity(waiters.len());
         for Waiter { publish, result } in waiters {
             parts.extend(publish.producer.map(|part| MergedPart { position: count(&records), ..part }));
             results.push((count(&records), count(&publish.records), result));

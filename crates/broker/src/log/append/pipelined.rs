@@ -28,7 +28,8 @@ impl Cluster {
         deadline: Deadline,
     ) -> impl Future<Output = Result<Appended, ApiError>> + Send + use<> {
         let partition = Arc::new(partition);
-        let (cluster, target) = (Arc::clone(&self), Arc::clone(&partition));
+        let cluster = Arc::clone(&self);
+        let target = Arc::clone(&partition);
         let mut submitting = Box::pin(async move {
             let submitted = deadline.limit(cluster.router.submit(target.target(), command, Routing::Direct, deadline));
             submitted.await.unwrap_or_else(|_| Err(RouteError::Unknown("the partition's queue is slow".to_owned())))

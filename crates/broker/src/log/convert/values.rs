@@ -40,7 +40,8 @@ pub fn duration_ms(duration: prost_types::Duration, field: &str, bounds: RangeIn
     let parsed = non_negative(duration).and_then(|duration| u64::try_from(duration.as_millis()).ok());
     parsed.filter(|ms| bounds.contains(ms)).ok_or_else(|| {
         let value = format!("{} s {} ns", duration.seconds, duration.nanos);
-        let (minimum, maximum) = (Duration::from_millis(*bounds.start()), Duration::from_millis(*bounds.end()));
+        let minimum = Duration::from_millis(*bounds.start());
+        let maximum = Duration::from_millis(*bounds.end());
         let expected = match (*bounds.start(), *bounds.end()) {
             (0, u64::MAX) => "a duration that isn't negative".to_owned(),
             (_, u64::MAX) => format!("a duration of at least {minimum:?}"),

@@ -34,7 +34,8 @@ impl Cluster {
     ) -> Result<Offset, ApiError> {
         let offset_of = |start| self.offset_of(partition, start, uncommitted, deadline);
         let Start::Offset(offset) = start else { return offset_of(start).await };
-        let (log_start, end) = (offset_of(Start::Earliest).await?, offset_of(Start::Latest).await?);
+        let log_start = offset_of(Start::Earliest).await?;
+        let end = offset_of(Start::Latest).await?;
         if (log_start..=end).contains(&offset) {
             return Ok(offset);
         }

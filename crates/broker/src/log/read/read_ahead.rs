@@ -79,7 +79,8 @@ impl LogTail {
         let reads = &self.options.reads;
         if !reads.is_stream() {
             ahead.reserve(read.iter().map(|it| it.batch.len()).sum());
-            (self.ready, self.ahead) = (read.into(), Some((ahead, None)));
+            self.ready = read.into();
+            self.ahead = Some((ahead, None));
             return Ok(());
         }
         self.needed_bytes = memory_of(&read);
@@ -99,7 +100,9 @@ impl LogTail {
         } else {
             return Ok(());
         }
-        (self.ready, self.ahead, self.message_bytes) = (read.into(), Some((ahead, turn)), None);
+        self.ready = read.into();
+        self.ahead = Some((ahead, turn));
+        self.message_bytes = None;
         Ok(())
     }
 
@@ -124,7 +127,8 @@ impl LogTail {
 
     /// The first messages of `batches` that need no reservation, stored and decoded together; at least one.
     fn first_part(&self, mut batches: Vec<StoredBatch>) -> Result<Vec<StoredBatch>, ApiError> {
-        let (bytes, mut sum) = (self.options.reads.unreserved_bytes() / 2, 0);
+        let bytes = self.options.reads.unreserved_bytes() / 2;
+        let mut sum = 0;
         let fitting = batches.iter().take_while(|it| {
             sum += decoded_bytes(it);
             sum <= bytes
@@ -161,9 +165,11 @@ impl LogTail {
                 continue;
             }
             let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
-            let (mut ranges, mut used) = (Vec::<Range<Offset>>::new(), 0);
+            let mut ranges = Vec::<Range<Offset>>::new();
+            let mut used = 0;
             for (offset, record) in records(&stored, partition)?.filter(|(offset, _)| *offset >= self.next) {
-                let (size, end) = (record.data.len() + record.overhead_bytes(), Offset::new(offset.get() + 1));
+                let size = record.data.len() + record.overhead_bytes();
+                let end = Offset::new(offset.get() + 1);
                 used += size.max(MESSAGE_OVERHEAD_BYTES);
                 match ranges.last_mut() {
                     Some(range) if used <= bytes => range.end = end,
@@ -197,7 +203,8 @@ mod tests {
             let responses = [Received::Announcement(1 << 20), Received::Item(Fetched::End(Offset::ZERO))];
             counted(stream::iter(responses).map(Ok).boxed(), reads.clone())
         };
-        let (mut readers, mut received) = ([(); 4].map(|()| reader()), Vec::new());
+        let mut readers = [(); 4].map(|()| reader());
+        let mut received = Vec::new();
         for reader in &mut readers {
             received.push(timeout(Duration::from_secs(60), reader.next()).await.is_ok());
         }

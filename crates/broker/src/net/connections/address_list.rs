@@ -228,7 +228,8 @@ mod tests {
         for (sent, expected) in cases.into_iter().chain([("[::1]:50051", "[::1]:50051")]) {
             assert!(expected.parse::<http::uri::Authority>().is_ok(), "{expected}");
             for size in [1, 2, 7, 64, 10_000] {
-                let (mut data, mut lists) = (connection(sent, "x:1,y:2"), AddressLists::new());
+                let mut data = connection(sent, "x:1,y:2");
+                let mut lists = AddressLists::new();
                 data.chunks_mut(size).for_each(|chunk| lists.rewrite(chunk));
                 assert_eq!(data, connection(expected, "x:1,y:2"), "{sent} in reads of {size}");
             }

@@ -34,7 +34,9 @@ impl HeadLimit {
     /// Starts again if a request has begun. `requests` counts them; it is `None` while one is open.
     pub(super) fn follow(&mut self, requests: Option<u64>) {
         if requests != Some(self.requests) {
-            (self.requests, self.bytes, self.deadline) = (requests.unwrap_or(u64::MAX), 0, None);
+            self.requests = requests.unwrap_or(u64::MAX);
+            self.bytes = 0;
+            self.deadline = None;
         }
     }
 

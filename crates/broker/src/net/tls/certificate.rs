@@ -104,7 +104,8 @@ impl Certificate {
     /// Reloads the files if they have changed, and returns whether they had.
     fn reload(&self) -> Result<bool, CertificateError> {
         let keeps = |error: CertificateError| error.adding("clients are still shown the earlier certificate");
-        let (newest, shown) = (read(&self.files).map_err(keeps)?, self.shown());
+        let newest = read(&self.files).map_err(keeps)?;
+        let shown = self.shown();
         if newest.cert == shown.cert {
             return self.complaint().map_or(Ok(false), Err);
         }
@@ -160,7 +161,9 @@ pub(super) async fn follow_files(
     changed: &str,
     reload: impl Fn() -> Result<bool, CertificateError> + Clone + Send + 'static,
 ) {
-    let (mut found, mut reported, mut requests) = (None, None, RELOAD_REQUESTS.subscribe());
+    let mut found = None;
+    let mut reported = None;
+    let mut requests = RELOAD_REQUESTS.subscribe();
     loop {
         // File reads can block on a network file system.
         let problem = match tokio::task::spawn_blocking(reload.clone()).await {
@@ -199,7 +202,8 @@ fn read(files: &TlsFiles) -> Result<CertifiedKey, CertificateError> {
         Ok(bytes) => Ok(pem::text(&bytes)),
         Err(error) => Err(wrong(setting, file, format!("can't be read: {error}"))),
     };
-    let (certificate, key) = (text(CERTIFICATE, &files.certificate)?, text(KEY, &files.key)?);
+    let certificate = text(CERTIFICATE, &files.certificate)?;
+    let key = text(KEY, &files.key)?;
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect();
     let chain = chain.map_err(|_| wrong(CERTIFICATE, &files.certificate, pem::BROKEN.to_owned()))?;
     if chain.is_empty() {
@@ -249,7 +253,8 @@ fn out_of_date(key: &CertifiedKey) -> Option<String> {
 /// Checks dates and purpose, as clients do first. The root store is empty, so the final issuer check always fails.
 fn verify(key: &CertifiedKey) -> Result<(), Error> {
     let certificate = ParsedCertificate::try_from(key.end_entity_cert()?)?;
-    let (no_roots, algorithms) = (RootCertStore::empty(), provider().signature_verification_algorithms.all);
+    let no_roots = RootCertStore::empty();
+    let algorithms = provider().signature_verification_algorithms.all;
     verify_server_cert_signed_by_trust_anchor(&certificate, &no_roots, &[], UnixTime::now(), algorithms)
 }
 

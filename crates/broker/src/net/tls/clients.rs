@@ -128,7 +128,8 @@ mod tests {
 
     /// Returns a CA in PEM format, and a client certificate that it has signed.
     fn authority(name: &str) -> (String, CertificateDer<'static>) {
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        let mut params = CertificateParams::default();
+        let key = KeyPair::generate().unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
         let pem = params.self_signed(&key).unwrap().pem();
@@ -139,7 +140,9 @@ mod tests {
     #[test]
     fn authorities_follow_their_file_unless_it_is_unusable() {
         let directory = tempfile::tempdir().unwrap();
-        let (file, old, new) = (directory.path().join("bundle.pem"), authority("old"), authority("new"));
+        let file = directory.path().join("bundle.pem");
+        let old = authority("old");
+        let new = authority("new");
         std::fs::write(&file, &old.0).unwrap();
         let authorities = ClientAuthorities::load(Some(file.clone())).unwrap();
         for (text, reloaded, trusted) in [

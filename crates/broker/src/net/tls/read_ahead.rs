@@ -37,7 +37,8 @@ impl ReadAhead {
             buffer.resize(READ_AHEAD_BYTES, 0);
             let mut read = ReadBuf::new(&mut buffer);
             ready!(Pin::new(io).poll_read(cx, &mut read))?;
-            (self.unread, self.expects_more) = (0..read.filled().len(), read.remaining() == 0);
+            self.unread = 0..read.filled().len();
+            self.expects_more = read.remaining() == 0;
             self.buffer = buffer;
         }
         let end = self.unread.end.min(self.unread.start + out.remaining());
@@ -58,9 +59,11 @@ mod tests {
     #[tokio::test]
     async fn bytes_arrive_in_order_and_an_idle_connection_keeps_no_buffer() {
         let (mut sender, mut io) = tokio::io::duplex(1 << 20);
-        let (mut ahead, mut random) = (ReadAhead::default(), fastrand::Rng::with_seed(1));
+        let mut ahead = ReadAhead::default();
+        let mut random = fastrand::Rng::with_seed(1);
         for length in [1, 4096, 4097, 4096 + READ_AHEAD_BYTES, 200_000] {
-            let (mut sent, mut received) = (vec![0; length], Vec::new());
+            let mut sent = vec![0; length];
+            let mut received = Vec::new();
             random.fill(&mut sent);
             sender.write_all(&sent).await.unwrap();
             loop {

@@ -43,7 +43,8 @@ impl PeerService {
             draining: self.cluster.draining.clone(),
         };
         let fetch = read::local(group, what, options).await?;
-        let (start, compacted_offset) = (Content::StartOffset(fetch.start.get()), fetch.compacted.get());
+        let start = Content::StartOffset(fetch.start.get());
+        let compacted_offset = fetch.compacted.get();
         let first = stream::iter([Ok(wire::FetchResponse { content: Some(start), compacted_offset })]);
         let is_stream = request.is_stream;
         let responses = fetch.content.flat_map(move |fetched| {
@@ -60,7 +61,8 @@ fn content(fetched: Fetched) -> Content {
     match fetched {
         Fetched::End(end) => Content::EndOffset(end.get()),
         Fetched::Deleted(range, compacted, aborted) => {
-            let (base_offset, end_offset) = (range.start.get(), range.end.get());
+            let base_offset = range.start.get();
+            let end_offset = range.end.get();
             Content::Deleted(wire::FetchDeleted { base_offset, end_offset, compacted_offset: compacted.get(), aborted })
         }
         Fetched::Batch(stored) => {

@@ -77,7 +77,8 @@ impl PeerService {
         let (node, version) = registration::admit(&self.cluster, command).await?;
         let map = self.cluster.map.reaching(version, Deadline::after(PEER_CALL_TIMEOUT)).await;
         let map: Arc<ClusterMap> = map.ok_or_else(|| ApiError::no_leader(METADATA_GROUP))?;
-        let (cluster, cluster_map) = (self.cluster.config.name.clone(), map.encode());
+        let cluster = self.cluster.config.name.clone();
+        let cluster_map = map.encode();
         Ok(wire::JoinResponse { cluster, node_id: node.get(), cluster_map })
     }
 
@@ -89,7 +90,9 @@ impl PeerService {
         if !node.cluster.is_empty() {
             self.check_cluster(&node)?;
         }
-        let (invitation, time_ms, store_id) = (hash(&secret), self.cluster.env.wall_clock_ms(), node.store_id);
+        let invitation = hash(&secret);
+        let time_ms = self.cluster.env.wall_clock_ms();
+        let store_id = node.store_id;
         let is_valid = || self.cluster.map.current().access.certificates.admits(&invitation, time_ms, store_id);
         if !is_valid() {
             self.broker.access.refresh().await;
@@ -119,7 +122,8 @@ impl PeerService {
 
     /// Assigns a new node id to a node that has lost its data directory.
     pub(super) async fn rejoin_here(&self, request: wire::EnrollRequest) -> Result<wire::JoinResponse, ApiError> {
-        let (node, map) = (request.node.ok_or_else(|| ApiError::missing("node"))?, self.cluster.map.current());
+        let node = request.node.ok_or_else(|| ApiError::missing("node"))?;
+        let map = self.cluster.map.current();
         // Once the metadata group is placed, all initial voters are in the map, so a missing one was removed.
         let was_removed = node.node_id != 0
             && !map.metadata.replicas.is_empty()
@@ -141,7 +145,8 @@ impl PeerService {
             let text = "to replace a lost disk in a closed cluster, set cluster.ca_file, and cluster.admin_key_file to an administrator's key";
             return Err(ApiError::new(Reason::CertificateRequired, text));
         };
-        let (secret, time_ms) = (new_secret("")?, self.cluster.env.wall_clock_ms());
+        let secret = new_secret("")?;
+        let time_ms = self.cluster.env.wall_clock_ms();
         let change = AccessChange::Invite { invitation: hash(&secret), time_ms, until_ms: time_ms + OWN_INVITATION_MS };
         self.cluster
             .change(&MetaCommand::Access(AccessCommand { by: vec![caller], change }), Deadline::after(REQUEST_TIME_MAX))

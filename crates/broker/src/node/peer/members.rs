@@ -74,7 +74,9 @@ impl MembersOnly {
         if !connection.is_first_check() {
             return;
         }
-        let (mut maps, connection, certificate) = (self.0.map.watch(), connection.clone(), certificate.to_vec());
+        let mut maps = self.0.map.watch();
+        let connection = connection.clone();
+        let certificate = certificate.to_vec();
         spawn_scoped(async move {
             let is_non_member =
                 |map: &Arc<ClusterMap>| map.access.certificates.required && node_of(&certificate, map).is_none();

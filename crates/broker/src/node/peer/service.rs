@@ -100,7 +100,8 @@ impl PeerService {
     ) -> Result<wire::GetSubscriptionStatusResponse, ApiError> {
         let group = self.led(request.group_id)?;
         let partition = PartitionId::new(TopicId::new(request.topic_id), request.partition);
-        let (subscription, start) = (SubscriptionId::new(request.subscription_id), Offset::new(request.start_offset));
+        let subscription = SubscriptionId::new(request.subscription_id);
+        let start = Offset::new(request.start_offset);
         if request.snapshot {
             let snapshot = self.broker.dispatch.snapshot(&group, &partition.to_string(), subscription, start).await?;
             return Ok(wire::GetSubscriptionStatusResponse { status: None, snapshot: snapshot.encode() });
@@ -324,7 +325,8 @@ service!(
             let shares = async {
                 // Only the metadata leader knows the usage of the other nodes.
                 self.led(GroupId::METADATA.get())?;
-                let (cluster, map) = (&self.cluster, self.cluster.map.current());
+                let cluster = &self.cluster;
+                let map = self.cluster.map.current();
                 Ok(self.broker.access.quotas.share(&map, request.get_ref(), |node| cluster.is_up(node)))
             };
             self.unary("ShareQuotas", shares).await

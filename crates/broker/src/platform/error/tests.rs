@@ -42,7 +42,8 @@ fn an_error_status_from_another_node_is_forwarded_unchanged() {
 
 #[test]
 fn the_shutdown_of_another_node_is_reported_as_a_missing_leader() {
-    let (node, draining) = (NodeId::new(2), ApiError::draining().into_status());
+    let node = NodeId::new(2);
+    let draining = ApiError::draining().into_status();
     for error in [ApiError::from_peer(node, &draining), ApiError::lost(node, &draining)] {
         assert_eq!((error.reason(), error.message()), (Reason::NoLeader, "node 2 is shutting down"));
     }

@@ -38,7 +38,8 @@ impl Uncommitted {
         let mut all = self.0.lock();
         let mut earlier = std::mem::take(&mut *all);
         for (_, name, id) in ranked.into_iter().take(TRENDS_MAX) {
-            let (key, log) = ((name.to_owned(), id), logs.get(&id));
+            let key = (name.to_owned(), id);
+            let log = logs.get(&id);
             let first = log.map(|log| Watched { end_offset: log.end_offset, grown_at: None });
             let Some(mut watched) = earlier.remove(&key).or(first) else { continue };
             if log.and_then(|log| log.unread.get(&watched.end_offset)).is_some_and(|it| it.age_ms.is_some()) {
@@ -73,7 +74,8 @@ mod tests {
 
     #[test]
     fn a_partition_with_only_aborted_records_is_not_reported() {
-        let (uncommitted, id) = (Uncommitted::default(), partition(0));
+        let uncommitted = Uncommitted::default();
+        let id = partition(0);
         for (log, reported) in [(log(0, None), 0), (log(5, None), 0), (log(6, Some(1)), 1)] {
             uncommitted.set(&[("g", vec![id])], &BTreeMap::from([(id, log)]));
             assert_eq!(uncommitted.waiting().len(), reported);
@@ -83,7 +85,8 @@ mod tests {
 
     #[test]
     fn a_group_with_many_partitions_does_not_hide_another_group() {
-        let (uncommitted, ids) = (Uncommitted::default(), (0..).map(partition).take(TRENDS_MAX).collect::<Vec<_>>());
+        let uncommitted = Uncommitted::default();
+        let ids = (0..).map(partition).take(TRENDS_MAX).collect::<Vec<_>>();
         let groups = [("large", ids.clone()), ("small", vec![partition(7)])];
         for log in [log(0, None), log(1, Some(1))] {
             uncommitted.set(&groups, &ids.iter().map(|id| (*id, log.clone())).collect());

@@ -22,7 +22,8 @@ macro_rules! has_forecast {
     ($($message:ty),*) => {$(
         impl HasForecast for $message {
             fn forecast(&self) -> BacklogForecast {
-                let (caught_up_in, loses) = (self.caught_up_in.map(decode), self.loses_messages_in.map(decode));
+                let caught_up_in = self.caught_up_in.map(decode);
+                let loses = self.loses_messages_in.map(decode);
                 BacklogForecast { caught_up_in, loses_messages_in: loses }
             }
 

@@ -16,7 +16,8 @@ impl Metrics {
     /// The number of batches in each bucket of `quorate_append_seconds`, by its upper limit in microseconds. Buckets
     /// aren't cumulative. Batches beyond the last limit, which no request lasts, are left out.
     pub(crate) fn append_buckets(&self) -> BTreeMap<u64, u64> {
-        let (metric, mut below) = (self.append_seconds.metric(), 0);
+        let metric = self.append_seconds.metric();
+        let mut below = 0;
         let buckets = metric.get_histogram().get_bucket().iter().map(|bucket| {
             let limit = Duration::try_from_secs_f64(bucket.upper_bound()).unwrap_or(Duration::MAX);
             let count = bucket.cumulative_count() - std::mem::replace(&mut below, bucket.cumulative_count());

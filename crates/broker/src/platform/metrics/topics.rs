@@ -131,7 +131,8 @@ impl Metrics {
 
     /// Counts messages of a topic that are sent to a client.
     pub(crate) fn topic_out<'a>(&self, topic: &str, messages: impl IntoIterator<Item = &'a v1::ReceivedMessage>) {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for message in messages.into_iter().filter_map(|received| received.message.as_ref()) {
             count += 1;
             bytes += content_bytes(&message.data, &message.ordering_key, &message.attributes);

@@ -105,8 +105,8 @@ impl Transactions {
             let (Some(route), Some(topic)) = (map.subscription_by_id(pair.0), map.topic_by_id(pair.1)) else {
                 continue;
             };
-            let (labels, total) =
-                ([route.name.as_str(), topic.name.as_str()], routed.get(&pair).copied().unwrap_or_default());
+            let labels = [route.name.as_str(), topic.name.as_str()];
+            let total = routed.get(&pair).copied().unwrap_or_default();
             messages.with_label_values(&labels).inc_by(total.messages);
             bytes.with_label_values(&labels).inc_by(total.bytes);
             left_out.with_label_values(&labels).inc_by(total.left_out);
@@ -145,7 +145,8 @@ fn open_in_kafka(make: &MetricFactory, node: &NodeState<'_>) -> Result<(), prome
     let count =
         make.gauge("kafka_transactions_open", "Open Kafka transactions, counted in each of their partitions.")?;
     let help = "Age of the oldest open Kafka transaction, which readers wait for; 0 if there is none.";
-    let (age, now_ms) = (make.gauge("kafka_transactions_oldest_seconds", help)?, node.env.wall_clock_ms());
+    let age = make.gauge("kafka_transactions_oldest_seconds", help)?;
+    let now_ms = node.env.wall_clock_ms();
     for group in node.groups.list().into_iter().filter(|group| group.leadership().is_self) {
         let _ = group.look(|machine| {
             for (_, open) in machine.kafka_transactions().open() {

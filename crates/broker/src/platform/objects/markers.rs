@@ -54,7 +54,8 @@ impl Store {
 
     /// Says why fewer than `needed` nodes could read an object that this node stores; `None` if enough could.
     pub(crate) fn disagreement(&self, Markers(markers): &Markers, map: &ClusterMap, needed: usize) -> Option<String> {
-        let (current, nodes) = (self.key_ids().swap_remove(0), map.nodes.len());
+        let current = self.key_ids().swap_remove(0);
+        let nodes = map.nodes.len();
         let section = self.content.section();
         let of_members = || markers.iter().filter(|(node, _)| map.nodes.contains_key(node));
         let sharing = of_members().map(|(node, _)| node).collect::<BTreeSet<_>>().len();

@@ -105,7 +105,8 @@ impl FromStr for UrlPrefix {
     fn from_str(text: &str) -> Result<Self, ()> {
         let (scheme, rest) = text.split_once("://").ok_or(())?;
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let (parent, any_port) = (authority.strip_prefix("*."), authority.ends_with(":*"));
+        let parent = authority.strip_prefix("*.");
+        let any_port = authority.ends_with(":*");
         let authority = parent.unwrap_or(authority);
         let plain = format!("{scheme}://{}/{path}", authority.strip_suffix(":*").unwrap_or(authority));
         let url = parse(&plain).filter(|url| url.query().is_none() && !plain.contains('*')).ok_or(())?;
@@ -152,7 +153,8 @@ mod tests {
     use super::*;
 
     fn policy(urls: &[&str], networks: &[&str]) -> PushPolicy {
-        let (urls, networks) = (urls.iter(), networks.iter());
+        let urls = urls.iter();
+        let networks = networks.iter();
         PushPolicy {
             urls: urls.map(|it| it.parse().unwrap()).collect(),
             networks: networks.map(|it| it.parse().unwrap()).collect(),

@@ -54,19 +54,23 @@ pub(crate) async fn isolated_router() -> Router {
 #[tokio::test(start_paused = true)]
 async fn a_command_that_the_map_allows_is_accepted_before_the_raft_groups_learn_the_level() {
     let router = isolated_router().await;
-    let (group, replicas) = (GroupId::new(5), vec![Replica { id: ReplicaId::new(1), node: NODE }]);
+    let group = GroupId::new(5);
+    let replicas = vec![Replica { id: ReplicaId::new(1), node: NODE }];
     let kind = MachineKind::Partition(PartitionId::new(TopicId::new(1), 0));
     let spec = GroupSpec { group, replica: replicas[0].id, kind, placement: replicas.clone(), is_new: true };
     let opened = router.groups.open(spec).await.expect("a new replica");
     opened.watch_leadership().wait_for(|now| now.is_self).await.expect("the only voter leads");
-    let (subscription, start) = (SubscriptionId::new(1), Offset::ZERO);
+    let subscription = SubscriptionId::new(1);
+    let start = Offset::ZERO;
     let command = PartitionCommand::BeginSubscription { subscription, start, counts_removed: true }.encode();
     let target = Target { group, replicas: &replicas };
     let execute = || router.execute(target, command.clone(), Routing::Direct, Deadline::after(LEADER_WAIT));
     assert!(matches!(execute().await, Err(RouteError::NotYetSupported { level: REMOVED_COUNTED_LEVEL })));
 
     let mut map = ClusterMap::default();
-    (map.version, map.level, map.metadata.replicas) = (1, REMOVED_COUNTED_LEVEL, replicas.clone());
+    map.version = 1;
+    map.level = REMOVED_COUNTED_LEVEL;
+    map.metadata.replicas = replicas.clone();
     router.map.offer(Arc::new(map));
     assert!(router.groups.level() < REMOVED_COUNTED_LEVEL);
     let outcome = execute().await;
@@ -78,7 +82,8 @@ async fn a_missing_leader_is_reported_in_time_for_a_distant_caller() {
     let router = isolated_router().await;
     let command = PartitionCommand::Append { time_ms: 1, batch: Bytes::new() }.encode();
     for (timeout_ms, wait_ms) in [(500, 400), (3_000, 2_500), (5_000, 4_000), (30_000, 4_000)] {
-        let (begun, deadline) = (tokio::time::Instant::now(), Deadline::after(Duration::from_millis(timeout_ms)));
+        let begun = tokio::time::Instant::now();
+        let deadline = Deadline::after(Duration::from_millis(timeout_ms));
         let target = Target { group: GroupId::new(5), replicas: &[] };
         let outcome = router.execute(target, command.clone(), Routing::Forward, deadline).await;
         assert!(matches!(outcome, Err(RouteError::NotLeader(None))), "{outcome:?}");

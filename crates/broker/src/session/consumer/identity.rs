@@ -43,7 +43,8 @@ impl Session {
         check_consumer_name(name)?;
         let caller = self.caller.identity(&self.cluster.map.current()).map(|name| name.to_string());
         let address = self.caller.address.map(|address| address.to_string());
-        let (caller, address) = (caller.unwrap_or_default(), address.unwrap_or_default());
+        let caller = caller.unwrap_or_default();
+        let address = address.unwrap_or_default();
         Ok(Arc::new(ConsumerIdentity {
             kind,
             name: name.to_owned(),

@@ -48,8 +48,10 @@ impl LeaderWatch {
         partitions: &BTreeMap<PartitionId, Partition>,
         attached: &mut Attachments,
     ) -> Result<(), ApiError> {
-        let (now, earlier) = (Instant::now(), std::mem::take(&mut self.since));
-        let (mut count, mut overdue) = (0, Vec::new());
+        let now = Instant::now();
+        let earlier = std::mem::take(&mut self.since);
+        let mut count = 0;
+        let mut overdue = Vec::new();
         for partition in partitions.values().filter(|partition| attached.has(partition.id.index)) {
             count += 1;
             if !cluster.has_working_leader(partition) {
@@ -70,7 +72,8 @@ impl LeaderWatch {
 }
 
 fn no_leader(cluster: &Cluster, partition: &Partition) -> ApiError {
-    let (label, map) = (partition.label(), cluster.map.current());
+    let label = partition.label();
+    let map = cluster.map.current();
     // Replicas may have moved since the consumer attached.
     let replicas = map.partition_state(partition.id).map_or(&partition.replicas[..], |state| &state.replicas[..]);
     cluster.explain_no_leader(ApiError::no_leader(&label), &label, replicas)

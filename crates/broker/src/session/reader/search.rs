@@ -42,7 +42,8 @@ impl Search {
     pub(super) fn new(partition: Partition, fetch: Fetch, filter: Arc<Filter>, decoder: Decoder) -> Self {
         let mut progress = interval(READ_PROGRESS_PAUSE);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (found, compacted) = (VecDeque::new(), Offset::ZERO);
+        let found = VecDeque::new();
+        let compacted = Offset::ZERO;
         Self { partition, fetch, filter, decoder, memory: None, found, unreported: None, progress, compacted }
     }
 

@@ -28,7 +28,9 @@ pub(in crate::bus) async fn take_step(
         Ok(state) => state,
         Err(why) => return dead_letter(parts, delivery, &why).await,
     };
-    let (direct, id, turn) = (&parts.sagas.direct, delivered.id.clone(), delivered.turn);
+    let direct = &parts.sagas.direct;
+    let id = delivered.id.clone();
+    let turn = delivered.turn;
     let mut current = Some((delivered, Version::from(delivery.message.message_id)));
     while let Some((state, version)) = current.filter(|(state, _)| state.turn == turn && !state.status.is_over()) {
         if let Some(pause) = direct.seen_claims.wait(&state, version) {
@@ -48,7 +50,8 @@ pub(in crate::bus) async fn take_step(
 
 /// Starts the compensation of a saga whose deadline has passed, if it is still running.
 pub(in crate::bus) async fn take_deadline(parts: &Parts, delivery: Delivery) -> Result<(), ClientError> {
-    let (direct, id) = (&parts.sagas.direct, delivery.message.ordering_key());
+    let direct = &parts.sagas.direct;
+    let id = delivery.message.ordering_key();
     while let Some((state, version)) = direct.current(id).await?.filter(|(it, _)| it.status == SagaStatus::Running) {
         if let Some(pause) = direct.seen_claims.wait(&state, version) {
             return postpone(delivery, pause).await;
@@ -84,7 +87,8 @@ async fn attempt(
             return direct.advance(state, version, SagaEvent::Failed(error)).await;
         }
     };
-    let (saga_id, attempt) = (state.id.clone(), state.failed_attempts.saturating_add(1));
+    let saga_id = state.id.clone();
+    let attempt = state.failed_attempts.saturating_add(1);
     let call = SagaCall { saga_id, key: state.key(), attempt, results: state.results.clone() };
     let outcome = call_handler(handler, state.input.clone(), call, limit).await;
     let event = match outcome {

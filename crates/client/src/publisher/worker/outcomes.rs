@@ -49,7 +49,8 @@ impl Worker {
     }
 
     pub(super) fn finish_flushes(&mut self) {
-        let (slots, totals) = (&self.slots, self.totals);
+        let slots = &self.slots;
+        let totals = self.totals;
         let reached = |flush: &mut Flush| {
             slots
                 .iter()

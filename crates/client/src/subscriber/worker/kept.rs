@@ -44,7 +44,8 @@ impl Worker {
     fn call_for(&mut self, stream: StreamId, request: Request) {
         let requests = self.kept_requests.get_or_insert_with(|| {
             let (requests, queue) = mpsc::unbounded_channel();
-            let (router, subscription) = (Arc::clone(&self.router), self.settings.subscription.clone());
+            let router = Arc::clone(&self.router);
+            let subscription = self.settings.subscription.clone();
             self.tasks.spawn(run(router, subscription, queue, self.event_sender.clone()));
             requests
         });
@@ -55,7 +56,9 @@ impl Worker {
     /// Sends again what a kept delivery has asked on its stream, which has ended without the answers.
     pub(super) fn resend_kept(&mut self, number: DeliveryNumber) {
         let Some(entry) = self.in_flight.get_mut(&number) else { return };
-        let (stream, ack_ids, now) = (entry.stream, vec![entry.ack_id.to_string()], Instant::now());
+        let stream = entry.stream;
+        let ack_ids = vec![entry.ack_id.to_string()];
+        let now = Instant::now();
         entry.extended_at = None;
         entry.extensions.retain(Option::is_some);
         let extensions = entry.extensions.len();
@@ -103,7 +106,8 @@ async fn settle(router: &Router, subscription: &str, request: &Request) -> Vec<p
         Request::Extend(extend) => (pb::Action::Extend, &extend.ack_ids),
         _ => return Vec::new(),
     };
-    let (mut backoff, until) = (Backoff::new(router.retry()), Instant::now() + router.retry().total);
+    let mut backoff = Backoff::new(router.retry());
+    let until = Instant::now() + router.retry().total;
     while let Some(settlements) = call_once(router, subscription, request).await {
         // The worker repeats an ack itself.
         let is_known = action == pb::Action::Ack || settlements.iter().all(|it| it.outcome() != pb::Outcome::Unknown);
@@ -128,7 +132,8 @@ async fn call_once(router: &Router, subscription: &str, request: &Request) -> Op
         _ => "ModifyAckDeadline",
     };
     let answered = call(router, rpc, |channel| {
-        let (subscription, request) = (subscription.to_owned(), request.clone());
+        let subscription = subscription.to_owned();
+        let request = request.clone();
         Box::pin(async move {
             let mut client = SubscriberServiceClient::new(channel);
             Ok(match request {

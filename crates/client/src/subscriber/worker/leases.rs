@@ -85,10 +85,12 @@ impl Worker {
                 continue;
             }
             let Some(first) = self.in_flight.get_mut(&run.number) else { continue };
-            let (newest, keep_until) = (run.newest(), first.keep_until);
+            let newest = run.newest();
+            let keep_until = first.keep_until;
             first.is_lost |= newest != run.number;
             if first.is_lost && !std::mem::replace(&mut first.is_loss_logged, true) {
-                let (subscription, message_id) = (&self.settings.subscription, run.message_id);
+                let subscription = &self.settings.subscription;
+                let message_id = run.message_id;
                 warn!(subscription, %message_id, "a handler has lost its lease; another worker may get its message");
             }
             let (Some(limit), Some(entry)) = (self.settings.hang_timeout(), self.in_flight.get_mut(&newest)) else {
@@ -104,7 +106,8 @@ impl Worker {
                 run.fail(cancelled(limit));
                 task.abort();
             } else if self.running.free_slot(&run) {
-                let (subscription, message_id) = (&self.settings.subscription, run.message_id);
+                let subscription = &self.settings.subscription;
+                let message_id = run.message_id;
                 warn!(subscription, %message_id, "a handler has outlasted extend_for; another worker may get its message");
             } else if run.is_ordered() {
                 self.supervise_hung_key(&run, newest, limit);
@@ -117,8 +120,10 @@ impl Worker {
 
     /// Extends the leases of the in-flight messages that have no ack or nack yet.
     fn extend(&mut self, now: Instant) {
-        let (settings, check) = (&self.settings, &self.lease_check);
-        let (extended, interval) = (now + settings.ack_deadline, settings.time_between_extensions());
+        let settings = &self.settings;
+        let check = &self.lease_check;
+        let extended = now + settings.ack_deadline;
+        let interval = settings.time_between_extensions();
         let has_handlers = self.running.has_handlers.load(Ordering::Relaxed);
         let mut due = Vec::new();
         for (number, entry) in self.in_flight.iter_mut().filter(|(_, it)| it.sent_action.is_none() && !it.is_lost) {
@@ -179,7 +184,8 @@ impl Worker {
         };
         entry.keep_until = Some(Instant::now() + time);
         entry.extensions.push_back(Some(answer));
-        let (stream, ack_id) = (entry.stream, entry.ack_id.to_string());
+        let stream = entry.stream;
+        let ack_id = entry.ack_id.to_string();
         self.request_extension(stream, vec![ack_id], time);
     }
 

@@ -15,7 +15,8 @@ impl Worker {
     /// Acknowledges a delivery through any node, in a background task with retries.
     pub(super) fn acknowledge_elsewhere(&mut self, number: DeliveryNumber) {
         let Some(entry) = self.forget(number) else { return };
-        let (router, subscription) = (Arc::clone(&self.router), self.settings.subscription.clone());
+        let router = Arc::clone(&self.router);
+        let subscription = self.settings.subscription.clone();
         let unconfirmed = Arc::clone(&self.unconfirmed);
         self.tasks.spawn(async move {
             match (acknowledge(&router, subscription, entry.ack_id.to_string()).await, entry.answer) {
@@ -29,7 +30,8 @@ impl Worker {
 
     /// Applies a settlement to its delivery and the `following` ones.
     pub(super) fn settled_range(&mut self, first: pb::Settlement, following: u32) {
-        let (action, outcome) = (first.action(), first.outcome());
+        let action = first.action();
+        let outcome = first.outcome();
         let ids = std::iter::successors(Some(DeliveryId::of(first.ack_id)), DeliveryId::next_in_range);
         ids.zip(0..=following).for_each(|(id, _)| self.settled(&id, action, outcome));
     }

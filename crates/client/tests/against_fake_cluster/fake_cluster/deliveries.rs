@@ -69,7 +69,8 @@ impl FakeCluster {
 }
 
 fn done(ack_ids: Vec<String>, action: pb::Action) -> Vec<pb::Settlement> {
-    let (outcome, action) = (pb::Outcome::Done.into(), action.into());
+    let outcome = pb::Outcome::Done.into();
+    let action = action.into();
     ack_ids.into_iter().map(|ack_id| pb::Settlement { ack_id, outcome, action }).collect()
 }
 
@@ -138,7 +139,8 @@ impl Node {
                 let has_ended = state.deliveries.ended.contains(&offset);
                 if offset >= from && !has_ended && !state.acknowledged.contains(&message.message_id) {
                     let delivery_attempt = state.deliveries.attempts.get(&offset).copied().unwrap_or(1);
-                    let (message, last_error) = (Some(message), state.deliveries.last_error.clone());
+                    let message = Some(message);
+                    let last_error = state.deliveries.last_error.clone();
                     deliveries.push(pb::Delivery {
                         message,
                         ack_id,

@@ -383,7 +383,8 @@ impl PublisherService for Node {
         &self,
         request: Request<Streaming<pb::PublishStreamRequest>>,
     ) -> Result<Response<Self::PublishStreamStream>, Status> {
-        let (node, direct) = (self.clone(), is_direct(&request));
+        let node = self.clone();
+        let direct = is_direct(&request);
         let answers = request.into_inner().filter_map(move |request| {
             let answer = request.map(|request| node.append(&request, direct)).transpose();
             // Wakes the readers.

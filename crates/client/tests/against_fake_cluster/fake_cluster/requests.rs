@@ -37,7 +37,8 @@ impl RequestService for Node {
         &self,
         request: Request<Streaming<pb::ReplyRequest>>,
     ) -> Result<Response<Self::ReplyStream>, Status> {
-        let (cluster, mut requests) = (self.cluster.clone(), request.into_inner());
+        let cluster = self.cluster.clone();
+        let mut requests = request.into_inner();
         tokio::spawn(async move {
             while let Ok(Some(request)) = requests.message().await {
                 let is_answer = matches!(request.message, Some(pb::reply_request::Message::Answer(_)));

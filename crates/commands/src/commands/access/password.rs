@@ -34,7 +34,8 @@ impl SetPassword {
         KeyName::parse(&self.name).map_err(|error| Failure::usage(error.to_string()).advise(advice))?;
         let invalid = |why: String| Failure::new(format!("{}: {why}", self.file.display()));
         let text = crate::text_file::read(&self.file, FILE_BYTES_MAX).map_err(invalid)?;
-        let (password, user) = (text.trim_matches('\n'), self.user.as_ref().unwrap_or(&self.name));
+        let password = text.trim_matches('\n');
+        let user = self.user.as_ref().unwrap_or(&self.name);
         if password.contains('\n') {
             return Err(invalid("it has several lines; expected only the password".to_owned()));
         }

@@ -90,7 +90,9 @@ pub(super) enum Operation {
 
 impl Existing {
     pub(super) async fn load(client: &Client, declared: &Resources) -> Result<Self, Failure> {
-        let (topics, subscriptions, routes) = (client.topics(), client.subscriptions(), client.routes());
+        let topics = client.topics();
+        let subscriptions = client.subscriptions();
+        let routes = client.routes();
         let topics = topics.describe_all().await?.into_iter().map(|it| (it.topic.name.clone(), it)).collect();
         let subscriptions = subscriptions.describe_all().await?;
         let uses_schemas = !declared.schemas.is_empty() || declared.topics.iter().any(|it| it.schema.is_some());
@@ -143,7 +145,8 @@ impl Existing {
 /// # Errors
 /// Lists every declaration that can't be carried out.
 pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pattern>) -> Result<Vec<Step>, Failure> {
-    let (mut steps, mut problems) = (Vec::new(), Vec::new());
+    let mut steps = Vec::new();
+    let mut problems = Vec::new();
     let mut add = |kind: &str, name: &str, step: Result<Option<Step>, String>| match step {
         Ok(step) => steps.extend(step),
         Err(why) => problems.push(format!("{kind} {name}: {why}")),
@@ -162,7 +165,8 @@ pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pat
     // The topics that stay in use, each with one subscription or route that uses it.
     let mut used = BTreeMap::new();
     for subscription in &declared.subscriptions {
-        let (name, old) = (&subscription.name, existing.subscriptions.get(&subscription.name));
+        let name = &subscription.name;
+        let old = existing.subscriptions.get(&subscription.name);
         used.extend(subscription.topics(old).into_iter().map(|topic| (topic, name)));
         let step = match old {
             Some(_) if existing.routes.contains_key(name) => Err("a route has this name".to_owned()),
@@ -172,7 +176,8 @@ pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pat
         add("subscription", name, step);
     }
     for route in &declared.routes {
-        let (name, old) = (&route.name, existing.routes.get(&route.name));
+        let name = &route.name;
+        let old = existing.routes.get(&route.name);
         used.extend(route.topics(old.map(|old| &old.route)).into_iter().map(|topic| (topic, name)));
         let step = match old {
             Some(old) => route.update(old),
@@ -318,11 +323,14 @@ impl Step {
     }
 
     pub(super) async fn execute(&self, client: &Client) -> Result<(), ClientError> {
-        let (topics, subscriptions, name) = (client.topics(), client.subscriptions(), &self.name);
+        let topics = client.topics();
+        let subscriptions = client.subscriptions();
+        let name = &self.name;
         let is_gone = |error: ClientError, reason| if error.is(reason) { Ok(()) } else { Err(error) };
         match &self.operation {
             Operation::CreateTopic { spec, keyed, options } => {
-                let (topics, spec) = (topics.with_options(options.clone()), spec.clone());
+                let topics = topics.with_options(options.clone());
+                let spec = spec.clone();
                 let created = if *keyed { topics.create_keyed(spec).await } else { topics.create(spec).await }?;
                 for warning in &created.warnings {
                     notice!("warning: {warning}");

@@ -38,14 +38,17 @@ impl DeclaredRoute {
     }
 
     pub(super) fn create(&self) -> Result<Step, String> {
-        let (start, skip) = (self.start.as_ref().map(|start| start.0), self.skip_over(None)?);
+        let start = self.start.as_ref().map(|start| start.0);
+        let skip = self.skip_over(None)?;
         Ok(Step::create("route", &self.name, Operation::CreateRoute(self.over(&Route::default()), start, skip)))
     }
 
     pub(super) fn update(&self, old: &RouteDetails) -> Result<Option<Step>, String> {
         unchangeable("from", &old.route.source, &self.from)?;
-        let (new, skip) = (self.over(&old.route), self.skip_over(old.skip_unhealthy)?);
-        let (before, after) = (settings(&old.route, old.skip_unhealthy), settings(&new, skip));
+        let new = self.over(&old.route);
+        let skip = self.skip_over(old.skip_unhealthy)?;
+        let before = settings(&old.route, old.skip_unhealthy);
+        let after = settings(&new, skip);
         Ok(Step::update("route", &self.name, before, after, Operation::UpdateRoute(new, skip)))
     }
 

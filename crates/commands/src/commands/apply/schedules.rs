@@ -85,7 +85,8 @@ impl DeclaredSchedule {
 }
 
 pub(super) fn step(old: Option<&ScheduleSpec>, new: ScheduleSpec) -> Option<Step> {
-    let (name, after) = (new.name.clone(), shown(&new));
+    let name = new.name.clone();
+    let after = shown(&new);
     let put = Operation::PutSchedule { was_paused: old.map(|old| old.paused), spec: new };
     match old {
         Some(old) => Step::update("schedule", &name, shown(old), after, put),

@@ -42,7 +42,9 @@ impl DeclaredSchema {
             _ => return Err(format!("schema {} needs either `file`, or `type` and `definition`", self.name)),
         };
         read.print_notes(&self.name);
-        (self.language, self.definition, self.descriptor_set) = (Some(read.language), read.text, read.descriptor_set);
+        self.language = Some(read.language);
+        self.definition = read.text;
+        self.descriptor_set = read.descriptor_set;
         Ok(())
     }
 
@@ -73,7 +75,8 @@ impl DeclaredSchema {
             let compatibility = compatibility_text(compatibility).to_owned();
             vec![("revisions", revisions.to_string()), ("newest", newest.to_owned()), ("compatibility", compatibility)]
         };
-        let (count, newest) = (old.revisions.len(), old.revisions.last().map_or("", |it| &it.id));
+        let count = old.revisions.len();
+        let newest = old.revisions.last().map_or("", |it| &it.id);
         let compatibility = self.compatibility.map_or(old.compatibility, Into::into);
         let after = match preview.revision_id.as_str() {
             "" => settings(count + 1, newest, compatibility),

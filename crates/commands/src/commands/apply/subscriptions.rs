@@ -69,7 +69,8 @@ impl DeclaredSubscription {
     pub(super) fn update(&self, old: &Subscription, old_controls: DeliveryControls) -> Result<Option<Step>, String> {
         unchangeable("topic", &old.topic, &self.topic)?;
         unchangeable("ordered", &old.ordered, &self.ordered.unwrap_or(old.ordered))?;
-        let (mut new, dead_letters) = (old.clone(), self.dead_letters_over(old.dead_letter_policy.as_ref())?);
+        let mut new = old.clone();
+        let dead_letters = self.dead_letters_over(old.dead_letter_policy.as_ref())?;
         let update = SubscriptionUpdate {
             ack_deadline: changed(&mut new.ack_deadline, self.ack_deadline.as_ref().map(|deadline| deadline.0)),
             retry_policy: changed(&mut new.retry_policy, Some(self.retry_over(old.retry_policy.as_ref()))).flatten(),
@@ -79,7 +80,8 @@ impl DeclaredSubscription {
             etag: Some(old.etag.clone()),
         };
         let controls = self.controls_over(&old_controls)?;
-        let (before, after) = (settings(old, &old_controls), settings(&new, &controls));
+        let before = settings(old, &old_controls);
+        let after = settings(&new, &controls);
         let operation = Operation::UpdateSubscription { update, old: old_controls, new: controls };
         Ok(Step::update("subscription", &self.name, before, after, operation))
     }
@@ -97,7 +99,8 @@ impl DeclaredSubscription {
             push_concurrency: self.push_concurrency,
             push_secret_file: self.push_secret_file.clone(),
         };
-        let (no_breaker, no_push) = (self.breaker == Some(false), self.push.as_deref() == Some(""));
+        let no_breaker = self.breaker == Some(false);
+        let no_push = self.push.as_deref() == Some("");
         if (no_breaker && options.names_breaker()) || (no_push && options.names_push()) {
             return Err("breaker = false and push = \"\" can't be combined with the keys that they remove".to_owned());
         }

@@ -54,7 +54,8 @@ impl DeclaredTopic {
         let topic = &old.topic;
         unchangeable("keyed", &topic.is_keyed(), &self.keyed.unwrap_or(topic.is_keyed()))?;
         unchangeable("partitioner", &topic.partitioner(), &self.partitioner.unwrap_or(topic.partitioner()))?;
-        let ((given, mut options), mut new) = (self.given().update(old)?, old.clone());
+        let (given, mut options) = self.given().update(old)?;
+        let mut new = old.clone();
         let update = TopicUpdate {
             partitions: changed(&mut new.topic.partitions, given.partitions),
             replication_factor: changed(&mut new.topic.replication_factor, given.replication_factor),
@@ -72,7 +73,8 @@ impl DeclaredTopic {
             .or(options.compaction.filter(|_| update.retention.is_some()));
         options.kafka_settings.retain(|name, value| old.kafka_settings.get(name).map_or("", String::as_str) != value);
         new.kafka_settings.extend(options.kafka_settings.clone());
-        let (present, asked) = (topic.partitions, new.topic.partitions);
+        let present = topic.partitions;
+        let asked = new.topic.partitions;
         if TopicId::new(topic.topic_id).has_fixed_placement() {
             unchangeable("partitions", &present, &asked)?;
         } else if asked < present {
@@ -91,7 +93,8 @@ impl DeclaredTopic {
             Some(name) if !name.is_empty() => {
                 let missing = || format!("schema {name} isn't in the file, and isn't listed by the cluster");
                 let is_json = *schemas.get(name).ok_or_else(missing)? == SchemaType::JsonSchema;
-                let (mut new, kept) = (TopicSchema::named(name), old.filter(|old| old.name == *name));
+                let mut new = TopicSchema::named(name);
+                let kept = old.filter(|old| old.name == *name);
                 let default = if is_json { SchemaEncoding::Json } else { SchemaEncoding::Binary };
                 new.encoding = self.schema_encoding.map(Into::into).or(kept.map(|it| it.encoding)).unwrap_or(default);
                 new.registry_header = self.schema_registry_header.unwrap_or(kept.is_some_and(|it| it.registry_header));

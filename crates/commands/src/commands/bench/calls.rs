@@ -118,7 +118,8 @@ impl CallsBench {
         let nodes = view.nodes.values().filter(|node| node.reachable).cycle().take(self.connections as usize);
         let connections = nodes.map(|node| Ok(connect.client()?.unary(&node.address)));
         let connections = connections.collect::<Result<Vec<_>, Failure>>()?;
-        let (size, cpu) = (self.size as usize, cpu_seconds());
+        let size = self.size as usize;
+        let cpu = cpu_seconds();
         let run = Arc::new(Run {
             topic: topic.name.clone(),
             subscription,

@@ -54,7 +54,8 @@ impl Consumers {
         let subscription = unique_name();
         let spec = SubscriptionSpec { start: Some(start), ..SubscriptionSpec::named(&subscription, topic) };
         connect.client()?.subscriptions().create(spec).await?;
-        let (mut subscribers, settled) = (Vec::new(), Arc::new(AckedOffsets::default()));
+        let mut subscribers = Vec::new();
+        let settled = Arc::new(AckedOffsets::default());
         for _ in 0..count {
             let subscriber = connect.client()?.subscriber(&subscription).patience(connect.timeout()).build().await?;
             subscribers.push(Consumer { subscriber, settled: Arc::clone(&settled) });

@@ -105,10 +105,13 @@ impl E2eBench {
         starts: &BTreeMap<u32, Start>,
     ) -> Result<(), Failure> {
         LazyLock::force(&EPOCH);
-        let (acknowledged, delivered) = (SharedTally::new(), SharedTally::new());
+        let acknowledged = SharedTally::new();
+        let delivered = SharedTally::new();
         let mut reading = JoinSet::new();
         let cpu = cpu_seconds();
-        let (mut readers, mut subscribers, mut subscription) = (Vec::new(), Vec::new(), None);
+        let mut readers = Vec::new();
+        let mut subscribers = Vec::new();
+        let mut subscription = None;
         if let Some(count) = self.subscribers {
             let consumers = Consumers::prepare(connect, &topic.name, Start::Latest, count).await?;
             subscription = Some(consumers.name());
@@ -165,7 +168,8 @@ impl E2eBench {
             Consumers::remove(subscription, &connect.client()?).await?;
         }
 
-        let (acknowledged, delivered) = (acknowledged.lock(), delivered.lock());
+        let acknowledged = acknowledged.lock();
+        let delivered = delivered.lock();
         let summary = Summary {
             bench: "e2e",
             topic: TopicRow::of(topic),

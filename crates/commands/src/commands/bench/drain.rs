@@ -115,7 +115,9 @@ impl SubBench {
         if self.target.topic.is_none() {
             fill(connect, topic, load, &stop).await?;
         }
-        let (tally, cpu, from) = (SharedTally::new(), cpu_seconds(), Instant::now());
+        let tally = SharedTally::new();
+        let cpu = cpu_seconds();
+        let from = Instant::now();
         let observer = Observer::start(&tally, from, "reading")?;
         let (first, lost) = match self.subscribers {
             None => (self.read_all(connect, topic, &tally, &stop).await?, 0),
@@ -140,7 +142,8 @@ impl SubBench {
         output.lines(&summary, || {
             let what = if self.subscribers.is_some() { "acknowledged" } else { "read" };
             let table = report::outcomes(&[(what, &tally, from)], &[]);
-            let (first, cpu) = (summary.first_message_ms, summary.client_cpu_seconds);
+            let first = summary.first_message_ms;
+            let cpu = summary.client_cpu_seconds;
             let who = match self.subscribers {
                 None => format!("{readers} readers, each reading all messages"),
                 Some(count) => format!("{count} subscribers of one subscription, {lost} acknowledgements lost"),
@@ -251,7 +254,8 @@ async fn drain(reader: Reader, tally: SharedTally, stop: Arc<AtomicBool>) -> Res
     while let Some(chunk) = chunks.next().await {
         let now = Instant::now();
         first.get_or_insert(now);
-        let (mut messages, mut bytes) = (0, 0);
+        let mut messages = 0;
+        let mut bytes = 0;
         for message in chunk {
             messages += 1;
             bytes += message?.data.len() as u64;

@@ -48,13 +48,17 @@ fn order() -> String {
     const STATES: [&str; 4] = ["created", "paid", "packed", "shipped"];
     const ITEMS: [&str; 6] = ["kettle", "tea towel", "green tea", "cup and saucer", "sieve", "biscuits"];
     let item = || {
-        let (name, sku) = (fastrand::choice(ITEMS).unwrap_or_default(), fastrand::u32(100_000..1_000_000));
-        let (quantity, cents) = (fastrand::u8(1..5), fastrand::u16(100..20_000));
+        let name = fastrand::choice(ITEMS).unwrap_or_default();
+        let sku = fastrand::u32(100_000..1_000_000);
+        let quantity = fastrand::u8(1..5);
+        let cents = fastrand::u16(100..20_000);
         format!(r#"{{"sku":"{sku}","name":"{name}","quantity":{quantity},"unit_price_cents":{cents}}}"#)
     };
     let items: Vec<String> = (0..fastrand::usize(1..4)).map(|_| item()).collect();
-    let (order, customer) = (fastrand::u64(..), fastrand::u32(..));
-    let (state, second) = (fastrand::choice(STATES).unwrap_or_default(), fastrand::u32(..86_400));
+    let order = fastrand::u64(..);
+    let customer = fastrand::u32(..);
+    let state = fastrand::choice(STATES).unwrap_or_default();
+    let second = fastrand::u32(..86_400);
     format!(
         r#"{{"order_id":"{order:016x}","customer_id":"c-{customer}","status":"{state}","created_at":"2026-01-31T{:02}:{:02}:{:02}Z","currency":"EUR","items":[{}],"shipping_address":{{"street":"Main Street {}","city":"Springfield","country":"US"}}}}"#,
         second / 3600,

@@ -246,12 +246,15 @@ fn distribution(latency: &Histogram<u64>) -> String {
     let mut so_far = 0;
     for step in latency.iter_quantiles(TICKS_PER_HALF) {
         so_far += step.count_since_last_iteration();
-        let (quantile, ms) = (step.quantile_iterated_to(), exact(step.value_iterated_to()) / 1000.0);
+        let quantile = step.quantile_iterated_to();
+        let ms = exact(step.value_iterated_to()) / 1000.0;
         let _ = write!(text, "{ms:12.3} {quantile:14.12} {so_far:10}");
         let _ = if quantile < 1.0 { writeln!(text, " {:14.2}", 1.0 / (1.0 - quantile)) } else { writeln!(text) };
     }
-    let (mean, deviation) = (latency.mean() / 1000.0, latency.stdev() / 1000.0);
-    let (max, total) = (exact(latency.max()) / 1000.0, latency.len());
+    let mean = latency.mean() / 1000.0;
+    let deviation = latency.stdev() / 1000.0;
+    let max = exact(latency.max()) / 1000.0;
+    let total = latency.len();
     let _ = writeln!(text, "#[Mean    = {mean:12.3}, StdDeviation   = {deviation:12.3}]");
     let _ = writeln!(text, "#[Max     = {max:12.3}, Total count    = {total:12}]");
     text
@@ -276,7 +279,8 @@ mod tests {
     use crate::commands::bench::tally::Sent;
 
     fn tally_of(millis: &[u64]) -> (SharedTally, Instant) {
-        let (tally, from) = (SharedTally::new(), Instant::now());
+        let tally = SharedTally::new();
+        let from = Instant::now();
         for ms in millis {
             let sent = Sent { since: from, bytes: 1000, measured: true };
             tally.lock().arrived(sent, from + Duration::from_millis(*ms));

@@ -66,11 +66,13 @@ impl RequestBench {
         let request = client.request(name, Payload::Hex.text(self.size)).timeout(timeout);
         // Fail early if no replier has this name.
         request.clone().await?;
-        let (tally, from) = (SharedTally::new(), Instant::now() + self.warm_up);
+        let tally = SharedTally::new();
+        let from = Instant::now() + self.warm_up;
         let repeat = async |_| {
             while from.elapsed() < self.duration {
                 let since = Instant::now();
-                let (replied, mut tally) = (request.clone().await, tally.lock());
+                let replied = request.clone().await;
+                let mut tally = tally.lock();
                 match replied {
                     Ok(_) => {
                         tally.arrived(Sent { since, bytes: self.size as u64, measured: since >= from }, Instant::now())

@@ -81,7 +81,8 @@ impl Erase {
 
 /// Describes what an erasure had to leave.
 fn left_by(erasure: &Erasure) -> Vec<String> {
-    let (partitions, blobs) = (Vec::from_iter(uncompacted(erasure)).join(", "), unused_blobs(erasure));
+    let partitions = Vec::from_iter(uncompacted(erasure)).join(", ");
+    let blobs = unused_blobs(erasure);
     let values = (!partitions.is_empty()).then(|| {
         format!("compaction had to wait in {partitions}, so replaced values stay there; `quorate topic get` says why")
     });
@@ -100,7 +101,9 @@ fn unused_blobs(erasure: &Erasure) -> u64 {
 
 pub(super) async fn show(client: &Client, output: Output) -> Result<(), Failure> {
     let erasure = client.cluster().erasure().await?;
-    let (number, time, every) = (erasure.number, erasure.request_time.map(time_text), erasure.every.map(duration_text));
+    let number = erasure.number;
+    let time = erasure.request_time.map(time_text);
+    let every = erasure.every.map(duration_text);
     let node = |node: &NodeErasure| -> Value {
         json!({ "node_id": node.node_id, "answers": node.answers, "erased": node.erased, "activity": node.activity })
     };

@@ -42,8 +42,8 @@ struct ProblemRow {
 
 impl Verify {
     pub(super) async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
-        let (cluster, bar) =
-            (client.cluster(), if shows_progress() { ProgressBar::new_spinner() } else { ProgressBar::hidden() });
+        let cluster = client.cluster();
+        let bar = if shows_progress() { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
         let show =
             |it: &VerifiedPartition| bar.set_message(format!("compared {}", label(it.topic.as_deref(), it.partition)));
         let all: Result<Vec<_>, _> = cluster.verify(self.topic.as_deref()).inspect_ok(show).try_collect().await;
@@ -81,7 +81,8 @@ impl Verify {
 }
 
 fn describe(found: &VerifiedPartition) -> String {
-    let (name, nodes) = (label(found.topic.as_deref(), found.partition), listed(&found.differing));
+    let name = label(found.topic.as_deref(), found.partition);
+    let nodes = listed(&found.differing);
     match found.differing_log_index {
         _ if found.differing.is_empty() => format!("{name}: not compared on node {}", listed(&found.unchecked)),
         Some(index) if found.rebuilding => {

@@ -165,7 +165,8 @@ async fn create_schedules(bus: &Bus) -> Result<(), ClientError> {
 
 /// Publishes 10 to 50 orders a second, in waves, or fewer if the cluster is slow.
 async fn place_orders(orders: &Publisher) -> Result<(), ClientError> {
-    let (began, mut ticks) = (Instant::now(), interval(ORDER_INTERVAL));
+    let began = Instant::now();
+    let mut ticks = interval(ORDER_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     let mut placed = 0_u64;
     loop {

@@ -42,7 +42,8 @@ pub(super) struct Observation {
 
 impl Observation {
     pub(super) async fn collect(client: &Client, watch: Duration, stuck_after: Duration) -> Result<Self, Failure> {
-        let (cluster, topics) = (client.cluster(), client.topics());
+        let cluster = client.cluster();
+        let topics = client.topics();
         let status = cluster.status().await.map_err(|error| match error.cause() {
             Cause::Unreachable => Failure::from(error)
                 .advise("check the address; if no node runs, `quorate diagnose start` on its machine says why"),

@@ -9,7 +9,9 @@ use super::letters::provenance;
 
 /// `None`: the publisher chooses.
 pub(super) fn partition(letter: &ReceivedMessage, to: &TopicDetails) -> Option<u32> {
-    let (id, count, key) = (TopicId::new(to.topic.topic_id), to.topic.partitions, letter.ordering_key().as_bytes());
+    let id = TopicId::new(to.topic.topic_id);
+    let count = to.topic.partitions;
+    let key = letter.ordering_key().as_bytes();
     let source = provenance(&letter.attributes, "source_partition").and_then(|text| text.parse::<u32>().ok());
     let source =
         source.filter(|it| *it < count && provenance(&letter.attributes, "source_topic") == Some(&to.topic.name));

@@ -91,7 +91,8 @@ impl Redrive {
     ) -> Result<(), Failure> {
         let progress = client.subscriptions().get(subscription(&self.topic)).await?;
         if progress.topic != self.topic {
-            let (name, other) = (&progress.name, &progress.topic);
+            let name = &progress.name;
+            let other = &progress.topic;
             return Err(Failure::new(format!("subscription {name} belongs to topic {other}, not to {}", self.topic)));
         }
         let work = Work::of(source, &progress)?;
@@ -143,7 +144,8 @@ impl Redrive {
 
 /// Deletes the subscription if no dead letter was redriven.
 async fn delete_if_unused(client: &Client, topic: &str) -> Result<(), Failure> {
-    let (subscriptions, name) = (client.subscriptions(), subscription(topic));
+    let subscriptions = client.subscriptions();
+    let name = subscription(topic);
     let progress = subscriptions.get(&name).await?;
     let is_unused = |numbers: &SubscriptionNumbers| numbers.acknowledged_total == 0;
     if progress.partition_status.iter().all(|status| status.numbers.as_ref().is_some_and(is_unused)) {
@@ -211,7 +213,8 @@ impl Run<'_> {
     /// waits for publishes in flight, which the next run would otherwise repeat.
     async fn all(&mut self, subscriber: &mut Subscriber, work: &Work, count: u64) -> Result<(), Failure> {
         let mut in_flight = FuturesUnordered::new();
-        let (mut taken, mut ended) = (0, None);
+        let mut taken = 0;
+        let mut ended = None;
         let mut stopped = Box::pin(stop::requested()?);
         while ended.is_none() || !in_flight.is_empty() {
             let more = ended.is_none() && in_flight.len() < IN_FLIGHT;

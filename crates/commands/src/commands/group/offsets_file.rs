@@ -27,7 +27,9 @@ pub(super) fn read(file: &Path, column: Column) -> Result<Vec<Row>, String> {
 }
 
 fn parse(text: &str, column: Column) -> Result<Vec<Row>, String> {
-    let (mut rows, mut header, mut seen) = (Vec::new(), None, BTreeMap::new());
+    let mut rows = Vec::new();
+    let mut header = None;
+    let mut seen = BTreeMap::new();
     tool_output::each_line(text, |text| {
         let cells: Vec<&str> = text.split_whitespace().collect();
         let row = if cells.contains(&"TOPIC") && cells.contains(&"PARTITION") {
@@ -103,7 +105,8 @@ impl Header {
             offset => Some(number("offset", offset)?),
         };
         let before_topic = &text[..cells[at].as_ptr().addr() - text.as_ptr().addr()];
-        let (group, topic) = (self.has_group.then(|| before_topic.trim().to_owned()), cells[at].to_owned());
+        let group = self.has_group.then(|| before_topic.trim().to_owned());
+        let topic = cells[at].to_owned();
         Ok(Some(Row { group, topic, partition: number("partition", cells[at + 1])?, value }))
     }
 
@@ -149,7 +152,8 @@ fn csv_row(text: &str) -> Result<Row, String> {
     let (Some(offset), Some(partition), Some(topic)) = (cells.next(), cells.next(), cells.next()) else {
         return Err("expected TOPIC,PARTITION,OFFSET, or the table of `kafka-consumer-groups --describe`".to_owned());
     };
-    let (partition, offset) = (number("partition", &partition)?, number("offset", &offset)?);
+    let partition = number("partition", &partition)?;
+    let offset = number("offset", &offset)?;
     let group = cells.next();
     if group.as_ref().is_some_and(|group| group.contains(separator)) && !text.starts_with('"') {
         return Err("it has more than four columns; a group with a comma needs quotes".to_owned());

@@ -67,7 +67,8 @@ impl Seek {
         for (group, positions) in wanted.iter().filter(|_| wanted.len() > 1 && !self.dry_run) {
             groups.test_seek(group, positions).await.map_err(|error| self.failed(group, error))?;
         }
-        let (mut moved, mut outcome) = (Vec::new(), Ok(()));
+        let mut moved = Vec::new();
+        let mut outcome = Ok(());
         for (group, positions) in &wanted {
             let offsets = if self.dry_run {
                 groups.test_seek(group, positions).await
@@ -99,7 +100,8 @@ impl Seek {
     }
 
     async fn positions_of_options(&self, connect: &Connect) -> Result<Positions, Failure> {
-        let (name, to) = (self.name.clone().unwrap_or_default(), self.to.unwrap_or_default());
+        let name = self.name.clone().unwrap_or_default();
+        let to = self.to.unwrap_or_default();
         let mut topics = self.topic.clone();
         if topics.is_empty() {
             topics = match connect.client()?.consumer_groups().get(&name).await {
@@ -126,7 +128,8 @@ impl Seek {
         let rows = offsets_file::read(file, column).map_err(invalid)?;
         // The offsets of a file's only group may go to a group of another name.
         let has_one_group = rows.iter().all(|row| row.group == rows[0].group);
-        let (mut wanted, mut uncommitted) = (Positions::new(), 0_u64);
+        let mut wanted = Positions::new();
+        let mut uncommitted = 0_u64;
         for Row { group, topic, partition, value } in rows {
             let group = match (&self.name, group) {
                 (Some(name), group) if has_one_group || group.as_ref() == Some(name) => name.clone(),

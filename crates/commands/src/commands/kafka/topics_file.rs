@@ -19,7 +19,8 @@ pub(super) struct Description {
 
 /// Adds the topics of one file.
 pub(super) fn parse(text: &str, topics: &mut BTreeMap<String, Description>) -> Result<(), String> {
-    let (mut section, mut is_empty) = (None, true);
+    let mut section = None;
+    let mut is_empty = true;
     each_line(text, |line| {
         match Vec::from_iter(line.split_whitespace())[..] {
             ["All", "configs", "for", "topic", name, "are:"] => {

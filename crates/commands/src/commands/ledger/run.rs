@@ -50,11 +50,13 @@ struct Metrics {
 
 impl Run {
     pub(super) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
-        let (key, location) = (read_key(&self.ledger.key)?, &self.ledger.store);
+        let key = read_key(&self.ledger.key)?;
+        let location = &self.ledger.store;
         if !location.contains("://") {
             fs::create_dir_all(location).map_err(|error| Failure::from(error).during(location))?;
         }
-        let (client, store) = (connect.client()?, Store::open(location)?);
+        let client = connect.client()?;
+        let store = Store::open(location)?;
         let mut signer =
             Signer::new(&client, &store, &key, &self.topic)?.comparing_last(self.compare_last.unwrap_or(u64::MAX));
         tokio::select! {
@@ -151,7 +153,8 @@ impl Metrics {
 
     fn record(&self, topic: &str, progress: &Progress) {
         let partition = progress.partition.to_string();
-        let (labels, number) = ([topic, partition.as_str()], |count: u64| i64::try_from(count).unwrap_or(i64::MAX));
+        let labels = [topic, partition.as_str()];
+        let number = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         if let Some(lag) = progress.lag {
             self.lag.with_label_values(&labels).set(number(lag));
         }

@@ -60,7 +60,8 @@ impl KeysRow {
     }
 
     fn cells(&self) -> Vec<String> {
-        let (created, none) = (&self.data_keys_created_ms, || "–".to_owned());
+        let created = &self.data_keys_created_ms;
+        let none = || "–".to_owned();
         vec![
             self.node_id.to_string(),
             self.encrypted.map_or("unknown", |is_encrypted| if is_encrypted { "yes" } else { "no" }).to_owned(),

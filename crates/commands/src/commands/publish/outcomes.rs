@@ -203,7 +203,8 @@ mod tests {
 
     #[test]
     fn at_most_five_errors_are_printed_per_minute() {
-        let (mut shown, begun) = (ErrorThrottle::default(), Instant::now());
+        let mut shown = ErrorThrottle::default();
+        let begun = Instant::now();
         let mut count = |seconds| (0..9).filter(|_| shown.allows(begun + Duration::from_secs(seconds))).count();
         assert_eq!([count(0), count(59), count(60), count(61)], [5, 0, 5, 0]);
     }

@@ -26,7 +26,8 @@ pub(in crate::commands) async fn starts(
     }
     let mut starts = Vec::new();
     for status in statuses {
-        let (mut window, widest) = (count, count.saturating_add(status.deleted_messages));
+        let mut window = count;
+        let widest = count.saturating_add(status.deleted_messages);
         let mut start = Start::Last(count);
         if status.deleted_messages == 0 {
             starts.push((status.partition, start));
@@ -34,7 +35,8 @@ pub(in crate::commands) async fn starts(
         }
         loop {
             let reader = client.reader(topic).partition(status.partition, Start::Last(window));
-            let (mut reader, mut offsets) = (reader.patience(timeout).stop_at_end().build().await?, VecDeque::new());
+            let mut reader = reader.patience(timeout).stop_at_end().build().await?;
+            let mut offsets = VecDeque::new();
             while let Some(message) = reader.try_next().await? {
                 if offsets.len() as u64 == count {
                     offsets.pop_front();

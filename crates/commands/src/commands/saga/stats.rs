@@ -54,8 +54,8 @@ impl Stats {
 
     pub(super) fn shown(&self) -> Vec<String> {
         let Self { running, compensating, stuck, completed, compensated, .. } = self;
-        let (begun, unfinished) =
-            (counted(self.begun, "saga"), format!("{running} running, {compensating} compensating ({stuck} stuck)"));
+        let begun = counted(self.begun, "saga");
+        let unfinished = format!("{running} running, {compensating} compensating ({stuck} stuck)");
         let mut lines = vec![format!("{begun}: {completed} completed, {compensated} compensated, {unfinished}")];
         lines.push(format!("{} done", counted(self.compensations, "compensation")));
         lines.extend(self.mean_ms.map(|mean_ms| format!("mean time from begin to end: {mean_ms} ms")));

@@ -143,7 +143,8 @@ fn is_well_known(name: &str) -> bool {
 fn imports(definition: &str, directories: &[PathBuf]) -> Result<Vec<u8>, String> {
     // The cluster explains a definition that can't be parsed.
     let mut pending = parse("", definition).map(|file| file.dependency).unwrap_or_default();
-    let (mut seen, mut files) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut files = Vec::new();
     while let Some(name) = pending.pop() {
         let is_inside = Path::new(&name).components().all(|part| matches!(part, Component::Normal(_)));
         if !is_inside || is_well_known(&name) || !seen.insert(name.clone()) {

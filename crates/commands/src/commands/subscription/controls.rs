@@ -106,7 +106,8 @@ impl ControlOptions {
             let secret = if path.as_os_str().is_empty() { None } else { Some(read_secret(path)?) };
             let fingerprint = secret.clone().map(|secret| SigningKey(secret).fingerprint()).unwrap_or_default();
             if fingerprint != push.secret_fingerprint {
-                (push.secret, push.secret_fingerprint) = (Some(secret.unwrap_or_default()), fingerprint);
+                push.secret = Some(secret.unwrap_or_default());
+                push.secret_fingerprint = fingerprint;
             }
         }
         Ok(())
@@ -153,8 +154,9 @@ pub(crate) fn breaker_text(controls: &DeliveryControls) -> String {
 /// Describes a push destination; empty if there is none.
 pub(crate) fn push_text(controls: &DeliveryControls) -> String {
     let text = |it: &Push| {
-        let (format, most, fingerprint) =
-            (format_name(it.format), it.max_concurrency.unwrap_or(0), &it.secret_fingerprint);
+        let format = format_name(it.format);
+        let most = it.max_concurrency.unwrap_or(0);
+        let fingerprint = &it.secret_fingerprint;
         let signed = if fingerprint.is_empty() { "unsigned".to_owned() } else { format!("signed ({fingerprint})") };
         format!("{}, {format}, {most} at once, {signed}", it.url)
     };

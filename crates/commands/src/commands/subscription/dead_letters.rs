@@ -31,7 +31,8 @@ pub(super) async fn warn_of_policy(client: &Client, subscription: &Subscription)
     }
     let all = client.subscriptions().list().await.unwrap_or_default();
     if let Some(last) = last_on_path(&all, &policy.topic, &subscription.topic) {
-        let (name, topic) = (&last.name, &subscription.topic);
+        let name = &last.name;
+        let topic = &subscription.topic;
         notice!("warning: subscription {name} sends dead letters back to topic {topic}, so they can circulate forever");
     }
 }

@@ -52,7 +52,9 @@ impl Redrive {
         let redrive = subscriptions.redrive(&self.name).filter(self.filter.as_deref().unwrap_or_default());
         let mut redrive = redrive.message_id(self.id.as_deref().unwrap_or_default());
         let mut summary = Summary { subscription: &self.name, redriven: 0, unavailable: 0 };
-        let (count, mut next_at, mut has_waited) = (self.count.unwrap_or(u64::MAX), Instant::now(), false);
+        let count = self.count.unwrap_or(u64::MAX);
+        let mut next_at = Instant::now();
+        let mut has_waited = false;
         while summary.redriven < count {
             sleep_until(next_at).await;
             let most = (count - summary.redriven).min(REDRIVE_MESSAGES_MAX as u64);
@@ -64,7 +66,8 @@ impl Redrive {
             })?;
             let step = Duration::from_secs(totals.redriven - summary.redriven);
             next_at = begun + self.rate.map_or(Duration::ZERO, |rate| step / rate);
-            (summary.redriven, summary.unavailable) = (totals.redriven, totals.unavailable);
+            summary.redriven = totals.redriven;
+            summary.unavailable = totals.unavailable;
             if totals.is_finished {
                 break;
             }

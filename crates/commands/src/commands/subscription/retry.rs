@@ -78,7 +78,8 @@ fn pauses(text: &str) -> Result<Vec<Duration>, String> {
             None => words.push(word.to_owned()),
         }
     }
-    let (mut pauses, mut last_unit) = (Vec::<Duration>::new(), None);
+    let mut pauses = Vec::<Duration>::new();
+    let mut last_unit = None;
     for word in &words {
         let units: Vec<_> = word.split(is_number).filter_map(|unit| pause(&format!("1{unit}")).ok()).collect();
         match pauses.last_mut().filter(|_| units.first().copied() < last_unit) {

@@ -114,7 +114,8 @@ pub(super) async fn look(
     name: &str,
     rate: bool,
 ) -> Result<(SubscriptionDetails, Option<f64>), Failure> {
-    let (first, since) = (subscriptions.describe(name).await?, Instant::now());
+    let first = subscriptions.describe(name).await?;
+    let since = Instant::now();
     if !rate {
         return Ok((first, None));
     }
@@ -157,7 +158,8 @@ pub(super) async fn list(
 
 impl Listed {
     fn of(details: &SubscriptionDetails) -> Self {
-        let (subscription, status) = (&details.subscription, Status::of(details, None));
+        let subscription = &details.subscription;
+        let status = Status::of(details, None);
         Self { name: subscription.name.clone(), topic: subscription.topic.clone(), status }
     }
 
@@ -216,7 +218,8 @@ impl Status {
         lines.push(format!("caught up     {}", self.caught_up_in));
         lines.push(format!("message loss  {}", self.loses_messages_in));
         lines.extend(self.partitions.iter().find_map(|row| {
-            let (name, partition) = (&row.reached_limit.as_ref()?.name, row.partition);
+            let name = &row.reached_limit.as_ref()?.name;
+            let partition = row.partition;
             Some(format!("limit reached {name}, in partition {partition}; see `quorate diagnose backlog`"))
         }));
         let Numbers { filtered_total, expired_total, cancelled_total, .. } = self.numbers;
@@ -274,7 +277,8 @@ impl Numbers {
             let whole = Duration::try_from_secs_f64(seconds).unwrap_or_default().as_secs();
             duration_text(Duration::from_secs(whole))
         };
-        let (sign, no_age) = (self.accuracy.sign(), if self.accuracy.may_be_more { "unknown" } else { "–" });
+        let sign = self.accuracy.sign();
+        let no_age = if self.accuracy.may_be_more { "unknown" } else { "–" };
         let age = self.oldest_unacknowledged_seconds.map_or(no_age.to_owned(), |it| format!("{sign}{}", age(it)));
         let counts = [
             self.in_flight_messages,
@@ -317,7 +321,8 @@ mod tests {
 
     #[test]
     fn the_ack_rate_includes_only_partitions_present_in_both_samples() {
-        let (first, second) = (subscription(&[Some(5), None, Some(9)]), subscription(&[Some(8), Some(100), None]));
+        let first = subscription(&[Some(5), None, Some(9)]);
+        let second = subscription(&[Some(8), Some(100), None]);
         assert!((acknowledged_between(&first, &second) - 3.0).abs() < f64::EPSILON);
     }
 

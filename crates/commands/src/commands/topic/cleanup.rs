@@ -204,7 +204,8 @@ fn status_text(status: &CleanupStatus) -> String {
     clauses.extend(status.full.then(|| "full, refuses publishers".to_owned()));
     clauses.extend(status.settled_offset.map(|offset| format!("acknowledged before offset {offset}")));
     if status.compacted_offset > 0 || status.uncompacted_bytes > 0 {
-        let (offset, bytes) = (status.compacted_offset, status.uncompacted_bytes);
+        let offset = status.compacted_offset;
+        let bytes = status.uncompacted_bytes;
         clauses.push(format!("compacted before offset {offset}, {bytes} bytes since"));
     }
     match status.activity.as_str() {

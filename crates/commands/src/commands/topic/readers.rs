@@ -12,7 +12,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 const NAMES_MAX: usize = 20;
 
 pub(super) async fn lines(client: &Client, topic: &str) -> Vec<String> {
-    let (subscriptions, groups) = (client.subscriptions(), client.consumer_groups());
+    let subscriptions = client.subscriptions();
+    let groups = client.consumer_groups();
     let (subscriptions, groups) =
         tokio::join!(timeout(LIST_TIMEOUT, subscriptions.list_of(topic)), timeout(LIST_TIMEOUT, groups.list()));
     let subscriptions = subscriptions.ok().and_then(Result::ok);

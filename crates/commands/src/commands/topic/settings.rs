@@ -108,7 +108,8 @@ impl Settings {
         options.partitioner = partitioner;
         options.default_limits.extend(self.retention.is_none().then(|| "age".to_owned()));
         options.default_limits.extend(self.retention_bytes.is_none().then(|| "bytes".to_owned()));
-        let (name, labels) = (name.to_owned(), labels.unwrap_or_default());
+        let name = name.to_owned();
+        let labels = labels.unwrap_or_default();
         Ok((TopicSpec { name, partitions, replication_factor, retention, max_message_bytes, labels }, options))
     }
 
@@ -126,8 +127,8 @@ impl Settings {
     /// Merges the options of local retention into the current limits; `None` if they stay as they are.
     fn local_retention_over(&self, present: Option<LocalRetention>) -> Option<Option<LocalRetention>> {
         let LocalRetention { age, bytes } = present.unwrap_or_default();
-        let (age, bytes) =
-            (self.local_retention.map_or(age, Limit::limit), self.local_retention_bytes.map_or(bytes, Limit::limit));
+        let age = self.local_retention.map_or(age, Limit::limit);
+        let bytes = self.local_retention_bytes.map_or(bytes, Limit::limit);
         let after = Some(LocalRetention { age, bytes }).filter(|limits| *limits != LocalRetention::default());
         (after != present).then_some(after)
     }
@@ -161,7 +162,8 @@ impl Settings {
         if queue.unwrap_or(is_queue) && retention_acknowledged == Some(Limit::Unlimited) {
             return Err("a queue frees acknowledged messages, so their retention can't be `forever`".to_owned());
         }
-        let (retention, labels) = (self.retention_over(retention), labels.map(FromIterator::from_iter));
+        let retention = self.retention_over(retention);
+        let labels = labels.map(FromIterator::from_iter);
         let mut options = TopicOptions::default();
         options.deduplication_window = deduplication_window;
         options.queue = queue;

@@ -53,8 +53,8 @@ impl TierRow {
 
     pub(super) fn clauses(self) -> Vec<String> {
         let Self { local_start_offset, local_bytes, stored_bytes, why, .. } = self;
-        let (objects, time) =
-            (counted(self.objects, "object"), duration_text(Duration::from_secs(self.blocked_seconds)));
+        let objects = counted(self.objects, "object");
+        let time = duration_text(Duration::from_secs(self.blocked_seconds));
         let sizes =
             format!("{local_bytes} bytes local from offset {local_start_offset}, {stored_bytes} bytes in {objects}");
         let blocked = (!why.is_empty()).then(|| format!("the tier waits: {why} (for {time})"));

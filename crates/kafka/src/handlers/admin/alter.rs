@@ -30,7 +30,8 @@ pub(crate) async fn alter_configs(call: &Call, request: AlterConfigsRequest) -> 
         replaces: true,
     }));
     let responses = alter_all(call, &asked, request.validate_only).await.into_iter().map(|(asked, outcome)| {
-        let ((error_code, error_message), resource_name) = (fields(outcome), asked.name.to_owned());
+        let (error_code, error_message) = fields(outcome);
+        let resource_name = asked.name.to_owned();
         let resource_type = asked.resource_type;
         alter_configs_response::AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name }
     });
@@ -49,7 +50,8 @@ pub(crate) async fn incremental_alter_configs(
         replaces: false,
     }));
     let responses = alter_all(call, &asked, request.validate_only).await.into_iter().map(|(asked, outcome)| {
-        let ((error_code, error_message), resource_name) = (fields(outcome), asked.name.to_owned());
+        let (error_code, error_message) = fields(outcome);
+        let resource_name = asked.name.to_owned();
         AlterConfigsResourceResponse { error_code, error_message, resource_type: asked.resource_type, resource_name }
     });
     IncrementalAlterConfigsResponse { responses: responses.collect(), ..Default::default() }
@@ -100,7 +102,8 @@ fn plan(call: &Call, topic: &TopicState, asked: &Alteration<'_>) -> Result<(Topi
         let text = format!("partitioner is chosen at creation; the topic has {}", topic.id.partitioner());
         return Err(Refusal::new(ErrorCode::INVALID_CONFIG, text));
     }
-    let (mut retention, stored) = (values.retention(), values.stored());
+    let mut retention = values.retention();
+    let stored = values.stored();
     if !stored.keeps_everything() {
         // Kafka has no setting for this limit.
         retention.messages = topic.retention.messages;

@@ -95,7 +95,8 @@ async fn create(
 
 /// The number of partitions, and that of replicas unless it is the default.
 fn counts(call: &Call, asked: &CreatableTopic) -> Result<(u32, Option<u32>), Refusal> {
-    let (mut partitions, mut replicas) = (asked.num_partitions, i32::from(asked.replication_factor));
+    let mut partitions = asked.num_partitions;
+    let mut replicas = i32::from(asked.replication_factor);
     if let Some(first) = asked.assignments.first() {
         if (partitions, replicas) != (DEFAULT, DEFAULT) {
             let text = "a topic with an assignment must have -1 as its numbers of partitions and replicas";

@@ -27,7 +27,8 @@ pub(crate) async fn describe_configs(call: &Call, request: DescribeConfigsReques
     let is_newest = admitted.is_ok() && refresh(call).await;
     let has_broker = request.resources.iter().any(|it| it.resource_type == BROKER);
     let may_see_brokers = call.session.admit_description(has_broker).await.map_err(|it| Refusal::of_cluster(&it));
-    let (mut seen, mut results) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut results = Vec::new();
     for asked in &request.resources {
         if !seen.insert((asked.resource_type, &asked.resource_name)) {
             continue;
@@ -46,7 +47,8 @@ pub(crate) async fn describe_configs(call: &Call, request: DescribeConfigsReques
         let mut outcome = described.and_then(|entries| select(call, entries, asked, &request));
         let configs = outcome.as_mut().map(std::mem::take).unwrap_or_default();
         let (error_code, error_message) = fields(outcome);
-        let (resource_type, resource_name) = (asked.resource_type, asked.resource_name.clone());
+        let resource_type = asked.resource_type;
+        let resource_name = asked.resource_name.clone();
         results.push(DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs });
     }
     DescribeConfigsResponse { results, ..Default::default() }
@@ -81,7 +83,8 @@ fn select(
 }
 
 fn topic(call: &Call, name: &str, is_newest: bool) -> Result<Vec<Entry>, Refusal> {
-    let (topic, map) = (find(call, name, is_newest)?, call.session.metadata());
+    let topic = find(call, name, is_newest)?;
+    let map = call.session.metadata();
     if !call.session.may(Permission::TopicsGet, name) {
         return Err(Refusal::new(ErrorCode::TOPIC_AUTHORIZATION_FAILED, format!("topics.get on {name} is missing")));
     }

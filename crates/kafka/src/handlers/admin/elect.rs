@@ -19,9 +19,10 @@ use crate::topics::is_hidden;
 const PREFERRED: i8 = 0;
 
 pub(crate) async fn elect_leaders(call: &Call, request: ElectLeadersRequest) -> ElectLeadersResponse {
-    let (may_operate, is_of_all) =
-        (call.session.may(Permission::ClusterOperate, ""), request.topic_partitions.is_none());
-    let (is_newest, is_preferred) = (refresh(call).await, request.election_type == PREFERRED);
+    let may_operate = call.session.may(Permission::ClusterOperate, "");
+    let is_of_all = request.topic_partitions.is_none();
+    let is_newest = refresh(call).await;
+    let is_preferred = request.election_type == PREFERRED;
     let asked: BTreeSet<(String, i32)> = match request.topic_partitions {
         Some(topics) => {
             topics.iter().flat_map(|it| it.partitions.iter().map(|index| (it.topic.clone(), *index))).collect()
@@ -61,8 +62,8 @@ async fn elect_one(call: &Call, name: &str, index: i32, is_preferred: bool, is_n
     let found = u32::try_from(index).ok().and_then(|partition| Some((partition, topic.partition(partition)?)));
     let missing = || Refusal::missing(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, &format!("partition {index}"), is_newest);
     let (partition, PartitionState { group, replicas, .. }) = found.ok_or_else(missing)?;
-    let (leader, preferred) =
-        (call.session.known_leader(*group).map(|(node, _)| node), replicas.first().map(|it| it.node));
+    let leader = call.session.known_leader(*group).map(|(node, _)| node);
+    let preferred = replicas.first().map(|it| it.node);
     if leader.is_some() && (!is_preferred || leader == preferred) {
         return Err(Refusal::new(ErrorCode::ELECTION_NOT_NEEDED, "the partition has that leader"));
     }

@@ -12,7 +12,8 @@ use super::{assignment, find, for_each_distinct, no_change, refresh};
 use crate::call::Call;
 
 pub(crate) async fn create_partitions(call: &Call, request: CreatePartitionsRequest) -> CreatePartitionsResponse {
-    let (is_newest, validate_only) = (refresh(call).await, request.validate_only);
+    let is_newest = refresh(call).await;
+    let validate_only = request.validate_only;
     let outcomes = for_each_distinct(
         call,
         &request.topics,
@@ -36,7 +37,8 @@ async fn grow(call: &Call, asked: &CreatePartitionsTopic, is_newest: bool, valid
     };
     // Some clients send an empty list instead of null.
     if let Some(assignments) = asked.assignments.as_ref().filter(|assignments| !assignments.is_empty()) {
-        let (added, factor) = (count - present, topic.replication_factor);
+        let added = count - present;
+        let factor = topic.replication_factor;
         // A topic that was created with two replicas has got three.
         let fits = |replicas: usize| replicas == factor as usize || (replicas, factor) == (2, 3);
         if assignments.len() != added as usize || !assignments.iter().all(|it| fits(it.broker_ids.len())) {

@@ -48,7 +48,8 @@ pub(crate) async fn describe_log_dirs(call: &Call, request: DescribeLogDirsReque
         }
     };
     let selection = Selection::new(request.topics.as_ref().map(|all| all.iter().map(|it| (&it.topic, &it.partitions))));
-    let (map, long) = (call.session.metadata(), |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX));
+    let map = call.session.metadata();
+    let long = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     let mut topics: BTreeMap<String, Vec<_>> = BTreeMap::new();
     for (partition, bytes) in logs.replicas {
         let partition_index = partition.index.cast_signed();
@@ -78,7 +79,8 @@ pub(crate) async fn list_partition_reassignments(
         return ListPartitionReassignmentsResponse { error_code, error_message: Some(message), ..Default::default() };
     }
     let named = request.topics.as_ref().map(|all| all.iter().map(|it| (&it.name, &it.partition_indexes)));
-    let (selection, map) = (Selection::new(named), call.session.metadata());
+    let selection = Selection::new(named);
+    let map = call.session.metadata();
     let topics = map.topics.values().filter_map(|topic| {
         let moving =
             (0..).zip(&topic.partitions).filter(|(index, it)| it.moving.is_some() && selection.has(topic, *index));
@@ -91,7 +93,8 @@ pub(crate) async fn list_partition_reassignments(
 
 fn reassignment(partition_index: i32, state: &PartitionState) -> OngoingPartitionReassignment {
     let nodes = |replicas: &[Replica]| Vec::from_iter(replicas.iter().map(|replica| broker_id(replica.node)));
-    let (before, after) = (nodes(&state.replicas), nodes(&state.target()));
+    let before = nodes(&state.replicas);
+    let after = nodes(&state.target());
     let adding_replicas = Vec::from_iter(after.iter().copied().filter(|node| !before.contains(node)));
     let removing_replicas = Vec::from_iter(before.iter().copied().filter(|node| !after.contains(node)));
     let replicas = [after, removing_replicas.clone()].concat();

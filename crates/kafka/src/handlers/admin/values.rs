@@ -94,8 +94,10 @@ impl Values {
                 (SET | APPEND | SUBTRACT, None) => return invalid(ErrorCode::INVALID_CONFIG, "has a null value"),
                 (SET, Some(operand)) => parse(operand)?,
                 (APPEND | SUBTRACT, Some(operand)) if matches!(setting.kind, Kind::List(_)) => {
-                    let (present, operand) = (self.value(setting).unwrap_or_default().0, parse(operand)?);
-                    let (mut list, operand) = (items(&present), items(&operand));
+                    let present = self.value(setting).unwrap_or_default().0;
+                    let operand = parse(operand)?;
+                    let mut list = items(&present);
+                    let operand = items(&operand);
                     if operation == APPEND {
                         list.extend(operand);
                     } else {

@@ -103,7 +103,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_later_batch_waits_for_the_first() {
-        let (mut batches, (answer, answered)) = (FirstBatches::default(), oneshot::channel::<()>());
+        let mut batches = FirstBatches::default();
+        let (answer, answered) = oneshot::channel::<()>();
         drop(batches.track("orders", 0, at(0), answered.map(|_| Ok(APPENDED)).boxed()));
         assert_eq!(batches.admits("orders", 1, at(1), || false).now_or_never(), Some(true), "another partition");
         assert_eq!(batches.admits("orders", 0, at(1), || false).now_or_never(), None);

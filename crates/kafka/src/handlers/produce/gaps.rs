@@ -61,9 +61,11 @@ mod tests {
 
     #[test]
     fn only_the_gaps_that_follow_a_transient_failure_are_transient() {
-        let (gaps, producer) = (Gaps::default(), Some(KafkaProducer { id: 7, epoch: 0, sequence: 3 }));
+        let gaps = Gaps::default();
+        let producer = Some(KafkaProducer { id: 7, epoch: 0, sequence: 3 });
         let code = |partition, reason| gaps.explain(producer, partition, Failure::of(&ApiError::new(reason, ""))).code;
-        let (fatal, transient) = (ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER, ErrorCode::NOT_ENOUGH_REPLICAS);
+        let fatal = ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER;
+        let transient = ErrorCode::NOT_ENOUGH_REPLICAS;
         assert_eq!(code(0, Reason::SequenceGap), fatal);
         assert_eq!(code(0, Reason::NoLeader), ErrorCode::NOT_LEADER_OR_FOLLOWER);
         assert_eq!([code(1, Reason::SequenceGap), code(0, Reason::SequenceTooOld)], [fatal; 2]);

@@ -41,8 +41,8 @@ pub(crate) async fn share_group_heartbeat(
             return ShareGroupHeartbeatResponse { error_code, error_message, ..Default::default() };
         }
     };
-    let (map, interval) =
-        (call.session.metadata(), if assignment.is_incomplete { INCOMPLETE_HEARTBEAT } else { SHARE_HEARTBEAT });
+    let map = call.session.metadata();
+    let interval = if assignment.is_incomplete { INCOMPLETE_HEARTBEAT } else { SHARE_HEARTBEAT };
     let topic = |(id, count)| answered::TopicPartitions { topic_id: uuid(&map, id), partitions: indexes(count) };
     ShareGroupHeartbeatResponse {
         member_id: Some(request.member_id),
@@ -59,7 +59,8 @@ pub(crate) async fn share_group_describe(
     call: &Call,
     request: ShareGroupDescribeRequest,
 ) -> ShareGroupDescribeResponse {
-    let (mut groups, mut bytes) = (Vec::new(), 0);
+    let mut groups = Vec::new();
+    let mut bytes = 0;
     for group_id in distinct(request.group_ids) {
         let mut group = described::DescribedGroup { group_id, ..Default::default() };
         if bytes >= RESPONSE_BYTES || call.session.deadline().remaining().is_zero() {
@@ -84,7 +85,8 @@ fn fill(call: &Call, group: &mut described::DescribedGroup, members: ShareMember
     let map = call.session.metadata();
     members.state_name().clone_into(&mut group.group_state);
     "simple".clone_into(&mut group.assignor_name);
-    (group.group_epoch, group.assignment_epoch) = (members.epoch, members.epoch);
+    group.group_epoch = members.epoch;
+    group.assignment_epoch = members.epoch;
     for (member_id, ShareMember { epoch, rack_id, client_id, client_host, topics, assigned }) in members.members {
         let mut member =
             described::Member { member_id, rack_id, member_epoch: epoch, client_id, client_host, ..Default::default() };

@@ -34,7 +34,9 @@ pub(crate) async fn describe_share_group_offsets(
     call: &Call,
     request: DescribeShareGroupOffsetsRequest,
 ) -> DescribeShareGroupOffsetsResponse {
-    let (mut groups, mut topics, mut partitions) = (Vec::new(), Topics::new(call), 0);
+    let mut groups = Vec::new();
+    let mut topics = Topics::new(call);
+    let mut partitions = 0;
     for asked in request.groups {
         let mut group = DescribedGroup { group_id: asked.group_id.clone(), ..Default::default() };
         if partitions >= DESCRIBED_PARTITIONS_MAX || call.session.deadline().remaining().is_zero() {
@@ -52,7 +54,8 @@ pub(crate) async fn describe_share_group_offsets(
 }
 
 async fn describe(call: &Call, topics: &mut Topics<'_>, asked: AskedGroup) -> Result<Vec<DescribedTopic>, ShareError> {
-    let (is_of_all, mut named) = (asked.topics.is_none(), Vec::new());
+    let is_of_all = asked.topics.is_none();
+    let mut named = Vec::new();
     for topic in asked.topics.into_iter().flatten() {
         named.push((topics.by_name(&topic.topic_name).await, topic.topic_name, topic.partitions));
     }
@@ -70,7 +73,8 @@ async fn describe(call: &Call, topics: &mut Topics<'_>, asked: AskedGroup) -> Re
             match named_log(&topic, partition_index) {
                 Ok(log) => match positions.get(&log.topic.id).and_then(|all| all.get(log.index as usize)) {
                     Some(Some(SharePosition { start, lag })) => {
-                        (partition.start_offset, partition.lag) = (signed(*start), signed(*lag));
+                        partition.start_offset = signed(*start);
+                        partition.lag = signed(*lag);
                         partition.leader_epoch = leader_epoch(call, &log.topic, log.index);
                     }
                     Some(None) => partition.error_code = ErrorCode::LEADER_NOT_AVAILABLE,
@@ -106,9 +110,12 @@ pub(crate) async fn alter_share_group_offsets(
     call: &Call,
     request: AlterShareGroupOffsetsRequest,
 ) -> AlterShareGroupOffsetsResponse {
-    let (mut topics, mut responses, mut moves) = (Topics::new(call), Vec::new(), BTreeMap::new());
+    let mut topics = Topics::new(call);
+    let mut responses = Vec::new();
+    let mut moves = BTreeMap::new();
     for asked in request.topics {
-        let (topic, mut partitions) = (topics.by_name(&asked.topic_name).await, Vec::new());
+        let topic = topics.by_name(&asked.topic_name).await;
+        let mut partitions = Vec::new();
         for partition in asked.partitions {
             let offset = u64::try_from(partition.start_offset).map_err(|_| ErrorCode::OFFSET_OUT_OF_RANGE);
             let moved = named_log(&topic, partition.partition_index).and_then(|log| {
@@ -137,7 +144,8 @@ pub(crate) async fn alter_share_group_offsets(
         let (code, mut message) = fields(error);
         // One message for each topic keeps the response as small as the request.
         for partition in topic.partitions.iter_mut().filter(|it| it.error_code == ErrorCode::NONE) {
-            (partition.error_code, partition.error_message) = (code, message.take());
+            partition.error_code = code;
+            partition.error_message = message.take();
         }
     }
     AlterShareGroupOffsetsResponse { responses, ..Default::default() }
@@ -147,11 +155,14 @@ pub(crate) async fn delete_share_group_offsets(
     call: &Call,
     request: DeleteShareGroupOffsetsRequest,
 ) -> DeleteShareGroupOffsetsResponse {
-    let (mut topics, mut responses, mut ids) = (Topics::new(call), Vec::new(), Vec::new());
+    let mut topics = Topics::new(call);
+    let mut responses = Vec::new();
+    let mut ids = Vec::new();
     for topic_name in BTreeSet::from_iter(request.topics.into_iter().map(|topic| topic.topic_name)) {
         let topic = topics.by_name(&topic_name).await;
         ids.extend(topic.iter().map(|topic| topic.id));
-        let (topic_id, error_code) = (id_of(call, &topic), topic.err().unwrap_or(ErrorCode::NONE));
+        let topic_id = id_of(call, &topic);
+        let error_code = topic.err().unwrap_or(ErrorCode::NONE);
         responses.push(DeletedTopic { topic_name, topic_id, error_code, error_message: None });
     }
     let outcomes = match call.session.delete_share_subscriptions(&request.group_id, ids).await {

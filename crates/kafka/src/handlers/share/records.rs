@@ -53,7 +53,8 @@ pub(crate) async fn share_fetch(call: &Call, request: ShareFetchRequest) -> Shar
         bytes_max: size(request.max_bytes),
         wait: Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(REQUEST_TIME_MAX),
     };
-    let (mut partitions, epoch) = (Partitions::new(call), request.share_session_epoch);
+    let mut partitions = Partitions::new(call);
+    let epoch = request.share_session_epoch;
     for topic in request.topics {
         for partition in topic.partitions {
             let batches = partition.acknowledgement_batches.into_iter();
@@ -66,7 +67,8 @@ pub(crate) async fn share_fetch(call: &Call, request: ShareFetchRequest) -> Shar
         .iter()
         .flat_map(|topic| topic.partitions.iter().filter_map(|index| partitions.id(topic.topic_id, *index)));
     let forgotten = Vec::from_iter(forgotten);
-    let (group, member) = (request.group_id.unwrap_or_default(), request.member_id.unwrap_or_default());
+    let group = request.group_id.unwrap_or_default();
+    let member = request.member_id.unwrap_or_default();
     let share = match enter(call, (&group, &member), epoch, &partitions, &forgotten).await {
         Ok(share) => share,
         Err(error) => {
@@ -107,8 +109,10 @@ pub(crate) async fn share_fetch(call: &Call, request: ShareFetchRequest) -> Shar
 }
 
 pub(crate) async fn share_acknowledge(call: &Call, request: ShareAcknowledgeRequest) -> ShareAcknowledgeResponse {
-    let (group, member) = (request.group_id.unwrap_or_default(), request.member_id.unwrap_or_default());
-    let (mut partitions, epoch) = (Partitions::new(call), request.share_session_epoch);
+    let group = request.group_id.unwrap_or_default();
+    let member = request.member_id.unwrap_or_default();
+    let mut partitions = Partitions::new(call);
+    let epoch = request.share_session_epoch;
     let entered = match call.session.continue_share_session(&group, &member, epoch).await {
         // Only a fetch can open a session.
         Err(ShareError::SessionNotFound) if epoch == OPEN_EPOCH => {
@@ -204,7 +208,8 @@ impl<'a> Partitions<'a> {
 
     /// Adds a partition of the request. Each one is in the response.
     fn add(&mut self, topic: Uuid, index: i32, batches: Vec<WireBatch>) {
-        let (id, has_batches) = (self.id(topic, index), !batches.is_empty());
+        let id = self.id(topic, index);
+        let has_batches = !batches.is_empty();
         let answer = self.answer(topic, index);
         let Some(id) = id else {
             answer.error_code =
@@ -243,7 +248,8 @@ impl<'a> Partitions<'a> {
                 other => failure(other),
             };
             let (answer, message) = self.failed(id, code, message);
-            (answer.acknowledge_error_code, answer.acknowledge_error_message) = (code, message);
+            answer.acknowledge_error_code = code;
+            answer.acknowledge_error_message = message;
         }
     }
 
@@ -259,7 +265,8 @@ impl<'a> Partitions<'a> {
                 Err(error) => {
                     let code = partition_code(&error);
                     let (answer, message) = self.failed(id, code, Some(errors::message(&error)));
-                    (answer.error_code, answer.error_message) = (code, message);
+                    answer.error_code = code;
+                    answer.error_message = message;
                 }
             }
         }

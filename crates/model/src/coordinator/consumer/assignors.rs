@@ -77,8 +77,10 @@ impl Topic {
 fn range(topics: Vec<Topic>, members: usize) -> Vec<Partitions> {
     let mut targets = vec![Partitions::new(); members];
     for topic in topics {
-        let (count, mut partitions) = (topic.count as usize, topic.partitions());
-        let (each, extra) = (count / topic.subscribers.len(), count % topic.subscribers.len());
+        let count = topic.count as usize;
+        let mut partitions = topic.partitions();
+        let each = count / topic.subscribers.len();
+        let extra = count % topic.subscribers.len();
         for (place, member) in topic.subscribers.iter().enumerate() {
             targets[*member].extend(partitions.by_ref().take(each + usize::from(place < extra)));
         }

@@ -228,7 +228,9 @@ impl ConsumerGroup {
             return self.remove([beat.member_id.as_str()]);
         }
         // A member that has stopped has nothing to revoke, so the others need not wait for its return.
-        (member.epoch, member.assigned, member.revoking) = (RESTART_EPOCH, Partitions::new(), Partitions::new());
+        member.epoch = RESTART_EPOCH;
+        member.assigned = Partitions::new();
+        member.revoking = Partitions::new();
         let mut next = self.clone();
         next.put(&beat.member_id, &member);
         self.change_to(&next)
@@ -273,6 +275,7 @@ impl ConsumerGroup {
             .map(|((id, member), target)| (id.to_owned(), Arc::new(Member { target, ..member.clone() })))
             .collect();
         Arc::make_mut(&mut self.members).extend(changed);
-        (self.epoch, self.topics) = (self.epoch.saturating_add(1), Arc::new(topics));
+        self.epoch = self.epoch.saturating_add(1);
+        self.topics = Arc::new(topics);
     }
 }

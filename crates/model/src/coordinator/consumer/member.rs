@@ -106,7 +106,8 @@ impl Member {
             self.oldest_epoch = group_epoch;
         }
         if self.epoch != group_epoch {
-            (self.reported_epoch, self.epoch) = (reported, group_epoch);
+            self.reported_epoch = reported;
+            self.epoch = group_epoch;
         }
         self.revoking.clear();
         self.assigned.extend(self.target.difference(taken));

@@ -28,8 +28,10 @@ struct Consumer {
 
 impl Consumer {
     fn heartbeat(&mut self) -> Heartbeat {
-        let (is_complete, sends_owned) = (self.sends_all || self.epoch == JOIN_EPOCH, self.sends_owned);
-        (self.sends_all, self.sends_owned) = (false, false);
+        let is_complete = self.sends_all || self.epoch == JOIN_EPOCH;
+        let sends_owned = self.sends_owned;
+        self.sends_all = false;
+        self.sends_owned = false;
         let fields =
             if is_complete { Heartbeat { epoch: self.epoch, ..join(&self.id) } } else { beat(&self.id, self.epoch) };
         Heartbeat {
@@ -56,7 +58,9 @@ impl Consumer {
     }
 
     fn reset(&mut self) {
-        (self.epoch, self.owned, self.assigned) = (JOIN_EPOCH, Partitions::new(), Partitions::new());
+        self.epoch = JOIN_EPOCH;
+        self.owned = Partitions::new();
+        self.assigned = Partitions::new();
     }
 }
 
@@ -92,7 +96,8 @@ impl Run {
     }
 
     fn step(&mut self, action: u8, who: usize, value: usize) {
-        let (consumer, topic) = (&mut self.consumers[who], TOPICS[value % TOPICS.len()].to_owned());
+        let consumer = &mut self.consumers[who];
+        let topic = TOPICS[value % TOPICS.len()].to_owned();
         self.ids += 1;
         match action {
             0..=9 => {
@@ -115,7 +120,8 @@ impl Run {
                 if !consumer.names.remove(&topic) {
                     consumer.names.insert(topic);
                 }
-                (consumer.assignor, consumer.sends_all) = (Some([Assignor::Range, Assignor::Uniform][value % 2]), true);
+                consumer.assignor = Some([Assignor::Range, Assignor::Uniform][value % 2]);
+                consumer.sends_all = true;
             }
             19 => {
                 let epoch = if consumer.instance.is_some() { RESTART_EPOCH } else { LEAVE_EPOCH };

@@ -18,7 +18,8 @@ impl Rebalancer {
     fn admit(&mut self, now_ms: u64, ticket: Ticket, join: Join, random: u128) -> Result<(), GroupRejected> {
         let instance_id = join.member.instance_id.as_deref();
         if !join.member_id.is_empty() {
-            let (id, is_offered) = (join.member_id.clone(), self.offered.contains_key(&join.member_id));
+            let id = join.member_id.clone();
+            let is_offered = self.offered.contains_key(&join.member_id);
             if !is_offered || instance_id.is_some() {
                 self.check_member(&id, instance_id)?;
             }
@@ -111,7 +112,8 @@ impl Rebalancer {
         let continues = is_stable && has_same_topics && self.choose_protocol() == self.stored.protocol;
         let previous_leader = self.stored.leader.clone();
         if let Some(before) = self.stored.members.get(old) {
-            let (old, new) = (old.to_owned(), id.to_owned());
+            let old = old.to_owned();
+            let new = id.to_owned();
             // If the group must rebalance, a later leader must see the instance's next JoinGroup as a change, too.
             let protocols = if continues { join.member.protocols } else { before.protocols.clone() };
             self.store(ClassicChange::Replace { old, new, member: ClassicMember { protocols, ..join.member } });
@@ -125,7 +127,8 @@ impl Rebalancer {
             joined.skip_assignment = true;
         } else if joined.leader == id {
             // An older client that learns that it leads would compute an assignment, which nobody would receive.
-            (joined.leader, joined.members) = (previous_leader, Vec::new());
+            joined.leader = previous_leader;
+            joined.members = Vec::new();
         }
         self.answer(ticket, Answer::Joined(joined));
     }

@@ -40,7 +40,8 @@ impl Rebalancer {
         }
         for (id, ticket) in self.take_waiting(now_ms) {
             let assignment = self.stored.members.get(&id).map(|it| it.assignment.0.clone()).unwrap_or_default();
-            let (protocol_type, protocol) = (self.protocol_type.clone(), self.stored.protocol.clone());
+            let protocol_type = self.protocol_type.clone();
+            let protocol = self.stored.protocol.clone();
             self.answer(ticket, Answer::Synced(Synced { protocol_type, protocol, assignment }));
         }
         if self.members.values().all(|member| member.has_synced) {

@@ -35,7 +35,8 @@ fn dynamic(protocols: &[(&str, &'static [u8])]) -> Join {
         protocols: protocols.iter().map(protocol).collect(),
         assignment: Payload(Bytes::new()),
     };
-    let (member_id, protocol_type) = (String::new(), "consumer".to_owned());
+    let member_id = String::new();
+    let protocol_type = "consumer".to_owned();
     Join { member_id, protocol_type, member, requires_id: false, can_skip_assignment: true, initial_delay_ms: 0 }
 }
 
@@ -88,7 +89,8 @@ impl World {
     }
 
     fn join(&mut self, client: char, join: Join) -> &mut Self {
-        let (ticket, by) = (self.ticket(client), self.by(client));
+        let ticket = self.ticket(client);
+        let by = self.by(client);
         self.clients.insert(client, Committer { instance_id: join.member.instance_id.clone(), ..by.clone() });
         let random = u128::from(ticket) << 8 | u128::from(client);
         self.group.join(self.now_ms, ticket, Join { member_id: by.member_id, ..join }, random);
@@ -117,7 +119,8 @@ impl World {
     }
 
     fn leave(&mut self, client: char) -> &mut Self {
-        let (ticket, Committer { member_id, instance_id, .. }) = (self.ticket(client), self.by(client));
+        let ticket = self.ticket(client);
+        let Committer { member_id, instance_id, .. } = self.by(client);
         self.group.leave(self.now_ms, ticket, &[Leaving { member_id, instance_id }]);
         self.follow(&format!("{client} leaves"))
     }
@@ -163,10 +166,12 @@ impl World {
         let known = self.clients.entry(client).or_insert_with(Committer::outsider);
         match answer {
             Answer::Joined(Joined { generation, protocol, leader, member_id, skip_assignment, members, .. }) => {
-                (known.member_id, known.generation) = (member_id, generation);
+                known.member_id = member_id;
+                known.generation = generation;
                 let mut members: Vec<char> = members.iter().map(|member| Self::name(&member.id)).collect();
                 members.sort_unstable();
-                let (members, skip) = (String::from_iter(members), if skip_assignment { " skip" } else { "" });
+                let members = String::from_iter(members);
+                let skip = if skip_assignment { " skip" } else { "" };
                 format!("is in {generation} {protocol} of {}({members}){skip}", Self::name(&leader))
             }
             Answer::IdRequired(id) => {
@@ -182,7 +187,8 @@ impl World {
 
 #[test]
 fn a_new_member_causes_a_rebalance_during_which_the_old_generation_may_commit() {
-    let (mut world, join) = (World::new(), || Join { requires_id: true, ..plain() });
+    let mut world = World::new();
+    let join = || Join { requires_id: true, ..plain() };
     world.join('a', join()).join('a', join()).commit('a').sync('a').commit('a');
     world.join('b', join()).beat('a').join('b', join()).beat('a').commit('a').sync('a');
     let before = world.by('a');
@@ -210,7 +216,8 @@ fn a_new_member_causes_a_rebalance_during_which_the_old_generation_may_commit() 
 
 #[test]
 fn the_first_rebalance_waits_while_members_arrive() {
-    let (mut world, join) = (World::new(), || Join { initial_delay_ms: 3_000, ..plain() });
+    let mut world = World::new();
+    let join = || Join { initial_delay_ms: 3_000, ..plain() };
     world.join('a', join()).until(2_000).join('b', join()).until(7_000);
     insta::assert_snapshot!(world.transcript, @r"
     a joins [PreparingRebalance]
@@ -334,7 +341,8 @@ fn a_new_coordinator_gives_full_sessions_and_continues_where_the_last_one_stoppe
 
 #[test]
 fn a_restarted_static_member_keeps_its_assignment_and_fences_its_predecessor() {
-    let (one, two) = (fixed("one", plain()), fixed("two", plain()));
+    let one = fixed("one", plain());
+    let two = fixed("two", plain());
     let mut world = World::stable(&one, &two);
     world.join('c', two.clone()).sync('c').fail_over().beat('b').commit('b').commit('c').join('b', two);
     world.join('d', one.clone()).sync('d').join('e', Join { can_skip_assignment: false, ..one }).sync('e');
@@ -355,7 +363,8 @@ fn a_restarted_static_member_keeps_its_assignment_and_fences_its_predecessor() {
 
 #[test]
 fn a_static_member_that_restarts_with_other_topics_or_before_the_assignment_causes_a_rebalance() {
-    let (one, two) = (fixed("one", plain()), fixed("two", dynamic(&[("range", b"\0\0\0\0\0\x01\0\x01u")])));
+    let one = fixed("one", plain());
+    let two = fixed("two", dynamic(&[("range", b"\0\0\0\0\0\x01\0\x01u")]));
     let mut world = World::stable(&one, &fixed("two", plain()));
     world.join('c', two.clone()).fail_over().join('d', two.clone()).join('a', one).sync('d').join('e', two);
     insta::assert_snapshot!(world.transcript, @r"
@@ -402,7 +411,8 @@ fn a_group_refuses_members_and_metadata_beyond_its_limits() {
 #[test]
 fn every_request_is_answered_once_and_an_abandoned_group_becomes_empty() {
     for seed in 0..200_u64 {
-        let (mut world, mut answered) = (World::new(), 0);
+        let mut world = World::new();
+        let mut answered = 0;
         for step in 0..60_u64 {
             let random = xxhash_rust::xxh3::xxh3_64_with_seed(&step.to_le_bytes(), seed).to_le_bytes();
             let client = char::from(b'a' + random[0] % 4);

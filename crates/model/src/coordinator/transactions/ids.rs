@@ -89,7 +89,8 @@ impl TransactionalIds {
             return self.change(id, |it| it.init(timeout_ms, expected, fresh, time_ms))?;
         }
         // A long id may need the space of several short ones. After the limit was lowered, the number stays.
-        let (count_max, new_bytes) = (ids_max.max(self.by_id.len()), id.len() + STATE_BYTES);
+        let count_max = ids_max.max(self.by_id.len());
+        let new_bytes = id.len() + STATE_BYTES;
         while self.by_id.len() >= count_max
             || (self.by_id.len() >= IDS_MAX && self.ids_bytes() + new_bytes > IDS_BYTES_MAX)
         {
@@ -112,7 +113,8 @@ impl TransactionalIds {
         adds: bool,
         time_ms: u64,
     ) -> Result<InTransaction, Refusal> {
-        let (next_serial, capacity) = (self.serial + 1, PARTITIONS_MAX.saturating_sub(self.partitions));
+        let next_serial = self.serial + 1;
+        let capacity = PARTITIONS_MAX.saturating_sub(self.partitions);
         let (serial, timeout_ms) = self.change(&id, |it| {
             it.check_producer(producer)?;
             let missing = partitions.iter().filter(|partition| !it.partitions.contains(partition)).count();

@@ -85,7 +85,8 @@ impl Phase {
 
 impl TransactionalId {
     pub(super) fn new(producer: Producer, previous: Option<Producer>, timeout_ms: u32, time_ms: u64) -> Self {
-        let (phase, partitions) = (Phase::Empty, BTreeSet::new());
+        let phase = Phase::Empty;
+        let partitions = BTreeSet::new();
         Self { producer, previous, timeout_ms, phase, serial: 0, partitions, started_ms: 0, updated_ms: time_ms }
     }
 
@@ -130,14 +131,19 @@ impl TransactionalId {
         if self.phase.is_active() {
             return Err(Refusal::Concurrent);
         }
-        (self.phase, self.timeout_ms, self.updated_ms) = (Phase::Empty, timeout_ms, time_ms);
+        self.phase = Phase::Empty;
+        self.timeout_ms = timeout_ms;
+        self.updated_ms = time_ms;
         Ok(self.producer)
     }
 
     /// Adds partitions to the ongoing transaction, or begins the transaction `serial` with them.
     pub(super) fn add(&mut self, partitions: &[PartitionId], serial: u64, time_ms: u64) {
         if self.phase != Phase::Ongoing {
-            (self.phase, self.serial, self.started_ms, self.previous) = (Phase::Ongoing, serial, time_ms, None);
+            self.phase = Phase::Ongoing;
+            self.serial = serial;
+            self.started_ms = time_ms;
+            self.previous = None;
         }
         self.partitions.extend(partitions);
         self.updated_ms = time_ms;
@@ -184,7 +190,8 @@ impl TransactionalId {
         if let Phase::Ending(decision) = self.phase
             && self.serial == serial
         {
-            (self.phase, self.updated_ms) = (Phase::Ended(decision), time_ms);
+            self.phase = Phase::Ended(decision);
+            self.updated_ms = time_ms;
             self.partitions.clear();
         }
     }
@@ -204,7 +211,8 @@ impl TransactionalId {
             self.raise_epoch(fresh);
         }
         let end = TransactionEnd { producer, serial: self.serial, commit };
-        (self.phase, self.updated_ms) = (Phase::Ending(Decision { end, is_forced }), time_ms);
+        self.phase = Phase::Ending(Decision { end, is_forced });
+        self.updated_ms = time_ms;
     }
 
     fn raise_epoch(&mut self, fresh: u64) {

@@ -75,7 +75,8 @@ impl Driver {
 
 #[test]
 fn the_older_protocol_keeps_its_epoch_and_writes_only_to_added_partitions() {
-    let (mut it, bytes) = (Driver::new(), Driver::new().state.bytes());
+    let mut it = Driver::new();
+    let bytes = Driver::new().state.bytes();
     assert_eq!(it.end(FIRST, false, false), Err(Refusal::InvalidState));
     assert_eq!(it.join(FIRST, ONE, false), Err(Refusal::InvalidState));
     assert_eq!([it.join(FIRST, ONE, true), it.join(FIRST, ONE, false)], [Ok(1), Ok(1)]);
@@ -125,7 +126,8 @@ fn an_abort_without_a_transaction_raises_the_epoch_and_a_commit_fails() {
 fn the_last_epoch_is_followed_by_a_new_producer_id() {
     let mut it = Driver::new();
     (1..=EPOCH_MAX).for_each(|next| assert_eq!(it.init(None), Ok(epoch(next))));
-    let (last, renewed) = (epoch(EPOCH_MAX), Producer { id: FRESH, epoch: 0 });
+    let last = epoch(EPOCH_MAX);
+    let renewed = Producer { id: FRESH, epoch: 0 };
     it.join(last, ONE, true).unwrap();
     assert_eq!([it.end(last, true, true), it.end(last, true, true)], [Ok(renewed), Ok(renewed)]);
     assert!(it.will_end(1, ONE));

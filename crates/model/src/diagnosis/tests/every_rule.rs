@@ -16,7 +16,9 @@ const SOON: Forecast = Forecast { time: Some(OLD), window: OLD, warning: true };
 
 fn healthy() -> Facts {
     let node = |id| {
-        let (id, address, disk_bytes) = (NodeId::new(id), String::new(), 1 << 40);
+        let id = NodeId::new(id);
+        let address = String::new();
+        let disk_bytes = 1 << 40;
         NodeFacts { id, address, answers: true, draining: false, leads: 1, disk_bytes, disk_free_bytes: disk_bytes }
     };
     Facts { nodes: vec![node(1), node(2)], stuck_after: OLD, ..Facts::default() }
@@ -106,7 +108,8 @@ fn provoke(rule: Rule) -> Option<Facts> {
             with(|it| it.cleanups.push(crate::diagnosis::CleanupFacts { has_failed: true, ..Default::default() }))
         }
         Rule::CleanupBlocked => with(|it| {
-            let (blocked_by, blocked_for) = ("disk".to_owned(), it.stuck_after);
+            let blocked_by = "disk".to_owned();
+            let blocked_for = it.stuck_after;
             it.cleanups.push(crate::diagnosis::CleanupFacts {
                 is_requested: true,
                 blocked_by,
@@ -203,7 +206,8 @@ fn no_remedy_deletes_or_changes_what_the_broker_has_created() {
     for (name, topic) in [("quorate.redrive.dead", "dead"), ("shop.do.pay", "shop.sagas")] {
         for mut facts in Rule::ALL.iter().filter_map(|rule| provoke(*rule)) {
             let Some(subscription) = facts.subscriptions.first_mut() else { continue };
-            (subscription.name, subscription.topic) = (name.to_owned(), topic.to_owned());
+            subscription.name = name.to_owned();
+            subscription.topic = topic.to_owned();
             for Finding { remedy, .. } in found(&facts) {
                 assert!(!remedy.contains("delete") && !remedy.contains("update"), "{remedy}");
             }

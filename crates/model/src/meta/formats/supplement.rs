@@ -91,7 +91,8 @@ pub fn decode_owners(bytes: &[u8]) -> Result<Option<ExportedOwners>, CodecError>
 impl ClusterMap {
     /// Collects the settings that the exported map lacks.
     pub fn supplement(&self) -> MapSupplement {
-        let (mut deduplication_windows, mut settings) = (DeduplicationWindows::new(), SettingsByTopic::default());
+        let mut deduplication_windows = DeduplicationWindows::new();
+        let mut settings = SettingsByTopic::default();
         for topic in self.topics.values() {
             // The exported map or its parts have the settings that are ignored here.
             let TopicSettings {
@@ -114,7 +115,8 @@ impl ClusterMap {
             }
         }
         let kafka_topics = KafkaTopics { names: self.extended_names(), settings };
-        let (mut released, mut newer) = (SettingsBySubscription::new(), SettingsBySubscription::new());
+        let mut released = SettingsBySubscription::new();
+        let mut newer = SettingsBySubscription::new();
         for (id, settings) in &self.parts.subscription_settings {
             for (setting, value) in settings {
                 let all = if setting.level() <= SETTINGS_LEVEL { &mut released } else { &mut newer };
@@ -167,7 +169,8 @@ impl ClusterMap {
         }
         details.kafka = kafka_topics.settings;
         self.parts = Arc::new(parts);
-        (self.details, self.deduplication_windows) = (Arc::new(details), Arc::new(deduplication_windows));
+        self.details = Arc::new(details);
+        self.deduplication_windows = Arc::new(deduplication_windows);
         self.rename_topics(kafka_topics.names);
         self
     }
@@ -181,7 +184,8 @@ mod tests {
 
     #[test]
     fn a_store_in_a_copy_of_a_released_command_is_still_a_store() {
-        let (store, plain) = (TopicId::new(1).keyed(), TopicId::new(2));
+        let store = TopicId::new(1).keyed();
+        let plain = TopicId::new(2);
         let compact = Arc::new(KafkaSettings([("cleanup.policy".to_owned(), "compact".to_owned())].into()));
         let mut supplement = ClusterMap::default().supplement();
         supplement.kafka_topics.settings.extend([store, plain].map(|topic| (topic, Arc::clone(&compact))));

@@ -155,8 +155,9 @@ impl MetaMachine {
     pub(in crate::meta) fn apply_with_settings(&mut self, command: SettingsCommand) -> Result<MetaReply, MetaRejected> {
         let SettingsCommand { subscription, controls, change } = command;
         change.iter().try_for_each(|(setting, value)| value.map_or(Ok(()), |value| setting.check(value)))?;
-        let (name, is_applied, before) =
-            (subscription.name().to_owned(), self.has_applied(&subscription)?, self.version);
+        let name = subscription.name().to_owned();
+        let is_applied = self.has_applied(&subscription)?;
+        let before = self.version;
         let reply = self.apply_with_controls(ControlsCommand { subscription, change: controls.unwrap_or_default() })?;
         if is_applied {
             return Ok(reply);

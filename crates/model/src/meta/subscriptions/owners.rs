@@ -130,7 +130,8 @@ impl ClusterMap {
             return None;
         }
         let Owner { caller, group } = self.owner_of(subscription, used)?;
-        let (topic, permission) = (&self.topic_by_id(used.topic())?.name, used.permission());
+        let topic = &self.topic_by_id(used.topic())?.name;
+        let permission = used.permission();
         // Grants name a retired topic as it was called before.
         let former = topic
             .as_str()
@@ -225,7 +226,8 @@ impl MetaMachine {
         let present = self.subscriptions.table.get(name).filter(|it| it.topic == topic);
         let id = present.ok_or_else(|| SubscriptionRejected::NotFound { name: name.clone() })?.id;
         let is_from_here = self.imports.get(&topic).is_some_and(|import| Some(import.origin.cluster) == self.id);
-        let (uses, access) = (self.uses_by_name(name.as_str()), &self.access);
+        let uses = self.uses_by_name(name.as_str());
+        let access = &self.access;
         let is_kept = |ExportedOwner { used, owner, is_revoked }: &ExportedOwner| {
             let Some(topic) = self.named(used.topic()).filter(|_| uses.contains(used)) else { return false };
             let mut callers = std::iter::once(&owner.caller).chain(&owner.group);

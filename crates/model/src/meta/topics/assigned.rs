@@ -54,11 +54,13 @@ impl MetaMachine {
         let (MetaReply::TopicCreated { topic, .. } | MetaReply::TopicUpdated { topic }) = &mut reply else {
             return Ok(reply);
         };
-        let (open, changed) = (self.nodes.open(), Arc::make_mut(topic));
+        let open = self.nodes.open();
+        let changed = Arc::make_mut(topic);
         let new = (0..).zip(&mut changed.partitions).filter(|(_, state)| state.group >= first_new_group);
         for ((index, state), asked) in new.zip(assignment) {
             // Earlier versions accept a list of all nodes, and balance its partitions.
-            let (mut nodes, is_pinned) = (Vec::new(), asked.len() < self.nodes.known.len());
+            let mut nodes = Vec::new();
+            let is_pinned = asked.len() < self.nodes.known.len();
             for node in asked.into_iter().chain(state.replicas.iter().map(|replica| replica.node)) {
                 nodes.extend((open.contains_key(&node) && !nodes.contains(&node)).then_some(node));
             }

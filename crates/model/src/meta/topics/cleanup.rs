@@ -313,7 +313,8 @@ impl MetaMachine {
             CleanupCommand::EraseOnce { time_ms, every_ms, request } => (time_ms, every_ms, None, Some(request)),
         };
         if let Some(ms) = every_ms.filter(|ms| *ms > 0 && !ERASURE_INTERVAL_MS.contains(ms)) {
-            let (least, most) = (Period(*ERASURE_INTERVAL_MS.start()), Period(*ERASURE_INTERVAL_MS.end()));
+            let least = Period(*ERASURE_INTERVAL_MS.start());
+            let most = Period(*ERASURE_INTERVAL_MS.end());
             return Err(refused("every", format!("is {}; expected 0, or {least} to {most}", Period(ms))));
         }
         let last = self.parts.erasure;

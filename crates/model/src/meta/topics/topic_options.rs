@@ -63,7 +63,8 @@ impl TopicCommand {
             }
             Self::Update(change) => ("topics.update", None, change),
         };
-        let (name, partitioner) = (change.name.to_string(), options.partitioner);
+        let name = change.name.to_string();
+        let partitioner = options.partitioner;
         let settings = TopicSettingsChange::from_stored(change, options).described(partitioner);
         (action, name, Vec::from_iter(partitions.into_iter().chain(settings)).join(", "))
     }
@@ -93,7 +94,8 @@ impl ClusterMap {
             details: self.details.of_topics().into(),
             ..MetaMachine::new()
         };
-        (machine.nodes.known, machine.nodes.draining) = (self.nodes.clone(), self.draining.clone());
+        machine.nodes.known = self.nodes.clone();
+        machine.nodes.draining = self.draining.clone();
         let last = self.topics.values().map(|topic| topic.id.unmarked()).max();
         machine.next_topic = TopicId::new(last.unwrap_or_default() + 1);
         let name = match &topic {

@@ -110,7 +110,8 @@ impl Ids {
         let mut found = BTreeMap::new();
         if !ids.is_empty() {
             // Ids are hashes, so a filter on one byte rules out most of them much faster than a set lookup.
-            let (mut may_be_wanted, byte) = ([false; 256], |id: &u128| usize::from(id.to_le_bytes()[0]));
+            let mut may_be_wanted = [false; 256];
+            let byte = |id: &u128| usize::from(id.to_le_bytes()[0]);
             ids.iter().for_each(|id| may_be_wanted[byte(id)] = true);
             // If an id occurs twice, the later entry wins.
             found.extend(self.newest.iter().filter(|(id, _)| may_be_wanted[byte(id)] && ids.contains(id)).copied());
@@ -147,7 +148,9 @@ impl Ids {
             && self.period_ids >= TRANSACTIONS_REMEMBERED as u64;
         let keep_from = is_over.then_some(self.period);
         if is_over {
-            (self.period, self.period_began_ms, self.period_ids) = (self.period + 1, time_ms, 0);
+            self.period = self.period + 1;
+            self.period_began_ms = time_ms;
+            self.period_ids = 0;
         }
         self.period_ids += rows.len() as u64;
         self.newest.extend(&rows);

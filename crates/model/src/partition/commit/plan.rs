@@ -307,7 +307,8 @@ impl Plan {
         machine: &PartitionMachine,
         Acknowledged { subscription, positions, .. }: &Acknowledged,
     ) -> Result<usize, TransactionRejected> {
-        let (end, subscriptions) = (machine.next_offset(), machine.subscriptions());
+        let end = machine.next_offset();
+        let subscriptions = machine.subscriptions();
         let is_deliverable = |position: &Position| position.is_possible(end) && machine.lanes().has_released(*position);
         if let Some(&position) = positions.iter().find(|position| !is_deliverable(position)) {
             return Err(TransactionRejected::NeverDelivered { position, end });

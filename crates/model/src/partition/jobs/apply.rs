@@ -71,7 +71,8 @@ impl PartitionMachine {
             handled.failed.change(|set| *set -= &freed);
             handled.abandoned -= &freed;
         }
-        (self.parts.jobs.freeing, self.parts.jobs.freed) = (None, freed);
+        self.parts.jobs.freeing = None;
+        self.parts.jobs.freed = freed;
         Some(changes)
     }
 
@@ -118,13 +119,15 @@ impl PartitionMachine {
     /// [`Handled::removed`] and its time, after the removal of the announced messages that `select` leaves in a set.
     fn count_unhandled(&self, select: impl Fn(&mut OffsetSet)) -> (u64, u64) {
         let Some(handled) = &self.parts.jobs.handled else { return (0, 0) };
-        let (mut count, mut latest_ms) = (handled.removed, handled.removed_announced_ms);
+        let mut count = handled.removed;
+        let mut latest_ms = handled.removed_announced_ms;
         for (time_ms, announced) in handled.announced.batches().filter(|_| !is_planted(Bug::RemovalUncounted)) {
             let mut removed = handled.unhandled_of(announced.clone());
             select(&mut removed);
             self.deleted.ranges().for_each(|range| removed.remove_range(&range));
             if !removed.is_empty() {
-                (count, latest_ms) = (count.saturating_add(removed.len()), latest_ms.max(time_ms));
+                count = count.saturating_add(removed.len());
+                latest_ms = latest_ms.max(time_ms);
             }
         }
         (count, latest_ms)

@@ -163,7 +163,8 @@ impl KafkaTransactions {
         let count = i32::try_from(offsets.end.get() - offsets.start.get()).unwrap_or(i32::MAX);
         // Sequence numbers wrap at 2^31.
         open.last_sequence = sequence.wrapping_add(count - 1) & i32::MAX;
-        (open.tracked, open.appended_ms) = (tracked, time_ms);
+        open.tracked = tracked;
+        open.appended_ms = time_ms;
         if open.offsets.is_empty() {
             self.first_offsets.insert(offsets.start);
         }
@@ -260,7 +261,8 @@ mod tests {
 
     #[test]
     fn a_transaction_gets_no_new_offset_range_at_the_limit() {
-        let (mut all, end) = (KafkaTransactions::default(), 2 * OPEN_RANGES_MAX as u64);
+        let mut all = KafkaTransactions::default();
+        let end = 2 * OPEN_RANGES_MAX as u64;
         all.begin(producer(1), &serial(1), 0);
         for offset in (0..end).step_by(2).map(Offset::new) {
             all.add(1, ProducerId::new(1), i32::MAX, offset..offset.next(), 0);

@@ -74,7 +74,8 @@ mod tests {
     fn import(machine: &mut PartitionMachine, index: &mut u64, count: u64, data: &'static [u8]) {
         let mut builder = RecordBatchBuilder::new(PARTITION, Codec::Zstd, None);
         (0..count).for_each(|_| builder.push(Record { data: data.into(), ..Record::default() }).unwrap());
-        let (base_offset, batch) = (machine.next_offset(), builder.build().unwrap().bytes().clone());
+        let base_offset = machine.next_offset();
+        let batch = builder.build().unwrap().bytes().clone();
         let batch = ImportedBatch { time_ms: 0, base_offset, appended_ms: 0, released_ms: 0, batch };
         apply(machine, index, PartitionCommand::ImportBatch(batch));
         apply(machine, index, PartitionCommand::CloseSegment);
@@ -91,7 +92,8 @@ mod tests {
 
     #[test]
     fn imported_messages_count_once_the_time_for_marking_them_has_passed() {
-        let (mut machine, mut index) = (PartitionMachine::new(PARTITION), 0);
+        let mut machine = PartitionMachine::new(PARTITION);
+        let mut index = 0;
         let limit = Retention { messages: Some(500), ..NONE };
         for count in [10, 10_000, 500] {
             import(&mut machine, &mut index, count, b"real");
@@ -102,7 +104,8 @@ mod tests {
 
     #[test]
     fn placeholders_push_no_message_beyond_a_limit_on_size() {
-        let (mut machine, mut index) = (PartitionMachine::new(PARTITION), 0);
+        let mut machine = PartitionMachine::new(PARTITION);
+        let mut index = 0;
         let limits = [Retention { messages: Some(500), ..NONE }, Retention { bytes: Some(5_000), ..NONE }];
         import(&mut machine, &mut index, 10, b"real");
         import(&mut machine, &mut index, 10_000, b"");

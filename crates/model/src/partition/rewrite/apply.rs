@@ -66,7 +66,8 @@ impl PartitionMachine {
     }
 
     pub(super) fn abort_rewrite(&mut self, index: u64, has_failed: bool) -> Vec<Change> {
-        (self.parts.jobs.freeing, self.parts.rewrite_kind) = (None, None);
+        self.parts.jobs.freeing = None;
+        self.parts.rewrite_kind = None;
         let rewrites = &mut self.parts.rewrites;
         if let Some(failed) = rewrites.running.take().filter(|_| has_failed) {
             rewrites.failures = rewrites.failures.saturating_add(1);
@@ -108,7 +109,8 @@ impl PartitionMachine {
 
     pub(in crate::partition) fn begin_rewrite(&mut self, index: u64, purpose: Purpose) -> Vec<Change> {
         // A tombstone may go only together with all older values of its key.
-        let (end, cursor) = (self.next_offset, if purpose.compacts { self.log_start() } else { self.local_start() });
+        let end = self.next_offset;
+        let cursor = if purpose.compacts { self.log_start() } else { self.local_start() };
         let has_many = self.deleted.range_count() > RANGES_KEPT_MAX;
         let rewrites = &mut self.parts.rewrites;
         rewrites.running = Some(Rewrite {
@@ -130,13 +132,15 @@ impl PartitionMachine {
     }
 
     pub(super) fn add_copies(&mut self, index: u64, block: Block) -> Option<Vec<Change>> {
-        let (rewrite, offsets) = (self.parts.rewrites.running.as_ref()?, &block.summary.offsets);
+        let rewrite = self.parts.rewrites.running.as_ref()?;
+        let offsets = &block.summary.offsets;
         let is_decided = offsets.end <= self.stable_offset() || is_planted(Bug::RewriteIgnoresOpenTransaction);
         let is_next = offsets.start == rewrite.cursor || is_planted(Bug::RewriteCursorUnchecked);
         if !(is_next && offsets.end <= rewrite.end && is_decided) {
             return None;
         }
-        let (generation, decoded) = (rewrite.generation, self.decode_block(&block)?);
+        let generation = rewrite.generation;
+        let decoded = self.decode_block(&block)?;
         let lanes =
             decoded.iter().flat_map(|(copy, records)| LaneRow::of(index, copy.base_offset, records, copy.released_ms));
         let lanes: Vec<_> = lanes.filter(|row| row.candidate.place.offset >= self.log_start()).collect();
@@ -178,7 +182,8 @@ impl PartitionMachine {
             return None;
         }
         let log_start = self.log_start();
-        let (rewrites, tier) = (&mut self.parts.rewrites, &mut self.parts.tier);
+        let rewrites = &mut self.parts.rewrites;
+        let tier = &mut self.parts.tier;
         let mut rewrite = rewrites.running.take_if(|it| it.cursor.max(log_start) >= it.end)?;
         let Rewrite { generation, end, purpose, .. } = rewrite;
         let (compacted_end, uncompacted_bytes) = match self.parts.rewrite_kind.take() {
@@ -186,7 +191,8 @@ impl PartitionMachine {
             _ => (end, 0),
         };
         rewrites.finished = Generation { index: generation, end };
-        (rewrites.count, rewrites.failures) = (rewrites.count + 1, 0);
+        rewrites.count = rewrites.count + 1;
+        rewrites.failures = 0;
         rewrites.fulfilled = rewrites.fulfilled.with(purpose.requests);
         rewrites.erased_deletions = rewrite.deletions;
         rewrites.copied_from = rewrite.start;
@@ -207,7 +213,9 @@ impl PartitionMachine {
             tier.version += 1;
         }
         if purpose.compacts {
-            (tier.manifest, tier.local_start, tier.moved_bytes) = (None, Offset::ZERO, 0);
+            tier.manifest = None;
+            tier.local_start = Offset::ZERO;
+            tier.moved_bytes = 0;
         }
         if !rewrite.freed.is_empty() {
             self.deleted.forget(&rewrite.freed, self.parts.first_offset);
@@ -216,7 +224,8 @@ impl PartitionMachine {
                 // The first remaining gap may have continued one that ended where the rewrite began.
                 self.deleted.import(vec![gap], log_start..self.next_offset);
             }
-            (rewrites.freed, rewrites.freeing_rounds) = (rewrite.freed, rewrites.freeing_rounds + 1);
+            rewrites.freed = rewrite.freed;
+            rewrites.freeing_rounds = rewrites.freeing_rounds + 1;
         }
         rewrites.older_periods.clear();
         self.log_segments.replace_by_copies(
@@ -240,7 +249,8 @@ impl PartitionMachine {
     /// Appends a block of another log, which must start at the end of this one. `None`: it is malformed.
     pub(in crate::partition) fn append_block(&mut self, index: u64, time_ms: u64, block: Block) -> Option<Vec<Change>> {
         let decoded = self.decode_block(&block)?;
-        let (offsets, max_timestamp_ms) = (block.summary.offsets.clone(), block.summary.max_timestamp_ms);
+        let offsets = block.summary.offsets.clone();
+        let max_timestamp_ms = block.summary.max_timestamp_ms;
         self.next_offset = offsets.end;
         self.appended_bytes += block.bytes();
         self.open_times = Some(Times::with(self.open_times, time_ms));
@@ -249,7 +259,8 @@ impl PartitionMachine {
         let mut changes = self.close_index_block(index + 1);
         let empty = IndexBlock::empty(index + 1, offsets.start);
         changes.push(Change::IndexBlock(IndexBlock { end_offset: offsets.end, max_timestamp_ms, ..empty }));
-        let (mut lanes, mut rows) = (Vec::new(), Vec::new());
+        let mut lanes = Vec::new();
+        let mut rows = Vec::new();
         for (copy, records) in &decoded {
             self.lanes.release(copy.released_ms);
             lanes.extend(self.lanes.append(index, copy.base_offset, records));

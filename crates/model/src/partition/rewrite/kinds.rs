@@ -116,7 +116,8 @@ impl PartitionMachine {
     }
 
     fn limit_compaction(&mut self, generation: u64, before: Offset, counts_lost: bool) -> Option<Vec<Change>> {
-        let (compacted, fulfilled) = (self.rewrites().compacted_offset(), self.rewrites().fulfilled);
+        let compacted = self.rewrites().compacted_offset();
+        let fulfilled = self.rewrites().fulfilled;
         let rewrite = self.parts.rewrites.running.as_mut().filter(|it| it.generation == generation)?;
         let is_unstarted = rewrite.purpose.compacts && rewrite.cursor == rewrite.start;
         if !is_unstarted || self.parts.rewrite_kind.is_some() || before <= compacted || before > rewrite.end {
@@ -138,7 +139,8 @@ impl PartitionMachine {
         let changes = self.begin_rewrite(index, Purpose { time_ms, compacts: true, ..Purpose::default() });
         if let Some(rewrite) = &mut self.parts.rewrites.running {
             // No replica verifies the copies, so they may have deleted records.
-            (rewrite.freed, rewrite.deletions) = (Vec::new(), 0);
+            rewrite.freed = Vec::new();
+            rewrite.deletions = 0;
         }
         self.parts.rewrite_kind = Some(RewriteKind::Replacement);
         changes
@@ -156,7 +158,8 @@ impl PartitionMachine {
         let compacted = source.compacted_offset.min(rewrites.finished.end);
         rewrites.compactions = Vec::from_iter((compacted > Offset::ZERO).then_some((compacted, time_ms)));
         rewrites.tombstones = Tombstones { removed_end: tombstone_floor.min(compacted), first_kept: None };
-        (rewrites.compacted_bytes, rewrites.source) = (0, source);
+        rewrites.compacted_bytes = 0;
+        rewrites.source = source;
         Some(changes)
     }
 }

@@ -141,7 +141,8 @@ impl SubscriptionState {
         };
         let empty = || Arc::new(OffsetFilter { range: first..first, listed: OffsetSet::default(), skips_listed: true });
         let skipped = Arc::make_mut(self.skipped.get_or_insert_with(empty));
-        let (old, new) = (skipped.range.clone(), skipped.range.start.min(first)..skipped.range.end.max(end));
+        let old = skipped.range.clone();
+        let new = skipped.range.start.min(first)..skipped.range.end.max(end);
         if skipped.skips_listed {
             skipped.listed |= offsets;
         } else {

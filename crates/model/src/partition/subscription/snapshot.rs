@@ -156,7 +156,8 @@ impl SubscriptionState {
     pub fn snapshot(&self) -> Snapshot {
         let mut lanes = self.lanes.clone();
         if let Some(skipped) = &self.skipped {
-            let (log, mut from) = (lanes.entry(Lane::LOG).or_default(), skipped.range.start);
+            let log = lanes.entry(Lane::LOG).or_default();
+            let mut from = skipped.range.start;
             let kept = skipped.kept(skipped.range.clone()).chain(std::iter::once(skipped.range.end..skipped.range.end));
             for kept in kept.take(SKIPPED_RUNS_MAX) {
                 if from < kept.start {

@@ -119,7 +119,8 @@ impl SubscriptionState {
         for (lane, settled) in settlement.settled {
             // A decoded interval can end before its start.
             for places in settled.intervals().filter(|places| !places.is_empty()) {
-                let (first, end) = (Position { lane, place: places.start }, Position { lane, place: places.end });
+                let first = Position { lane, place: places.start };
+                let end = Position { lane, place: places.end };
                 let done: Vec<Position> = self.retries.range(first..end).map(|(position, _)| *position).collect();
                 done.iter().for_each(|position| drop(self.retries.remove(position)));
                 self.lanes.entry(lane).or_default().insert(places);

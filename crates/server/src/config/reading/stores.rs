@@ -12,7 +12,8 @@ use crate::config::{BlobsConfig, TierConfig};
 impl Reading {
     pub(super) fn blobs(&mut self) -> BlobsConfig {
         let (store, key_file) = self.store("blobs.store", "blobs.key_file");
-        let (max_bytes, grace_ms) = (self.integer("blobs.max_bytes"), self.integer("blobs.grace_ms"));
+        let max_bytes = self.integer("blobs.max_bytes");
+        let grace_ms = self.integer("blobs.grace_ms");
         BlobsConfig { store, key_file, max_bytes, transfers: self.size("blobs.transfers"), grace_ms }
     }
 

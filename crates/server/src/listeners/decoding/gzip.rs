@@ -79,7 +79,8 @@ impl Messages {
     }
 
     async fn decompress(&mut self, compressed: &[u8]) -> Result<Bytes, Status> {
-        let (mut decoder, mut message) = (GzDecoder::new(compressed), vec![0; HEADER_BYTES]);
+        let mut decoder = GzDecoder::new(compressed);
+        let mut message = vec![0; HEADER_BYTES];
         loop {
             let read =
                 decoder.by_ref().take(STEP_BYTES).read_to_end(&mut message).map_err(|error| unreadable(&error))?;

@@ -105,7 +105,8 @@ impl Scanner {
         if byte >= 0x80 {
             return (self.position < end).then_some(self.state);
         }
-        let (number, left) = (std::mem::take(&mut self.number).0, end - self.position);
+        let number = std::mem::take(&mut self.number).0;
+        let left = end - self.position;
         let skip =
             |position, length, per_byte| (length <= left).then(|| State::Skip { end: position + length, per_byte });
         match self.state {
@@ -176,8 +177,8 @@ mod tests {
     fn the_decoded_size_estimate_counts_payloads_once_and_empty_messages_at_struct_size() {
         let large = publish(&v1::Message { data: vec![0xff; 1 << 20].into(), ..Default::default() }, 1);
         assert!((large.len()..large.len() + 1_000).contains(&scanned(&large, 4_096).bytes()));
-        let (bytes, least) =
-            (scanned(&publish(&v1::Message::default(), 1_000), 7).bytes(), 1_000 * size_of::<v1::Message>());
+        let bytes = scanned(&publish(&v1::Message::default(), 1_000), 7).bytes();
+        let least = 1_000 * size_of::<v1::Message>();
         assert!((least..4 * least).contains(&bytes), "{bytes}");
     }
 
@@ -200,7 +201,8 @@ mod tests {
                 message[at] = *random.choice(&[0, 1, 0x12, 0x13, 0x7f, 0x80, 0xff]).expect("not empty");
             }
             let body = [framed(&message), framed(&[]), valid.clone()].concat();
-            let (whole, mut split) = (scanned(&body, body.len()), scanned(&body, random.usize(1..9)));
+            let whole = scanned(&body, body.len());
+            let mut split = scanned(&body, random.usize(1..9));
             assert_eq!(whole.bytes(), split.bytes(), "{message:?}");
             assert!(split.forget_complete() && split.bytes() == 0, "{message:?}");
         }

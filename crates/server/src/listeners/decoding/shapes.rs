@@ -23,8 +23,8 @@ pub(super) static SHAPES: LazyLock<Shapes> = LazyLock::new(|| {
         let pool = DescriptorPool::decode(set).expect("generated at build time");
         for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
             let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-            let (is_stream, is_call) =
-                (method.is_client_streaming(), !method.is_client_streaming() && !method.is_server_streaming());
+            let is_stream = method.is_client_streaming();
+            let is_call = !method.is_client_streaming() && !method.is_server_streaming();
             let method = Method { input: shapes.add(&method.input()), is_stream, is_call };
             shapes.methods.insert(path, method);
         }

@@ -88,7 +88,8 @@ impl Arriving {
             self.last.set(Instant::now());
             self.has_first = completes;
         }
-        let (before, now) = (self.counted, self.message.bytes);
+        let before = self.counted;
+        let now = self.message.bytes;
         self.counted = now;
         let total = if now >= before {
             self.receiving.bytes.fetch_add(now - before, Ordering::Relaxed) + (now - before)
@@ -97,7 +98,8 @@ impl Arriving {
         };
         let is_within_caller_limit = self.claim.resize(now, self.receiving.limit.saturating_sub(total));
         if now == 0 {
-            (self.begun, self.stalls) = (None, None);
+            self.begun = None;
+            self.stalls = None;
             return Ok(());
         }
         // A client that sends a byte now and then must not hold its memory for ever.

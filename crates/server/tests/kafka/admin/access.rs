@@ -21,7 +21,8 @@ async fn an_owner_of_a_prefix_administers_only_its_topics_and_is_audited() {
     for (role, pattern) in [("owner", "counts-*"), ("reader", "input")] {
         grant(&address, &admin_key, "key:app", role, pattern).await.unwrap();
     }
-    let (mut admin, mut app) = (connect_with_key(&address, &admin_key).await, connect_with_key(&address, &key).await);
+    let mut admin = connect_with_key(&address, &admin_key).await;
+    let mut app = connect_with_key(&address, &key).await;
     let other = create(&mut admin, topic("other", 1, &[])).await;
     create(&mut admin, topic("input", 1, &[])).await;
 

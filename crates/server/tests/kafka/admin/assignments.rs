@@ -31,8 +31,8 @@ async fn an_operators_assignment_is_obeyed_and_that_of_another_caller_gives_only
     let admin_key = close(&address).await;
     let app_key = key(&address, &admin_key, "app").await;
     grant(&address, &admin_key, "key:app", "owner", "app.*").await.unwrap();
-    let (mut admin, mut app) =
-        (connect_with_key(&address, &admin_key).await, connect_with_key(&address, &app_key).await);
+    let mut admin = connect_with_key(&address, &admin_key).await;
+    let mut app = connect_with_key(&address, &app_key).await;
 
     assert_eq!(create(&mut admin, assigned("three", &[&[3, 1, 2], &[3, 2, 1]])).await.error_code, ErrorCode::NONE);
     let assignments = Some(vec![CreatePartitionsAssignment { broker_ids: vec![2, 3] }]);

@@ -81,7 +81,8 @@ fn keyed(key: &str) -> v1::Message {
 #[tokio::test]
 async fn settings_are_shared_with_native_clients() {
     let cluster = Cluster::start(1).await;
-    let (mut client, address) = (connect_to(&cluster, 1).await, cluster.place(1).client);
+    let mut client = connect_to(&cluster, 1).await;
+    let address = cluster.place(1).client;
     let client = &mut client;
     let created = create(client, topic("t", 1, &[("retention.ms", "60000"), ("segment.ms", " 5")])).await;
     let described = describe(client, TOPIC, "t").await.configs;
@@ -157,7 +158,8 @@ async fn settings_are_shared_with_native_clients() {
 #[tokio::test]
 async fn a_murmur2_topic_places_keys_like_java_and_refuses_other_placements() {
     let cluster = Cluster::start(1).await;
-    let (mut client, address) = (connect_to(&cluster, 1).await, cluster.place(1).client);
+    let mut client = connect_to(&cluster, 1).await;
+    let address = cluster.place(1).client;
     let client = &mut client;
     assert_eq!(create(client, topic("m", 10, &[("partitioner", "murmur2")])).await.error_code, ErrorCode::NONE);
     assert_eq!(own_settings(client, "m").await, ["partitioner=murmur2"]);
@@ -167,7 +169,8 @@ async fn a_murmur2_topic_places_keys_like_java_and_refuses_other_placements() {
     assert_eq!(publish(&address, "m", Some(1), keyed("abc")).await, Err("INVALID_ARGUMENT".to_owned()));
 
     // An older SDK builds its batch for the partition that XXH3 gives.
-    let (topic_id, partition) = (native(&address, "m").await.topic_id, Partitioner::Xxh3.partition(b"foobar", 10));
+    let topic_id = native(&address, "m").await.topic_id;
+    let partition = Partitioner::Xxh3.partition(b"foobar", 10);
     let mut batch = RecordBatchBuilder::new(PartitionId::new(TopicId::new(topic_id), partition), Codec::None, None);
     batch.push(Record::new(0, "foobar", [], "data")).unwrap();
     let request =

@@ -30,7 +30,8 @@ async fn two_members_rebalance_and_the_tools_follow() {
     let address = cluster.place(1).client;
     let first = join_alone(&mut one, "billing").await;
 
-    let (mut two, outsider) = (connect(&address).await.with_client_id("clerk"), Member::outsider("billing"));
+    let mut two = connect(&address).await.with_client_id("clerk");
+    let outsider = Member::outsider("billing");
     let offered = two.call(9, &outsider.join()).await.unwrap();
     assert_eq!(offered.error_code, ErrorCode::MEMBER_ID_REQUIRED);
     assert!(offered.member_id.starts_with("clerk-"), "{offered:?}");
@@ -42,12 +43,13 @@ async fn two_members_rebalance_and_the_tools_follow() {
     assert_eq!(listed(&mut one, &ListGroupsRequest::default()).await, ["billing classic consumer PreparingRebalance"]);
     assert_eq!(one.call(8, &first.commit(&[("orders", 0, 5)])).await.unwrap().first_error(), ErrorCode::NONE);
 
-    let (led, followed) =
-        (one.call(9, &first.join()).await.unwrap(), two.receive::<JoinGroupRequest>(9).await.unwrap());
+    let led = one.call(9, &first.join()).await.unwrap();
+    let followed = two.receive::<JoinGroupRequest>(9).await.unwrap();
     assert_eq!((led.generation_id, &led.leader, led.members.len()), (2, &first.id, 2));
     assert_eq!((followed.protocol_name.as_deref(), followed.members.len()), (Some("range"), 0));
     assert!(led.members.iter().all(|member| member.metadata == SUBSCRIPTION));
-    let (leader, second) = (first.after(&led), first.after(&followed));
+    let leader = first.after(&led);
+    let second = first.after(&followed);
     for (by, code) in [(&first, ErrorCode::ILLEGAL_GENERATION), (&leader, ErrorCode::REBALANCE_IN_PROGRESS)] {
         assert_eq!(one.call(8, &by.commit(&[("orders", 0, 6)])).await.unwrap().first_error(), code);
     }

@@ -118,7 +118,8 @@ async fn one_team_cannot_fill_a_coordinator() {
     let address = cluster.place(1).client;
     create(&address, "b.orders", 100).await;
     create(&address, "a.orders", 1).await;
-    let (admin, mut clients) = (close(&address).await, Vec::new());
+    let admin = close(&address).await;
+    let mut clients = Vec::new();
     for team in ["a", "b"] {
         let secret = key(&address, &admin, team).await;
         grant(&address, &admin, &format!("key:{team}"), "owner", &format!("{team}.*")).await.unwrap();
@@ -133,7 +134,8 @@ async fn one_team_cannot_fill_a_coordinator() {
         commit.topics.iter_mut().for_each(|it| it.partitions[0].committed_metadata = Some("m".repeat(4_030)));
         commit
     };
-    let (first, mut groups) = (names.clone().next().unwrap(), 0);
+    let first = names.clone().next().unwrap();
+    let mut groups = 0;
     let refusal = loop {
         match codes(&mut clients[1], 8, &large(&names.next().unwrap())).await[0] {
             ErrorCode::NONE => groups += 1,

@@ -52,12 +52,14 @@ async fn followers_name_the_leader_and_a_new_leader_has_each_record_once() {
     let mut cluster = Cluster::start(3).await;
     create(&cluster.place(1).client, "orders", 1).await;
     let topic = led_topic(&cluster, "orders").await;
-    let (leader_id, leader_epoch) = (topic.partitions[0].leader_id, topic.partitions[0].leader_epoch);
+    let leader_id = topic.partitions[0].leader_id;
+    let leader_epoch = topic.partitions[0].leader_epoch;
     let node = u64::try_from(leader_id).unwrap();
     let mut follower = connect(&cluster.place(node % 3 + 1).client).await;
 
     let refused = follower.call(10, &produce_request("orders", [(0, batch(&["x"]).encode())])).await.unwrap();
-    let (part, endpoint) = (&refused.responses[0].partition_responses[0], &refused.node_endpoints[0]);
+    let part = &refused.responses[0].partition_responses[0];
+    let endpoint = &refused.node_endpoints[0];
     assert_eq!(part.error_code, ErrorCode::NOT_LEADER_OR_FOLLOWER);
     assert_eq!((part.current_leader.leader_id, part.current_leader.leader_epoch), (leader_id, leader_epoch));
     assert_eq!(format!("{}:{}", endpoint.host, endpoint.port), cluster.place(node).client);
@@ -72,7 +74,8 @@ async fn followers_name_the_leader_and_a_new_leader_has_each_record_once() {
     let addresses: Vec<String> = cluster.places.iter().map(|place| place.client.clone()).collect();
     let (progress, mut acknowledged) = tokio::sync::watch::channel(0);
     let producing = tokio::spawn(async move {
-        let (mut next, mut addresses) = (0, addresses.iter().cycle());
+        let mut next = 0;
+        let mut addresses = addresses.iter().cycle();
         loop {
             if let Ok(mut client) = connect_at_end(addresses.next().unwrap(), next).await {
                 while produce_some(&mut client, &mut next).await.is_ok() {

@@ -77,7 +77,8 @@ async fn offsets_are_found_by_timestamps_in_any_order() {
     let topics = vec![OffsetForLeaderTopic { topic: "orders".to_owned(), partitions: [1, 0, 0].map(asked).into() }];
     let response = client.call(4, &OffsetForLeaderEpochRequest { replica_id: -1, topics }).await.unwrap();
     let ends = response.topics[0].partitions.iter().map(|it| (it.error_code, it.leader_epoch, it.end_offset));
-    let (missing, twice) = (ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, ErrorCode::INVALID_REQUEST);
+    let missing = ErrorCode::UNKNOWN_TOPIC_OR_PARTITION;
+    let twice = ErrorCode::INVALID_REQUEST;
     assert_eq!(ends.collect::<Vec<_>>(), [(missing, -1, -1), (ErrorCode::NONE, 5, 149), (twice, -1, -1)]);
     cluster.stop().await;
 }

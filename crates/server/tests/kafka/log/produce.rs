@@ -18,7 +18,8 @@ use crate::nodes::{self, read_from, texts};
 async fn pipelined_batches_are_appended_once_and_in_order() {
     let (cluster, address, mut client) = one_node(3).await;
     let init = InitProducerIdRequest { transactional_id: None, ..Default::default() };
-    let (first, second) = (client.call(4, &init).await.unwrap(), client.call(0, &init).await.unwrap());
+    let first = client.call(4, &init).await.unwrap();
+    let second = client.call(0, &init).await.unwrap();
     assert_eq!((first.error_code, first.producer_epoch), (ErrorCode::NONE, 0));
     assert!(first.producer_id >= 0 && first.producer_id != second.producer_id);
     let id = first.producer_id;
@@ -53,7 +54,8 @@ async fn pipelined_batches_are_appended_once_and_in_order() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_first_batch_is_not_overtaken() {
     let (cluster, address, mut client) = one_node(1).await;
-    let (first, second) = (sequenced(&["first"], (7, 0, 0)), sequenced(&["second"], (7, 0, 1)));
+    let first = sequenced(&["first"], (7, 0, 0));
+    let second = sequenced(&["second"], (7, 0, 1));
     assert_eq!(produce(&mut client, "late", &first).await, Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
     nodes::create(&address, "late", 1).await;
     assert_eq!(produce(&mut client, "late", &second).await, Err(ErrorCode::NOT_ENOUGH_REPLICAS));

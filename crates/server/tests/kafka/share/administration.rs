@@ -48,7 +48,8 @@ async fn tools_describe_a_group_and_move_or_delete_it_only_without_members() {
     let described = client.call(1, &describe).await.unwrap().groups.remove(0).members.remove(0);
     assert_eq!((&*described.member_id, &*described.assignment.topic_partitions[0].topic_name), ("a", TOPIC));
 
-    let (group_id, topic_name) = (GROUP.to_owned(), TOPIC.to_owned());
+    let group_id = GROUP.to_owned();
+    let topic_name = TOPIC.to_owned();
     let partitions = vec![AlterShareGroupOffsetsRequestPartition { partition_index: 0, start_offset: 2 }];
     let topics = vec![AlterShareGroupOffsetsRequestTopic { topic_name: topic_name.clone(), partitions }];
     let alter = AlterShareGroupOffsetsRequest { group_id: group_id.clone(), topics };

@@ -61,7 +61,8 @@ async fn a_poison_record_takes_no_neighbour_with_it() {
     assert_eq!(first.take(4).await.len(), 4);
     drop(first);
 
-    let (mut member, mut accepted) = (Member::join(&cluster, GROUP, "a").await, Vec::new());
+    let mut member = Member::join(&cluster, GROUP, "a").await;
+    let mut accepted = Vec::new();
     for _ in 0..5 {
         let [record] = member.next_response().await.try_into().expect("a record comes alone");
         assert_eq!(shown(&member.exchange(&[], 500).await), [""; 0], "nothing joins it");
@@ -84,7 +85,8 @@ async fn a_poison_record_takes_no_neighbour_with_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renewed_record_stays_with_its_member_while_another_expires() {
     let (cluster, address, mut client) = one_node(&[TOPIC]).await;
-    let (mut member, mut other) = (Member::join(&cluster, GROUP, "a").await, Member::join(&cluster, GROUP, "b").await);
+    let mut member = Member::join(&cluster, GROUP, "a").await;
+    let mut other = Member::join(&cluster, GROUP, "b").await;
     assert_eq!(configure(&mut client, GROUP, &[("share.record.lock.duration.ms", "3000")]).await.0, ErrorCode::NONE);
     publish(&address, TOPIC, Some(0), &["a", "b"]).await;
     member.take(2).await;
@@ -103,7 +105,9 @@ async fn a_renewed_record_stays_with_its_member_while_another_expires() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_uses_the_subscription_of_its_name_and_sees_only_what_its_filter_passes() {
     let (cluster, address, mut client) = one_node(&[TOPIC]).await;
-    let (name, topic, filter) = (GROUP.to_owned(), TOPIC.to_owned(), "attributes.region == 'eu'".to_owned());
+    let name = GROUP.to_owned();
+    let topic = TOPIC.to_owned();
+    let filter = "attributes.region == 'eu'".to_owned();
     let subscription = Some(v1::Subscription { name, topic, filter, ..Default::default() });
     let start = position(v1::position::Position::Offset(0));
     let request = v1::CreateSubscriptionRequest { subscription, start, ..Default::default() };

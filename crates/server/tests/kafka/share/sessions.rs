@@ -26,7 +26,8 @@ async fn a_session_takes_its_epochs_in_order_and_keeps_its_records_when_it_is_op
     again.exchange(&[], 0).await;
     drop(member);
     assert_eq!(again.acknowledge(&[(0, 0, ACCEPT)]).await, ErrorCode::NONE);
-    let (group_id, member_id) = (Some(GROUP.to_owned()), Some("a".to_owned()));
+    let group_id = Some(GROUP.to_owned());
+    let member_id = Some("a".to_owned());
     let last = ShareAcknowledgeRequest { group_id, member_id, share_session_epoch: -1, ..Default::default() };
     assert_eq!(again.client.call(1, &last).await.unwrap().error_code, ErrorCode::NONE);
     assert_eq!(again.client.call(1, &last).await.unwrap().error_code, ErrorCode::SHARE_SESSION_NOT_FOUND);
@@ -56,7 +57,8 @@ async fn an_assignment_is_sent_until_the_member_has_its_epoch() {
 async fn a_new_leader_keeps_acknowledgements_and_attempts_and_a_new_coordinator_adopts_members() {
     let mut cluster = Cluster::start(3).await;
     create(&cluster.place(1).client, TOPIC, 1).await;
-    let (mut member, lost) = (Member::join(&cluster, GROUP, "a").await, leader(&cluster, TOPIC, 0).await);
+    let mut member = Member::join(&cluster, GROUP, "a").await;
+    let lost = leader(&cluster, TOPIC, 0).await;
     let mut astray = Member::on(connect(&cluster.place(lost % 3 + 1).client).await, GROUP, "a", member.topic_id);
     let refused = astray.exchange(&[], 1).await;
     assert_eq!(
@@ -101,7 +103,8 @@ async fn a_closed_cluster_needs_rights_on_the_group_and_its_subscription() {
     let (cluster, address, _) = one_node(&[TOPIC]).await;
     publish(&address, TOPIC, Some(0), &["secret"]).await;
     let admin = close(&address).await;
-    let (owner, worker) = (key(&address, &admin, "owner").await, key(&address, &admin, "worker").await);
+    let owner = key(&address, &admin, "owner").await;
+    let worker = key(&address, &admin, "worker").await;
     let earliest = [("share.auto.offset.reset", "earliest")];
     assert_eq!(configure(&mut connect_with_key(&address, &admin).await, GROUP, &earliest).await.0, ErrorCode::NONE);
     for (code, named, role, pattern) in [

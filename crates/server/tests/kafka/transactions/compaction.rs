@@ -14,7 +14,8 @@ async fn exported(address: &str) -> Result<Vec<u64>, String> {
     let group_id = quorate_model::ClusterMap::decode(&map).unwrap().topic("orders").unwrap().partitions[0].group.get();
     let cut = v1::ExportPartitionRequest { group_id, positions: true, ..Default::default() };
     archive.export_partition(cut).await.map_err(|status| format!("positions: {}", nodes::refusal(&status).1))?;
-    let (mut offsets, mut next) = (Vec::new(), 0);
+    let mut offsets = Vec::new();
+    let mut next = 0;
     loop {
         let request = v1::ExportPartitionRequest { group_id, from_offset: Some(next), ..Default::default() };
         let page = archive.export_partition(request).await.map_err(|status| nodes::refusal(&status).1)?.into_inner();
@@ -34,7 +35,8 @@ async fn an_aborted_record_replaces_nothing_and_old_exporters_get_placeholders()
         writer.end(&mut client, commits).await.unwrap();
     }
     await_read(&address, "orders", &["0:a=1", "1:b=1", "3:b=2"]).await;
-    let (mut topics, name) = (nodes::topics(&address).await, || "orders".to_owned());
+    let mut topics = nodes::topics(&address).await;
+    let name = || "orders".to_owned();
     let rewritten = async |count: u64| {
         eventually("the rewrite ends", async || {
             let found = nodes::topics(&address).await.get_topic(v1::GetTopicRequest { name: name() }).await.ok()?;
@@ -71,7 +73,8 @@ async fn a_compaction_waits_for_an_open_transaction() {
     writer.end(&mut client, true).await.unwrap();
     await_read(&address, "orders", &["0:a=1"]).await;
     writer.write(&mut client, "orders", "a=2").await.unwrap();
-    let (mut topics, name) = (nodes::topics(&address).await, || "orders".to_owned());
+    let mut topics = nodes::topics(&address).await;
+    let name = || "orders".to_owned();
     // The maximum lag ends the wait for subscriptions, which would include the transaction.
     let compaction =
         v1::Compaction { max_lag: std::time::Duration::from_millis(1).try_into().ok(), ..Default::default() };

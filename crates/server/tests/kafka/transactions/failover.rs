@@ -19,7 +19,8 @@ async fn a_new_coordinator_finishes_a_decided_transaction_and_followers_hide_abo
         v1::Topic { name: "single".to_owned(), replication_factor: Some(1), partitions: Some(1), ..Default::default() };
     let request = v1::CreateTopicRequest { topic: Some(topic), request_id: String::new() };
     nodes::topics(&first).await.create_topic(request).await.unwrap();
-    let (holder, mut client) = (leader(&cluster, "single", 0).await, connect(&first).await);
+    let holder = leader(&cluster, "single", 0).await;
+    let mut client = connect(&first).await;
     let mut names = (0..).map(|number| format!("app-{number}"));
     let (name, node) = loop {
         let name = names.next().unwrap();

@@ -14,7 +14,8 @@ async fn a_transaction_with_raised_limits_refuses_plain_batches_and_commits() {
     led_topic(&cluster, "t").await;
     let mut client = connect(&address).await;
     let mut writer = Writer::start(&mut client, "sink", 3_600_000, true).await;
-    let (transactional_id, transaction_timeout_ms) = (Some("sink".to_owned()), 3_600_001);
+    let transactional_id = Some("sink".to_owned());
+    let transaction_timeout_ms = 3_600_001;
     let longer = InitProducerIdRequest { transactional_id, transaction_timeout_ms, ..Default::default() };
     assert_eq!(client.call(5, &longer).await.unwrap().error_code, ErrorCode::INVALID_TRANSACTION_TIMEOUT);
 

@@ -61,7 +61,8 @@ async fn records_and_offsets_of_a_transaction_count_together_or_not_at_all() {
     assert_eq!(old.add(client, &["orders", "invoices"]).await, [ErrorCode::NONE; 2]);
     assert_eq!((old.write(client, "orders", "a").await, old.write(client, "invoices", "b").await), (Ok(0), Ok(0)));
     assert_eq!(commit_offset(client, &old, 5).await, ErrorCode::INVALID_TXN_STATE);
-    let (transactional_id, group_id) = (old.name.clone(), "workers".to_owned());
+    let transactional_id = old.name.clone();
+    let group_id = "workers".to_owned();
     let add = AddOffsetsToTxnRequest { transactional_id, producer_id: old.id, producer_epoch: old.epoch, group_id };
     assert_eq!(client.call(3, &add).await.unwrap().error_code, ErrorCode::NONE);
     assert_eq!(commit_offset(client, &old, 5).await, ErrorCode::NONE);

@@ -12,7 +12,9 @@ use crate::nodes::stream::{Stream, texts};
 use crate::nodes::{self, channel, eventually, position, publish};
 
 async fn subscribe(address: &str, name: &str, filter: &str) {
-    let (name, topic, filter) = (name.to_owned(), "orders".to_owned(), filter.to_owned());
+    let name = name.to_owned();
+    let topic = "orders".to_owned();
+    let filter = filter.to_owned();
     let subscription = Some(v1::Subscription { name, topic, filter, ..Default::default() });
     let start = position(Position::Earliest(Earliest {}));
     let request = v1::CreateSubscriptionRequest { subscription, start, request_id: String::new() };

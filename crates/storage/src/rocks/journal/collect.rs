@@ -61,7 +61,8 @@ pub(in crate::rocks) trait Collector {
 
 pub(in crate::rocks) fn plan(db: &DB, files: &JournalFiles, goal: Goal) -> Result<Plan, StorageError> {
     let all = estimate_usage(db)?;
-    let (count, files) = (all.len(), choose(all, goal, files.file_bytes));
+    let count = all.len();
+    let files = choose(all, goal, files.file_bytes);
     Ok(Plan { has_all: files.len() == count, garbage: files.iter().map(|usage| usage.bytes - usage.live).sum(), files })
 }
 
@@ -73,7 +74,8 @@ pub(in crate::rocks) fn collect(
     should_stop: impl Fn() -> bool,
     collector: &impl Collector,
 ) -> Result<bool, StorageError> {
-    let (mut emptied, mut moved) = (Vec::new(), 0);
+    let mut emptied = Vec::new();
+    let mut moved = 0;
     for usage in chosen {
         if usage.live > 0 && should_stop() {
             return delete(db, files, &emptied, collector).map(|()| false);
@@ -148,7 +150,8 @@ fn evacuate(db: &DB, files: &JournalFiles, usage: Usage, collector: &impl Collec
     // Through the page cache, the kernel would also read the garbage between the entries.
     let mut resolver = files.resolver().with_direct_io(live < bytes / 2 && collector.may_read_directly());
     let Some((_, summary)) = Summary::load(db, file..file + 1)?.next().transpose()? else { return Ok(()) };
-    let (mut unreadable, mut failure) = (Summary { bytes: summary.bytes, ..Summary::default() }, None);
+    let mut unreadable = Summary { bytes: summary.bytes, ..Summary::default() };
+    let mut failure = None;
     for (&replica, extent) in &summary.extents {
         for row in entries(db, replica, extent.first..extent.last + 1)? {
             collector.step()?;
@@ -185,7 +188,8 @@ fn delete(db: &DB, files: &JournalFiles, emptied: &[Usage], collector: &impl Col
     if emptied.is_empty() {
         return Ok(());
     }
-    let (mut batch, node) = (WriteBatch::default(), Families::of(db)?.get(Table::Node));
+    let mut batch = WriteBatch::default();
+    let node = Families::of(db)?.get(Table::Node);
     for usage in emptied {
         batch.delete_cf(node, keys::journal_file(usage.file));
     }

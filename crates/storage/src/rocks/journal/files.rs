@@ -168,7 +168,8 @@ impl Resolver<'_> {
     /// Reads the first `len` bytes that a pointer refers to, without checking them. `None` if the row is no pointer, or
     /// the read fails.
     pub(in crate::rocks) fn unchecked_prefix(&self, row: &[u8], len: usize) -> Option<Vec<u8>> {
-        let (pointer, mut prefix) = (Pointer::from_row(row)?, vec![0; len]);
+        let pointer = Pointer::from_row(row)?;
+        let mut prefix = vec![0; len];
         File::open(self.files.path(pointer.file)).ok()?.read_exact_at(&mut prefix, pointer.offset).ok()?;
         Some(prefix)
     }
@@ -264,7 +265,8 @@ mod tests {
     #[test]
     fn a_hard_link_to_a_removed_file_stays_whole() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (files, link) = (with_file(directory.path()), directory.path().join("link"));
+        let files = with_file(directory.path());
+        let link = directory.path().join("link");
         fs::hard_link(files.path(1), &link).expect("a link");
         files.remove_in_steps(1, || true).expect("removed");
         assert!(!files.path(1).exists());

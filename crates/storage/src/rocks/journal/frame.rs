@@ -69,7 +69,8 @@ impl<'a> Encoded<'a> {
         buffer.clear();
         buffer.resize(HEADER_BYTES, 0);
         // Each large value, and its place in the buffer.
-        let (mut large, mut large_bytes) = (Vec::new(), 0);
+        let mut large = Vec::new();
+        let mut large_bytes = 0;
         let mut operations = Vec::with_capacity(ops.len());
         for op in ops {
             let (kind, table, key, value) = match op {
@@ -134,7 +135,8 @@ impl<'a> Frame<'a> {
     }
 
     pub(super) fn operations(&self) -> Result<Vec<Operation<'a>>, StorageError> {
-        let (mut rest, mut operations) = (&self.bytes[HEADER_BYTES..], Vec::new());
+        let mut rest = &self.bytes[HEADER_BYTES..];
+        let mut operations = Vec::new();
         while !rest.is_empty() {
             operations.push(self.take_operation(&mut rest).ok_or_else(|| StorageError::Corruption {
                 detail: format!("commit {} of the journal has an unknown operation", self.header.number),
@@ -146,7 +148,8 @@ impl<'a> Frame<'a> {
     fn take_operation(&self, rest: &mut &'a [u8]) -> Option<Operation<'a>> {
         let kind = *[Kind::Put, Kind::Delete, Kind::DeleteRange].get(usize::from(rest.try_get_u8().ok()?))?;
         let table = *Table::ALL.get(usize::from(rest.try_get_u8().ok()?))?;
-        let (key_len, value_len) = (rest.try_get_u32_le().ok()?, rest.try_get_u32_le().ok()?);
+        let key_len = rest.try_get_u32_le().ok()?;
+        let value_len = rest.try_get_u32_le().ok()?;
         let key = rest.split_off(..key_len as usize)?;
         let value_at = self.bytes.len() - rest.len();
         Some(Operation { kind, table, key, value: rest.split_off(..value_len as usize)?, value_at })
@@ -199,7 +202,8 @@ mod tests {
             value: vec![len.to_le_bytes()[0]; len].into(),
         };
         for lengths in [&[4_096][..], &[5_000, 4_097, 3], &[0, 4_095, 9_000]] {
-            let (ops, mut buffer) = (Vec::from_iter(lengths.iter().copied().map(put)), Vec::new());
+            let ops = Vec::from_iter(lengths.iter().copied().map(put));
+            let mut buffer = Vec::new();
             let encoded = Encoded::new(Header { salt: SALT, number: 9, synced: 7 }, &ops, &mut buffer).unwrap();
             let bytes = joined(&encoded);
             assert_eq!(bytes.len(), encoded.len);

@@ -30,7 +30,8 @@ pub(super) struct Indexer {
 
 impl Indexer {
     pub(super) fn new(db: &Arc<DB>, files: &Arc<JournalFiles>, progress: Progress) -> Indexer {
-        let (db, files) = (Arc::clone(db), Arc::clone(files));
+        let db = Arc::clone(db);
+        let files = Arc::clone(files);
         Indexer { db, files, progress, summary: Summary::default(), has_skipped_pointers: false }
     }
 
@@ -97,7 +98,8 @@ impl Indexer {
     /// Stores the summary of the open file, which must be synced, and moves on to the file `next`.
     pub(super) fn seal(&mut self, next: u64) -> Result<(), StorageError> {
         let families = Families::of(&self.db)?;
-        let (mut batch, mut summary) = (WriteBatch::default(), std::mem::take(&mut self.summary));
+        let mut batch = WriteBatch::default();
+        let mut summary = std::mem::take(&mut self.summary);
         if std::mem::take(&mut self.has_skipped_pointers) {
             // Any entry may point into the file. The garbage collector finds out which do.
             let whole_log = |replica| (replica, Extent { first: 0, last: u64::MAX - 1, bytes: 0 });
@@ -114,7 +116,8 @@ impl Indexer {
 
     /// Lists the replicas that have log entries.
     fn replicas(&self, families: &Families<'_>) -> Result<Vec<ReplicaId>, StorageError> {
-        let (mut cursor, mut replicas) = (self.db.raw_iterator_cf(families.get(Table::Log)), Vec::new());
+        let mut cursor = self.db.raw_iterator_cf(families.get(Table::Log));
+        let mut replicas = Vec::new();
         cursor.seek_to_first();
         while let Some(replica) = cursor.key().and_then(keys::replica_of) {
             replicas.push(replica);

@@ -73,7 +73,8 @@ pub(in crate::rocks) fn prefetch(db: &DB, files: &JournalFiles, keys: Range<Vec<
     for of_file in window.pointers.chunk_by(|a, b| a.file == b.file) {
         let Ok(file) = File::open(files.path(of_file[0].file)) else { continue };
         for Range { start, end } in ranges(of_file) {
-            let (offset, len) = (start.cast_signed(), (end - start).cast_signed());
+            let offset = start.cast_signed();
+            let len = (end - start).cast_signed();
             let _ = posix_fadvise(&file, offset, len, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
         }
     }

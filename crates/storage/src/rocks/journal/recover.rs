@@ -51,7 +51,8 @@ impl Recovery {
         // A file is created only when all commits before it are durable.
         let last_synced = progress.synced.max(newest.unwrap_or(0).saturating_sub(1));
         let indexer = Indexer::new(db, files, progress);
-        let (has_damage, recovered) = (!damaged_files.is_empty(), progress.open_file - 1);
+        let has_damage = !damaged_files.is_empty();
+        let recovered = progress.open_file - 1;
         let mut recovery = Recovery { indexer, flushed: progress, damaged_files, has_damage, recovered, last_synced };
         let mut unread_bytes = 0;
         for (&file, _) in found.range(progress.open_file..) {
@@ -101,7 +102,8 @@ impl Recovery {
 
     /// Accepts the replayed commits. Truncates a torn tail, and deletes orphaned files that a crash left.
     pub(in crate::rocks) fn finish(mut self) -> Result<JournalWriter, StorageError> {
-        let (db, files) = (Arc::clone(&self.indexer.db), Arc::clone(&self.indexer.files));
+        let db = Arc::clone(&self.indexer.db);
+        let files = Arc::clone(&self.indexer.files);
         // Files are truncated and deleted before the flush, which needs free disk space.
         self.indexer.seal(self.indexer.progress.applied + 1)?;
         let mut unknown = files.list()?;
@@ -153,7 +155,8 @@ fn report(path: &Path, problem: &str) {
 }
 
 fn intact_bytes(files: &JournalFiles, file: u64, salt: u64) -> Result<u64, StorageError> {
-    let (bytes, mut end) = (read(files, file, false).map_err(|error| files.failure(file, &error))?, 0);
+    let bytes = read(files, file, false).map_err(|error| files.failure(file, &error))?;
+    let mut end = 0;
     while let Some(frame) = Frame::decode(salt, &bytes[end..]) {
         end += frame.bytes.len();
     }

@@ -142,14 +142,17 @@ mod tests {
 
     #[test]
     fn journal_rows_match_golden_bytes() {
-        let (pointer, row) = (Pointer { file: 3, offset: 4, len: 5, crc: 6 }, golden(2, &[3, 4, 5, 6]));
+        let pointer = Pointer { file: 3, offset: 4, len: 5, crc: 6 };
+        let row = golden(2, &[3, 4, 5, 6]);
         assert_eq!((Pointer::from_row(&row), pointer.to_row()), (Some(pointer), row));
 
-        let (progress, row) = (Progress { salt: 3, open_file: 4, applied: 6, synced: 5 }, golden(1, &[3, 4, 6, 5]));
+        let progress = Progress { salt: 3, open_file: 4, applied: 6, synced: 5 };
+        let row = golden(1, &[3, 4, 6, 5]);
         assert_eq!(Pointer::from_row(&row), None);
         assert_eq!((Progress::from_row(&row), progress.to_row()), (Some(progress), row));
 
-        let (mut summary, row) = (Summary { bytes: 99, ..Summary::default() }, golden(1, &[99, 7, 4, 6, 30]));
+        let mut summary = Summary { bytes: 99, ..Summary::default() };
+        let row = golden(1, &[99, 7, 4, 6, 30]);
         // Indices go back when a new leader truncates the log.
         for index in [5, 6, 4] {
             summary.add(ReplicaId::new(7), index, 10);

@@ -77,7 +77,8 @@ impl JournalWriter {
     pub(in crate::rocks) fn commit(&mut self, ops: &[RowOp], durability: Durability) -> Result<(), StorageError> {
         let Progress { salt, open_file, applied, synced } = self.indexer.progress;
         let mut frame = Encoded::new(Header { salt, number: applied + 1, synced }, ops, &mut self.buffer)?;
-        let (files, sync) = (&self.indexer.files, durability == Durability::Synced);
+        let files = &self.indexer.files;
+        let sync = durability == Durability::Synced;
         let failure = |error| files.failure(open_file, &error);
         let file = match &mut self.file {
             Some(file) => file,

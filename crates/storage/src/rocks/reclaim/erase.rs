@@ -106,7 +106,8 @@ fn rewrite_tables(pass: &Pass<'_>, old: &BTreeSet<String>) -> Result<(), Storage
 /// Compacts the keys of one `old` file of a table after the other.
 fn rewrite_table(pass: &Pass<'_>, table: Table, old: &BTreeSet<String>) -> Result<(), StorageError> {
     let db = pass.db;
-    let (family, mut tried) = (Families::of(db)?.get(table), BTreeSet::new());
+    let family = Families::of(db)?.get(table);
+    let mut tried = BTreeSet::new();
     loop {
         let mut live = db.live_files()?;
         live.retain(|file| file.column_family_name == table.name() && old.contains(file.name.trim_start_matches('/')));

@@ -62,7 +62,8 @@ impl Schedule {
     pub(super) fn begin(&mut self, work: Periodic, now: Instant) {
         self.flushed_at = now;
         if work >= Periodic::Sweep {
-            (self.swept_at, self.deleted_at) = (Some(now), None);
+            self.swept_at = Some(now);
+            self.deleted_at = None;
         }
     }
 }
@@ -145,8 +146,9 @@ mod tests {
 
     #[test]
     fn a_table_that_is_too_large_or_has_a_damaged_blob_is_not_rewritten() {
-        let (dir, options, cache) =
-            (tempfile::tempdir().unwrap(), RocksOptions::default(), Cache::new_lru_cache(1 << 28));
+        let dir = tempfile::tempdir().unwrap();
+        let options = RocksOptions::default();
+        let cache = Cache::new_lru_cache(1 << 28);
         let families = column_families(&options, &cache).unwrap();
         let db = DB::open_cf_descriptors(&database_options(&options, &cache, false), dir.path(), families).unwrap();
         let log = Families::of(&db).unwrap().get(Table::Log);

@@ -58,7 +58,9 @@ pub fn accept(produced: &[u8], partition: PartitionId, rules: &ProduceRules<'_>)
     let mut header = sent;
     if let Some(time_ms) = rules.append_time_ms {
         let time_ms = i64::try_from(time_ms).unwrap_or(i64::MAX);
-        (header.has_append_time, summary.min_timestamp_ms, summary.max_timestamp_ms) = (true, time_ms, time_ms);
+        header.has_append_time = true;
+        summary.min_timestamp_ms = time_ms;
+        summary.max_timestamp_ms = time_ms;
     }
     // Some producers leave the greatest timestamp to the broker.
     header.max_timestamp_ms = summary.max_timestamp_ms;
@@ -121,8 +123,11 @@ fn check_fields(header: &KafkaHeader) -> Result<(), Refused> {
 
 fn check_records(header: &KafkaHeader, records: &[u8], rules: &ProduceRules<'_>) -> Result<Summary, Refused> {
     let limit = rules.message_bytes_max.min(MESSAGE_BYTES_CAP);
-    let (mut min_timestamp_ms, mut max_timestamp_ms) = (i64::MAX, i64::MIN);
-    let (mut headers, mut names_blob, mut timestamps_ms) = (0, false, None::<(i64, i64)>);
+    let mut min_timestamp_ms = i64::MAX;
+    let mut max_timestamp_ms = i64::MIN;
+    let mut headers = 0;
+    let mut names_blob = false;
+    let mut timestamps_ms = None::<(i64, i64)>;
     walk(header, records, |index, record| {
         let bytes = record.content_bytes as u64;
         if bytes > limit {

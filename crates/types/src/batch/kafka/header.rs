@@ -69,8 +69,10 @@ impl KafkaHeader {
     pub fn peek(batch: &[u8]) -> Option<Self> {
         let head = batch.get(..KAFKA_HEADER_BYTES).filter(|head| head[POSITION_BYTES] == MAGIC)?;
         let (mut front, mut rest) = head.split_at(CRC_AT.end);
-        let (attributes, last_offset_delta) = (rest.get_u16(), rest.get_i32());
-        let (base_timestamp_ms, max_timestamp_ms) = (rest.get_i64(), rest.get_i64());
+        let attributes = rest.get_u16();
+        let last_offset_delta = rest.get_i32();
+        let base_timestamp_ms = rest.get_i64();
+        let max_timestamp_ms = rest.get_i64();
         let producer = KafkaProducer { id: rest.get_i64(), epoch: rest.get_i16(), sequence: rest.get_i32() };
         Some(Self {
             base_offset: front.get_i64(),
@@ -102,7 +104,8 @@ impl KafkaHeader {
         let need = LENGTH_END.saturating_add((&input[8..]).get_u32() as usize);
         let split = input.split_at_checked(need).filter(|_| need >= KAFKA_HEADER_BYTES);
         let (batch, rest) = split.ok_or(Refused::Length { need, have })?;
-        let (expected, actual) = ((&batch[CRC_AT]).get_u32(), crc_fast::crc32_iscsi(&batch[CRC_AT.end..]));
+        let expected = (&batch[CRC_AT]).get_u32();
+        let actual = crc_fast::crc32_iscsi(&batch[CRC_AT.end..]);
         if expected != actual {
             return Err(Refused::Crc { expected, actual });
         }

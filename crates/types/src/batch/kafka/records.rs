@@ -64,9 +64,11 @@ pub(super) fn walk<'a>(
 #[inline]
 fn take_record<'a>(header: &KafkaHeader, input: &mut &'a [u8]) -> Option<(i64, RawRecord<'a>)> {
     let mut rest = take_bytes(input)??.get(1..)?;
-    let (timestamp_delta, offset_delta) = (take_number(&mut rest, varint::BYTES_MAX)?, take_int(&mut rest)?);
+    let timestamp_delta = take_number(&mut rest, varint::BYTES_MAX)?;
+    let offset_delta = take_int(&mut rest)?;
     let body = rest;
-    let (key, value) = (take_bytes(&mut rest)?, take_bytes(&mut rest)?);
+    let key = take_bytes(&mut rest)?;
+    let value = take_bytes(&mut rest)?;
     let header_count = usize::try_from(take_int(&mut rest)?).ok()?;
     let headers = rest;
     let mut content_bytes = length(key) + length(value);
@@ -146,7 +148,8 @@ pub(super) fn put_record<'a>(
 
 /// Appends the fields of a record up to its offset delta.
 fn put_front(out: &mut Vec<u8>, timestamp_delta: i64, position: usize, body_bytes: usize) {
-    let (time, offset) = (((timestamp_delta << 1) ^ (timestamp_delta >> 63)).cast_unsigned(), zigzag_size(position));
+    let time = ((timestamp_delta << 1) ^ (timestamp_delta >> 63)).cast_unsigned();
+    let offset = zigzag_size(position);
     varint::put(out, zigzag_size(1 + varint::len(time) + varint::len(offset) + body_bytes));
     out.push(0);
     varint::put(out, time);

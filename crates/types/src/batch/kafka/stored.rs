@@ -86,12 +86,14 @@ impl Unpacked {
     ) -> Result<Vec<RecordBatch>, BatchError> {
         let seal = |Part { mut bytes, mut header, min_timestamp_ms }| {
             let (headers, records) = bytes.split_at(HEADER_BYTES + KAFKA_HEADER_BYTES);
-            let (records_bytes, mut compressed) = (records.len(), headers.to_vec());
+            let records_bytes = records.len();
+            let mut compressed = headers.to_vec();
             if self.compression != Compression::None
                 && self.compression.compress(records, &mut compressed).is_ok()
                 && compressed.len() < bytes.len()
             {
-                (bytes, header.codec) = (compressed, self.header.codec);
+                bytes = compressed;
+                header.codec = self.header.codec;
             }
             header.seal(&mut bytes[HEADER_BYTES..]);
             sealed(bytes, partition, &header, min_timestamp_ms..=header.max_timestamp_ms, records_bytes, &[])

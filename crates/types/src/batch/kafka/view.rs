@@ -82,7 +82,8 @@ fn attributes(record: &RawRecord<'_>) -> Vec<(String, String)> {
     let mut omitted = record.header_count - headers.len();
     // The sort is stable, so the last header of a name stays the last.
     headers.sort_by_key(|(name, _)| *name);
-    let (mut attributes, mut binary) = (Vec::new(), String::new());
+    let mut attributes = Vec::new();
+    let mut binary = String::new();
     for (name, value) in headers.chunk_by(|one, next| one.0 == next.0).filter_map(<[_]>::last) {
         let has_space = attributes.len() < HEADERS_MAX;
         match has_space.then(|| attribute_value(name, value.unwrap_or_default(), &mut binary)).flatten() {
@@ -111,7 +112,8 @@ fn attribute_value(name: &str, value: &[u8], binary: &mut String) -> Option<Stri
     if let Ok(text) = str::from_utf8(value) {
         return (text.len() <= ATTRIBUTE_VALUE_BYTES_MAX).then(|| text.to_owned());
     }
-    let (separator, name) = (if binary.is_empty() { "" } else { "," }, escaped(name));
+    let separator = if binary.is_empty() { "" } else { "," };
+    let name = escaped(name);
     if base64_len(value).max(binary.len() + separator.len() + name.len()) > ATTRIBUTE_VALUE_BYTES_MAX {
         return None;
     }

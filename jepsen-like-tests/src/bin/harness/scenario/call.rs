@@ -40,7 +40,8 @@ struct Caller {
 impl Caller {
     /// Returns the result to print, which may be empty.
     async fn call(&mut self, words: &[&str]) -> Outcome<String> {
-        let (client, timeout) = (&self.client, self.timeout);
+        let client = &self.client;
+        let timeout = self.timeout;
         let message = |data: &str| Message::new(data.to_owned());
         match *words {
             ["get", topic] => _ = client.topics().get(topic).await?,

@@ -20,7 +20,8 @@ struct Order {
 pub(super) async fn work(client: Client, action: &str, previous: Option<&str>) -> Outcome {
     let mut terminated = signal(SignalKind::terminate())?;
     let bus = Bus::open(client, "shop", "scenario").await?;
-    let (name, previous) = (action.to_owned(), previous.map(str::to_owned));
+    let name = action.to_owned();
+    let previous = previous.map(str::to_owned);
     bus.register_action_handler(action, move |order, call| act(name.clone(), previous.clone(), order, call))?;
     let name = action.to_owned();
     bus.register_compensate_handler(action, move |_: Order, call| {

@@ -60,7 +60,9 @@ pub(super) async fn rejoin(
             storage.save_identity(&identity).await?;
             let cluster = if config.names_cluster { identity.cluster } else { String::new() };
             let node_id = if config.is_voter() { configured.get() } else { 0 };
-            let (store_id, zone, level) = (identity.store_id, config.node.zone.clone(), env.feature_level());
+            let store_id = identity.store_id;
+            let zone = config.node.zone.clone();
+            let level = env.feature_level();
             let node = Some(RegisterRequest { cluster, node_id, client_address, peer_address, store_id, zone, level });
             let invited = match own_invitation(config)? {
                 Some(invitation) => Some(Invited::new(env, invitation, storage).await?),
@@ -85,7 +87,9 @@ pub(super) async fn rejoin(
         // This is the original directory, or another node's, which the identity check refuses later.
         _ => return Ok(()),
     }
-    (config.node.id, config.cluster.voters, config.cluster.join) = (identity.node, Vec::new(), others);
+    config.node.id = identity.node;
+    config.cluster.voters = Vec::new();
+    config.cluster.join = others;
     Ok(())
 }
 
@@ -115,7 +119,8 @@ async fn ask(
     others: &[String],
     request: &EnrollRequest,
 ) -> Result<Option<JoinResponse>, JoinError> {
-    let (repeats, mut is_known) = (Repeats::default(), false);
+    let repeats = Repeats::default();
+    let mut is_known = false;
     loop {
         let mut answers = FuturesUnordered::new();
         for address in others {

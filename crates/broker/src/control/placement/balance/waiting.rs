@@ -40,7 +40,8 @@ impl ImbalanceTimer {
         absent: &UnreachableNodes,
         mut plan: impl FnMut(Movable) -> Vec<T>,
     ) -> Option<Vec<T>> {
-        let (nodes, now) = (usable_nodes(map, absent), Instant::now());
+        let nodes = usable_nodes(map, absent);
+        let now = Instant::now();
         // A node that was added, drained or lost is balanced at once.
         let has_other_nodes = self.balanced_nodes.as_ref() != Some(&nodes);
         // A new leader doesn't know whether the nodes have changed. It doesn't wait, but leaves the slack.
@@ -51,7 +52,8 @@ impl ImbalanceTimer {
             if absent.down.is_disjoint(&nodes) && map.groups().all(|group| group.moving.is_none()) {
                 self.balanced_nodes = Some(nodes);
             }
-            (self.unbalanced_since, self.without_idle_since) = (None, None);
+            self.unbalanced_since = None;
+            self.without_idle_since = None;
             return None;
         }
         if has_other_nodes {
@@ -97,7 +99,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn idle_partitions_move_after_seconds_and_others_only_after_minutes_without_them() {
-        let (mut waiting, both) = (ImbalanceTimer::default(), [Movable::Idle, Movable::Any]);
+        let mut waiting = ImbalanceTimer::default();
+        let both = [Movable::Idle, Movable::Any];
         let now = [Movable::Any];
         assert_eq!(due(&mut waiting, &now), Some(now.into()), "a new leader continues its predecessor's work");
         assert_eq!(due(&mut waiting, &[Movable::AnyWithoutSlack]), None, "an imbalance within the slack");
@@ -114,7 +117,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_group_counts_as_written_for_a_while_after_its_size_has_changed() {
-        let (mut waiting, [empty, filled]) = (ImbalanceTimer::default(), [1, 2].map(GroupId::new));
+        let mut waiting = ImbalanceTimer::default();
+        let [empty, filled] = [1, 2].map(GroupId::new);
         let mut sizes = Sizes { groups: [(empty, 0), (filled, 9)].into(), ..Sizes::default() };
         waiting.note_writes(&mut sizes);
         assert_eq!(sizes.written, [filled].into());

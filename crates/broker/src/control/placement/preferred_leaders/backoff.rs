@@ -52,7 +52,9 @@ impl Backoff {
     /// Returns the new wait.
     pub(super) fn on_failure(&mut self, now: Instant) -> Duration {
         if !is_planted(Bug::LeadersFlap) {
-            (self.wait, self.waiting_since, self.transferred_at) = ((self.wait * 2).min(WAIT_MAX), now, None);
+            self.wait = (self.wait * 2).min(WAIT_MAX);
+            self.waiting_since = now;
+            self.transferred_at = None;
         }
         self.wait
     }
@@ -65,7 +67,9 @@ mod tests {
     #[test]
     fn a_node_that_falls_sick_after_each_transfer_gets_them_ever_more_rarely_until_it_restarts() {
         let start = Instant::now();
-        let (mut backoff, mut unhealthy_at, mut transfers) = (Backoff::new(start), None, Vec::new());
+        let mut backoff = Backoff::new(start);
+        let mut unhealthy_at = None;
+        let mut transfers = Vec::new();
         for second in 0..1_010 {
             let now = start + Duration::from_secs(second);
             backoff.observe(now, Some(start + Duration::from_secs(second / 1_000)), unhealthy_at);

@@ -10,9 +10,10 @@ impl DispatchLoop {
     /// The command for the dispatcher's last settlement.
     pub(super) fn settle_command(&mut self, settlement: Settlement) -> PartitionCommand {
         let level = self.cluster.router.groups().level();
-        let (notes, exclusions) = (self.dispatcher.notes(self.clock.now_ms()), self.dispatcher.exclusions());
-        let (cancelled, has_failures) =
-            (self.dispatcher.cancellations(), !settlement.dead.is_empty() || settlement.expired > 0);
+        let notes = self.dispatcher.notes(self.clock.now_ms());
+        let exclusions = self.dispatcher.exclusions();
+        let cancelled = self.dispatcher.cancellations();
+        let has_failures = !settlement.dead.is_empty() || settlement.expired > 0;
         if !cancelled.is_empty() || (level >= OUTCOMES_LEVEL && has_failures) {
             PartitionCommand::Account(Accounting::SettleWithOutcomes(settlement, notes, exclusions, cancelled))
         } else if level >= EXCLUSIONS_LEVEL && !exclusions.is_empty() {

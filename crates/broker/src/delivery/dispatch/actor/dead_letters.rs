@@ -60,9 +60,11 @@ impl DispatchLoop {
         if is_revoked(TopicUse::Read(info.topic)) || is_revoked(TopicUse::Publish(topic.id)) {
             return Ok(());
         }
-        let (mut registers, mut probes) = (false, Vec::new());
+        let mut registers = false;
+        let mut probes = Vec::new();
         let append = if is_lost {
-            let (partition, offset) = (self.partition.label(), letter.offset);
+            let partition = self.partition.label();
+            let offset = letter.offset;
             warn!(partition, %subscription, %offset, "retention removed a dead letter before it was published");
             None
         } else if self.group.is_deleted(letter.offset) {
@@ -89,7 +91,8 @@ impl DispatchLoop {
             }
             Some(append(&map, (topic, index), &self.partition, info, (number, &letter), record)?)
         };
-        let (group, cluster) = (self.group.clone(), Arc::clone(&self.cluster));
+        let group = self.group.clone();
+        let cluster = Arc::clone(&self.cluster);
         let done = self.dead_letter_command(number, is_lost);
         self.letter = Some(beside(Letter { group, cluster, append, probes, registers, done }.send()).boxed());
         Ok(())
@@ -100,7 +103,8 @@ impl DispatchLoop {
         match sent {
             Ok(()) => Ok(Instant::now()),
             Err(End::Letter(why)) => {
-                let (partition, subscription) = (self.partition.label(), self.subscription);
+                let partition = self.partition.label();
+                let subscription = self.subscription;
                 if let Some(times) = DELAYED.note(0, &format!("{partition} {subscription} {why}")) {
                     warn!(partition, %subscription, why, times, "dead letter not published yet, retrying");
                 }

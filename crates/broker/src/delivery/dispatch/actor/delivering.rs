@@ -43,7 +43,8 @@ impl DispatchLoop {
     /// Delivers ready messages to sessions with credit. Returns whether it made progress.
     pub(super) async fn deliver(&mut self) -> Result<bool, End> {
         let now_ms = self.clock.now_ms();
-        (self.memory_retry_at, self.lacks_memory) = (None, false);
+        self.memory_retry_at = None;
+        self.lacks_memory = false;
         let permits = self.deliverable(now_ms);
         self.report_credit_demand(permits > 0, now_ms);
         if permits == 0 || !self.sessions.values().any(|session| session.window.has_credit()) {
@@ -53,7 +54,8 @@ impl DispatchLoop {
             confirm(&self.group).await?;
             self.still_leading()?;
         }
-        let (group, before) = (self.group.clone(), self.dispatcher.gauges().ready);
+        let group = self.group.clone();
+        let before = self.dispatcher.gauges().ready;
         self.dispatcher.set_time_of_day(self.clock.time_of_day_ms());
         let mut windows = CreditWindows {
             sessions: &self.sessions,

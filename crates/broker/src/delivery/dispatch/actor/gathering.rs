@@ -78,7 +78,8 @@ mod tests {
 
     /// The state and the time after a settlement that took `round`.
     fn after(round: Duration) -> (AckBatching, Instant) {
-        let (mut gathering, start) = (AckBatching::default(), Instant::now());
+        let mut gathering = AckBatching::default();
+        let start = Instant::now();
         gathering.proposed(start);
         gathering.committed(start + round);
         (gathering, start + round)
@@ -119,10 +120,12 @@ mod tests {
 
     #[test]
     fn ack_batching_is_suspended_when_waiting_collects_no_further_acks() {
-        let ((mut gathering, mut now), mut waits) = (after(3 * MS), 0);
+        let (mut gathering, mut now) = after(3 * MS);
+        let mut waits = 0;
         for _ in 0..10 * SUSPENSION {
             while gathering.holds(now, 100, 900) {
-                (now, waits) = (gathering.until().expect("it waits"), waits + 1);
+                now = gathering.until().expect("it waits");
+                waits = waits + 1;
             }
             gathering.proposed(now);
             now += 3 * MS;

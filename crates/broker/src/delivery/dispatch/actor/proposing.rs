@@ -114,7 +114,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_new_dispatch_actor_waits_until_its_predecessors_acks_are_submitted() {
-        let (actor_lock, (go, gone)) = (ActorLock::default(), oneshot::channel::<()>());
+        let actor_lock = ActorLock::default();
+        let (go, gone) = oneshot::channel::<()>();
         let submit = async move { gone.await.map(|()| std::future::pending()).map_err(|_| ProposeError::Stopped) };
         let mut proposed = Box::pin(actor_lock.clone().enter().await.settle(submit));
         assert!(poll!(&mut proposed).is_pending());

@@ -45,7 +45,8 @@ impl DispatchLoop {
         let (state, redrives) = state(&self.group, subscription)?;
         let map = self.map.borrow().clone();
         let info = map.subscription_by_id(subscription).ok_or(End::Deleted)?;
-        (self.generation, self.redrives) = (state.generation(), redrives);
+        self.generation = state.generation();
+        self.redrives = redrives;
         self.dispatcher = dispatcher(info, &map, &state, self.clock.now_ms());
         self.delays = Delays::default();
         let time_ms = self.clock.time_of_day_ms();

@@ -10,7 +10,8 @@ use crate::platform::limits::SETTLEMENT_PAUSE;
 impl DispatchLoop {
     /// Proposes the pending settlement, unless another is being proposed or more acknowledgements are about to arrive.
     pub(super) fn settle(&mut self) {
-        let (now, in_flight) = (Instant::now(), self.dispatcher.gauges().in_flight);
+        let now = Instant::now();
+        let in_flight = self.dispatcher.gauges().in_flight;
         if self.proposed.is_some() || self.note_filter() || self.gathering.holds(now, self.waiters.len(), in_flight) {
             return;
         }
@@ -29,7 +30,8 @@ impl DispatchLoop {
     }
 
     pub(super) fn propose_settlement(&mut self, settlement: Settlement) {
-        let (group, command) = (self.group.clone(), self.settle_command(settlement).encode());
+        let group = self.group.clone();
+        let command = self.settle_command(settlement).encode();
         let proposing = self.settlement_guard.clone().settle(async move { group.submit(command).await });
         self.proposed = Some(proposing.boxed());
     }

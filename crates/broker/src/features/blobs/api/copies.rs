@@ -23,7 +23,8 @@ impl Session {
     /// Finds a blob among this cluster's objects. Without a whole copy there, looks among those of the cluster that it
     /// was uploaded to, which may use the same store.
     pub(super) async fn find_blob(&self, id: BlobId, size: u64) -> Result<(BlobFile, Vec<Part>), ApiError> {
-        let (own, original) = (self.own_area(id)?, self.cluster.blobs.area(id.cluster)?);
+        let own = self.own_area(id)?;
+        let original = self.cluster.blobs.area(id.cluster)?;
         let find = async |file: BlobFile| file.parts(size).await.map(|parts| (file, parts));
         let mut found = find(own.file(id)).await;
         if own.cluster != id.cluster && found.as_ref().is_err_and(is_missing) {
@@ -68,7 +69,8 @@ impl Session {
         _deadline: Deadline,
     ) -> Result<v1::ImportBlobResponse, ApiError> {
         let v1::ImportBlobRequest { topic_id, blob_id: id, size, part, content } = request;
-        let (id, topic) = (blob_id(&id)?, TopicId::new(topic_id));
+        let id = blob_id(&id)?;
+        let topic = TopicId::new(topic_id);
         let is_last = part.map(|number| check_part(number, content.len() as u64, size)).transpose()?;
         let importing = self.cluster.find(|map| map.is_importing(topic).then_some(())).await?;
         importing.ok_or_else(|| ApiError::new(Reason::ImportRefused, format!("topic {topic} isn't being imported")))?;
@@ -114,7 +116,8 @@ fn check_part(number: u64, bytes: u64, size: u64) -> Result<bool, ApiError> {
     }
     let expected = (size - number * PART_BYTES as u64).min(PART_BYTES as u64);
     if bytes != expected {
-        let (value, expected) = (format!("{bytes} bytes"), format!("{expected} bytes"));
+        let value = format!("{bytes} bytes");
+        let expected = format!("{expected} bytes");
         return Err(ApiError::invalid(Reason::InvalidArgument, "content", &value, &expected));
     }
     Ok(number + 1 == parts)

@@ -69,7 +69,8 @@ impl Session {
             (end > range.start).then_some((end - part.bytes, part))
         });
         let parts = parts.collect::<Vec<_>>().into_iter();
-        let (cluster, buffer) = (Arc::clone(&self.cluster), Bytes::new());
+        let cluster = Arc::clone(&self.cluster);
+        let buffer = Bytes::new();
         let header = v1::ReadBlobResponse {
             blob: Some(to_wire(&blob)),
             offset: range.start,

@@ -115,7 +115,8 @@ impl References {
                         }
                     }
                     self.bytes = self.bytes.saturating_add(stored.batch.len() as u64);
-                    (self.next, self.last_batch) = (stored.end_offset(), fingerprint(&stored));
+                    self.next = stored.end_offset();
+                    self.last_batch = fingerprint(&stored);
                     tokio::task::consume_budget().await;
                 }
                 Fetched::Deleted(..) => {}
@@ -174,8 +175,11 @@ impl References {
         let (content, hash) = bytes.split_last_chunk()?;
         let mut rest = content.strip_prefix(&[FORMAT]).filter(|_| xxh3_64(content) == u64::from_be_bytes(*hash))?;
         let mut number = || rest.try_get_u64().ok();
-        let (next, last_batch) = (Offset::new(number()?), (Offset::new(number()?), number()?));
-        let (bytes, passes, deleted) = (number()?, number()?, number()?);
+        let next = Offset::new(number()?);
+        let last_batch = (Offset::new(number()?), number()?);
+        let bytes = number()?;
+        let passes = number()?;
+        let deleted = number()?;
         let mut newest = BTreeMap::new();
         while !rest.is_empty() {
             let id =
@@ -201,7 +205,8 @@ mod tests {
     fn the_saved_form_never_changes_and_damage_is_noticed() {
         let cluster = ClusterId::new(1);
         let newest = [(BlobId { cluster, topic: TopicId::new(7), token: 8 }, Offset::new(9))].into();
-        let (next, last_batch) = (Offset::new(1), (Offset::new(2), 3));
+        let next = Offset::new(1);
+        let last_batch = (Offset::new(2), 3);
         let saved = References {
             newest,
             next,

@@ -57,7 +57,8 @@ impl Session {
     pub(super) async fn check_shared(&self, area: &Area) -> Result<(), ApiError> {
         let until = Instant::now() + MARKERS_WAIT;
         let why = loop {
-            let (markers, map) = (area.update_markers(self.cluster.node).await?, self.cluster.map.current());
+            let markers = area.update_markers(self.cluster.node).await?;
+            let map = self.cluster.map.current();
             // Nodes of older versions write no markers.
             match area
                 .store

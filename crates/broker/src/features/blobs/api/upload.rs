@@ -72,7 +72,8 @@ async fn begin(
     mut requests: Responses<PublishBlobRequest>,
 ) -> Result<(PublishBlobResponse, Step), ApiError> {
     let mut first = next(&session, &mut requests).await?;
-    let (name, message) = (std::mem::take(&mut first.topic), first.message.take().unwrap_or_default());
+    let name = std::mem::take(&mut first.topic);
+    let message = first.message.take().unwrap_or_default();
     let admission = Admission { lasts: true, spends: Some(Resource::In), ..Admission::default() };
     let meters = session.enter(admission, &|needs| needs.on(Permission::TopicsPublish, &name)).await?;
     let cluster = Arc::clone(&session.cluster);
@@ -85,7 +86,8 @@ async fn begin(
     let area = cluster.blobs.area(cluster_id.ok_or_else(|| ApiError::not_yet_supported(level, &map))?)?;
 
     // Refuse an invalid message before the upload instead of after it.
-    let (sha256, size) = (sha256_of(&first)?, first.size);
+    let sha256 = sha256_of(&first)?;
+    let size = first.size;
     check_size(size.unwrap_or(0), max_bytes)?;
     check_id(message.deduplication_id.as_deref())?;
     let mut record = convert::record(message.clone(), session.now_ms())?;
@@ -125,7 +127,8 @@ impl Upload {
             declared = sha256_of(&request)?.or(declared);
             let bytes = request.chunk.len();
             if bytes > CHUNK_BYTES_MAX {
-                let (value, expected) = (format!("{bytes} bytes"), format!("at most {CHUNK_BYTES_MAX} bytes"));
+                let value = format!("{bytes} bytes");
+                let expected = format!("at most {CHUNK_BYTES_MAX} bytes");
                 let error = ApiError::invalid(Reason::InvalidArgument, "chunk", &value, &expected);
                 return Err(error.with("limit", &CHUNK_BYTES_MAX));
             }
@@ -162,7 +165,8 @@ impl Announcement {
         let messages = Box::new(std::iter::once(Ok(NewMessage { record, deduplication_id })));
         let mut results = session.publish(Publish { topic, partition, messages, is_atomic: true }).await?;
         let published = results.pop().ok_or_else(ApiError::unexpected_reply)??;
-        let (id, duplicate) = (published.id, published.duplicate);
+        let id = published.id;
+        let duplicate = published.duplicate;
         let published =
             v1::Published { message_id: id.to_string(), partition: id.partition, offset: id.offset.get(), duplicate };
         Ok(PublishBlobResponse { published: Some(published), blob: Some(to_wire(blob)) })

@@ -75,7 +75,8 @@ impl BlobFile {
         let Some(keys) = &self.store.keys() else {
             return self.store.put(&self.name(&format!("{PART}{number:08}.{:016x}", xxh3_64(&content))), content).await;
         };
-        let (stored, size) = (cipher::encrypt(keys, &self.context(number), &content), content.len());
+        let stored = cipher::encrypt(keys, &self.context(number), &content);
+        let size = content.len();
         drop(content);
         self.store.put(&self.name(&format!("{ENCRYPTED}{number:08}.{:016x}.{size}", xxh3_64(&stored))), stored).await
     }
@@ -171,7 +172,8 @@ impl Part {
             None => (object.strip_prefix(PART)?, bytes, false),
         };
         let (number, checksum) = object.split_once('.')?;
-        let (number, checksum) = (number.parse().ok()?, u64::from_str_radix(checksum, 16).ok()?);
+        let number = number.parse().ok()?;
+        let checksum = u64::from_str_radix(checksum, 16).ok()?;
         Some(Self { name, number, checksum, is_encrypted, bytes })
     }
 }

@@ -62,7 +62,8 @@ mod tests {
     fn one_caller_leaves_transfers_for_the_others() {
         let transfers = Transfers::new(4);
         let begin = |caller| (0..9).filter_map(|_| transfers.begin(caller).ok()).collect::<Vec<_>>();
-        let (first, second) = (begin(1), begin(2));
+        let first = begin(1);
+        let second = begin(2);
         assert_eq!((first.len(), second.len()), (3, 1));
         drop((first, second));
         assert_eq!(begin(ANONYMOUS).len(), 4);

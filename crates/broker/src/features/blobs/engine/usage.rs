@@ -63,7 +63,8 @@ impl Usage {
 
     /// Replaces the last listing.
     pub(crate) fn set_listed(&self, inventory: &Inventory, now_ms: u64) {
-        let (mut listed, mut recent) = (BTreeMap::new(), Vec::new());
+        let mut listed = BTreeMap::new();
+        let mut recent = Vec::new();
         for (blob, objects) in inventory {
             for object in objects {
                 let part = CountedPart { blob: *blob, bytes: object.bytes, written_ms: object.modified_ms };
@@ -75,7 +76,8 @@ impl Usage {
             }
         }
         let mut state = self.state.lock();
-        (state.listed, state.listed_recent) = (listed, recent);
+        state.listed = listed;
+        state.listed_recent = recent;
     }
 
     fn is_recent(&self, part: &CountedPart, now_ms: u64) -> bool {

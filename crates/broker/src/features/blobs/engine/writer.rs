@@ -33,7 +33,8 @@ impl BlobWriter {
         let mut token = [0; 16];
         aws_lc_rs::rand::fill(&mut token).map_err(|_| ApiError::internal("the system has no random numbers"))?;
         let id = BlobId { cluster: area.cluster, topic, token: u128::from_le_bytes(token) };
-        let (file, hash) = (area.file(id), Context::new(&SHA256));
+        let file = area.file(id);
+        let hash = Context::new(&SHA256);
         let writer = Self { area, id, file, usage, buffer: Vec::new(), parts: 0, size: 0, hash, is_shared: false };
         writer.file.create().await?;
         Ok(writer)

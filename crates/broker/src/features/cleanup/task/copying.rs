@@ -38,10 +38,12 @@ impl Cleaner {
             // The manifest names the offsets in the tier that have no record.
             led.group.records().manifest().await.map_err(|error| ApiError::from_read(error.into(), &led.label()))?;
         }
-        let (generation, start) = (rewrite.generation, led.look(PartitionMachine::log_start).max(rewrite.start));
-        let (bytes_per_second, pacer) =
-            (self.bytes_per_second, led.cluster.router.groups().storage().background_budget().pacer());
-        let (log_bytes, has_waiting_queue) = (led.group.progress().borrow().bytes, &self.has_waiting_queue);
+        let generation = rewrite.generation;
+        let start = led.look(PartitionMachine::log_start).max(rewrite.start);
+        let bytes_per_second = self.bytes_per_second;
+        let pacer = led.cluster.router.groups().storage().background_budget().pacer();
+        let log_bytes = led.group.progress().borrow().bytes;
+        let has_waiting_queue = &self.has_waiting_queue;
         let attempt = Attempt {
             led,
             rewrite,
@@ -105,7 +107,8 @@ struct Writer<'a> {
 impl Attempt<'_> {
     /// Estimates the bytes that remain to be copied. All records count as equally large.
     fn bytes_to_copy(&self, survivors: Option<&RoaringTreemap>) -> u64 {
-        let (group, rest) = (self.led.group, self.rewrite.cursor.max(self.start)..self.rewrite.end);
+        let group = self.led.group;
+        let rest = self.rewrite.cursor.max(self.start)..self.rewrite.end;
         let progress = *group.progress().borrow();
         let all = group.count_present(&(self.start..progress.end)).max(1);
         let undeleted = || group.count_present(&rest).saturating_sub(progress.deleted_and_stored);
@@ -127,7 +130,8 @@ impl Attempt<'_> {
             block: BlockBuilder::new(cursor),
             rate_limiter: RateLimiter::new(self.bytes_per_second),
         };
-        let (mut scan, mut released_ms) = (self.scan("copying", 0.0..1.0, cursor), 0);
+        let mut scan = self.scan("copying", 0.0..1.0, cursor);
+        let mut released_ms = 0;
         while let Some(old) = scan.next().await? {
             let (copy, has_times) = match old {
                 Old::Batch(copy, has_times) => (copy, has_times),

@@ -159,7 +159,8 @@ impl LedPartition<'_> {
         end: Offset,
     ) -> Result<(), ApiError> {
         let is_queue = self.map.cleanup(self.id.topic).is_queue;
-        let (mut before, log_start) = (std::mem::take(searches), self.group.progress().borrow().log_start);
+        let mut before = std::mem::take(searches);
+        let log_start = self.group.progress().borrow().log_start;
         for (id, text, first) in filtered {
             let known = before.remove(&id).filter(|it| it.text == text);
             let Some(filter) =
@@ -177,7 +178,8 @@ impl LedPartition<'_> {
             searches.insert(id, Unwanted { text: text.to_owned(), filter, unmatched, in_lanes });
         }
         let goes_on = |search: &Unwanted| is_queue || search.unmatched.listed.is_empty();
-        let (began, partition) = (Instant::now(), Partition::of(&self.topic, self.id.index)?);
+        let began = Instant::now();
+        let partition = Partition::of(&self.topic, self.id.index)?;
         // The search that is furthest behind holds the most messages.
         while let Some(from) = searches.values().filter(|it| goes_on(it)).map(|it| it.unmatched.range.end).min()
             && from < end

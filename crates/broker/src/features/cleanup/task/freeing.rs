@@ -41,10 +41,12 @@ impl LedPartition<'_> {
         usage: &Usage,
         Unneeded { mut offsets, oldest_kept, old_ms, is_short }: Unneeded,
     ) -> Result<u64, ApiError> {
-        let (before, stored_bytes) = (offsets.count(&(Offset::ZERO..oldest_kept)), usage.bytes_of(&usage.present));
+        let before = offsets.count(&(Offset::ZERO..oldest_kept));
+        let stored_bytes = usage.bytes_of(&usage.present);
         let freed_bytes =
             |offsets: &OffsetSet| usage.bytes_of(&offsets.clone().within(&(oldest_kept..Offset::new(u64::MAX))));
-        let (bytes, enough) = (freed_bytes(&offsets), (stored_bytes / 2).max(if is_short { 1 } else { BYTES_MIN }));
+        let bytes = freed_bytes(&offsets);
+        let enough = (stored_bytes / 2).max(if is_short { 1 } else { BYTES_MIN });
         if bytes < enough || self.running().is_some() {
             return Ok(0);
         }
@@ -85,7 +87,8 @@ impl LedPartition<'_> {
         if !are_old(fewest).await {
             return None;
         }
-        let (mut old, mut too_many) = (fewest, offsets.len() + 1);
+        let mut old = fewest;
+        let mut too_many = offsets.len() + 1;
         while too_many - old > 1 {
             let middle = old.midpoint(too_many);
             *if are_old(middle).await { &mut old } else { &mut too_many } = middle;
@@ -102,8 +105,8 @@ impl LedPartition<'_> {
     ) -> Result<CleanupStep, ApiError> {
         // A subscription that this map lacks is created later, and is promised only messages from then on.
         let newest = self.with_newest_map().await.ok_or_else(|| self.cluster.no_metadata_leader())?;
-        let (abort, cleanup) =
-            (CleanupStep::Abort { generation, has_failed: false }, newest.map.cleanup(self.id.topic));
+        let abort = CleanupStep::Abort { generation, has_failed: false };
+        let cleanup = newest.map.cleanup(self.id.topic);
         let mut subscriptions = self.look(|machine| Vec::from_iter(machine.subscriptions().ids()));
         subscriptions.extend(newest.map.subscriptions_of(self.id.topic).iter().map(|it| it.id));
         subscriptions.sort();
@@ -118,7 +121,8 @@ impl LedPartition<'_> {
         if !wanted.is_empty() {
             return Ok(abort);
         }
-        let (time_ms, seeks) = (self.cluster.env.wall_clock_ms(), settled.seeks);
+        let time_ms = self.cluster.env.wall_clock_ms();
+        let seeks = settled.seeks;
         Ok(CleanupStep::Jobs(JobsStep::FinishFreeing { generation, time_ms, seeks, subscriptions }))
     }
 }

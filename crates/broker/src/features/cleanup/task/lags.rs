@@ -71,7 +71,8 @@ impl LedPartition<'_> {
         if self.look(PartitionMachine::rewrite_kind).is_some() {
             return Ok(None);
         }
-        let (rules, waited_ms) = (self.rules(), self.age_ms(rewrite.purpose.time_ms));
+        let rules = self.rules();
+        let waited_ms = self.age_ms(rewrite.purpose.time_ms);
         let is_requested = rewrite.purpose.requests.is_beyond(self.look(|machine| machine.rewrites().fulfilled));
         let is_asked_since =
             self.map.rewrite_requests(self.id.topic, self.group.id()).compaction > rewrite.purpose.requests.compaction;
@@ -101,7 +102,8 @@ impl LedPartition<'_> {
         may_limit: bool,
         state: &mut CleanupState,
     ) -> Result<bool, ApiError> {
-        let (rules, erasure) = (self.rules(), self.map.rewrite_requests(self.id.topic, self.group.id()).erasure);
+        let rules = self.rules();
+        let erasure = self.map.rewrite_requests(self.id.topic, self.group.id()).erasure;
         let (erases, needs_ranges) = self.look(|it| (erasure > it.rewrites().fulfilled.erasure, self.needs_ranges(it)));
         state.urgent_since = (erases || needs_ranges).then(|| state.urgent_since.unwrap_or_else(Instant::now));
         let is_urgent =
@@ -147,7 +149,8 @@ impl LedPartition<'_> {
         min_age_ms: u64,
         state: &mut CleanupState,
     ) -> Result<bool, ApiError> {
-        let (first, settled) = (self.first_uncompacted(), self.settled(state).await?.offset);
+        let first = self.first_uncompacted();
+        let settled = self.settled(state).await?.offset;
         let old_end = self.first_younger(first..rewrite.end, min_age_ms).await?;
         let overdue_end = match self.rules().max_lag_ms {
             Some(lag_ms) if settled < old_end => self.first_younger(first.max(settled)..old_end, lag_ms).await?,

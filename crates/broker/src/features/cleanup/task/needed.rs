@@ -247,7 +247,8 @@ impl LedPartition<'_> {
         lanes: &[Lane],
         log: Range<Offset>,
     ) -> Result<(Offset, Option<usize>), ApiError> {
-        let (began, valid_for) = (Instant::now(), (seeks, keys_of(holders)));
+        let began = Instant::now();
+        let valid_for = (seeks, keys_of(holders));
         let is_kept = |offset: Offset| offset >= log.start && !self.group.is_deleted(offset);
         let result = |search: &Needed| match search.oldest {
             _ if !search.rest.is_empty() => search.earlier,

@@ -37,7 +37,8 @@ impl LedPartition<'_> {
     pub(super) async fn free_settled(&self, state: &mut CleanupState) -> Result<Option<Blocker>, ApiError> {
         let cleanup = self.map.cleanup(self.id.topic);
         let Some(kept_ms) = cleanup.acknowledged_ms else { return Ok(None) };
-        let (progress, limits) = (*self.group.progress().borrow(), queue_limits(&self.map, &self.topic));
+        let progress = *self.group.progress().borrow();
+        let limits = queue_limits(&self.map, &self.topic);
         // Acknowledged messages must not fill the disk. They go from half of the queue's limit on.
         let is_short = limits.reached(&progress, 2).is_some() || self.group.has_voter_with_low_disk();
         let kept_ms = if is_short { 0 } else { kept_ms }.max(self.acknowledged_retention_of_subscriptions_ms());
@@ -197,7 +198,8 @@ impl LedPartition<'_> {
                 known = Some(work.oldest);
             } else {
                 work.block(None);
-                (work.oldest, work.held_bytes) = (OldestJob::default(), 0);
+                work.oldest = OldestJob::default();
+                work.held_bytes = 0;
             }
         });
         let Some(mut oldest) = known.filter(|_| matches!(settled.blocker, Some(Blocker::Subscription(_)))) else {
@@ -206,7 +208,8 @@ impl LedPartition<'_> {
         if oldest.due_ms.is_none()
             && let Some((due_ms, expires_ms)) = self.delivery_and_expiry_ms(settled.offset).await
         {
-            (oldest.due_ms, oldest.expires_ms) = (Some(due_ms), expires_ms);
+            oldest.due_ms = Some(due_ms);
+            oldest.expires_ms = expires_ms;
         }
         let attempts = settled.holders.iter().filter_map(|it| it.failed.get(&settled.offset)).max();
         oldest.attempts = attempts.copied().unwrap_or(0);

@@ -84,7 +84,8 @@ impl<'a> Attempt<'a> {
 
     /// Fails if another leader has taken over, or the rewrite was aborted.
     pub(super) fn check_running(&self) -> Result<(), ApiError> {
-        let (leadership, generation) = (self.led.group.leadership(), self.rewrite.generation);
+        let leadership = self.led.group.leadership();
+        let generation = self.rewrite.generation;
         let is_running =
             self.led.look(|it| it.rewrites().running.as_ref().is_some_and(|it| it.generation == generation));
         if is_running && leadership.is_self && leadership.term == self.term {
@@ -158,7 +159,8 @@ impl Scan<'_> {
                 self.next =
                     batches.last().ok_or_else(|| corrupt(from, "the log ends before the rewrite does"))?.end_offset();
                 for stored in batches {
-                    let (base_offset, appended_ms) = (stored.base_offset, stored.appended_ms);
+                    let base_offset = stored.base_offset;
+                    let appended_ms = stored.appended_ms;
                     let batch = RecordBatch::decode(stored.batch, led.id)
                         .map_err(|error| corrupt(base_offset, &error.to_string()))?;
                     parts.push(Old::Batch(CopiedBatch { base_offset, appended_ms, released_ms: 0, batch }, false));

@@ -135,7 +135,8 @@ impl LedPartition<'_> {
 
     async fn begin_if_due(&self, requests: Requests, state: &mut CleanupState) -> Result<(), ApiError> {
         let fulfilled = self.look(|machine| machine.rewrites().fulfilled);
-        let (erases, is_asked) = (requests.erasure > fulfilled.erasure, requests.compaction > fulfilled.compaction);
+        let erases = requests.erasure > fulfilled.erasure;
+        let is_asked = requests.compaction > fulfilled.compaction;
         if self.topic.name.is_of_system() {
             return if erases { self.propose(CleanupStep::Skip(requests)).await } else { Ok(()) };
         }
@@ -155,7 +156,8 @@ impl LedPartition<'_> {
             // The next erasure then needs no rewrite, unless the partition stages further messages.
             self.propose(CleanupStep::TrackStaged).await?;
         }
-        let (rules, now_ms) = (self.rules(), self.now_ms());
+        let rules = self.rules();
+        let now_ms = self.now_ms();
         let is_compacted = self.map.cleanup(self.id.topic).compacts && !self.is_partial_copy();
         let oldest_ms = if is_compacted { self.oldest_uncompacted_ms().await } else { None };
         let (has_replaced, is_due, has_deleted, needs_ranges) = self.look(|machine| {

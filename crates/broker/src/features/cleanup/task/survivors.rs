@@ -73,14 +73,16 @@ impl KeyHashRange {
         let Some(first) = self.last.checked_add(1) else { return false };
         let width =
             u128::from(self.last - self.first) * (self.limit as u128 * 15 / 16) / self.keys.len().max(1) as u128;
-        (self.first, self.last) = (first, first.saturating_add(u64::try_from(width).unwrap_or(u64::MAX)));
+        self.first = first;
+        self.last = first.saturating_add(u64::try_from(width).unwrap_or(u64::MAX));
         self.keys.clear();
         true
     }
 
     /// Returns to the first range, with the present width.
     pub(super) fn rewind(&mut self, width: u64) {
-        (self.first, self.last) = (0, width);
+        self.first = 0;
+        self.last = width;
         self.keys.clear();
     }
 
@@ -129,9 +131,11 @@ impl Attempt<'_> {
         /// Stands for the offset of an expired tombstone.
         const REMOVED: u64 = u64::MAX;
         let mut key_range = KeyHashRange::new(self.led.group.count_present(&(self.start..self.rewrite.end)));
-        let (mut offsets, mut first_width) = (RoaringTreemap::new(), None);
+        let mut offsets = RoaringTreemap::new();
+        let mut first_width = None;
         'key_ranges: loop {
-            let (mut scan, mut last) = (self.scan("reading", key_range.place(), self.start), None);
+            let mut scan = self.scan("reading", key_range.place(), self.start);
+            let mut last = None;
             while let Some(old) = scan.next().await? {
                 let Old::Batch(copy, _) = old else { continue };
                 for (offset, CompactionKey { key, is_tombstone }) in self.readable_keys(&copy)? {
@@ -169,8 +173,9 @@ mod tests {
 
     #[test]
     fn keys_that_do_not_fit_in_memory_are_split_into_ranges_that_hold_each_key_once() {
-        let (mut key_range, mut found, mut passes) =
-            (KeyHashRange { limit: 500, ..KeyHashRange::new(0) }, Vec::new(), 0);
+        let mut key_range = KeyHashRange { limit: 500, ..KeyHashRange::new(0) };
+        let mut found = Vec::new();
+        let mut passes = 0;
         loop {
             passes += 1;
             if let Some(full_at) = (0..10_000_u64).find(|key| !key_range.set(&key.to_le_bytes(), *key)) {

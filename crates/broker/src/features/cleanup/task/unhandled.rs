@@ -100,7 +100,8 @@ impl LedPartition<'_> {
         self.propose_jobs(JobsStep::Announce { time_ms: self.cluster.env.wall_clock_ms(), added, withdrawn }).await?;
         if warns && state.warned.is_none_or(|at| at.elapsed() >= WARNING_PAUSE) {
             state.warned = Some(Instant::now());
-            let (partition, messages) = (self.label(), unhandled.len());
+            let partition = self.label();
+            let messages = unhandled.len();
             match cleanup.is_queue {
                 true => {
                     warn!(partition, messages, "no subscription takes some jobs; `quorate diagnose` has the remedy")
@@ -122,7 +123,8 @@ impl LedPartition<'_> {
         if added.is_empty() {
             return Ok(());
         }
-        let (time_ms, withdrawn) = (self.cluster.env.wall_clock_ms(), OffsetSet::default());
+        let time_ms = self.cluster.env.wall_clock_ms();
+        let withdrawn = OffsetSet::default();
         self.propose_jobs(JobsStep::Announce { time_ms, added, withdrawn }).await
     }
 

@@ -131,7 +131,8 @@ impl LedPartition<'_> {
         Settled { holders, seeks, end, .. }: &Settled,
         lanes: Vec<Lane>,
     ) -> Result<(OffsetSet, Offset), ApiError> {
-        let (began, valid_for) = (Instant::now(), (*seeks, keys_of(holders)));
+        let began = Instant::now();
+        let valid_for = (*seeks, keys_of(holders));
         let mut search = state.lanes.take().filter(|it| it.valid_for == valid_for).unwrap_or_else(|| LaneSearch {
             valid_for,
             complete: Default::default(),
@@ -146,7 +147,8 @@ impl LedPartition<'_> {
                 return Ok(state.lanes.insert(search).complete.clone());
             }
             search.rest = lanes.into_iter().map(|lane| Position { lane, place: LanePosition::FIRST }).collect();
-            (search.running, search.applied_index) = ((OffsetSet::default(), *end), applied_index);
+            search.running = (OffsetSet::default(), *end);
+            search.applied_index = applied_index;
         }
         let mut rows = 0;
         while rows < ROWS_AT_ONCE

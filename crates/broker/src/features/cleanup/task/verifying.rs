@@ -105,7 +105,8 @@ impl Attempt<'_> {
 
 impl Pass<'_> {
     async fn run(&mut self, key_range: &mut Option<KeyHashRange>) -> Result<(), Stop> {
-        let (attempt, end) = (self.attempt, self.attempt.rewrite.end);
+        let attempt = self.attempt;
+        let end = self.attempt.rewrite.end;
         let mut scan =
             attempt.scan("verifying", key_range.as_ref().map_or(0.0..1.0, KeyHashRange::place), attempt.start);
         while let Some(old) = scan.next().await? {
@@ -146,7 +147,8 @@ impl Pass<'_> {
 
     /// Takes the copies that begin before `end`. Fails if one begins before `start`, where the old log has no record.
     async fn copies_before(&mut self, start: Offset, end: Offset) -> Result<Vec<CopiedBatch>, Stop> {
-        let (led, copies) = (self.attempt.led, &mut self.copies);
+        let led = self.attempt.led;
+        let copies = &mut self.copies;
         copies.versions = copies.versions.split_off(&(start, StreamKey(0)));
         let mut taken = Vec::new();
         loop {
@@ -179,7 +181,8 @@ impl Pass<'_> {
 
     /// Checks that the copies have the records and times of the old batch, and nothing that was hidden before.
     async fn compare(&self, old: &CopiedBatch, copies: &[CopiedBatch]) -> Result<(), Stop> {
-        let (attempt, led) = (self.attempt, self.attempt.led);
+        let attempt = self.attempt;
+        let led = self.attempt.led;
         let content = |batch: &RecordBatch| -> Result<Vec<_>, BatchError> {
             let batch = RecordBatch::decode(batch.bytes().clone(), led.id)?;
             Ok(batch.records()?.into_iter().zip(batch.compaction_keys()?).collect())
@@ -188,7 +191,8 @@ impl Pass<'_> {
         let records = if is_cut { content(&old.batch) } else { Ok(Vec::new()) };
         let records = records.map_err(|error| corrupt(old.base_offset, &error.to_string()))?;
         for copy in copies {
-            let (at, offsets) = (copy.base_offset, copy.offsets());
+            let at = copy.base_offset;
+            let offsets = copy.offsets();
             let position = |offset: Offset| usize::try_from(offset.get() - old.base_offset.get()).unwrap_or(usize::MAX);
             let is_equal = match is_cut {
                 true => content(&copy.batch)
@@ -229,7 +233,8 @@ impl Pass<'_> {
                 .get(copies.partition_point(|it| it.offsets().end <= offset))
                 .is_some_and(|it| it.base_offset <= offset)
         };
-        let (led, tombstones_before) = (self.attempt.led, self.attempt.rewrite.purpose.tombstones_before);
+        let led = self.attempt.led;
+        let tombstones_before = self.attempt.rewrite.purpose.tombstones_before;
         let missing = |offset| match offset < led.look(PartitionMachine::log_start) {
             true => Ok(()),
             false => Err(Stop::Wrong(format!("the record at offset {offset} is missing"))),

@@ -110,7 +110,8 @@ impl Session {
             facts.one_replica = with_replicas(1);
         }
         facts.refused_callers = refused_callers;
-        let (shares, own) = (reports.answers.by_node.values().flat_map(|it| &it.reached_shares), self.caller_limit());
+        let shares = reports.answers.by_node.values().flat_map(|it| &it.reached_shares);
+        let own = self.caller_limit();
         let shares = shares.filter(|it| with_metrics || it.caller == own.caller());
         facts.reached_shares = shares.map(|it| (it.caller.clone(), it.limit.clone())).collect();
         facts.subscriptions = subscriptions.iter().map(|it| subscription_facts(&map, it, &reports)).collect();
@@ -411,7 +412,8 @@ fn dead_letters(map: &ClusterMap, topics: &[&Arc<TopicState>], reports: &Reports
 }
 
 fn subscription_facts(map: &ClusterMap, subscription: &SubscriptionInfo, reports: &Reports) -> SubscriptionFacts {
-    let (sum, controls) = (reports.subscription(map, subscription), map.controls(subscription.id));
+    let sum = reports.subscription(map, subscription);
+    let controls = map.controls(subscription.id);
     SubscriptionFacts {
         accuracy: wire::decode_accuracy(sum.accuracy()),
         forecast: sum.forecast(),
@@ -439,7 +441,9 @@ fn subscription_facts(map: &ClusterMap, subscription: &SubscriptionInfo, reports
 /// Sorts and limits the findings. A cause that explains several symptoms is listed under the first.
 fn response(mut found: Vec<(Symptom, Finding)>) -> v1::DiagnoseResponse {
     found.sort_by_key(|(_, finding)| finding.rule.info().severity);
-    let (mut response, mut counts, mut seen) = (v1::DiagnoseResponse::default(), BTreeMap::new(), BTreeSet::new());
+    let mut response = v1::DiagnoseResponse::default();
+    let mut counts = BTreeMap::new();
+    let mut seen = BTreeSet::new();
     for (symptom, Finding { rule, subject, cause, remedy }) in found {
         let RuleInfo { kind, severity, .. } = rule.info();
         if !seen.insert((cause.clone(), remedy.clone())) {
@@ -458,7 +462,8 @@ fn response(mut found: Vec<(Symptom, Finding)>) -> v1::DiagnoseResponse {
             Subject::Subscription(name) => Some(v1::finding::Subject::Subscription(name)),
             Subject::Group(name) => Some(v1::finding::Subject::Group(name)),
         };
-        let (symptom, kind) = (symptom.name().to_owned(), kind.to_owned());
+        let symptom = symptom.name().to_owned();
+        let kind = kind.to_owned();
         let list = if severity == Severity::Notice { &mut response.notices } else { &mut response.findings };
         list.push(v1::Finding { symptom, kind, critical: severity == Severity::Critical, cause, remedy, subject });
     }

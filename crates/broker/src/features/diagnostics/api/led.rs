@@ -20,8 +20,10 @@ use crate::routing::status::offsets;
 use crate::session::broker::Broker;
 
 pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> FetchSummariesResponse {
-    let (map, baseline) = (broker.cluster.map.current(), broker.diagnostics.samples.baseline());
-    let (mut report, mut rates) = (FetchSummariesResponse::default(), broker.diagnostics.samples.rates());
+    let map = broker.cluster.map.current();
+    let baseline = broker.diagnostics.samples.baseline();
+    let mut report = FetchSummariesResponse::default();
+    let mut rates = broker.diagnostics.samples.rates();
     for id in &request.topic_ids {
         report.published_per_second.extend(rates.published.remove_entry(id));
         for (partition, group) in led(broker, &map, TopicId::new(*id)) {
@@ -88,9 +90,11 @@ async fn subscription_in(
     group: RaftGroup,
     until: Instant,
 ) -> LedSubscription {
-    let (id, start) = (subscription.id, subscription.start_of(partition.index));
+    let id = subscription.id;
+    let start = subscription.start_of(partition.index);
     let status = broker.dispatch.status_until(&group, partition, id, start, until).await;
-    let (term, summary) = (group.leadership().term, Some(summary(&delivery::convert::status(status))));
+    let term = group.leadership().term;
+    let summary = Some(summary(&delivery::convert::status(status)));
     LedSubscription { subscription_id: id.get(), partition: partition.index, term, summary }
 }
 

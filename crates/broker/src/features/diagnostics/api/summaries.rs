@@ -92,7 +92,8 @@ impl Session {
 
 impl Reports {
     fn new(mut answers: Answers<FetchSummariesResponse>) -> Self {
-        let (mut partitions, mut subscriptions) = (Vec::new(), Vec::new());
+        let mut partitions = Vec::new();
+        let mut subscriptions = Vec::new();
         for answer in answers.by_node.values_mut() {
             partitions.append(&mut answer.partitions);
             subscriptions.append(&mut answer.subscriptions);
@@ -126,7 +127,8 @@ impl Reports {
     }
 
     pub(super) fn topic(&self, topic: &TopicState) -> v1::TopicSummary {
-        let (id, mut sum) = (topic.id.get(), v1::TopicSummary { name: topic.name.to_string(), ..Default::default() });
+        let id = topic.id.get();
+        let mut sum = v1::TopicSummary { name: topic.name.to_string(), ..Default::default() };
         for index in 0..topic.partition_count() {
             match self.partitions.get(&(id, index)) {
                 Some(partition) => {

@@ -156,7 +156,8 @@ impl SampleHistory {
     }
 
     pub(crate) fn rates(&self) -> Rates {
-        let (state, mut rates) = (self.state(), Rates::default());
+        let state = self.state();
+        let mut rates = Rates::default();
         let count = state.samples.len().min(RATE_SAMPLES) as f64;
         let recent = state.samples.iter().rev().take(RATE_SAMPLES);
         for (resource, numbers) in recent.filter_map(|sample| sample.entries.as_deref()).flatten() {
@@ -187,7 +188,8 @@ impl SampleHistory {
         let topics = request.topic_ids.iter().map(|id| Resource::Topic(TopicId::new(*id)));
         let subscriptions = request.subscription_ids.iter().map(|id| Resource::Subscription(SubscriptionId::new(*id)));
         let wanted: BTreeSet<Resource> = topics.chain(subscriptions).collect();
-        let (state, now_ms) = (self.state(), self.now_ms());
+        let state = self.state();
+        let now_ms = self.now_ms();
         let recent = state.samples.iter().filter(|sample| sample.time_ms.saturating_add(request.period_ms) > now_ms);
         let samples = recent.filter_map(|sample| {
             let (sum, append_micros) = if request.everything {

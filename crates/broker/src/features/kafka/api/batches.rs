@@ -63,7 +63,8 @@ impl Session {
                 ApiError::invalid(Reason::InvalidArgument, "timestamp", &ms, &expected).with_positions(&outside)
             );
         }
-        let (cluster, topic) = (&self.cluster, partition.id.topic);
+        let cluster = &self.cluster;
+        let topic = partition.id.topic;
         if topic.is_keyed() && batch.kafka_header().is_some_and(|header| header.is_transactional) {
             let text = format!("topic {} is keyed, and takes no batches of Kafka transactions", partition.topic);
             return Err(ApiError::new(Reason::InvalidArgument, text));

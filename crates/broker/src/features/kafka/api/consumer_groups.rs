@@ -68,10 +68,11 @@ impl Session {
         request: v1::ListConsumerGroupsRequest,
         deadline: Deadline,
     ) -> Result<v1::ListConsumerGroupsResponse, ApiError> {
-        let (paging, size) =
-            (Paging::<String>::of(request.page_size, &request.page_token)?, paging::size_of(request.page_size)?);
+        let paging = Paging::<String>::of(request.page_size, &request.page_token)?;
+        let size = paging::size_of(request.page_size)?;
         let after = if let Bound::Excluded(name) = paging.from() { name.as_str() } else { "" };
-        let (partitions, mut response) = (self.group_partitions().await?, v1::ListConsumerGroupsResponse::default());
+        let partitions = self.group_partitions().await?;
+        let mut response = v1::ListConsumerGroupsResponse::default();
         let mut warn = |partition: &Partition, error: ApiError| {
             response.warnings.push(format!("the groups of {} are missing: {}", partition.label(), error.message()));
         };
@@ -171,7 +172,9 @@ impl Session {
             let lag = group.topic_lags.entry(partition.topic.clone()).or_default();
             *lag = lag.saturating_add(partition.lag.unwrap_or(0));
         }
-        (group.lag, group.oldest_age, group.lost_offsets) = (sum.lag.unwrap_or(0), sum.oldest_age, sum.lost_offsets);
+        group.lag = sum.lag.unwrap_or(0);
+        group.oldest_age = sum.oldest_age;
+        group.lost_offsets = sum.lost_offsets;
         group.set_forecast(sum.forecast());
         let unreachable = group.partitions.iter().filter(|it| is_unreachable(it)).count();
         group.unreachable_partitions = u32::try_from(unreachable).unwrap_or(u32::MAX);
@@ -202,7 +205,8 @@ impl Session {
         count: usize,
         deadline: Deadline,
     ) -> Result<Vec<String>, ApiError> {
-        let (mut visible, mut after) = (Vec::new(), after.to_owned());
+        let mut visible = Vec::new();
+        let mut after = after.to_owned();
         loop {
             let page = self.query_groups(partition, Query::NamesAfter(after), deadline).await?;
             after = page.names.last().cloned().unwrap_or_default();

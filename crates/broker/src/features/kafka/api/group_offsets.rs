@@ -49,7 +49,8 @@ impl<'a> Lookup<'a> {
         if let Some(checked) = self.checked.get(topic) {
             return checked.clone();
         }
-        let (Session { broker, caller, .. }, permission) = (self.session, self.permission);
+        let Session { broker, caller, .. } = self.session;
+        let permission = self.permission;
         let checked = broker.access.check(caller, &|needs| needs.on(permission, topic), self.was_refused).await;
         self.was_refused |= checked.is_err();
         let checked = checked.map_err(|error| GroupError::Topic(Arc::new(error)));
@@ -61,7 +62,8 @@ impl<'a> Lookup<'a> {
     async fn partition(&mut self, topic: &str, index: i32) -> Result<PartitionId, GroupError> {
         self.check_permission(topic).await?;
         let find = |map: &ClusterMap| {
-            let (topic, index) = (map.topic(topic)?, u32::try_from(index).ok()?);
+            let topic = map.topic(topic)?;
+            let index = u32::try_from(index).ok()?;
             (is_consumable(topic) && index < topic.partition_count()).then(|| PartitionId::new(topic.id, index))
         };
         if find(&self.map).is_none() {
@@ -93,7 +95,8 @@ impl Session {
         offsets: Vec<TopicOffset>,
     ) -> (Vec<NewOffset>, Vec<Result<(), GroupError>>) {
         let mut lookup = Lookup::new(self, Permission::TopicsRead);
-        let (mut passed, mut outcomes) = (Vec::new(), Vec::new());
+        let mut passed = Vec::new();
+        let mut outcomes = Vec::new();
         for TopicOffset { topic, partition, offset, leader_epoch, metadata } in offsets {
             outcomes.push(match lookup.partition(&topic, partition).await {
                 Ok(_) if metadata.len() > OFFSET_METADATA_BYTES_MAX => Err(GroupError::MetadataTooLarge),
@@ -175,7 +178,8 @@ impl Session {
                 Ok((_, (_, true))) if requires_stable => Some(GroupError::UnstableOffset),
                 Ok((id, (Some(committed), _))) => {
                     offset.leader_epoch = self.known_epoch(map, id, committed.leader_epoch);
-                    (offset.offset, offset.metadata) = (committed.offset, committed.metadata);
+                    offset.offset = committed.offset;
+                    offset.metadata = committed.metadata;
                     None
                 }
                 // The offset may not be imported yet. A consumer without one would reset its position.

@@ -172,7 +172,8 @@ impl Session {
     /// If the node drains, or loses one of its coordinators during the call.
     pub async fn list_local_groups(&self) -> Result<Vec<ListedGroup>, ApiError> {
         self.require(&|_| {}).await?;
-        let (coordinators, map) = (&self.broker.kafka.coordinators, self.cluster.map.current());
+        let coordinators = &self.broker.kafka.coordinators;
+        let map = self.cluster.map.current();
         let mut groups = BTreeMap::new();
         let mut add = |id: &str, group_type, protocol_type: &str, state| {
             let listed = ListedGroup { id: id.to_owned(), group_type, protocol_type: protocol_type.to_owned(), state };

@@ -116,7 +116,8 @@ impl<'a> LogAdmission<'a> {
     /// Returns the partition's serving replica, and the quotas that apply. Refuses a partition that was named
     /// before, which limits the work of a request.
     async fn admit(&mut self, log: &NamedLog, permission: Permission) -> Result<(RaftGroup, Meters), ApiError> {
-        let (session, name) = (self.session, &log.topic.name);
+        let session = self.session;
+        let name = &log.topic.name;
         let admitted = match self.last.take().filter(|(topic, _)| topic.id == log.topic.id) {
             Some((_, admitted)) => admitted,
             None => {
@@ -126,7 +127,8 @@ impl<'a> LogAdmission<'a> {
             }
         };
         self.last = Some((Arc::clone(&log.topic), admitted.clone()));
-        let (meters, group) = (admitted?, session.serving_group(log, self.zone)?);
+        let meters = admitted?;
+        let group = session.serving_group(log, self.zone)?;
         if !self.named.insert(group.id()) {
             return Err(ApiError::new(Reason::InvalidArgument, format!("the request names {} twice", log.label())));
         }

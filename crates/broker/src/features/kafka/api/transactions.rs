@@ -216,7 +216,8 @@ impl Session {
         partitions: &[PartitionId],
         adds: bool,
     ) -> Result<InTransaction, TransactionError> {
-        let (coordinators, until) = (&self.broker.kafka.coordinators, self.deadline.within(ENDING_WAIT));
+        let coordinators = &self.broker.kafka.coordinators;
+        let until = self.deadline.within(ENDING_WAIT);
         let coordinator = coordinators.partition(id, self.deadline).await.map_err(TransactionError::Unavailable)?;
         loop {
             let join = TransactionCommand::Join { id: id.to_owned(), producer, partitions: partitions.to_vec(), adds };

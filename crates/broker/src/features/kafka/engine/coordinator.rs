@@ -191,7 +191,8 @@ impl Coordinators {
     /// Runs a coordinator until its term ends or it loses its majority. The next one starts all timers again, so a
     /// client never expires because it couldn't reach its coordinator.
     async fn lead(&self, partition: Partition, group: RaftGroup) {
-        let (index, mut leadership) = (partition.id.index, group.watch_leadership());
+        let index = partition.id.index;
+        let mut leadership = group.watch_leadership();
         let (led, proposals) = Led::new(Arc::clone(&self.cluster), partition, group);
         if led.group.read_barrier().await.is_err() || !led.is_current() {
             let _ = tokio::time::timeout(CHECK_PERIOD, leadership.changed()).await;

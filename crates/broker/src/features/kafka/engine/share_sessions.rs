@@ -108,7 +108,8 @@ impl ShareSessions {
 
     /// Ends a session unless it was opened again, and returns the records that it held.
     pub(crate) fn close(&self, session: &ShareSession, opening: u64) -> Vec<AckId> {
-        let (mut all, mut state) = (self.0.lock(), session.state.lock());
+        let mut all = self.0.lock();
+        let mut state = session.state.lock();
         if state.is_closed || state.openings != opening {
             return Vec::new();
         }

@@ -62,7 +62,8 @@ pub(super) async fn page(
     // the partition from its beginning, so that no key is missed.
     let order = group.stream_order();
     let below = after.filter(|it| it.order == order).map(|it| it.place);
-    let (decoder, until) = (session.cluster.reads.decoder(), Instant::now() + PAGE_TIME);
+    let decoder = session.cluster.reads.decoder();
+    let until = Instant::now() + PAGE_TIME;
     let mut page = Page { group, partition, request, decoder, below, entries: Vec::new(), bytes: 0, keys: 0, until };
     let is_last = page.fill().await?;
     page.entries.sort_unstable_by_key(|(offset, _)| *offset);
@@ -108,7 +109,8 @@ impl Page<'_> {
                 }
                 self.read_ahead(&rows[at..], &mut read).await?;
             }
-            let (found, is_deleted) = (read.remove(&row.offset), self.group.is_deleted(row.offset));
+            let found = read.remove(&row.offset);
+            let is_deleted = self.group.is_deleted(row.offset);
             if is_deleted || found.is_none() {
                 let now = self.group.index_scope();
                 if (now.copies, now.offsets.start) != (scope.copies, scope.offsets.start) {
@@ -129,7 +131,8 @@ impl Page<'_> {
     async fn read_ahead(&self, rows: &[(u128, StreamRow)], read: &mut Read) -> Result<(), ApiError> {
         let unread = rows.iter().map(|(_, row)| row).filter(|it| it.copy.is_none() && !read.contains_key(&it.offset));
         let mut places = Vec::from_iter(unread.map(|row| (row.index, row.base_offset(), row.offset)));
-        let (wanted, mut seen) = (BTreeSet::from_iter(places.iter().map(|(.., offset)| *offset)), BTreeSet::new());
+        let wanted = BTreeSet::from_iter(places.iter().map(|(.., offset)| *offset));
+        let mut seen = BTreeSet::new();
         places.retain(|(index, base, _)| seen.insert((*index, *base)));
         let batches = self.group.batches_at(&places, STREAM_PAGE_READ_BYTES).await;
         let batches = batches.map_err(|error| ApiError::from_read(error, &self.partition.label()))?;

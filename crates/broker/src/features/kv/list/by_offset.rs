@@ -30,13 +30,16 @@ pub(super) async fn page(
     mut next: Offset,
     request: &v1::ListValuesRequest,
 ) -> Result<v1::ListValuesResponse, ApiError> {
-    let (decoder, label) = (session.cluster.reads.decoder(), partition.label());
+    let decoder = session.cluster.reads.decoder();
+    let label = partition.label();
     let unreadable = |error| ApiError::from_read(error, &label);
     let size = page_size(request);
     let until = |entries, partition, offset| {
         Ok(v1::ListValuesResponse { entries, next_page_token: MessageId::new(partition, offset).to_string() })
     };
-    let (mut entries, mut bytes, mut read) = (Vec::new(), 0, (0, 0));
+    let mut entries = Vec::new();
+    let mut bytes = 0;
+    let mut read = (0, 0);
     // The end of the log is looked up in each round, because the successor of a replaced record must be read.
     loop {
         let scope = group.index_scope();

@@ -244,7 +244,8 @@ impl Tracer<'_> {
         until: Deadline,
     ) -> Result<Option<Offset>, ApiError> {
         let mut fetch = self.session.fetch_from(partition, Start::Time(copy.record.timestamp_ms), until).await?;
-        let (decoder, mut to_skip) = (self.session.cluster.reads.decoder(), copy.equal_before);
+        let decoder = self.session.cluster.reads.decoder();
+        let mut to_skip = copy.equal_before;
         while let Some(fetched) = fetch.content.try_next().await? {
             let Fetched::Batch(stored) = fetched else { continue };
             let (records, _memory) = decoder.records(&stored, partition.id).await?;

@@ -51,7 +51,8 @@ impl Outgoing<'_> {
         if push.format == PushFormat::RawWithHeaders {
             self.add_metadata(&mut headers);
         }
-        let (id, seconds) = (self.message_id(), (self.now_ms / 1_000).to_string());
+        let id = self.message_id();
+        let seconds = (self.now_ms / 1_000).to_string();
         set(&mut headers, "webhook-id", &id);
         set(&mut headers, "webhook-timestamp", &seconds);
         set(&mut headers, "quorate-delivery-attempt", &self.delivery.attempt.to_string());
@@ -67,7 +68,8 @@ impl Outgoing<'_> {
     /// Google's format. Its receivers read either spelling of the id and the time.
     fn wrapped(&self) -> Bytes {
         let record = &self.delivery.record;
-        let (id, time) = (self.message_id(), self.publish_time());
+        let id = self.message_id();
+        let time = self.publish_time();
         let attributes: Map<_, _> =
             record.attributes.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
         let mut message = json!({

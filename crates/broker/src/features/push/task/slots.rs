@@ -61,7 +61,8 @@ impl Slots {
 
 impl SlotHolder {
     pub(super) async fn take(&self) -> Slot<'_> {
-        let (_first, mut changes) = (self.queue.lock().await, self.free.subscribe());
+        let _first = self.queue.lock().await;
+        let mut changes = self.free.subscribe();
         loop {
             let mut is_taken = false;
             // Taking a slot gives nobody another, so it wakes nobody.
@@ -69,7 +70,8 @@ impl SlotHolder {
                 let mut held = self.held.lock();
                 is_taken = *held < HELD_PER_FREE * *free;
                 if is_taken {
-                    (*free, *held) = (*free - 1, *held + 1);
+                    *free = *free - 1;
+                    *held = *held + 1;
                 }
                 false
             });

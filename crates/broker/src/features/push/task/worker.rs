@@ -87,10 +87,12 @@ impl Worker {
         let window = CreditWindow::new(Credit { messages: self.push.max_concurrency.into(), bytes: CREDIT_BYTES_MAX });
         // The worker never reports prefetch progress, so only its nacks count as attempts.
         let (mut session, mut events) = dispatch.session(window.clone(), Some(PrefetchProgress::default()));
-        (session.one_per_key, session.keeps_leases) = (true, true);
+        session.one_per_key = true;
+        session.keeps_leases = true;
         session.identity = ConsumerIdentity::of_broker(ConsumerKind::Push, self.broker.cluster.node);
         let mut attached = Attachments::of(dispatch, &self.subscription, Vec::new(), &session, Routing::Direct);
-        let (mut posts, mut checks) = (JoinSet::new(), interval(EVERY));
+        let mut posts = JoinSet::new();
+        let mut checks = interval(EVERY);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -249,7 +251,8 @@ mod tests {
     #[tokio::test]
     async fn a_worker_has_a_slot_while_another_holds_all_shared_ones() {
         let shared = Slots::new(3).holder(Holder::Subscription(quorate_model::SubscriptionId::new(1)));
-        let (hanging, healthy) = (Semaphore::new(1), Semaphore::new(1));
+        let hanging = Semaphore::new(1);
+        let healthy = Semaphore::new(1);
         let held: Vec<_> = std::iter::from_fn(|| slot(&hanging, &shared).now_or_never().flatten()).collect();
         assert_eq!(held.len(), 3);
         let first = slot(&healthy, &shared).now_or_never().flatten();

@@ -118,7 +118,8 @@ async fn reserve_reply<R>(bytes: usize, reserve: impl Fn(usize) -> Result<R, Api
 /// Waits for a result, and adds those that are ready up to the size of a response. Releases their reservations.
 async fn next_response(unread: &mut mpsc::UnboundedReceiver<Unread>) -> Option<v1::BatchSendRequestsResponse> {
     let (first, _) = unread.recv().await?;
-    let (mut bytes, mut results) = (first.encoded_len(), vec![first]);
+    let mut bytes = first.encoded_len();
+    let mut results = vec![first];
     while bytes < RESPONSE_BYTES
         && let Ok((result, _)) = unread.try_recv()
     {

@@ -156,7 +156,9 @@ impl Rule {
         let set = set.collect::<Result<Vec<_>, Unroutable>>();
         self.cost.fetch_add(message.cost(), Ordering::Relaxed);
         drop(message);
-        let (key, data, set) = (key?, data?, set?);
+        let key = key?;
+        let data = data?;
+        let set = set?;
 
         let Record { timestamp_ms, ordering_key, mut attributes, data: old, options, publisher } = record;
         // Clear the delay, which has passed.
@@ -184,7 +186,8 @@ impl Rule {
         source: PartitionId,
         record: &Record,
     ) -> Result<Partition, ApiError> {
-        let (count, key) = (topic.partition_count().max(1), &record.ordering_key);
+        let count = topic.partition_count().max(1);
+        let key = &record.ordering_key;
         let by_key = if map.writable_level() < KAFKA_LIMITS_LEVEL {
             // All leaders must agree, or a key would change its partition with each failover.
             (!key.is_empty()).then(|| topic.id.partition_for_key(key, count))

@@ -79,8 +79,10 @@ impl Session {
                 };
             }
             // From now on, the intervention applies only to this step.
-            (asked.step, asked.position) = (stored.state.next(), stored.state.position.try_into().ok());
-            let (skipped, reason) = (asked.skipped, asked.reason.clone());
+            asked.step = stored.state.next();
+            asked.position = stored.state.position.try_into().ok();
+            let skipped = asked.skipped;
+            let reason = asked.reason.clone();
             let mut event = SagaEvent::Intervened { skipped, reason, time_ms: self.now_ms() };
             if stored.state.claimed {
                 // A refusal needn't wait for the attempt.

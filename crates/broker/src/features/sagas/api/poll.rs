@@ -56,7 +56,8 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::PollSagaStepsResponse, ApiError> {
         let v1::PollSagaStepsRequest { bus, step, max_tokens, wait, consumer_name } = &request;
-        let (topic, name) = (topic_of(bus)?, subscription_of(bus, step)?);
+        let topic = topic_of(bus)?;
+        let name = subscription_of(bus, step)?;
         if *max_tokens > TOKENS_MAX {
             let expected = format!("at most {TOKENS_MAX}");
             return Err(ApiError::invalid(Reason::InvalidArgument, "max_tokens", max_tokens, &expected));
@@ -107,7 +108,8 @@ impl Session {
 impl Poll<'_> {
     /// Returns the token of a delivery, or settles the delivery if it isn't a state of this step.
     async fn token(&self, delivery: Delivery, deadline: Deadline) -> Option<String> {
-        let (ack_id, step) = (delivery.ack_id, self.step);
+        let ack_id = delivery.ack_id;
+        let step = self.step;
         let received =
             convert::received_message(self.topic, ack_id.partition, ack_id.position.offset(), delivery.record);
         let next = received.message.as_ref().and_then(|message| message.attributes.get(NEXT));

@@ -50,11 +50,13 @@ impl Session {
         request: v1::GetSagaRequest,
         deadline: Deadline,
     ) -> Result<v1::GetSagaResponse, ApiError> {
-        let (topic, until) = (topic_of(&request.bus)?, wait_until(request.wait, deadline)?);
+        let topic = topic_of(&request.bus)?;
+        let until = wait_until(request.wait, deadline)?;
         let found = self.cluster.topic(&topic).await?;
         let index = found.id.partition_for_key(request.id.as_bytes(), found.partition_count());
         let partition = Partition::of(&found, index)?;
-        let (replica, key) = (self.cluster.router.groups().get(partition.group), StreamKey::of(request.id.as_bytes()));
+        let replica = self.cluster.router.groups().get(partition.group);
+        let key = StreamKey::of(request.id.as_bytes());
         let mut pause = READ_PAUSE_MIN;
         loop {
             let mut seen = replica.as_ref().map(|group| (group, group.progress().borrow().end));
@@ -85,13 +87,16 @@ impl Session {
         request: v1::ListSagasRequest,
         deadline: Deadline,
     ) -> Result<v1::ListSagasResponse, ApiError> {
-        let (topic, size) = (topic_of(&request.bus)?, paging::size_of(request.page_size)?);
+        let topic = topic_of(&request.bus)?;
+        let size = paging::size_of(request.page_size)?;
         check_keyed(&*self.cluster.topic(&topic).await?)?;
         if let Some(time) = request.changed_since {
             convert::time_ms(time, Reason::InvalidArgument, "changed_since")?;
         }
         let start = v1::Position { position: request.changed_since.map(v1::position::Position::Time) };
-        let (mut listed, mut warnings, mut token) = (Listed::new(), Vec::new(), request.page_token.clone());
+        let mut listed = Listed::new();
+        let mut warnings = Vec::new();
+        let mut token = request.page_token.clone();
         for _ in 0..MESSAGE_PAGES_MAX {
             let messages = v1::ListMessagesRequest {
                 topic: topic.clone(),
@@ -119,7 +124,8 @@ impl Session {
         }
         let mut listed: Vec<_> = listed.into_values().collect();
         listed.sort_by_key(|(id, _)| (id.partition_id(), id.offset));
-        let (topic, has_more) = (topic.as_str(), !token.is_empty());
+        let topic = topic.as_str();
+        let has_more = !token.is_empty();
         // An unfinished saga may have a later state on a later page.
         let if_current = |(id, saga): (MessageId, v1::Saga)| async move {
             let is_current = !has_more

@@ -99,15 +99,16 @@ impl Session {
                 ..v1::Subscription::default()
             };
             let create = |position| {
-                let (subscription, start) =
-                    (Some(subscription.clone()), Some(v1::Position { position: Some(position) }));
+                let subscription = Some(subscription.clone());
+                let start = Some(v1::Position { position: Some(position) });
                 self.create_subscription(v1::CreateSubscriptionRequest {
                     subscription,
                     start,
                     request_id: String::new(),
                 })
             };
-            let (first, earliest) = (self.cluster.map.current().first_possible_use(topic.id, next), Default::default());
+            let first = self.cluster.map.current().first_possible_use(topic.id, next);
+            let earliest = Default::default();
             let is_later = first > Offset::ZERO && topic.partition_count() == 1;
             let mut start = if is_later { Position::Offset(first.get()) } else { Position::Earliest(earliest) };
             let created = loop {

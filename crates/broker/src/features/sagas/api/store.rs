@@ -146,7 +146,9 @@ impl Session {
         if let Some(Ok(stored)) = page.events.last().map(Stored::parse) {
             return Ok(stored);
         }
-        let (mut found, mut cause, mut after) = (None, None, String::new());
+        let mut found = None;
+        let mut cause = None;
+        let mut after = String::new();
         page.more = page.version != NO_VERSION;
         for _ in 0..STATE_PAGES_MAX {
             if !page.more {

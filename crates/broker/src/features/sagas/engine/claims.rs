@@ -121,7 +121,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_claim_is_timed_from_when_it_is_stored_and_again_after_an_outage() {
-        let (mut claims, offset) = (Claims::new(Offset::ZERO), Offset::new(7));
+        let mut claims = Claims::new(Offset::ZERO);
+        let offset = Offset::new(7);
         claims.note(&claimed(), offset);
         pass(&mut claims, 6, true).await;
         assert_eq!(claims.left("o", offset, TIMEOUT).as_secs(), 1);

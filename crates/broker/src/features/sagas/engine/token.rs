@@ -17,7 +17,10 @@ pub(crate) struct Token<'a> {
 impl<'a> Token<'a> {
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
         let mut parts = text.splitn(4, '/');
-        let (step, ack_id, turn, saga_id) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+        let step = parts.next()?;
+        let ack_id = parts.next()?;
+        let turn = parts.next()?;
+        let saga_id = parts.next()?;
         Some(Self { step, ack_id: AckId::parse(ack_id).ok()?, turn: turn.parse().ok()?, saga_id })
     }
 }

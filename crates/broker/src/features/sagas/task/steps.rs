@@ -27,13 +27,16 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(30);
 
 /// Runs while this node leads the partition. Does nothing for a bus with several partitions.
 pub(super) async fn record(cluster: &Cluster, partition: &Partition) {
-    let (topic, mut recorded_at, mut last_end) = (partition.id.topic, Instant::now(), None);
+    let topic = partition.id.topic;
+    let mut recorded_at = Instant::now();
+    let mut last_end = None;
     loop {
         sleep(PERIOD).await;
         let (map, Some(group)) = (cluster.map.current(), cluster.router.groups().get(partition.group)) else {
             continue;
         };
-        let (end, recorded) = (group.progress().borrow().stable, map.saga_steps_end(topic));
+        let end = group.progress().borrow().stable;
+        let recorded = map.saga_steps_end(topic);
         let is_due = last_end.replace(end) == Some(end) || recorded_at.elapsed() >= BUSY_PAUSE;
         let is_single = map.topic_by_id(topic).is_some_and(|it| it.partition_count() == 1);
         // The log is shorter than the record after a restore of older data.
@@ -42,7 +45,8 @@ pub(super) async fn record(cluster: &Cluster, partition: &Partition) {
             continue;
         }
         drop((map, group));
-        (recorded_at, last_end) = (Instant::now(), None);
+        recorded_at = Instant::now();
+        last_end = None;
         let result = record_from(cluster, partition, recorded).await;
         report(format_args!("the steps of {}", partition.label()), &result);
         if result.is_err() {
@@ -59,7 +63,8 @@ async fn record_from(cluster: &Cluster, partition: &Partition, from: Offset) -> 
         }
         fetch => fetch?,
     };
-    let (mut steps, decoder) = (Box::<StepSet>::default(), cluster.reads.decoder());
+    let mut steps = Box::<StepSet>::default();
+    let decoder = cluster.reads.decoder();
     let end = loop {
         match deadline().limit(fetch.content.try_next()).await.map_err(|_| ApiError::expired())?? {
             Some(Fetched::Batch(stored)) => {

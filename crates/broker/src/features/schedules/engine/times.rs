@@ -93,7 +93,8 @@ impl Times {
         if times.len() == most {
             return Some(Due { published: Vec::new(), missed: COUNTED_MAX as u64, through_ms: times[COUNTED_MAX - 1] });
         }
-        let (through_ms, all) = (*times.last()?, times.len());
+        let through_ms = *times.last()?;
+        let all = times.len();
         times.drain(..all.saturating_sub(kept));
         times.retain(|planned_ms| policy != Missed::Skip || !is_late(*planned_ms));
         Some(Due { missed: missed + (all - times.len()) as u64, published: times, through_ms })
@@ -297,8 +298,10 @@ mod tests {
             extra_ms in 0..MINUTE,
             limit in 0_u32..100,
         ) {
-            let (now_ms, policy) = (minutes * MINUTE + extra_ms, if limit < 50 { Missed::Latest } else { Missed::All(limit) });
-            let (times, mut all) = (parsed("* * * * *", "UTC").unwrap(), Due { published: vec![], missed: 0, through_ms: 0 });
+            let now_ms = minutes * MINUTE + extra_ms;
+            let policy = if limit < 50 { Missed::Latest } else { Missed::All(limit) };
+            let times = parsed("* * * * *", "UTC").unwrap();
+            let mut all = Due { published: vec![], missed: 0, through_ms: 0 };
             while let Some(step) = times.due(all.through_ms, now_ms, policy) {
                 prop_assert!(all.published.is_empty());
                 all = Due { missed: all.missed + step.missed, ..step };

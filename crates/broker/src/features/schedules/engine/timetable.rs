@@ -144,8 +144,10 @@ impl Timetable {
         busy: &BTreeSet<GroupId>,
         most: usize,
     ) -> (Vec<Visit>, u64) {
-        let (map, (_, partitions)) = (cluster.map.current(), &*self.0.lock());
-        let (mut due, mut next_ms) = (Vec::new(), u64::MAX);
+        let map = cluster.map.current();
+        let (_, partitions) = &*self.0.lock();
+        let mut due = Vec::new();
+        let mut next_ms = u64::MAX;
         for (id, partition) in partitions {
             if partition.wake_ms() > now_ms {
                 next_ms = next_ms.min(partition.wake_ms());

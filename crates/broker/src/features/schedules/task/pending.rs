@@ -156,7 +156,8 @@ mod tests {
                 let Some(pending) = pending.filter(|it| it.first_ms() <= now_ms) else { return published };
                 let next = pending.advance(now_ms);
                 published.extend(next.published);
-                (self.progress, self.details) = (next.progress, next.details);
+                self.progress = next.progress;
+                self.details = next.details;
             }
         }
     }

@@ -67,7 +67,8 @@ pub(super) async fn visit(broker: &Broker, Visit { group, partition, schedules }
         return (group.id(), schedules.into_iter().map(|named| visited(named, now_ms + RETRY_MS)).collect());
     };
     let map = broker.cluster.map.current();
-    let (mut results, mut pending) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut pending = Vec::new();
     for (named, stored) in schedules.into_iter().zip(progresses) {
         match Pending::of(&named, stored, map.ended_periods(&named.0), now_ms) {
             Ok(Some(next)) => match next.first_ms() {
@@ -123,7 +124,8 @@ async fn publish(
     }
     let (changes, details, records) = Default::default();
     let mut step = Step { broker, map, partition, now_ms, changes, details, records, bytes: 0, missed: 0 };
-    let (mut results, mut included) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut included = Vec::new();
     for pending in pending {
         let (name, schedule) = &pending.named;
         if step.records.len() >= STEP_MESSAGES || step.bytes >= STEP_BYTES {
@@ -148,11 +150,13 @@ async fn publish(
 
 /// Moves imported progress past the occurrences that the log has. A copy reads its positions before its messages.
 async fn find_imported(broker: &Broker, partition: &Partition, pending: &mut [Pending]) -> Result<(), ApiError> {
-    let (cluster, latest_ms) = (&broker.cluster, broker.cluster.env.wall_clock_ms() + LATE_AFTER_MS);
+    let cluster = &broker.cluster;
+    let latest_ms = broker.cluster.env.wall_clock_ms() + LATE_AFTER_MS;
     let imported = pending.iter_mut().filter(|it| it.progress.is_imported);
     let mut imported = BTreeMap::from_iter(imported.map(|it| (it.named.0.clone(), it)));
     let first_ms = imported.values().filter_map(|it| it.times.after(it.progress.through_ms)).min().unwrap_or(latest_ms);
-    let (options, decoder) = (cluster.fetch_to_end(Start::Time(first_ms)), cluster.reads.decoder());
+    let options = cluster.fetch_to_end(Start::Time(first_ms));
+    let decoder = cluster.reads.decoder();
     let mut fetch = cluster.fetch(partition, Routing::Direct, Deadline::after(SETTLEMENT_TIMEOUT), &options).await?;
     while let Some(fetched) = fetch.content.try_next().await? {
         let Fetched::Batch(stored) = fetched else { continue };
@@ -163,7 +167,8 @@ async fn find_imported(broker: &Broker, partition: &Partition, pending: &mut [Pe
                 imported.get_mut(name).filter(|it| it.progress.through_ms < planned_ms)
             {
                 progress.published = progress.published.saturating_add(1);
-                (progress.through_ms, progress.last) = (planned_ms, Some((planned_ms, *offset)));
+                progress.through_ms = planned_ms;
+                progress.last = Some((planned_ms, *offset));
             }
         }
         tokio::task::consume_budget().await;
@@ -205,8 +210,8 @@ impl Step<'_> {
         let rules = TopicRules::of_partition(&self.broker.cluster, &self.partition, Origin::Schedule);
         rules.check(first, None)?;
         rules.check_schema(&self.broker.cluster, first).await?;
-        let (bytes, caller) =
-            (content_bytes(first) * records.len(), owner.cloned().map_or_else(Caller::system, Caller::named));
+        let bytes = content_bytes(first) * records.len();
+        let caller = owner.cloned().map_or_else(Caller::system, Caller::named);
         self.broker.access.publishing(&caller, [(self.partition.topic.as_str(), bytes)].into_iter())?.charge();
         self.bytes += bytes;
         self.records.extend(records);
@@ -218,11 +223,13 @@ impl Step<'_> {
         if changes.is_empty() {
             return Ok(());
         }
-        let (cluster, published) = (&broker.cluster, records.len() as u64);
+        let cluster = &broker.cluster;
+        let published = records.len() as u64;
         let batch = (published > 0).then(|| Payload::of(partition.id, records)).transpose()?;
         let header = batch.as_ref().map(Payload::batch).transpose()?.map(|batch| *batch.header());
         let step = ScheduleStep { time_ms: now_ms, seen, map_version, changes, batch, details };
-        let (command, deadline) = (PartitionCommand::Schedules(step).encode(), Deadline::after(SETTLEMENT_TIMEOUT));
+        let command = PartitionCommand::Schedules(step).encode();
+        let deadline = Deadline::after(SETTLEMENT_TIMEOUT);
         let executed = cluster.router.execute(partition.target(), command, Routing::Direct, deadline).await;
         match executed.map_err(|error| cluster.route_error(error, &partition, Routing::Direct))? {
             Reply::CleanedUp(true) => {}

@@ -63,21 +63,27 @@ impl Validation {
             || ApiError::new(Reason::ResourceUnusable, format!("the topic's schema {} was deleted", binding.name));
         let schema = self.compiled(map, &binding.name).await?.filter(|it| it.id == binding.id).ok_or_else(deleted)?;
         let memory = messages.iter().map(Bytes::len).max().unwrap_or(0) * MEMORY_PER_BYTE;
-        let (count, shared) = (messages.len(), Arc::new((schema, binding.clone(), messages)));
-        let (mut verdicts, mut violations, mut spent) = (Vec::with_capacity(count), 0, Duration::ZERO);
+        let count = messages.len();
+        let shared = Arc::new((schema, binding.clone(), messages));
+        let mut verdicts = Vec::with_capacity(count);
+        let mut violations = 0;
+        let mut spent = Duration::ZERO;
         while verdicts.len() < count && violations < violations_max {
             if spent > BATCH_TIME_MAX {
                 let text = format!("checking {count} messages against the schema takes more than {BATCH_TIME_MAX:?}");
                 return Err(ApiError::new(Reason::BatchTooLarge, text + ", the limit; send smaller batches"));
             }
-            let (shared, done) = (Arc::clone(&shared), verdicts.len());
+            let shared = Arc::clone(&shared);
+            let done = verdicts.len();
             let turn = self.run_with(memory, move || {
-                let ((schema, binding, messages), began) = (&*shared, Instant::now());
+                let (schema, binding, messages) = &*shared;
+                let began = Instant::now();
                 let due = messages[done..].iter().take_while(|_| began.elapsed() < TURN);
                 (Vec::from_iter(due.map(|data| schema.verdict(binding, data))), began.elapsed())
             });
             let (more, time) = turn.await?;
-            (violations, spent) = (violations + more.iter().filter(|it| it.is_err()).count(), spent + time);
+            violations = violations + more.iter().filter(|it| it.is_err()).count();
+            spent = spent + time;
             verdicts.extend(more);
         }
         Ok(verdicts)
@@ -94,7 +100,9 @@ impl Validators {
         records: Vec<(usize, &Record)>,
         violations_max: usize,
     ) -> Result<Vec<(usize, String)>, ApiError> {
-        let (mut violations, mut positions, mut messages) = (Vec::new(), Vec::new(), Vec::new());
+        let mut violations = Vec::new();
+        let mut positions = Vec::new();
+        let mut messages = Vec::new();
         for (position, record) in records {
             if record.attributes.iter().any(|(name, _)| name == ID_ATTRIBUTE) {
                 violations.push((position, "its payload is a blob, which can't be checked".to_owned()));

@@ -28,7 +28,8 @@ pub trait Stored: Message + Default {
     /// Builds a command that deletes the document if it still has the version in `map`.
     fn delete(map: &ClusterMap, name: &str, change: Option<ResourceChange>) -> CatalogCommand {
         let present = map.catalog.get(Self::KIND, name);
-        let (expected, owner) = (present.map(|it| it.version), present.and_then(|it| it.owner));
+        let expected = present.map(|it| it.version);
+        let owner = present.and_then(|it| it.owner);
         CatalogCommand { kind: Self::KIND, name: name.to_owned(), expected, bytes: None, owner, change }
     }
 

@@ -68,7 +68,8 @@ fn needed_level(validator: &Validator) -> u32 {
 /// Checks that a new revision fits each stored one that the newest fits. So a revision that a forced one has broken
 /// counts no longer. `is_stored` says whether the schema already has the new revision's content.
 fn compare(schema: &Schema, new: &Validator, is_stored: bool) -> Result<(), ApiError> {
-    let (kind, mode) = (schema.r#type(), schema.compatibility());
+    let kind = schema.r#type();
+    let mode = schema.compatibility();
     let is_full = !matches!(mode, Compatibility::Backward | Compatibility::Forward);
     let mut newest: Option<Validator> = None;
     for revision in schema.revisions.iter().rev() {
@@ -124,7 +125,9 @@ mod tests {
 
     #[test]
     fn the_encoding_of_a_schema_of_level_5_is_stable() {
-        let (id, definition, message_name) = ("r".to_owned(), "d".to_owned(), "M".to_owned());
+        let id = "r".to_owned();
+        let definition = "d".to_owned();
+        let message_name = "M".to_owned();
         let revision = Revision { id, created_ms: 7, definition, descriptor_set: "s".into(), message_name, level: 5 };
         let schema =
             Schema { id: 9, r#type: 1, revisions: vec![revision], compatibility: Compatibility::Backward.into() };

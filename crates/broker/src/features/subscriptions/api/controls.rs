@@ -122,7 +122,8 @@ impl Session {
             change.insert(Setting::MaxDeliveriesPerSecond, (limit > 0).then_some(limit));
         }
         if let Some(route) = given.route.as_ref().filter(|_| is_meant("route")) {
-            let (skip, strategy) = (route.skip_unhealthy, route.strategy());
+            let skip = route.skip_unhealthy;
+            let strategy = route.strategy();
             if skip.is_some() && !matches!(strategy, v1::RouteStrategy::Unspecified | v1::RouteStrategy::First) {
                 let expected = "ROUTE_STRATEGY_FIRST, because route.skip_unhealthy is set";
                 return Err(ApiError::invalid(

@@ -83,7 +83,8 @@ impl Session {
             let expected = "none together with `message_id`";
             return Err(ApiError::invalid(Reason::InvalidArgument, "filter", &filter, expected));
         }
-        let (filter, cursor) = (Filter::optional(&filter)?, Cursor::parse(&page_token)?);
+        let filter = Filter::optional(&filter)?;
+        let cursor = Cursor::parse(&page_token)?;
         let map = self.cluster.known_map(deadline).await?;
         if map.writable_level() < CONTROLS_LEVEL {
             return Err(ApiError::not_yet_supported(CONTROLS_LEVEL, &map));
@@ -124,7 +125,8 @@ impl Session {
 impl RedriveCall<'_> {
     /// Redrives from `cursor` on. Returns where the next call continues.
     async fn all(&mut self, letters: &TopicState, mut cursor: Cursor) -> Result<Option<Cursor>, ApiError> {
-        let (session, first) = (self.session, cursor.partition);
+        let session = self.session;
+        let first = cursor.partition;
         for partition in Partition::all(letters)?.into_iter().skip(first as usize) {
             let index = partition.id.index;
             if index > first && self.is_done() {
@@ -214,7 +216,8 @@ impl RedriveCall<'_> {
         end: Offset,
     ) -> Result<(Vec<Found>, Option<Offset>), ApiError> {
         let marked = self.marks.load(partition, self.deadline).await?;
-        let (decoder, mut found) = (self.session.cluster.reads.decoder(), Vec::new());
+        let decoder = self.session.cluster.reads.decoder();
+        let mut found = Vec::new();
         while let Some(fetched) = content.try_next().await? {
             let Fetched::Batch(stored) = fetched else { continue };
             let (records, _memory) = decoder.records(&stored, partition.id).await?;
@@ -269,7 +272,9 @@ impl RedriveCall<'_> {
         let Ok(partition) = &Partition::of(&self.topic, source) else {
             return Ok(Redriven { unavailable: letters.iter().map(|it| it.id).collect(), ..Redriven::default() });
         };
-        let (session, subscription, deadline) = (self.session, &*self.subscription, self.deadline);
+        let session = self.session;
+        let subscription = &*self.subscription;
+        let deadline = self.deadline;
         let ask = |leader: Leader| async move {
             match leader {
                 Leader::Local(group) => {

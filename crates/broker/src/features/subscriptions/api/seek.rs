@@ -36,7 +36,8 @@ impl Session {
         self.cluster.known_map(deadline).await?;
         let info = self.cluster.subscription(name.as_str()).await?;
         self.cluster.check_open(info.topic).await?;
-        let (all, subscription) = (self.partitions_of(&info).await?, info.id);
+        let all = self.partitions_of(&info).await?;
+        let subscription = info.id;
         let commands: Vec<(Partition, PartitionCommand)> = if snapshot.is_empty() {
             let whole = position.map(|position| convert::start(position, "position")).transpose()?;
             let targets = targets(all, whole, partitions, "position")?;

@@ -125,7 +125,8 @@ mod tests {
         let place = |offset| LanePosition::at(Offset::new(offset));
         (0..intervals).for_each(|n| settled.insert(place(2 * n + 1)..place(2 * n + 2)));
         let settled = [(Lane::LOG, settled)].into_iter().collect();
-        let (retries, dead) = (Vec::new(), Vec::new());
+        let retries = Vec::new();
+        let dead = Vec::new();
         let settlement =
             Settlement { subscription, generation: 1, settled, retries, dead, acknowledged: 0, expired: 0 };
         machine.apply(1, &PartitionCommand::Settle(settlement).encode());

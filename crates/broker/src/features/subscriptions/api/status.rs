@@ -45,7 +45,8 @@ impl Session {
         subscription: &SubscriptionInfo,
         deadline: Deadline,
     ) -> v1::SubscriptionPartitionStatus {
-        let (deadline, start) = (deadline.within(PEER_CALL_TIMEOUT), subscription.start_of(partition.id.index));
+        let deadline = deadline.within(PEER_CALL_TIMEOUT);
+        let start = subscription.start_of(partition.id.index);
         let ask = |leader: Leader| async {
             match leader {
                 Leader::Local(group) => {

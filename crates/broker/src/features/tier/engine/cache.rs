@@ -61,13 +61,15 @@ impl Cache {
         start: impl FnOnce() -> Download,
     ) -> Download {
         let usable = self.remove(key).filter(|download| !matches!(download.clone().now_or_never(), Some(Err(_))));
-        let (download, bytes) = (usable.unwrap_or_else(start), bytes + ENTRY_BYTES);
+        let download = usable.unwrap_or_else(start);
+        let bytes = bytes + ENTRY_BYTES;
         while self.bytes + bytes > limit
             && let Some((_, &oldest)) = self.by_use.first_key_value()
         {
             self.remove(oldest);
         }
-        (self.uses, self.bytes) = (self.uses + 1, self.bytes + bytes);
+        self.uses = self.uses + 1;
+        self.bytes = self.bytes + bytes;
         self.by_use.insert(self.uses, key);
         self.entries.insert(key, Entry { download: download.clone(), bytes, last_use: self.uses });
         download

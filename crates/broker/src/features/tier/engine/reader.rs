@@ -68,15 +68,17 @@ impl TierReader {
     fn start(&self, name: ObjectName, extent: Extent, bytes: u64, decode: Decode) -> Download {
         let mut cache = self.cache.lock();
         let download = cache.get_or_start((name, extent.start), bytes, self.tier.limits.cache_bytes, || {
-            let (tier, permits, is_failing) =
-                (Arc::clone(&self.tier), Arc::clone(&self.permits), Arc::clone(&self.is_failing));
+            let tier = Arc::clone(&self.tier);
+            let permits = Arc::clone(&self.permits);
+            let is_failing = Arc::clone(&self.is_failing);
             let prefetch_bytes_max = Arc::clone(&self.prefetch_bytes_max);
             let task = spawn_scoped_on(&self.runtime, async move {
                 let taken = (bytes / PERMIT_BYTES).try_into().unwrap_or(PERMITS).clamp(1, PERMITS);
                 let _permits = permits.acquire_many(taken).await;
                 let in_flight_bytes =
                     || bytes * (u64::from(PERMITS) - permits.available_permits() as u64) / u64::from(taken);
-                let (began, in_flight_before) = (tokio::time::Instant::now(), in_flight_bytes());
+                let began = tokio::time::Instant::now();
+                let in_flight_before = in_flight_bytes();
                 let mut reading = std::pin::pin!(tier.read_extent(name, &extent));
                 let content = match tokio::time::timeout(WAIT, &mut reading).await {
                     Ok(content) => content,
@@ -175,7 +177,8 @@ impl TierSource for TierReader {
             let index = self.index(object).await?;
             let block =
                 index.0.get(index.position(offset)).filter(|it| it.offsets.start <= offset).ok_or_else(missing)?;
-            let (download, offsets) = (self.start_block(object.name, block), block.offsets.clone());
+            let download = self.start_block(object.name, block);
+            let offsets = block.offsets.clone();
             let [start, end] = [offsets.start, offsets.end].map(|offset| (object.name.group, offset));
             let bytes = self.cache.lock().prefetch_bytes(start, end, self.tier.limits.cache_bytes);
             let bytes = bytes.min(self.prefetch_bytes_max.load(Ordering::Relaxed));

@@ -55,7 +55,8 @@ impl Content {
 
 impl<'a> ObjectWriter<'a> {
     pub(crate) fn new(tier: &'a TierStore, name: ObjectName, start: Offset) -> Self {
-        let (block, content) = (BlockBuilder::new(start), Content::new(start));
+        let block = BlockBuilder::new(start);
+        let content = Content::new(start);
         Self { tier, name, key: tier.key_id(), block, index: ObjectIndex::default(), stored: Vec::new(), content }
     }
 

@@ -51,7 +51,8 @@ mod tests {
 
     /// The partition of each object that is read in ten days of hourly checks.
     fn read_by(partitions: usize, bytes_per_day: u64) -> Vec<usize> {
-        let (start, mut random) = (Instant::now(), fastrand::Rng::with_seed(1));
+        let start = Instant::now();
+        let mut random = fastrand::Rng::with_seed(1);
         let mut budget = CheckBudget::new(bytes_per_day, start);
         let checks = (1..=240).flat_map(|hour| (0..partitions).map(move |partition| (start + HOUR * hour, partition)));
         let reads = checks.filter(|(now, _)| {

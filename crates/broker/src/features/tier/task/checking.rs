@@ -43,7 +43,9 @@ pub(super) type Listing = BTreeMap<String, StoredObject>;
 
 impl TierPass<'_> {
     pub(super) async fn check_if_due(&self, checks: &mut Checks) -> Result<(), Unfinished> {
-        let (state, grace, group) = (self.state(), self.tier.limits.grace, self.led.group.id());
+        let state = self.state();
+        let grace = self.tier.limits.grace;
+        let group = self.led.group.id();
         let is_urgent = !checks.damaged.is_empty() || self.tier.suspects().contains_key(&group);
         let pause = (grace / 2).min(if is_urgent {
             RECHECK_PAUSE * checks.rechecks.clamp(1, RECHECK_FACTOR_MAX)
@@ -54,7 +56,8 @@ impl TierPass<'_> {
             return Ok(());
         }
         let listing = self.list().await?;
-        let (mut manifest, mut damaged) = (Manifest::default(), BTreeMap::new());
+        let mut manifest = Manifest::default();
+        let mut damaged = BTreeMap::new();
         if let Some(pointer) = &state.manifest {
             match self.tier.read_manifest(pointer).await {
                 Ok(read) => manifest = read,
@@ -81,7 +84,8 @@ impl TierPass<'_> {
         }
         self.led.cluster.cleanup.tiers.set_damage(group, damaged.values().cloned().collect());
         checks.seen = Some((state.version, listing.values().map(|it| it.modified_ms).max().unwrap_or(0)));
-        (checks.last, checks.damaged) = (Some(Instant::now()), damaged);
+        checks.last = Some(Instant::now());
+        checks.damaged = damaged;
         if !checks.damaged.is_empty() {
             checks.rechecks += 1;
             // No unused object is deleted: it may have the records of a damaged one.
@@ -105,14 +109,15 @@ impl TierPass<'_> {
         checks: &Checks,
         is_urgent: bool,
     ) -> Result<BTreeMap<ObjectName, String>, Unfinished> {
-        let (objects, suspect) =
-            (manifest.objects_from(self.log_start()), self.tier.suspects().get(&self.led.group.id()).copied());
+        let objects = manifest.objects_from(self.log_start());
+        let suspect = self.tier.suspects().get(&self.led.group.id()).copied();
         let sample = checks.last.filter(|_| !is_urgent).and_then(|last| self.sample(objects, last.elapsed()));
         let modified_ms = |name: ObjectName| listing.get(&name.to_string()).map_or(0, |it| it.modified_ms);
         // Objects are older than their manifest.
         let of_manifest = || (u64::MAX, self.state().manifest.map_or(0, |it| modified_ms(it.name)));
         let (seen_version, seen_ms) = checks.seen.unwrap_or_else(of_manifest);
-        let (mut damaged, mut modified_reads) = (BTreeMap::new(), 0..DAMAGED_MAX);
+        let mut damaged = BTreeMap::new();
+        let mut modified_reads = 0..DAMAGED_MAX;
         for object in objects {
             let name = object.name;
             let is_modified =
@@ -124,7 +129,8 @@ impl TierPass<'_> {
                 let _turn = self.node.objects_in_memory.acquire().await;
                 fault = self.tier.verify(object, |_| Ok(())).await.err().map(damage).transpose()?;
             }
-            let (first, last) = (object.offsets.start, object.offsets.end.get() - 1);
+            let first = object.offsets.start;
+            let last = object.offsets.end.get() - 1;
             damaged.extend(fault.map(|fault| (name, format!("{fault}; it holds offsets {first} to {last}"))));
             if damaged.len() == DAMAGED_MAX {
                 break;
@@ -136,7 +142,8 @@ impl TierPass<'_> {
 
     /// Chooses an object at random, if the node's budget allows reading it. `pause` has passed since the last check.
     fn sample(&self, objects: &[Object], pause: Duration) -> Option<ObjectName> {
-        let (object, mut budget) = (fastrand::choice(objects)?, self.node.check_budget.lock());
+        let object = fastrand::choice(objects)?;
+        let mut budget = self.node.check_budget.lock();
         let chance = budget.chance(object.index.end, self.node.workers.load(Ordering::Relaxed), pause);
         let is_read = fastrand::f64() < chance && budget.spend(object.index.end, Instant::now());
         if is_read {
@@ -147,7 +154,8 @@ impl TierPass<'_> {
 
     /// Mends what the local log, the leader's memory or a user's deletion of the messages allows.
     async fn repair(&self, checks: &Checks, is_manifest_damaged: bool) -> Result<(), Unfinished> {
-        let (led, local_start) = (&self.led, self.led.look(PartitionMachine::local_start));
+        let led = &self.led;
+        let local_start = self.led.look(PartitionMachine::local_start);
         if led.look(|it| it.deleted().first_kept(it.log_start())) >= local_start {
             if self.log_start() < local_start {
                 let trim = Box::pin(led.prepare_trim(local_start)).await.map_err(Unfinished::Interrupted)?;
@@ -168,7 +176,8 @@ impl TierPass<'_> {
     /// Fails unless the objects after the local start are intact. Reads those that begin before `unread_end`, which may
     /// have been uploaded days ago. The others were just read back, or aren't purged yet.
     pub(super) async fn check_unpurged(&self, checks: &mut Checks, unread_end: Offset) -> Result<(), Unfinished> {
-        let ((_, manifest), listing) = (self.manifest().await?, self.list().await?);
+        let (_, manifest) = self.manifest().await?;
+        let listing = self.list().await?;
         let objects = manifest.objects_from(self.state().local_start.max(self.log_start())).iter();
         let mut sizes = objects
             .clone()

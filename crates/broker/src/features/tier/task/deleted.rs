@@ -43,7 +43,8 @@ async fn deleted_groups(
     tier: &TierStore,
     id: ClusterId,
 ) -> Result<Vec<(GroupId, String)>, ApiError> {
-    let (listed, map) = (tier.store.list(&registry(id)).await?, cluster.map.current());
+    let listed = tier.store.list(&registry(id)).await?;
+    let map = cluster.map.current();
     let group_of = |name: &str| name.rsplit('/').next()?.split('#').next()?.parse().ok().map(GroupId::new);
     let groups = listed.into_iter().filter_map(|object| Some((group_of(&object.name)?, object.name)));
     Ok(groups.filter(|(group, _)| map.tombstones.contains(group)).collect())
@@ -80,7 +81,8 @@ pub(super) async fn run(cluster: &Cluster) {
 }
 
 async fn pass(cluster: &Cluster, tier: &TierStore, id: ClusterId) -> Result<(), ApiError> {
-    let (root, grace) = (ObjectName::root(id), tier.limits.grace);
+    let root = ObjectName::root(id);
+    let grace = tier.limits.grace;
     let markers = tier.store.update_markers(&root, cluster.node).await?;
     if cluster.config.is_restored
         || !cluster.router.groups().get(GroupId::METADATA).is_some_and(|it| it.leadership().is_self)

@@ -76,9 +76,11 @@ impl TierPass<'_> {
             self.propose(TierStep::Fence(0)).await?;
         }
         let (version, manifest) = self.manifest().await?;
-        let (mut manifest, mut outcome) = (Manifest::clone(&manifest), Ok(()));
+        let mut manifest = Manifest::clone(&manifest);
+        let mut outcome = Ok(());
         let mut next = manifest.objects.last().map_or(Offset::ZERO, |it| it.offsets.end);
-        let (before, start) = (manifest.objects.len(), next);
+        let before = manifest.objects.len();
+        let start = next;
         while outcome.is_ok()
             && next.max(self.log_start()) < end
             && manifest.objects.len() - before < OBJECTS_PER_COMMIT + before / 1_000

@@ -29,20 +29,22 @@ const REPLACED_PER_COMMIT: usize = 16;
 impl TierPass<'_> {
     /// Fails unless all nodes use this node's store, and have its key.
     pub(super) async fn check_shared(&self) -> Result<(), Unfinished> {
-        let (store, cluster) = (&self.tier.store, self.led.cluster);
+        let store = &self.tier.store;
+        let cluster = self.led.cluster;
         self.tier.check_key(cluster.node).map_err(TierBlocker::Configuration)?;
         if let Some(pointer) = self.state().manifest
             && !deleted::is_registered(self.tier, self.cluster, self.led.group.id()).await?
         {
             if self.tier.read_manifest(&pointer).await.is_err() {
-                let (node, advice) = (cluster.node, "check its location or mount");
+                let node = cluster.node;
+                let advice = "check its location or mount";
                 let why = format!("the tier.store of node {node} isn't the one with the partition's objects: {advice}");
                 return Err(TierBlocker::Configuration(why).into());
             }
             deleted::register(self.tier, self.cluster, self.led.group.id()).await?;
         }
-        let (markers, map) =
-            (store.update_markers(&ObjectName::root(self.cluster), cluster.node).await?, cluster.map.current());
+        let markers = store.update_markers(&ObjectName::root(self.cluster), cluster.node).await?;
+        let map = cluster.map.current();
         store
             .disagreement(&markers, &map, map.nodes.len())
             .map_or(Ok(()), |why| Err(TierBlocker::Configuration(why).into()))
@@ -60,8 +62,10 @@ impl TierPass<'_> {
             return Err(TierBlocker::Paused.into());
         }
         let _turn = self.node.objects_in_memory.acquire().await;
-        let (group, start) = (self.led.group, offsets.start.max(self.log_start()));
-        let (mut writer, mut next) = (ObjectWriter::new(self.tier, self.new_name(version), start), start);
+        let group = self.led.group;
+        let start = offsets.start.max(self.log_start());
+        let mut writer = ObjectWriter::new(self.tier, self.new_name(version), start);
+        let mut next = start;
         if start >= offsets.end {
             return Ok(offsets.end);
         }
@@ -92,7 +96,8 @@ impl TierPass<'_> {
                 }
             }
             next = end;
-            let (waiting, progress) = (offsets.end.checked_since(next).unwrap_or(0), *group.progress().borrow());
+            let waiting = offsets.end.checked_since(next).unwrap_or(0);
+            let progress = *group.progress().borrow();
             let record_bytes = progress.local_bytes as f64 / group.count_present(&(start..progress.end)).max(1) as f64;
             pacer.step(Urgency(waiting as f64 * record_bytes / URGENT_BYTES)).await;
             tokio::task::yield_now().await;
@@ -146,12 +151,13 @@ impl TierPass<'_> {
     /// Replaces the objects that hold deleted records, if an erasure or a rewrite waits for that. An erasure also
     /// replaces those with an older key, and deletes all unused objects at once.
     pub(super) async fn clean(&self) -> Result<(), Unfinished> {
-        let (led, state) = (&self.led, self.state());
+        let led = &self.led;
+        let state = self.state();
         let erasure = led.map.rewrite_requests(led.id.topic, led.group.id()).erasure;
         // The erasure's rewrite comes first: if it compacts, it makes further objects unused.
         let erasure = erasure.min(led.look(|it| it.rewrites().fulfilled.erasure));
-        let (erases, generation) =
-            (state.is_used() && erasure > state.erased, led.look(PartitionMachine::rewrite_awaiting_tier));
+        let erases = state.is_used() && erasure > state.erased;
+        let generation = led.look(PartitionMachine::rewrite_awaiting_tier);
         if !erases && generation.is_none() {
             return Ok(());
         }
@@ -160,7 +166,8 @@ impl TierPass<'_> {
         self.tier.reload_keys().map_err(unreadable)?;
         // Once the fence is applied, all earlier deletions are too.
         self.propose(TierStep::Fence(0)).await?;
-        let (mut next, key) = (Offset::ZERO, self.tier.key_id());
+        let mut next = Offset::ZERO;
+        let key = self.tier.key_id();
         loop {
             let (version, old) = self.manifest().await?;
             let is_outdated = |it: &&Object| self.holds_removed(it) || (erases && it.key != key);

@@ -28,7 +28,8 @@ impl TierPass<'_> {
     }
 
     pub(super) async fn delete_unused(&self, listing: &Listing, grace: Duration) -> Result<(), Unfinished> {
-        let (store, unused) = (&self.tier.store, self.unused(listing).await?);
+        let store = &self.tier.store;
+        let unused = self.unused(listing).await?;
         let Some(now_ms) = self.led.now_ms().or(grace.is_zero().then_some(0)) else { return Ok(()) };
         let file = format!("{}/unused", ObjectName::directory(self.cluster, self.led.group.id()));
         let stored = if listing.contains_key(&file) { store.get(&file).await? } else { None };
@@ -53,7 +54,8 @@ impl TierPass<'_> {
             // An attempt was given up, or a restore has lost later versions. A deposed leader fails here.
             self.propose(TierStep::Fence(newest)).await?;
         }
-        let (state, (version, manifest)) = (self.state(), self.manifest().await?);
+        let state = self.state();
+        let (version, manifest) = self.manifest().await?;
         if state.version != version {
             return Err(self.interrupted());
         }

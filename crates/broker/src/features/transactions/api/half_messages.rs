@@ -47,8 +47,8 @@ impl Session {
         }
         let after_ms = ms(check_after, "hold.check_after")?.unwrap_or(CHECK_AFTER_MS_DEFAULT);
         if after_ms >= expire_after_ms {
-            let (value, expected) =
-                (format!("{after_ms} ms"), format!("less than hold.expire_after, {expire_after_ms} ms"));
+            let value = format!("{after_ms} ms");
+            let expected = format!("less than hold.expire_after, {expire_after_ms} ms");
             return Err(ApiError::invalid(Reason::InvalidArgument, "hold.check_after", &value, &expected));
         }
         let of_field = |error: ApiError| error.with("field", &CHECK_TOPIC);

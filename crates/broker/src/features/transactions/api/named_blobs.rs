@@ -48,7 +48,9 @@ async fn ask(cluster: &Cluster, node: NodeId, blobs: Bytes) -> Result<ListPendin
 
 /// Searches the partitions that this node leads.
 pub(super) async fn find_on_node(cluster: &Cluster, blobs: &[u8]) -> ListPendingResponse {
-    let (wanted, mut named, mut group_ids) = (decode(blobs).collect::<BTreeSet<_>>(), BTreeSet::new(), Vec::new());
+    let wanted = decode(blobs).collect::<BTreeSet<_>>();
+    let mut named = BTreeSet::new();
+    let mut group_ids = Vec::new();
     for group in cluster.router.groups().list() {
         if !group.leadership().is_self || !group.has_working_leader() {
             continue;

@@ -16,7 +16,8 @@ use crate::routing::peers::Traffic;
 
 /// Fails if a node that is up knows of a half message that names the topic.
 pub(super) async fn check_unnamed(cluster: &Cluster, topic: &TopicState, deadline: Deadline) -> Result<(), ApiError> {
-    let (id, name) = (topic.id, &topic.name);
+    let id = topic.id;
+    let name = &topic.name;
     let deadline = deadline.within(PEER_CALL_TIMEOUT.min(deadline.remaining() / 2));
     let ask = |node: NodeId| async move {
         if node == cluster.node {
@@ -45,7 +46,8 @@ pub(super) fn find_on_node(cluster: &Cluster, topic: TopicId) -> Option<String> 
     let map = cluster.map.current();
     let find = |group: RaftGroup| {
         let (primary, _) = map.partition(group.id())?;
-        let (has_leader, is_own) = (group.has_working_leader(), primary.topic == topic);
+        let has_leader = group.has_working_leader();
+        let is_own = primary.topic == topic;
         let answers = if has_leader { group.leadership().is_self } else { !is_own };
         if !answers || map.is_importing(primary.topic) {
             return None;

@@ -40,7 +40,8 @@ pub(crate) async fn check_deletable(cluster: &Cluster, name: &TopicName, deadlin
     let Some(topic) = cluster.find(|map| map.topic(name.as_str()).cloned()).await? else { return Ok(()) };
     named_topics::check_unnamed(cluster, &topic, deadline).await?;
     let map = cluster.map.current();
-    let (listed, own) = (of_cluster(cluster, &map, Some(topic.id), deadline).await, format!("{name}/"));
+    let listed = of_cluster(cluster, &map, Some(topic.id), deadline).await;
+    let own = format!("{name}/");
     let stalled =
         listed.transactions.iter().filter(|it| it.handle.is_empty() && age(it) >= Duration::from_millis(STALLED_MS));
     let Some(to) = stalled.flat_map(|it| &it.to).find(|to| !to.starts_with(&own)) else { return Ok(()) };

@@ -76,7 +76,8 @@ async fn build(
     origin: Origin,
 ) -> Result<(TopicBatches, LongDelays), ApiError> {
     let mut delays = LongDelays::default();
-    let (mut positions, mut records) = (Vec::new(), Vec::new());
+    let mut positions = Vec::new();
+    let mut records = Vec::new();
     let mut by_partition: BTreeMap<PartitionId, usize> = BTreeMap::new();
     let mut bytes = 0;
     for (position, message) in messages.into_iter().enumerate() {
@@ -84,7 +85,8 @@ async fn build(
         let New { topic, partition, record } = message.map_err(place)?;
         TopicName::parse(&topic).map_err(|error| place(error.into()))?;
         let topic = cluster.topic(&topic).await.map_err(place)?;
-        let (partitioner, count) = (topic.id.partitioner(), topic.partition_count());
+        let partitioner = topic.id.partitioner();
+        let count = topic.partition_count();
         let index = partition.unwrap_or_else(|| partition_in_transaction(id, &record.ordering_key, partitioner, count));
         let named = partition.filter(|_| topic.id.has_fixed_placement()).map(|index| Partition::of(&topic, index));
         let named = named.transpose().map_err(place)?;

@@ -210,7 +210,8 @@ impl Sender {
 
     /// Tells waiting clients where their batches have arrived.
     fn report(&self, outbox_batch: &OutboxBatch, sent: &Sent) {
-        let (waiting, mut offset) = (self.home.waiting.lock(), sent.offset);
+        let waiting = self.home.waiting.lock();
+        let mut offset = sent.offset;
         for (_, staged) in &outbox_batch.batches()[..sent.done] {
             if let Some(waiting) = waiting.get(&staged.transaction) {
                 waiting.send_modify(|arrived| _ = arrived.insert(staged.nth, offset));
@@ -251,7 +252,8 @@ impl Sender {
             stuck += usize::from(is_stuck);
             queues.busy.insert(to);
             queues.last = Some(to);
-            let (transactions, home) = (Arc::clone(&self.transactions), self.partition);
+            let transactions = Arc::clone(&self.transactions);
+            let home = self.partition;
             sending.push(Box::pin(async move {
                 let sent = send(&transactions.cluster, home, to, &outbox_batch).await;
                 if sent.done == 0 {

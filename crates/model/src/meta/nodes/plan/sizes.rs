@@ -79,8 +79,8 @@ impl<'a> Bytes<'a> {
     pub(super) fn divide(&mut self, open: &BTreeSet<NodeId>) {
         let disks: Option<Vec<u128>> = open.iter().map(|node| Some(self.disk(*node)?.bytes.into())).collect();
         let weights = disks.unwrap_or_else(|| vec![1; open.len()]);
-        let (all, sum) =
-            (self.nodes.values().map(|it| u128::from(it.held)).sum::<u128>(), weights.iter().sum::<u128>());
+        let all = self.nodes.values().map(|it| u128::from(it.held)).sum::<u128>();
+        let sum = weights.iter().sum::<u128>();
         for (node, weight) in open.iter().zip(weights) {
             self.nodes.entry(*node).or_default().share = u64::try_from(all * weight / sum).unwrap_or(u64::MAX);
         }

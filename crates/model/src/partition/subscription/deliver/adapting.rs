@@ -68,7 +68,8 @@ impl Dispatcher {
         let Some((load, consumer)) = known.and_then(|load| Some((load, self.consumers.get(load.consumer)?))) else {
             return Allowed::Any;
         };
-        let (work, is_slow) = (consumer.work(now_ms), consumer.state(self.best, now_ms) == ConsumerState::Slow);
+        let work = consumer.work(now_ms);
+        let is_slow = consumer.state(self.best, now_ms) == ConsumerState::Slow;
         let is_full = match (consumer.is_probe_due(self.best, now_ms), load.untaken) {
             (Some(true), _) => return Allowed::Probe,
             (Some(false), _) => true,

@@ -152,7 +152,9 @@ impl Breaker {
                 if open.suspects_burst && self.probes_newest() {
                     self.burst_end = offset;
                 }
-                (self.open, self.closed_ms, self.closed_by) = (None, delivered_ms, Some(offset));
+                self.open = None;
+                self.closed_ms = delivered_ms;
+                self.closed_by = Some(offset);
             }
             Some(_) => {}
         }
@@ -163,7 +165,8 @@ impl Breaker {
         let next_probe_ms = now_ms.saturating_add(self.policy.probe_interval_ms);
         if let Some(open) = &mut self.open {
             if open.probe == Some(lease) {
-                (open.next_probe_ms, open.failed_probes) = (next_probe_ms, open.failed_probes.saturating_add(1));
+                open.next_probe_ms = next_probe_ms;
+                open.failed_probes = open.failed_probes.saturating_add(1);
             }
             return;
         }

@@ -125,17 +125,21 @@ impl Consumer {
 
     fn count_ack(&mut self, delivered_ms: u64, now_ms: u64) {
         self.failures <<= 1;
-        (self.streak, self.has_just_failed, self.is_at_fault) = (0, false, false);
+        self.streak = 0;
+        self.has_just_failed = false;
+        self.is_at_fault = false;
         self.acknowledged += 1;
         self.work.add(now_ms);
         self.rate.add(now_ms);
         self.latency_ms = now_ms.saturating_sub(delivered_ms);
-        (self.progress_ms, self.acknowledged_ms) = (now_ms, Some(now_ms));
+        self.progress_ms = now_ms;
+        self.acknowledged_ms = Some(now_ms);
     }
 
     pub(super) fn count_failure(&mut self, held: &Lease) {
         if held.attempt == 1 && held.failed_at.is_none() {
-            (self.failures, self.streak) = (self.failures << 1 | 1, self.streak.saturating_add(1));
+            self.failures = self.failures << 1 | 1;
+            self.streak = self.streak.saturating_add(1);
         }
         self.failed += 1;
         self.has_just_failed = true;

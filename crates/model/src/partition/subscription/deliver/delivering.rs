@@ -71,9 +71,12 @@ impl Dispatcher {
         self.make_due(now_ms);
         self.compare_consumers(now_ms);
         let time_of_day_ms = self.time_of_day_ms.unwrap_or(now_ms);
-        let (mut deliveries, mut without, mut keys_with_retries) = (Vec::new(), BTreeSet::new(), None);
+        let mut deliveries = Vec::new();
+        let mut without = BTreeSet::new();
+        let mut keys_with_retries = None;
         // Messages that wait for another consumer or for the tier, and the later messages of their keys.
-        let (mut skipped, mut skipped_keys) = (Vec::new(), BTreeSet::new());
+        let mut skipped = Vec::new();
+        let mut skipped_keys = BTreeSet::new();
         while self.may_deliver(now_ms)
             && let Some(session) = self.sessions.next(&without)
             && !self.ready.is_empty()
@@ -210,7 +213,8 @@ impl Dispatcher {
     /// Picks a probe that hasn't failed since the breaker opened, so that a poison message can't keep it open. Only
     /// the first ready message of an ordering key qualifies.
     fn next_probe(&mut self) -> Option<(Position, Ready)> {
-        let (breaker, mut keys) = (self.breaker.as_mut()?, BTreeSet::new());
+        let breaker = self.breaker.as_mut()?;
+        let mut keys = BTreeSet::new();
         let is_untried = |position, ready: &Ready| {
             let is_first = ready.key.filter(|_| self.rules.ordered).is_none_or(|key| keys.insert(key));
             is_first && !breaker.has_tried(position)

@@ -17,8 +17,10 @@ impl Dispatcher {
         assert_eq!(on_commit.dead_letters, dead.len(), "every dead letter counts towards the limit");
         assert_eq!(on_commit.scheduled.len(), retries.len(), "every retry is scheduled once it is committed");
         self.proposed = Some(on_commit);
-        (self.observed, self.cancellations) = (observed, cancelled);
-        let (subscription, generation) = (self.subscription, self.generation);
+        self.observed = observed;
+        self.cancellations = cancelled;
+        let subscription = self.subscription;
+        let generation = self.generation;
         Some(Settlement { subscription, generation, settled, retries, dead, acknowledged, expired })
     }
 

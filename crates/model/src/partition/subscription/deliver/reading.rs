@@ -137,7 +137,8 @@ impl Dispatcher {
     fn refill(&mut self, key: KeyHash, lane: Lane, candidates: &[Candidate], more: Option<LanePosition>) {
         if let Some(from) = self.key_queues.overflow_start(key, lane).filter(|_| lane.delayed) {
             // Skips messages that retention removed since the first read. No other read would settle them.
-            let (mut from, floor) = (from, self.floor);
+            let mut from = from;
+            let floor = self.floor;
             for candidate in candidates.iter().filter(|candidate| candidate.place.offset >= floor) {
                 self.skip(lane, from..candidate.place);
                 from = candidate.place.next();
@@ -164,7 +165,8 @@ impl Dispatcher {
             return;
         }
         let mut from = places.start;
-        let (first, end) = (Position { lane, place: places.start }, Position { lane, place: places.end });
+        let first = Position { lane, place: places.start };
+        let end = Position { lane, place: places.end };
         let kept = self.retries.range(first..end).map(|(position, _)| position.place);
         let in_flight = self.leases.positions_in(first..end).map(|position| position.place);
         let mut kept = Vec::from_iter(kept.chain(in_flight));

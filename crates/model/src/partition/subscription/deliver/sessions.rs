@@ -217,7 +217,8 @@ impl Sessions {
     /// Counts a message towards the receiving session's round-robin turn.
     pub(super) fn advance(&mut self, session: SessionId) {
         let left = if session == self.last && self.turn_left > 0 { self.turn_left } else { self.turn };
-        (self.last, self.turn_left) = (session, left.saturating_sub(1));
+        self.last = session;
+        self.turn_left = left.saturating_sub(1);
     }
 
     /// Counts the ack of a lease towards the speed of its consumer.

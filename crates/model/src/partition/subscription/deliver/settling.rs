@@ -281,7 +281,8 @@ impl Dispatcher {
     /// Takes back deliveries that aren't sent yet and have expired since [`Dispatcher::take`], and those ordered behind
     /// them. No attempt is charged. Returns whether there were any.
     pub fn recall_expired(&mut self, deliveries: &[Delivery], now_ms: u64) -> bool {
-        let (time_of_day_ms, before) = (self.time_of_day_ms.unwrap_or(now_ms), self.leases.len());
+        let time_of_day_ms = self.time_of_day_ms.unwrap_or(now_ms);
+        let before = self.leases.len();
         for delivery in deliveries {
             if self.leases.get(delivery.lease).is_some_and(|held| held.meta.has_expired(time_of_day_ms)) {
                 self.return_message(delivery.lease, Return::Untouched, now_ms, 0);

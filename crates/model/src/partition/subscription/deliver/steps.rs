@@ -45,7 +45,8 @@ impl Dispatcher {
         }
         let first = FailedStep { position, first_delivered_ms: held.delivered_ms, failures: 0, failed_at: None };
         let step = held.key.and_then(|key| self.failed_steps.remove(&key)).unwrap_or(first);
-        let (key, failures) = (held.key, step.failures.saturating_add(1));
+        let key = held.key;
+        let failures = step.failures.saturating_add(1);
         let held =
             Lease { position: step.position, attempt: failures, first_delivered_ms: step.first_delivered_ms, ..held };
         let is_last = attempt == StepAttempt::Last;

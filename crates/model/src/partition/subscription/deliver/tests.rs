@@ -42,7 +42,8 @@ fn an_ordered_ack_waits_for_earlier_messages_and_is_dropped_if_they_time_out() {
         let mut dispatcher =
             Dispatcher::new(SubscriptionId::new(1), rules, DispatchLimits::among(1), &state, LeaseId(1));
         dispatcher.join_prefetching(SessionId(1));
-        let (place, meta) = (|at| LanePosition::at(Offset::new(at)), MessageMeta { bytes: 5, expires_ms: 0 });
+        let place = |at| LanePosition::at(Offset::new(at));
+        let meta = MessageMeta { bytes: 5, expires_ms: 0 };
         let all = [0, 1, 2].map(|at| Candidate { place: place(at), meta, key: KeyHash::of(b"k") });
         dispatcher.offer(Lane::LOG, place(0)..place(3), &all);
         let out = dispatcher.take(0, &mut Endless, |_| false);
@@ -76,7 +77,8 @@ fn a_message_that_expires_while_it_is_read_is_recalled_and_holds_up_no_other() {
         let mut dispatcher =
             Dispatcher::new(SubscriptionId::new(1), rules, DispatchLimits::among(1), &state, LeaseId(1));
         dispatcher.join_prefetching(SessionId(1));
-        let (place, key) = (|at| LanePosition::at(Offset::new(at)), KeyHash::of(b"k"));
+        let place = |at| LanePosition::at(Offset::new(at));
+        let key = KeyHash::of(b"k");
         let candidate =
             |(at, expires_ms)| Candidate { place: place(at), meta: MessageMeta { bytes: 5, expires_ms }, key };
         dispatcher.offer(Lane::LOG, place(0)..place(2), &[(0, 50), (1, 0)].map(candidate));
@@ -98,7 +100,8 @@ fn an_expired_delivery_is_not_counted_as_acknowledged_and_frees_its_key() {
     let state = SubscriptionState::new(Offset::ZERO);
     let mut dispatcher = Dispatcher::new(SubscriptionId::new(1), rules, DispatchLimits::among(1), &state, LeaseId(1));
     dispatcher.join(SessionId(1));
-    let (place, meta) = (|at| LanePosition::at(Offset::new(at)), MessageMeta { bytes: 5, expires_ms: 0 });
+    let place = |at| LanePosition::at(Offset::new(at));
+    let meta = MessageMeta { bytes: 5, expires_ms: 0 };
     let all = [0, 1].map(|at| Candidate { place: place(at), meta, key: KeyHash::of(b"k") });
     dispatcher.offer(Lane::LOG, place(0)..place(1), &all[..1]);
     let out = dispatcher.take(0, &mut Endless, |_| false);
@@ -143,9 +146,11 @@ impl Queue {
 
     /// Delivers and acknowledges a batch after a pause. Returns the subscribers' shares of it, smallest first.
     fn shares(&mut self, pause_ms: u64, batch: u64) -> Vec<u64> {
-        let (place, meta) = (|at| LanePosition::at(Offset::new(at)), MessageMeta { bytes: 5, expires_ms: 0 });
+        let place = |at| LanePosition::at(Offset::new(at));
+        let meta = MessageMeta { bytes: 5, expires_ms: 0 };
         let offsets = self.published..self.published + batch;
-        (self.published, self.now_ms) = (offsets.end, self.now_ms + pause_ms);
+        self.published = offsets.end;
+        self.now_ms = self.now_ms + pause_ms;
         let candidates: Vec<_> = offsets.clone().map(|at| Candidate { place: place(at), meta, key: None }).collect();
         self.dispatcher.offer(Lane::LOG, place(offsets.start)..place(offsets.end), &candidates);
         let mut shares = vec![0; self.handling_us.len()];

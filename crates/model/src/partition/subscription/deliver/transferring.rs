@@ -100,7 +100,8 @@ impl Dispatcher {
             key: lease.key,
         };
         let leases = Vec::from_iter(self.leases.iter().filter(|(_, lease)| lease.is_kept).map(transferred));
-        let (generation, next_id) = (self.generation, self.leases.next_id().0);
+        let generation = self.generation;
+        let next_id = self.leases.next_id().0;
         (!leases.is_empty()).then_some(TransferredLeases { generation, next_id, leases })
     }
 

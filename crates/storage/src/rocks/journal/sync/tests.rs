@@ -59,7 +59,8 @@ fn crash_repeatedly(seed: u64, coverage: &mut Coverage) {
     let mut states = vec![Rows::new()];
     for run in 0..RUNS {
         let context = format!("seed {seed}, run {run}");
-        let (dir, commits) = (last.dir.path().to_owned(), last.commits);
+        let dir = last.dir.path().to_owned();
+        let commits = last.commits;
         let before = states.clone();
         torn_disk::install(Some(TornDisk::after(last, CRASHES_PER_RUN, rng.fork())));
         let (mut parts, recovered) = recover(&dir, &options, commits, &states, &context);
@@ -107,7 +108,8 @@ fn recover(
 ) -> (RocksParts, usize) {
     let parts =
         open(dir, options, None).unwrap_or_else(|error| panic!("{context}: a crash looks like damage: {error}"));
-    let (reader, all) = (parts.control.reader(), ScanLimit { rows: usize::MAX, bytes: u64::MAX });
+    let reader = parts.control.reader();
+    let all = ScanLimit { rows: usize::MAX, bytes: u64::MAX };
     let counter = block_on(reader.get(Table::Raft, counter_key())).unwrap();
     let recovered = counter.map_or(0, |row| usize::from_le_bytes(row[..].try_into().unwrap()));
     assert!(recovered >= commits.synced, "{context}: a synced commit is lost: {recovered} of {commits:?} are left");
@@ -130,7 +132,8 @@ fn write_until_done(parts: &mut RocksParts, states: &mut Vec<Rows>, rng: &mut Rn
     // The writer prepares zeros for small commits only. Entries from 4 KiB on stay in the journal.
     let entry_bytes_max = if rng.u8(..3) == 0 { 1_500 } else { 12_000 };
     while !torn_disk::with(|disk| disk.is_done()).unwrap() {
-        let (begun, mut rows) = (states.len(), states.last().unwrap().clone());
+        let begun = states.len();
+        let mut rows = states.last().unwrap().clone();
         let mut ops: Vec<_> = (0..rng.u8(1..=3)).map(|_| change(&mut rows, entry_bytes_max, rng)).collect();
         ops.push(RowOp::Put { table: Table::Raft, key: counter_key(), value: begun.to_le_bytes().to_vec().into() });
         states.push(rows);
@@ -160,7 +163,8 @@ fn change(rows: &mut Rows, entry_bytes_max: usize, rng: &mut Rng) -> RowOp {
             rng.fill(&mut value);
             // The format byte of an entry. Another value could mean a pointer.
             value[0] = 1;
-            let (key, value) = (keys::entry(replica, next), Bytes::from(value));
+            let key = keys::entry(replica, next);
+            let value = Bytes::from(value);
             rows.insert(key.clone(), value.clone());
             return RowOp::Put { table: Table::Log, key, value };
         }

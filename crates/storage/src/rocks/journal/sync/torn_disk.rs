@@ -209,7 +209,8 @@ fn tear(versions: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
     let versions: Vec<Vec<u8>> = versions.iter().map(sized).collect();
     let sectors = (0..len).step_by(SECTOR_BYTES).map(|start| start..len.min(start + SECTOR_BYTES));
     let dirty: Vec<_> = sectors.filter(|at| versions[0][at.clone()] != versions[newest][at.clone()]).collect();
-    let (pattern, chosen) = (rng.u8(..3), rng.usize(..=dirty.len()));
+    let pattern = rng.u8(..3);
+    let chosen = rng.usize(..=dirty.len());
     let mut torn = versions[0].clone();
     for (position, at) in dirty.into_iter().enumerate() {
         let version = match pattern {

@@ -70,7 +70,8 @@ impl Session {
             leader_epoch: -1,
             metadata: it.metadata,
         });
-        let (offsets, removed) = (offsets.collect(), removed.iter().map(partition).collect());
+        let offsets = offsets.collect();
+        let removed = removed.iter().map(partition).collect();
         self.change_group(&group, GroupCommand::Import { group: group.clone(), offsets, removed }, deadline).await?;
         Ok(v1::ImportGroupOffsetsResponse {})
     }

@@ -89,7 +89,8 @@ impl Session {
         }
         let partition = self.broker.kafka.coordinators.partition(name, deadline).await?;
         let growth = Groups::default().growth(name, &added) as u64;
-        let (mut own, mut after) = (growth, String::new());
+        let mut own = growth;
+        let mut after = String::new();
         loop {
             let page = self.query_groups(&partition, Query::NamesAfter(after), deadline).await?;
             own += page.names.iter().zip(page.group_bytes).filter(|(it, _)| is_own(it)).map(|(_, it)| it).sum::<u64>();
@@ -110,18 +111,21 @@ impl Session {
     async fn targets(&self, positions: Vec<v1::ConsumerGroupPosition>) -> Result<Vec<Target>, ApiError> {
         let mut targets = BTreeMap::new();
         for (place, wanted) in positions.into_iter().enumerate() {
-            let (topic, field) = (self.cluster.topic(&wanted.topic).await?, format!("positions[{place}].position"));
+            let topic = self.cluster.topic(&wanted.topic).await?;
+            let field = format!("positions[{place}].position");
             self.check_audit(&topic.name)?;
             let start = convert::start(wanted.position.ok_or_else(|| ApiError::missing(&field))?, &field)?;
             let partitions = self.cluster.partitions(&topic, wanted.partition.as_slice()).await?;
             for partition in partitions {
-                let (key, label) = ((partition.topic.clone(), partition.id.index), partition.label());
+                let key = (partition.topic.clone(), partition.id.index);
+                let label = partition.label();
                 if targets.insert(key, (partition, start, field.clone())).is_some() {
                     return Err(ApiError::invalid(Reason::InvalidArgument, "positions", &label, "each partition once"));
                 }
             }
             if targets.len() > PARTITIONS_MAX {
-                let (value, expected) = (format!("{} partitions", targets.len()), format!("at most {PARTITIONS_MAX}"));
+                let value = format!("{} partitions", targets.len());
+                let expected = format!("at most {PARTITIONS_MAX}");
                 return Err(ApiError::invalid(Reason::InvalidArgument, "positions", &value, &expected));
             }
         }

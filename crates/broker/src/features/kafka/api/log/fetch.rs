@@ -135,19 +135,23 @@ impl Session {
         rack: &str,
         interrupted: impl Future<Output = ()>,
     ) -> (Vec<Result<FetchedLog, ApiError>>, FetchMemory) {
-        let (until, mut map_version) = (Instant::now() + limits.wait, self.cluster.map.current().version);
+        let until = Instant::now() + limits.wait;
+        let mut map_version = self.cluster.map.current().version;
         let zone = self.consumer_zone(rack);
         let mut admission = LogAdmission { zone, ..LogAdmission::new(self, Some(Resource::Out)) };
         let mut cursors = Vec::with_capacity(logs.len());
         for (log, offset, bytes_max) in logs {
             let admitted = admission.admit(&log, Permission::TopicsRead).await;
             cursors.push(admitted.map(|(group, meters)| {
-                let (range, taken) = (LogRange::now(&group), Taken::default());
-                let (follower, leadership) = (self.follower_for(&group, zone), group.leadership());
+                let range = LogRange::now(&group);
+                let taken = Taken::default();
+                let follower = self.follower_for(&group, zone);
+                let leadership = group.leadership();
                 Cursor { log, group, meters, offset, bytes_max, range, log_bytes: 0, taken, follower, leadership }
             }));
         }
-        let (mut interrupted, mut may_wait) = (pin!(interrupted), !limits.wait.is_zero() && !cursors.is_empty());
+        let mut interrupted = pin!(interrupted);
+        let mut may_wait = !limits.wait.is_zero() && !cursors.is_empty();
         may_wait &= cursors.iter().flatten().all(|cursor| cursor.follower.is_none());
         let response = loop {
             self.check_ranges(&mut cursors).await;
@@ -212,11 +216,13 @@ impl Session {
 
     /// Notes each log's range. Fails a partition whose offset is outside of it even after a read barrier.
     async fn check_ranges(&self, cursors: &mut Cursors) {
-        let (mut outside, map) = (Vec::new(), self.cluster.map.current());
+        let mut outside = Vec::new();
+        let map = self.cluster.map.current();
         for slot in cursors {
             let Ok(cursor) = &mut *slot else { continue };
             let progress = *cursor.group.progress().borrow();
-            (cursor.range, cursor.log_bytes) = (LogRange::of(&progress), progress.bytes);
+            cursor.range = LogRange::of(&progress);
+            cursor.log_bytes = progress.bytes;
             if !cursor.is_within(cursor.range, &map) {
                 outside.push(self.confirm_offset(slot));
             }
@@ -261,7 +267,8 @@ impl Session {
         response.bytes_max = usize::try_from(ahead.bytes).unwrap_or(wanted);
         let mut unread = unread.into_iter().peekable();
         while unread.peek().is_some() && !response.is_full && response.bytes < response.bytes_max {
-            let (mut free, mut round) = (response.bytes_max - response.bytes, Vec::new());
+            let mut free = response.bytes_max - response.bytes;
+            let mut round = Vec::new();
             while round.len() < PEER_CALLS_AT_ONCE
                 && let Some(at) = unread.next_if(|at| round.is_empty() || limit_of(&cursors[*at]) <= free)
             {
@@ -308,10 +315,12 @@ impl Session {
         response: &mut Response,
         limits: FetchLimits,
     ) -> Result<(), ApiError> {
-        let (taken, mut next) = (&mut cursor.taken, cursor.offset);
+        let taken = &mut cursor.taken;
+        let mut next = cursor.offset;
         taken.chunks.reserve(2 * batches.len());
         for read in batches {
-            let (count, chunks) = (read.count(), taken.chunks.len());
+            let count = read.count();
+            let chunks = taken.chunks.len();
             if count > 0 {
                 let fits_response = |bytes| response.bytes == 0 || response.bytes + bytes <= response.bytes_max;
                 let fits_partition = |bytes| taken.bytes == 0 || taken.bytes + bytes <= cursor.bytes_max;
@@ -331,7 +340,8 @@ impl Session {
                     taken.chunks.truncate(chunks);
                     break;
                 }
-                (response.bytes, taken.bytes) = (response.bytes + bytes, taken.bytes + bytes);
+                response.bytes = response.bytes + bytes;
+                taken.bytes = taken.bytes + bytes;
                 let header = read.batch.header();
                 taken.messages += count;
                 taken.content_bytes += u64::from(header.uncompressed_len) * count / u64::from(header.count);
@@ -345,7 +355,8 @@ impl Session {
         if cursor.taken.bytes == 0 && next > cursor.offset && !response.is_full {
             let marker = commit_marker(Offset::new(next.get() - 1), self.now_ms());
             if response.bytes == 0 || response.bytes + marker.len() <= response.bytes_max {
-                (response.bytes, cursor.taken.bytes) = (response.bytes + marker.len(), marker.len());
+                response.bytes = response.bytes + marker.len();
+                cursor.taken.bytes = marker.len();
                 cursor.taken.chunks.push(marker);
             }
         }

@@ -54,11 +54,13 @@ impl Session {
         isolation: Isolation,
     ) -> Vec<Result<Option<FoundOffset>, ApiError>> {
         let mut admission = LogAdmission::new(self, None);
-        let (searches, mut lookups) = (Semaphore::new(SEARCHES_AT_ONCE), Vec::with_capacity(queries.len()));
+        let searches = Semaphore::new(SEARCHES_AT_ONCE);
+        let mut lookups = Vec::with_capacity(queries.len());
         for (log, query) in queries {
             let may_read = self.may(Permission::TopicsRead, log.topic.name.as_str());
             let admitted = admission.admit(log, if may_read { Permission::TopicsRead } else { Permission::TopicsGet });
-            let (group, searches) = (admitted.await.map(|(group, _)| group), &searches);
+            let group = admitted.await.map(|(group, _)| group);
+            let searches = &searches;
             lookups.push(async move { Box::pin(self.find_offset(log, group?, *query, isolation, searches)).await });
         }
         join_all(lookups).await

@@ -67,13 +67,15 @@ impl Session {
     /// # Errors
     /// If the batch is refused. Count it with [`Session::count_refused`].
     pub async fn check_produced(&self, log: &NamedLog, records: &[u8]) -> Result<CheckedBatch, ApiError> {
-        let (arrived, topic) = (Instant::now(), &log.topic);
+        let arrived = Instant::now();
+        let topic = &log.topic;
         let admission = Admission { spends: Some(Resource::In), ..Admission::default() };
         let meters = self.enter(admission, &|needs| needs.on(Permission::TopicsPublish, topic.name.as_str())).await?;
         meters.check_storage()?;
         let log_start = LogRange::now(&self.serving_group(log, ConsumerZone::Ignored)?).start;
         self.cluster.check_open(topic.id).await?;
-        let (partition, map) = (Partition::of(topic, log.index)?, self.cluster.map.current());
+        let partition = Partition::of(topic, log.index)?;
+        let map = self.cluster.map.current();
         let fairness_key = self.caller.fairness_key(&map);
         let admitted = self.reserve_as(&fairness_key, records.len());
         let permit = admitted.inspect_err(|error| self.count_limit(error))?;

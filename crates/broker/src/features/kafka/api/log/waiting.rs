@@ -88,7 +88,8 @@ impl WatchedPartition<'_> {
     /// Waits until more of the log is readable, and returns how many stored bytes that is. `None` if the fetch must
     /// check the partition again: the leader has changed, or the size is unknown.
     async fn next(self, isolation: Isolation) -> Option<(Self, u64)> {
-        let (mut progress, mut leadership) = (self.group.progress(), self.group.watch_leadership());
+        let mut progress = self.group.progress();
+        let mut leadership = self.group.watch_leadership();
         let end = self.range.readable_end(isolation);
         let has_grown = |now: &Progress| LogRange::of(now).readable_end(isolation) > end;
         let now = tokio::select! {

@@ -44,7 +44,8 @@ impl Session {
     /// wouldn't do: several clients then stay at the follower for as long as the leader is the same.
     #[must_use]
     pub fn leader_to_return_to(&self, log: &NamedLog, known_epoch: i32) -> Option<NodeId> {
-        let (group, router) = (log.topic.partition(log.index)?.group, &self.cluster.router);
+        let group = log.topic.partition(log.index)?.group;
+        let router = &self.cluster.router;
         // A follower that is cut off still names the leader that it can't reach.
         let local = router.groups().get(group).and_then(|it| crate::routing::leaders::known(&it.leadership()));
         let leader = local.or_else(|| router.leader(group)).filter(|leader| leader.node != self.cluster.node)?;
@@ -52,7 +53,8 @@ impl Session {
     }
 
     fn is_fit_to_serve(&self, group: &RaftGroup, node: NodeId) -> bool {
-        let (map, groups) = (self.cluster.map.current(), self.cluster.router.groups());
+        let map = self.cluster.map.current();
+        let groups = self.cluster.router.groups();
         map.group(group.id()).is_some_and(|state| state.replicas.iter().any(|it| it.node == node))
             && self.cluster.is_up(node)
             && !(map.draining.contains_key(&node) || groups.has_slow_disk(node) || groups.has_low_disk(node))

@@ -63,7 +63,8 @@ impl Session {
         request: &'a ShareRequest,
         partitions: BTreeMap<PartitionId, Vec<AckBatch>>,
     ) -> BoxFuture<'a, Acknowledgements> {
-        let (mut outcomes, mut actions) = (Acknowledgements::new(), Actions::new());
+        let mut outcomes = Acknowledgements::new();
+        let mut actions = Actions::new();
         let mut state = request.session.state.lock();
         for (partition, batches) in partitions {
             let outcome = take(&mut state, partition, batches, &mut actions);
@@ -110,9 +111,11 @@ impl Session {
             Ok(results) => results,
             Err(error) => return all(error.into()),
         };
-        let (mut failures, mut state) = (BTreeMap::new(), request.session.state.lock());
+        let mut failures = BTreeMap::new();
+        let mut state = request.session.state.lock();
         for result in results {
-            let (partition, offset) = (result.delivery.partition, result.delivery.position.offset());
+            let partition = result.delivery.partition;
+            let offset = result.delivery.position.offset();
             let outcome = match result.outcome {
                 // A removal has settled the record while the member held it. As in Kafka, that is no error.
                 AckOutcome::AlreadySettled if self.is_before_log_start(partition, offset) => AckOutcome::Done,

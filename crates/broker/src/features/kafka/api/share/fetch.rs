@@ -155,7 +155,8 @@ impl Session {
     /// Admits the topics of a session. Adds an error for each partition that can't be fetched, and leaves out the
     /// topics whose quota is used up.
     async fn sources(&self, request: &ShareRequest, fetched: &mut ShareFetched) -> Sources {
-        let (group, mut sources) = (&request.session.key.group, Sources::new());
+        let group = &request.session.key.group;
+        let mut sources = Sources::new();
         let all = Vec::from_iter(request.session.state.lock().partitions().iter().copied());
         let mut map = self.cluster.map.current();
         let is_known = |id: &PartitionId| {
@@ -233,7 +234,9 @@ impl Session {
         drop(consumer);
         // Attaching takes a moment, even for a fetch that doesn't want to wait.
         let mut until = Instant::now() + if fetched.partitions.is_empty() { limits.wait.max(PAUSE) } else { PAUSE };
-        let (mut deliveries, mut bytes, mut is_interrupted) = (Vec::new(), 0, false);
+        let mut deliveries = Vec::new();
+        let mut bytes = 0;
+        let mut is_interrupted = false;
         while deliveries.len() < limits.records_max && bytes < bytes_max && !is_interrupted {
             let has_sources = !attached.is_empty();
             let lost = async {
@@ -287,7 +290,8 @@ impl Session {
         let reads = deliveries.chunk_by(|one, next| one.ack_id.partition == next.ack_id.partition).map(
             |of_partition| async move {
                 let id = of_partition[0].ack_id.partition;
-                let (source, mut read) = (&sources[&id.topic], Err(ApiError::no_leader("the partition")));
+                let source = &sources[&id.topic];
+                let mut read = Err(ApiError::no_leader("the partition"));
                 let partition = &source.partitions[&id.index];
                 if let Some(group) = self.cluster.router.groups().get(partition.group) {
                     read = selected::read(&group, partition, of_partition).await;
@@ -295,11 +299,12 @@ impl Session {
                 (source, partition, of_partition, read)
             },
         );
-        let (reads, mut unsent) = (join_all(Vec::from_iter(reads)).await, Vec::new());
+        let reads = join_all(Vec::from_iter(reads)).await;
+        let mut unsent = Vec::new();
         let mut state = request.session.state.lock();
         for (source, partition, of_partition, read) in reads {
-            let (until, mut share) =
-                (delivered_at + Duration::from_millis(source.subscription.ack_deadline_ms), FetchedShare::default());
+            let until = delivered_at + Duration::from_millis(source.subscription.ack_deadline_ms);
+            let mut share = FetchedShare::default();
             let offsets = read.as_ref().ok().filter(|_| !state.is_closed).map_or(&[][..], |read| &read.offsets);
             let mut sent = Vec::with_capacity(offsets.len());
             for delivery in of_partition {
@@ -327,7 +332,8 @@ impl Session {
 
 impl FetchedShare {
     fn add(&mut self, delivery: &Delivery) {
-        let (offset, attempt) = (delivery.ack_id.position.offset(), delivery.attempt);
+        let offset = delivery.ack_id.position.offset();
+        let attempt = delivery.attempt;
         match self.acquired.last_mut() {
             Some(run) if run.attempt == attempt && run.last.next() == offset => run.last = offset,
             _ => self.acquired.push(Acquired { first: offset, last: offset, attempt }),

@@ -34,7 +34,8 @@ impl Session {
                 return Ok(Arc::clone(linked));
             }
             self.cluster.check_open(topic.id).await?;
-            let (names, settings) = (subscription_names(group, topic.name.as_str()), GroupSettings::of(&map, group));
+            let names = subscription_names(group, topic.name.as_str());
+            let settings = GroupSettings::of(&map, group);
             let id = match linkable_subscription(&map, group, topic) {
                 Some(subscription) => {
                     self.require_on(Permission::SubscriptionsConsume, subscription.name.as_str()).await?;
@@ -111,7 +112,8 @@ impl Session {
             let text = format!("the share group's errors.deadletterqueue.topic.name is {name}, which does not exist");
             return Err(ApiError::new(Reason::InvalidArgument, text));
         }
-        let (name, max_message_bytes) = (name.to_owned(), source.max_message_bytes);
+        let name = name.to_owned();
+        let max_message_bytes = source.max_message_bytes;
         let topic = v1::Topic { name, partitions: Some(1), max_message_bytes, ..v1::Topic::default() };
         match self.fork().create_topic(v1::CreateTopicRequest { topic: Some(topic), ..Default::default() }).await {
             Err(error) if error.reason() != Reason::TopicExists => Err(error),

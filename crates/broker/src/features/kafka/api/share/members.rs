@@ -83,7 +83,8 @@ impl Session {
             }
             let (assigned, is_incomplete) = self.assign(&led, group, &topics).await?;
             let cut = |text: String| text.chars().take(TEXT_CHARS_MAX).collect();
-            let (rack_id, client_id) = (rack_id.map(cut), cut(client_id));
+            let rack_id = rack_id.map(cut);
+            let client_id = cut(client_id);
             let member = ShareMember { epoch, rack_id, client_id, client_host, topics, assigned: assigned.clone() };
             let memory = Retained::new(&self.cluster.reads, &self.caller_limit());
             let current = led.share_groups.heartbeat(group, &member_id, member, memory)?;

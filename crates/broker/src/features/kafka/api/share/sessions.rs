@@ -147,7 +147,9 @@ fn failed() -> Return {
 pub(super) async fn return_records(broker: &Broker, records: Vec<AckId>, how: Return) {
     let mut by_subscription = BTreeMap::<SubscriptionId, Vec<AckId>>::new();
     records.into_iter().for_each(|id| by_subscription.entry(id.subscription).or_default().push(id));
-    let (map, action, deadline) = (broker.cluster.map.current(), AckAction::Nack(how), Deadline::after(DETACH_TIMEOUT));
+    let map = broker.cluster.map.current();
+    let action = AckAction::Nack(how);
+    let deadline = Deadline::after(DETACH_TIMEOUT);
     let returns = by_subscription.into_iter().filter_map(|(id, records)| {
         Some(settle_at_leaders(&broker.dispatch, map.subscription_by_id(id)?, &action, records, deadline))
     });

@@ -47,7 +47,8 @@ impl Session {
     /// If the node drains, or has just lost a leadership.
     pub async fn list_kafka_transactions(&self) -> Result<Vec<ListedTransaction>, ApiError> {
         self.require(&|_| {}).await?;
-        let (coordinators, mut listed) = (&self.broker.kafka.coordinators, Vec::new());
+        let coordinators = &self.broker.kafka.coordinators;
+        let mut listed = Vec::new();
         for partition in coordinators.partitions() {
             if !self.cluster.router.groups().get(partition.group).is_some_and(|group| group.leadership().is_self) {
                 continue;

@@ -80,7 +80,8 @@ impl Led {
     /// Refuses a new transactional id that would take the caller beyond its share. Ids that a new one may replace don't
     /// count.
     pub(crate) fn check_id_limit(&self, caller: &Caller, id: &str) -> Result<(), Refusal> {
-        let (map, now_ms) = (self.cluster.map.current(), self.cluster.env.wall_clock_ms());
+        let map = self.cluster.map.current();
+        let now_ms = self.cluster.env.wall_clock_ms();
         let is_own = |id: &str| caller.may(&map, Permission::TopicsPublish, id);
         let ids_max = self.configured_ids_max().map_or(IDS_MAX, |it| it as usize);
         let refused = self.look(|state| {
@@ -88,7 +89,8 @@ impl Led {
             if is_own("") || ids.get(id).is_some() || !exceeds_share(ids.count() + 1, ids.count() + 1, ids_max) {
                 return None;
             }
-            let (all, own) = (ids.recent(now_ms).count() + 1, ids.recent(now_ms).filter(|id| is_own(id)).count() + 1);
+            let all = ids.recent(now_ms).count() + 1;
+            let own = ids.recent(now_ms).filter(|id| is_own(id)).count() + 1;
             exceeds_share(own, all, ids_max).then_some(own)
         });
         let Some(own) = refused else { return Ok(()) };

@@ -185,7 +185,8 @@ impl Led {
                 Step::Store { revision, change } => {
                     log(id, &change);
                     let outcome = self.change_group(GroupCommand::Classic { group: id.to_owned(), revision, change });
-                    let (group, number) = (id.to_owned(), running.number);
+                    let group = id.to_owned();
+                    let number = running.number;
                     state.changes.push_back(Change { group, number, outcome: outcome.boxed() });
                     running.held.push_back(Vec::new());
                     self.classic.has_change.notify_one();
@@ -306,7 +307,8 @@ async fn run_timers(led: &Led) {
 
 /// Ticks the first group if it is due. Returns the time until the next call, if any group has a timer.
 fn tick_next(led: &Led) -> Option<Duration> {
-    let (mut state, now_ms) = (led.classic.lock(), led.classic.now_ms());
+    let mut state = led.classic.lock();
+    let now_ms = led.classic.now_ms();
     let (due_ms, id) = state.timers.first()?.clone();
     if due_ms <= now_ms {
         state.groups.get_mut(&id)?.rebalancer.tick(now_ms);

@@ -99,7 +99,8 @@ impl Led {
         let soft = self.consumer.group(id);
         let _turn = soft.turn.lock().await;
         for _ in 0..ATTEMPTS {
-            let (group, map) = (self.look(|it| group_in(it, id)), self.cluster.map.current());
+            let group = self.look(|it| group_in(it, id));
+            let map = self.cluster.map.current();
             let find = |name: &str| {
                 let topic = map.topic(name).filter(|it| !it.name.is_of_system() || name == AUDIT_TOPIC)?;
                 Some((topic.id, topic.partition_count()))

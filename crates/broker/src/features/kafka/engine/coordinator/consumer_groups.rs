@@ -120,14 +120,17 @@ async fn snapshots(cluster: &Cluster, map: &ClusterMap, coordinated: Vec<Arc<Led
 
 /// Adds a sample of each group's lag to the node's forecasts.
 pub(crate) async fn sample(cluster: &Cluster, coordinated: Vec<Arc<Led>>) {
-    let (map, mut known, losses) = (cluster.map.current(), BTreeSet::new(), &cluster.forecasts.group_losses);
+    let map = cluster.map.current();
+    let mut known = BTreeSet::new();
+    let losses = &cluster.forecasts.group_losses;
     let (snapshots, logs) = snapshots(cluster, &map, coordinated).await;
     for snapshot in &snapshots {
         for (id, sample) in snapshot.samples(&logs) {
             known.insert((snapshot.group.name.as_str(), id));
             let topic = map.topic_by_id(id.topic).filter(|_| !map.is_importing(id.topic));
             let Some((sample, topic)) = sample.zip(topic) else { continue };
-            let (key, committed) = ((snapshot.group.name.clone(), id), sample.position);
+            let key = (snapshot.group.name.clone(), id);
+            let committed = sample.position;
             let lost = cluster.forecasts.lost_offsets(&key, committed, sample.log_start);
             let unread = logs.get(&id).and_then(|log| log.unread.get(&committed)).map_or(0, |it| it.offset);
             if lost == 0 && unread > committed {
@@ -171,11 +174,13 @@ pub(crate) async fn behind(cluster: &Cluster, coordinated: Vec<Arc<Led>>) -> (Ve
 /// The groups whose members have got records of a partition, and have never committed there. A group is listed once for
 /// each such topic, with the partition that has waited longest.
 pub(crate) fn without_commit(cluster: &Cluster) -> Vec<v1::ConsumerGroup> {
-    let (map, mut waiting) = (cluster.map.current(), cluster.forecasts.uncommitted.waiting());
+    let map = cluster.map.current();
+    let mut waiting = cluster.forecasts.uncommitted.waiting();
     waiting.sort_by_cached_key(|((name, id), time)| (name.clone(), id.topic, Reverse(*time)));
     waiting.dedup_by_key(|((name, id), _)| (name.clone(), id.topic));
     let groups = waiting.into_iter().filter_map(|((name, id), time)| {
-        let (topic, stalled_for) = (map.topic_by_id(id.topic)?.name.to_string(), time.try_into().ok());
+        let topic = map.topic_by_id(id.topic)?.name.to_string();
+        let stalled_for = time.try_into().ok();
         let partition = v1::ConsumerGroupPartition { topic, partition: id.index, stalled_for, ..Default::default() };
         Some(v1::ConsumerGroup { name, partitions: vec![partition], ..Default::default() })
     });
@@ -185,23 +190,27 @@ pub(crate) fn without_commit(cluster: &Cluster) -> Vec<v1::ConsumerGroup> {
 fn names_after(state: &quorate_model::coordinator::Coordinator, name: &str) -> QueryGroupsResponse {
     let mut rest = state.groups().after(name).map(|(name, group)| (name.to_owned(), group.row_bytes(name) as u64));
     let (names, group_bytes) = rest.by_ref().take(PAGE_SIZE_MAX).unzip();
-    let (more, state_bytes) = (rest.next().is_some(), state.bytes() as u64);
+    let more = rest.next().is_some();
+    let state_bytes = state.bytes() as u64;
     QueryGroupsResponse { names, more, group_bytes, state_bytes, ..QueryGroupsResponse::default() }
 }
 
 /// A page of committed offsets. It leaves out leader epochs, which mean nothing in another cluster.
 fn export(groups: &Groups, request: &v1::ExportGroupOffsetsRequest) -> QueryGroupsResponse {
-    let (name, last) = (request.after_group.as_str(), TopicId::new(request.after_topic_id));
+    let name = request.after_group.as_str();
+    let last = TopicId::new(request.after_topic_id);
     let last = PartitionId::new(last, request.after_partition);
     let first = groups.get(name).into_iter().flat_map(|group| group.offsets.range(last..));
     let first = first.filter(|(id, _)| **id != last).map(|row| (name, row));
     let rest = groups.after(name).flat_map(|(name, group)| group.offsets.iter().map(move |row| (name, row)));
-    let (mut page, mut bytes) = (QueryGroupsResponse::default(), 0);
+    let mut page = QueryGroupsResponse::default();
+    let mut bytes = 0;
     for (name, (id, committed)) in first.chain(rest) {
         if bytes >= LIST_BYTES {
             return QueryGroupsResponse { more: true, ..page };
         }
-        let (topic_id, metadata) = (id.topic.get(), committed.metadata.clone());
+        let topic_id = id.topic.get();
+        let metadata = committed.metadata.clone();
         bytes += OFFSET_BYTES + metadata.len();
         let offset = v1::ExportedOffset { topic_id, partition: id.index, offset: committed.offset, metadata };
         if let Some(group) = page.offsets.last_mut().filter(|it| it.group == name) {
@@ -229,19 +238,22 @@ mod tests {
                 leader_epoch: 1,
                 metadata: "x".repeat(4_000),
             });
-            let (group, offsets) = (group.to_owned(), offsets.collect());
+            let group = group.to_owned();
+            let offsets = offsets.collect();
             CoordinatorCommand::Group(GroupCommand::Import { group, offsets, removed: Vec::new() })
         };
         let mut coordinator = Coordinator::default();
         coordinator.apply(1, CoordinatorEntry { time_ms: 1, cut: false, commands: ["a", "b", "c"].map(import).into() });
-        let (mut request, mut exported) = (v1::ExportGroupOffsetsRequest::default(), Vec::new());
+        let mut request = v1::ExportGroupOffsetsRequest::default();
+        let mut exported = Vec::new();
         for more in [true, true, false] {
             let page = export(coordinator.groups(), &request);
             assert_eq!(page.more, more);
             for (group, it) in page.offsets.iter().flat_map(|group| group.offsets.iter().map(move |it| (group, it))) {
                 exported.push(format!("{}{}", group.group, it.partition));
                 request.after_group.clone_from(&group.group);
-                (request.after_topic_id, request.after_partition) = (it.topic_id, it.partition);
+                request.after_topic_id = it.topic_id;
+                request.after_partition = it.partition;
             }
         }
         let all = ["a", "b", "c"].into_iter().flat_map(|group| (0..200).map(move |index| format!("{group}{index}")));

@@ -34,7 +34,8 @@ async fn expire(led: &Led) {
     // The index is read before the map, so a topic that the map lacks was deleted after its offsets were committed.
     let through_index = led.group.progress().borrow().applied_index.unwrap_or(0);
     let Some(map) = led.cluster.newest_map(Deadline::after(PEER_CALL_TIMEOUT)).await else { return };
-    let (env, kept_ms) = (&led.cluster.env, led.cluster.config.kafka_limits.offsets_retention_ms);
+    let env = &led.cluster.env;
+    let kept_ms = led.cluster.config.kafka_limits.offsets_retention_ms;
     let now_ms = (!env.is_time_uncertain()).then(|| env.wall_clock_ms());
     let mut after = Some(String::new());
     while let Some(start) = after.take() {

@@ -176,7 +176,8 @@ impl Led {
 
     /// Commits an entry. It has no timeout: a later entry must not be built while this one's outcome is unknown.
     async fn commit(&self, encoded: bytes::Bytes) -> Result<Vec<CoordinatorReply>, ApiError> {
-        let (router, deadline) = (&self.cluster.router, Deadline::after(REQUEST_TIME_MAX));
+        let router = &self.cluster.router;
+        let deadline = Deadline::after(REQUEST_TIME_MAX);
         let failed = |error| self.cluster.route_error(error, &self.partition, Routing::Direct);
         let pending =
             router.submit(self.partition.target(), encoded, Routing::Direct, deadline).await.map_err(failed)?;
@@ -191,7 +192,9 @@ impl Proposals {
         let mut proposed_bytes = 0;
         loop {
             let mut next = tokio::time::timeout(CUT_CHECK_PERIOD, self.0.recv()).await.ok().flatten();
-            let (mut commands, mut senders, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut commands = Vec::new();
+            let mut senders = Vec::new();
+            let mut bytes = 0;
             while let Some(proposal) = next {
                 commands.push(proposal.command);
                 senders.push(proposal.reply);

@@ -190,7 +190,8 @@ impl SoftState {
         mut member: ShareMember,
         memory: Retained,
     ) -> Result<i32, ShareError> {
-        let (bytes, heard) = (group_id.len() + id.len() + member.bytes(), Instant::now());
+        let bytes = group_id.len() + id.len() + member.bytes();
+        let heard = Instant::now();
         self.change(group_id, |group| {
             if group.members.len() >= SHARE_MEMBERS_MAX && !group.members.contains_key(id) {
                 return Err(ShareError::TooManyMembers);
@@ -210,7 +211,8 @@ impl SoftState {
             // Clients send their rack only when it changes.
             member.rack_id = member.rack_id.or(entry.member.rack_id.take());
             let epoch = member.epoch;
-            (entry.member, entry.heard) = (member, heard);
+            entry.member = member;
+            entry.heard = heard;
             group.members.entry(id.to_owned()).or_insert(new);
             Ok(epoch)
         })
@@ -268,7 +270,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_member_gets_a_new_epoch_only_for_a_new_assignment_or_coordinator() {
-        let (state, reads) = (SoftState::new(0), Reads::new(1, 1 << 20));
+        let state = SoftState::new(0);
+        let reads = Reads::new(1, 1 << 20);
         let epochs =
             [(0, 1), (1, 1), (1, 2), (1, 2), (0, 2)].map(|(epoch, count)| beat(&state, &reads, "a", epoch, count).ok());
         assert_eq!(epochs, [1, 1, 2, 2, 3].map(Some));
@@ -278,7 +281,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn members_are_limited_in_number_and_memory_and_release_both_when_they_expire() {
-        let (state, reads) = (SoftState::new(0), Reads::new(1, 1 << 20));
+        let state = SoftState::new(0);
+        let reads = Reads::new(1, 1 << 20);
         (0..SHARE_MEMBERS_MAX).for_each(|number| assert!(beat(&state, &reads, &number.to_string(), 0, 1).is_ok()));
         assert!(matches!(beat(&state, &reads, "one more", 0, 1), Err(ShareError::TooManyMembers)));
         tokio::time::sleep(SHARE_MEMBER_TIMEOUT).await;

@@ -66,7 +66,8 @@ impl Led {
 
 async fn finish_decided(led: &Led) {
     let mut progress = led.group.progress();
-    let (mut serials, mut finishing) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut serials = BTreeSet::new();
+    let mut finishing = FuturesUnordered::new();
     loop {
         let decided: Vec<_> = led.look(|coordinator| {
             let new = coordinator.transactions().ending().filter(|(_, it)| !serials.contains(&it.serial));
@@ -124,7 +125,8 @@ pub(crate) async fn send_end(
     if is_coordinator {
         return send(cluster, &partition, TransactionCommand::EndOffsets(end)).await.map(drop);
     }
-    let (command, deadline) = (PartitionCommand::EndKafkaTransaction(end).encode(), Deadline::after(SEND_TIMEOUT));
+    let command = PartitionCommand::EndKafkaTransaction(end).encode();
+    let deadline = Deadline::after(SEND_TIMEOUT);
     let executed = cluster.router.execute(partition.target(), command, Routing::Forward, deadline).await;
     // Only a partition that is being imported refuses the command, and no transaction is open there.
     executed.map(drop).map_err(|error| cluster.route_error(error, &partition, Routing::Forward))
@@ -136,7 +138,8 @@ pub(crate) async fn send(
     partition: &Partition,
     command: TransactionCommand,
 ) -> Result<TransactionReply, ApiError> {
-    let (command, deadline) = (CoordinatorCommand::Transaction(command), Deadline::after(SEND_TIMEOUT));
+    let command = CoordinatorCommand::Transaction(command);
+    let deadline = Deadline::after(SEND_TIMEOUT);
     transaction_reply(super::propose_at(cluster, partition, command, deadline).await?)
 }
 

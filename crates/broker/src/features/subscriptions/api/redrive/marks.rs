@@ -58,21 +58,25 @@ impl<'a> Marks<'a> {
         if positions.is_empty() {
             return Ok(());
         }
-        let (session, subscription) = (self.session, self.subscription(deadline).await?);
-        let (map, start) = (session.cluster.map.current(), subscription.start_of(partition.id.index));
+        let session = self.session;
+        let subscription = self.subscription(deadline).await?;
+        let map = session.cluster.map.current();
+        let start = subscription.start_of(partition.id.index);
         let begin = session.cluster.router.begin_subscription(&map, subscription.id, start);
         let Reply::Subscription(Ok(begun)) = session.execute_in(partition, &begin, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
         positions.sort();
         while !positions.is_empty() {
-            let (subscription, generation) = (subscription.id, begun.generation);
+            let subscription = subscription.id;
+            let generation = begun.generation;
             let acknowledged = Some(Acknowledged { subscription, generation, positions: positions.clone() });
             let request = Request::Commit { id: None, acknowledged, batches: Vec::new() };
             match session.broker.transactions.commit(partition, request, Routing::Forward, deadline).await {
                 Ok(_) => break,
                 Err(error) if error.reason() == Reason::DeliveryLost => {
-                    let (marked, before) = (self.load(partition, deadline).await?, positions.len());
+                    let marked = self.load(partition, deadline).await?;
+                    let before = positions.len();
                     positions.retain(|position| !marked.is_settled(*position));
                     if positions.len() == before {
                         return Err(error);

@@ -75,7 +75,8 @@ impl Versions {
         keys: &BTreeSet<StreamKey>,
         scope: &IndexScope,
     ) -> Result<BTreeMap<StreamKey, Offset>, ReadError> {
-        let (mut versions, mut unknown) = (BTreeMap::new(), BTreeSet::new());
+        let mut versions = BTreeMap::new();
+        let mut unknown = BTreeSet::new();
         for &key in keys {
             let seen = self.0.lock().remove(&(group.id(), key));
             let recent =

@@ -43,7 +43,8 @@ impl Timers {
     /// Notes an accepted heartbeat.
     pub(super) fn heard(&mut self, member: &str, map_version: u64, now: Instant) {
         let timers = self.of(member, now);
-        (timers.heard, timers.map_version) = (now, Some(map_version));
+        timers.heard = now;
+        timers.map_version = Some(map_version);
     }
 
     /// Notes the partitions that a heartbeat reports, and returns whether the member is known to own just `assigned`.
@@ -59,7 +60,8 @@ impl Timers {
         let has_passed = |since: Instant, ms: u32| now.duration_since(since) >= Duration::from_millis(ms.into());
         let mut expired = Vec::new();
         for (id, member) in group.members() {
-            let (timers, step) = (self.of(id, now), (member.epoch, member.revoking.len()));
+            let timers = self.of(id, now);
+            let step = (member.epoch, member.revoking.len());
             let since = timers.revoking.filter(|(earlier, _)| *earlier == step).map_or(now, |(_, since)| since);
             timers.revoking = (!member.revoking.is_empty()).then_some((step, since));
             if has_passed(timers.heard, member.session_timeout_ms) {
@@ -108,7 +110,9 @@ mod tests {
                 vec![CoordinatorCommand::Consumer(ConsumerCommand::Change { group: "g".to_owned(), change })];
             coordinator.apply(1, CoordinatorEntry { time_ms: 1, cut: false, commands });
         }
-        let (group, mut timers, start) = (group_in(&coordinator, "g"), Timers::default(), Instant::now());
+        let group = group_in(&coordinator, "g");
+        let mut timers = Timers::default();
+        let start = Instant::now();
         let mut expired_at = |seconds| {
             let now = start + Duration::from_secs(seconds);
             timers.heard("slow", 1, now);

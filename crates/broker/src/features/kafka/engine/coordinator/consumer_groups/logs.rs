@@ -23,11 +23,13 @@ pub(super) async fn ranges(
     map: &ClusterMap,
     partitions: BTreeSet<(PartitionId, Option<u64>)>,
 ) -> Logs {
-    let (mut ids, mut by_node) = (BTreeMap::new(), BTreeMap::<NodeId, GetLogRangesRequest>::new());
+    let mut ids = BTreeMap::new();
+    let mut by_node = BTreeMap::<NodeId, GetLogRangesRequest>::new();
     for (id, committed) in partitions {
         let Some(partition) = map.topic_by_id(id.topic).and_then(|topic| topic.partition(id.index)) else { continue };
         let Some(leader) = cluster.router.leader(partition.group) else { continue };
-        let (group_id, request) = (partition.group.get(), by_node.entry(leader.node).or_default());
+        let group_id = partition.group.get();
+        let request = by_node.entry(leader.node).or_default();
         request.group_ids.extend(ids.insert(group_id, id).is_none().then_some(group_id));
         request.positions.extend(committed.map(|offset| LogPosition { group_id, offset }));
     }
@@ -46,11 +48,13 @@ pub(super) async fn ranges(
 pub(crate) async fn led_ranges(cluster: &Cluster, request: &GetLogRangesRequest) -> GetLogRangesResponse {
     let ranges = request.group_ids.iter().filter_map(|&group_id| {
         let group = cluster.router.groups().get(GroupId::new(group_id)).filter(|it| it.leadership().is_self)?;
-        let (log, unread) = (offsets(&group), BTreeMap::new());
+        let log = offsets(&group);
+        let unread = BTreeMap::new();
         let range = LogRange { group_id, start_offset: log.log_start_offset, end_offset: log.end_offset, unread };
         Some((group_id, (group, range)))
     });
-    let (mut ranges, until) = (BTreeMap::from_iter(ranges), Instant::now() + STATUS_TIMEOUT / 2);
+    let mut ranges = BTreeMap::from_iter(ranges);
+    let until = Instant::now() + STATUS_TIMEOUT / 2;
     for &LogPosition { group_id, offset } in &request.positions {
         let Some((group, range)) = ranges.get_mut(&group_id) else { continue };
         let found = unread(cluster, group, Offset::new(offset.max(range.start_offset)), until).await;

@@ -65,7 +65,8 @@ fn series(mut pairs: Vec<Pair<'_>>) -> Result<String, prometheus::Error> {
     pairs.retain(|(_, totals)| totals.unreachable_partitions == 0);
     omitted.set(gauge_value(pairs.len().saturating_sub(SERIES_MAX)));
     for (group, totals) in pairs.iter().take(SERIES_MAX) {
-        let (sum, labels) = (&totals.sum, [group.name.as_str(), totals.sum.topic.as_str()]);
+        let sum = &totals.sum;
+        let labels = [group.name.as_str(), totals.sum.topic.as_str()];
         lag.with_label_values(&labels).set(gauge_value(sum.lag.unwrap_or(0)));
         let age = sum.oldest_age.and_then(non_negative).map(|age| age.as_secs_f64());
         ages.with_label_values(&labels).set(age.unwrap_or(if totals.lacks_age { f64::NAN } else { 0.0 }));

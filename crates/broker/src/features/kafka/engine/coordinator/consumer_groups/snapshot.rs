@@ -121,7 +121,8 @@ impl Snapshot {
         for partition in owned {
             self.rows.entry(partition).or_default().owner = Some(self.group.members.len());
         }
-        let ([member_id, client_id, client_host], instance_id) = (texts.map(str::to_owned), instance.cloned());
+        let [member_id, client_id, client_host] = texts.map(str::to_owned);
+        let instance_id = instance.cloned();
         let instance_id = instance_id.unwrap_or_default();
         self.group.members.push(v1::ConsumerGroupMember { member_id, instance_id, client_id, client_host });
     }
@@ -140,7 +141,8 @@ impl Snapshot {
     pub(super) fn totals(&self, map: &ClusterMap, logs: &Logs, forecasts: &Forecasts) -> Vec<TopicTotals> {
         let mut topics = BTreeMap::<TopicId, TopicTotals>::new();
         for (id, row) in &self.rows {
-            let (totals, partition) = (topics.entry(id.topic).or_default(), self.partition(*id, map, logs, forecasts));
+            let totals = topics.entry(id.topic).or_default();
+            let partition = self.partition(*id, map, logs, forecasts);
             totals.committed = totals.committed.saturating_add(row.committed.unwrap_or(0));
             totals.unreachable_partitions += u32::from(is_unreachable(&partition));
             totals.lacks_age |= row.committed.is_some() && row.sample(logs.get(id)).is_none();
@@ -159,7 +161,9 @@ impl Snapshot {
         logs: &Logs,
         forecasts: &Forecasts,
     ) -> v1::ConsumerGroupPartition {
-        let (row, log, key) = (&self.rows[&id], logs.get(&id), (self.group.name.clone(), id));
+        let row = &self.rows[&id];
+        let log = logs.get(&id);
+        let key = (self.group.name.clone(), id);
         let sample = row.sample(log);
         let lost =
             log.zip(row.committed).map_or(0, |(log, offset)| forecasts.lost_offsets(&key, offset, log.start_offset));
