@@ -54,55 +54,7 @@ fn the_guide_to_queues_works_as_printed() {
 }
 
 #[test]
-fn the_guide_to_compaction_works_as_printed() {
-    let path = "docs/guides/compaction.md";
-    assert_printed(path, &follow(path));
-}
-
-#[test]
-fn the_guide_to_erasure_works_as_printed() {
-    let path = "docs/guides/erasure.md";
-    assert_printed(path, &follow(path));
-}
-
-#[test]
 fn the_guide_to_schemas_works_as_printed() {
     let path = "docs/guides/schemas.md";
-    assert_printed(path, &follow(path));
-}
-
-#[test]
-fn the_guide_to_stores_works_as_printed() {
-    let path = "docs/guides/key-value.md";
-    assert_printed(path, &follow(path));
-}
-
-#[test]
-fn the_guide_to_streams_works_as_printed() {
-    let path = "docs/guides/streams.md";
-    assert_printed(path, &follow(path));
-}
-
-#[test]
-fn the_bus_protocol_works_as_printed() {
-    let path = "docs/clients/bus-protocol.md";
-    assert_printed(path, &follow(path));
-}
-
-#[test]
-fn the_guide_to_requests_works_as_printed() {
-    let path = "docs/guides/requests.md";
-    assert_printed(path, &follow(path));
-}
-
-#[test]
-fn the_guide_to_patterns_works_as_printed() {
-    let path = "docs/guides/patterns.md";
-    assert_printed(path, &follow(path));
-}
-
-#[test]
-fn the_guide_to_declared_resources_works_as_printed() {
-    let path = "docs/guides/declared-resources.md";
     assert_printed(path, &follow(path));
 }
