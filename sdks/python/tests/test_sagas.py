@@ -1,7 +1,6 @@
-"""Sagas: the guide's program, timeouts, operators, and a graceful stop."""
+"""Sagas: the example program, timeouts, operators, and a graceful stop."""
 
 import asyncio
-import re
 import subprocess
 import sys
 import threading
@@ -20,7 +19,15 @@ from quorate import AsyncClient, Client, SagaCall, SagaFailure, Step, v1
 from quorate._cluster import Cluster
 from quorate._message import duration
 
-GUIDE = (Path(__file__).parents[3] / "docs/guides/sagas.md").read_text()
+EXAMPLE = Path(__file__).parents[3] / "docs/examples/order_saga.py"
+EXAMPLE_OUTPUT = [
+    "charged, with the idempotency key order-1/1/do:charge",
+    "shipped from shelf 3",
+    "order-1 completed",
+    "refunded, if anything was charged",
+    "released piano",
+    "order-2 compensated PermanentError: the card was declined",
+]
 
 
 @dataclass
@@ -28,13 +35,12 @@ class Order:
     cents: int
 
 
-def test_the_order_saga_of_the_guide_has_at_most_35_lines(client: Client) -> None:
-    [(code, output)] = re.findall(r"```python\n(.*?)```\n```text\n(.*?)```", GUIDE, re.DOTALL)
-    assert len(code.splitlines()) <= 35
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=TIMEOUT, check=False)
-    assert (done.returncode, [line.strip() for line in done.stdout.splitlines()]) == (0, output.splitlines()), (
-        done.stderr
-    )
+def test_the_order_saga_has_at_most_35_lines(client: Client) -> None:
+    assert len(EXAMPLE.read_text().splitlines()) <= 35
+
+    done = subprocess.run([sys.executable, EXAMPLE], capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    assert done.returncode == 0, done.stderr
+    assert [line.strip() for line in done.stdout.splitlines()] == EXAMPLE_OUTPUT
 
 
 @on_event_loop
