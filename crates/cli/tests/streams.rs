@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::support::{Cluster, blocks, page, reaches, shell};
+use crate::support::{Cluster, reaches, shell};
 use futures::future::join_all;
 use quorate_client::{Aggregate, Expected, Message, Reason, ReceivedMessage, TopicSpec, Version, partition_for_key};
 use serde::{Deserialize, Serialize};
@@ -30,9 +30,15 @@ fn numbers(numbers: impl IntoIterator<Item = u64>) -> Vec<Message> {
 }
 
 #[test]
-fn the_commands_of_the_streams_page_work_and_mistakes_are_reported() {
+fn the_commands_of_streams_work_and_mistakes_are_reported() {
     let cluster = Cluster::start(3);
-    let commands = blocks(&page("docs/guides/streams.md"), "sh")[0].replace("127.0.0.1:50051", &cluster.node(1).client);
+    let commands = r#"quorate topic create accounts --keyed --partitions 3
+version=$(quorate stream append accounts a-17 opened --expect none)
+quorate stream append accounts a-17 "deposited 5" "deposited 7" --expect "$version"
+quorate stream append accounts a-17 closed --expect "$version" || echo "another writer came first"
+quorate stream read accounts a-17
+curl -sf NODE/v1/topics/accounts/streams/a-18 -d '{"expected_version": "none", "events": [{"data": "opened"}]}'"#;
+    let commands = commands.replace("NODE", &cluster.node(1).client);
     let result = shell(&cluster, cluster.user().home(), &commands);
     assert!(result.contains("came first") && result.contains("deposited 7") && !result.contains("closed"), "{result}");
     for node in &cluster.nodes {

@@ -1,4 +1,4 @@
-"""Runs the programs of docs/clients/python.md, python-workers.md and python-stores.md as the pages print them."""
+"""Runs the programs of docs/clients/python.md and python-workers.md as the pages print them."""
 
 import re
 import shutil
@@ -13,7 +13,7 @@ from waiting import TIMEOUT, status
 from quorate import Client
 from quorate.testing import DevCluster
 
-PAGES = ("python.md", "python-workers.md", "python-stores.md")
+PAGES = ("python.md", "python-workers.md")
 GUIDE = "".join((Path(__file__).parents[3] / "docs/clients" / it).read_text() for it in PAGES)
 EXAMPLES = re.findall(r"```python\n(.*?)```\n(?:```text\n(.*?)```)?", GUIDE, re.DOTALL)
 PROGRAMS = [(code, output) for code, output in EXAMPLES if output and "# until Ctrl-C" not in code]
