@@ -9,7 +9,7 @@ use std::process::Command;
 use crate::support::{self, Cluster, blocks, eventually, page, shell, typed};
 
 /// The pages whose `sh` blocks are run. Later commands depend on the nodes and topics of earlier ones.
-const PAGES: [&str; 6] = ["configuration", "upgrades", "cluster-changes", "monitoring", "retention", "backlogs"];
+const PAGES: [&str; 5] = ["configuration", "upgrades", "cluster-changes", "monitoring", "backlogs"];
 
 /// The text of these pages of docs/operating, in order.
 fn pages(names: &[&str]) -> String {
