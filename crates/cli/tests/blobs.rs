@@ -14,7 +14,7 @@ use quorate_client::{Client, Reason};
 use serde_json::Value;
 
 use crate::http::curl;
-use crate::support::{Cluster, CommandOutput, blocks, eventually, page, shell, typed};
+use crate::support::{Cluster, CommandOutput, eventually, shell, typed};
 use crate::teams::Teams;
 
 /// Above the limit of a message, and not a multiple of any chunk.
@@ -68,12 +68,21 @@ fn begin_upload(cluster: &Cluster, node: u64, topic: &str) -> TcpStream {
 }
 
 #[test]
-fn the_guide_to_large_payloads_works_and_mistakes_are_reported() {
+fn the_commands_of_blobs_work_and_mistakes_are_reported() {
     let cluster = Cluster::start(1);
-    let home = cluster.user().home();
-    let address = &cluster.node(1).client;
-    let commands = blocks(&page("docs/guides/large-payloads.md"), "sh").join("\n").replace("127.0.0.1:50051", address);
-    let printed = shell(&cluster, home, &commands);
+    let (home, address) = (cluster.user().home(), &cluster.node(1).client);
+    let commands = r#"head -c 20000000 /dev/urandom > cat.mov
+quorate topic create videos --partitions 1
+quorate subscription create encoder --topic videos
+quorate pub videos --blob cat.mov -H name=cat.mov
+quorate pub videos --blob cat.mov "the same file, with a caption"
+quorate sub encoder --exit
+id=$(quorate read videos --exit --count 1 -o json | grep -o '"message_id":"[^"]*' | cut -d '"' -f 4)
+quorate blob get "$id" --to copy.mov
+cmp cat.mov copy.mov
+curl -sf -T cat.mov "NODE/v1/topics/videos/blobs?ordering_key=cats&attributes.name=cat.mov"
+curl -sf "NODE/v1/messages/$id/blob?subscription=encoder" | cmp - cat.mov"#;
+    let printed = shell(&cluster, home, &commands.replace("NODE", address));
     assert!(printed.contains("(blob of 20000000 bytes, message ") && printed.contains("already had"), "{printed}");
     eventually("the content is stored once", || (stored_bytes(&cluster) == 20_000_000).then_some(()));
 

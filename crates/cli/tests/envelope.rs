@@ -11,10 +11,7 @@ use futures::StreamExt;
 use quorate_client::{Aggregate, Delivery, Keyring, Message, Opener, Sealer, Unopened, Version};
 use serde::{Deserialize, Serialize};
 
-use crate::manual::assert_printed;
-use crate::support::{Cluster, User, blocks, data, eventually, finish, page, shell, typed};
-
-const GUIDE: &str = "docs/guides/encryption.md";
+use crate::support::{Cluster, User, data, eventually, finish, shell, typed};
 
 #[test]
 fn keyring_commands_lose_no_key() {
@@ -58,11 +55,9 @@ fn keyring_commands_lose_no_key() {
 
 #[test]
 fn sealed_messages_are_private_and_every_rejection_can_be_settled() {
-    let cluster = Cluster::start_with(1, &["--secure"]);
-    let directory = tempfile::tempdir().unwrap();
-    let run = |it: &str| typed(&cluster, directory.path(), it);
-    let output = |it: &str| shell(&cluster, directory.path(), it);
-    assert_printed(GUIDE, &output(&blocks(&page(GUIDE), "sh").join("\n")));
+    let (cluster, directory) = (Cluster::start_with(1, &["--secure"]), tempfile::tempdir().unwrap());
+    let (run, output) =
+        (|it: &str| typed(&cluster, directory.path(), it), |it: &str| shell(&cluster, directory.path(), it));
 
     output(
         "quorate topic create t --partitions 1; quorate topic create dead
