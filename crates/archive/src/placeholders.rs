@@ -14,7 +14,8 @@ use quorate_proto::v1::{ExportPartitionResponse, ExportedBatch};
 use crate::cluster::{Cluster, Cursor};
 use crate::{Error, Result};
 
-/// The most offsets that a partition skips. A placeholder costs time in an import or export, and space.
+/// The most offsets that a partition skips. A placeholder costs time in an import or export, and space. The limit also
+/// holds for a gap, because an export to an older command has to turn the gap into placeholders.
 pub const SKIP_OFFSETS_MAX: u64 = 100_000_000;
 
 /// Batches per import request. The broker decodes all their records before it answers.

@@ -22,6 +22,7 @@ pub const MERGED_PARTS_MAX: usize = 256;
 /// Maximum number of records in one batch.
 pub const BATCH_RECORDS_MAX: usize = 10_000;
 /// Maximum number of records in one Kafka batch. The smallest records fill Kafka's default limit of 1 MiB with fewer.
+/// With the limit on headers, it keeps a decoded Kafka batch near the size of the largest native one.
 pub const KAFKA_BATCH_RECORDS_MAX: usize = 131_072;
 /// Maximum number of headers of all records in one Kafka batch. It limits the memory of the decoded batch.
 pub const KAFKA_BATCH_HEADERS_MAX: usize = 500_000;
@@ -79,7 +80,8 @@ pub const RETENTION_AGE_MS_DEFAULT: u64 = 7 * 24 * 60 * 60 * 1_000;
 pub const PRODUCERS_PER_PARTITION_MAX: usize = 10_000;
 /// A partition forgets a client's producer that has been idle for between this time and twice as long.
 pub const PRODUCER_IDLE_MS: u64 = 7 * 86_400_000;
-/// No producer expires in a partition that has at most this many producers of clients.
+/// No producer expires in a partition that has at most this many producers of clients. So few cost little, and keeping
+/// them spares an idle partition any writes.
 pub const PRODUCERS_WITHOUT_EXPIRY: usize = 100;
 /// Number of recent batches that a partition remembers per producer. This many can be in flight and retried safely.
 pub const PRODUCER_WINDOW_BATCHES: usize = 8;
@@ -209,8 +211,9 @@ pub const INDEX_BLOCK_BYTES: u64 = 256 << 10;
 pub const LOG_SEGMENTS_PER_LIMIT: u64 = 32;
 /// Maximum number of log segments of a partition. Higher than one retention limit needs, because limits can change.
 pub const LOG_SEGMENTS_MAX: usize = 64;
-/// Whatever the retention limits, a log segment closes at this size, or at half the size of all closed segments if
-/// that is more. A limit that is lowered later then finds boundaries at which to trim.
+/// Whatever the retention limits, a log segment closes at this size, or at half the size of all closed segments if that
+/// is more. A limit that is lowered later then finds boundaries at which to trim. The segments grow, so a terabyte
+/// needs fewer than 32.
 pub const LOG_SEGMENT_BYTES: u64 = 16 << 20;
 /// Number of log segments from which size alone no longer closes a segment. The rest of [`LOG_SEGMENTS_MAX`] is
 /// reserved for retention.

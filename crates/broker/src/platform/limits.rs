@@ -431,7 +431,8 @@ pub(crate) const ORDINARY_BATCH_BYTES: usize = 4 << 20;
 /// Decoded bytes of deliveries that may wait for one consumer's connection. The last message may exceed it.
 pub(crate) const QUEUED_DELIVERY_BYTES_MAX: usize = 8 << 20;
 
-/// The part of that which a consumer always gets, whatever other consumers hold.
+/// The part of that which a consumer always gets, whatever other consumers hold. Stalled consumers can therefore delay
+/// only large messages.
 pub(crate) const QUEUED_DELIVERY_BYTES_MIN: usize = 256 << 10;
 
 /// Pause before an actor tries again to deliver a large message for which the node had no memory.
@@ -450,6 +451,7 @@ pub const DECODED_REQUEST_BYTES_MAX: usize = 160 << 20;
 pub const SMALL_REQUEST_BYTES: usize = 64 << 10;
 
 /// Bytes that a closed cluster reads of a request from an unknown caller, to name the resource in the list of refusals.
+/// Operators need that name when they close a cluster. This size holds a usual request, and costs little.
 pub const UNKNOWN_CALLER_BYTES: usize = 4 << 10;
 
 /// Most bytes of the request line and headers of an HTTP/1 request.

@@ -11,7 +11,8 @@ use super::stream::{StreamId, Streams};
 /// The number of batches in flight on a stream from which partial batches of keyed messages are held back.
 const CONGESTED_BATCHES: usize = 64;
 
-/// A batch is held back for at most this multiple of the linger time.
+/// A batch is held back for at most this multiple of the linger time. A shorter limit would expire under overload, when
+/// larger batches are needed most.
 pub(super) const LINGER_FACTOR: u32 = 200;
 
 pub(super) fn is_congested(streams: &Streams, stream: StreamId) -> bool {

@@ -21,8 +21,8 @@ use crate::types::{LogId, Types};
 /// Limits of both delays. Between them, the delays grow with the follower's round trip, and so with the load.
 const DELAY_MIN: Duration = Duration::from_millis(20);
 const DELAY_MAX: Duration = Duration::from_millis(500);
-/// Round trips that a session waits for more entries: enough for a publisher to serve its other partitions, and to
-/// send again.
+/// Round trips that a session waits for more entries: enough for a publisher to serve its other partitions, and to send
+/// again. With only four, most entries of keys that are spread over many partitions need a second request.
 const WAIT_ROUND_TRIPS: u32 = 12;
 /// Round trips after which the next request raises the commit index at the latest.
 const RAISE_ROUND_TRIPS: u32 = 8;

@@ -23,7 +23,8 @@ pub const USED_PER_FREE: u64 = 3;
 /// The most that topics, subscriptions and the catalog may take of a checkpoint. The rest is for nodes and access.
 const METADATA_BYTES_MAX: u64 = 86 << 20;
 
-/// The last part of that. Only a caller that uses less than a quarter of it gets any.
+/// The last part of that. Only a caller that uses less than a quarter of it gets any. The part is small, because a
+/// caller that is alone must be able to store nearly as much as without shares.
 const METADATA_BYTES_RESERVED: u64 = 2 << 20;
 
 /// The limits whose use, together with the topics, is the size of the metadata.

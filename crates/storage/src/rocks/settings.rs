@@ -55,7 +55,8 @@ impl RocksOptions {
         self.log_buffer_bytes() as u64 / 2
     }
 
-    /// Maximum bytes that a sweep rewrites in the journal, and in each table: 256 MiB by default.
+    /// Maximum bytes that a sweep rewrites in the journal, and in each table: 256 MiB by default. The limit keeps a
+    /// sweep's cost independent of the node's size. Rewriting only a part of a larger node would promise nothing.
     pub(super) fn sweep_bytes(&self) -> u64 {
         4 * self.log_buffer_bytes() as u64
     }

@@ -167,6 +167,7 @@ pub(crate) fn with_compaction(
         kafka.0.insert(CLEANUP_POLICY.to_owned(), if is_limited { "compact,delete" } else { "compact" }.to_owned());
     }
     if !present.is_compacted() {
+        // With Kafka's default, a small table would collect 1 GiB of updates, and native clients can't change it.
         kafka.0.entry(SEGMENT_BYTES.to_owned()).or_insert_with(|| LOG_SEGMENT_BYTES.to_string());
     }
     let shown = wire_compaction(present, false).unwrap_or_default();

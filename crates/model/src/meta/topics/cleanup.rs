@@ -32,7 +32,8 @@ pub(in crate::meta) const DIRTY_RATIO: &str = "min.cleanable.dirty.ratio";
 
 const DAY_MS: u64 = 86_400_000;
 
-/// For how long a queue keeps acknowledged messages, unless it sets another time.
+/// For how long a queue keeps acknowledged messages, unless it sets another time. An hour leaves time for redrives,
+/// seeks, mirrors and ledgers.
 pub const QUEUE_ACKNOWLEDGED_MS: u64 = 3_600_000;
 /// The shortest and the longest interval of regular erasures.
 const ERASURE_INTERVAL_MS: std::ops::RangeInclusive<u64> = 60_000..=3_650 * DAY_MS;

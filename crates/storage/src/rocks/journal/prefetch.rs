@@ -28,7 +28,8 @@ const INLINE_BYTES_MAX: usize = 16 << 10;
 const GAP_BYTES_MAX: u64 = 32 << 10;
 /// Longer ranges are split, because the kernel limits how much one `posix_fadvise` call loads.
 const ADVICE_BYTES_MAX: u64 = 512 << 10;
-/// After this many reads that needed no prefetch, only one of `SAMPLE` is checked, until one needs it.
+/// After this many reads that needed no prefetch, only one of `SAMPLE` is checked, until one needs it. Checking every
+/// read would take about a fifth of the processor time of Kafka's fetches from the page cache.
 const CACHED_READS_MIN: u64 = 256;
 const SAMPLE: u64 = 8;
 
