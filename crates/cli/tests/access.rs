@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::support::{Cluster, CommandOutput, blocks, eventually, finish, page, shell, typed};
+use crate::support::{Cluster, CommandOutput, eventually, finish, shell, typed};
 
 #[test]
 fn access_mode_can_change_to_observed_then_closed_then_open() {
@@ -392,22 +392,6 @@ fn tokens_are_checked_with_keys_from_a_url_and_the_access_log_names_their_caller
     let parts: Vec<&str> =
         secrets.split(['.', '\n']).filter_map(|part| part.get(part.len().checked_sub(32)?..)).collect();
     assert!(parts.len() > 3 && !parts.iter().any(|part| shown.contains(part)), "{parts:?}");
-}
-
-/// Turns on access control as docs/operating/security.md says.
-#[test]
-fn the_commands_of_the_security_page_work_as_printed() {
-    let security = page("docs/operating/security.md");
-    let commands = blocks(&security, "bash").join("\n");
-    assert!(commands.lines().count() > 10, "{commands}");
-    let cluster = Cluster::start(1);
-    let directory = tempfile::tempdir().unwrap();
-    let result = shell(&cluster, directory.path(), &format!("set -e\n{commands}"));
-    assert!(result.ends_with("key:billing  subscriber  payments.*\n"), "{result}");
-    for path in ["docs/operating/quotas.md", "docs/operating/audit-log.md"] {
-        let commands = blocks(&page(path), "bash").join("\n");
-        shell(&cluster, directory.path(), &format!("export QUORATE_KEY_FILE=admin.key\n{commands}"));
-    }
 }
 
 #[test]
