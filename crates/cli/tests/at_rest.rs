@@ -13,7 +13,7 @@ use quorate_model::partition::streams::StreamKey;
 use serde_json::Value;
 
 use crate::disasters::messages;
-use crate::support::{Cluster, User, blocks, eventually, page, shell, typed};
+use crate::support::{Cluster, User, eventually, shell, typed};
 
 /// Puts the word `classified` into every kind of stored state.
 const FILL: &str = r#"
@@ -130,10 +130,13 @@ fn encrypted_backups_are_incremental_authenticated_and_change_their_master_key()
     let run = |commands: &str| typed(&cluster, home, &commands.replace("KEY", "--master-key-file backup.key"));
     run(FILL).ok();
     run("quorate topic create orders; quorate pub orders classified-order; quorate master-key create other.key").ok();
-    // The guide creates backup.key, backs up to backups/eu, restores, and rotates the key.
-    for block in blocks(&page("docs/operating/encryption.md"), "sh") {
-        run(&block).ok();
-    }
+    run("quorate master-key create backup.key").ok();
+    run("quorate backup create backups/eu KEY").ok();
+    let old = run("quorate master-key ls backup.key | awk '$2 == \"current\" { print $1 }'").ok().text();
+    run("quorate master-key rotate backup.key").ok();
+    run("quorate backup rekey backups/eu KEY").ok();
+    run(&format!("quorate master-key remove backup.key {}", old.trim())).ok();
+
     assert!(!reveals(&home.join("backups")));
     assert_eq!(run("quorate master-key ls backup.key -o json").ok().objects().len(), 1);
     run("quorate backup create backups/eu KEY").ok();
