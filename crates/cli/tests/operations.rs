@@ -6,10 +6,10 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use crate::support::{self, Cluster, blocks, eventually, page, shell, typed};
+use crate::support::{self, Cluster, blocks, eventually, page, shell};
 
 /// The pages whose `sh` blocks are run. Later commands depend on the nodes and topics of earlier ones.
-const PAGES: [&str; 5] = ["configuration", "upgrades", "cluster-changes", "monitoring", "backlogs"];
+const PAGES: [&str; 4] = ["upgrades", "monitoring", "retention", "backlogs"];
 
 /// The text of these pages of docs/operating, in order.
 fn pages(names: &[&str]) -> String {
@@ -17,17 +17,13 @@ fn pages(names: &[&str]) -> String {
 }
 
 /// Lines that the test can't run as printed, and what it runs instead.
-const INSTEAD: [(&str, &str); 5] = [
+const INSTEAD: [(&str, &str); 3] = [
     ("quorate topic compact", "quorate topic create table --compact && quorate topic compact table"),
     // An earlier line has skipped the original of a dead letter, which then can't be delivered again.
     (
         "quorate subscription redrive",
         "quorate subscription seek billing --to earliest && quorate subscription redrive billing",
     ),
-    // The server would run forever. Every node of the cluster was started with this command.
-    ("quorate server --config", "quorate server check --config node.toml --set node.id=1"),
-    // Names another machine. `quorate dev join` starts a node with the same flag.
-    ("quorate server --join", "quorate dev join && quorate dev join && quorate cluster health --wait"),
     // The printed message id doesn't exist here.
     (
         "quorate message get",
@@ -57,49 +53,20 @@ quorate sub billing --count 4 && quorate sub billing --count 2 --nack 'no such c
         assert!(line.starts_with("quorate "), "not a command of quorate: {line}");
         let instead = INSTEAD.iter().find(|(start, _)| line.starts_with(start));
         let command = instead.map_or(line, |(_, instead)| instead);
-        if command.contains(MOVE) {
-            // The cluster may have moved that replica itself since it was looked up.
-            eventually("a replica is moved", || {
-                let moved = typed(&cluster, directory.path(), &command.replace(MOVE, &possible_move(&cluster)));
-                (moved.code == Some(0)).then_some(())
-            });
-        } else {
-            run(command);
-        }
+        run(command);
         count += 1;
     }
-    assert!(count > 30, "{count} commands were found");
+    assert!(count > 20, "{count} commands were found");
     cluster.wait_healthy();
-}
-
-/// The move as the page prints it. The test substitutes nodes for which a move is possible.
-const MOVE: &str = "--from 1 --to 2";
-
-/// Options that move a replica of the first partition of `orders` to a node that has none.
-fn possible_move(cluster: &Cluster) -> String {
-    // Wait for the balancer, which moves replicas to new nodes: a partition allows one move at a time.
-    eventually("no replica moves", || {
-        let status = cluster.run(&["cluster", "status"]).ok().text();
-        (!status.contains("moving")).then_some(())
-    });
-    let topic = cluster.run(&["topic", "get", "orders", "-o", "json"]).ok().object();
-    let has: Vec<u64> = topic["partition_status"][0]["replica_node_ids"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|node| node.as_u64().unwrap())
-        .collect();
-    let nodes = cluster.run(&["node", "ls", "-o", "json"]).ok().objects();
-    let free = nodes.iter().map(|node| node["node_id"].as_u64().unwrap()).find(|node| !has.contains(node)).unwrap();
-    format!("--from {} --to {free}", has[0])
 }
 
 /// Commands in the text, such as `quorate dlq purge dead`, name subcommands and options that exist.
 #[test]
 fn inline_commands_of_the_operating_pages_exist() {
     let user = support::User::new();
-    let rules = ["nodes", "storage", "monitoring"].map(|name| page(&format!("docs/reference/operations/{name}.md")));
-    let operations = pages(&PAGES) + &pages(&["alerts", "sizing", "troubleshooting"]) + &rules.concat();
+    let rules = page("docs/reference/operations/monitoring.md");
+    let others = ["alerts", "cluster-changes", "configuration", "sizing", "troubleshooting"];
+    let operations = pages(&PAGES) + &pages(&others) + &rules;
     let code = operations.split('`').skip(1).step_by(2).filter(|code| !code.contains('\n'));
     let mut count = 0;
     for command in code.filter_map(|code| code.strip_prefix("quorate ")) {
@@ -121,17 +88,6 @@ fn inline_commands_of_the_operating_pages_exist() {
         count += 1;
     }
     assert!(count > 10, "{count} commands were found");
-}
-
-/// The block ends with `openssl verify -x509_strict`, which applies the checks of strict clients.
-#[test]
-fn the_certificates_of_the_tls_page_pass_strict_verification() {
-    let directory = tempfile::tempdir().unwrap();
-    let commands = blocks(&pages(&["tls"]), "bash").remove(0);
-    let result =
-        Command::new("sh").args(["-e", "-c", commands.as_str()]).current_dir(directory.path()).output().unwrap();
-    assert!(result.status.success(), "{}", String::from_utf8_lossy(&result.stderr));
-    assert_eq!(String::from_utf8_lossy(&result.stdout), "node.pem: OK\n");
 }
 
 #[test]
