@@ -244,9 +244,9 @@ def test_the_backup_job_writes_to_s3_and_an_empty_cluster_is_restored_from_there
 
 @pytest.mark.parametrize("is_closed", [False, True], ids=["open", "closed"])
 def test_the_commands_of_the_kubernetes_page(network, is_closed):
-    page = (ROOT / "docs/operating/deployment.md").read_text().split("## Kubernetes")[1]
-    # An upgrade needs the image of an older release.
-    install, _upgrade, create_secret, use_tls = (it.splitlines() for it in re.findall("```sh\n(.*?)```", page, re.DOTALL))
+    page = (ROOT / "docs/operating/kubernetes.md").read_text()
+    blocks = re.findall("test_the_commands_of_the_kubernetes_page runs it -->\n```sh\n(.*?)```", page, re.DOTALL)
+    install, create_secret, use_tls = (it.splitlines() for it in blocks)
     release = Release(network)
     for line in [*create_secret, *install[:2], *use_tls] if is_closed else install:
         match shlex.split(line, comments=True):

@@ -12,7 +12,7 @@ skipScaleDownCheck: false
 # The first 1, 3 or 5 pods found the cluster; later ones join it. A cluster of 1 cannot grow. Never change this after installing.
 founders: 3
 
-# Name of a Secret that founds the cluster closed; docs/operating/deployment.md lists its keys. Empty: the cluster is open.
+# Name of a Secret that founds the cluster closed; docs/operating/kubernetes.md lists its keys. Empty: the cluster is open.
 secret: ""
 # Name of a Secret whose entry master.key encrypts the brokers' volumes: see docs/operating/encryption.md. Empty: no encryption.
 encryptionSecret: ""
