@@ -9,7 +9,7 @@ use std::process::Command;
 use crate::support::{self, Cluster, blocks, eventually, page, shell};
 
 /// The pages whose `sh` blocks are run. Later commands depend on the nodes and topics of earlier ones.
-const PAGES: [&str; 4] = ["upgrades", "monitoring", "retention", "backlogs"];
+const PAGES: [&str; 4] = ["configuration", "upgrades", "cluster-changes", "retention"];
 
 /// The text of these pages of docs/operating, in order.
 fn pages(names: &[&str]) -> String {
@@ -19,16 +19,10 @@ fn pages(names: &[&str]) -> String {
 /// Lines that the test can't run as printed, and what it runs instead.
 const INSTEAD: [(&str, &str); 3] = [
     ("quorate topic compact", "quorate topic create table --compact && quorate topic compact table"),
-    // An earlier line has skipped the original of a dead letter, which then can't be delivered again.
-    (
-        "quorate subscription redrive",
-        "quorate subscription seek billing --to earliest && quorate subscription redrive billing",
-    ),
-    // The printed message id doesn't exist here.
-    (
-        "quorate message get",
-        "quorate message get $(quorate pub orders again -o json | sed 's/.*message_ids\":\\[\"\\([^\"]*\\).*/\\1/')",
-    ),
+    // The server would run forever. Every node of the cluster was started with this command.
+    ("quorate server --config", "quorate server check --config node.toml --set node.id=1"),
+    // Names another machine. `quorate dev join` starts a node with the same flag.
+    ("quorate server --join", "quorate dev join && quorate dev join && quorate cluster health --wait"),
 ];
 
 #[test]
@@ -56,7 +50,7 @@ quorate sub billing --count 4 && quorate sub billing --count 2 --nack 'no such c
         run(command);
         count += 1;
     }
-    assert!(count > 20, "{count} commands were found");
+    assert!(count > 15, "{count} commands were found");
     cluster.wait_healthy();
 }
 
@@ -64,9 +58,9 @@ quorate sub billing --count 4 && quorate sub billing --count 2 --nack 'no such c
 #[test]
 fn inline_commands_of_the_operating_pages_exist() {
     let user = support::User::new();
-    let rules = page("docs/reference/operations/monitoring.md");
-    let others = ["alerts", "cluster-changes", "configuration", "sizing", "troubleshooting"];
-    let operations = pages(&PAGES) + &pages(&others) + &rules;
+    let rules = ["nodes", "storage"].map(|name| page(&format!("docs/reference/operations/{name}.md")));
+    let operations =
+        pages(&PAGES) + &pages(&["alerts", "backlogs", "monitoring", "sizing", "troubleshooting"]) + &rules.concat();
     let code = operations.split('`').skip(1).step_by(2).filter(|code| !code.contains('\n'));
     let mut count = 0;
     for command in code.filter_map(|code| code.strip_prefix("quorate ")) {
