@@ -113,7 +113,7 @@ def test_a_backup_outlasts_an_outage_of_a_minute_and_is_restored_as_the_manual_s
     output = backup.communicate()[0]
     assert backup.returncode == 0 and "doesn't answer yet" in output, output
 
-    (commands,) = re.findall("```bash\n(.*?)```", (ROOT / "docs/operating/restore.md").read_text(), re.DOTALL)
+    (commands,) = re.findall("```bash\n(.*?)```", (ROOT / "docs/operating/backup.md").read_text(), re.DOTALL)
     chart, *lines = commands.replace("\\\n", "").splitlines()
     assert (ROOT / chart.removeprefix("chart=") / "Chart.yaml").exists()
     values = ["declared=[[topic]]\nname='books'"]

@@ -102,7 +102,7 @@ backup:
   # Age from which the last complete backup raises an alert, in m, h or d. Choose more than one period of `schedule`.
   alertAfter: 25h
   memory: 1Gi
-  # Restores from this location in a Job, with further options of `quorate restore`: see docs/operating/restore.md.
+  # Restores from this location in a Job, with further options of `quorate restore`: see docs/operating/backup.md.
   restoreFrom: ""
   restoreOptions: ""
   # true leaves the Job out for now, so that the brokers of a new release can start first.

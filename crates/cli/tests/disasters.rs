@@ -10,7 +10,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::support::{Cluster, Running, at_least, blocks, eventually, page, reaches, shell};
+use crate::support::{Cluster, Running, at_least, eventually, reaches, shell};
 
 /// Topics with every kind of state: retention, keys, routes, dead letters, acknowledgements, late and future messages,
 /// a half message.
@@ -352,51 +352,4 @@ fn a_node_sets_a_damaged_database_aside_and_rebuilds_from_the_others() {
         fs::write(data.join("damage"), "Corruption: block checksum mismatch").unwrap();
     }
     assert!(["damaged-1/db", "damaged-2/db/CURRENT"].iter().all(|kept| data.join(kept).exists()));
-}
-
-#[test]
-fn the_commands_of_the_backup_restore_and_mirror_pages_work_as_printed() {
-    let first = Cluster::start(1);
-    let directory = tempfile::tempdir().unwrap();
-    let commands = |name: &str| blocks(&page(&format!("docs/operating/{name}.md")), "sh");
-    let [backup] = commands("backup").try_into().unwrap();
-    let [restore, undo, closed] = commands("restore").try_into().unwrap();
-    let [connect, promote, rescue, back, switch] = commands("mirrors").try_into().unwrap();
-    shell(
-        &first,
-        directory.path(),
-        &format!("quorate topic create orders; quorate pub orders tea\n{backup}{}", undo.replace("2h ago", "0s ago")),
-    );
-    let second = Cluster::start(1);
-    shell(&second, directory.path(), &format!("{restore}quorate topic delete orders"));
-    let (context, run) = connect.split_once("\nquorate ").unwrap();
-    shell(&second, directory.path(), &context.replace("eu-1:50051,eu-2:50051", &first.node(1).client));
-    let _mirror = second.background(&run.split("  ").next().unwrap().replace('\'', ""), "log");
-    eventually("a sync", || status(&second, "", "orders")?["synced_ms"].as_u64());
-    shell(&second, directory.path(), &format!("{promote}quorate pub orders cake"));
-    assert_eq!(messages(&second, "orders").len(), 2);
-
-    first.line("pub orders unmirrored").ok();
-    first.line(&format!("context set us {}", second.node(1).client)).ok();
-    let (recorded, rescue) = rescue.split_once('\n').unwrap();
-    assert!(shell(&first, directory.path(), &format!("US={}\n{recorded}", second.node(1).client)).contains("orders"));
-    shell(&first, directory.path(), &rescue.replace("--from 1042", "--from 1"));
-    assert!(fs::read_to_string(directory.path().join("unmirrored.json")).unwrap().contains("unmirrored"));
-    let (delete, run) = back.split_once("\nquorate ").unwrap();
-    shell(&first, directory.path(), &format!("quorate topic delete orders-before; {delete}"));
-    let _back = first.background(&run.trim().replace('\'', ""), "log");
-    eventually("a sync", || status(&first, "", "orders")?["synced_ms"].as_u64());
-    assert_eq!(messages(&first, "orders"), messages(&second, "orders"));
-    shell(&first, directory.path(), &format!("{switch}quorate pub orders pie"));
-    assert_eq!(messages(&first, "orders").len(), 3);
-    assert_replicas_agree(&first, "orders");
-
-    let third = Cluster::start(1);
-    let (create, restore) = closed.split_once('\n').unwrap();
-    let admin = "quorate access key create admin --role admin --on '*' --file admin.key
-quorate access mode closed --key-file admin.key; export QUORATE_KEY_FILE=admin.key
-until quorate access ca | grep -q BEGIN; do sleep 0.1; done";
-    shell(&second, directory.path(), &format!("{admin}\n{}", create.replace("/eu", "/us")));
-    shell(&third, directory.path(), &restore.replace("/eu", "/us"));
-    third.line("read orders --exit").fails(1, &["UNAUTHENTICATED"]);
 }

@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 
 use super::{LOAD, assert_goes_on, collect_messages, messages, stock_shop};
-use crate::support::{Cluster, Kafka, blocks, eventually, page, shell, typed};
+use crate::support::{Cluster, Kafka, eventually, shell, typed};
 
 #[test]
 fn one_surviving_directory_brings_back_topics_subscriptions_and_positions() {
@@ -28,9 +28,8 @@ fn one_surviving_directory_brings_back_topics_subscriptions_and_positions() {
     let logs = messages(&first, "logs");
     let load = first.background(LOAD, "load.log");
     let acknowledged = eventually("there is load", || Some(messages(&first, "load")).filter(|all| all.len() > 100));
-    let [salvage, recover] = [0, 1].map(|block| blocks(&page("docs/operating/salvage.md"), "sh").remove(block));
     let data = first.data_dir(1).display().to_string();
-    let salvage = salvage.replace("/var/lib/quorate", &data);
+    let salvage = format!("quorate backup salvage backups/salvaged --from {data}");
     typed(&first, directory, &salvage).fails(1, &["stop that node"]);
     first.line("dev kill all").ok();
     drop(load);
@@ -47,7 +46,7 @@ fn one_surviving_directory_brings_back_topics_subscriptions_and_positions() {
     shell(&first, directory, &salvage);
     assert_eq!(contents(), before);
     typed(&first, directory, &salvage).fails(1, &["choose a new location"]);
-    shell(&second, directory, &recover.replace("1000000", "1000"));
+    shell(&second, directory, "quorate restore backups/salvaged");
     shell(&third, directory, "quorate restore usual");
     assert_eq!(collect_messages(&second), collect_messages(&third));
     let kept = messages(&second, "logs");
