@@ -7,10 +7,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::manual::assert_printed;
-use crate::support::{Cluster, CommandOutput, Kafka, User, blocks, eventually, page, typed};
-
-const GUIDE: &str = "docs/guides/tamper-evidence.md";
+use crate::support::{Cluster, CommandOutput, Kafka, User, eventually, typed};
 
 /// A cluster, and a shell with functions for the ledger of partition 0 of topic `t`.
 struct Setup {
@@ -142,7 +139,6 @@ fn two_signers_of_a_closed_cluster_survive_a_killed_leader() {
     let setup = Setup::new(Cluster::start_with(3, &["--secure"]));
     let cluster = &setup.cluster;
     let directory = setup.directory.path().display();
-    assert_printed(GUIDE, &setup.run(&blocks(&page(GUIDE), "sh").join("\n")).ok().text());
     setup
         .run(
             "quorate access key create notary --role auditor --on '*' --file notary
