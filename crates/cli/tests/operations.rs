@@ -3,13 +3,12 @@
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use crate::support::{self, Cluster, blocks, eventually, page, shell};
 
 /// The pages whose `sh` blocks are run. Later commands depend on the nodes and topics of earlier ones.
-const PAGES: [&str; 4] = ["configuration", "upgrades", "cluster-changes", "retention"];
+const PAGES: [&str; 5] = ["configuration", "cluster-changes", "monitoring", "retention", "backlogs"];
 
 /// The text of these pages of docs/operating, in order.
 fn pages(names: &[&str]) -> String {
@@ -17,8 +16,12 @@ fn pages(names: &[&str]) -> String {
 }
 
 /// Lines that the test can't run as printed, and what it runs instead.
-const INSTEAD: [(&str, &str); 3] = [
-    ("quorate topic compact", "quorate topic create table --compact && quorate topic compact table"),
+const INSTEAD: [(&str, &str); 4] = [
+    // An earlier line has skipped the original of a dead letter, which then can't be delivered again.
+    (
+        "quorate subscription redrive",
+        "quorate subscription seek billing --to earliest && quorate subscription redrive billing",
+    ),
     // The server would run forever. Every node of the cluster was started with this command.
     ("quorate server --config", "quorate server check --config node.toml --set node.id=1"),
     // Names another machine. `quorate dev join` starts a node with the same flag.
@@ -30,10 +33,6 @@ fn the_commands_of_the_operating_pages_work_as_printed() {
     let operations = pages(&PAGES);
     let cluster = Cluster::start(3);
     let directory = tempfile::tempdir().unwrap();
-    // `quorate cluster roll` restarts nodes through ssh.
-    let ssh = directory.path().join("ssh");
-    fs::write(&ssh, "#!/bin/sh\nexec quorate dev restart \"${1#broker-}\"\n").unwrap();
-    fs::set_permissions(&ssh, fs::Permissions::from_mode(0o755)).unwrap();
     let run = |commands: &str| shell(&cluster, directory.path(), commands);
 
     run("quorate topic create dead && quorate topic create orders --partitions 2
@@ -58,9 +57,8 @@ quorate sub billing --count 4 && quorate sub billing --count 2 --nack 'no such c
 #[test]
 fn inline_commands_of_the_operating_pages_exist() {
     let user = support::User::new();
-    let rules = ["nodes", "storage"].map(|name| page(&format!("docs/reference/operations/{name}.md")));
-    let operations =
-        pages(&PAGES) + &pages(&["alerts", "backlogs", "monitoring", "sizing", "troubleshooting"]) + &rules.concat();
+    let rules = ["nodes", "storage", "monitoring"].map(|name| page(&format!("docs/reference/operations/{name}.md")));
+    let operations = pages(&PAGES) + &pages(&["alerts", "sizing", "troubleshooting", "upgrades"]) + &rules.concat();
     let code = operations.split('`').skip(1).step_by(2).filter(|code| !code.contains('\n'));
     let mut count = 0;
     for command in code.filter_map(|code| code.strip_prefix("quorate ")) {
