@@ -13,10 +13,11 @@ def blocks(language):
 
 
 def follow_tutorial(runner, preparation=""):
-    """`runner` runs a command for a new user. Requires the printed lines that have no numbers, in order."""
+    """`runner` runs a command for a new user. Requires the printed lines without numbers or `…`, in order."""
     script = f"{preparation}\nexec 2>&1\ntrap 'quorate dev stop || true' EXIT\n{blocks('sh')}"
     output = rest = runner("timeout", "300", "bash", "-ec", script)
-    expected = [it for it in re.sub(r"(?m)^\d+@\d+", "", blocks("text")).splitlines() if not re.search(r"\d", it)]
+    shown = re.sub(r"(?m)^\d+@\d+", "", blocks("text")).splitlines()
+    expected = [it for it in shown if not re.search(r"[\d…]", it)]
     assert expected
     for line in expected:
         assert line in rest, output

@@ -90,12 +90,12 @@ class Run:
         self.report("the old version refuses to start")
 
     def follow_tutorial(self) -> None:
-        """Runs its commands, and requires the printed lines that have no numbers, in order."""
+        """Runs its commands, and requires the printed lines without numbers or `…`, in order."""
         page = TUTORIAL.read_text().replace("\\\n", "")
         commands, printed = ("".join(re.findall(f"```{kind}\n(.*?)```", page, re.DOTALL)) for kind in ["sh", "text"])
         output = rest = "".join(self.tutorial_command(it.removeprefix("quorate ")) for it in commands.splitlines())
         for line in re.sub(r"(?m)^\d+@\d+", "", printed).splitlines():
-            if not re.search(r"\d", line):
+            if not re.search(r"[\d…]", line):
                 require(line in rest, f"the tutorial's commands didn't print {line!r}:\n{output}")
                 rest = rest.partition(line)[2]
         self.report("the tutorial works as printed")

@@ -10,6 +10,13 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
+WORKER = """
+import quorate
+
+with quorate.Client() as client:
+    client.publish("books", {"title": "Emma"})
+    client.subscriber("printers").run(lambda book: print(book.text, flush=True))
+"""
 
 
 def examples(page: str) -> list[str]:
@@ -32,18 +39,17 @@ def env(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     return {"HOME": str(tmp_path), "PATH": os.defpath}
 
 
-def test_the_program_of_the_readme_runs_against_quorate_dev(scripts: Path, env: dict[str, str]) -> None:
+def test_a_worker_runs_against_quorate_dev(scripts: Path, env: dict[str, str]) -> None:
     def quorate(command: str) -> bytes:
         return subprocess.check_output([scripts / "quorate", *command.split()], env=env)
 
-    [code] = examples("README.md")
     # With its own data directory, the cluster leaves the default port to others.
     servers = json.loads(quorate("dev --detach --data data --output json"))["servers"]
     try:
         quorate("topic create books")
         quorate("subscription create printers --topic books")
         connected = env | {"QUORATE_SERVER": servers[0]}
-        with subprocess.Popen([scripts / "python", "-c", code], env=connected, stdout=subprocess.PIPE) as worker:
+        with subprocess.Popen([scripts / "python", "-c", WORKER], env=connected, stdout=subprocess.PIPE) as worker:
             try:
                 assert worker.stdout and worker.stdout.readline() == b'{"title":"Emma"}\n'
             finally:

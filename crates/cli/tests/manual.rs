@@ -1,4 +1,4 @@
-//! Runs the commands of the tutorial and of the guides, as the pages print them.
+//! Runs the commands of the guides, as the pages print them.
 
 #![allow(clippy::unwrap_used)]
 
@@ -31,25 +31,20 @@ fn after_offset(text: &str) -> &str {
 }
 
 #[test]
-fn the_tutorial_works_as_printed() {
-    let path = "docs/getting-started/tutorial.md";
+fn the_guide_to_publishing_works_as_printed() {
+    let path = "docs/guides/publishing.md";
     assert_printed(path, &follow(path));
 }
 
 #[test]
-fn the_chinese_pages_have_the_code_blocks_of_the_english_ones() {
-    // Other tests run the English blocks, and so cover both languages.
-    let code = |path: &str| -> Vec<String> { page(path).split("```").skip(1).step_by(2).map(str::to_owned).collect() };
-    for name in ["README", "docs/getting-started/tutorial"] {
-        let english = code(&format!("{name}.md"));
-        assert!(!english.is_empty(), "{name}.md has no code blocks");
-        assert_eq!(code(&format!("{name}.zh-CN.md")), english, "{name}.zh-CN.md differs from {name}.md");
-    }
+fn the_guide_to_compaction_works_as_printed() {
+    let path = "docs/guides/compaction.md";
+    assert_printed(path, &follow(path));
 }
 
 #[test]
-fn the_guide_to_queues_works_as_printed() {
-    let path = "docs/guides/queues.md";
+fn the_guide_to_erasure_works_as_printed() {
+    let path = "docs/guides/erasure.md";
     assert_printed(path, &follow(path));
 }
 

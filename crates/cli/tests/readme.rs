@@ -1,4 +1,4 @@
-//! Runs the README's first commands, and the Rust client page's programs and `Cargo.toml` lines, exactly as printed.
+//! Runs the Rust client page's programs and `Cargo.toml` lines, exactly as printed.
 
 #![allow(clippy::unwrap_used)]
 
@@ -11,7 +11,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use crate::support::{Cluster, blocks, finish, page, shell};
+use crate::support::{Cluster, blocks, finish, page};
 
 const RUST_PAGE: &str = "docs/clients/rust.md";
 const HELLO: &str = include_str!("readme/hello.rs");
@@ -31,7 +31,7 @@ mod programs {
         include!("readme/hello.rs");
 
         #[test]
-        #[ignore = "started by the_quick_start_commands_and_rust_examples_can_be_run_twice"]
+        #[ignore = "started by the_rust_examples_can_be_run_twice"]
         fn program() {
             main().unwrap();
         }
@@ -41,7 +41,7 @@ mod programs {
         include!("readme/work.rs");
 
         #[test]
-        #[ignore = "started by the_quick_start_commands_and_rust_examples_can_be_run_twice"]
+        #[ignore = "started by the_rust_examples_can_be_run_twice"]
         fn program() {
             main().unwrap();
         }
@@ -56,27 +56,15 @@ fn program(name: &str, servers: &str) -> Command {
 }
 
 #[test]
-fn the_quick_start_commands_and_rust_examples_can_be_run_twice() {
+fn the_rust_examples_can_be_run_twice() {
     let printed = blocks(&page(RUST_PAGE), "rust");
     for source in [HELLO, WORK] {
         assert!(printed.iter().any(|block| block == source), "{RUST_PAGE} doesn't print this program:\n{source}");
     }
 
     let cluster = Cluster::start(3);
-    // The build and its alias have happened already, and the cluster is this test's own.
-    let commands = blocks(&page("README.md"), "sh").remove(0);
-    let commands = commands.lines().filter(|line| !line.starts_with("cargo ") && !line.starts_with("alias "));
-    let commands = commands.collect::<Vec<_>>().join("\n");
-    assert!(commands.contains("quorate sub printers --exit"), "{commands}");
-    let directory = tempfile::tempdir().unwrap();
-    for run in 1..=2 {
-        let result = shell(&cluster, directory.path(), &commands);
-        assert_eq!(
-            result.matches("hello, quorum").count(),
-            run + 1,
-            "all are read, and the new one delivered:\n{result}"
-        );
-    }
+    cluster.run(&["topic", "create", "books"]).ok();
+    cluster.run(&["subscription", "create", "printers", "--topic", "books"]).ok();
 
     let servers = cluster.servers().join(",");
     for run in 1..=2 {

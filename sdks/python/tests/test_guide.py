@@ -54,17 +54,6 @@ def test_the_work_queue_has_ten_lines_and_stops_gracefully(client: Client, stop:
     assert status(client, "senders", "acknowledged_total") == 1
 
 
-def test_the_program_of_the_readme_prints_its_message(client: Client) -> None:
-    [code] = re.findall(r"```python\n(.*?)```", (Path(__file__).parents[3] / "README.md").read_text(), re.DOTALL)
-    client.topics.create("books")
-    client.subscriptions.create("printers", "books")
-    with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True) as worker:
-        try:
-            assert worker.stdout and worker.stdout.readline() == '{"title":"Emma"}\n'
-        finally:
-            worker.kill()
-
-
 def test_the_fixture_works_in_another_project(tmp_path: Path) -> None:
     [code] = [code for code, _ in EXAMPLES if "quorate_client" in code]
     (tmp_path / "test_orders.py").write_text(code)

@@ -9,8 +9,6 @@ from cluster import LATER_RELEASES, Cluster
 from releases import ROOT, Release
 
 PAGE = ROOT / "docs/getting-started/tutorial.md"
-# The tutorial's options that a release's nodes don't know. Each must be refused, and is then left out.
-UNKNOWN_OPTIONS = {"0.3.0": ["--unhandled keep"]}
 
 
 def steps() -> list[tuple[str, str]]:
@@ -33,25 +31,26 @@ def shell(cluster: Cluster, commands: str) -> list[str]:
     return ["bash", "-ec", script + commands]
 
 
-def without_varying_parts(line: str) -> str:
-    """Removes message ids, times and the numbers of nodes, terms and processes. Counts and offsets stay."""
-    line = re.sub(r" in [\d.]+ s.*|\d{4}-\d\d-\d\d \S+|\b(nodes?|term|process)( \d+)+", "", line)
-    return " ".join(line.split())
+def fits(shown: str, printed: str) -> bool:
+    """Compares two lines, whatever the widths of their columns. On the page, `…` stands for any text."""
+    parts = [" ".join(part.split()) for part in shown.split("…")]
+    return re.fullmatch(".*".join(map(re.escape, parts)), " ".join(printed.split())) is not None
 
 
 @pytest.mark.parametrize("release", LATER_RELEASES)
 def test_the_tutorial_prints_what_the_page_shows(cluster: Cluster, release: Release) -> None:
     assert any(shown for _, shown in steps()), f"no commands with output were found in {PAGE}"
     for commands, shown in steps():
-        for option in UNKNOWN_OPTIONS.get(release.version, []):
-            for command in commands.replace("\\\n", "").splitlines():
-                if option in command:
-                    refusal = cluster.run(*shell(cluster, command))
-                    assert refusal.returncode != 0 and "NOT_YET_SUPPORTED" in refusal.stdout, refusal.stdout
-            commands = commands.replace(option, "")
-
         printed = cluster.lines_of(*shell(cluster, commands))
         # Each search continues after the previous match, so the lines must come in the page's order.
-        remaining = map(without_varying_parts, printed)
+        remaining = iter(printed)
         for line in shown.splitlines():
-            assert without_varying_parts(line) in remaining, "\n".join([commands, *printed])
+            if line != "…":
+                assert any(fits(line, it) for it in remaining), "\n".join([commands, *printed])
+
+
+@pytest.mark.parametrize("release", [it for it in LATER_RELEASES if it.version == "0.3.0"])
+def test_an_option_that_the_nodes_do_not_know_is_refused(cluster: Cluster, release: Release) -> None:
+    cluster.start_one_node()
+    refusal = cluster.run(cluster.current_program, "topic", "create", "mails", "--queue", "--unhandled", "keep")
+    assert refusal.returncode != 0 and "NOT_YET_SUPPORTED" in refusal.stderr, refusal.stderr
