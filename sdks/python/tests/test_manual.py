@@ -1,6 +1,7 @@
 """Runs the examples of each page that asks for it. docs/internals/testing.md explains the comments in the pages."""
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ from manual_pages import PageError, parse
 from manual_runner import REPOSITORY, SKIPPED, has_own_network
 
 PAGES = sorted(str(it.relative_to(REPOSITORY)) for glob in ("*.md", "docs/**/*.md") for it in REPOSITORY.glob(glob))
+TRANSLATIONS = [page for page in PAGES if page.endswith(".zh-CN.md")]
 # More clusters at once would wait for the disk.
 PAGES_AT_ONCE_MAX = 4
 
@@ -51,3 +53,17 @@ def test_page(page: str, runs: Runs) -> None:
         pytest.skip(done.stderr.strip())
     if done.returncode:
         pytest.fail(done.stdout + done.stderr, pytrace=False)
+
+
+def examples(page: str) -> list[tuple[str, str]]:
+    """Returns each block's language and text. Diagrams are left out, because their labels are translated."""
+    blocks = re.findall(r"^```(\w*)\n(.*?)^```$", (REPOSITORY / page).read_text(), re.DOTALL | re.MULTILINE)
+    return [(language, text) for language, text in blocks if language != "mermaid"]
+
+
+@pytest.mark.parametrize("translation", TRANSLATIONS)
+def test_a_translation_has_the_examples_of_the_english_page(translation: str) -> None:
+    english = examples(translation.replace(".zh-CN.md", ".md"))
+    assert english
+    assert examples(translation) == english
+    assert not is_run(translation), "the English page's run covers both, so leave out the comments for the runner"
