@@ -196,7 +196,8 @@ fn the_formats_of_cleanup_settings_never_change() {
         TopicId::new(1),
         Cleanup { acknowledged_ms: Some(5), is_queue: true, compacts: false, ..Cleanup::default() },
     )]
-    .into();
+    .into_iter()
+    .collect();
     let exported = cleanup::export(&settings);
     assert_eq!(cleanup::import(&exported), Ok(settings));
     insta::assert_snapshot!(format!("{:x}\n{:x}\n{exported:x}", encoded[0], encoded[1]));
