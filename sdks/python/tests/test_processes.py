@@ -1,4 +1,4 @@
-"""Threads, the end of the interpreter, signals, forks, and the servers of docs/clients/python-processes.md."""
+"""Threads, the end of the interpreter, signals, forks, and the servers of docs/clients/python.md."""
 
 import http.client
 import json
@@ -13,8 +13,8 @@ from waiting import TIMEOUT, attempts, publish, status, texts, until
 
 from quorate import Client, _process
 
-PAGE = (Path(__file__).parents[3] / "docs/clients/python-processes.md").read_text()
-WSGI, ASGI, POOL = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+PAGE = (Path(__file__).parents[3] / "docs/clients/python.md").read_text()
+WSGI, ASGI, POOL = re.findall(r"test_processes.py runs it -->\n```python\n(.*?)```", PAGE, re.DOTALL)
 
 
 def test_a_worker_thread_outlives_the_main_thread(client: Client, jobs: None) -> None:
