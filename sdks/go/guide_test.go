@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -17,7 +18,8 @@ import (
 	"example.com/quorate/sdks/go/quoratetest"
 )
 
-// TestTheGuide builds the guide's programs in a module that requires this one by `replace`, and runs them.
+// TestTheGuide builds the guide's programs in a module that requires this one by `replace`, and runs them in
+// the page's order. The page's single functions are only compiled.
 func TestTheGuide(t *testing.T) {
 	node := quoratetest.Start(t)
 	f, module := &fixture{T: t}, t.TempDir()
@@ -43,16 +45,28 @@ func TestTheGuide(t *testing.T) {
 
 	guide := string(must(os.ReadFile("../../docs/clients/go.md")))
 	blocks := regexp.MustCompile("(?s)```go\n(.*?)```\n(?:```text\n(.*?)```)?").FindAllStringSubmatch(guide, -1)
-	f.equal(len(blocks), 7)
-	programs, test := blocks[:6], blocks[6][1]
-	_, check, _ := strings.Cut(programs[0][1], "func check")
-	for i, program := range programs {
-		write(fmt.Sprintf("program%d/main.go", i), program[1])
-		if i > 0 {
-			write(fmt.Sprintf("program%d/check.go", i), "package main\nimport \"log\"\nfunc check"+check)
+	_, check, _ := strings.Cut(blocks[0][1], "func check")
+	var programs [][]string
+	var functions string
+	for _, block := range blocks {
+		switch code := block[1]; {
+		case strings.HasPrefix(code, "package main"):
+			directory := fmt.Sprint("program", len(programs))
+			write(directory+"/main.go", code)
+			if len(programs) > 0 {
+				write(directory+"/check.go", "package main\nimport \"log\"\nfunc check"+check)
+			}
+			programs = append(programs, block)
+		case strings.HasPrefix(code, "package shop"):
+			write("shop/shop_test.go", code)
+		case strings.HasPrefix(code, "func tracing"):
+			// It needs OpenTelemetry, which this module doesn't require.
+		default:
+			functions += code
 		}
 	}
-	write("shop/shop_test.go", test)
+	f.equal(len(programs), 7)
+	write("shop/shop.go", fmt.Sprintf("package shop\nimport (\"context\"; \"time\"; quorate %q)\n%s", path, functions))
 	t.Setenv("QUORATE_BIN", must(filepath.Abs(must(exec.LookPath(cmp.Or(os.Getenv("QUORATE_BIN"), "quorate"))))))
 	runGo("build", "-buildvcs=false", "-ldflags=-s -w", "-o", "bin/", "./...")
 	runGo("test", "-vet=off", "./shop")
@@ -63,14 +77,18 @@ func TestTheGuide(t *testing.T) {
 		command.Dir, command.Env, command.Stderr = module, append(os.Environ(), node.Env()...), os.Stderr
 		output := bufio.NewReader(must(command.StdoutPipe()))
 		f.ok(command.Start())
-		var first string
-		if strings.Contains(program[1], "until Ctrl-C") {
-			must(node.Run("topic", "create", "jobs", "--queue", "--if-missing"))
-			must(node.Run("pub", "jobs", `{"to": "ann"}`))
-			first, _ = output.ReadString('\n')
+		expected := slices.Collect(strings.Lines(program[2]))
+		var printed []string
+		if strings.Contains(program[1], "until Ctrl-C\n") {
+			for range expected {
+				printed = append(printed, must(output.ReadString('\n')))
+			}
 			f.ok(command.Process.Signal(os.Interrupt))
+			// The worker's handlers run concurrently.
+			slices.Sort(expected)
+			slices.Sort(printed)
 		}
-		f.equal(first+string(must(io.ReadAll(output))), program[2])
+		f.equal(strings.Join(printed, "")+string(must(io.ReadAll(output))), strings.Join(expected, ""))
 		f.ok(command.Wait())
 	}
 }
