@@ -14,16 +14,14 @@ use std::time::Duration;
 use crate::support::{Cluster, blocks, finish, page};
 
 const RUST_PAGE: &str = "docs/clients/rust.md";
-const HELLO: &str = include_str!("readme/hello.rs");
-const WORK: &str = include_str!("readme/work.rs");
-
-const JSON: &str = r#"
-fn main() -> Result<(), quorate_client::ClientError> {
-    let message = quorate_client::Message::json(&["a", "b"])?;
-    drop(message);
-    Ok(())
-}
-"#;
+/// The names and sources of the page's programs, in its order.
+const PROGRAMS: [(&str, &str); 5] = [
+    ("hello", include_str!("readme/hello.rs")),
+    ("publish", include_str!("readme/publish.rs")),
+    ("work", include_str!("readme/work.rs")),
+    ("batch", include_str!("readme/batch.rs")),
+    ("bus", include_str!("readme/bus.rs")),
+];
 
 /// The programs, each run in a process of its own by [`program`].
 mod programs {
@@ -31,7 +29,17 @@ mod programs {
         include!("readme/hello.rs");
 
         #[test]
-        #[ignore = "started by the_rust_examples_can_be_run_twice"]
+        #[ignore = "started by the_rust_page_works_as_printed"]
+        fn program() {
+            main().unwrap();
+        }
+    }
+
+    mod publish {
+        include!("readme/publish.rs");
+
+        #[test]
+        #[ignore = "started by the_rust_page_works_as_printed"]
         fn program() {
             main().unwrap();
         }
@@ -41,7 +49,27 @@ mod programs {
         include!("readme/work.rs");
 
         #[test]
-        #[ignore = "started by the_rust_examples_can_be_run_twice"]
+        #[ignore = "started by the_rust_page_works_as_printed"]
+        fn program() {
+            main().unwrap();
+        }
+    }
+
+    mod batch {
+        include!("readme/batch.rs");
+
+        #[test]
+        #[ignore = "started by the_rust_page_works_as_printed"]
+        fn program() {
+            main().unwrap();
+        }
+    }
+
+    mod bus {
+        include!("readme/bus.rs");
+
+        #[test]
+        #[ignore = "started by the_rust_page_works_as_printed"]
         fn program() {
             main().unwrap();
         }
@@ -56,27 +84,23 @@ fn program(name: &str, servers: &str) -> Command {
 }
 
 #[test]
-fn the_rust_examples_can_be_run_twice() {
-    let printed = blocks(&page(RUST_PAGE), "rust");
-    for source in [HELLO, WORK] {
-        assert!(printed.iter().any(|block| block == source), "{RUST_PAGE} doesn't print this program:\n{source}");
-    }
+fn the_rust_page_works_as_printed() {
+    let text = page(RUST_PAGE);
+    assert_eq!(blocks(&text, "rust"), PROGRAMS.map(|(_, source)| source));
+    let outputs = blocks(&text, "text");
+    assert_eq!(outputs.len(), PROGRAMS.len());
 
-    let cluster = Cluster::start(3);
-    cluster.run(&["topic", "create", "books"]).ok();
-    cluster.run(&["subscription", "create", "printers", "--topic", "books"]).ok();
-
+    let cluster = Cluster::start(1);
     let servers = cluster.servers().join(",");
-    for run in 1..=2 {
-        let arguments = ["the first Rust program"];
-        let result = finish(program("hello", &servers).spawn().unwrap(), &arguments).ok().text();
-        assert_eq!(result.lines().filter(|line| *line == "hello").count(), run, "{result}");
-    }
-    for run in 1..=2 {
-        let message = format!("job {run}");
-        cluster.run(&["pub", "books", &message]).ok();
-        let mut worker = Worker::start(program("work", &servers));
-        worker.wait_for(&format!("attempt 1: {message}"));
+    for ((name, _), expected) in PROGRAMS.into_iter().zip(&outputs) {
+        let mut command = program(name, &servers);
+        if name == "work" {
+            Worker::start(command).wait_for(expected);
+        } else {
+            // The test harness prints lines of its own around the program's.
+            let printed = finish(command.spawn().unwrap(), &[name]).ok().text();
+            assert!(printed.contains(expected.as_str()), "the program {name} printed:\n{printed}");
+        }
     }
 }
 
@@ -95,8 +119,13 @@ impl Worker {
         Worker { process, lines }
     }
 
+    /// Waits until the program has printed each line of `expected`, in any order.
     fn wait_for(&mut self, expected: &str) {
-        while self.lines.recv_timeout(Duration::from_secs(60)).expect(expected) != expected {}
+        let mut missing: Vec<&str> = expected.lines().collect();
+        while !missing.is_empty() {
+            let printed = self.lines.recv_timeout(Duration::from_secs(60)).expect(expected);
+            missing.retain(|line| !printed.ends_with(*line));
+        }
     }
 }
 
@@ -132,10 +161,9 @@ fn the_rust_examples_compile_against_only_the_packaged_client_crate() {
         // Packaged files have a fixed old timestamp; touch them so that cargo rebuilds.
         succeed(Command::new("tar").args(["--touch", "-xzf"]).arg(package).arg("-C").arg(&sources));
     }
-    fs::write(program.join("src/bin/hello.rs"), HELLO).unwrap();
-    fs::write(program.join("src/bin/work.rs"), WORK).unwrap();
-    // The programs don't use the feature `json`.
-    fs::write(program.join("src/bin/json.rs"), JSON).unwrap();
+    for (name, source) in PROGRAMS {
+        fs::write(program.join(format!("src/bin/{name}.rs")), source).unwrap();
+    }
     fs::copy(repository.join("Cargo.lock"), program.join("Cargo.lock")).unwrap();
 
     let dependencies = blocks(&page(RUST_PAGE), "toml").remove(0);
@@ -151,7 +179,7 @@ fn the_rust_examples_compile_against_only_the_packaged_client_crate() {
     fs::write(program.join("Cargo.toml"), manifest).unwrap();
 
     let elsewhere = tempfile::tempdir().unwrap();
-    let mut check = cargo(elsewhere.path(), &["check", "--offline", "--quiet", "--features", "quorate-client/json"]);
+    let mut check = cargo(elsewhere.path(), &["check", "--offline", "--quiet"]);
     succeed(check.arg("--manifest-path").arg(program.join("Cargo.toml")).arg("--target-dir").arg(&kept));
 }
 

@@ -3,7 +3,6 @@ use quorate_client::{Client, Message, TopicSpec};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Any node will do: the client finds the others, and every partition's leader.
     let client = Client::from_env()?;
     client.topics().create_if_missing(TopicSpec::named("books")).await?;
 

@@ -1,18 +1,28 @@
-use quorate_client::{Client, Delivery, SubscriptionSpec, TopicSpec};
+use std::time::Duration;
 
-// `Ok` acknowledges the message: it is never delivered again. An error returns it for another attempt.
-async fn print(job: Delivery) -> Result<(), std::str::Utf8Error> {
-    println!("attempt {}: {}", job.attempt, std::str::from_utf8(&job.message.data)?);
+use quorate_client::{Client, ClientError, Delivery};
+use serde::Deserialize;
+
+#[derive(Deserialize)]
+struct Parcel {
+    city: String,
+}
+
+async fn print_label(job: Delivery) -> Result<(), ClientError> {
+    let parcel: Parcel = job.message.json()?;
+    println!("label for {}", parcel.city);
     Ok(())
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+async fn main() -> Result<(), ClientError> {
     let client = Client::from_env()?;
-    client.topics().create_if_missing(TopicSpec::named("books")).await?;
-    client.subscriptions().create_if_missing(SubscriptionSpec::named("printers", "books")).await?;
+    let mut subscriber = client.subscriber("labels").wait_out_outages().build().await?;
 
-    let mut jobs = client.subscriber("printers").wait_out_outages().build().await?;
-    jobs.run(8, print).await?; // at most eight at a time, until Ctrl-C
+    tokio::select! {
+        ended = subscriber.run(8, print_label) => ended?,
+        _ = tokio::signal::ctrl_c() => {}
+    }
+    subscriber.close(Duration::from_secs(30)).await;
     Ok(())
 }
