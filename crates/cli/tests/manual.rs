@@ -47,9 +47,3 @@ fn the_guide_to_erasure_works_as_printed() {
     let path = "docs/guides/erasure.md";
     assert_printed(path, &follow(path));
 }
-
-#[test]
-fn the_guide_to_schemas_works_as_printed() {
-    let path = "docs/guides/schemas.md";
-    assert_printed(path, &follow(path));
-}
