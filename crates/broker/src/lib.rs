@@ -27,6 +27,7 @@
 //! | `access` | callers, permissions, quotas and the audit log |
 //! | `log` | appends, the rules for new messages, and reads |
 //! | `routing` | `Cluster`: the map, leaders, peers and the node's budgets |
+//! | `log::rules::checked` | the type of messages that have passed the rules, also while they wait in `Cluster` |
 //! | `features::{blobs::engine, cleanup::engine, schemas::engine}` | state that `Cluster` holds |
 //! | `features::tier::engine` | state that `Cluster` holds |
 //! | `net` | connections, TLS and framing |

@@ -17,6 +17,7 @@ use crate::access::activity::AuditedAction;
 use crate::access::control::AccessControl;
 use crate::access::refusals::Attempt;
 use crate::log::append::Append;
+use crate::log::rules::{Origin, TopicRules};
 use crate::platform::background::report;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -117,6 +118,7 @@ async fn append(cluster: &Cluster, partition: &Partition, number: u32, event: &A
     let mut batch = RecordBatchBuilder::new(partition.id, Codec::None, stamp);
     batch.push(record(event)).map_err(|error| broken(&error))?;
     let batch = batch.build().map_err(|error| broken(&error))?;
+    let batch = TopicRules::of_partition(cluster, partition, Origin::Audit).accept_own(batch)?;
     match cluster.append_own(partition, Append::of_broker(&batch, event.time_ms), PEER_CALL_TIMEOUT).await? {
         // Already published: a later event exists, or another broker version wrote this one differently.
         Ok(_) | Err(AppendRejected::Fenced { .. } | AppendRejected::SequenceConflict { .. }) => Ok(()),

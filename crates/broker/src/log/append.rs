@@ -7,10 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::partition::kafka_transactions::InTransaction;
-use quorate_model::partition::{KafkaAppend, MergedAppend};
-use quorate_model::{AppendRejected, Appended, BatchHeader, PartitionCommand, Reason, RecordBatch, Reply};
+use quorate_model::partition::{KafkaAppend, MergedAppend, MergedPart, OutboxBatch};
+use quorate_model::{
+    AppendRejected, Appended, BatchError, BatchHeader, PartitionCommand, PartitionId, Reason, RecordBatch, Reply,
+};
 use tokio::time::Instant;
 
+use crate::log::rules::checked::Checked;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::metrics::spans::Spans;
@@ -19,6 +22,8 @@ use crate::routing::cluster::Cluster;
 use crate::routing::router::{RouteError, Routing};
 
 /// A batch to append to a partition. It holds the bytes only once, in the encoded command.
+///
+/// Each constructor takes messages that have passed the topic's rules, so a write path can't leave those out.
 pub(crate) struct Append {
     command: Bytes,
     header: BatchHeader,
@@ -47,7 +52,7 @@ impl Append {
     /// With a `scope`, its producer id is tracked apart from those of the broker and of other callers.
     pub(crate) fn of_client(
         partition: &Partition,
-        batch: &RecordBatch,
+        batch: &Checked<RecordBatch>,
         scope: Option<u64>,
         time_ms: u64,
         arrived: Instant,
@@ -63,7 +68,7 @@ impl Append {
     /// The batch of a Kafka producer. Its producer id is tracked per `scope`.
     pub(crate) fn of_kafka(
         partition: &Partition,
-        batch: &RecordBatch,
+        batch: &Checked<RecordBatch>,
         scope: u64,
         transaction: Option<InTransaction>,
         time_ms: u64,
@@ -74,12 +79,14 @@ impl Append {
     }
 
     /// The merged batches of several producers.
-    pub(crate) fn of_producers(
+    fn of_producers(
         partition: &Partition,
-        batch: &RecordBatch,
-        merged: MergedAppend,
+        batch: &Checked<RecordBatch>,
+        parts: Vec<MergedPart>,
+        time_ms: u64,
         arrived: Instant,
     ) -> Self {
+        let merged = MergedAppend { time_ms, parts, batch: batch.bytes().clone() };
         Self::measured(partition, batch, &PartitionCommand::AppendMerged(merged), arrived)
     }
 
@@ -90,12 +97,18 @@ impl Append {
     }
 
     /// A batch that the broker publishes: a dead letter, an audit event or the check of a half message.
-    pub(crate) fn of_broker(batch: &RecordBatch, time_ms: u64) -> Self {
+    pub(crate) fn of_broker(batch: &Checked<RecordBatch>, time_ms: u64) -> Self {
         Self::of_command(&PartitionCommand::Append { time_ms, batch: batch.bytes().clone() }, *batch.header())
     }
 
-    /// A command that appends the batch with this header, such as one from the outbox of transactions.
-    pub(crate) fn of_command(command: &PartitionCommand, header: BatchHeader) -> Self {
+    /// Entries of the outbox of the partition `primary`. Their messages passed the rules before their transaction
+    /// committed, and can't be refused any more.
+    pub(crate) fn of_outbox(entries: &OutboxBatch, primary: PartitionId, time_ms: u64) -> Result<Self, BatchError> {
+        let (command, header) = entries.command(primary, time_ms)?;
+        Ok(Self::of_command(&command, header))
+    }
+
+    fn of_command(command: &PartitionCommand, header: BatchHeader) -> Self {
         Self { command: command.encode(), header, client: None }
     }
 }

@@ -1,7 +1,9 @@
 //! [`TopicRules`]: the one check of a new message, for every path that writes to a topic.
 //!
 //! [`table`] says what each rule does to a message of each origin. Restores and mirrors copy logs, and pass no rule.
+//! An append takes only [`Checked`] messages, which no other module can make.
 
+pub(crate) mod checked;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -17,8 +19,9 @@ use quorate_model::{
 };
 use tracing::warn;
 
+use self::checked::Checked;
 use self::table::{Effect, Rule};
-use crate::features::schemas::engine::enforced_binding;
+use crate::features::schemas::engine::{enforced_binding, violation};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::PEER_CALL_TIMEOUT;
@@ -39,6 +42,9 @@ pub(crate) struct TopicRules<'a> {
     /// `None`: no message of the request has a delay, or the topic keeps messages of any age.
     delay_limit: Option<DelayLimit>,
 }
+
+/// The rules for a request whose messages [`TopicRules::screen`] has seen. The remaining checks need no waiting.
+pub(crate) struct ScreenedRules<'a>(&'a TopicRules<'a>);
 
 #[derive(Clone, Copy)]
 struct DelayLimit {
@@ -89,6 +95,35 @@ impl<'a> TopicRules<'a> {
         self.delay_limit = age_ms.map(|age_ms| DelayLimit { now_ms: cluster.env.wall_clock_ms(), age_ms });
     }
 
+    /// Does the part of the checks of single messages that may wait: finds the limit for delays, and replaces each
+    /// message that doesn't match the topic's schema by its error. Pass the others to [`ScreenedRules::accept`].
+    pub(crate) async fn screen<M: AsRef<Record>>(
+        &mut self,
+        cluster: &Cluster,
+        messages: &mut [Result<M, ApiError>],
+    ) -> Result<ScreenedRules<'_>, ApiError> {
+        let latest_ms = messages.iter().flatten().map(|it| M::as_ref(it).options.deliver_at_ms).max().unwrap_or(0);
+        self.limit_delays(cluster, latest_ms).await;
+
+        if self.has_schema()? {
+            let records = records_up_to(self.max_message_bytes, messages);
+            let violations = Box::pin(self.violations(cluster, records, usize::MAX)).await?;
+            for (position, why) in violations {
+                messages[position] = Err(violation("data", &why));
+            }
+        }
+        Ok(ScreenedRules(self))
+    }
+
+    /// Accepts a batch that the broker has written itself, such as a dead letter, without decoding it. Fails for an
+    /// origin whose messages a rule may refuse: those need [`Self::screen`] or [`Self::check_batch`].
+    pub(crate) fn accept_own(&self, batch: RecordBatch) -> Result<Checked<RecordBatch>, ApiError> {
+        if Rule::ALL.into_iter().all(|rule| matches!(self.effect(rule), Effect::None | Effect::Adapt)) {
+            return Ok(Checked(batch));
+        }
+        Err(ApiError::internal(format!("messages of the origin {:?} weren't checked; this is a bug", self.origin)))
+    }
+
     /// Changes a message where a rule says so.
     pub(crate) fn adapted(&self, mut record: Record) -> Record {
         if self.has_tier && self.effect(Rule::Tier) == Effect::Adapt {
@@ -123,7 +158,7 @@ impl<'a> TopicRules<'a> {
             return Ok(());
         }
         let found = self.violations(cluster, vec![(0, record)], 1).await?;
-        found.first().map_or(Ok(()), |(_, why)| Err(crate::features::schemas::engine::violation("data", why)))
+        found.first().map_or(Ok(()), |(_, why)| Err(violation("data", why)))
     }
 
     /// Whether the topic's schema applies.
@@ -150,10 +185,10 @@ impl<'a> TopicRules<'a> {
     pub(crate) async fn check_batch(
         mut self,
         cluster: &Cluster,
-        batch: &RecordBatch,
+        batch: RecordBatch,
         partition: &Partition,
         can_retry_rest: bool,
-    ) -> Result<(), ApiError> {
+    ) -> Result<Checked<RecordBatch>, ApiError> {
         let has_lanes = batch.header().flags.lanes;
         let needs_records = |rule| match rule {
             Rule::Delay => has_lanes && self.effect(rule) != Effect::None,
@@ -187,10 +222,10 @@ impl<'a> TopicRules<'a> {
             self.report_misplaced_keys(cluster, &records, partition.id.index, partition.count);
         }
         if self.refuses(Rule::Schema) {
-            cluster.schemas.check_batch(&self.map, self.name.as_str(), batch).await?;
+            cluster.schemas.check_batch(&self.map, self.name.as_str(), &batch).await?;
         }
         delays.count(cluster);
-        Ok(())
+        Ok(Checked(batch))
     }
 
     /// Counts and logs the messages for partition `index` of `count` that were placed by the Base64 of a binary key.
@@ -254,6 +289,14 @@ impl<'a> TopicRules<'a> {
     }
 }
 
+impl ScreenedRules<'_> {
+    /// Checks a message against the remaining rules. `partition` is that of [`TopicRules::check`].
+    pub(crate) fn accept(&self, record: Record, partition: Option<&Partition>) -> Result<Checked<Record>, ApiError> {
+        self.0.check(&record, partition)?;
+        Ok(Checked(record))
+    }
+}
+
 impl LongDelays {
     /// Adds the request's next message.
     pub(crate) fn add(&mut self, rules: &TopicRules<'_>, record: &Record) {
@@ -288,6 +331,13 @@ impl LongDelays {
             cluster.metrics.delays_beyond_retention.inc_by(self.too_long);
         }
     }
+}
+
+/// The valid messages with at most `bytes_max` of data, each with its position. A larger one is refused for its size,
+/// so validating its schema would be wasted.
+fn records_up_to<M: AsRef<Record>>(bytes_max: u64, messages: &[Result<M, ApiError>]) -> Vec<(usize, &Record)> {
+    let valid = messages.iter().enumerate().filter_map(|(position, it)| Some((position, M::as_ref(it.as_ref().ok()?))));
+    valid.filter(|(_, record)| record.data.len() as u64 <= bytes_max).collect()
 }
 
 fn check_for_tier(record: &Record) -> Result<(), ApiError> {

@@ -15,6 +15,7 @@ use quorate_model::{Appended, PartitionId, Record, TopicId};
 use tokio::sync::{Notify, oneshot};
 
 use super::router::Routing;
+use crate::log::rules::checked::Checked;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{MERGE_WAIT, MERGE_WAIT_MAX};
@@ -142,7 +143,7 @@ pub(crate) struct MergeKey {
 
 /// The records of one call or client batch.
 pub(crate) struct SmallPublish {
-    pub(crate) records: Vec<Record>,
+    pub(crate) records: Checked<Vec<Record>>,
     /// Their size, uncompressed.
     pub(crate) bytes: usize,
     /// Set for a batch with a producer stamp. Its position is filled in when the merged batch is built.
@@ -163,7 +164,7 @@ pub(crate) enum Merged {
     /// The records may have been stored.
     Unknown(ApiError),
     /// Nothing was stored. The caller appends the records by themselves, and so gets its own result.
-    Refused(Vec<Record>),
+    Refused(Checked<Vec<Record>>),
 }
 
 #[cfg(test)]

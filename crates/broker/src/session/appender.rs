@@ -23,6 +23,7 @@ use crate::access::control::Ask;
 use crate::access::fairness::InFlight;
 use crate::access::needs::{Need, Needs};
 use crate::access::quotas::Meters;
+use crate::log::rules::checked::Checked;
 use crate::log::rules::{Origin, TopicRules};
 use crate::platform::error::ApiError;
 use crate::platform::partition::Partition;
@@ -138,7 +139,7 @@ impl Appender {
 
     /// Checks a client's batch: its checksum (which covers the partition), its structure, and each of its messages
     /// against the limits.
-    async fn check_batch(&self, bytes: Bytes, partition: &Partition) -> Result<RecordBatch, ApiError> {
+    async fn check_batch(&self, bytes: Bytes, partition: &Partition) -> Result<Checked<RecordBatch>, ApiError> {
         partition.check_writable()?;
         let batch = RecordBatch::decode_from_client(bytes, partition.id)?;
         pace_decompression(batch.header()).await;
@@ -150,7 +151,7 @@ impl Appender {
         }
         // An SDK before 0.3.0, which doesn't name its cluster, can't split a refused batch.
         let rules = TopicRules::of_partition(cluster, partition, Origin::Batch);
-        rules.check_batch(cluster, &batch, partition, self.session.names_cluster).await?;
+        let batch = rules.check_batch(cluster, batch, partition, self.session.names_cluster).await?;
         if has_source_topic { self.session.check_provenance_of_batch(batch, partition.id) } else { Ok(batch) }
     }
 

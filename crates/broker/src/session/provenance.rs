@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use quorate_model::access::{AccessMode, Permission};
 use quorate_model::level::PUBLISHERS_LEVEL;
-use quorate_model::{Codec, PartitionId, Record, RecordBatch, RecordBatchBuilder};
+use quorate_model::{PartitionId, Record, RecordBatch};
 
 use super::Session;
+use crate::log::rules::checked::Checked;
 use crate::platform::error::ApiError;
 
 impl Session {
@@ -32,21 +33,13 @@ impl Session {
     /// Applies [`Session::check_provenance`] to a valid batch, which is rebuilt only if a record changes.
     pub(super) fn check_provenance_of_batch(
         &self,
-        batch: RecordBatch,
+        batch: Checked<RecordBatch>,
         to: PartitionId,
-    ) -> Result<RecordBatch, ApiError> {
+    ) -> Result<Checked<RecordBatch>, ApiError> {
         if self.cluster.map.current().access.mode != AccessMode::Closed {
             return Ok(batch);
         }
-        let mut records = batch.records()?;
-        if !records.iter().any(|record| self.is_forged(record)) {
-            return Ok(batch);
-        }
-        records.iter_mut().for_each(|record| self.check_provenance(record));
-        // Uncompressed, because a retry must get the same checksum at every node.
-        let mut rebuilt = RecordBatchBuilder::new(to, Codec::None, batch.header().producer);
-        records.into_iter().try_for_each(|record| rebuilt.push(record))?;
-        Ok(rebuilt.build()?)
+        Ok(batch.distrusting_source_topics(to, self.publisher().as_ref(), |record| self.is_forged(record))?)
     }
 
     fn is_forged(&self, record: &Record) -> bool {

@@ -11,15 +11,15 @@ use quorate_model::batch::kafka::partition_for_record;
 use quorate_model::partition::Payload;
 use quorate_model::partition::commit::{self, deduplication_key};
 use quorate_model::{
-    Appended, CodecChoice, MessageId, Offset, PartitionId, Reason, Record, RecordBatch, RecordBatchBuilder, TopicName,
+    Appended, MessageId, Offset, PartitionId, Reason, Record, RecordBatch, RecordBatchBuilder, TopicName,
 };
 use tokio::time::Instant;
 
 use super::{Admission, Session};
 use crate::access::quotas::Meters;
 use crate::delivery::dispatch::content_bytes;
-use crate::features::schemas::engine::violation;
 use crate::log::append::{Append, OnElection};
+use crate::log::rules::checked::Checked;
 use crate::log::rules::{Origin, TopicRules};
 use crate::platform::error::ApiError;
 use crate::platform::limits::{
@@ -50,6 +50,12 @@ pub struct NewMessage {
     pub deduplication_id: Option<String>,
 }
 
+impl AsRef<Record> for NewMessage {
+    fn as_ref(&self) -> &Record {
+        &self.record
+    }
+}
+
 /// A message that is on disk on a quorum.
 #[derive(Clone, Copy, Debug)]
 pub struct Published {
@@ -60,7 +66,10 @@ pub struct Published {
 }
 
 /// One partition's messages, each with its position in the request.
-type PartitionRecords = Vec<(usize, Record)>;
+type PartitionRecords = Vec<(usize, Checked<Record>)>;
+
+/// A batch or its error, with the positions that its messages have in the request.
+type PositionedBatch = (Vec<usize>, Result<Checked<RecordBatch>, ApiError>);
 
 impl Session {
     /// Publishes messages, and returns a result for each, in their order.
@@ -111,16 +120,8 @@ impl Session {
             None => None,
         };
         self.cluster.check_open(topic.id).await?;
-        let latest_ms = messages.iter().flatten().map(|it| it.record.options.deliver_at_ms).max().unwrap_or(0);
         let mut rules = TopicRules::of_topic(&self.cluster, &topic, Origin::Publish);
-        rules.limit_delays(&self.cluster, latest_ms).await;
-        if rules.has_schema()? {
-            let records = messages.iter().enumerate().filter_map(|(nth, it)| Some((nth, &it.as_ref().ok()?.record)));
-            let records = Vec::from_iter(records.filter(|(_, it)| it.data.len() as u64 <= topic.max_message_bytes));
-            for (nth, why) in Box::pin(rules.violations(&self.cluster, records, usize::MAX)).await? {
-                messages[nth] = Err(violation("data", &why));
-            }
-        }
+        let rules = rules.screen(&self.cluster, &mut messages).await?;
         let count = topic.partition_count();
         let place = |key: &[u8]| topic.id.partition_for_key(key, count);
 
@@ -135,9 +136,9 @@ impl Session {
             let valid = message.and_then(|mut message| {
                 self.check_provenance(&mut message.record);
                 check_id(message.deduplication_id.as_deref())?;
-                rules.check(&message.record, chosen.as_ref()).map(|()| message)
+                Ok((rules.accept(message.record, chosen.as_ref())?, message.deduplication_id))
             });
-            let NewMessage { record, deduplication_id: id } = match valid {
+            let (record, id) = match valid {
                 Ok(message) => message,
                 Err(error) if is_atomic => return Err(error),
                 Err(error) => {
@@ -186,7 +187,7 @@ impl Session {
         partition_records: PartitionRecords,
         bytes: usize,
     ) -> Vec<(usize, Result<Published, ApiError>)> {
-        let (positions, mut records): (Vec<usize>, Vec<Record>) = partition_records.into_iter().unzip();
+        let (positions, mut records) = split_positions(partition_records);
         let appended = async {
             let PartitionId { topic, index } = partition.id;
             let is_placed = is_placed || self.routing == Routing::Direct;
@@ -201,7 +202,7 @@ impl Session {
                     Merged::Refused(records) => records,
                 };
             }
-            let batch = RecordBatchBuilder::new(partition.id, CodecChoice::WhenItPays, None).build_with(&records)?;
+            let batch = records.encode(partition.id)?;
             drop(records);
             Box::pin(self.append_batch(partition, &batch)).await
         };
@@ -236,7 +237,11 @@ impl Session {
         results
     }
 
-    async fn append_batch(&self, partition: &Partition, batch: &RecordBatch) -> Result<Vec<Published>, ApiError> {
+    async fn append_batch(
+        &self,
+        partition: &Partition,
+        batch: &Checked<RecordBatch>,
+    ) -> Result<Vec<Published>, ApiError> {
         if self.deadline.expired() {
             return Err(ApiError::expired());
         }
@@ -251,7 +256,7 @@ impl Session {
     async fn append_deduplicated(
         &self,
         partition: &Partition,
-        batch: &RecordBatch,
+        batch: &Checked<RecordBatch>,
         ids: Vec<Option<u128>>,
     ) -> Result<Vec<Published>, ApiError> {
         let arrived = Instant::now();
@@ -287,16 +292,19 @@ fn check_count(messages: usize) -> Result<(), ApiError> {
     Ok(())
 }
 
+fn split_positions(partition_records: PartitionRecords) -> (Vec<usize>, Checked<Vec<Record>>) {
+    let positions = partition_records.iter().map(|(position, _)| *position).collect();
+    let records = partition_records.into_iter().map(|(_, record)| record).collect();
+    (positions, records)
+}
+
 /// Cuts a partition's messages into batches of about `bytes`, each with the positions that its
 /// messages have in the request.
-fn batches(
-    partition: &Partition,
-    partition_records: Vec<(usize, Record)>,
-    bytes: usize,
-) -> Vec<(Vec<usize>, Result<RecordBatch, ApiError>)> {
-    let fresh = || (Vec::new(), RecordBatchBuilder::new(partition.id, CodecChoice::WhenItPays, None));
-    let sealed =
-        |(positions, builder): (Vec<usize>, RecordBatchBuilder)| (positions, builder.build().map_err(ApiError::from));
+fn batches(partition: &Partition, partition_records: PartitionRecords, bytes: usize) -> Vec<PositionedBatch> {
+    let fresh = || (Vec::new(), Checked::builder(partition.id));
+    let sealed = |(positions, builder): (Vec<usize>, Checked<RecordBatchBuilder>)| {
+        (positions, builder.build().map_err(ApiError::from))
+    };
     let mut done = Vec::new();
     let mut open = fresh();
     for (position, record) in partition_records {

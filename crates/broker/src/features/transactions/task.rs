@@ -150,8 +150,8 @@ impl Overdue {
         let message = self.held.check_message(handle, time_ms)?;
         let index = partition_in_transaction(self.id, &message.ordering_key, check.topic.partitioner(), partitions);
         let to = broker.cluster.partition(check.topic, index).await?;
-        TopicRules::of_partition(&broker.cluster, &to, Origin::CheckBack).check(&message, Some(&to))?;
         let batch = Payload::of(to.id, [message])?.batch()?;
+        let batch = TopicRules::of_partition(&broker.cluster, &to, Origin::CheckBack).accept_own(batch)?;
         broker.access.publishing(&Caller::system(), [(to.topic.as_str(), batch.len_bytes())].into_iter())?.charge();
         broker.cluster.append_own(&to, Append::of_broker(&batch, time_ms), SETTLEMENT_TIMEOUT).await??;
         Ok(())

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use quorate_model::partition::{MergedAppend, MergedPart};
-use quorate_model::{AppendRejected, Appended, CodecChoice, Offset, Record, RecordBatch, RecordBatchBuilder};
+use quorate_model::partition::MergedPart;
+use quorate_model::{AppendRejected, Appended, Offset, Record};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{Append, OnElection, commit_unknown};
+use crate::log::rules::checked::Checked;
 use crate::platform::background::spawn_scoped;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -47,17 +48,17 @@ impl Cluster {
         let (mut waiters, in_flight) = all.finish().await;
         waiters.retain(|waiter| !waiter.result.is_closed());
         let Some(longest) = waiters.iter().map(|waiter| waiter.publish.deadline).max() else { return };
-        let mut records = Vec::new();
+        let mut records = Checked::empty();
         let mut parts = Vec::new();
         let mut results = Vec::with_capacity(waiters.len());
         for Waiter { publish, result } in waiters {
             parts.extend(publish.producer.map(|part| MergedPart { position: count(&records), ..part }));
             results.push((count(&records), count(&publish.records), result));
-            records.extend(publish.records);
+            records.extend_with(publish.records);
         }
         let outcome = self.append_records(&partition, &records, parts, (routing, longest, arrived)).await;
         drop(in_flight);
-        let mut records = records.into_iter();
+        let mut records = records.into_records();
         for (position, count, result) in results {
             let merged = match &outcome {
                 Ok(Ok(appended)) => {
@@ -75,19 +76,17 @@ impl Cluster {
     async fn append_records(
         &self,
         partition: &Partition,
-        records: &[Record],
+        records: &Checked<Vec<Record>>,
         parts: Vec<MergedPart>,
         (routing, deadline, arrived): (Routing, Deadline, Instant),
     ) -> Result<Result<Appended, AppendRejected>, ApiError> {
         let append = {
-            let batch: RecordBatch =
-                RecordBatchBuilder::new(partition.id, CodecChoice::WhenItPays, None).build_with(records)?;
+            let batch = records.encode(partition.id)?;
             let time_ms = self.env.wall_clock_ms();
             if parts.is_empty() {
                 Append::of_client(partition, &batch, None, time_ms, arrived)
             } else {
-                let merged = MergedAppend { time_ms, parts, batch: batch.bytes().clone() };
-                Append::of_producers(partition, &batch, merged, arrived)
+                Append::of_producers(partition, &batch, parts, time_ms, arrived)
             }
         };
         // One attempt: after a refusal, each caller waits for a leader by its own deadline.

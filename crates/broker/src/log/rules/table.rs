@@ -20,6 +20,8 @@ pub(crate) enum Origin {
     CheckBack,
     /// The occurrence of a schedule.
     Schedule,
+    /// An event of the audit log, whose topic only the broker writes.
+    Audit,
 }
 
 /// A demand of a topic on its messages.
@@ -61,40 +63,41 @@ impl Rule {
         [Self::Size, Self::Delay, Self::Tier, Self::Compaction, Self::KeyPlacement, Self::Schema];
 
     pub(super) fn effect(self, origin: Origin) -> Effect {
-        use Origin::{Batch, Blob, CheckBack, DeadLetter, Kafka, Publish, Route, Schedule, Transaction};
-        // A dead letter or a check-back has no sender to tell, and no other place to go, so no rule refuses it.
+        use Origin::{Audit, Batch, Blob, CheckBack, DeadLetter, Kafka, Publish, Route, Schedule, Transaction};
+        // No rule refuses a dead letter, a check-back or an audit event: it has no sender to tell, and no other place
+        // to go.
         match self {
             Self::Size => match origin {
                 Publish | Blob | Transaction | Route | Schedule => Effect::Refuse,
                 Batch | Kafka => Effect::RefuseInParser,
-                DeadLetter | CheckBack => Effect::None,
+                DeadLetter | CheckBack | Audit => Effect::None,
             },
             Self::Delay => match origin {
                 Publish | Blob => Effect::Refuse,
                 Batch | Transaction => Effect::RefuseOrCount,
                 // These messages have no delay.
-                Kafka | Route | DeadLetter | CheckBack | Schedule => Effect::None,
+                Kafka | Route | DeadLetter | CheckBack | Schedule | Audit => Effect::None,
             },
             Self::Tier => match origin {
                 Publish | Batch | Blob | Transaction | Schedule => Effect::Refuse,
                 Route | DeadLetter => Effect::Adapt,
                 // These messages have no priority.
-                Kafka | CheckBack => Effect::None,
+                Kafka | CheckBack | Audit => Effect::None,
             },
             Self::Compaction => match origin {
                 Publish | Batch | Blob | Transaction | Route | Schedule => Effect::Refuse,
                 Kafka => Effect::RefuseInParser,
-                DeadLetter | CheckBack => Effect::None,
+                DeadLetter | CheckBack | Audit => Effect::None,
             },
             Self::KeyPlacement => match origin {
                 Publish | Batch | Blob | Transaction | Route => Effect::Refuse,
                 Kafka => Effect::RefuseIfKeyed,
                 // The broker places these by their keys.
-                DeadLetter | CheckBack | Schedule => Effect::None,
+                DeadLetter | CheckBack | Schedule | Audit => Effect::None,
             },
             Self::Schema => match origin {
                 Publish | Batch | Blob | Kafka | Transaction | Route | Schedule => Effect::Refuse,
-                DeadLetter | CheckBack => Effect::None,
+                DeadLetter | CheckBack | Audit => Effect::None,
             },
         }
     }

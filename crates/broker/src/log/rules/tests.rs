@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
-use quorate_model::{GroupId, PartitionId};
+use quorate_model::{Codec, GroupId, PartitionId, RecordBatchBuilder};
 
 use super::*;
 
@@ -78,4 +78,19 @@ fn no_rule_refuses_a_dead_letter() {
     assert_eq!(record.options.priority, 0);
     assert!(rules.check(&record, Some(&partition)).is_ok());
     assert!(!Rule::ALL.into_iter().any(|rule| rules.refuses(rule)));
+}
+
+#[test]
+fn only_the_brokers_own_batches_are_accepted_without_checks() {
+    use Origin::{Audit, Batch, Blob, CheckBack, DeadLetter, Kafka, Publish, Route, Schedule, Transaction};
+    let name = TopicName::parse("jobs").unwrap();
+    let builder = RecordBatchBuilder::new(PartitionId::new(TopicId::new(1), 0), Codec::None, None);
+    let batch = builder.build_with(&[Record::new(0, "", [], "job")]).unwrap();
+
+    for origin in [DeadLetter, CheckBack, Audit] {
+        assert!(rules(&name, origin).accept_own(batch.clone()).is_ok(), "{origin:?}");
+    }
+    for origin in [Publish, Batch, Blob, Kafka, Transaction, Route, Schedule] {
+        assert!(rules(&name, origin).accept_own(batch.clone()).is_err(), "{origin:?}");
+    }
 }

@@ -12,6 +12,7 @@ use tokio::task::unconstrained;
 use tokio::time::Instant;
 
 use crate::log::append::{Append, OnElection};
+use crate::log::rules::checked::Checked;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{REQUEST_TIME_MAX, SMALL_PUBLISH_BYTES, SMALL_PUBLISH_MESSAGES};
@@ -31,7 +32,7 @@ pub(super) struct PartitionLocks {
 /// A client's batch that has passed all checks.
 pub(super) struct Submission {
     pub(super) partition: Partition,
-    pub(super) batch: RecordBatch,
+    pub(super) batch: Checked<RecordBatch>,
     /// As in [`Append::of_client`]. Without one, a batch with a producer stamp can't be merged.
     pub(super) scope: Option<u64>,
     pub(super) arrived: Instant,
@@ -73,7 +74,7 @@ impl Submission {
         if let Some(None) = alone {
             let part = |(stamp, scope)| MergedPart { scope, stamp, position: 0, count, crc };
             let publish =
-                SmallPublish { records: batch.records()?, bytes, producer: producer.zip(scope).map(part), deadline };
+                SmallPublish { records: batch.decode()?, bytes, producer: producer.zip(scope).map(part), deadline };
             match cluster.append_merged(key, &partition, publish).await {
                 Merged::Stored(_, appended) => return Ok(appended),
                 Merged::Unknown(error) => return Err(error),

@@ -12,7 +12,7 @@ use quorate_model::provenance::{SHARE_GROUP_PREFIX, is_provenance};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
     AppendRejected, Appended, ClusterMap, Codec, DeliveryOptions, PartitionCommand, PartitionId, ProducerId,
-    ProducerStamp, Record, RecordBatchBuilder, SubscriptionInfo, TopicState, TopicUse,
+    ProducerStamp, Record, RecordBatch, RecordBatchBuilder, SubscriptionInfo, TopicState, TopicUse,
 };
 use tokio::time::Instant;
 use tracing::warn;
@@ -79,7 +79,6 @@ impl DispatchLoop {
             };
             let rules = TopicRules::of_topic(&self.cluster, topic, Origin::DeadLetter);
             let record = rules.adapted(record);
-            rules.check(&record, None).map_err(|error| End::Letter(error.message().to_owned()))?;
             registers = self.cluster.blobs.needs_registration(topic.id, &record);
             let index = place(&map, topic, &self.partition, info, &record);
             // An earlier attempt, also one of an earlier leader, may have chosen another partition before the update.
@@ -87,9 +86,10 @@ impl DispatchLoop {
             if may_be_repeated && map.topic_updated_ms(topic) > letter.returned_ms.max(topic.created_ms) {
                 let producer = DeadLetterOutbox::producer(subscription, self.partition.id);
                 let others = (0..topic.partition_count()).filter(|other| *other != index);
-                probes = others.map(|other| probe(topic, other, producer, number)).collect::<Result<_, _>>()?;
+                probes = others.map(|other| probe(&rules, topic, other, producer, number)).collect::<Result<_, _>>()?;
             }
-            Some(append(&map, (topic, index), &self.partition, info, (number, &letter), record)?)
+            let (to, batch) = letter_batch(&map, (topic, index), &self.partition, info, (number, &letter), record)?;
+            Some((to, append_of(&rules, batch, letter.returned_ms)?))
         };
         let group = self.group.clone();
         let cluster = Arc::clone(&self.cluster);
@@ -177,12 +177,23 @@ fn place(
 }
 
 /// An append that is always refused, because it skips a sequence number. The refusal tells how far the producer is.
-fn probe(topic: &TopicState, index: u32, producer: ProducerId, number: u32) -> Result<(Partition, Append), End> {
+fn probe(
+    rules: &TopicRules<'_>,
+    topic: &TopicState,
+    index: u32,
+    producer: ProducerId,
+    number: u32,
+) -> Result<(Partition, Append), End> {
     let partition = Partition::of(topic, index).map_err(|error| End::Letter(error.message().to_owned()))?;
     let stamp = ProducerStamp { id: producer, epoch: number, base_sequence: 2 };
     let batch =
         RecordBatchBuilder::new(partition.id, Codec::None, Some(stamp)).build_with(&[Record::new(0, "", [], "")]);
-    Ok((partition, Append::of_broker(&batch.map_err(|error| End::Letter(error.to_string()))?, 0)))
+    Ok((partition, append_of(rules, batch.map_err(|error| End::Letter(error.to_string()))?, 0)?))
+}
+
+fn append_of(rules: &TopicRules<'_>, batch: RecordBatch, time_ms: u64) -> Result<Append, End> {
+    let batch = rules.accept_own(batch).map_err(|error| End::Letter(error.message().to_owned()))?;
+    Ok(Append::of_broker(&batch, time_ms))
 }
 
 /// Whether the answer to a [`probe`] shows its dead letter, or a later one.
@@ -190,15 +201,15 @@ fn has_letter(answer: &Result<Appended, AppendRejected>) -> bool {
     matches!(answer, Err(AppendRejected::SequenceGap { expected: 1, .. } | AppendRejected::Fenced { .. }))
 }
 
-/// Builds the append for a dead letter.
-fn append(
+/// Builds the batch for a dead letter.
+fn letter_batch(
     map: &ClusterMap,
     (topic, index): (&TopicState, u32),
     source: &Partition,
     subscription: &SubscriptionInfo,
     (number, letter): (u32, &DeadLetter),
     record: Record,
-) -> Result<(Partition, Append), End> {
+) -> Result<(Partition, RecordBatch), End> {
     let broken = |error: &dyn std::fmt::Display| End::Letter(error.to_string());
     let producer = DeadLetterOutbox::producer(subscription.id, source.id);
     let partition = Partition::of(topic, index).map_err(|error| End::Letter(error.message().to_owned()))?;
@@ -206,14 +217,13 @@ fn append(
     let id = PartitionId::new(topic.id, index);
     let stamp = Some(stamp).filter(|_| !is_planted(Bug::DeadLetterTwice));
     let mut batch = RecordBatchBuilder::new(id, Codec::None, stamp);
-    let time_ms = letter.returned_ms;
     let mut record = with_provenance(record, source, subscription, letter);
     if let Some(group) = map.share_group_of(subscription) {
         add_share_group_headers(&mut record, source, group, letter);
     }
     batch.push(record).map_err(|error| broken(&error))?;
     let batch = batch.build().map_err(|error| broken(&error))?;
-    Ok((partition, Append::of_broker(&batch, time_ms)))
+    Ok((partition, batch))
 }
 
 /// Adds the dead letter's origin and history as `quorate.*` attributes. Those beyond the attribute limit are omitted,

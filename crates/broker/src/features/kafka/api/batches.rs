@@ -5,6 +5,7 @@ use quorate_model::limits::MESSAGE_BYTES_CAP;
 use quorate_model::meta::kafka_settings::KafkaSettings;
 use quorate_model::{Reason, RecordBatch};
 
+use crate::log::rules::checked::Checked;
 use crate::log::rules::{Origin, TopicRules};
 use crate::platform::error::ApiError;
 use crate::platform::partition::Partition;
@@ -20,7 +21,7 @@ impl Session {
         partition: &Partition,
         settings: &KafkaSettings,
         append_time_ms: Option<u64>,
-    ) -> Result<RecordBatch, ApiError> {
+    ) -> Result<Checked<RecordBatch>, ApiError> {
         partition.check_writable()?;
         let publisher = self.publisher();
         let topic_rules = TopicRules::of_partition(&self.cluster, partition, Origin::Kafka);
@@ -69,7 +70,7 @@ impl Session {
             let text = format!("topic {} is keyed, and takes no batches of Kafka transactions", partition.topic);
             return Err(ApiError::new(Reason::InvalidArgument, text));
         }
-        topic_rules.check_batch(cluster, &batch, partition, true).await?;
+        let batch = topic_rules.check_batch(cluster, batch, partition, true).await?;
         if names_blob && batch.records()?.iter().any(|record| cluster.blobs.needs_registration(topic, record)) {
             cluster.blobs.register(cluster.map.current(), topic).await?;
         }

@@ -289,14 +289,14 @@ async fn send(cluster: &Cluster, home: PartitionId, to: PartitionId, outbox_batc
         }
         Err(_) => return Sent::default(),
     };
-    let (command, header) = match outbox_batch.command(home, cluster.env.wall_clock_ms()) {
-        Ok(command) => command,
+    let append = match Append::of_outbox(outbox_batch, home, cluster.env.wall_clock_ms()) {
+        Ok(append) => append,
         Err(error) => {
             report_cause(&partition.label(), Some(&format!("outbox entries of {home} can't be read: {error}")));
             return Sent::default();
         }
     };
-    let appended = cluster.append_own(&partition, Append::of_command(&command, header), SETTLEMENT_TIMEOUT).await;
+    let appended = cluster.append_own(&partition, append, SETTLEMENT_TIMEOUT).await;
     let Ok(answer) = appended else {
         report(partition.label(), &appended);
         return Sent::default();

@@ -16,6 +16,7 @@ use super::zones::ConsumerZone;
 use super::{LogRange, NamedLog};
 use crate::access::fairness::InFlight;
 use crate::log::append::Append;
+use crate::log::rules::checked::Checked;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::partition::Partition;
@@ -24,7 +25,7 @@ use crate::session::{Admission, Session};
 /// A batch that has passed all checks, and has its share of the bytes in flight.
 pub struct CheckedBatch {
     partition: Partition,
-    batch: RecordBatch,
+    batch: Checked<RecordBatch>,
     scope: u64,
     append_time_ms: Option<u64>,
     log_start: Offset,
