@@ -9,6 +9,7 @@ mod tests;
 
 use std::any::Any;
 use std::fmt::Display;
+use std::ops::Range;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +19,9 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use quorate_model::Reason;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -38,6 +40,28 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 /// One pass of a periodic task, or the work for one of its subjects.
 pub(crate) type Attempt<'a> = BoxFuture<'a, Result<(), ApiError>>;
+
+/// When a task of [`Background::repeat`] makes its next pass.
+pub(crate) enum Next {
+    At(Instant),
+    /// The task ends.
+    Never,
+}
+
+/// When a task of [`Background::follow`] makes its next pass. A change since the start of the last pass counts too.
+pub(crate) enum Wake {
+    At(Instant),
+    OnChange,
+    OnChangeOrAt(Instant),
+    /// The task ends.
+    Never,
+}
+
+/// Pauses between attempts that double, from the start of a range up to its end.
+pub(crate) struct Pauses {
+    range: Range<Duration>,
+    backoff: ExponentialBackoff,
+}
 
 /// Starts the background tasks of one node. Clones share the tasks and their failures.
 #[derive(Clone)]
@@ -58,6 +82,35 @@ struct Task {
 
 tokio::task_local! {
     static TASK: Task;
+}
+
+impl Next {
+    pub(crate) fn after(pause: Duration) -> Self {
+        Self::At(Instant::now() + pause)
+    }
+}
+
+impl Wake {
+    /// Waits for a change. While the task `has_work`, it waits for at most `pause`.
+    pub(crate) fn polling_if(has_work: bool, pause: Duration) -> Self {
+        if has_work { Self::OnChangeOrAt(Instant::now() + pause) } else { Self::OnChange }
+    }
+}
+
+impl Pauses {
+    pub(crate) fn new(range: Range<Duration>) -> Self {
+        let builder = ExponentialBuilder::new().with_min_delay(range.start).with_max_delay(range.end);
+        Self { range, backoff: builder.without_max_times().build() }
+    }
+
+    pub(crate) fn next_pause(&mut self) -> Duration {
+        self.backoff.next().unwrap_or(self.range.end)
+    }
+
+    /// Makes the next pause the shortest again.
+    pub(crate) fn reset(&mut self) {
+        *self = Self::new(self.range.clone());
+    }
 }
 
 impl Background {
@@ -131,7 +184,7 @@ impl Background {
     {
         self.spawn(name, context, move |context| async move {
             let mut state = S::default();
-            let mut pauses = pauses_from(period);
+            let mut pauses = Pauses::new(period..PAUSE_MAX.max(period));
             let mut ticks = interval_at(Instant::now() + period, period);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
@@ -139,9 +192,64 @@ impl Background {
                 let result = pass(&context, &mut state).await;
                 report("", &result);
                 if result.as_ref().is_err_and(is_failure) {
-                    ticks.reset_after(pauses.next().unwrap_or(PAUSE_MAX));
+                    ticks.reset_after(pauses.next_pause());
                 } else {
-                    pauses = pauses_from(period);
+                    pauses.reset();
+                }
+            }
+        });
+    }
+
+    /// Runs `pass` after `first_pause`, and then at the time that each pass returns. A panic resets its state.
+    ///
+    /// Unlike with [`Self::every`], a failure doesn't slow the task down, and the pass calls [`report`] itself.
+    pub(crate) fn repeat<C, S>(
+        &self,
+        name: &'static str,
+        first_pause: Duration,
+        context: C,
+        pass: for<'a> fn(&'a C, &'a mut S) -> BoxFuture<'a, Next>,
+    ) where
+        C: Clone + Send + Sync + 'static,
+        S: Default + Send + 'static,
+    {
+        self.spawn(name, context, move |context| async move {
+            let mut state = S::default();
+            if !first_pause.is_zero() {
+                sleep(first_pause).await;
+            }
+            while let Next::At(time) = pass(&context, &mut state).await {
+                sleep_until(time).await;
+            }
+        });
+    }
+
+    /// Like [`Self::repeat`], for a task that a change of a watched value can wake, such as a new cluster map. The
+    /// first pass runs at once. The task ends if it waits for a change, and the value's sender is gone.
+    pub(crate) fn follow<C, S, T>(
+        &self,
+        name: &'static str,
+        changes: watch::Receiver<T>,
+        context: C,
+        pass: for<'a> fn(&'a C, &'a mut S) -> BoxFuture<'a, Wake>,
+    ) where
+        C: Clone + Send + Sync + 'static,
+        S: Default + Send + 'static,
+        T: Send + Sync + 'static,
+    {
+        self.spawn(name, (context, changes), move |(context, mut changes)| async move {
+            let mut state = S::default();
+            loop {
+                changes.mark_unchanged();
+                let wake = pass(&context, &mut state).await;
+                let changed = match wake {
+                    Wake::At(time) => sleep_until(time).map(Ok).await,
+                    Wake::OnChange => changes.changed().await,
+                    Wake::OnChangeOrAt(time) => timeout_at(time, changes.changed()).await.unwrap_or(Ok(())),
+                    Wake::Never => return,
+                };
+                if changed.is_err() {
+                    return;
                 }
             }
         });
@@ -207,7 +315,7 @@ pub(crate) fn spawn_scoped_on<T: Send + 'static>(
 
 fn restarting(make: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut pauses = pauses_from(RESTART_PAUSE);
+        let mut pauses = Pauses::new(RESTART_PAUSE..PAUSE_MAX);
         loop {
             let started = Instant::now();
             let work = catching(&make);
@@ -217,15 +325,11 @@ fn restarting(make: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>) -> BoxFuture
                 return;
             }
             if started.elapsed() >= STABLE_AFTER {
-                pauses = pauses_from(RESTART_PAUSE);
+                pauses.reset();
             }
-            sleep(pauses.next().unwrap_or(PAUSE_MAX)).await;
+            sleep(pauses.next_pause()).await;
         }
     })
-}
-
-fn pauses_from(first: Duration) -> ExponentialBackoff {
-    ExponentialBuilder::new().with_min_delay(first).with_max_delay(PAUSE_MAX.max(first)).without_max_times().build()
 }
 
 /// Runs `work`, and returns the message of its panic.

@@ -13,6 +13,7 @@ use tracing::{debug, warn};
 
 use super::cluster::Cluster;
 use super::peers::{Peers, Traffic};
+use crate::platform::background::Pauses;
 use crate::platform::deadline::Deadline;
 use crate::platform::limits::{MAP_CATCH_UP, RETRY_PAUSE};
 
@@ -104,7 +105,8 @@ pub(crate) async fn follow_own(mut maps: watch::Receiver<Arc<ClusterMap>>, view:
 /// Follows the maps of other nodes while this one has no metadata replica. Watches one replica until the stream breaks,
 /// then the next. A lagging replica is harmless: an older map never replaces a newer one.
 pub(crate) async fn follow_others(cluster: Arc<Cluster>) {
-    let mut pause = RETRY_PAUSE.start;
+    let mut pauses = Pauses::new(RETRY_PAUSE);
+    let mut pause = pauses.next_pause();
     // Start at a random replica, to spread the load of nodes that start together.
     let mut turn = fastrand::usize(..1024);
     loop {
@@ -116,12 +118,10 @@ pub(crate) async fn follow_others(cluster: Arc<Cluster>) {
         turn = turn.wrapping_add(1);
         if let Some(replica) = turn.checked_rem(others.len()).and_then(|index| others.get(index)) {
             match watch_node(replica.node, &cluster.peers, &cluster.map).await {
-                Ok(()) => pause = RETRY_PAUSE.start,
-                Err(why) => {
-                    debug!(node = %replica.node, why, "cluster map not available");
-                    pause = (pause * 2).min(RETRY_PAUSE.end);
-                }
+                Ok(()) => pauses.reset(),
+                Err(why) => debug!(node = %replica.node, why, "cluster map not available"),
             }
+            pause = pauses.next_pause();
         }
         tokio::time::sleep(jittered(pause)).await;
     }

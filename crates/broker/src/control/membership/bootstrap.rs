@@ -12,6 +12,7 @@ use quorate_proto::internal::WatchLeadersRequest;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+use crate::platform::background::Pauses;
 use crate::platform::limits::PEER_CALL_TIMEOUT;
 use crate::routing::cluster::Cluster;
 use crate::routing::map::jittered;
@@ -26,7 +27,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(crate) async fn agree(cluster: Arc<Cluster>, metadata: RaftGroup, initial_voters: Vec<Replica>) {
     let others = initial_voters.iter().map(|voter| voter.node).filter(|node| *node != cluster.node);
     let mut unconfirmed: BTreeSet<NodeId> = others.filter(|_| !is_planted(Bug::FoundedUnasked)).collect();
-    let mut pause = PAUSE_MIN;
+    let mut pauses = Pauses::new(PAUSE_MIN..PAUSE_MAX);
     while !unconfirmed.is_empty() {
         // Another initial voter has bootstrapped the group, and is replicating its log here.
         if metadata.has_entries() || cluster.map.current().version > 0 {
@@ -45,8 +46,7 @@ pub(crate) async fn agree(cluster: Arc<Cluster>, metadata: RaftGroup, initial_vo
             unconfirmed.remove(&node);
         }
         if !unconfirmed.is_empty() {
-            tokio::time::sleep(jittered(pause)).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            tokio::time::sleep(jittered(pauses.next_pause())).await;
         }
     }
     info!("all founders are there: founding the cluster");

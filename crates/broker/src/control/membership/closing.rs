@@ -14,6 +14,7 @@ use tracing::{info, warn};
 
 use crate::access::caller::{KEY_PREFIX, hash, new_secret};
 use crate::net::node_tls::certificates_pem;
+use crate::platform::background::Pauses;
 use crate::platform::deadline::Deadline;
 use crate::platform::limits::{PEER_CALL_TIMEOUT, RETRY_PAUSE};
 use crate::platform::settings::Settings;
@@ -89,7 +90,7 @@ impl AdminKey {
     /// Fails if the cluster is open and already in use.
     pub(crate) async fn close_cluster(self, cluster: Arc<Cluster>) -> Result<(), AdminKeyError> {
         let mut maps = cluster.map.watch();
-        let mut pause = RETRY_PAUSE.start;
+        let mut pauses = Pauses::new(RETRY_PAUSE);
         loop {
             maps.mark_unchanged();
             // The saved map may be stale: the cluster may have topics by now.
@@ -103,13 +104,12 @@ impl AdminKey {
             let command = MetaCommand::Access(AccessCommand { by: vec![administrator()], change });
             match cluster.change(&command, Deadline::after(PEER_CALL_TIMEOUT)).await {
                 Ok(_) => {
-                    pause = RETRY_PAUSE.start;
+                    pauses.reset();
                     let _ = tokio::time::timeout(PEER_CALL_TIMEOUT, maps.changed()).await;
                 }
                 Err(error) => {
                     warn!(reason = %error.reason(), why = error.message(), "clients aren't served yet: the new cluster isn't closed");
-                    tokio::time::sleep(jittered(pause)).await;
-                    pause = (pause * 2).min(RETRY_PAUSE.end);
+                    tokio::time::sleep(jittered(pauses.next_pause())).await;
                 }
             }
         }

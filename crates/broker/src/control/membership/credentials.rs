@@ -9,7 +9,7 @@ use tracing::info;
 
 use super::authority::new_key;
 use super::identity::IdentityError;
-use crate::platform::background::report;
+use crate::platform::background::{Pauses, report};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{PEER_CALL_TIMEOUT, RETRY_PAUSE};
@@ -33,13 +33,16 @@ pub(crate) async fn load(storage: &Storage) -> Result<Option<NodeCredentials>, I
 impl Credentials {
     pub(crate) async fn run(mut self) {
         let mut maps = self.cluster.map.watch();
-        let mut pause = RETRY_PAUSE.start;
+        let mut pauses = Pauses::new(RETRY_PAUSE);
         loop {
             let map = Arc::clone(&maps.borrow_and_update());
             self.cluster.node_tls.follow(&map);
             let done = self.advance(&map).await;
             report("", &done);
-            pause = if done.is_ok() { RETRY_PAUSE.start } else { (pause * 2).min(RETRY_PAUSE.end) };
+            if done.is_ok() {
+                pauses.reset();
+            }
+            let pause = pauses.next_pause();
             tokio::select! {
                 changed = maps.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(jittered(pause)), if done.is_err() => {}

@@ -27,6 +27,7 @@ use super::invitation::{Invitation, InvitationError, InvitedEnv};
 use super::registration::is_final;
 use super::upgrade::first_level;
 use crate::net::node_tls::{NodeTls, anonymous_connector};
+use crate::platform::background::Pauses;
 use crate::platform::error::reason_of;
 use crate::platform::limits::{JOIN_TIME, PEER_CALL_TIMEOUT, PEER_MESSAGE_BYTES, RETRY_PAUSE};
 use crate::platform::settings::{Addresses, Settings};
@@ -253,7 +254,7 @@ async fn ask(
         |reason: &Reason| is_final(*reason) && !(*reason == Reason::CertificateRequired && tls.has_certificate());
     let wait_limit = if request.has_joined() { PEER_CALL_TIMEOUT } else { JOIN_TIME };
     let give_up_at = Instant::now() + wait_limit;
-    let mut pause = RETRY_PAUSE.start;
+    let mut pauses = Pauses::new(RETRY_PAUSE);
     loop {
         let mut why = String::new();
         for address in join {
@@ -283,7 +284,6 @@ async fn ask(
         if Instant::now() >= give_up_at {
             return Err(JoinError::NoAnswer { asked: join.join(", "), why });
         }
-        tokio::time::sleep(jittered(pause)).await;
-        pause = (pause * 2).min(RETRY_PAUSE.end);
+        tokio::time::sleep(jittered(pauses.next_pause())).await;
     }
 }

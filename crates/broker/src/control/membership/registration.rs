@@ -17,6 +17,7 @@ use quorate_proto::internal::RegisterRequest;
 use tokio::time::Instant;
 use tracing::{debug, info};
 
+use crate::platform::background::Pauses;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::{ApiError, reason_of};
 use crate::platform::failure::NodeFailure;
@@ -55,7 +56,7 @@ pub(crate) async fn register(cluster: Arc<Cluster>, node: Registrant) -> Result<
 }
 
 async fn register_until_answered(cluster: &Cluster, node: &Registrant) -> Result<u64, NodeFailure> {
-    let mut pause = RETRY_PAUSE.start;
+    let mut pauses = Pauses::new(RETRY_PAUSE);
     let mut led_since = None;
     let mut has_level = false;
     loop {
@@ -81,8 +82,7 @@ async fn register_until_answered(cluster: &Cluster, node: &Registrant) -> Result
         // Peers refuse Raft traffic from an unknown disk, so a node whose disk was replaced would wait for ever. Their
         // maps show the reason.
         has_level |= ask_maps(cluster, node).await?;
-        tokio::time::sleep(jittered(pause)).await;
-        pause = (pause * 2).min(RETRY_PAUSE.end);
+        tokio::time::sleep(jittered(pauses.next_pause())).await;
     }
 }
 

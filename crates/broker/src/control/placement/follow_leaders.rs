@@ -13,6 +13,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::debug;
 
 use super::lost_leaders;
+use crate::platform::background::Pauses;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::reason_of;
 use crate::platform::failure::{FailureSignal, NodeFailure};
@@ -58,7 +59,7 @@ pub(crate) async fn listen(cluster: Arc<Cluster>, alarm: FailureSignal) {
 
 /// Listens to one node, reconnecting as needed, and keeps the groups that it leads in `report`.
 async fn listen_to(cluster: &Cluster, node: NodeId, alarm: &FailureSignal, report: &watch::Sender<BTreeSet<GroupId>>) {
-    let mut pause = RETRY_PAUSE.start;
+    let mut pauses = Pauses::new(RETRY_PAUSE);
     loop {
         match cluster.peers.client(node, Traffic::Control) {
             Some(mut client) => match client.watch_leaders(WatchLeadersRequest { changes: true }).await {
@@ -69,7 +70,7 @@ async fn listen_to(cluster: &Cluster, node: NodeId, alarm: &FailureSignal, repor
                     while let Ok(Some(response)) =
                         refill_until(responses.message(), &cluster.router, node, &led, &mut cached).await
                     {
-                        pause = RETRY_PAUSE.start;
+                        pauses.reset();
                         led.apply(&response);
                         // Record all groups, because a failed request may have removed a leader from the cache.
                         report.send_replace(record_leaders(&cluster.router, node, &led));
@@ -87,8 +88,7 @@ async fn listen_to(cluster: &Cluster, node: NodeId, alarm: &FailureSignal, repor
         }
         // Forget the leaderships of a disconnected node, so that no request is routed to it.
         report.send_replace(record_leaders(&cluster.router, node, &LedGroups::default()));
-        tokio::time::sleep(jittered(pause)).await;
-        pause = (pause * 2).min(RETRY_PAUSE.end);
+        tokio::time::sleep(jittered(pauses.next_pause())).await;
     }
 }
 

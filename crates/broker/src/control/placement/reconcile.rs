@@ -12,7 +12,7 @@ use quorate_storage::{Storage, StorageError};
 use tracing::{info, warn};
 
 use crate::control::membership::readiness::Readiness;
-use crate::platform::background::{Background, report_cause};
+use crate::platform::background::{Background, Pauses, report_cause};
 use crate::platform::failure::{FailureSignal, NodeFailure};
 use crate::platform::limits::{GROUPS_AT_ONCE, RETRY_PAUSE};
 use crate::platform::settings::Voter;
@@ -54,7 +54,7 @@ enum ReconcileError {
 impl Reconciler {
     pub(crate) async fn run(mut self) {
         let mut maps = self.cluster.map.watch();
-        let mut pause = RETRY_PAUSE.start;
+        let mut pauses = Pauses::new(RETRY_PAUSE);
         let mut kept = None;
         // The last map that needs no further work.
         let mut finished: Option<Arc<ClusterMap>> = None;
@@ -90,11 +90,13 @@ impl Reconciler {
             tokio::select! {
                 changed = maps.changed() => if changed.is_err() { return },
                 // Retry failures after a pause, unless a newer map arrives first.
-                () = tokio::time::sleep(pause), if !opened => {}
+                () = tokio::time::sleep(pauses.next_pause()), if !opened => {}
                 // The successor of a replaced replica catches up, or the disk fills up, without a new map.
                 () = tokio::time::sleep(RETRY_PAUSE.end), if !replaced.is_empty() => {}
             }
-            pause = if opened { RETRY_PAUSE.start } else { (pause * 2).min(RETRY_PAUSE.end) };
+            if opened {
+                pauses.reset();
+            }
         }
     }
 

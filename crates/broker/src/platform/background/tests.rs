@@ -223,3 +223,57 @@ async fn a_lasting_failure_is_logged_at_growing_intervals() {
     sleep(100 * SECOND).await;
     assert_eq!(lines.load(Ordering::Relaxed), 4, "after 10, 20, 40 and 80 s");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_task_runs_at_the_times_that_its_passes_return() {
+    let planted = Planted::new(3);
+    planted.background.repeat("task", 5 * SECOND, planted.clone(), |planted, (): &mut ()| {
+        Box::pin(async { if planted.is_faulty() { Next::after(2 * SECOND) } else { Next::Never } })
+    });
+
+    sleep(4 * SECOND).await;
+    assert_eq!(planted.attempts(), 0);
+    sleep(4 * SECOND).await;
+    assert_eq!(planted.attempts(), 2, "after 5 s and 7 s");
+    planted.background.ended().await;
+    assert_eq!(planted.attempts(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_following_task_wakes_only_for_what_its_last_pass_asked() {
+    let planted = Planted::new(0);
+    let value = watch::Sender::new(());
+    planted.background.follow("task", value.subscribe(), planted.clone(), |planted, (): &mut ()| {
+        planted.is_faulty();
+        let wake = match planted.attempts() {
+            1 => Wake::At(Instant::now() + 10 * SECOND),
+            pass => Wake::polling_if(pass >= 3, 10 * SECOND),
+        };
+        Box::pin(async move { wake })
+    });
+    let passes_after = async |seconds: u32| {
+        sleep(seconds * SECOND).await;
+        planted.attempts()
+    };
+
+    assert_eq!(passes_after(1).await, 1, "the first pass runs at once");
+    value.send_replace(());
+    assert_eq!(passes_after(1).await, 1, "it has asked only for a time");
+    assert_eq!(passes_after(60).await, 2, "the second pass has seen the change, and waits for another");
+    value.send_replace(());
+    assert_eq!(passes_after(1).await, 3);
+    assert_eq!(passes_after(10).await, 4, "the time has come before a change");
+    value.send_replace(());
+    assert_eq!(passes_after(1).await, 5, "a change has come before the time");
+
+    drop(value);
+    planted.background.ended().await;
+}
+
+#[test]
+fn pauses_double_up_to_their_limit_until_they_are_reset() {
+    let mut pauses = Pauses::new(SECOND..5 * SECOND);
+    assert_eq!([(); 5].map(|()| pauses.next_pause().as_secs()), [1, 2, 4, 5, 5]);
+    pauses.reset();
+    assert_eq!(pauses.next_pause(), SECOND);
+}
