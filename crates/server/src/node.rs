@@ -86,14 +86,12 @@ impl Node {
             tasks.until(CancellationToken::new()).spawn_once("metrics_listener", serving);
         }
         tasks.spawn("blob_cleanup", node.system_session(), Session::clean_up_blobs);
-        tasks.spawn("blob_store_check", node.system_session(), Session::watch_blob_store);
+        node.system_session().start_blob_store_check(&tasks);
         let client = match &config.push_transport {
             Some(transport) => Arc::clone(&transport.0),
             None => Arc::new(crate::push_client::PushClient::new(Arc::clone(&config.push))),
         };
-        tasks.spawn("pushes", (Arc::clone(node.broker()), client), |(broker, client)| {
-            quorate_broker::push::run(broker, client)
-        });
+        quorate_broker::push::start(&tasks, node.broker(), client);
         quorate_pubsub::start_expiry(&tasks, node.system_session());
         Ok(Self(node))
     }

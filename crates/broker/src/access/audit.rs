@@ -18,7 +18,7 @@ use crate::access::control::AccessControl;
 use crate::access::refusals::Attempt;
 use crate::log::append::Append;
 use crate::log::rules::{Origin, TopicRules};
-use crate::platform::background::report;
+use crate::platform::background::{Background, Next, report};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{PEER_CALL_TIMEOUT, REQUEST_TIME_MAX};
@@ -51,37 +51,44 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
     }
 }
 
+pub(crate) fn start_counts(tasks: &Background, cluster: &Arc<Cluster>, access: &Arc<AccessControl>) {
+    let context = (Arc::clone(cluster), Arc::clone(access));
+    tasks.repeat("audit_counts", REPORT_EVERY, context, |(cluster, access), (): &mut ()| {
+        Box::pin(report_attempts(cluster, access))
+    });
+}
+
 /// Once a minute, records in the audit log the sources of invalid credentials, and the callers that tried to change
 /// access without permission. Also reports the counts of frequent operations.
-pub(crate) async fn report_attempts(cluster: Arc<Cluster>, access: Arc<AccessControl>) {
-    loop {
-        tokio::time::sleep(REPORT_EVERY).await;
-        let mut missing = 0;
-        for (Attempt { address, caller, permission, name }, count) in access.refusals.take_attempts() {
-            let (action, refused) = if permission.is_empty() {
-                ("access.login", "unknown or expired key, token or certificate, or wrong password".to_owned())
-            } else {
-                ("access.change", format!("{permission} is missing"))
-            };
-            let detail = format!("{count} requests within {} s at node {}", REPORT_EVERY.as_secs(), cluster.node);
-            let note = MetaCommand::Note(AuditNote { action: action.to_owned(), name, detail, refused });
-            let asked = AuditedCommand::new(caller, address, cluster.env.wall_clock_ms(), &note);
-            let noted = cluster.change(&MetaCommand::AuditedCommand(asked), Deadline::after(PEER_CALL_TIMEOUT)).await;
-            missing += u64::from(noted.is_err());
-        }
-        for (activity, count) in access.activity.take() {
-            let AuditedAction { caller, address, action, name } = activity.clone();
-            let detail = format!("{count} more at node {}", cluster.node);
-            let note = MetaCommand::Note(AuditNote { action: action.to_owned(), name, detail, refused: String::new() });
-            let asked = AuditedCommand::new(caller, address, cluster.env.wall_clock_ms(), &note);
-            if cluster.change(&MetaCommand::AuditedCommand(asked), Deadline::after(PEER_CALL_TIMEOUT)).await.is_err() {
-                access.activity.count(activity, count);
-            }
-        }
-        if missing > 0 {
-            warn!(missing, "events of refused attempts are missing in the audit log: it can't be written");
+async fn report_attempts(cluster: &Cluster, access: &AccessControl) -> Next {
+    let mut missing = 0;
+    for (Attempt { address, caller, permission, name }, count) in access.refusals.take_attempts() {
+        let (action, refused) = if permission.is_empty() {
+            ("access.login", "unknown or expired key, token or certificate, or wrong password".to_owned())
+        } else {
+            ("access.change", format!("{permission} is missing"))
+        };
+        let detail = format!("{count} requests within {} s at node {}", REPORT_EVERY.as_secs(), cluster.node);
+        let note = MetaCommand::Note(AuditNote { action: action.to_owned(), name, detail, refused });
+        let asked = AuditedCommand::new(caller, address, cluster.env.wall_clock_ms(), &note);
+        let noted = cluster.change(&MetaCommand::AuditedCommand(asked), Deadline::after(PEER_CALL_TIMEOUT)).await;
+        missing += u64::from(noted.is_err());
+    }
+
+    for (activity, count) in access.activity.take() {
+        let AuditedAction { caller, address, action, name } = activity.clone();
+        let detail = format!("{count} more at node {}", cluster.node);
+        let note = MetaCommand::Note(AuditNote { action: action.to_owned(), name, detail, refused: String::new() });
+        let asked = AuditedCommand::new(caller, address, cluster.env.wall_clock_ms(), &note);
+        if cluster.change(&MetaCommand::AuditedCommand(asked), Deadline::after(PEER_CALL_TIMEOUT)).await.is_err() {
+            access.activity.count(activity, count);
         }
     }
+
+    if missing > 0 {
+        warn!(missing, "events of refused attempts are missing in the audit log: it can't be written");
+    }
+    Next::after(REPORT_EVERY)
 }
 
 async fn publish(cluster: &Cluster, map: &ClusterMap) -> Result<(), ApiError> {

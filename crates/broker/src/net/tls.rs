@@ -4,7 +4,6 @@ mod certificate;
 pub(crate) mod clients;
 pub(crate) mod read_ahead;
 
-use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,6 +22,7 @@ use tracing::debug;
 
 use self::clients::ClientAuthorities;
 use self::read_ahead::ReadAhead;
+use crate::platform::background::Background;
 use crate::platform::settings::Settings;
 
 pub(crate) use self::certificate::{Certificate, provider};
@@ -53,8 +53,8 @@ impl ClientTls {
     }
 
     /// Replaces the certificate whenever its files change, for as long as the node runs.
-    pub(crate) fn follow(&self) -> impl Future<Output = ()> + Send + use<> {
-        Arc::clone(&self.certificate).follow()
+    pub(crate) fn start_reloading(&self, tasks: &Background) {
+        Arc::clone(&self.certificate).start_reloading(tasks);
     }
 }
 

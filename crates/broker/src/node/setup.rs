@@ -181,9 +181,9 @@ pub(super) async fn start(
     tasks.spawn_once("replica_placement", reconciler.run());
     super::tasks::start(&broker, &config, &runtimes, &readiness, &parts.alarm);
     if let Some(tls) = &tls {
-        tasks.spawn("certificate_reload", tls.clone(), |tls| tls.follow());
+        tls.start_reloading(&tasks);
     }
-    tasks.spawn("client_authority_reload", authorities, ClientAuthorities::follow);
+    authorities.start_reloading(&tasks);
     if cluster.env.has_tls() {
         let own = credentials::load(&storage).await?;
         let keeper = Credentials { cluster: Arc::clone(&cluster), storage: storage.clone(), own };

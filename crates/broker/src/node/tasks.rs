@@ -31,38 +31,30 @@ pub(super) fn start(
     alarm: &FailureSignal,
 ) {
     let cluster = &broker.cluster;
-    let with_readiness = || (Arc::clone(cluster), readiness.clone());
-    let with_access = || (Arc::clone(cluster), Arc::clone(&broker.access));
 
     let tasks = cluster.background.on(&runtimes.consensus);
-    tasks.spawn("quorum_watch", with_readiness(), |(cluster, readiness)| quorum::watch(cluster, readiness));
+    quorum::start(&tasks, cluster, readiness);
     tasks.spawn("remote_map", Arc::clone(cluster), map::follow_others);
     tasks.spawn("node_watches", (Arc::clone(cluster), alarm.clone()), |(cluster, alarm)| {
         follow_leaders::listen(cluster, alarm)
     });
-    tasks.spawn("replica_repair", (with_readiness(), broker.storage.clone()), |((cluster, readiness), storage)| {
+    let context = (Arc::clone(cluster), broker.storage.clone(), readiness.clone());
+    tasks.spawn("replica_repair", context, |(cluster, storage, readiness)| {
         replica_repair::run(cluster, storage, readiness)
     });
-    tasks.spawn("replica_moves", with_readiness(), |(cluster, readiness)| replica_moves::run(cluster, readiness));
-    tasks.spawn("preferred_leaders", Arc::clone(cluster), preferred_leaders::run);
-    tasks.spawn("slow_disk", with_readiness(), |(cluster, readiness)| slow_disk::run(cluster, readiness));
+    replica_moves::start(&tasks, cluster, readiness);
+    preferred_leaders::start(&tasks, cluster);
+    slow_disk::start(&tasks, cluster, readiness);
     let heal_after = Duration::from_millis(config.cluster.heal_after_ms);
-    tasks.spawn("balancer", Balancer { cluster: Arc::clone(cluster), heal_after }, Balancer::run);
-    tasks.spawn("disk_space", (Arc::clone(cluster), broker.storage.clone()), |(cluster, storage)| {
-        disk_space::watch(
-            Arc::clone(&cluster.env),
-            cluster.config.data_dir.clone(),
-            storage,
-            cluster.router.groups().clone(),
-        )
-    });
+    Balancer { cluster: Arc::clone(cluster), heal_after }.start(&tasks);
+    disk_space::start(&tasks, cluster, &broker.storage);
     tasks.spawn("scrubber", broker.scrubber.clone(), quorate_consensus::Scrubber::run);
     tasks.spawn("audit_log", Arc::clone(cluster), audit::run);
-    tasks.spawn("audit_counts", with_access(), |(cluster, access)| audit::report_attempts(cluster, access));
-    tasks.spawn("quota_shares", with_access(), |(cluster, access)| exchange::run(cluster, access));
+    audit::start_counts(&tasks, cluster, &broker.access);
+    exchange::start(&tasks, cluster, &broker.access);
     tasks.spawn("half_messages", Arc::clone(broker), transactions::task::run);
     if config.cluster.replace_lost_disk {
-        tasks.spawn("lost_disk", Arc::clone(cluster), lost_disk::take_over);
+        lost_disk::start_taking_over(&tasks, cluster);
     }
     retention::task::start(&tasks, cluster);
     subscription_cleanup::start(&tasks, cluster);
@@ -78,11 +70,11 @@ pub(super) fn start(
 
     // These tasks evaluate expressions or read logs, which must not delay heartbeats.
     let tasks = cluster.background.on(&runtimes.requests);
-    tasks.spawn("sampling", Arc::clone(broker), diagnostics::task::run);
+    diagnostics::task::start(&tasks, broker);
     diagnostics::task::start_for_groups(&tasks, broker);
-    tasks.spawn("saga_partitions", Arc::clone(broker), sagas::task::run);
+    sagas::task::start(&tasks, broker);
     tasks.spawn("coordinators", Arc::clone(&broker.kafka.coordinators), Coordinators::run);
-    tasks.spawn("route_destinations", Arc::clone(broker), diagnostics::destinations::run);
+    diagnostics::destinations::start(&tasks, broker);
     schedules::task::start(&tasks, broker);
-    tasks.spawn("routes", Arc::clone(broker), crate::features::routes::task::run);
+    crate::features::routes::task::start(&tasks, broker);
 }

@@ -13,11 +13,11 @@ use quorate_model::meta::Sizes;
 use quorate_model::{
     BalanceTolerance, ClusterId, ClusterMap, GroupId, MetaCommand, NodeId, ReplicaCommand, UnreachableNodes,
 };
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use tracing::{debug, info};
 
 use self::waiting::ImbalanceTimer;
-use crate::platform::background::report;
+use crate::platform::background::{Background, Wake, report};
 use crate::platform::deadline::Deadline;
 use crate::platform::limits::{BALANCE_PERIOD, MOVES_AT_ONCE, REQUEST_TIME_MAX};
 use crate::routing::cluster::Cluster;
@@ -49,26 +49,20 @@ pub(crate) struct Balancer {
 }
 
 impl Balancer {
-    /// Runs for as long as the node does, and acts while it leads the metadata group.
-    pub(crate) async fn run(self) {
-        let mut period = tokio::time::interval(BALANCE_PERIOD);
-        period.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut state = State::default();
-        let mut maps = self.cluster.map.watch();
-        loop {
-            // Until the cluster has an id, react to every map: creating the first topic waits for that id.
-            let is_new = maps.borrow_and_update().id.is_none();
-            tokio::select! {
-                _ = period.tick() => {}
-                Ok(()) = maps.changed(), if is_new => {}
-            }
-            match self.cluster.router.groups().get(GroupId::METADATA) {
-                Some(metadata) if metadata.leadership().is_self => {
-                    self.balance(&metadata, &mut state).await;
-                }
-                _ => state = State::default(),
-            }
+    pub(crate) fn start(self, tasks: &Background) {
+        let maps = self.cluster.map.watch();
+        tasks.follow("balancer", maps, self, |balancer, state| Box::pin(Self::pass(balancer, state)));
+    }
+
+    /// Acts if this node leads the metadata group.
+    async fn pass(&self, state: &mut State) -> Wake {
+        let next = Instant::now() + BALANCE_PERIOD;
+        match self.cluster.router.groups().get(GroupId::METADATA) {
+            Some(metadata) if metadata.leadership().is_self => self.balance(&metadata, state).await,
+            _ => *state = State::default(),
         }
+        // Until the cluster has an id, react to every map: creating the first topic waits for that id.
+        if self.cluster.map.current().id.is_none() { Wake::OnChangeOrAt(next) } else { Wake::At(next) }
     }
 
     async fn balance(&self, metadata: &RaftGroup, state: &mut State) {

@@ -1,50 +1,63 @@
 //! Monitors free disk space. A node with a full disk stops, and needs space to restart: for log recovery, deletions and
 //! retention. So messages are refused when only a reserve is left, and accepted again once space is freed.
 
-use std::path::PathBuf;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::{DiskSpace, Env, RaftGroups};
+use quorate_consensus::DiskSpace;
 use quorate_storage::Storage;
 use tracing::{info, warn};
+
+use crate::platform::background::{Background, Next};
+use crate::routing::cluster::Cluster;
 
 /// How often free space is checked.
 const POLL: Duration = Duration::from_millis(250);
 const POLL_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
-/// Reports to the Raft groups whether the disk is nearly full, for as long as the node runs.
-pub(crate) async fn watch(env: Arc<dyn Env>, data_dir: PathBuf, storage: Storage, groups: RaftGroups) {
-    let mut is_low = false;
-    let mut is_full = false;
-    loop {
-        let Some(mut space) = env.disk_space(&data_dir) else {
-            // Keep the last state until the file system answers again.
-            tokio::time::sleep(POLL_AFTER_FAILURE).await;
-            continue;
-        };
-        // What the database holds in memory takes disk space when it is flushed.
-        space.free = space.free.saturating_sub(storage.memtable_bytes());
-        is_full = has_reached(space, 0, is_full);
-        groups.set_disk_is_full(is_full);
-        let now = has_reached(space, MARGIN, is_low);
-        if now != is_low {
-            let free_mib = space.free >> 20;
-            let reserve_mib = space.reserve() >> 20;
-            if now {
-                warn!(
-                    free_mib,
-                    reserve_mib,
-                    "the disk is nearly full: partitions take no messages while too few replicas have room"
-                );
-            } else {
-                info!(free_mib, reserve_mib, "there is room on the disk again");
-            }
-            groups.set_disk_is_low(now);
-            is_low = now;
+/// The result of the last check.
+#[derive(Default)]
+struct DiskState {
+    is_low: bool,
+    is_full: bool,
+}
+
+pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>, storage: &Storage) {
+    tasks.repeat("disk_space", Duration::ZERO, (Arc::clone(cluster), storage.clone()), |(cluster, storage), state| {
+        Box::pin(ready(check(cluster, storage, state)))
+    });
+}
+
+/// Reports to the Raft groups whether the disk is nearly full.
+fn check(cluster: &Cluster, storage: &Storage, state: &mut DiskState) -> Next {
+    let Some(mut space) = cluster.env.disk_space(&cluster.config.data_dir) else {
+        // Keep the last state until the file system answers again.
+        return Next::after(POLL_AFTER_FAILURE);
+    };
+    // What the database holds in memory takes disk space when it is flushed.
+    space.free = space.free.saturating_sub(storage.memtable_bytes());
+
+    let groups = cluster.router.groups();
+    state.is_full = has_reached(space, 0, state.is_full);
+    groups.set_disk_is_full(state.is_full);
+
+    let is_low = has_reached(space, MARGIN, state.is_low);
+    if is_low != state.is_low {
+        let free_mib = space.free >> 20;
+        let reserve_mib = space.reserve() >> 20;
+        if is_low {
+            warn!(
+                free_mib,
+                reserve_mib, "the disk is nearly full: partitions take no messages while too few replicas have room"
+            );
+        } else {
+            info!(free_mib, reserve_mib, "there is room on the disk again");
         }
-        tokio::time::sleep(POLL).await;
+        groups.set_disk_is_low(is_low);
+        state.is_low = is_low;
     }
+    Next::after(POLL)
 }
 
 /// Leaders stop accepting messages this many quarters of the reserve earlier than followers, which must still accept

@@ -11,47 +11,52 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_consensus::{RaftGroup, TransferError};
 use quorate_model::{ClusterMap, NodeId, Replica};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use self::backoff::Backoff;
+use crate::platform::background::{Background, Next};
 use crate::platform::limits::{IN_SYNC_ENTRIES, LEADERS_RETURNED_AT_ONCE};
 use crate::routing::cluster::Cluster;
 
 /// The time between two rounds of transfers. A round starts no transfer after half of it.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// Runs for as long as the node does.
-pub(crate) async fn run(cluster: Arc<Cluster>) {
-    let mut period = tokio::time::interval(ROUND);
-    period.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut targets: BTreeMap<NodeId, Backoff> = BTreeMap::new();
-    loop {
-        period.tick().await;
-        let map = cluster.map.current();
-        let groups = cluster.router.groups();
-        let now = Instant::now();
-        targets.retain(|node, _| map.nodes.contains_key(node));
-        for node in map.nodes.keys().filter(|node| **node != cluster.node) {
-            let backoff = targets.entry(*node).or_insert_with(|| Backoff::new(now));
-            backoff.observe(now, groups.reachable_since(*node), groups.last_unhealthy(*node));
-        }
-        // Each node takes its share of a target's limit. With more nodes than that limit, they skip rounds at random.
-        let senders = targets.len().max(1);
-        if fastrand::usize(..senders) >= LEADERS_RETURNED_AT_ONCE || groups.has_slow_disk(cluster.node) {
-            continue;
-        }
-        let is_due = |node| targets.get(&node).is_some_and(|backoff| backoff.is_over(now));
-        let mut due: BTreeMap<NodeId, Vec<(RaftGroup, Replica)>> = BTreeMap::new();
-        for group in groups.list() {
-            if let Some(next) = successor(&cluster, &map, &group, is_due) {
-                due.entry(next.node).or_default().push((group, next));
-            }
-        }
-        let share = (LEADERS_RETURNED_AT_ONCE / senders).max(1);
-        let rounds = targets.iter_mut().filter_map(|(node, backoff)| Some(transfer(due.remove(node)?, share, backoff)));
-        join_all(rounds).await;
+pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
+    tasks.repeat("preferred_leaders", Duration::ZERO, Arc::clone(cluster), |cluster, targets| {
+        Box::pin(round(cluster, targets))
+    });
+}
+
+/// Makes one round of transfers. `targets` has the back-off for each other node.
+async fn round(cluster: &Cluster, targets: &mut BTreeMap<NodeId, Backoff>) -> Next {
+    let map = cluster.map.current();
+    let groups = cluster.router.groups();
+    let now = Instant::now();
+    targets.retain(|node, _| map.nodes.contains_key(node));
+    for node in map.nodes.keys().filter(|node| **node != cluster.node) {
+        let backoff = targets.entry(*node).or_insert_with(|| Backoff::new(now));
+        backoff.observe(now, groups.reachable_since(*node), groups.last_unhealthy(*node));
     }
+
+    // Each node takes its share of a target's limit. With more nodes than that limit, they skip rounds at random.
+    let senders = targets.len().max(1);
+    if fastrand::usize(..senders) >= LEADERS_RETURNED_AT_ONCE || groups.has_slow_disk(cluster.node) {
+        return Next::At(now + ROUND);
+    }
+
+    let is_due = |node| targets.get(&node).is_some_and(|backoff| backoff.is_over(now));
+    let mut due: BTreeMap<NodeId, Vec<(RaftGroup, Replica)>> = BTreeMap::new();
+    for group in groups.list() {
+        if let Some(next) = successor(cluster, &map, &group, is_due) {
+            due.entry(next.node).or_default().push((group, next));
+        }
+    }
+
+    let share = (LEADERS_RETURNED_AT_ONCE / senders).max(1);
+    let rounds = targets.iter_mut().filter_map(|(node, backoff)| Some(transfer(due.remove(node)?, share, backoff)));
+    join_all(rounds).await;
+    Next::At(now + ROUND)
 }
 
 /// Transfers groups to one node until the round is over or a transfer fails: first one, then `share` at a time.

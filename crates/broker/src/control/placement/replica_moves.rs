@@ -7,10 +7,11 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt};
 use quorate_consensus::{Change, ChangeError, RaftGroup};
 use quorate_model::{MetaCommand, MetaReply, PartitionState, ReplicaCommand, ReplicaId};
+use tokio::time::Instant;
 use tracing::{debug, info};
 
 use crate::control::membership::readiness::Readiness;
-use crate::platform::background::{report, report_cause};
+use crate::platform::background::{Background, Wake, report, report_cause};
 use crate::platform::deadline::Deadline;
 use crate::platform::limits::{MOVE_PERIOD, MOVES_AT_ONCE, PEER_CALL_TIMEOUT, REQUEST_TIME_MAX};
 use crate::routing::cluster::Cluster;
@@ -20,34 +21,37 @@ const STEP_PAUSE: Duration = Duration::from_millis(10);
 /// The most steps of one move before the map is checked again.
 const STEPS_AT_ONCE: usize = 8;
 
-/// Moves replicas of the groups that this node leads, for as long as it runs.
-pub(crate) async fn run(cluster: Arc<Cluster>, readiness: Readiness) {
-    let mut maps = cluster.map.watch();
-    loop {
-        let map = Arc::clone(&maps.borrow_and_update());
-        // A map recovered from the last run may show moves that finished long ago.
-        let is_current = readiness.is_registered_before(map.version);
-        if map.move_count() == 0 {
-            if maps.changed().await.is_err() {
-                return;
-            }
-            continue;
-        }
-        let moving: Vec<PartitionState> = map.groups().filter(|state| state.moving.is_some()).cloned().collect();
-        let led = moving.into_iter().filter(|_| is_current).filter_map(|state| {
-            let group = cluster.router.groups().get(state.group)?;
-            group.leadership().is_self.then_some((group, state))
-        });
-        let led: Vec<(RaftGroup, PartitionState)> = led.collect();
-        stream::iter(led)
-            .for_each_concurrent(MOVES_AT_ONCE, |(group, state)| {
-                let cluster = Arc::clone(&cluster);
-                async move { resume(&cluster, group, &state).await }
-            })
-            .await;
-        // Also poll, because leadership changes without a new map.
-        let _ = tokio::time::timeout(MOVE_PERIOD, maps.changed()).await;
+pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>, readiness: &Readiness) {
+    let context = (Arc::clone(cluster), readiness.clone());
+    tasks.follow("replica_moves", cluster.map.watch(), context, |(cluster, readiness), (): &mut ()| {
+        Box::pin(resume_all(cluster, readiness))
+    });
+}
+
+/// Continues the moves of the groups that this node leads.
+async fn resume_all(cluster: &Arc<Cluster>, readiness: &Readiness) -> Wake {
+    let map = cluster.map.current();
+    if map.move_count() == 0 {
+        return Wake::OnChange;
     }
+
+    // A map recovered from the last run may show moves that finished long ago.
+    let is_current = readiness.is_registered_before(map.version);
+    let moving: Vec<PartitionState> = map.groups().filter(|state| state.moving.is_some()).cloned().collect();
+    let led = moving.into_iter().filter(|_| is_current).filter_map(|state| {
+        let group = cluster.router.groups().get(state.group)?;
+        group.leadership().is_self.then_some((group, state))
+    });
+    let led: Vec<(RaftGroup, PartitionState)> = led.collect();
+
+    stream::iter(led)
+        .for_each_concurrent(MOVES_AT_ONCE, |(group, state)| {
+            let cluster = Arc::clone(cluster);
+            async move { resume(&cluster, group, &state).await }
+        })
+        .await;
+    // Also poll, because leadership changes without a new map.
+    Wake::OnChangeOrAt(Instant::now() + MOVE_PERIOD)
 }
 
 /// Advances a move until it has to wait. A failed step is retried, here or by the next leader.

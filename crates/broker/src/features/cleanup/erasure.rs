@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use self::metadata::MetadataErasure;
-use crate::platform::background::{Background, report_cause};
+use crate::platform::background::{Background, Next, report_cause};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::PEER_CALL_TIMEOUT;
@@ -32,8 +32,20 @@ const COUNT_PERIOD: Duration = Duration::from_secs(5);
 /// The most partitions that a status names.
 const NAMED_MAX: usize = 20;
 
+/// This node's progress with erasures.
+#[derive(Default)]
+struct Eraser {
+    /// Whether `status` has the number of the last finished erasure from the disk.
+    is_loaded: bool,
+    status: NodeErasure,
+    /// The unfinished erasure, with the cluster map that requested it.
+    pursued: Option<(Arc<ClusterMap>, MetadataErasure)>,
+    /// When the uncompacted partitions were last counted.
+    counted_at: Option<Instant>,
+}
+
 pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
-    tasks.spawn("erasure", Arc::clone(cluster), async |cluster| erase(&cluster).await);
+    tasks.repeat("erasure", Duration::ZERO, Arc::clone(cluster), |cluster, eraser| Box::pin(erase(cluster, eraser)));
     tasks.every("regular_erasure", 2 * POLL, Arc::clone(cluster), |cluster, (): &mut ()| {
         Box::pin(start_regular(cluster))
     });
@@ -50,62 +62,65 @@ async fn start_regular(cluster: &Cluster) -> Result<(), ApiError> {
     Ok(())
 }
 
-async fn erase(cluster: &Cluster) {
-    let storage = cluster.router.groups().storage();
-    let mut erased = storage.load_erasure().await.unwrap_or(0);
-    let mut status = NodeErasure { erased, prepared: erased, ..NodeErasure::default() };
-    let mut pursued: Option<(Arc<ClusterMap>, MetadataErasure)> = None;
-    let mut counted: Option<Instant> = None;
-    loop {
-        let map = cluster.map.current();
-        let number = map.erasure().number;
-        if number > erased {
-            // Newer requests must not keep the node from finishing an older one.
-            let (map, metadata) = pursued.get_or_insert_with(|| (map, MetadataErasure::new(number)));
-            let number = map.erasure().number;
-            let map = Arc::clone(map);
-            let unfinished = match metadata.advance(cluster).await {
-                Ok(()) => unprepared(cluster, &map).await,
-                Err(why) => Some(why),
-            };
-            let waiting = match unfinished {
-                Some(why) => Some(why),
-                None => {
-                    status.prepared = number;
-                    status.uncompacted_partitions = uncompacted(cluster, number);
-                    cluster.cleanup.set_erasure(status.clone());
-                    obstacle(cluster, &map).await
-                }
-            };
-            status.activity = waiting.clone().unwrap_or_else(|| "rewrites its files".to_owned());
-            cluster.cleanup.set_erasure(status.clone());
-            if waiting.is_none() {
-                let result = storage.erase(number).await;
-                report_cause(&"", result.as_ref().err().map(ToString::to_string).as_deref());
-                match result {
-                    Ok(()) => {
-                        info!(number, "no file of this node holds a message that was deleted before the erasure");
-                        erased = number;
-                        status.erased = number;
-                        pursued = None;
-                        status.activity.clear();
-                    }
-                    Err(error) => {
-                        status.activity = format!("tries again after a failure: {error}");
-                        cluster.cleanup.set_erasure(status.clone());
-                        tokio::time::sleep(RETRY_PAUSE).await;
-                    }
-                }
-            }
-        }
-        // Replicas open after a restart, and move.
-        if erased == number && counted.is_none_or(|at| at.elapsed() >= COUNT_PERIOD) {
-            status.uncompacted_partitions = uncompacted(cluster, number);
-            counted = Some(Instant::now());
-        }
-        cluster.cleanup.set_erasure(status.clone());
-        tokio::time::sleep(POLL).await;
+async fn erase(cluster: &Cluster, eraser: &mut Eraser) -> Next {
+    if !eraser.is_loaded {
+        let erased = cluster.router.groups().storage().load_erasure().await.unwrap_or(0);
+        eraser.status = NodeErasure { erased, prepared: erased, ..NodeErasure::default() };
+        eraser.is_loaded = true;
     }
+
+    let map = cluster.map.current();
+    let number = map.erasure().number;
+    let pause = if number > eraser.status.erased { pursue(cluster, map, eraser).await } else { POLL };
+
+    // Replicas open after a restart, and move.
+    if eraser.status.erased == number && eraser.counted_at.is_none_or(|at| at.elapsed() >= COUNT_PERIOD) {
+        eraser.status.uncompacted_partitions = uncompacted(cluster, number);
+        eraser.counted_at = Some(Instant::now());
+    }
+    cluster.cleanup.set_erasure(eraser.status.clone());
+    Next::after(pause)
+}
+
+/// Continues the unfinished erasure, or begins the one that `map` requests. Returns the pause before the next pass.
+async fn pursue(cluster: &Cluster, map: Arc<ClusterMap>, eraser: &mut Eraser) -> Duration {
+    let Eraser { status, pursued, .. } = eraser;
+    let newest = map.erasure().number;
+    // Newer requests must not keep the node from finishing an older one.
+    let (map, metadata) = pursued.get_or_insert_with(|| (map, MetadataErasure::new(newest)));
+    let number = map.erasure().number;
+    let map = Arc::clone(map);
+
+    let unfinished = match metadata.advance(cluster).await {
+        Ok(()) => unprepared(cluster, &map).await,
+        Err(why) => Some(why),
+    };
+    let waiting = match unfinished {
+        Some(why) => Some(why),
+        None => {
+            status.prepared = number;
+            status.uncompacted_partitions = uncompacted(cluster, number);
+            cluster.cleanup.set_erasure(status.clone());
+            obstacle(cluster, &map).await
+        }
+    };
+    status.activity = waiting.clone().unwrap_or_else(|| "rewrites its files".to_owned());
+    cluster.cleanup.set_erasure(status.clone());
+    if waiting.is_some() {
+        return POLL;
+    }
+
+    let result = cluster.router.groups().storage().erase(number).await;
+    report_cause(&"", result.as_ref().err().map(ToString::to_string).as_deref());
+    if let Err(error) = result {
+        status.activity = format!("tries again after a failure: {error}");
+        return RETRY_PAUSE + POLL;
+    }
+    info!(number, "no file of this node holds a message that was deleted before the erasure");
+    status.erased = number;
+    status.activity.clear();
+    *pursued = None;
+    POLL
 }
 
 /// Why this node's log may still hold a message that the last erasure in `requested` covers.

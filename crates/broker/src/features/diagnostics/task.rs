@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::engine::history::{Baseline, Measurement, Numbers, Resource, SAMPLE_MS};
 use crate::features::kafka::engine::coordinator::consumer_groups;
-use crate::platform::background::Background;
+use crate::platform::background::{Background, Next};
 use crate::platform::forecasts::Pair;
 use crate::routing::cluster::Cluster;
 use crate::routing::losses;
@@ -69,30 +69,48 @@ struct Backlogs {
     next: Option<Pair>,
 }
 
-pub(crate) async fn run(broker: Arc<Broker>) {
+/// The state that one sample leaves for the next.
+#[derive(Default)]
+struct Sampler {
+    backlogs: Backlogs,
+    previous: Option<Counters>,
+    baseline_due: Option<Instant>,
+}
+
+pub(crate) fn start(tasks: &Background, broker: &Arc<Broker>) {
+    tasks.repeat("sampling", until_next_sample(broker), Arc::clone(broker), |broker, sampler| {
+        Box::pin(take_sample(broker, sampler))
+    });
+}
+
+/// Samples are taken at multiples of their period.
+fn until_next_sample(broker: &Broker) -> Duration {
+    Duration::from_millis(SAMPLE_MS - broker.diagnostics.samples.now_ms() % SAMPLE_MS)
+}
+
+async fn take_sample(broker: &Broker, sampler: &mut Sampler) -> Next {
+    let Sampler { backlogs, previous, baseline_due } = sampler;
     let activity = &broker.diagnostics.samples;
-    let mut backlogs = Backlogs::default();
-    let mut previous = None::<Counters>;
-    let mut baseline_due = Instant::now();
-    loop {
-        tokio::time::sleep(Duration::from_millis(SAMPLE_MS - activity.now_ms() % SAMPLE_MS)).await;
-        let time_ms = activity.now_ms() / SAMPLE_MS * SAMPLE_MS;
-        let now = Counters::read(&broker.cluster);
-        if now.read_at >= baseline_due {
-            baseline_due = now.read_at + BASELINE_INTERVAL - Duration::from_millis(SAMPLE_MS / 2);
-            let metrics = broker.with_uptime(broker.cluster.metrics.render_counters());
-            activity.add_baseline(Baseline { metrics, end_offsets: now.end_offsets.clone() });
-        }
-        sample_disk(&broker, time_ms);
-        let filtered = now.add_losses(previous.as_ref(), &broker.cluster, &backlogs);
-        if let Some(previous) = &previous {
-            backlogs.count(&broker, &now).await;
-            activity.add(time_ms, now.since(previous, &broker.cluster, &backlogs));
-        }
-        losses::send(&broker.cluster, &filtered).await;
-        // A node without a map would take all topics for new ones.
-        previous = Some(now).filter(|now| now.map.version > 0);
+    let time_ms = activity.now_ms() / SAMPLE_MS * SAMPLE_MS;
+    let now = Counters::read(&broker.cluster);
+
+    if baseline_due.is_none_or(|due| now.read_at >= due) {
+        *baseline_due = Some(now.read_at + BASELINE_INTERVAL - Duration::from_millis(SAMPLE_MS / 2));
+        let metrics = broker.with_uptime(broker.cluster.metrics.render_counters());
+        activity.add_baseline(Baseline { metrics, end_offsets: now.end_offsets.clone() });
     }
+
+    sample_disk(broker, time_ms);
+    let filtered = now.add_losses(previous.as_ref(), &broker.cluster, backlogs);
+    if let Some(previous) = previous.as_ref() {
+        backlogs.count(broker, &now).await;
+        activity.add(time_ms, now.since(previous, &broker.cluster, backlogs));
+    }
+    losses::send(&broker.cluster, &filtered).await;
+
+    // A node without a map would take all topics for new ones.
+    *previous = Some(now).filter(|now| now.map.version > 0);
+    Next::after(until_next_sample(broker))
 }
 
 /// Samples the consumer groups that this node coordinates. That may wait for other nodes, so it is a task of its own.

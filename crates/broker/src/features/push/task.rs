@@ -7,6 +7,7 @@ mod slots;
 mod worker;
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,13 +18,13 @@ use quorate_consensus::Repeats;
 use quorate_model::controls::Push;
 use quorate_model::{ClusterMap, SubscriptionId, SubscriptionInfo};
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::warn;
 use url::Url;
 
 use self::slots::{Holder, Slots};
 use self::worker::Worker;
+use crate::platform::background::{Background, Wake};
 use crate::platform::limits::PUSH_REQUESTS_MAX;
 use crate::platform::partition::Partition;
 use crate::session::broker::Broker;
@@ -66,51 +67,70 @@ struct RunningWorker {
     task: JoinHandle<()>,
 }
 
-/// Starts one worker for each push subscription that has a partition led by this node.
-pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
-    let mut maps = broker.cluster.map.watch();
-    let mut workers: BTreeMap<SubscriptionId, RunningWorker> = BTreeMap::new();
-    let requests = Slots::new(PUSH_REQUESTS_MAX);
-    let refusals = Repeats::default();
-    loop {
-        let map = Arc::clone(&maps.borrow_and_update());
-        let mut wanted = pushing(&map);
-        let is_idle = wanted.is_empty();
-        if broker.push.shutdown.finishing.is_cancelled() {
-            return;
+/// The push workers of one node.
+struct PushWorkers {
+    workers: BTreeMap<SubscriptionId, RunningWorker>,
+    /// The limit on requests in flight, which the workers share.
+    requests: Slots,
+    /// Rate-limits the warnings about URLs that the node's policy refuses.
+    refusals: Repeats,
+}
+
+impl Default for PushWorkers {
+    fn default() -> Self {
+        Self { workers: BTreeMap::new(), requests: Slots::new(PUSH_REQUESTS_MAX), refusals: Repeats::default() }
+    }
+}
+
+/// Starts the task that runs the workers of push subscriptions.
+pub fn start(tasks: &Background, broker: &Arc<Broker>, transport: Arc<dyn Transport>) {
+    tasks.follow(
+        "pushes",
+        broker.cluster.map.watch(),
+        (Arc::clone(broker), transport),
+        |(broker, transport), state| Box::pin(ready(update_workers(broker, transport, state))),
+    );
+}
+
+/// Keeps one worker for each push subscription that has a partition led by this node.
+fn update_workers(broker: &Arc<Broker>, transport: &Arc<dyn Transport>, state: &mut PushWorkers) -> Wake {
+    let PushWorkers { workers, requests, refusals } = state;
+    let map = broker.cluster.map.current();
+    let mut wanted = pushing(&map);
+    let is_idle = wanted.is_empty();
+    if broker.push.shutdown.finishing.is_cancelled() {
+        return Wake::Never;
+    }
+
+    workers.retain(|id, running| {
+        // A replacement starts only after the old worker has ended, which keeps the limit on requests.
+        if wanted.remove(id).is_none_or(|(_, push)| *push != running.push) {
+            running.stopping.cancel();
         }
-        workers.retain(|id, running| {
-            // A replacement starts only after the old worker has ended, which keeps the limit on requests.
-            if wanted.remove(id).is_none_or(|(_, push)| *push != running.push) {
-                running.stopping.cancel();
+        !running.task.is_finished()
+    });
+
+    wanted.retain(|_, (subscription, _)| !led_partitions(broker, subscription).is_empty());
+    for (id, (subscription, push)) in wanted {
+        match broker.push.policy.check_url(&push.url) {
+            Ok(url) => {
+                let holder = requests.holder(Holder::of(&map, subscription));
+                let worker = Worker::new(broker, transport, holder, subscription, (url, push.clone()));
+                let stopping = broker.push.shutdown.finishing.child_token();
+                let running = Box::pin(broker.push.shutdown.workers.track_future(worker.run(stopping.clone())));
+                let task = broker.cluster.until_draining().spawn_worker("push", running);
+                let _stop_on_drop = stopping.clone().drop_guard();
+                workers.insert(id, RunningWorker { push: push.clone(), stopping, _stop_on_drop, task });
             }
-            !running.task.is_finished()
-        });
-        wanted.retain(|_, (subscription, _)| !led_partitions(&broker, subscription).is_empty());
-        for (id, (subscription, push)) in wanted {
-            match broker.push.policy.check_url(&push.url) {
-                Ok(url) => {
-                    let holder = requests.holder(Holder::of(&map, subscription));
-                    let worker = Worker::new(&broker, &transport, holder, subscription, (url, push.clone()));
-                    let stopping = broker.push.shutdown.finishing.child_token();
-                    let running = Box::pin(broker.push.shutdown.workers.track_future(worker.run(stopping.clone())));
-                    let task = broker.cluster.until_draining().spawn_worker("push", running);
-                    let _stop_on_drop = stopping.clone().drop_guard();
-                    workers.insert(id, RunningWorker { push: push.clone(), stopping, _stop_on_drop, task });
-                }
-                Err(refusal) => {
-                    let subscription = subscription.name.as_str();
-                    if let Some(times) = refusals.note(0, subscription) {
-                        warn!(subscription, times, "a push subscription is stopped: its URL {refusal}");
-                    }
+            Err(refusal) => {
+                let subscription = subscription.name.as_str();
+                if let Some(times) = refusals.note(0, subscription) {
+                    warn!(subscription, times, "a push subscription is stopped: its URL {refusal}");
                 }
             }
-        }
-        tokio::select! {
-            changed = maps.changed() => if changed.is_err() { return },
-            () = sleep(EVERY), if !is_idle || !workers.is_empty() => {}
         }
     }
+    Wake::polling_if(!is_idle || !workers.is_empty(), EVERY)
 }
 
 /// The push subscriptions, except those of topics that are being imported.

@@ -5,6 +5,7 @@ pub(crate) mod health;
 pub(crate) mod rule;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ use crate::delivery::dispatch::{
     AckAction, ConsumerIdentity, ConsumerKind, Credit, CreditWindow, Delivery, Event, PrefetchProgress, content_bytes,
 };
 use crate::features::transactions::engine::batches::{New, routed_batches};
-use crate::platform::background::report;
+use crate::platform::background::{Background, Wake, report};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{
@@ -55,29 +56,38 @@ const CREDIT: Credit =
 /// Bytes of input that a route worker transforms before it yields to other tasks.
 const YIELD_BYTES: usize = 256 << 10;
 
-/// Runs one worker for each source partition of a route that this node leads.
-pub(crate) async fn run(broker: Arc<Broker>) {
-    let mut maps = broker.cluster.map.watch();
-    let mut workers: BTreeMap<(SubscriptionId, u32), RunningWorker> = BTreeMap::new();
-    let unreadable = Repeats::default();
-    loop {
-        let map = Arc::clone(&maps.borrow_and_update());
-        let mut wanted = wanted(&broker, &map);
-        workers.retain(|key, running| {
-            // Stop workers that are unwanted or have an outdated rule. A replacement starts only after the old one
-            // ends.
-            if wanted.get(key).is_none_or(|found| found.subscription.etag != running.etag) {
-                running.stopping.cancel();
-            }
-            !running.task.is_finished()
-        });
-        wanted.retain(|key, _| !workers.contains_key(key));
-        workers.extend(wanted.into_iter().filter_map(|(key, found)| Some((key, found.start(&broker, &unreadable)?))));
-        tokio::select! {
-            changed = maps.changed() => if changed.is_err() { return },
-            () = sleep(EVERY), if !map.routes.is_empty() || !workers.is_empty() => {}
+/// The route workers of one node.
+#[derive(Default)]
+struct RouteWorkers {
+    /// The worker for each route and source partition.
+    workers: BTreeMap<(SubscriptionId, u32), RunningWorker>,
+    /// Rate-limits the warnings about rules that can't be read.
+    unreadable: Repeats,
+}
+
+pub(crate) fn start(tasks: &Background, broker: &Arc<Broker>) {
+    tasks.follow("routes", broker.cluster.map.watch(), Arc::clone(broker), |broker, state| {
+        Box::pin(ready(update_workers(broker, state)))
+    });
+}
+
+/// Keeps one worker for each source partition of a route that this node leads.
+fn update_workers(broker: &Arc<Broker>, state: &mut RouteWorkers) -> Wake {
+    let RouteWorkers { workers, unreadable } = state;
+    let map = broker.cluster.map.current();
+    let mut wanted = wanted(broker, &map);
+    workers.retain(|key, running| {
+        // Stop workers that are unwanted or have an outdated rule. A replacement starts only after the old one
+        // ends.
+        if wanted.get(key).is_none_or(|found| found.subscription.etag != running.etag) {
+            running.stopping.cancel();
         }
-    }
+        !running.task.is_finished()
+    });
+
+    wanted.retain(|key, _| !workers.contains_key(key));
+    workers.extend(wanted.into_iter().filter_map(|(key, found)| Some((key, found.start(broker, unreadable)?))));
+    Wake::polling_if(!map.routes.is_empty() || !workers.is_empty(), EVERY)
 }
 
 /// A running route worker.

@@ -4,6 +4,7 @@
 pub(crate) mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use super::api::millis;
 use super::api::poll::postpone;
 use super::engine::Watch;
 use crate::delivery::dispatch::{AckAction, Delivery};
-use crate::platform::background::report;
+use crate::platform::background::{Background, Wake, report};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{REQUEST_TIME_MAX, SETTLEMENT_TIMEOUT};
@@ -36,41 +37,52 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Deadlines of one partition that are handled together.
 const DEADLINES_AT_ONCE: u32 = 256;
 
-/// Runs for as long as the node does.
-pub(crate) async fn run(broker: Arc<Broker>) {
-    let mut maps = broker.cluster.map.watch();
-    // After a panic, the earlier watches have no worker.
-    broker.sagas.confirm(&BTreeSet::new(), &BTreeSet::new());
-    // Dropping a guard stops the work for its partition.
-    let mut running: BTreeMap<GroupId, DropGuard> = BTreeMap::new();
-    loop {
-        let map = Arc::clone(&maps.borrow_and_update());
-        let partitions = saga_partitions(&map);
-        let groups: BTreeSet<GroupId> = partitions.iter().map(|(_, partition)| partition.group).collect();
-        let buses: BTreeSet<&str> = partitions.iter().map(|(bus, _)| bus.as_str()).collect();
-        loop {
-            let watched = broker.sagas.confirm(&groups, &buses);
-            running.retain(|group, _| watched.contains(group));
-            for (bus, partition) in partitions.iter().filter(|(_, partition)| !watched.contains(&partition.group)) {
-                let group = broker.cluster.router.groups().get(partition.group);
-                if let Some(group) = group.filter(|group| group.leadership().is_self) {
-                    let since_ms = broker.cluster.env.wall_clock_ms().saturating_sub(millis(2 * EVERY));
-                    let watch = broker.sagas.insert(bus, partition.clone(), group, since_ms);
-                    running.insert(partition.group, start(&broker, watch));
-                }
-            }
-            tokio::select! {
-                biased;
-                changed = maps.changed() => if changed.is_err() { return },
-                () = sleep(EVERY), if !partitions.is_empty() => {}
-            }
-            // Most changes concern no topic, and shouldn't cost time for each.
-            let newest = Arc::clone(&maps.borrow());
-            if newest.topics != map.topics || newest.imports != map.imports {
-                break;
-            }
+/// The saga partitions of the cluster, and the work for those that this node leads.
+#[derive(Default)]
+struct SagaPartitions {
+    /// The cluster map from which `partitions` is. `None` before the first pass.
+    map: Option<Arc<ClusterMap>>,
+    /// Each partition with its bus.
+    partitions: Vec<(String, Partition)>,
+    /// Dropping a guard stops the work for its partition.
+    running: BTreeMap<GroupId, DropGuard>,
+}
+
+pub(crate) fn start(tasks: &Background, broker: &Arc<Broker>) {
+    tasks.follow("saga_partitions", broker.cluster.map.watch(), Arc::clone(broker), |broker, state| {
+        Box::pin(ready(update_workers(broker, state)))
+    });
+}
+
+/// Keeps one worker for each saga partition that this node leads.
+fn update_workers(broker: &Arc<Broker>, state: &mut SagaPartitions) -> Wake {
+    let SagaPartitions { map, partitions, running } = state;
+    if map.is_none() {
+        // After a panic, the earlier watches have no worker.
+        broker.sagas.confirm(&BTreeSet::new(), &BTreeSet::new());
+    }
+
+    // Most changes concern no topic, and shouldn't cost time for each.
+    let newest = broker.cluster.map.current();
+    if map.as_ref().is_none_or(|map| newest.topics != map.topics || newest.imports != map.imports) {
+        *partitions = saga_partitions(&newest);
+        *map = Some(newest);
+    }
+
+    let groups: BTreeSet<GroupId> = partitions.iter().map(|(_, partition)| partition.group).collect();
+    let buses: BTreeSet<&str> = partitions.iter().map(|(bus, _)| bus.as_str()).collect();
+    let watched = broker.sagas.confirm(&groups, &buses);
+    running.retain(|group, _| watched.contains(group));
+
+    for (bus, partition) in partitions.iter().filter(|(_, partition)| !watched.contains(&partition.group)) {
+        let group = broker.cluster.router.groups().get(partition.group);
+        if let Some(group) = group.filter(|group| group.leadership().is_self) {
+            let since_ms = broker.cluster.env.wall_clock_ms().saturating_sub(millis(2 * EVERY));
+            let watch = broker.sagas.insert(bus, partition.clone(), group, since_ms);
+            running.insert(partition.group, start_partition(broker, watch));
         }
     }
+    Wake::polling_if(!partitions.is_empty(), EVERY)
 }
 
 /// The partitions that hold sagas, each with its bus. The sagas of a mirror run in its source.
@@ -84,7 +96,7 @@ fn saga_partitions(map: &ClusterMap) -> Vec<(String, Partition)> {
     all
 }
 
-fn start(broker: &Arc<Broker>, watch: Arc<Watch>) -> DropGuard {
+fn start_partition(broker: &Arc<Broker>, watch: Arc<Watch>) -> DropGuard {
     let stopping: CancellationToken = broker.cluster.draining.child_token();
     let tasks = broker.cluster.background.until(stopping.clone());
     tasks.spawn("saga_partition", (Arc::clone(broker), watch), async |(broker, watch)| {

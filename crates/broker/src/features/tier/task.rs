@@ -29,7 +29,7 @@ use self::checking::Checks;
 use super::engine::TierStore;
 use super::engine::status::TierBlocker;
 use crate::log::led_partition::LedPartition;
-use crate::platform::background::{Background, attempt, report};
+use crate::platform::background::{Background, Pauses, attempt, report};
 use crate::platform::error::ApiError;
 use crate::platform::limits::{RETENTION_PERIOD, RETENTION_PROPOSAL_TIME};
 use crate::platform::rate_limiter::RateLimiter;
@@ -105,7 +105,7 @@ pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
         check_budget: parking_lot::Mutex::new(CheckBudget::new(check_bytes_per_day, tokio::time::Instant::now())),
     };
     tasks.spawn("tiering", Arc::new(node), async |node| node.run_workers().await);
-    tasks.spawn("tier_cleanup", Arc::clone(cluster), async |cluster| deleted::run(&cluster).await);
+    deleted::start(tasks, cluster);
 }
 
 impl Tiering {
@@ -148,7 +148,7 @@ impl Tiering {
     async fn work(&self, group: &RaftGroup) {
         let term = group.leadership().term;
         let mut worker = WorkerState::default();
-        let mut pause = RETENTION_PERIOD;
+        let mut pauses = Pauses::new(RETENTION_PERIOD..RETRY_PAUSE_MAX);
         while let Some(led) = self.with_tier(group).filter(|_| group.leadership().term == term) {
             let label = led.label();
             let outcome = match self.cluster.tier.as_deref().zip(led.map.id) {
@@ -161,7 +161,10 @@ impl Tiering {
                     TierBlocker::Store(_) | TierBlocker::Configuration(_) | TierBlocker::Priority(_)
                 ))
             );
-            pause = if has_failed { RETRY_PAUSE_MAX.min(2 * pause) } else { RETENTION_PERIOD };
+            if !has_failed {
+                pauses.reset();
+            }
+            let pause = pauses.next_pause();
             // A blocker has its own finding and alert.
             let blocker = match outcome {
                 Ok(()) => Ok(None),

@@ -8,6 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use parking_lot::RwLock;
 use quorate_model::pem;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
 use tokio_rustls::rustls::pki_types::pem::{Error as PemError, PemObject};
@@ -17,6 +18,7 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{CertificateError as Fault, CipherSuite, Error, RootCertStore};
 use tracing::{info, warn};
 
+use crate::platform::background::{Background, Wake};
 use crate::platform::settings::{Settings, TlsFiles};
 
 /// How often the files are polled for changes. A file watcher would miss the symlink swaps that Kubernetes uses.
@@ -77,15 +79,16 @@ impl Certificate {
     }
 
     /// Reloads the certificate whenever its files change, and warns if clients would refuse it.
-    pub(super) async fn follow(self: Arc<Self>) {
-        let file = self.files.certificate.clone();
+    pub(super) fn start_reloading(self: Arc<Self>, tasks: &Background) {
+        let file = Some(self.files.certificate.clone());
         let reload = move || {
             let reloaded = self.reload();
             let mut failures = self.failures.write();
             *failures = [failures[1].take(), reloaded.clone().err()];
             reloaded
         };
-        follow_files(&file, "new certificate for clients in use", reload).await;
+        let reloader = Reloader { file, changed: "new certificate for clients in use", reload: Arc::new(reload) };
+        reloader.start(tasks, "certificate_reload");
     }
 
     /// Why clients would refuse the certificate, or why its files have been unusable twice in a row.
@@ -155,33 +158,52 @@ impl ResolvesServerCert for Certificate {
     }
 }
 
-/// Calls `reload` periodically. Logs `changed` when it returns true, and warns once of each lasting problem.
-pub(super) async fn follow_files(
-    file: &Path,
-    changed: &str,
-    reload: impl Fn() -> Result<bool, CertificateError> + Clone + Send + 'static,
-) {
-    let mut found = None;
-    let mut reported = None;
-    let mut requests = RELOAD_REQUESTS.subscribe();
-    loop {
+/// Reads a file again periodically, and on request. It warns once of each lasting problem.
+#[derive(Clone)]
+pub(super) struct Reloader {
+    /// `None`: no file is configured, so the task ends at once.
+    pub(super) file: Option<PathBuf>,
+    /// The log line for a file that has changed.
+    pub(super) changed: &'static str,
+    /// Reads the file, and returns whether it has changed.
+    pub(super) reload: Arc<dyn Fn() -> Result<bool, CertificateError> + Send + Sync>,
+}
+
+/// The problem of the last reload, and the last one that was logged.
+#[derive(Default)]
+struct ReloadProblems {
+    found: Option<String>,
+    logged: Option<String>,
+}
+
+impl Reloader {
+    pub(super) fn start(self, tasks: &Background, name: &'static str) {
+        tasks.follow(name, RELOAD_REQUESTS.subscribe(), self, |reloader, problems| {
+            Box::pin(Self::pass(reloader, problems))
+        });
+    }
+
+    async fn pass(&self, problems: &mut ReloadProblems) -> Wake {
+        let Some(file) = &self.file else { return Wake::Never };
+        let reloader = self.clone();
         // File reads can block on a network file system.
-        let problem = match tokio::task::spawn_blocking(reload.clone()).await {
+        let problem = match tokio::task::spawn_blocking(move || (reloader.reload)()).await {
             Ok(Ok(true)) => {
-                info!(file = %file.display(), "{changed}");
+                info!(file = %file.display(), "{}", self.changed);
                 None
             }
             Ok(Ok(false)) => None,
             Ok(Err(error)) => Some(error.to_string()),
             Err(error) => Some(error.to_string()),
         };
+
         // Warn only if a problem is seen twice: files that are being replaced may briefly be missing or mismatched.
-        if problem == found && problem != reported {
+        if problem == problems.found && problem != problems.logged {
             problem.iter().for_each(|problem| warn!("{problem}"));
-            reported.clone_from(&problem);
+            problems.logged.clone_from(&problem);
         }
-        found = problem;
-        let _ = tokio::time::timeout(RELOAD_PERIOD, requests.changed()).await;
+        problems.found = problem;
+        Wake::OnChangeOrAt(Instant::now() + RELOAD_PERIOD)
     }
 }
 

@@ -19,8 +19,9 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-use super::certificate::{CertificateError, follow_files, provider, wrong};
+use super::certificate::{CertificateError, Reloader, provider, wrong};
 use super::{CLIENT_PROTOCOLS, acceptor};
+use crate::platform::background::Background;
 
 const AUTHORITIES: &str = "tls.client_ca_file";
 
@@ -50,12 +51,11 @@ impl ClientAuthorities {
     }
 
     /// Reloads the file whenever it changes, for as long as the node runs.
-    pub(crate) async fn follow(self: Arc<Self>) {
-        if let Some(file) = self.file.clone() {
-            let keeps = |error: CertificateError| error.adding("the earlier authorities stay in use");
-            follow_files(&file, "new authorities for client certificates in use", move || self.reload().map_err(keeps))
-                .await;
-        }
+    pub(crate) fn start_reloading(self: Arc<Self>, tasks: &Background) {
+        let file = self.file.clone();
+        let reload = move || self.reload().map_err(|error| error.adding("the earlier authorities stay in use"));
+        let changed = "new authorities for client certificates in use";
+        Reloader { file, changed, reload: Arc::new(reload) }.start(tasks, "client_authority_reload");
     }
 
     /// Reloads the file if it has changed, and returns whether it had.

@@ -24,7 +24,7 @@ use crate::control::membership::closing;
 use crate::control::membership::invitation::Invitation;
 use crate::control::membership::registration::is_final;
 use crate::net::node_tls::NodeTls;
-use crate::platform::background::report;
+use crate::platform::background::{Background, Next, report};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::reason_of;
 use crate::platform::limits::{BALANCE_PERIOD, PEER_MESSAGE_BYTES, REQUEST_TIME_MAX, RETRY_PAUSE};
@@ -152,29 +152,32 @@ async fn ask(
     }
 }
 
-/// Drains older nodes that have this node's address onto this node, then removes them. Returns when none are left.
-pub(crate) async fn take_over(cluster: Arc<Cluster>) {
-    loop {
-        sleep(BALANCE_PERIOD).await;
-        let map = cluster.map.current();
-        let Some(own) = map.nodes.get(&cluster.node) else { continue };
-        let earlier = map.nodes.range(..cluster.node).filter(|(_, info)| info.peer_address == own.peer_address);
-        let earlier: Vec<NodeId> = earlier.map(|(node, _)| *node).collect();
-        if earlier.is_empty() {
-            return;
-        }
-        for node in earlier {
-            let command = match (map.replicas_on(node).count(), map.draining.contains_key(&node)) {
-                _ if cluster.is_up(node) => continue,
-                (0, _) => NodeCommand::Remove { node },
-                (_, false) => NodeCommand::Drain { node, successor: Some(cluster.node) },
-                (_, true) => continue,
-            };
-            let result = cluster.change(&MetaCommand::Node(command.clone()), Deadline::after(REQUEST_TIME_MAX)).await;
-            report(format_args!("node {node}"), &result);
-            if result.is_ok() {
-                info!(?command, "replacing the node whose data directory was lost");
-            }
+pub(crate) fn start_taking_over(tasks: &Background, cluster: &Arc<Cluster>) {
+    tasks.repeat("lost_disk", BALANCE_PERIOD, Arc::clone(cluster), |cluster, (): &mut ()| Box::pin(take_over(cluster)));
+}
+
+/// Drains older nodes that have this node's address onto this node, then removes them. The task ends when none is left.
+async fn take_over(cluster: &Cluster) -> Next {
+    let map = cluster.map.current();
+    let Some(own) = map.nodes.get(&cluster.node) else { return Next::after(BALANCE_PERIOD) };
+    let earlier = map.nodes.range(..cluster.node).filter(|(_, info)| info.peer_address == own.peer_address);
+    let earlier: Vec<NodeId> = earlier.map(|(node, _)| *node).collect();
+    if earlier.is_empty() {
+        return Next::Never;
+    }
+
+    for node in earlier {
+        let command = match (map.replicas_on(node).count(), map.draining.contains_key(&node)) {
+            _ if cluster.is_up(node) => continue,
+            (0, _) => NodeCommand::Remove { node },
+            (_, false) => NodeCommand::Drain { node, successor: Some(cluster.node) },
+            (_, true) => continue,
+        };
+        let result = cluster.change(&MetaCommand::Node(command.clone()), Deadline::after(REQUEST_TIME_MAX)).await;
+        report(format_args!("node {node}"), &result);
+        if result.is_ok() {
+            info!(?command, "replacing the node whose data directory was lost");
         }
     }
+    Next::after(BALANCE_PERIOD)
 }

@@ -3,7 +3,6 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use quorate_consensus::Repeats;
 use quorate_model::Reason;
 use quorate_model::level::BLOB_COPIES_LEVEL;
@@ -11,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::features::blobs::engine::area::Area;
-use crate::platform::background::report;
+use crate::platform::background::{Background, Next, report};
 use crate::platform::error::ApiError;
 use crate::session::Session;
 
@@ -26,31 +25,32 @@ const MARKERS_POLL: Duration = Duration::from_millis(250);
 static DISAGREEMENTS: LazyLock<Repeats> = LazyLock::new(Repeats::default);
 
 impl Session {
-    /// Keeps this node's markers in the blob store, and warns if the other nodes use another store or key. Runs for as
-    /// long as the node does, and returns at once if it has no store.
-    #[must_use]
-    pub fn watch_blob_store(self) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            if self.cluster.blobs.settings().is_err() {
-                return;
-            }
-            let mut maps = self.cluster.map.watch();
-            let Ok(Some(id)) = maps.wait_for(|map| map.id.is_some()).await.map(|map| map.id) else { return };
-            let Ok(area) = self.cluster.blobs.area(id) else { return };
+    /// Starts the task that keeps this node's markers in the blob store, and warns if the other nodes use another store
+    /// or key. The task ends at once if the node has no store.
+    pub fn start_blob_store_check(self, tasks: &Background) {
+        tasks.repeat("blob_store_check", Duration::ZERO, self, |session, has_markers| {
+            Box::pin(Self::check_blob_store(session, has_markers))
+        });
+    }
+
+    /// `has_markers` is whether an earlier pass has written this node's markers.
+    async fn check_blob_store(&self, has_markers: &mut bool) -> Next {
+        if self.cluster.blobs.settings().is_err() {
+            return Next::Never;
+        }
+        let mut maps = self.cluster.map.watch();
+        let Ok(Some(id)) = maps.wait_for(|map| map.id.is_some()).await.map(|map| map.id) else { return Next::Never };
+        let Ok(area) = self.cluster.blobs.area(id) else { return Next::Never };
+
+        if *has_markers {
+            report("", &self.check_shared(&area).await);
+        } else {
             // The other nodes may still be starting, so the first check comes a period later.
-            loop {
-                let result = area.update_markers(self.cluster.node).await;
-                report("", &result);
-                if result.is_ok() {
-                    break;
-                }
-                sleep(MARKERS_WAIT).await;
-            }
-            loop {
-                sleep(CHECK_PERIOD).await;
-                report("", &self.check_shared(&area).await);
-            }
-        })
+            let result = area.update_markers(self.cluster.node).await;
+            report("", &result);
+            *has_markers = result.is_ok();
+        }
+        Next::after(if *has_markers { CHECK_PERIOD } else { MARKERS_WAIT })
     }
 
     /// Fails unless a majority of the nodes use this node's store, and have the key with which it encrypts.

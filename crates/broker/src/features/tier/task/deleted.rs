@@ -3,16 +3,17 @@
 //! A partition is registered by an empty object `groups/GROUP` before its first upload. The cluster map never forgets
 //! that a group was deleted. The object then gets the time from which the grace period counts.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::partition::tier::manifest::ObjectName;
 use quorate_model::{ClusterId, GroupId};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tracing::warn;
 
 use crate::features::tier::engine::TierStore;
-use crate::platform::background::report;
+use crate::platform::background::{Background, Next, report};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::PEER_CALL_TIMEOUT;
@@ -59,25 +60,42 @@ pub(crate) async fn erase(cluster: &Cluster) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Repeats this module's pass, and reloads `tier.key_file` in between. Returns at once if the node has no store.
-pub(super) async fn run(cluster: &Cluster) {
-    let Some(tier) = cluster.tier.as_deref() else { return };
-    let Ok(Some(id)) = cluster.map.watch().wait_for(|map| map.id.is_some()).await.map(|map| map.id) else { return };
-    loop {
-        let keys = tier.store.key_ids();
-        let result = pass(cluster, tier, id).await;
-        report("", &result);
-        let until =
-            Instant::now() + (tier.limits.grace / 2).min(if result.is_err() { RETRY_PAUSE } else { PERIOD_MAX });
-        let mut reloaded = Ok(());
-        while Instant::now() < until && keys == tier.store.key_ids() {
-            sleep(KEY_FILE_POLL).await;
-            reloaded = tier.reload_keys();
+/// The last visit of the store.
+struct LastPass {
+    /// The ids of the keys that were in use at its start. A change of keys makes the next pass due at once.
+    key_ids: Vec<String>,
+    next_due: Instant,
+}
+
+pub(super) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
+    tasks.repeat("tier_cleanup", Duration::ZERO, Arc::clone(cluster), |cluster, last| {
+        Box::pin(pass_if_due(cluster, last))
+    });
+}
+
+/// Reloads `tier.key_file`, and makes this module's pass if it is due. The task ends if the node has no store.
+async fn pass_if_due(cluster: &Cluster, last: &mut Option<LastPass>) -> Next {
+    let Some(tier) = cluster.tier.as_deref() else { return Next::Never };
+    let Ok(Some(id)) = cluster.map.watch().wait_for(|map| map.id.is_some()).await.map(|map| map.id) else {
+        return Next::Never;
+    };
+
+    if let Some(last) = last.as_ref() {
+        let reloaded = tier.reload_keys();
+        if Instant::now() < last.next_due && last.key_ids == tier.store.key_ids() {
+            return Next::after(KEY_FILE_POLL);
         }
         if let Err(why) = reloaded {
             warn!(why, "tier.key_file can't be read, so the earlier keys stay in use");
         }
     }
+
+    let key_ids = tier.store.key_ids();
+    let result = pass(cluster, tier, id).await;
+    report("", &result);
+    let pause = (tier.limits.grace / 2).min(if result.is_err() { RETRY_PAUSE } else { PERIOD_MAX });
+    *last = Some(LastPass { key_ids, next_due: Instant::now() + pause });
+    Next::after(KEY_FILE_POLL)
 }
 
 async fn pass(cluster: &Cluster, tier: &TierStore, id: ClusterId) -> Result<(), ApiError> {
