@@ -77,7 +77,7 @@ fn record(
         groups.storage().set_differs(group.replica(), differs);
     }
     let Some(expected) = majority_digest else { return };
-    tokio::spawn(async move {
+    groups.tasks().spawn("raft_divergence", async move {
         // The result may be from before an earlier rebuild.
         let own = running.log.read(index..index + 1, 1).await.unwrap_or_default();
         if own.first().is_some_and(|own| digest(own) != expected) {

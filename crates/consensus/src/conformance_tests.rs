@@ -18,6 +18,7 @@ use quorate_storage::{RaftLog, RocksOptions, SimDisk, StateStore, Storage, TailC
 use crate::apply::{Builder, Published, StateMachine};
 use crate::log_store::LogStore;
 use crate::snapshot::{PurgeLimit, PurgePoint};
+use crate::tasks::Tasks;
 use crate::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
 
 /// The state machine, for a suite that purges the log past the current snapshot. That deletes its checkpoint, which
@@ -71,7 +72,8 @@ async fn stores(storage: &Storage) -> (LogStore, SuiteMachine) {
     // The suite purges entries that no snapshot covers, so the log store gets a limit that no snapshot lowers.
     let purge_limit = Arc::new(PurgeLimit::default());
     purge_limit.set(Some(PurgePoint { index: u64::MAX, log_start: None }));
-    (LogStore::new(log.clone(), store, purge_limit), SuiteMachine(machine, log))
+    let tasks = Tasks::new(tokio::runtime::Handle::current());
+    (LogStore::new(log.clone(), store, purge_limit, tasks), SuiteMachine(machine, log))
 }
 
 /// Holds the databases. One that is only dropped may still be closing when the process exits, which aborts it.

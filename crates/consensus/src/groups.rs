@@ -4,11 +4,9 @@ mod forward;
 mod settings;
 
 use std::collections::BTreeMap;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use openraft::Config;
@@ -65,14 +63,12 @@ pub(crate) struct Inner {
     storage: Storage,
     admission: Admission,
     peers: Peers,
-    runtime: Handle,
     open: RwLock<BTreeMap<GroupId, Open>>,
     /// Held while a group is opened or closed, so that it is never open twice. Different groups open in parallel: each
     /// makes hundreds of dependent reads to find the terms in its log.
     locks: Vec<tokio::sync::Mutex<()>>,
     restore: Option<Arc<Restore>>,
     shut_down: AtomicBool,
-    failure: watch::Sender<Option<String>>,
 }
 
 struct Open {
@@ -103,7 +99,7 @@ impl RaftGroups {
         let me = Identity { cluster, node, store_id, cluster_id: 0, feature_level: env.feature_level() };
         let detector = FailureDetector::new(me.node, config.detection);
         let throttle = Throttle::new(config.catch_up_bytes_per_second);
-        let peers = Peers::new(me, env, runtime.clone(), detector.clone(), throttle, history);
+        let peers = Peers::new(me, env, runtime, detector.clone(), throttle, history);
         let inner = Arc::new(Inner {
             admission: Admission::new(config.admission, storage.clone()),
             restore: config.restored_without.clone().map(|waived| Arc::new(Restore::new(waived))),
@@ -112,24 +108,14 @@ impl RaftGroups {
             openraft_meta,
             storage,
             peers,
-            runtime,
             open: RwLock::default(),
             locks: (0..GROUP_LOCKS).map(|_| tokio::sync::Mutex::default()).collect(),
             shut_down: AtomicBool::new(false),
-            failure: watch::Sender::new(None),
         });
         let node = inner.config.node.get();
         let detection = inner.config.detection;
-        let detecting = AssertUnwindSafe(detector.run(node, detection, Arc::downgrade(&inner))).catch_unwind();
-        let groups = Arc::downgrade(&inner);
-        inner.runtime.spawn(async move {
-            // Without the detector, no group of this node would notice a dead leader.
-            if detecting.await.is_err()
-                && let Some(inner) = groups.upgrade()
-            {
-                Self::from_inner(inner).report_failure("the failure detector panicked".to_owned());
-            }
-        });
+        // Without the detector, no group of this node would notice a dead leader.
+        inner.peers.tasks().spawn_essential("failure_detector", detector.run(node, detection, Arc::downgrade(&inner)));
         Ok(Self { inner })
     }
 
@@ -146,7 +132,7 @@ impl RaftGroups {
         // Boxed, so that openraft's core is compiled in this crate, and not in each one that polls the future.
         Box::pin(async move {
             let this = self.clone();
-            let opening = self.inner.runtime.spawn(async move { this.open_here(spec).await });
+            let opening = self.tasks().spawn_essential("raft_opening", async move { this.open_here(spec).await });
             match opening.await {
                 Ok(result) => result,
                 Err(panic) => std::panic::resume_unwind(panic.into_panic()),
@@ -168,12 +154,14 @@ impl RaftGroups {
         group.forget_restored_leader().await;
         group.refresh_leadership();
         let closing = watch::Sender::new(false);
-        let supervisor = tokio::spawn(supervisor::run(self.clone(), group.clone(), spec.clone(), closing.subscribe()));
+        let supervising = supervisor::run(self.clone(), group.clone(), spec.clone(), closing.subscribe());
+        let supervisor = self.tasks().spawn_essential("raft_supervisor", supervising);
         // Register the group before it is initialized, so that no peer's request is refused as unknown.
         let replaced = self.inner.open.write().insert(spec.group, Open { group: group.clone(), supervisor, closing });
         assert!(replaced.is_none(), "group {} is open twice", spec.group);
         self.inner.peers.detector().group_opened(spec.group, &self.inner.peers.nodes());
-        tokio::spawn(crate::initialization::run(group.clone(), spec, self.inner.config.detection));
+        let initializing = crate::initialization::run(group.clone(), spec, self.inner.config.detection);
+        self.tasks().spawn_essential("raft_initialization", initializing);
         Ok(group)
     }
 
@@ -210,7 +198,7 @@ impl RaftGroups {
         })?;
         let trimmed = machine.watch_trims();
         storage.record_group(spec.replica, spec.group);
-        let log_store = LogStore::new(log.clone(), store.clone(), purge_limit);
+        let log_store = LogStore::new(log.clone(), store.clone(), purge_limit, self.tasks().clone());
         let network =
             NetworkFactory::new(spec.group.get(), self.inner.peers.clone(), log_store.watch_appends(), log.clone());
         let failed_read = log_store.failed_read();
@@ -227,7 +215,7 @@ impl RaftGroups {
                 None => invalid(fatal.to_string()),
             }
         })?;
-        tokio::spawn(snapshot::purge_when_trimmed(raft.clone(), trimmed));
+        self.tasks().spawn_essential("raft_purge", snapshot::purge_when_trimmed(raft.clone(), trimmed));
         let (verification, diverged, checked_term) = Default::default();
         Ok(Running {
             raft,
@@ -246,7 +234,8 @@ impl RaftGroups {
 
     /// Creates a group that wasn't opened as new, with the voters that it was opened with.
     pub fn create(&self, group: RaftGroup, voters: Vec<quorate_model::Replica>) {
-        self.inner.runtime.spawn(crate::initialization::create(group, voters, self.inner.config.detection));
+        let creating = crate::initialization::create(group, voters, self.inner.config.detection);
+        self.tasks().spawn_essential("raft_initialization", creating);
     }
 
     /// The open replica of a group.
@@ -419,16 +408,6 @@ impl RaftGroups {
     /// Records that all open groups have their placements from this map version.
     pub fn set_placed_version(&self, version: u64) {
         self.inner.restore.iter().for_each(|restore| restore.placed_version.store(version, Ordering::Release));
-    }
-
-    /// Watches for a fatal error, such as a storage failure. The node must stop once it is set.
-    #[must_use]
-    pub fn failure(&self) -> watch::Receiver<Option<String>> {
-        self.inner.failure.subscribe()
-    }
-
-    pub(crate) fn report_failure(&self, reason: String) {
-        self.inner.failure.send_if_modified(|failure| failure.is_none() && failure.replace(reason).is_none());
     }
 
     /// Transfers every leadership to another node, then stops every replica.

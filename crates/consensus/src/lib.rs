@@ -17,9 +17,12 @@
 //! - `snapshot`: when and how far the log is purged.
 //! - `runtime`: openraft's runtime, with seedable randomness and compact channels.
 //! - `supervisor`, `watchdog`: rebuild a group that panicked or hangs, and report storage failures.
+//! - `tasks`: starts this crate's own tasks, and reports their panics.
 //! - `voters`: majority checks, including joint consensus.
 //!
 //! Topics, clients and configuration files are outside this crate.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test awaits or aborts its own tasks"))]
 
 pub mod aborted;
 mod admission;
@@ -68,6 +71,7 @@ mod runtime_tests;
 mod scrubber;
 mod snapshot;
 mod supervisor;
+mod tasks;
 mod types;
 mod voters;
 mod watchdog;

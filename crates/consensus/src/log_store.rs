@@ -23,6 +23,7 @@ use crate::codec;
 use crate::runtime::after_ready_tasks;
 use crate::runtime::watch::{self, CompactWatch};
 use crate::snapshot::PurgeLimit;
+use crate::tasks::Tasks;
 use crate::types::{Entry, LogId, Types, Vote};
 
 /// Maximum bytes of entries in one AppendEntries request. The last entry may exceed it.
@@ -49,11 +50,12 @@ pub(crate) struct LogStore {
     purge_limit: Arc<PurgeLimit>,
     appended: watch::Sender<Option<u64>>,
     failed_read: FailedRead,
+    tasks: Tasks,
 }
 
 impl LogStore {
-    pub(crate) fn new(log: RaftLog, store: StateStore, purge_limit: Arc<PurgeLimit>) -> Self {
-        Self { log, store, purge_limit, appended: CompactWatch::channel(None).0, failed_read: Arc::default() }
+    pub(crate) fn new(log: RaftLog, store: StateStore, purge_limit: Arc<PurgeLimit>, tasks: Tasks) -> Self {
+        Self { log, store, purge_limit, appended: CompactWatch::channel(None).0, failed_read: Arc::default(), tasks }
     }
 
     pub(crate) fn failed_read(&self) -> FailedRead {
@@ -279,7 +281,7 @@ impl RaftLogStorage<Types> for LogStore {
         }
         // The write waits until the tasks that are runnable now have run, so that other groups share its fsync.
         if let Some(cork) = self.log.cork() {
-            tokio::spawn(after_ready_tasks().map(|()| drop(cork)));
+            self.tasks.spawn("raft_write", after_ready_tasks().map(|()| drop(cork)));
         }
         let done = Completion::call(move |result| callback.io_completed(result.map_err(storage_io)));
         let last = entries.last().map(|entry| entry.id.index);

@@ -164,7 +164,8 @@ impl RaftGroups {
             is_due
         });
         if begins {
-            tokio::spawn(run_verification(running.log.clone(), Arc::clone(&running.verification)));
+            let verifying = run_verification(running.log.clone(), Arc::clone(&running.verification));
+            self.tasks().spawn("raft_verification", verifying);
         }
         let _ = timeout(VERIFY_WAIT, state.wait_for(|state| *state != Verification::Running)).await;
         let state = *state.borrow();

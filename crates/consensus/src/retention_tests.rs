@@ -360,7 +360,8 @@ async fn the_log_store_refuses_to_purge_beyond_the_snapshot() {
     let storage = SimDisk::new(|| Duration::ZERO).open(Path::new("simulated")).unwrap();
     let (log, state) = one_replica(&storage, 10).await;
     let cut = Arc::new(PurgeLimit::default());
-    let mut store = LogStore::new(log.clone(), state, Arc::clone(&cut));
+    let tasks = crate::tasks::Tasks::new(tokio::runtime::Handle::current());
+    let mut store = LogStore::new(log.clone(), state, Arc::clone(&cut), tasks);
     let id = |index| crate::codec::entry_id_to_log_id(EntryId { term: 1, index });
     let refused = store.purge(id(3)).await.unwrap_err();
     assert!(refused.to_string().contains("asked to purge the log up to 3"), "{refused}");

@@ -241,6 +241,7 @@ impl Parts<'_> {
         let storage = storage.clone();
         let failed = async move { NodeFailure::of_storage(&storage.failed().await) };
         self.tasks.spawn_once("storage_watch", self.alarm.clone().raise_on(failed));
+        self.tasks.observe_panics_of(self.groups);
         let mut failure = self.groups.failure();
         let failed = async move {
             let seen = failure.wait_for(Option::is_some).await.ok().and_then(|seen| seen.clone());

@@ -17,6 +17,7 @@ use std::time::Duration;
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use quorate_consensus::RaftGroups;
 use quorate_model::Reason;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -132,6 +133,12 @@ impl Background {
 
     pub(crate) fn failures(&self) -> &Failures {
         &self.failures
+    }
+
+    /// Logs and counts a panic in a task of the Raft groups like one in a task of this runner.
+    pub(crate) fn observe_panics_of(&self, groups: &RaftGroups) {
+        let failures = Arc::clone(&self.failures);
+        groups.observe_panics(move |task, message| failures.note_panic(task, message));
     }
 
     /// Waits until all tasks have ended.

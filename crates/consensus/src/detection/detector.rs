@@ -371,7 +371,7 @@ impl DetectorState {
 /// after a majority has done so.
 fn drop_leases(led: &[GroupId], groups: &RaftGroups) {
     for group in led.iter().filter_map(|id| groups.get(*id)) {
-        tokio::spawn(async move { group.drop_lease().await });
+        groups.tasks().spawn("raft_election", async move { group.drop_lease().await });
     }
 }
 
@@ -379,14 +379,14 @@ fn drop_leases(led: &[GroupId], groups: &RaftGroups) {
 /// index, which an idle group would only send with its next write.
 fn resume_replication(node: u64, ids: &[GroupId], groups: &RaftGroups) {
     for group in ids.iter().filter_map(|id| groups.get(*id)).filter(|group| group.leadership().is_self) {
-        tokio::spawn(async move { group.resume_replication_to(node).await });
+        groups.tasks().spawn("raft_replication", async move { group.resume_replication_to(node).await });
     }
 }
 
 fn start_election(id: GroupId, down: &Nodes, groups: &RaftGroups) {
     let Some(group) = groups.get(id) else { return };
     let leader_is_down = group.leadership().leader.is_some_and(|leader| down.contains(&leader.node.get()));
-    tokio::spawn(async move {
+    groups.tasks().spawn("raft_election", async move {
         if leader_is_down {
             group.drop_lease().await;
         }

@@ -42,7 +42,7 @@ impl RaftGroup {
             tracing::error!(group = %self.id(), why, "the replica has diverged: keeping a copy, and rebuilding it");
             // In a task, because the caller may be cancelled.
             let raft = running.raft.clone();
-            let _ = tokio::spawn(async move { raft.shutdown().await }).await;
+            let _ = self.inner.peers.tasks().spawn("raft_divergence", async move { raft.shutdown().await }).await;
         }
     }
 
@@ -85,7 +85,7 @@ impl RaftGroup {
                         group.stop_diverged(&current, Some(required), &why).await;
                     }
                 };
-                let _ = tokio::spawn(deciding).await;
+                let _ = self.inner.peers.tasks().spawn("raft_divergence", deciding).await;
             }
             return Err(STOPPED);
         }

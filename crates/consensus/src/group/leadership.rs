@@ -84,7 +84,7 @@ impl RaftGroup {
         }
         let group = self.clone();
         let term = self.leadership().term;
-        let transfer = tokio::spawn(async move {
+        let transfer = self.inner.peers.tasks().spawn("raft_transfer", async move {
             let prepared = match group.inner.peers.before_transfer().zip(group.node_of(target)) {
                 Some((before, successor)) => Some(before.prepare(group.clone(), successor).await),
                 None => None,

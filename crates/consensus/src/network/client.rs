@@ -32,6 +32,7 @@ use super::{Class, SESSION_BYTES, SESSION_WINDOW};
 use crate::codec;
 use crate::comparison::digest;
 use crate::log_store::LastAppended;
+use crate::tasks::Tasks;
 use crate::types::{LogId, Member, Snapshot, Types, Vote};
 
 type AppendResponses<'s> = BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>;
@@ -59,6 +60,7 @@ impl NetworkFactory {
             control: self.peers.link(member.node, Class::Control),
             appended: self.appended.clone(),
             log: self.log.clone(),
+            tasks: self.peers.tasks().clone(),
         }
     }
 }
@@ -87,6 +89,7 @@ pub(crate) struct Client {
     control: Link,
     appended: LastAppended,
     log: RaftLog,
+    tasks: Tasks,
 }
 
 impl Client {
@@ -147,7 +150,8 @@ impl Client {
         // Every node acts on the metadata that it has applied, so its commits are announced at once.
         let pacer = (self.group != GroupId::METADATA.get()).then(|| CommitPacer::new(self.appended.clone()));
         // openraft holds a lock inside the input stream, so the pump must end when the response stream is dropped.
-        let task = tokio::spawn(pump(input, pacer, session.requests.clone(), window.clone(), self.log.clone()));
+        let pumping = pump(input, pacer, session.requests.clone(), window.clone(), self.log.clone());
+        let task = self.tasks.spawn("raft_replication", pumping);
         let pump = Pump { task, requests: session.requests.clone() };
         let responses = stream::unfold(Some((session, window, sent, pump)), |mut state| async move {
             let (session, window, sent, _pump) = state.as_mut()?;

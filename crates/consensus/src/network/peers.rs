@@ -26,6 +26,7 @@ use crate::detection::detector::FailureDetector;
 use crate::env::{ChannelSettings, Env, channel};
 use crate::group::ProposeError;
 use crate::groups::Peer;
+use crate::tasks::Tasks;
 
 /// Timeout of a dial that only probes whether the peer is listening.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(200);
@@ -42,6 +43,7 @@ struct Shared {
     me: Identity,
     env: Arc<dyn Env>,
     runtime: tokio::runtime::Handle,
+    tasks: Tasks,
     detector: FailureDetector,
     throttle: Throttle,
     history: StoreHistory,
@@ -88,10 +90,12 @@ impl Peers {
         let level = AtomicU32::new(FIRST_LEVEL);
         let refusals = Repeats::default();
         let (cluster_id, older_peer, state, before_transfer) = Default::default();
+        let tasks = Tasks::new(runtime.clone());
         let shared = Shared {
             me,
             env,
             runtime,
+            tasks,
             detector,
             throttle,
             history,
@@ -128,6 +132,10 @@ impl Peers {
         let level = command_level(command);
         let cluster = self.level();
         if level <= cluster { Ok(()) } else { Err(ProposeError::NotYetSupported { level, cluster }) }
+    }
+
+    pub(crate) fn tasks(&self) -> &Tasks {
+        &self.shared.tasks
     }
 
     pub(crate) fn throttle(&self) -> &Throttle {
@@ -218,7 +226,7 @@ impl Peers {
             match channel(&self.shared.env, address, Some(NodeId::new(node)), ChannelSettings::default()) {
                 Ok(channel) => {
                     let run = state.link(node, class).run(class, self.clone(), channel, address.to_owned());
-                    tasks.push(self.shared.runtime.spawn(run).abort_handle());
+                    tasks.push(self.tasks().spawn_essential("peer_link", run).abort_handle());
                 }
                 Err(error) => tracing::warn!(node, address, %error, "peer address is not usable"),
             }

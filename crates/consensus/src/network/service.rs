@@ -31,6 +31,7 @@ use crate::env::CertifiedNode;
 use crate::group::{ProposeError, RaftGroup};
 use crate::groups::RaftGroups;
 use crate::runtime::queue::{self, CompactQueue};
+use crate::tasks::Tasks;
 use crate::types::Types;
 use crate::{comparison, repair};
 
@@ -56,7 +57,7 @@ impl RaftService {
         let (outbox, waiting) = mpsc::channel(OUTBOX_ENVELOPES);
         let certified = request.extensions().get::<CertifiedNode>().copied();
         let inbound = Inbound { groups: self.groups.clone(), outbox, sessions: BTreeMap::new(), certified };
-        tokio::spawn(inbound.run(Incoming::new(request.into_body())));
+        self.groups.tasks().spawn("peer_stream", inbound.run(Incoming::new(request.into_body())));
         streams::response(waiting)
     }
 }
@@ -157,7 +158,8 @@ impl Inbound {
             let groups = self.groups.clone();
             let group = GroupId::new(group_id);
             let replica = ReplicaId::new(to_replica_id);
-            tokio::spawn(async move { reply.send(repair::answer(&groups, group, replica, request).await).await });
+            let answering = async move { reply.send(repair::answer(&groups, group, replica, request).await).await };
+            self.groups.tasks().spawn("peer_request", answering);
             return;
         }
         let Some(group) = self.groups.get(GroupId::new(group_id)) else {
@@ -173,9 +175,9 @@ impl Inbound {
             Some(
                 body @ (Body::DigestLog(_) | Body::DigestState(_) | Body::Comparison(_) | Body::ComparisonResult(_)),
             ) => {
-                reply.send_later(comparison::answer(self.groups.clone(), group, body));
+                reply.send_later(self.groups.tasks(), comparison::answer(self.groups.clone(), group, body));
             }
-            Some(body) => reply.send_later(async move { answer(&group, body).await }),
+            Some(body) => reply.send_later(self.groups.tasks(), async move { answer(&group, body).await }),
             None => reply.send(refusal(&UNKNOWN_REQUEST)).await,
         }
     }
@@ -219,7 +221,7 @@ impl Inbound {
         // group can't block the others. The poll is unconstrained, because it would return without enqueueing once
         // tokio's budget is used up.
         if futures::poll!(unconstrained(proposing.as_mut())).is_pending() {
-            tokio::spawn(proposing);
+            self.groups.tasks().spawn("peer_request", proposing);
         }
     }
 
@@ -254,7 +256,8 @@ impl Inbound {
         };
         let requests = self.sessions.entry(call_id).or_insert_with(|| {
             let (requests, receiver) = CompactQueue::channel(SESSION_WINDOW);
-            tokio::spawn(answer_session(run_session(group, receiver, prev_digest), reply));
+            let answering = answer_session(run_session(group, receiver, prev_digest), reply);
+            self.groups.tasks().spawn("raft_replication", answering);
             requests
         });
         // The leader respects the session window, so this send doesn't wait and can't block other groups.
@@ -287,10 +290,11 @@ struct Reply {
 
 impl Reply {
     /// Sends a response once it is ready. Gives up after a while, so that requests don't pile up behind a hung disk.
-    fn send_later(self, answer: impl Future<Output = Body> + Send + 'static) {
-        tokio::spawn(tokio::time::timeout(ANSWER_TIME_MAX, answer).then(|answer| async move {
+    fn send_later(self, tasks: &Tasks, answer: impl Future<Output = Body> + Send + 'static) {
+        let answering = tokio::time::timeout(ANSWER_TIME_MAX, answer).then(|answer| async move {
             self.send(answer.unwrap_or_else(|elapsed| refusal(&elapsed))).await;
-        }));
+        });
+        tasks.spawn("peer_request", answering);
     }
 
     /// Sends a response. Ignores a closed stream, which the peer notices by itself.
