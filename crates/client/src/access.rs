@@ -14,7 +14,7 @@ use crate::error::{Cause, ClientError};
 use crate::known_fields::call_with_settings;
 use crate::wire::request_id;
 
-/// Mode, API keys and grants of a cluster; from [`Client::access`].
+/// Manages the access mode, API keys, grants and quotas of a cluster; from [`Client::access`].
 #[derive(Debug, Clone)]
 pub struct Access {
     client: Client,
@@ -83,7 +83,7 @@ pub struct QuotaInfo {
     pub scope: String,
     /// The limits.
     pub limits: Quota,
-    /// Use in the last second.
+    /// The current usage, in the units of the limits. The rates are those of the last second.
     pub used: Quota,
 }
 
@@ -99,7 +99,7 @@ pub struct AccessSettings {
     /// The certificate of the cluster's own authority, in PEM format, for [`TlsSettings`](crate::TlsSettings). `None`:
     /// there is none yet.
     pub authority: Option<String>,
-    /// Nodes without a certificate of that authority.
+    /// The nodes that have no certificate from the cluster's own authority.
     pub uncertified_nodes: Vec<NodeId>,
     /// All quotas.
     pub quotas: Vec<QuotaInfo>,
@@ -119,13 +119,13 @@ pub struct Identity {
 /// Requests that lacked the same permission. They were refused, or served because access control isn't enforced yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// Empty: a caller without a key.
+    /// The caller that sent the requests. Empty: a caller without a key.
     pub caller: String,
     /// The missing permission, such as `topics.publish`. Empty: any key would have been enough.
     pub permission: String,
     /// Name of the topic, subscription or key.
     pub name: String,
-    /// Address of the last such request.
+    /// The address from which the last of these requests came.
     pub address: String,
     /// The number of requests that lacked the permission.
     pub count: u64,
@@ -137,7 +137,7 @@ pub struct Refusal {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RefusalReport {
-    /// The most recent first.
+    /// The refusals, the most recent first.
     pub refusals: Vec<Refusal>,
     /// Nodes that didn't respond. Their refusals are missing.
     pub unavailable_nodes: Vec<NodeId>,
@@ -148,7 +148,7 @@ impl Access {
         Self { client }
     }
 
-    /// Mode, keys and grants.
+    /// Returns the cluster's access mode, API keys, grants, certificate authority and quotas.
     ///
     /// # Errors
     /// `PERMISSION_DENIED`.
@@ -210,7 +210,8 @@ impl Access {
         Ok(answered.await.into_result()?.key.unwrap_or_default().into())
     }
 
-    /// Lists the secrets of all keys that the caller may see. Each that is a password comes with its user name.
+    /// Lists the API keys that the caller may see, with one entry for each secret of a key. If the secret is a password
+    /// for Kafka's SCRAM, the entry also has its user name.
     ///
     /// # Errors
     /// `PERMISSION_DENIED`.
@@ -226,7 +227,8 @@ impl Access {
         answered.await.into_result()
     }
 
-    /// Revokes the keys of a name whose fingerprint begins with this text; all if it is empty.
+    /// Revokes the keys named `name` whose fingerprint begins with `fingerprint`. An empty `fingerprint` revokes all
+    /// keys of that name.
     ///
     /// # Errors
     /// `KEY_NOT_FOUND`, `NO_ADMINISTRATOR`, `PERMISSION_DENIED`.
@@ -253,9 +255,9 @@ impl Access {
         Ok(answered.await.into_result()?.invitation)
     }
 
-    /// Begins to replace the cluster's certificate authority; with `finish`, the next authority signs the certificates
-    /// of all nodes. Returns the certificates that clients have to trust, in PEM format: give them to all clients
-    /// before you finish.
+    /// Replaces the cluster's certificate authority, in two calls. Without `finish`, this begins the replacement. With
+    /// `finish`, the new authority signs the certificates of all nodes. Returns the certificates that clients have to
+    /// trust, in PEM format: give them to all clients before you finish.
     ///
     /// # Errors
     /// `AUTHORITY_NOT_READY`, `PERMISSION_DENIED`.
@@ -267,8 +269,9 @@ impl Access {
         Ok(answered.await.into_result()?.authority)
     }
 
-    /// Makes backups and mirrors get a push secret only with a key that may update its subscription. Only a cluster
-    /// that has skipped version 0.3.0 gives it to others. This can't be undone.
+    /// Hides the secret of a push subscription from backups and mirrors whose key may not update that subscription.
+    /// Only a cluster that has skipped version 0.3.0 needs this call, because the others already hide the secret. This
+    /// can't be undone.
     ///
     /// # Errors
     /// `PERMISSION_DENIED`; `NOT_YET_SUPPORTED` until the upgrade is finished.
@@ -325,7 +328,8 @@ impl Access {
             schemas: limits.schemas,
         };
         let request = pb::SetQuotaRequest { quota: Some(quota.clone()) };
-        // Removing a limit that the node doesn't know is no error.
+        // Older nodes don't know these four limits. Setting one must fail at such a node, but removing one (0) is no
+        // error, so the check for unknown fields sees only the limits above 0.
         let [topics, partitions, subscriptions, schemas] =
             [quota.topics, quota.partitions, quota.subscriptions, quota.schemas]
                 .map(|it| it.filter(|limit| *limit > 0));

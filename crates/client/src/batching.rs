@@ -1,7 +1,7 @@
 //! Batches concurrent calls to the same node into one call. Each still succeeds or fails independently.
 //!
-//! The first call for a node starts a task that yields once, and sends all that were queued meanwhile. No call waits
-//! for a timer.
+//! The first call for a node starts a task. That task yields once, and then sends all calls that were queued meanwhile.
+//! No call waits for a timer.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,35 +20,37 @@ use tonic::Status;
 use crate::call::TimedChannel;
 use crate::error::{Cause, ClientError};
 
-/// Larger requests gain nothing by sharing a call.
+/// The largest request that joins a batch. Larger requests gain nothing by sharing a call.
 const BATCHED_BYTES_MAX: usize = 16 << 10;
 
-/// Bytes of the requests of one batch. Nodes accept at least this much in one call.
+/// The limit on the total size of the requests in one batch. Nodes accept at least this much in one call.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) type Outcome<Q> = Result<<Q as Batched>::Response, ClientError>;
 
-/// The responses of a batch. Each has outcomes, with the positions of their requests.
+/// The stream of responses to a batch. Each response has the outcomes of some requests, each outcome with the position
+/// of its request in the batch.
 pub(crate) type Outcomes<Q> = BoxStream<'static, Result<Vec<(u32, Outcome<Q>)>, Status>>;
 
 /// The request of an RPC that has a variant for batches.
 pub(crate) trait Batched: Message + Clone + 'static {
     type Response: Send + 'static;
-    /// The name of the single RPC.
+    /// The name of the RPC that sends one request alone, for error messages.
     const RPC: &'static str;
     const BATCH_MAX: usize;
-    /// How long after the timeout the node's own answer is still awaited.
+    /// How much longer than its timeout a batch waits, so that the node's own report of a timeout can still arrive.
     const GRACE: Duration;
 
     fn send(channel: TimedChannel, batch: Vec<Self>) -> BoxFuture<'static, Result<Outcomes<Self>, Status>>;
 }
 
-/// A node's address and a timeout. The calls of a batch share both.
+/// A node's address and a timeout. Calls can share a batch only if both are equal.
 type Destination = (Arc<str>, Duration);
 
 /// A client's calls that wait to be sent.
 pub(crate) struct Batches<Q: Batched> {
-    /// The runtime that built the client. A caller's runtime may shut down while its batch holds other callers' calls.
+    /// The runtime that built the client, on which batches are sent. The runtime of one caller could shut down while
+    /// the batch still holds the calls of other callers.
     runtime: Handle,
     queues: Mutex<BTreeMap<Destination, Vec<Queued<Q>>>>,
     in_progress: AtomicUsize,
@@ -57,7 +59,7 @@ pub(crate) struct Batches<Q: Batched> {
 /// Counts a call as in progress until it is dropped.
 pub(crate) struct InProgress<'a> {
     count: &'a AtomicUsize,
-    /// Whether other calls were in progress when this one began. If not, it skips batching.
+    /// Whether other calls were in progress when this call began. If none was, the call is sent without a batch.
     pub(crate) is_concurrent: bool,
 }
 
@@ -95,7 +97,8 @@ impl<Q: Batched> Batches<Q> {
         }
         let (outcome, answered) = oneshot::channel();
         let queued = Queued { request: request.clone(), outcome };
-        // In a task, because a caller may stop polling its call while others are queued behind it.
+        // A separate task sends the queue, because this caller may stop polling its call while other calls are queued
+        // behind it.
         let start = || {
             self.runtime.spawn(Arc::clone(self).flush((Arc::clone(address), timeout), channel()));
             Vec::new()
@@ -127,12 +130,12 @@ impl<Q: Batched> Batches<Q> {
 }
 
 /// The callers of a batch that have no outcome yet. They get `error` when this is dropped, even if its task is aborted.
-struct Waiting<Q: Batched> {
+struct UnansweredCallers<Q: Batched> {
     callers: Vec<Option<oneshot::Sender<Outcome<Q>>>>,
     error: Option<ClientError>,
 }
 
-impl<Q: Batched> Drop for Waiting<Q> {
+impl<Q: Batched> Drop for UnansweredCallers<Q> {
     fn drop(&mut self) {
         for caller in self.callers.drain(..).flatten() {
             let lost = || ClientError::new(Cause::ConnectionLost, format!("{} got no answer", Q::RPC));
@@ -144,7 +147,7 @@ impl<Q: Batched> Drop for Waiting<Q> {
 /// Sends one batch, and passes each outcome to its caller as it arrives.
 async fn send<Q: Batched>(address: Arc<str>, channel: TimedChannel, batch: Vec<Queued<Q>>) {
     let (requests, callers) = batch.into_iter().map(|queued| (queued.request, Some(queued.outcome))).unzip();
-    let mut waiting = Waiting::<Q> { callers, error: None };
+    let mut waiting = UnansweredCallers::<Q> { callers, error: None };
     let timeout = channel.attempt_timeout() + Q::GRACE;
     let mut is_accepted = false;
     let call = async {
@@ -164,7 +167,8 @@ async fn send<Q: Batched>(address: Arc<str>, channel: TimedChannel, batch: Vec<Q
         Ok(Err(status)) => ClientError::from_status(&status),
         Err(_) => ClientError::new(Cause::ConnectionLost, format!("{address} didn't answer {} in time", Q::RPC)),
     };
-    // Refused as a whole, for example by an older node.
+    // The node refused the whole batch, for example because it is too old to know the RPC. Dropping the channels makes
+    // each caller send its request alone.
     if !is_accepted && error.executed() == Executed::No {
         waiting.callers.clear();
     }

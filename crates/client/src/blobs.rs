@@ -41,11 +41,11 @@ pub struct Blob {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PublishedBlob {
-    /// The message.
+    /// The id and position of the published message.
     pub published: Published,
-    /// The blob.
+    /// The hash and size of the stored blob.
     pub blob: Blob,
-    /// Whether the bytes were sent. They aren't if the topic already has a file with this content.
+    /// Whether the bytes were uploaded. The upload is skipped if the topic already has a blob with this content.
     pub uploaded: bool,
 }
 
@@ -65,7 +65,8 @@ impl ReceivedMessage {
     }
 }
 
-/// Decides whether a broken transfer is tried again. The total timeout starts again whenever it gets further.
+/// Decides whether a broken upload or download is tried again. The total timeout starts again whenever an attempt fails
+/// at a later byte than all earlier attempts.
 #[derive(Debug)]
 struct Retries {
     settings: RetrySettings,
@@ -80,7 +81,8 @@ impl Retries {
         Self { settings, backoff: Backoff::new(settings), furthest: None }
     }
 
-    /// Waits before the next attempt, or returns the error of the one that has failed at `position`.
+    /// Waits before the next attempt, after an attempt has failed with `error` at the byte `position`. Returns `error`
+    /// if no further attempt is to be made.
     async fn pause_after(&mut self, error: ClientError, position: u64) -> Result<(), ClientError> {
         let known = self.furthest.filter(|(furthest, _)| position <= *furthest);
         let (_, deadline) = *self.furthest.insert(known.unwrap_or((position, Deadline::after(self.settings.total))));

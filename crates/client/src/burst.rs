@@ -1,7 +1,8 @@
 //! Lets the application finish a burst of messages or acknowledgements, so that they travel together.
 //!
-//! A worker is woken by the first item of a burst, and tokio interrupts the application's task after every few dozen.
-//! Without this, one burst becomes several batches, each of which costs the cluster a replication round and an fsync.
+//! The worker task of a publisher or subscriber is woken by the first item of a burst, and tokio interrupts the
+//! application's task after every few dozen items. A worker that sent at once would split one burst into several
+//! batches, each of which costs the cluster a replication round and an fsync.
 
 use tokio::sync::mpsc::UnboundedReceiver;
 

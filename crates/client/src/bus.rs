@@ -7,8 +7,9 @@
 //! | task | one worker, until it is done | topic `BUS.tasks`, a subscription for each task |
 //! | saga | one worker per step, in order | keyed topic `BUS.sagas`, a subscription per action and compensation |
 //!
-//! The broker's `SagaService` runs the sagas. In a cluster of an earlier release, the module `direct` appends their
-//! states instead. docs/clients/bus-protocol.md specifies the bus for other languages.
+//! The broker's `SagaService` runs the sagas. If the cluster is too old to have that service, the module `direct` runs
+//! them in the client, and appends each state of a saga to the topic. docs/clients/bus-protocol.md specifies the bus
+//! for other languages.
 
 mod attempts;
 mod definition;
@@ -86,12 +87,13 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct Bus(Arc<Parts>);
 
+/// The state that all clones of a [`Bus`] and its background tasks share.
 struct Parts {
     client: Client,
     name: String,
     service: String,
     handlers: Mutex<Vec<Registered>>,
-    /// The subscriptions that are known to exist, by the kind and name of their handler.
+    /// The names of the subscriptions that are known to exist, by the kind and name of their handler.
     known: Mutex<BTreeMap<(Kind, String), String>>,
     task_checks: TaskChecks,
     outcomes: Outcomes,
@@ -210,7 +212,7 @@ impl Bus {
     pub async fn stop(&self) {
         self.0.stopping.cancel();
         self.0.work.close();
-        // Messages of handlers that take longer are redelivered.
+        // If a handler outlasts the timeout, its message is redelivered, so the timeout is no error.
         let _ = tokio::time::timeout(self.0.settings.stop_patience, self.0.work.wait()).await;
     }
 
@@ -218,7 +220,8 @@ impl Bus {
         self.0.deadlines.call_once(|| work::take_deadlines(self));
     }
 
-    /// Creates the topics again after one was deleted, and the subscriptions of this program's handlers.
+    /// Creates the bus's topics again after one was deleted, and then the subscriptions of this program's started
+    /// handlers.
     async fn restore(&self) -> Result<(), ClientError> {
         lock(&self.0.known).clear();
         create_topics(&self.0.client, &self.0.name, &self.0.settings).await?;
@@ -230,8 +233,8 @@ impl Bus {
         Ok(())
     }
 
-    /// Creates a handler's subscription unless it is known to exist, gives it the handler's retries, and returns its
-    /// name.
+    /// Creates a handler's subscription unless it is known to exist, and updates it if its attempts or its retry policy
+    /// differ from the handler's options. Returns the subscription's name, which is empty for a request handler.
     async fn ensure(&self, kind: Kind, name: &str) -> Result<String, ClientError> {
         let key = (kind, name.to_owned());
         if let Some(subscription) = lock(&self.0.known).get(&key) {
@@ -250,7 +253,8 @@ impl Bus {
         Ok(found.name)
     }
 
-    /// Asks the broker for a handler's subscription, and creates it if it is missing. A request has none.
+    /// Asks the broker for a handler's subscription, and creates it if it is missing. Returns `None` for a request
+    /// handler, which has no subscription.
     async fn create_subscription(&self, kind: Kind, name: &str) -> Result<Option<Subscription>, ClientError> {
         let Parts { client, name: bus, service, settings, options, .. } = &*self.0;
         let (subscription, topic, filter) = match kind {
@@ -261,6 +265,7 @@ impl Bus {
             Kind::Deadline => (deadlines_subscription(bus), "sagas", filter(DEADLINE)),
             Kind::Request => return Ok(None),
         };
+
         let HandlerOptions { attempts, retry_policy, .. } = self.0.options_of(kind, name);
         let ordered = kind == Kind::Task && options.ordered_tasks.contains(name);
         let is_step = matches!(kind, Kind::Action | Kind::Compensation | Kind::Deadline);
@@ -274,12 +279,14 @@ impl Bus {
             // states are only acknowledged.
             start: is_step.then_some(Start::Earliest),
             ack_deadline: is_step.then_some(ACK_DEADLINE),
-            // A saga counts the attempts of its steps itself, and never gives up undoing one.
+            // The subscription of a saga's step has no dead-letter policy: a saga counts the attempts of its steps
+            // itself, and never gives up on a compensation.
             dead_letter_policy: Some(dead_letters).filter(|_| !is_step),
             retry_policy: retry_policy.or_else(|| Some(settings.retry_policy.clone())),
             ordered,
             ..SubscriptionSpec::named(&subscription, format!("{bus}.{topic}"))
         };
+
         let found = client.subscriptions().create_if_missing(spec).await?;
         if ordered && !found.ordered {
             let message = format!("ordered_tasks has {name:?}, but subscription {subscription:?} exists without order");
@@ -301,7 +308,8 @@ impl Parts {
     }
 }
 
-/// For this long after its submission, a failed task can be redriven.
+/// How long the topic of tasks keeps a settled task, counted from its submission. A failed task can be redriven only
+/// during this time.
 const FINISHED_TASKS_KEPT: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 async fn create_topics(client: &Client, bus: &str, settings: &BusSettings) -> Result<(), ClientError> {

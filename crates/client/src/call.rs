@@ -26,7 +26,7 @@ const FAILURES_UNTIL_REFRESH: u32 = 2;
 const TIMEOUT_HEADER: &str = "grpc-timeout";
 
 /// A channel that sends the caller's timeout with each request. The node then responds in time, with an error if
-/// necessary; no response would look like a lost connection.
+/// necessary. Without a response, the caller couldn't tell a slow request from a lost connection.
 #[derive(Clone)]
 pub(crate) struct TimedChannel {
     channel: KeyedChannel,
@@ -38,7 +38,7 @@ impl TimedChannel {
     pub(crate) fn new(channel: KeyedChannel, attempt_timeout: Duration) -> Self {
         // Round up: the channel enforces this timeout too, and must not expire before the caller's.
         let ms = u32::try_from(attempt_timeout.as_millis()).unwrap_or(u32::MAX).saturating_add(1);
-        // gRPC allows eight digits.
+        // gRPC allows at most eight digits in a timeout.
         let timeout = HeaderValue::try_from(format!("{}m", ms.min(99_999_999)));
         Self { channel, attempt_timeout, timeout: timeout.expect("digits and a letter are a valid header") }
     }
@@ -88,7 +88,8 @@ pub(crate) async fn call<T>(
     call_leader(router, what, None, Deadline::after(router.retry().total), attempt).await
 }
 
-/// Like [`call`], for a request that asks the node to work for up to `time`. The timeouts are extended by it.
+/// Like [`call`], for a request that asks the node to work for up to `time`. Both the timeout of an attempt and the
+/// total timeout are extended by `time`.
 pub(crate) async fn call_lasting<T>(
     router: &Router,
     what: &'static str,

@@ -34,7 +34,7 @@ use crate::topics::Topics;
 use crate::transaction::{Batches, Transaction};
 use crate::wire::since_epoch_ms;
 
-/// How long to wait for a newly created topic to reach this client's map before reporting it as missing.
+/// How long to wait for a newly created topic to reach this client's cluster map before reporting it as missing.
 const TOPIC_GRACE: Duration = Duration::from_secs(1);
 
 const SERVER_VARIABLE: &str = "QUORATE_SERVER";
@@ -45,7 +45,7 @@ const LOCAL_SERVER: &str = "127.0.0.1:50051";
 /// The default of [`ClientBuilder::startup_patience`]: allows a few connection attempts, yet fails fast.
 const STARTUP_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// Reads milliseconds since 1970.
+/// A clock that returns the time in milliseconds since 1970.
 #[derive(Clone)]
 pub(crate) struct WallClock(Arc<dyn Fn() -> u64 + Send + Sync>);
 
@@ -92,7 +92,7 @@ pub struct ClientBuilder {
 }
 
 impl Client {
-    /// Settings with their defaults.
+    /// Returns a builder with the default settings.
     pub fn builder() -> ClientBuilder {
         ClientBuilder {
             servers: Vec::new(),
@@ -164,7 +164,7 @@ impl Client {
         Messages::new(self.clone())
     }
 
-    /// Topics whose messages the broker publishes to other topics.
+    /// Manages routes, by which the broker publishes the messages of one topic to other topics.
     #[must_use]
     pub fn routes(&self) -> Routes {
         Routes::new(self.clone())
@@ -198,7 +198,7 @@ impl Client {
         self.clock.now_ms()
     }
 
-    /// A request to whichever program answers this name; see [`RequestBuilder`].
+    /// Prepares a request to any one program that answers this name; see [`RequestBuilder`].
     pub fn request(&self, name: impl Into<String>, data: impl Into<Bytes>) -> RequestBuilder {
         RequestBuilder::new(Arc::clone(&self.router), name.into(), data.into())
     }
@@ -242,7 +242,8 @@ impl Client {
         tokio::select! {
             biased;
             covered = self.router.unless_absent(deadline, self.router.covered(Some(name))) => covered?,
-            // `GetTopic` reports a revoked key, or waits for a new one.
+            // A node has refused the API key. Go on to `GetTopic`, which reports the revoked key, or waits for the key
+            // file to get a new key.
             _ = self.router.refused() => {}
         }
         if let Some(found) = find(&self.router.view(), name) {
@@ -282,7 +283,7 @@ impl Client {
     pub(crate) async fn first_view(&self, deadline: Deadline) -> Result<Arc<ClusterView>, ClientError> {
         let mut views = self.router.watch_view();
         let first = views.wait_for(|view| !view.cluster.is_empty() || view.version > 0);
-        // The channel lives as long as the router.
+        // `wait_for` fails only if the sender is gone, and the router holds the sender.
         let first = async { first.await.map_or_else(|_| Arc::default(), |view| Arc::clone(&view)) };
         tokio::select! {
             biased;
@@ -302,7 +303,7 @@ fn system_clock() -> u64 {
 }
 
 impl ClientBuilder {
-    /// The settings of [`Client::from_env`], to change further ones.
+    /// Returns a builder with the settings of [`Client::from_env`], so that further settings can be changed.
     ///
     /// # Errors
     /// `INVALID_SETTING` if the variables for TLS don't fit together.
@@ -324,7 +325,8 @@ impl ClientBuilder {
         Ok(Self { key: KeySource::from_env(), ..builder })
     }
 
-    /// Addresses to start from, each `host:port`. One is enough; several survive the loss of some.
+    /// Sets the addresses of the nodes to connect to first, each `host:port`. One is enough. With several, the client
+    /// can also start while some of these nodes are down.
     pub fn servers(mut self, servers: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.servers = servers.into_iter().map(Into::into).collect();
         self
@@ -358,8 +360,8 @@ impl ClientBuilder {
         self
     }
 
-    /// How byte streams to nodes are opened: through a proxy, over a Unix socket or a simulated network. Default plain
-    /// TCP. An API key is then sent over every connection.
+    /// Sets how byte streams to nodes are opened, for example through a proxy, a Unix socket or a simulated network.
+    /// Default plain TCP. With a connector, the API key is sent over every connection, even without TLS.
     pub fn connector(mut self, connector: Connector) -> Self {
         self.connector = Some(connector);
         self

@@ -25,7 +25,7 @@ use crate::routing::{ClusterView, Interest};
 /// The health service's name for "ready to serve requests".
 const READY: &str = "quorate.ready";
 
-/// The cluster; from [`Client::cluster`].
+/// Reads the cluster's map, health and status, and manages its nodes and replicas; from [`Client::cluster`].
 #[derive(Debug, Clone)]
 pub struct Cluster {
     client: Client,
@@ -34,9 +34,9 @@ pub struct Cluster {
 /// The result of one node's health check.
 #[derive(Debug, Clone)]
 pub struct NodeHealth {
-    /// As in the cluster map.
+    /// The node's id.
     pub node_id: u64,
-    /// Where it was asked, `host:port`.
+    /// The address at which the node was checked, `host:port`.
     pub address: String,
     /// The node's health.
     pub status: HealthStatus,
@@ -46,15 +46,15 @@ pub struct NodeHealth {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct NodeMetrics {
-    /// In the text format of Prometheus.
+    /// The node's metrics, in the text format of Prometheus.
     pub text: String,
-    /// By `section.key`, without URLs.
+    /// The node's settings, by `section.key`. URLs are left out.
     pub settings: BTreeMap<String, String>,
-    /// Processors that it may use.
+    /// The number of processors that the node may use.
     pub processors: u32,
-    /// Time since it started.
+    /// The time since the node started.
     pub uptime: Duration,
-    /// `None`: its data directory isn't encrypted.
+    /// The keys of the node's data directory; `None` if the directory isn't encrypted.
     pub encryption: Option<NodeEncryption>,
 }
 
@@ -70,7 +70,7 @@ pub struct NodeEncryption {
     pub problem: Option<String>,
 }
 
-/// See [`NodeHealth`].
+/// The state of a node according to its health check; see [`NodeHealth`].
 #[derive(Debug, Clone)]
 pub enum HealthStatus {
     /// Serves requests.
@@ -104,14 +104,15 @@ impl Cluster {
         });
         let map = response.await.into_result()?.cluster;
         let map = map.ok_or_else(|| ClientError::new(Cause::Protocol, "an answer without a cluster map"))?;
-        // The view now has all topics, and must not keep outdated ones.
+        // The merge puts all topics into the client's view. They must all be watched from now on, or the view would
+        // keep outdated entries.
         router.watch_topic(None);
         router.merge(map, &Interest::All)?;
         Ok(router.view())
     }
 
-    /// The cluster map as this client knows it: at once if it has one with all topics, then after every change. From
-    /// then on the client watches all topics, not only those that it uses.
+    /// Returns a stream of this client's cluster map. The first item comes as soon as the map has all topics, and
+    /// another after every change. From then on the client watches all topics, not only those that it uses.
     pub fn watch(&self) -> impl Stream<Item = Arc<ClusterView>> + Send + Unpin + use<> {
         let client = self.client.clone();
         client.router().watch_topic(None);

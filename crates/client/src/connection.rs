@@ -31,9 +31,9 @@ pub struct ConnectionSettings {
     pub keepalive_interval: Duration,
     /// A connection whose ping stays unanswered for this long is dropped. Default 1.5 s.
     pub keepalive_timeout: Duration,
-    /// Shortest and longest wait between attempts to reach a node again. Default 50 ms to 2 s.
+    /// The shortest wait between attempts to reach a node again. Default 50 ms.
     pub redial_min: Duration,
-    /// See [`redial_min`](Self::redial_min).
+    /// The longest wait between attempts to reach a node again. Default 2 s.
     pub redial_max: Duration,
 }
 

@@ -40,21 +40,22 @@ pub struct ConsumerGroup {
     pub member_count: u32,
     /// The sum of the partitions' known lags.
     pub lag: u64,
-    /// Partitions with a committed offset whose leader didn't answer. `lag` lacks them.
+    /// The number of partitions with a committed offset whose leader didn't answer. `lag` doesn't include them.
     pub unreachable_partitions: u32,
-    /// The topics with a committed offset or an assigned partition. In a list: the first 100.
+    /// The topics with a committed offset or an assigned partition. [`ConsumerGroups::list`] returns only the first
+    /// 100.
     pub topics: Vec<String>,
-    /// The members. Empty in a list.
+    /// The members. [`ConsumerGroups::list`] leaves this empty.
     pub members: Vec<GroupMember>,
-    /// The partitions with a committed offset or an owner. Empty in a list.
+    /// The partitions with a committed offset or an owner. [`ConsumerGroups::list`] leaves this empty.
     pub partitions: Vec<GroupPartition>,
     /// The known lag in each of `topics`.
     pub topic_lags: BTreeMap<String, u64>,
     /// The age of the oldest record that the group has yet to commit; `None` if there is none, or that is unknown.
     pub oldest_age: Option<Duration>,
-    /// The offsets that retention has removed before the group committed them.
+    /// The number of offsets that retention has removed before the group committed them.
     pub lost_offsets: u64,
-    /// When the lag is gone, or loses records.
+    /// The forecast of when the group will have caught up, or will lose records to retention.
     pub forecast: BacklogForecast,
 }
 
@@ -68,9 +69,10 @@ pub struct ShareGroup {
     pub state: String,
     /// Number of members.
     pub member_count: u32,
-    /// The members. Empty in a list.
+    /// The members. [`ConsumerGroups::list_with_share_groups`] leaves this empty.
     pub members: Vec<GroupMember>,
-    /// The subscriptions through which it consumes, and which the caller may see. In a list: the first 100.
+    /// The subscriptions through which the group consumes, as far as the caller may see them.
+    /// [`ConsumerGroups::list_with_share_groups`] returns only the first 100.
     pub subscriptions: Vec<String>,
 }
 
@@ -100,7 +102,7 @@ pub struct GroupPartition {
     pub committed_offset: Option<u64>,
     /// The end of the log; `None`: the partition's leader didn't answer.
     pub end_offset: Option<u64>,
-    /// The offsets from the committed one, or from the log start if that is later, to the end.
+    /// The number of offsets from the committed offset, or from the log start if that is later, to the end of the log.
     pub lag: Option<u64>,
     /// The member that owns the partition.
     pub member_id: Option<String>,
@@ -114,13 +116,13 @@ pub struct GroupPartition {
 pub struct ConsumerGroupList {
     /// The groups, by name.
     pub groups: Vec<ConsumerGroup>,
-    /// One for each coordinator that didn't answer. The list lacks its groups.
+    /// A warning for each coordinator that didn't answer. The groups of that coordinator are missing from the list.
     pub warnings: Vec<String>,
     /// The share groups, by name. Only [`ConsumerGroups::list_with_share_groups`] returns any.
     pub share_groups: Vec<ShareGroup>,
 }
 
-/// Where a group is to continue.
+/// The position at which a consumer group is to continue, for [`ConsumerGroups::seek`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupPosition {
     topic: String,
@@ -269,7 +271,7 @@ impl ConsumerGroups {
         });
         let answered = answered.await;
         match &answered.outcome {
-            // The attempt whose answer was lost has deleted it.
+            // An earlier attempt, whose response was lost, has deleted the group.
             Err(error) if error.is(Reason::GroupNotFound) && answered.earlier_attempt_lost => Ok(()),
             _ => answered.into_result().map(drop).map_err(explained),
         }

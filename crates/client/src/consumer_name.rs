@@ -16,7 +16,8 @@ pub(crate) fn of_this_process() -> String {
     of_process(&HOST, std::process::id())
 }
 
-/// Shortens the host rather than the pid, which distinguishes the workers of one host.
+/// Formats `host:pid` within the limit on bytes. A long host name is shortened, never the pid, because the pid
+/// distinguishes the workers of one host.
 fn of_process(host: &str, pid: u32) -> String {
     let host = host.replace(char::is_control, "");
     let suffix = format!(":{pid}");

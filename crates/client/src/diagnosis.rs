@@ -1,4 +1,4 @@
-//! The findings and forecasts of the nodes.
+//! [`Cluster::diagnose`]: the problems that the nodes have found. Also converts the nodes' forecasts from protobuf.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub struct Finding {
     pub critical: bool,
     /// The affected resource, or the whole cluster.
     pub subject: FindingSubject,
-    /// The problem, for people.
+    /// A description of the problem, for people to read.
     pub cause: String,
     /// The recommended action. Commands are between backticks.
     pub remedy: String,
@@ -62,8 +62,8 @@ pub enum FindingSubject {
 }
 
 impl Cluster {
-    /// Finds the problems of all that the caller may see. A message or transaction counts as stuck once it has waited
-    /// for `stuck_after`, which is at most 7 days.
+    /// Finds the problems of the cluster, in all resources that the caller may see. A message or transaction counts as
+    /// stuck once it has waited for `stuck_after`, which is at most 7 days.
     ///
     /// # Errors
     /// If no node answers, or it is of a release without this call.

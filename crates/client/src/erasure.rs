@@ -14,9 +14,9 @@ use crate::wire::{request_id, wire_duration};
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Erasure {
-    /// Counts the erasures. 0: there was none.
+    /// The number of this erasure, counted from 1. It is 0 if there has been no erasure.
     pub number: u64,
-    /// When it was asked for.
+    /// When the erasure was requested.
     pub request_time: Option<SystemTime>,
     /// The interval of regular erasures.
     pub every: Option<Duration>,
@@ -28,19 +28,22 @@ pub struct Erasure {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeErasure {
-    /// As in the cluster map.
+    /// The node's id.
     pub node_id: u64,
-    /// False: the other fields are unknown.
+    /// Whether the node answered. If not, the following fields are unknown.
     pub answers: bool,
-    /// No file of the node holds a message that was deleted before the erasure with this number.
+    /// The number of the last erasure that the node has finished. No file of the node holds a message that was deleted
+    /// before that erasure.
     pub erased: u64,
     /// The node's present step or obstacle, as a clause. Empty: it is done.
     pub activity: String,
     /// Up to 20 compacted partitions, as `TOPIC/INDEX`, that keep replaced messages because compaction had to wait.
     pub uncompacted_partitions: Vec<String>,
-    /// Whether the node still has to search the blob store. It doesn't delay [`Erasure::has_reached`].
+    /// Whether the node still has to search the blob store for blobs that no message names. [`Erasure::has_reached`]
+    /// doesn't wait for this search.
     pub searches_blobs: bool,
-    /// The blobs that no message named in that search, and that stay for their grace period.
+    /// The number of blobs that no message named in the search of the blob store, and that stay until their grace
+    /// period ends.
     pub unused_blobs: u64,
 }
 

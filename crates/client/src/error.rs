@@ -25,7 +25,7 @@ struct ErrorInner {
     metadata: BTreeMap<String, String>,
     retry_after: Option<Duration>,
     executed: Executed,
-    /// Replaces the advice of the cause.
+    /// How to retry, if that differs from the usual advice for `cause`.
     advice: Option<RetryAdvice>,
 }
 
@@ -33,11 +33,12 @@ struct ErrorInner {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Cause {
-    /// A reason of the table in `docs/reference/errors.md`, from the broker or from the same check made here.
+    /// A reason from the table in `docs/reference/errors.md`. The broker sent it, or the client made the same check as
+    /// the broker before it sent the request.
     Known(Reason),
     /// A broker newer than this client gave a reason that it doesn't know, or none at all.
     Unrecognised {
-        /// As the broker wrote it; empty if it gave none.
+        /// The reason as the broker wrote it; empty if the broker gave none.
         reason: String,
         /// The gRPC status code.
         code: i32,
@@ -114,7 +115,7 @@ impl ClientError {
         }
     }
 
-    /// Whether the error has this reason of the shared table.
+    /// Whether the error has this reason, from the table in `docs/reference/errors.md`.
     #[must_use]
     pub fn is(&self, reason: Reason) -> bool {
         self.0.cause == Cause::Known(reason)
@@ -256,7 +257,8 @@ impl ClientError {
         )
     }
 
-    /// Reads the error of one batch within a stream that itself works.
+    /// Converts an error that a response carries for one of its items, such as a batch of a publish stream. The call
+    /// itself hasn't failed.
     pub(crate) fn from_publish_error(error: pb::PublishError) -> Self {
         let retry_after = error.retry_after_ms.map(Duration::from_millis);
         Self::from_parts(&error.reason, error.code, &error.message, error.metadata, retry_after)

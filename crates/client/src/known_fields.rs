@@ -1,5 +1,6 @@
-//! Refuses a request with a field that its node doesn't know. The node would ignore the field, and create something
-//! else than was asked for. gRPC's reflection tells which fields a node of any release knows.
+//! Refuses to send a request with a field that the node doesn't know. The node would ignore the field, and create
+//! something other than what was asked for. The client learns the node's fields through gRPC reflection, which nodes of
+//! every release support.
 
 use std::collections::HashMap;
 
@@ -24,7 +25,8 @@ use crate::routing::Router;
 const PACKAGE: &str = ".quorate.v1.";
 
 /// Like [`call`](crate::call::call), for a request with settings. Fails with `NOT_YET_SUPPORTED`, and sends nothing, if
-/// the node doesn't know a field that is set in `required`: the request without what may fall back to a default.
+/// the node doesn't know a field that is set in `required`. That is a copy of the request, without the fields that an
+/// older node may safely ignore.
 pub(crate) async fn call_with_settings<T>(
     router: &Router,
     rpc: &'static str,
@@ -50,7 +52,7 @@ async fn check(channel: TimedChannel, type_name: String, encoded: Bytes) -> Resu
         if !known.0.contains_key(&type_name) {
             known.add_files(files_with(channel.clone(), &type_name).await?);
         }
-        // Without reflection, as behind some proxies, nothing is known about the node.
+        // Reflection is unavailable, as behind some proxies. The fields can't be checked, so the request is sent.
         let Some(descriptor) = known.0.get(&type_name) else { return Ok(()) };
         for (number, content) in fields_of(encoded) {
             let field = field(descriptor, number).ok_or_else(|| unsupported(&type_name, number))?;
@@ -62,7 +64,8 @@ async fn check(channel: TimedChannel, type_name: String, encoded: Bytes) -> Resu
     Ok(())
 }
 
-/// Asks a node for the file that declares a type. Returns none if it doesn't tell.
+/// Asks a node for the descriptor of the file that declares a type. Returns an empty list if the node doesn't provide
+/// it.
 async fn files_with(channel: TimedChannel, type_name: &str) -> Result<Vec<FileDescriptorProto>, ClientError> {
     let symbol = type_name.trim_start_matches('.').to_owned();
     let message_request = Some(MessageRequest::FileContainingSymbol(symbol));
@@ -81,7 +84,8 @@ async fn files_with(channel: TimedChannel, type_name: &str) -> Result<Vec<FileDe
     }
 }
 
-/// The number of each field of an encoded message, with its content if that has a length.
+/// Returns the number and the content of each field of an encoded message. The content is empty unless the field is
+/// length-delimited.
 fn fields_of(mut encoded: Bytes) -> impl Iterator<Item = (u32, Bytes)> {
     std::iter::from_fn(move || {
         let (number, wire_type) = encoded.has_remaining().then(|| decode_key(&mut encoded).ok())??;

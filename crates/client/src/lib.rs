@@ -55,8 +55,8 @@
 //! | `unary` | [`Unary`]: one call per message, for benchmarks |
 //! | `call`, `batching`, `retry`, `wire` | unary requests, retried until their deadline |
 //!
-//! It is *not* the place for rules that broker and client must agree on, such as the batch format or the
-//! table of errors: those are in `quorate-model`, and what users need of them is re-exported here.
+//! Rules that broker and client must agree on, such as the batch format or the table of errors, are not in this crate.
+//! They are in `quorate-types`, and the parts that users need are re-exported here.
 
 mod access;
 mod archive;

@@ -21,7 +21,7 @@ pub struct Message {
     pub(crate) partition: Option<u32>,
     pub(crate) options: DeliveryOptions,
     pub(crate) deduplication_id: Option<String>,
-    /// Relative to the time when the message is passed to a publisher.
+    /// The delay of the delivery. Like `expire_after`, it counts from when the message is passed to a publisher.
     pub(crate) deliver_after: Option<Duration>,
     pub(crate) expire_after: Option<Duration>,
 }
@@ -65,8 +65,8 @@ impl Message {
         self
     }
 
-    /// 0 to 9, 0 by default. Of the messages of a partition that are ready, subscriptions deliver those with a higher
-    /// priority first.
+    /// Sets the priority, 0 to 9. Default 0. Of the messages of a partition that are ready, subscriptions deliver those
+    /// with a higher priority first.
     #[must_use]
     pub fn priority(mut self, priority: u8) -> Self {
         self.options.priority = priority;
@@ -125,7 +125,7 @@ impl Message {
 pub struct ReceivedMessage {
     /// Name of the topic.
     pub topic: Arc<str>,
-    /// Unique in the cluster for all time; its `Display` is the opaque string of the public API.
+    /// The message's id, which the cluster never uses again. Its `Display` is the opaque string of the public API.
     pub message_id: MessageId,
     /// Partition number, from 0.
     pub partition: u32,

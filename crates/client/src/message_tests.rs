@@ -20,7 +20,7 @@ fn keys_times_and_attributes_are_read_with_the_types_they_were_written_with() {
     assert_eq!(received.publish_time(), UNIX_EPOCH + Duration::from_secs(1));
     assert_eq!((received.attribute("kind"), received.attribute("empty")), (Some("order"), Some("")));
     assert_eq!(received.attribute("Kind"), None);
-    // As `Messages::get` takes it.
+    // The id converts into its text, so that `Messages::get` accepts it.
     assert_eq!(String::from(received.message_id), received.message_id.to_string());
 
     let plain = delivered(Message::new("x"));

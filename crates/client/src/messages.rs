@@ -34,7 +34,7 @@ pub struct Messages {
     client: Client,
 }
 
-/// Which messages [`Messages::list`] lists.
+/// Selects the messages that [`Messages::list`] returns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MessageQuery {
     /// The topic.
@@ -56,9 +56,9 @@ pub struct MessageQuery {
 /// One page of a message listing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MessagePage {
-    /// May be empty although there are more.
+    /// The messages of this page. A page may be empty although further pages follow.
     pub messages: Vec<ReceivedMessage>,
-    /// For [`Messages::page`]; `None` on the last page.
+    /// The token that [`Messages::page`] takes to fetch the next page; `None` on the last page.
     pub next: Option<String>,
 }
 
@@ -78,7 +78,7 @@ impl MessageQuery {
         Self { topic: topic.into(), ..Self::default() }
     }
 
-    /// Only what was published before this time, as [`MessageQuery::before_ms`].
+    /// Selects only the messages that were published before this time. Sets [`MessageQuery::before_ms`].
     #[must_use]
     pub fn before(self, time: SystemTime) -> Self {
         Self { before_ms: Some(since_epoch_ms(time)), ..self }
@@ -111,10 +111,10 @@ impl Messages {
         Self { client }
     }
 
-    /// One message, by the id that publishing or reading gave, or by its text.
+    /// Looks up one message. `message_id` is the id that publishing or reading returned, or the text of that id.
     ///
     /// # Errors
-    /// `MESSAGE_NOT_FOUND`; `INVALID_ARGUMENT` if that is no message's id.
+    /// `MESSAGE_NOT_FOUND`; `INVALID_ARGUMENT` if `message_id` is malformed.
     pub async fn get(&self, message_id: impl Into<String>) -> Result<ReceivedMessage, ClientError> {
         Ok(self.describe(message_id).await?.message)
     }
@@ -136,7 +136,7 @@ impl Messages {
         present(message.ok_or_else(|| ClientError::new(Cause::Protocol, "the node answered without a message"))?)
     }
 
-    /// All messages that were asked for, partition by partition, in the order of their offsets; at most `limit`.
+    /// Lists at most `limit` messages that match the query, partition by partition, in the order of their offsets.
     ///
     /// # Errors
     /// `TOPIC_NOT_FOUND`, `PARTITION_NOT_FOUND`, `INVALID_FILTER`; `NO_LEADER` while a partition has no leader.
@@ -215,7 +215,7 @@ impl Messages {
     /// stays on disk until retention removes its log segment.
     ///
     /// # Errors
-    /// `TOO_MANY_DELETED`; `INVALID_ARGUMENT` if something is no message's id. Some may be deleted even so.
+    /// `TOO_MANY_DELETED`; `INVALID_ARGUMENT` if an id is malformed. Some messages may be deleted despite an error.
     pub async fn delete(&self, message_ids: &[String]) -> Result<Deletion, ClientError> {
         let mut sum = Deletion::default();
         for some in message_ids.chunks(DELETIONS_MAX) {

@@ -27,7 +27,8 @@ pub(crate) fn with_trace(mut attributes: Vec<(String, String)>) -> Vec<(String, 
     attributes
 }
 
-/// Adds a span, sampled or not, and the baggage, as far as the attributes have room. An existing trace stays.
+/// Adds the span of `context`, sampled or not, and its baggage to a message's attributes, as far as the limit on
+/// attributes allows. Adds nothing if the message already has a trace.
 pub(crate) fn inject(context: &Context, attributes: &mut Vec<(String, String)>) {
     if attributes.iter().any(|(name, _)| NAMES.contains(&name.as_str())) {
         return;
@@ -52,7 +53,7 @@ impl ReceivedMessage {
     }
 }
 
-/// The span that the values of [`NAMES`] describe.
+/// Returns a context with the span that `values` describe. They are the values of the attributes in [`NAMES`].
 fn extract(values: [&str; 2]) -> Option<Context> {
     let known = NAMES.into_iter().zip(values).filter(|(_, value)| !value.is_empty());
     let known: HashMap<_, _> = known.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();

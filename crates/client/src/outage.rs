@@ -8,7 +8,7 @@ use tracing::warn;
 
 use crate::error::{Cause, ClientError};
 
-/// A timeout that never ends, and can still be added to an `Instant`.
+/// A timeout that in practice never ends. Unlike `Duration::MAX`, it can be added to an `Instant` without overflow.
 pub(crate) const FOREVER: Duration = Duration::from_secs(30 * 365 * 24 * 3_600);
 
 /// Failures count as an outage after this time. An election is usually shorter.
@@ -19,7 +19,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// The pause before a call that has used up its own retries is made again.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Whether an error can end without a change by the caller.
+/// Whether an error means that the cluster is unavailable, so that the same call may succeed later.
 pub(crate) fn is_outage(error: &ClientError) -> bool {
     error.retryable()
         || *error.cause() == Cause::Deadline

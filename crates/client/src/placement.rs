@@ -17,15 +17,15 @@ use crate::wire::system_time;
 /// The current status of a cluster; from [`Cluster::status`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterStatus {
-    /// Its name.
+    /// The cluster's name.
     pub cluster: String,
-    /// Version of the cluster map that this is about.
+    /// The version of the cluster map on which this status is based.
     pub version: u64,
     /// The node that leads the metadata group; `None`: none is known.
     pub metadata_leader: Option<NodeId>,
     /// Every node, by id.
     pub nodes: Vec<NodeStatus>,
-    /// Partitions of all topics.
+    /// The number of partitions of all topics.
     pub partitions: u32,
     /// Partitions that are leaderless, under-replicated or being moved. Empty if all are healthy.
     pub conditions: Vec<PartitionCondition>,
@@ -44,13 +44,13 @@ pub struct NodeStatus {
     pub answers: bool,
     /// Whether the node's replicas are being moved to other nodes.
     pub draining: bool,
-    /// The node that receives its replicas in a drain.
+    /// The node that takes over this node's replicas while this node is drained.
     pub successor: Option<NodeId>,
-    /// Replicas that it holds, or is about to.
+    /// The number of replicas that the node holds, or is about to get.
     pub replicas: u32,
-    /// Partitions that it leads.
+    /// The number of partitions that the node leads.
     pub leads: u32,
-    /// Size of the file system with its data.
+    /// The size of the file system that holds the node's data.
     pub disk_bytes: u64,
     /// Free space on that file system.
     pub disk_free_bytes: u64,
@@ -59,17 +59,17 @@ pub struct NodeStatus {
 /// The state of a partition that is unhealthy or being moved.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PartitionCondition {
-    /// `None`: the metadata group.
+    /// The partition's topic; `None` for the metadata group.
     pub topic: Option<String>,
-    /// Its number.
+    /// The partition's number.
     pub partition: u32,
-    /// Nodes of its replicas, that of the preferred leader first.
+    /// The nodes that hold the partition's replicas. The first is the preferred leader.
     pub replicas: Vec<NodeId>,
     /// The leader. `None`: there is none, and publishing is blocked.
     pub leader: Option<NodeId>,
     /// Nodes of replicas that are down, damaged, or lack part of the log.
     pub lagging: Vec<NodeId>,
-    /// A replica that moves.
+    /// The move of one of the partition's replicas, if one is in progress.
     pub moving: Option<ReplicaMove>,
 }
 
@@ -89,15 +89,15 @@ pub struct ReplicaMove {
 /// A step of a plan; from [`Cluster::plan`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlannedMove {
-    /// `None`: the metadata group.
+    /// The partition's topic; `None` for the metadata group.
     pub topic: Option<String>,
     /// The partition.
     pub partition: u32,
     /// The node that loses its replica.
     pub from: Option<NodeId>,
-    /// The node that gets one.
+    /// The node that gets a replica.
     pub to: Option<NodeId>,
-    /// Only the leadership moves, to the existing replica on `to`.
+    /// Whether only the leadership moves, to the existing replica on `to`.
     pub leadership_only: bool,
 }
 
@@ -190,7 +190,7 @@ impl Cluster {
         self.request_drain(pb::DrainNodeRequest { node_id, successor_node_id, cancel: false }).await
     }
 
-    /// Lets a node hold replicas again.
+    /// Ends the draining of a node, so that it can hold replicas again.
     ///
     /// # Errors
     /// `NODE_NOT_FOUND`.
@@ -208,7 +208,7 @@ impl Cluster {
     /// Permanently removes a node without replicas from the cluster.
     ///
     /// # Errors
-    /// `NODE_IN_USE` while it holds any; `NODE_NOT_FOUND`.
+    /// `NODE_IN_USE` while the node holds a replica; `NODE_NOT_FOUND`.
     pub async fn remove_node(&self, node: NodeId) -> Result<(), ClientError> {
         let request = pb::RemoveNodeRequest { node_id: node.get() };
         let response = call(self.client().router(), "RemoveNode", |channel| {

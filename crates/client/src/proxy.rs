@@ -21,11 +21,13 @@ use crate::error::ClientError;
 /// How long a request waits for any node to be reachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Calls share connections, and stay well below a node's `limits.streams_per_connection`.
+/// The limits of the pool for unary calls. Calls share connections, but stay well below a node's
+/// `limits.streams_per_connection`.
 const CALLS: PoolLimits = PoolLimits { requests_per_connection: 64, connections: 64, idle: 4 };
 
-/// A node closes a connection on which a response is left unread, so each stream gets its own. The limit leaves most of
-/// a node's `limits.connections_per_address` to others.
+/// The limits of the pool for streams. A node closes a connection on which a response is left unread, so each stream
+/// gets its own connection. The limit on connections leaves most of a node's `limits.connections_per_address` to other
+/// clients.
 const STREAMS: PoolLimits = PoolLimits { requests_per_connection: 1, connections: 256, idle: 8 };
 
 /// The HTTP/2 windows of a call and of its connection. Responses to calls are always read at once.
@@ -97,7 +99,8 @@ impl Proxy {
         Ok((response, node, lease))
     }
 
-    /// Reports a failed connection. Other nodes get the requests until this one is reachable again.
+    /// Reports that the connection to `node` has failed, and returns the error for the request. Other nodes get the
+    /// requests until this node is reachable again.
     fn failed(&self, node: &Connection, error: &(dyn Error + 'static)) -> ClientError {
         self.links.suspect(node);
         let mut causes = std::iter::successors(Some(error), |&error| error.source());
@@ -116,7 +119,7 @@ impl Proxy {
             if let Some(connection) = fastrand::choice(up) {
                 return connection;
             }
-            // The sender lives as long as the links do.
+            // This fails only without a sender, and `self.links` holds the sender.
             let _ = changes.changed().await;
         }
     }

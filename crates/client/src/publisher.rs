@@ -72,7 +72,7 @@ impl Publisher {
             let message = format!("topic {:?} has no partitions", topic.name);
             return Err(ClientError::new(crate::error::Cause::Protocol, message).with_executed(Executed::No));
         }
-        // Bounded by the byte budget: every request but a flush holds a share of it.
+        // The channel needs no limit of its own: each queued message holds a part of the byte budget.
         let (requests, receiver) = mpsc::unbounded_channel();
         let worker = Worker::new(settings.for_worker(topic.clone(), partitions), Arc::clone(&router), receiver);
         tokio::spawn(worker.run());
@@ -132,10 +132,12 @@ impl Publisher {
         Ok(receipt)
     }
 
-    /// [`send`](Self::send), then the outcome. One message at a time; for throughput keep several receipts.
+    /// Calls [`send`](Self::send), and waits for the message's outcome. Publishing one message after another in this
+    /// way is slow. For throughput, call `send` and await several receipts together.
     ///
     /// # Errors
-    /// [`PublishError::Failed`]: certainly not published. [`PublishError::Unknown`]: perhaps.
+    /// [`PublishError::Failed`] if the message certainly wasn't published; [`PublishError::Unknown`] if it may have
+    /// been.
     pub async fn publish(&self, message: Message) -> Result<Published, PublishError> {
         self.send(message).await?.await
     }
@@ -165,23 +167,24 @@ impl Publisher {
     /// this call has its outcome. Returns the publisher's totals so far.
     pub async fn flush(&self) -> Totals {
         let (reply, totals) = oneshot::channel();
-        // A worker that is gone has no buffered messages either.
+        // Sending fails only if the worker has ended, and then no message is left to flush.
         let _ = self.0.requests.send(Request::Flush(reply));
         totals.await.unwrap_or_default()
     }
 
     /// Accepts messages with this ordering key again; see [`PublisherBuilder::pause_keys_on_failure`].
     pub fn resume_key(&self, key: impl Into<String>) {
-        // A worker that is gone accepts nothing anyway.
+        // Sending fails only if the worker has ended, and then no key can be used again anyway.
         let _ = self.0.requests.send(Request::Resume(Some(key.into().into())));
     }
 
-    /// Resumes all ordering keys. Beyond 10,000 paused keys, a partition pauses all its keys until this call.
+    /// Resumes all paused ordering keys. A partition with more than 10,000 paused keys pauses all its keys, and only
+    /// this call resumes them.
     pub fn resume_all_keys(&self) {
         let _ = self.0.requests.send(Request::Resume(None));
     }
 
-    /// Refuses new messages, from all clones, then does as [`flush`](Self::flush).
+    /// Makes all clones of this publisher refuse new messages, and then [flushes](Self::flush).
     pub async fn close(self) -> Totals {
         self.0.budget.close();
         self.flush().await

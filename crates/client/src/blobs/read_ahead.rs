@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
 
-/// Half of the time after which a node closes the connection.
+/// How long the application may leave an item unread before the stream is dropped. This is half of the time after which
+/// a node closes the connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Passes a stream's items on, and drops the stream once the receiver is idle or gone.
@@ -33,7 +34,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_idle_receiver_gets_the_buffered_item_and_then_the_end() {
+    async fn a_stream_that_is_not_read_for_the_idle_timeout_ends_after_its_buffered_item() {
         let mut items = read_ahead(futures::stream::iter(0..9));
         assert_eq!(items.recv().await, Some(0));
         tokio::time::sleep(2 * IDLE_TIMEOUT).await;

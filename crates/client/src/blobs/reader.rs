@@ -24,7 +24,7 @@ pub struct BlobReader {
     request: ReadBlobRequest,
     retries: Retries,
     stream: Option<mpsc::Receiver<Result<ReadBlobResponse, Status>>>,
-    /// `None` until the first response.
+    /// The blob's size and how much of it was read; `None` until the first response.
     progress: Option<Progress>,
 }
 

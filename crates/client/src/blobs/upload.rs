@@ -139,7 +139,7 @@ impl Blobs {
             })
         })
         .await;
-        // The first request alone publishes the message only if it has a hash.
+        // The first request can publish the message without an upload, but only if it has the blob's hash.
         let is_unknown = answered.outcome.as_ref().is_err_and(|error| error.executed() == Executed::Maybe);
         progress.may_be_published |= !first.sha256.is_empty() && (answered.earlier_attempt_lost || is_unknown);
         answered.outcome
@@ -147,7 +147,8 @@ impl Blobs {
 }
 
 impl Upload {
-    /// Sends the source, unless the node has already published the message. With `hash`, its hash is sent last.
+    /// Sends the bytes of `source`, unless the node has already published the message. If `hash` is given, the SHA-256
+    /// is computed on the way, and sent in the last request.
     async fn send(
         self,
         source: &mut (impl AsyncRead + Unpin),
@@ -175,6 +176,7 @@ impl Upload {
 }
 
 impl Progress {
+    /// Marks the error with whether any attempt may have published the message.
     fn explain(&self, error: ClientError) -> ClientError {
         error.with_executed(if self.may_be_published { Executed::Maybe } else { Executed::No })
     }
@@ -201,7 +203,7 @@ async fn send_chunks(
     Ok(PublishBlobRequest { sha256, finish: true, ..Default::default() })
 }
 
-/// Reads once. `None` at the end. Cancel-safe.
+/// Reads the next chunk with a single read of `source`. Returns `None` at the end. Cancel-safe.
 async fn next_chunk(source: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Bytes>> {
     let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
     Ok((source.read_buf(&mut chunk).await? > 0).then(|| chunk.freeze()))

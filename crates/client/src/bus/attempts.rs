@@ -22,21 +22,24 @@ use crate::outage::{OutageLog, is_outage};
 use crate::wire::{duration, wire_duration};
 use crate::{ClientError, Reason};
 
-/// Pause before a claim or an outcome is sent again.
+/// The pause before a request to take an attempt, or to report its outcome, is sent again during an outage.
 pub(super) const OUTAGE_PAUSE: Duration = Duration::from_millis(200);
 
-/// Pause after a claim that was too slow, because another one at once would add to the load.
+/// The pause after an attempt was returned because taking it was too slow. Taking the next attempt at once would add to
+/// the load of a cluster that is already slow.
 const SLOW_CLAIM_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a poll waits. A stopping bus waits for it, because a token that is lost delays its saga.
+/// How long the broker holds a poll open while no step is due. A stopping bus lets the poll end instead of cancelling
+/// it, because a token in a lost response would delay its saga.
 const POLL_WAIT: Duration = Duration::from_secs(1);
 
-/// The broker's limit on the tokens of one poll.
+/// The broker's limit on the tokens of one poll. Each token lets a worker take one attempt of a step.
 const TOKENS_MAX: usize = 100;
 
 pub(super) type StepHandler = Handler<(Value, SagaCall), Value, HandlerError>;
 
-/// Runs attempts of `step` until the bus stops, each with a permit.
+/// Polls for attempts of `step` and runs them, until the bus stops. Each running attempt holds one of `permits`, which
+/// limit the handler's concurrency.
 pub(super) async fn take_attempts(
     parts: &Arc<Parts>,
     step: &str,
@@ -51,11 +54,13 @@ pub(super) async fn take_attempts(
             wait: Some(wire_duration(POLL_WAIT)),
             consumer_name: parts.client.consumer_name.to_string(),
         };
+
         // Retries end sooner than usual, so that an outage doesn't delay the stop.
         let time = 2 * parts.client.router().retry().attempt;
         let polled = parts.sagas.call_within("PollSagaSteps", "", time, |mut service| async move {
             service.poll_saga_steps(request.clone()).await
         });
+
         for token in polled.await?.tokens {
             let permit = Arc::clone(permits).acquire_owned().await;
             let parts_of_task = Arc::clone(parts);
@@ -77,8 +82,8 @@ pub(super) async fn take_attempts(
     Ok(())
 }
 
-/// Claims an attempt, also through an outage: a claim whose response is lost would count as a failed attempt. Returns
-/// the attempt with the time at which its request was sent.
+/// Claims the attempt that `token` stands for. Keeps trying through an outage, because a claim whose response is lost
+/// would count as a failed attempt. Returns the time at which the successful request was sent, and the attempt.
 async fn take(parts: &Parts, token: &str) -> Option<(Instant, pb::SagaAttempt)> {
     let request = &pb::TakeSagaStepRequest { bus: parts.name.clone(), token: token.to_owned() };
     let time = parts.client.router().retry().total;
@@ -106,7 +111,9 @@ fn is_worth_repeating(parts: &Parts, error: &ClientError) -> bool {
     is_outage(error) && !parts.stopping.is_cancelled()
 }
 
-/// `sent` is when the request for the attempt was sent.
+/// Calls the handler for one attempt, and returns the outcome to report. The attempt's lease is counted from `sent`,
+/// when the request that claimed it was sent. If the lease leaves less than half of the step's timeout, or the bus is
+/// stopping, the handler isn't called and the outcome is `Untouched`.
 async fn run(
     parts: &Parts,
     step: &str,
@@ -144,7 +151,8 @@ async fn run(
     Ok(Outcome::Result(if step.starts_with("undo:") { String::new() } else { result.to_string() }))
 }
 
-/// Reports an outcome, also through an outage: if it is lost, a step that succeeded counts as failed.
+/// Reports the outcome of an attempt. Keeps trying through an outage, because a step that succeeded counts as failed if
+/// its report is lost.
 async fn report(parts: &Parts, token: String, attempt: &pb::SagaAttempt, outcome: Result<Outcome, HandlerError>) {
     let permanent = outcome.as_ref().is_err_and(|error| error.is_permanent);
     let outcome = Some(outcome.unwrap_or_else(|error| failed(&error.text)));
@@ -188,7 +196,8 @@ pub(super) async fn call_handler(
 ) -> Result<Value, HandlerError> {
     let handled = AssertUnwindSafe(async { handler((input, call)).await }).catch_unwind();
     tokio::select! {
-        // The timer first: a process that was frozen beyond its claim must not resume the handler.
+        // The timer is checked first: a process that was frozen until after its claim expired must not resume the
+        // handler.
         biased;
         () = sleep(limit) => Err(format!("not done within {limit:?}").into()),
         handled = handled => handled.unwrap_or_else(|panic| Err(format!("the handler panicked: {}", text_of(&*panic)).into())),

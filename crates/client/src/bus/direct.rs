@@ -30,7 +30,8 @@ impl Direct {
         Self { client: client.clone(), streams: client.streams(&topic), topic, seen_claims: SeenClaims::default() }
     }
 
-    /// Stores the first state; returns whether the saga is new.
+    /// Stores a saga's first state, and a delayed message as the timer of its deadline. Returns `false` if the saga was
+    /// started before.
     pub(super) async fn begin(&self, state: &SagaState, deadline: Option<Duration>) -> Result<bool, ClientError> {
         let timer = deadline.map(|after| Message::default().attribute(NEXT, DEADLINE).deliver_after(after));
         let events = timer.into_iter().chain([message(state)]).collect();
@@ -51,7 +52,8 @@ impl Direct {
         Ok(state.map(|state| (state, version)))
     }
 
-    /// Calls `each` with every state in the topic, without its input and results. Returns warnings.
+    /// Calls `each` with every state in the topic, without its input and results, and with its publish time. Returns a
+    /// warning for each message that isn't a state.
     pub(super) async fn for_each(
         &self,
         since_ms: Option<u64>,
@@ -74,7 +76,8 @@ impl Direct {
         Ok(warnings)
     }
 
-    /// Retries or skips the step at which the saga was `seen`.
+    /// Retries the saga's current step, or skips it if `skipped` is true. Fails if the saga is no longer at the step
+    /// that it had in `seen`.
     pub(super) async fn intervene(
         &self,
         seen: &PublicState,
@@ -99,7 +102,8 @@ impl Direct {
         }
     }
 
-    /// Stores the state that follows an event, and returns its version. `None`: the stream isn't at `version`.
+    /// Stores the state that follows `event`, and returns the stream's new version. Returns `None` if the stream no
+    /// longer has `version`, because another process has changed the saga.
     async fn advance(
         &self,
         state: SagaState,

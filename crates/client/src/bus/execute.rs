@@ -18,7 +18,8 @@ use crate::error::{Cause, ClientError};
 use crate::span::Span;
 use crate::wire::wire_duration;
 
-/// How long to wait for the notification that a saga has ended before reading its stream. Doubles each time.
+/// How long to wait for the notification that a saga has ended, before its state is read instead. The time doubles
+/// after each read, up to `LOOK_AFTER_MAX`.
 const LOOK_AFTER: Duration = Duration::from_secs(10);
 const LOOK_AFTER_MAX: Duration = Duration::from_secs(300);
 
@@ -94,14 +95,15 @@ impl Bus {
         self.0.sagas.get(id).await
     }
 
-    /// Makes this bus append the states of sagas itself, as it does in a cluster of an earlier release. For tests of
-    /// both kinds of workers together. Call it before [`start`](Self::start).
+    /// Makes this bus append the states of sagas itself, as it does in a cluster without `SagaService`. Tests use this
+    /// to mix such workers with workers that call the service. Call it before [`start`](Self::start).
     #[doc(hidden)]
     pub fn avoid_saga_service(&self) {
         self.0.sagas.set_direct();
     }
 
-    /// Starts a saga. Returns `false` if it was started before. `is_awaited`: the caller waits for its end.
+    /// Starts a saga. Returns `false` if it was started before. `is_awaited` says whether the caller will wait for the
+    /// saga's end.
     async fn begin(
         &self,
         saga: &Saga,
@@ -116,6 +118,7 @@ impl Bus {
         let deadline_ms = deadline.map(|after| now_ms.saturating_add(millis(after)));
         let state = model::SagaState::start(id.to_owned(), name, steps, input, now_ms, deadline_ms);
         let state = state.map_err(|error| refusal(&error))?;
+
         let span = self.0.client.router().spans.send(self.0.sagas.topic());
         let [traceparent, tracestate] = current_trace(&span);
         let request = &pb::StartSagaRequest {
@@ -132,6 +135,8 @@ impl Bus {
         if let Some(response) = span.end(started.await)? {
             return Ok(response.created);
         }
+
+        // The cluster has no `SagaService`, so this client creates the subscriptions and stores the first state.
         for step in &saga.steps {
             self.ensure(Kind::Action, &step.action).await?;
             if let Some(compensation) = &step.compensation {
@@ -149,7 +154,8 @@ impl Bus {
     }
 }
 
-/// The `traceparent` and `tracestate` of `span`, or else of the current span. Both are empty without one.
+/// Returns the `traceparent` and `tracestate` of `span`, or else of the current span. Both are empty if there is no
+/// trace.
 fn current_trace(span: &Span) -> [String; 2] {
     let mut attributes = Vec::new();
     span.inject(&mut attributes);

@@ -26,9 +26,10 @@ pub(super) type Handler<I, O, E = String> = Arc<dyn Fn(I) -> BoxFuture<'static, 
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct MessageCall {
-    /// An idempotency key: each attempt has the same one. [`Bus::submit`](super::Bus::submit) returns it.
+    /// The message's id. Every attempt has the same id, so it can serve as an idempotency key.
+    /// [`Bus::submit`](super::Bus::submit) returns it.
     pub message_id: MessageId,
-    /// 1 for the first attempt.
+    /// The number of this attempt, starting at 1.
     pub attempt: u32,
     /// The ordering key; empty if there is none.
     pub key: String,
@@ -51,8 +52,8 @@ impl PartialEq for MessageCall {
 impl Eq for MessageCall {}
 
 impl MessageCall {
-    /// As [`Delivery::lease_lost`]. It becomes true when the task is
-    /// [cancelled](super::Bus::cancel_task_even_if_running).
+    /// Whether this client knows that the message's lease has ended, as [`Delivery::lease_lost`]. It becomes true when
+    /// the task is [cancelled](super::Bus::cancel_task_even_if_running).
     #[must_use]
     pub fn lease_lost(&self) -> bool {
         self.lease.is_lost()
@@ -103,7 +104,7 @@ pub(super) enum Kind {
     Task,
     Action,
     Compensation,
-    /// The bus itself handles the deadlines of sagas, if the cluster doesn't.
+    /// The bus's own handler for the deadlines of sagas. It runs only if the cluster has no `SagaService`.
     Deadline,
 }
 
@@ -132,7 +133,7 @@ impl Kind {
     }
 }
 
-/// Makes a handler fail at its time limit, if it has one.
+/// Wraps a handler so that it fails after `limit`. Without a limit, returns the handler unchanged.
 pub(super) fn limited<I: 'static, O: 'static, E: From<String> + 'static>(
     handler: Handler<I, O, E>,
     limit: Option<Duration>,
@@ -160,7 +161,7 @@ where
         Box::pin(async move {
             let Err(error) = handled.map_err(|error| error.to_string())?.await else { return Ok(()) };
             if error.is_permanent {
-                // If this fails, the message is delivered again.
+                // If dead-lettering fails, the message is delivered again, so that error can be ignored.
                 let _ = delivery.dead_letter(&error.text).await;
             }
             Err(error.text)
@@ -168,7 +169,8 @@ where
     })
 }
 
-/// Any publisher can set the attribute, so a value that isn't a time counts as absent, and doesn't fail the task.
+/// Reads the time for which a schedule planned the message. Any publisher can set the attribute, so a value that isn't
+/// a time counts as absent, and doesn't fail the task.
 fn planned_time(message: &ReceivedMessage) -> Option<SystemTime> {
     let time: prost_types::Timestamp = message.attribute(PLANNED_TIME_ATTRIBUTE)?.parse().ok()?;
     SystemTime::try_from(time).ok()

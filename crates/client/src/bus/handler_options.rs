@@ -6,11 +6,11 @@ use super::handler::Kind;
 use super::settings::{CONCURRENCY_MAX, check_count, check_timeout};
 use crate::{ClientError, DeadLetterPolicy, RetryPolicy, Subscription, SubscriptionUpdate};
 
-/// The broker's limit in a dead-letter policy.
+/// The most attempts that the broker accepts in a dead-letter policy.
 const ATTEMPTS_MAX: u32 = 1_000;
 
-/// Options for [`Bus::register_task_handler_with`](super::Bus::register_task_handler_with) and its siblings. They
-/// replace the [`BusSettings`](super::BusSettings) for one handler.
+/// Options for [`Bus::register_task_handler_with`](super::Bus::register_task_handler_with) and the other
+/// `register_*_with` methods. They replace the [`BusSettings`](super::BusSettings) for one handler.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[must_use]
 pub struct HandlerOptions {
@@ -38,8 +38,9 @@ impl HandlerOptions {
         Self { attempts: Some(attempts), ..self }
     }
 
-    /// Sets the pauses between the [`attempts`](Self::attempts), in the same way. For an action or a compensation,
-    /// these are the attempts of its step; older nodes ignore that.
+    /// Sets the pauses between the [`attempts`](Self::attempts). Changing them in an existing subscription also needs
+    /// the permission `subscriptions.update`. For an action or a compensation, the policy applies to the attempts of
+    /// its step; older nodes ignore it there.
     pub fn retry_policy(self, policy: RetryPolicy) -> Self {
         Self { retry_policy: Some(policy), ..self }
     }
@@ -67,19 +68,21 @@ impl HandlerOptions {
         }
     }
 
-    /// The update that makes the retry policy apply to the attempts of a step, also if its subscription has it already.
+    /// Returns an update that names only the retry policy; `None` if these options have no policy. Such an update makes
+    /// the broker apply the policy to the attempts of a saga's step, even if the policy itself doesn't change.
     pub(super) fn update_of_step(&self) -> Option<SubscriptionUpdate> {
         Some(SubscriptionUpdate { retry_policy: Some(self.retry_policy.clone()?), ..SubscriptionUpdate::default() })
     }
 
-    /// The update that gives a subscription these retries; `None` if it has them.
+    /// Returns the update that gives the subscription `found` the attempts and the retry policy of these options;
+    /// `None` if it already has them.
     pub(super) fn update_of(&self, found: &Subscription, failed_topic: &str) -> Option<SubscriptionUpdate> {
         let current = found.dead_letter_policy.as_ref();
         let topic = current.map_or(failed_topic, |policy| &policy.topic).to_owned();
         let wanted = DeadLetterPolicy { topic, max_delivery_attempts: self.attempts };
         let dead_letter_policy = (self.attempts.is_some() && current != Some(&wanted)).then_some(Some(wanted));
         let mut retry_policy = self.retry_policy.clone();
-        // The broker fills in an unset jitter, which isn't a difference.
+        // The broker replaces an unset jitter by its default, so an unset jitter must not count as a difference.
         if let Some(RetryPolicy::Exponential { jitter_percent: wanted @ None, .. }) = &mut retry_policy
             && let Some(RetryPolicy::Exponential { jitter_percent, .. }) = found.retry_policy
         {
@@ -111,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn options_beyond_their_limits_or_for_another_kind_are_refused() {
+    fn handler_options_beyond_their_limits_or_for_the_wrong_kind_of_handler_are_refused() {
         let options = HandlerOptions::default;
         assert_eq!(options().attempts(1_000).concurrency(10_000).check(Kind::Task), Ok(()));
         for wrong in [options().attempts(1_001), options().concurrency(0), options().timeout(Duration::ZERO)] {

@@ -16,35 +16,35 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::reader::Start;
 
-/// Reading begins this long before the present, because the clocks of other machines may be behind.
+/// The reader starts this far in the past. Publish times come from the clocks of other machines, which may be behind.
 const CLOCK_MARGIN_MS: u64 = 60_000;
 
 /// Pause before a reader that has failed is replaced.
 const PAUSE: Duration = Duration::from_secs(1);
 
-type Waiting = Arc<Mutex<BTreeMap<String, Vec<oneshot::Sender<SagaState>>>>>;
+type WaitersBySaga = Arc<Mutex<BTreeMap<String, Vec<oneshot::Sender<SagaState>>>>>;
 
 /// Callers that wait for the end of a saga.
 #[derive(Default)]
 pub(super) struct Outcomes {
-    waiting: Waiting,
-    /// Stops the reader when dropped. The first `expect` starts it.
+    waiting: WaitersBySaga,
+    /// The guard of the reader's task, which the first call of `expect` starts. Dropping the guard stops the task.
     reader: OnceCell<DropGuard>,
 }
 
 /// A handle on which one caller waits for the end of a saga.
-pub(super) struct Ended {
+pub(super) struct SagaWaiter {
     id: String,
-    waiting: Waiting,
+    waiting: WaitersBySaga,
     state: oneshot::Receiver<SagaState>,
 }
 
 impl Outcomes {
     /// Registers a waiter for the end of a saga. Call it before the saga starts.
-    pub(super) async fn expect(&self, client: &Client, topic: String, id: &str) -> Result<Ended, ClientError> {
+    pub(super) async fn expect(&self, client: &Client, topic: String, id: &str) -> Result<SagaWaiter, ClientError> {
         let (sender, state) = oneshot::channel();
         lock(&self.waiting).entry(id.to_owned()).or_default().push(sender);
-        let ended = Ended { id: id.to_owned(), waiting: Arc::clone(&self.waiting), state };
+        let ended = SagaWaiter { id: id.to_owned(), waiting: Arc::clone(&self.waiting), state };
         let start = || async {
             let closing = CancellationToken::new();
             let reading = read(client.clone(), topic, Arc::clone(&self.waiting));
@@ -57,7 +57,7 @@ impl Outcomes {
     }
 }
 
-impl Ended {
+impl SagaWaiter {
     /// Waits for the saga's final state. Returns `None` on timeout.
     pub(super) async fn within(&mut self, limit: Duration) -> Result<Option<SagaState>, ClientError> {
         match timeout(limit, &mut self.state).await {
@@ -67,7 +67,7 @@ impl Ended {
     }
 }
 
-impl Drop for Ended {
+impl Drop for SagaWaiter {
     fn drop(&mut self) {
         self.state.close();
         let mut waiting = lock(&self.waiting);
@@ -82,7 +82,7 @@ impl Drop for Ended {
 
 /// Reads the final events of sagas and notifies their waiters. If it misses one, the waiter finds it by polling the
 /// saga's stream.
-async fn read(client: Client, topic: String, waiting: Waiting) {
+async fn read(client: Client, topic: String, waiting: WaitersBySaga) {
     let mut start = Start::Time(client.now_ms().saturating_sub(CLOCK_MARGIN_MS));
     loop {
         let ends = "attributes.status == \"completed\" || attributes.status == \"compensated\"";

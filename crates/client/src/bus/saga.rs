@@ -1,4 +1,5 @@
-//! [`SagaState`] and [`SagaCall`]: what applications see of a saga. The model has its state machine.
+//! [`SagaState`] and [`SagaCall`]: the types through which applications see a saga. The state machine is in
+//! `quorate_types::saga`.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +14,12 @@ use crate::error::{Cause, ClientError};
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct SagaState {
-    /// Chosen when the saga was started.
+    /// The saga's id, which the caller chose when it started the saga.
     pub id: String,
     /// Name of the kind of saga, such as `order`.
     pub name: String,
-    /// Its steps. They are stored with the saga, so that a new version of the program can't break one that has begun.
+    /// The saga's steps. They are stored with the saga, so that a new version of the program can't break a saga that
+    /// has begun.
     pub steps: Vec<SagaStep>,
     /// The input that the saga was started with. Every handler gets it.
     pub input: Value,
@@ -31,7 +33,8 @@ pub struct SagaState {
     /// The action that failed, and why.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<SagaFailure>,
-    /// The sequence number of this state. A claim has the number of the state that it claims.
+    /// The sequence number of this state, from 0. A state that only sets `claimed` repeats the number of the state
+    /// before it.
     pub turn: u64,
     /// Whether a worker has begun an attempt, and hasn't reported its outcome.
     pub claimed: bool,
@@ -59,17 +62,17 @@ pub struct SagaState {
 pub struct SagaCall {
     /// The saga's id.
     pub saga_id: String,
-    /// An idempotency key: each attempt of the same step has the same one.
+    /// An idempotency key, which is the same in every attempt of this step.
     pub key: String,
-    /// 1 for the first attempt.
+    /// The number of this attempt, starting at 1.
     pub attempt: u32,
     /// Results of the actions before this one, by action.
     pub results: BTreeMap<String, Value>,
 }
 
 impl SagaState {
-    /// The next step, by which subscriptions select events: `do:ACTION` or `undo:COMPENSATION`. Empty: the saga is
-    /// over.
+    /// The next step, as `do:ACTION` or `undo:COMPENSATION`. The subscription of each handler filters the saga's events
+    /// by this text. It is empty once the saga is over.
     #[must_use]
     pub fn next(&self) -> String {
         self.status.next(self.steps.get(self.position))

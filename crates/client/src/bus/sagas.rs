@@ -77,6 +77,8 @@ impl Sagas {
         mut each: impl FnMut(SagaState, u64),
     ) -> Result<Vec<String>, ClientError> {
         let mut unfinished = BTreeMap::new();
+        // A saga may be listed several times, once for each state. So an unfinished saga is held back until the list
+        // ends, in case a later state replaces it.
         let mut note = |state: SagaState, changed_ms| {
             unfinished.remove(&state.id);
             if (query.unfinished && state.is_over()) || (query.stuck && !state.is_stuck()) {
@@ -88,6 +90,7 @@ impl Sagas {
                 unfinished.insert(state.id.clone(), (state, changed_ms));
             }
         };
+
         let since_ms = query.changed_since.map(since_epoch_ms);
         let mut request = pb::ListSagasRequest {
             bus: self.bus.clone(),
@@ -98,6 +101,7 @@ impl Sagas {
             page_token: String::new(),
         };
         let mut warnings = Vec::new();
+
         loop {
             let asked = &request;
             let page = self.call("ListSagas", "", |mut service| async move { service.list_sagas(asked.clone()).await });
@@ -111,6 +115,7 @@ impl Sagas {
                     return Err(ClientError::known(Reason::NotYetSupported, "an older node can't continue the list"));
                 }
             };
+
             for saga in page.sagas {
                 let changed_ms = time_ms(saga.change_time);
                 note(state(Some(saga))?, changed_ms);
@@ -121,6 +126,7 @@ impl Sagas {
                 break;
             }
         }
+
         unfinished.into_values().for_each(|(state, changed_ms)| each(state, changed_ms));
         Ok(warnings)
     }
@@ -149,7 +155,7 @@ impl Sagas {
             match self.call_intervene(&seen, skips, reason).await {
                 Ok(Some(saga)) => return state(saga),
                 Ok(None) => return self.direct.intervene(&seen, skips, reason).await.map(SagaState::of),
-                // The broker has waited for the attempt already.
+                // An attempt is still running. The broker waited before it gave this answer, so no pause is needed.
                 Err(error) if error.is(Reason::SagaBusy) => {}
                 Err(error) if error.is(Reason::SagaConflict) || error.is(Reason::SagaNotFound) => {
                     return Err(ClientError::invalid_setting(error.message()).with_executed(error.executed()));
@@ -181,7 +187,7 @@ impl Sagas {
         Ok(retried.await?.map(|response| response.saga))
     }
 
-    /// Whether the saga service is avoided although the cluster may have it.
+    /// Whether a test has made the bus avoid `SagaService`, although the cluster may have it.
     pub(super) fn is_direct(&self) -> bool {
         self.is_direct.load(Ordering::Relaxed)
     }
@@ -191,7 +197,7 @@ impl Sagas {
     }
 }
 
-/// The error for a definition or an intervention that the model refuses.
+/// Converts the error with which the state machine refuses a saga's definition, or a retry or skip.
 pub(super) fn refusal(error: &SagaError) -> ClientError {
     match error {
         SagaError::Name { .. } | SagaError::TooLarge(_) => ClientError::known(error.reason(), error.to_string()),

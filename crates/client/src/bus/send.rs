@@ -14,7 +14,8 @@ use crate::message::Message;
 use crate::outage::wait_out;
 use crate::publisher::Publisher;
 
-/// How long after the bus's timeout the publisher may report its own. It knows whether the message was sent.
+/// How long after the delivery timeout the bus still waits for the publisher to report the timeout itself. The
+/// publisher's error is better, because it says whether the message was sent.
 const PUBLISHER_GRACE: Duration = Duration::from_millis(250);
 
 impl Bus {
@@ -130,9 +131,11 @@ impl Bus {
             }
         };
         let publisher = self.until(deadline, Executed::No, publisher).await?;
+
         let publishing = async {
             if let Some(task) = task {
-                // Every time: a task that is published while its subscription is missing is never delivered.
+                // The subscription is checked for every task, because a task that is published while its subscription
+                // is missing is never delivered.
                 let check = wait_out(true, task, || self.create_subscription(Kind::Task, task));
                 self.until(deadline, Executed::No, self.0.task_checks.run(task, check)).await?;
             }
@@ -140,6 +143,7 @@ impl Bus {
             Ok::<_, ClientError>(self.until(deadline + PUBLISHER_GRACE, Executed::Maybe, published).await?.message_id)
         };
         let published = publishing.await;
+
         if published.as_ref().is_err_and(|error| error.is(Reason::TopicNotFound)) {
             // The topic and its subscriptions were deleted. Clear the caches, so that the next message looks the topic
             // up by name.

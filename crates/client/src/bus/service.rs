@@ -22,8 +22,8 @@ use crate::routing::TopicRef;
 use crate::wire::{duration, wire_duration};
 
 impl Sagas {
-    /// Makes a call with retries, for at most `time`. The first attempt goes to the leader of the saga `id`, or of any
-    /// partition if that is empty.
+    /// Makes a call with retries, for at most `time`. The first attempt goes to the leader of the partition that holds
+    /// the saga `id`. If `id` is empty, it goes to the leader of a random partition.
     pub(super) async fn call_within<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         what: &'static str,
@@ -106,6 +106,7 @@ pub(super) fn state(saga: Option<pb::Saga>) -> Result<SagaState, ClientError> {
             return Err(ClientError::new(Cause::Protocol, format!("saga {:?} has an unknown status", saga.id)));
         }
     };
+
     let step = |step: pb::SagaStep| SagaStep {
         action: step.action,
         compensation: Some(step.compensation).filter(|name| !name.is_empty()),
@@ -118,6 +119,7 @@ pub(super) fn state(saga: Option<pb::Saga>) -> Result<SagaState, ClientError> {
         reason,
         time_ms: time_ms(time),
     };
+
     Ok(SagaState {
         id: saga.id,
         name: saga.name,

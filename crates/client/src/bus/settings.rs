@@ -67,7 +67,8 @@ impl BusOptions {
         self
     }
 
-    /// Makes opening and starting the bus wait however long the cluster is unavailable. Started handlers always do.
+    /// Makes opening and starting the bus wait however long the cluster is unavailable. Once started, handlers wait out
+    /// outages even without this option.
     pub fn wait_out_outages(self) -> Self {
         Self { waits_at_start: true, ..self }
     }

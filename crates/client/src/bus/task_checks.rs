@@ -1,5 +1,5 @@
-//! [`TaskChecks`]: lets concurrent submissions share the checks of a subscription, which cost far more than a task in
-//! a batch.
+//! [`TaskChecks`]: before a task is published, the bus checks that its subscription exists. A check is a call of its
+//! own, and costs far more than a task in a batch, so concurrent submissions of the same task name share checks.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use super::lock;
 use crate::error::ClientError;
 
-/// The number of task names from which those without a submission are forgotten.
+/// When the map has this many task names, the names without a submission in progress are removed.
 const NAMES_MAX: usize = 1_000;
 
 #[derive(Default)]
@@ -18,14 +18,15 @@ pub(super) struct TaskChecks(Mutex<BTreeMap<String, Arc<Checks>>>);
 
 #[derive(Default)]
 struct Checks {
-    /// The number of the newest check.
+    /// Checks are numbered from 1. This is the number of the check that started last.
     started: AtomicU64,
     /// The number of the newest successful check. Locked during a check; the lock is fair, so tasks keep their order.
     passed: AsyncMutex<u64>,
 }
 
 impl TaskChecks {
-    /// Awaits `check`, unless another one succeeds that started after this call. An earlier one could miss a deletion.
+    /// Awaits `check`, unless a check of another caller starts after this call and succeeds. A check that started
+    /// earlier doesn't count, because it could have missed a deletion of the subscription.
     pub(super) async fn run<T>(
         &self,
         name: &str,

@@ -54,8 +54,8 @@ impl SubmitOptions {
     /// Sets an id of 1 to 128 bytes. The bus stores one task with this id and key within ten minutes, whatever its
     /// name. A repeated submission returns the message id of the first.
     ///
-    /// That also holds if the first task was [cancelled](super::Bus::cancel_task), and then nothing runs. To replace a
-    /// cancelled task, use a new id.
+    /// A repeated submission is also dropped if the first task was [cancelled](super::Bus::cancel_task), and then
+    /// nothing runs. To replace a cancelled task, use a new id.
     pub fn deduplication_id(self, id: impl Into<String>) -> Self {
         Self { deduplication_id: Some(id.into()), ..self }
     }

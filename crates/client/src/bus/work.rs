@@ -58,7 +58,8 @@ pub(super) fn handle(bus: &Bus, kind: Kind, name: String, handler: Handler<Deliv
     });
 }
 
-/// Starts calling a handler for steps of sagas. If the cluster lacks the saga service, the handler goes on without it.
+/// Starts calling a handler for steps of sagas. If the cluster has no `SagaService`, the handler takes the steps
+/// directly from their subscription instead.
 pub(super) fn take_steps(bus: &Bus, kind: Kind, name: String, handler: StepHandler) {
     let handler = limited(handler, bus.0.options_of(kind, &name).timeout);
     let step = format!("{}:{name}", if kind == Kind::Action { "do" } else { "undo" });
@@ -85,7 +86,7 @@ fn take_steps_directly(bus: &Bus, kind: Kind, name: String, handler: StepHandler
     });
 }
 
-/// Starts enforcing the deadlines of sagas, for a cluster that doesn't.
+/// Starts enforcing the deadlines of sagas in this client, for a cluster without `SagaService`.
 pub(super) fn take_deadlines(bus: &Bus) {
     take(bus, Kind::Deadline, String::new(), |parts, delivery| async move {
         take_deadline(&parts, delivery).await.map_err(|error| error.to_string())
@@ -107,7 +108,8 @@ where
     });
 }
 
-/// Creates again what was deleted, and pauses before a handler is restarted.
+/// Prepares the restart of a handler after `error`: creates the bus's topics and subscriptions again if one was
+/// deleted, and then pauses.
 async fn recover(bus: &Bus, name: &str, error: &ClientError) {
     warn!(handler = name, %error, "a handler gets nothing from its subscription");
     let was_deleted = error.is(Reason::SubscriptionNotFound) || error.is(Reason::TopicNotFound);
@@ -131,14 +133,16 @@ where
     let options = parts.options_of(kind, name);
     let concurrency = parts.concurrency_of(kind, name);
     let mut builder = parts.client.subscriber(subscription).outstanding_messages(PREFETCH * concurrency);
-    // A step's limit must not cover its claim and its outcome.
+    // The handler of a saga's step has its own timeout. The subscriber's timeout would also count the time for storing
+    // the claim and the outcome.
     if let (Kind::Event | Kind::Task, Some(timeout)) = (kind, options.timeout) {
         builder = builder.handler_timeout(timeout);
     }
     if let Some(timeout) = options.isolation_timeout {
         builder = builder.isolation_timeout(timeout);
     }
-    // One subscriber lasts through an outage, because another wouldn't know which messages still run.
+    // The same subscriber must last through an outage, because a new subscriber wouldn't know which messages still have
+    // a running handler.
     let built = parts.stopping.run_until_cancelled(builder.wait_out_outages().build());
     let Some(mut subscriber) = built.await.transpose()? else { return Ok(()) };
     let taken = subscriber.run(concurrency as usize, |delivery| handler(Arc::clone(parts), delivery));

@@ -1,4 +1,4 @@
-//! The bytes below HTTP/2: TCP by default, replaceable by TLS, a Unix socket or a simulated network.
+//! The byte streams that carry HTTP/2: TCP by default, replaceable by TLS, a Unix socket or a simulated network.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,8 +19,8 @@ pub type BoxIo = Box<dyn Io>;
 /// Opens a byte stream to `host:port`. The client applies its own connect timeout around it.
 pub type Connector = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<BoxIo>> + Send + Sync>;
 
-/// Unsent bytes that the kernel buffers. A keepalive ping waits behind these and one HTTP/2 frame of up to 64 KiB, and
-/// must not time out on a slow link.
+/// The most unsent bytes that the kernel buffers for a connection. The limit is small because a keepalive ping waits
+/// behind these bytes and one HTTP/2 frame of up to 64 KiB, and must not time out on a slow link.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES: u32 = 16 << 10;
 
@@ -34,12 +34,13 @@ fn keep_queue_short(_: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// The default: plain TCP, without Nagle's delay, because batching is done above.
+/// Returns the default connector: plain TCP without Nagle's delay, because the client batches messages itself.
 #[must_use]
 pub fn tcp_connector() -> Connector {
     Arc::new(|address| {
         Box::pin(async move {
-            // A name that can't be found has no error kind of its own.
+            // A failed lookup of a host name has no `ErrorKind` of its own. As `NotFound`, it tells the client that
+            // there is no node at this address.
             let unknown = |error: io::Error| io::Error::new(io::ErrorKind::NotFound, error.to_string());
             let found: Vec<SocketAddr> = lookup_host(address).await.map_err(unknown)?.collect();
             let stream = TcpStream::connect(&found[..]).await?;

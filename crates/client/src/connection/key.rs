@@ -29,23 +29,24 @@ pub(crate) enum KeySource {
 /// How often the key file is reread: it may hold a token that expires and is replaced.
 const READ_EVERY: Duration = Duration::from_secs(5);
 
-/// How long a key's rejection is remembered. A later one starts a new wait for a replacement key.
+/// How long the time of a key's first rejection is remembered. A rejection after this time starts a new wait for a
+/// replacement key.
 const REFUSAL_MEMORY: Duration = Duration::from_secs(60);
 
 /// The `authorization` header of requests, and over which connections it may be sent.
 #[derive(Clone)]
 pub(crate) struct Authorization {
     source: KeySource,
-    current: Arc<Mutex<Current>>,
+    current: Arc<Mutex<CurrentHeader>>,
     /// Whether the key may be sent to any address, not only loopback: true with TLS or a custom connector.
     everywhere: bool,
 }
 
-/// The header as it was last read.
-struct Current {
+/// The `authorization` header, with the key as it was last read from its source.
+struct CurrentHeader {
     header: HeaderValue,
     read_at: Instant,
-    /// When the cluster first refused it.
+    /// When the cluster first refused this key.
     refused_at: Option<Instant>,
 }
 
@@ -62,7 +63,8 @@ impl KeySource {
             Self::File(path) => {
                 let unreadable =
                     |error| ClientError::invalid_setting(format!("API key in {}: {error}", path.display()));
-                // Keys are ASCII, so this undoes byte-order marks and UTF-16.
+                // An editor may have saved the file with a byte-order mark, or as UTF-16. Keys are ASCII, so
+                // `pem::text` can undo both.
                 pem::text(&std::fs::read(path).map_err(unreadable)?)
             }
         };
@@ -92,7 +94,7 @@ impl KeySource {
 impl Authorization {
     /// Reads and validates the key. Errors never contain it.
     pub(crate) fn new(source: KeySource, everywhere: bool) -> Result<Self, ClientError> {
-        let current = Current { header: source.header()?, read_at: Instant::now(), refused_at: None };
+        let current = CurrentHeader { header: source.header()?, read_at: Instant::now(), refused_at: None };
         Ok(Self { source, current: Arc::new(Mutex::new(current)), everywhere })
     }
 
@@ -131,8 +133,8 @@ impl Authorization {
     }
 }
 
-impl Current {
-    /// While the file can't be read, the earlier header stays.
+impl CurrentHeader {
+    /// Reads the key from its source again. If the file can't be read or is invalid, the earlier header stays in use.
     fn read_again(&mut self, source: &KeySource) {
         self.read_at = Instant::now();
         if let Ok(header) = source.header()
@@ -213,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_api_key_is_sent_only_over_private_connections() {
+    fn an_api_key_is_sent_without_tls_only_to_loopback_addresses() {
         let key = || KeySource::Text("qk_1".to_owned());
         let plain = Authorization::new(key(), false).expect("a key");
         for address in ["localhost:1", "127.0.0.1:1", "127.8.0.1:1", "[::1]:1"] {

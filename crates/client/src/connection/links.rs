@@ -1,4 +1,4 @@
-//! One link per node address, each kept up by a task of its own.
+//! [`Links`]: one link for each node address. A link is a connection, with a task that connects again when it is lost.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -32,10 +32,12 @@ const FRAME_BYTES: u32 = 64 << 10;
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
-/// A proxy passes on trailers that list thousands of Pub/Sub ack ids.
+/// The limit on the size of a response's headers or trailers. It is large because a proxy passes on trailers that list
+/// thousands of Pub/Sub ack ids.
 const HEADER_LIST_BYTES: u32 = 2 << 20;
 
-/// How long requests avoid an address after a node of another cluster has answered there. The right one may return.
+/// How long requests avoid an address after a node of another cluster has answered there. The time is limited because
+/// the node of this client's cluster may return to the address.
 const FOREIGN_MEMORY: Duration = Duration::from_secs(10);
 
 /// A connection that was up when it was looked up.
@@ -70,7 +72,7 @@ pub(crate) struct Links {
     table: Mutex<BTreeMap<Arc<str>, Link>>,
     /// Rises whenever a link comes up or goes down.
     changes: watch::Sender<u64>,
-    /// Any link has ever come up.
+    /// Whether any link has ever come up.
     reached: Arc<AtomicBool>,
 }
 
@@ -91,11 +93,11 @@ impl Link {
 enum LinkState {
     Dialling,
     Up(Connection),
-    Down(Failed),
+    Down(ConnectFailure),
 }
 
 /// The reason why a connection attempt failed.
-struct Failed {
+struct ConnectFailure {
     why: String,
     /// True if there is certainly no usable node at the address, as after a refused connection. A timeout doesn't prove
     /// that.
@@ -127,7 +129,8 @@ impl Links {
         self.is_private(address).then(|| self.look_up(address, |link| link.mismatch().is_none()))?
     }
 
-    /// Like [`Links::connection`], but also to a node of another cluster: a watcher notices when that has changed.
+    /// Like [`Links::connection`], but also returns a connection to a node of another cluster. Watchers of the cluster
+    /// map use this, and so notice when the address belongs to this client's cluster again.
     pub(crate) fn connection_to_watch(&self, address: &str) -> Option<Connection> {
         self.is_private(address).then(|| self.any_connection(address))?
     }
@@ -173,13 +176,14 @@ impl Links {
         self.connection(address).is_some()
     }
 
-    /// Reports that a request over this connection failed in the transport: it is replaced.
+    /// Reports that a request over this connection failed in the transport. The link's task then replaces the
+    /// connection.
     pub(crate) fn suspect(&self, connection: &Connection) {
         let table = locked(&self.table);
         let Some(link) = table.get(&connection.address) else { return };
         let mut state = locked(&link.state);
         if matches!(&*state, LinkState::Up(current) if current.generation == connection.generation) {
-            *state = LinkState::Down(Failed { why: "the connection was lost".to_owned(), absent: false });
+            *state = LinkState::Down(ConnectFailure { why: "the connection was lost".to_owned(), absent: false });
             link.suspected.notify_one();
             drop(state);
             self.changes.send_modify(|changes| *changes += 1);
@@ -311,8 +315,8 @@ impl LinkTask {
         }
     }
 
-    async fn connect(&self) -> Result<Channel, Failed> {
-        let silent = |why: &str| Failed { why: why.to_owned(), absent: false };
+    async fn connect(&self) -> Result<Channel, ConnectFailure> {
+        let silent = |why: &str| ConnectFailure { why: why.to_owned(), absent: false };
         let endpoint = endpoint(&self.address, self.settings).map_err(|error| silent(error.message()))?;
         let connector = Arc::clone(&self.connector);
         let address = Arc::clone(&self.address);
@@ -320,10 +324,11 @@ impl LinkTask {
             let stream = connector(address.to_string());
             async move { stream.await.map(TokioIo::new) }
         });
-        // The endpoint's own connect timeout covers the byte stream, this one the HTTP/2 handshake as well.
+        // The endpoint's own connect timeout covers only opening the byte stream. This timeout also covers the HTTP/2
+        // handshake.
         match tokio::time::timeout(self.settings.connect_timeout * 2, endpoint.connect_with_connector(service)).await {
             Ok(Ok(channel)) => Ok(channel),
-            Ok(Err(error)) => Err(Failed::of(&error)),
+            Ok(Err(error)) => Err(ConnectFailure::of(&error)),
             Err(_) => Err(silent("no answer to the HTTP/2 handshake")),
         }
     }
@@ -368,7 +373,7 @@ fn endpoint(address: &str, settings: ConnectionSettings) -> Result<Endpoint, Cli
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES))
 }
 
-impl Failed {
+impl ConnectFailure {
     /// Describes a connection error by its innermost cause, which is the most specific.
     fn of(error: &tonic::transport::Error) -> Self {
         let mut failed = Self { why: error.to_string(), absent: false };

@@ -57,7 +57,7 @@ struct Contents {
 }
 
 /// The TLS configuration for new connections, reloaded from its files.
-struct Current {
+struct ReloadingConnector {
     settings: TlsSettings,
     /// The last contents that could be used, and the connector for them.
     last: Mutex<(Contents, TlsConnector)>,
@@ -119,7 +119,7 @@ impl TlsSettings {
 
     /// Wraps a connector's byte streams in TLS.
     pub(crate) fn over(&self, connector: Connector) -> Result<Connector, ClientError> {
-        let current = Arc::new(Current::load(self.clone())?);
+        let current = Arc::new(ReloadingConnector::load(self.clone())?);
         if let Some(name) = &self.server_name {
             parse(name).map_err(ClientError::invalid_setting)?;
         }
@@ -132,7 +132,7 @@ impl TlsSettings {
             Box::pin(async move {
                 let name = parse(&host).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
                 let stream = BufReader::with_capacity(READ_AHEAD_BYTES, stream.await?);
-                // Reads files, which may hang on a network's file system.
+                // `connector` reads the certificate files, which can block for long on a network file system.
                 let connect = tokio::task::spawn_blocking(move || current.connector()).await?;
                 let secured = connect.connect(name, stream).await.map_err(|error| explain(error, &host))?;
                 Ok(Box::new(secured) as BoxIo)
@@ -160,7 +160,7 @@ impl TlsSettings {
 
     fn connector(&self, contents: &Contents) -> Result<TlsConnector, ClientError> {
         let mut provider = aws_lc_rs::default_provider();
-        // The fastest cipher first.
+        // Offer AES-128-GCM first, because it is the fastest cipher.
         provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
         let config = ClientConfig::builder_with_provider(Arc::new(provider)).with_safe_default_protocol_versions();
         let config = config.map_err(|error| ClientError::invalid_setting(error.to_string()))?;
@@ -174,7 +174,7 @@ impl TlsSettings {
     }
 }
 
-impl Current {
+impl ReloadingConnector {
     fn load(settings: TlsSettings) -> Result<Self, ClientError> {
         let contents = settings.read()?;
         let connector = settings.connector(&contents)?;
@@ -267,7 +267,7 @@ fn parse(name: &str) -> Result<ServerName<'static>, String> {
 fn explain(error: io::Error, host: &str) -> io::Error {
     let why = match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         None => return error,
-        Some(Error::InvalidCertificate(fault)) => objection(fault, host),
+        Some(Error::InvalidCertificate(fault)) => explain_certificate_fault(fault, host),
         Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
             "the node doesn't use TLS; connect without --tls, --ca-file and QUORATE_CA_FILE, or set tls.certificate_file on the node"
                 .to_owned()
@@ -277,17 +277,20 @@ fn explain(error: io::Error, host: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
-fn objection(fault: &CertificateError, host: &str) -> String {
+/// Explains why a node's certificate was refused, and what the user can do about it.
+fn explain_certificate_fault(fault: &CertificateError, host: &str) -> String {
     let date = |time: &UnixTime| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
+
     match fault {
-        // A bad signature is that of an authority with the same name and another key.
+        // A bad signature means that the certificate comes from an authority that has the name of a trusted one, but
+        // another key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "this client doesn't trust its certificate; name the file of the authority that signed it with --ca-file, QUORATE_CA_FILE \
              or TlsSettings::ca_file"
                 .to_owned()
         }
         CertificateError::NotValidForNameContext { presented, .. } if !presented.is_empty() => {
-            // They come as `DnsName("broker-1")` and `IpAddress(10.0.0.1)`.
+            // rustls formats the names as `DnsName("broker-1")` and `IpAddress(10.0.0.1)`.
             let name = |name: &String| match name.split_once('(') {
                 Some((_, name)) => name.trim_matches([')', '"']).to_owned(),
                 None => name.clone(),

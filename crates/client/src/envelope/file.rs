@@ -64,7 +64,7 @@ pub struct SignerEntry {
     pub created: Option<String>,
 }
 
-/// 32 bytes in base64, which `Debug` hides.
+/// A key of 32 bytes, in base64. `Debug` doesn't show it, because it may be a secret.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Material(String);
 
@@ -181,7 +181,8 @@ impl KeyringFile {
         }
         let json = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
         let file: Self = serde_json::from_slice(json).map_err(|error| {
-            // The parser's other errors quote values, which may be secrets.
+            // Only errors about field names are passed on. The parser's other errors quote values, which may be
+            // secrets.
             let text = error.to_string();
             let is_safe = ["missing field", "unknown field", "duplicate field"].iter().any(|it| text.starts_with(it));
             if is_safe {
@@ -269,7 +270,7 @@ impl fmt::Debug for Material {
     }
 }
 
-/// Returns a random id, so that keyrings which were made apart can be merged.
+/// Returns a new id for a key. It is random, so that keyrings which were created separately can be merged.
 fn new_id(kind: &str) -> Result<String, ClientError> {
     Ok(format!("{kind}-{:012x}", u64::from_be_bytes(random()?) >> 16))
 }

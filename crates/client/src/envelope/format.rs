@@ -31,7 +31,7 @@ const COMMITMENT_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
 const SIGNATURE_BYTES: usize = 64;
 
-/// The longest data that is compressed.
+/// The limit on the size of data that is compressed. Readers refuse to decompress more.
 const UNPACKED_BYTES_MAX: usize = 16 << 20;
 
 const KEY_INFO: &[u8] = b"quorate envelope 1";
@@ -117,6 +117,7 @@ impl<'a> Parsed<'a> {
         if flags & !(SEALED | COMPRESSED | SIGNED) != 0 || flags & (SEALED | SIGNED) == 0 {
             return Err(invalid(format!("the envelope has the invalid flags {flags}")));
         }
+
         let is_sealed = flags & SEALED != 0;
         let is_signed = flags & SIGNED != 0;
         let key_id = text(&mut rest, "key id", if is_sealed { is_id } else { str::is_empty })?;
@@ -126,9 +127,11 @@ impl<'a> Parsed<'a> {
         let salt = take(&mut rest, if_sealed(SALT_BYTES))?;
         let commitment = take(&mut rest, if_sealed(COMMITMENT_BYTES))?;
         let header = &bytes[..bytes.len() - rest.len()];
+
         let signature_bytes = if is_signed { SIGNATURE_BYTES } else { 0 };
         take(&mut rest, if_sealed(TAG_BYTES) + signature_bytes)?;
         let (signed, signature) = bytes.split_at(bytes.len() - signature_bytes);
+
         Ok(Self {
             key_id: is_sealed.then_some(key_id),
             signer_id: is_signed.then_some(signer_id),
@@ -187,9 +190,9 @@ fn text<'a>(rest: &mut &'a [u8], field: &str, is_valid: fn(&str) -> bool) -> Res
 }
 
 /// The length of HKDF's output: a message key and a commitment.
-struct Derived;
+struct DerivedLength;
 
-impl hkdf::KeyType for Derived {
+impl hkdf::KeyType for DerivedLength {
     fn len(&self) -> usize {
         32 + COMMITMENT_BYTES
     }
@@ -199,7 +202,7 @@ impl hkdf::KeyType for Derived {
 fn derive(key: &SealingKey, salt: &[u8]) -> Result<(LessSafeKey, [u8; COMMITMENT_BYTES]), Unspecified> {
     let mut derived = [[0; 32]; 2];
     let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(&key.secret);
-    extracted.expand(&[KEY_INFO], Derived)?.fill(derived.as_flattened_mut())?;
+    extracted.expand(&[KEY_INFO], DerivedLength)?.fill(derived.as_flattened_mut())?;
     let [message_key, commitment] = derived;
     Ok((LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &message_key)?), commitment))
 }

@@ -12,7 +12,8 @@ use super::keyring::{KeyService, KeyServiceError};
 use super::keys::{SealingKey, Signer, SigningKey};
 use crate::error::ClientError;
 
-/// The age from which the file is read again, even if its length and time are the same.
+/// Keys that were read this long ago are read from the file again, even if its length and modification time haven't
+/// changed.
 const RELOAD_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) struct WatchedFile {
@@ -24,7 +25,7 @@ struct State {
     keys: Keys,
     read_at: Instant,
     stamp: Stamp,
-    /// The last read failed, and was logged.
+    /// Whether the last read failed. Only the first of several failures in a row is logged.
     is_failing: bool,
 }
 
@@ -40,12 +41,13 @@ impl WatchedFile {
     pub(super) fn open(path: &Path) -> Result<Self, ClientError> {
         let stamp = stamp(path);
         let (_, keys) = KeyringFile::load(path)?;
-        // The process may change its directory later.
+        // The path is made absolute, because the process may change its working directory later.
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         Ok(Self { path, state: Mutex::new(State { keys, read_at: Instant::now(), stamp, is_failing: false }) })
     }
 
-    /// Finds a key. With `is_needed`, a missing key makes it check the file at once.
+    /// Looks a key up with `find`, and reads the file again first if the keys are old. With `is_needed`, a key that is
+    /// missing also causes a new read, provided that the file has changed.
     fn find<T>(&self, is_needed: bool, find: impl Fn(&Keys) -> Option<T>) -> Option<T> {
         // A panic can't leave the state half updated, so poisoning is harmless.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);

@@ -63,7 +63,7 @@ async fn each_golden_envelope_gives_its_data_or_its_error() {
 }
 
 #[tokio::test]
-async fn no_changed_bit_and_no_truncation_is_accepted() {
+async fn an_envelope_with_a_changed_bit_or_a_truncated_end_is_rejected() {
     let (keyring, _file) = golden_keyring();
     let opener = Opener::new(keyring.clone()).allow_unsealed().any_topic();
     let key = keyring.current_key().await.unwrap().unwrap();
@@ -86,7 +86,7 @@ async fn no_changed_bit_and_no_truncation_is_accepted() {
 }
 
 #[tokio::test]
-async fn compression_is_used_only_if_it_helps_and_salts_differ() {
+async fn data_is_compressed_only_if_that_saves_bytes_and_each_envelope_has_its_own_salt() {
     let (keyring, _file) = golden_keyring();
     let plain = Sealer::new(keyring.clone());
     let packing = Sealer::new(keyring.clone()).compress();
@@ -100,7 +100,7 @@ async fn compression_is_used_only_if_it_helps_and_salts_differ() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rotation_reaches_open_keyrings_and_a_broken_file_changes_nothing() {
+async fn an_open_keyring_follows_a_key_rotation_and_keeps_its_keys_if_the_file_is_invalid() {
     let path = tempfile::NamedTempFile::new().unwrap();
     let save = |file: &KeyringFile| fs::write(&path, file.to_json().unwrap()).unwrap();
     let mut file = KeyringFile::default();

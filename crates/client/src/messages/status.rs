@@ -16,7 +16,7 @@ use crate::error::ClientError;
 use crate::retry::Deadline;
 use crate::wire::wire_duration;
 
-/// The longest wait of one request.
+/// The longest time that one request waits at a node for a message to end.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// The state of a message in a subscription, with its attempts and its last error.
@@ -25,13 +25,13 @@ const WAIT_MAX: Duration = Duration::from_secs(20);
 pub struct MessageStatus {
     /// The state.
     pub state: MessageState,
-    /// The attempts so far, while it is running, retrying or dead.
+    /// The number of attempts so far, if the message is running, retrying or dead.
     pub attempts: u32,
-    /// When it is due, while it is scheduled or retrying.
+    /// When the message is due, if it is scheduled or retrying.
     pub next_time: Option<SystemTime>,
     /// The error text of the last failed attempt, while it is running, retrying or dead. Empty: none is known.
     pub last_error: String,
-    /// Why the state is unknown. `None`: the state is another, or the node runs 0.4.0.
+    /// Why the state is unknown. `None` if the state is known, or the node runs 0.4.0, which gives no reason.
     pub unknown_reason: Option<UnknownReason>,
 }
 
@@ -39,9 +39,9 @@ pub struct MessageStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cancellation {
-    /// Whether it was in time, so that no further attempt begins.
+    /// Whether the message was cancelled, so that no further attempt begins.
     pub cancelled: bool,
-    /// The status afterwards, which says why it wasn't.
+    /// The message's status after the call. If the message wasn't cancelled, its state shows why.
     pub status: MessageStatus,
 }
 
@@ -62,10 +62,12 @@ impl MessageStatus {
 }
 
 impl Messages {
-    /// The state of a message in a subscription. An empty `subscription` stands for that of a bus's task.
+    /// Returns the state of a message in a subscription. For a task of a bus, `subscription` may be empty: the broker
+    /// then uses the task's subscription.
     ///
     /// # Errors
-    /// `SUBSCRIPTION_NOT_FOUND`; `INVALID_ARGUMENT` if that is no id of a message in its topic.
+    /// `SUBSCRIPTION_NOT_FOUND`; `INVALID_ARGUMENT` if `message_id` isn't the id of a message in the subscription's
+    /// topic.
     pub async fn status(
         &self,
         subscription: &str,
@@ -103,7 +105,8 @@ impl Messages {
         }
     }
 
-    /// Waits on the client's stream. If that fails, or `until` passes, this asks for the status.
+    /// Waits for the message's end on the stream that the client's waits share. If the stream fails, or `until` passes,
+    /// asks for the status with a single call instead.
     async fn watch_or_poll(
         &self,
         subscription: &str,
@@ -140,8 +143,8 @@ impl Messages {
         Ok(MessageStatus::of(response.status.unwrap_or_default()))
     }
 
-    /// Settles a message that is scheduled, waiting or retrying, so that a subscription doesn't deliver it. It stays in
-    /// its topic. An empty `subscription` stands for that of a bus's task.
+    /// Settles a message that is scheduled, waiting or retrying, so that a subscription doesn't deliver it. The message
+    /// stays in its topic. For a task of a bus, `subscription` may be empty.
     ///
     /// # Errors
     /// As [`Messages::status`].
@@ -180,8 +183,8 @@ impl Messages {
         })
     }
 
-    /// Lists at most `limit` messages of a subscription that are in one of `states`, or in any if that is empty. The
-    /// query's topic may be empty. This reads the topic, so it takes longer the more messages that has.
+    /// Lists at most `limit` messages of a subscription that are in one of `states`, or in any state if `states` is
+    /// empty. The query's topic may be empty. This reads the topic, so it takes longer the more messages the topic has.
     ///
     /// # Errors
     /// As [`Messages::list`]; `SUBSCRIPTION_NOT_FOUND`.
@@ -209,7 +212,8 @@ impl Messages {
     ) -> Result<Vec<(MessageDetails, MessageStatus)>, ClientError> {
         let mut request = query.to_newest_first(limit);
         if !states.is_empty() {
-            // The node fills a page before it selects by state.
+            // The node reads a page of messages first, and selects by state afterwards. Pages of only `limit` messages
+            // could take many calls to find enough.
             request.page_size = PAGE_SIZE_MAX;
         }
         self.collect_by_state(subscription, states, request, limit).await

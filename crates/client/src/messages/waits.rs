@@ -1,7 +1,9 @@
-//! [`Waits`]: keeps a client's waits for messages from crowding out its other calls.
+//! [`Waits`]: limits the calls that a client's waits for the end of messages make, so that its other calls aren't held
+//! up.
 //!
-//! The first waits are calls of their own, which report an end soonest. All further ones share a `WatchMessages`
-//! stream. If the stream can't report an end, the wait polls. A poll has the retries and the errors of any call.
+//! Each of the first waits makes a call of its own, which reports a message's end soonest. All further waits share a
+//! `WatchMessages` stream. If the stream can't report an end, the wait polls for the status, with the same retries and
+//! errors as any other call.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,10 +22,10 @@ use crate::error::ClientError;
 use crate::retry::Deadline;
 use crate::routing::Router;
 
-/// Waits that are calls of their own.
+/// The most waits that have a call of their own at the same time.
 const OWN_CALLS_MAX: usize = 32;
 
-/// Concurrent polls of the other waits.
+/// The most polls at the same time, by the waits that have no call of their own.
 const POLLS_MAX: usize = 16;
 
 /// The pause after a poll, and between a stream's failure and the next stream.
@@ -39,13 +41,13 @@ pub(crate) struct Waits {
 #[derive(Default)]
 struct State {
     last_id: u64,
-    /// Open while it has watches.
+    /// The shared stream. It is open only while some wait uses it.
     stream: Option<WatchStream>,
     failed_at: Option<Instant>,
 }
 
 struct WatchStream {
-    /// Holds at most two requests for each wait.
+    /// The requests that are yet to be sent. Each wait queues at most two: one adds its watch, and one removes it.
     requests: mpsc::UnboundedSender<pb::WatchMessagesRequest>,
     ends: BTreeMap<u64, oneshot::Sender<pb::MessageStatus>>,
     _task: AbortOnDropHandle<()>,
@@ -95,7 +97,7 @@ impl Waits {
         let (end, ended) = oneshot::channel();
         stream.ends.insert(watch_id, end);
 
-        // A closed channel belongs to a failed stream, whose task is about to end all watches.
+        // Sending fails only if the stream has failed. Its task is then about to end all watches, including this one.
         let watch =
             pb::MessageWatch { watch_id, message_id: message_id.to_owned(), subscription: subscription.to_owned() };
         let _ = stream.requests.unbounded_send(pb::WatchMessagesRequest { add: vec![watch], remove: Vec::new() });

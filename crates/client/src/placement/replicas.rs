@@ -1,4 +1,5 @@
-//! The comparison of replicas, and the parts of the status that concern sick and differing ones.
+//! Compares replicas, finishes upgrades, and reports further details of the status, such as slow disks and replicas
+//! that differ.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -20,19 +21,19 @@ use crate::wire::system_time;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterReport {
-    /// As from [`Cluster::status`].
+    /// The status, as [`Cluster::status`] returns it.
     pub status: ClusterStatus,
     /// The nodes that don't lead, because their disk hangs or is far slower than those of most nodes.
     pub slow_disks: Vec<NodeId>,
-    /// The nodes whose replica differs from the others.
+    /// For each partition whose replicas differ, the nodes whose replica differs from the others.
     pub differing: BTreeMap<(Option<String>, u32), Vec<NodeId>>,
-    /// The progress of the moves whose new replica is far behind.
+    /// For each partition with a move whose new replica is far behind, the percentage that was copied.
     pub percent_copied: BTreeMap<(Option<String>, u32), u32>,
-    /// The diverged copies of the nodes that answer.
+    /// The old data of differing replicas that the nodes have kept. Nodes that don't answer are left out.
     pub diverged_copies: Vec<DivergedCopy>,
-    /// When each node's disk is full, where that is known.
+    /// The forecast of when each node's disk will be full, for the nodes that have a forecast.
     pub disk_full_in: BTreeMap<NodeId, Forecast>,
-    /// Why clients would refuse a node's certificate, or why its new one isn't in use.
+    /// By node, why clients would refuse its certificate, or why its new certificate isn't in use.
     pub certificate_problems: BTreeMap<NodeId, String>,
     /// The feature level that the cluster uses. `None`: the node that answered is older than 0.4.0.
     pub feature_level: Option<u32>,
@@ -44,9 +45,9 @@ pub struct ClusterReport {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DivergedCopy {
-    /// The node that keeps it.
+    /// The node that keeps the copy.
     pub node_id: NodeId,
-    /// `TOPIC/PARTITION`, `metadata`, or `group ID` if the cluster doesn't know the topic.
+    /// Names the replica: `TOPIC/PARTITION`, `metadata`, or `group ID` if the cluster doesn't know the topic.
     pub name: String,
     /// When the difference was found.
     pub time: SystemTime,
@@ -56,13 +57,14 @@ pub struct DivergedCopy {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VerifiedPartition {
-    /// `None`: the metadata group.
+    /// The partition's topic; `None` for the metadata group.
     pub topic: Option<String>,
-    /// Its number.
+    /// The partition's number.
     pub partition: u32,
-    /// The nodes whose replica differs from the majority. Without a majority, all that were compared.
+    /// The nodes whose replica differs from the majority. If no majority agrees, this lists all nodes that were
+    /// compared.
     pub differing: Vec<NodeId>,
-    /// The first log entry that differs. `None`: none does, but the states may.
+    /// The index of the first log entry that differs. `None` if the logs agree; the replicas' states may still differ.
     pub differing_log_index: Option<u64>,
     /// Whether the differing replicas are being rebuilt.
     pub rebuilding: bool,
@@ -101,8 +103,8 @@ impl Cluster {
         Ok(ClusterReport { status: status.into(), feature_level, upgrade_held, ..report })
     }
 
-    /// Raises the feature level of a cluster whose nodes hold an upgrade, and returns it. No node can go back to an
-    /// older version afterwards. Changes nothing if the upgrade is finished.
+    /// Finishes an upgrade that the nodes hold back: raises the cluster's feature level, and returns the new level. No
+    /// node can go back to an older version afterwards. Changes nothing if the upgrade is already finished.
     ///
     /// # Errors
     /// `NOT_YET_SUPPORTED` if a node is down, or runs an older version.

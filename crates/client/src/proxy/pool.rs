@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// The limits of a pool, for each node.
 #[derive(Clone, Copy)]
 pub(super) struct PoolLimits {
-    /// Open requests on each connection at which another connection is opened.
+    /// When every connection has this many open requests, another connection is opened.
     pub(super) requests_per_connection: usize,
-    /// The most connections. Further requests go to the least used one.
+    /// The limit on connections. Once all are full, further requests go to the connection with the fewest requests.
     pub(super) connections: usize,
     /// The most connections that are kept without requests.
     pub(super) idle: usize,

@@ -19,7 +19,8 @@ pub(crate) struct Stamp {
 }
 
 impl Stamp {
-    /// A new epoch starts at sequence 0, and the broker refuses all earlier ones from then on.
+    /// Returns the first stamp of the next epoch, with sequence 0. Once the broker has seen the new epoch, it refuses
+    /// batches of earlier epochs.
     pub(crate) fn next_epoch(self) -> Self {
         Self { epoch: self.epoch + 1, sequence: 0 }
     }
@@ -27,14 +28,14 @@ impl Stamp {
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum State {
-    /// To be sent, for the first time or again.
+    /// The batch is to be sent, for the first time or again.
     Waiting,
     Outstanding {
         since: Instant,
     },
-    /// Appended; its tickets are resolved.
+    /// The batch was appended, and its tickets have got their outcome.
     Done,
-    /// Won't be retried. Its tickets are resolved once it is the head of the window.
+    /// The batch won't be retried. Its tickets get their outcome once it is the oldest batch in the lane's window.
     Refused(ClientError),
 }
 
@@ -42,18 +43,18 @@ pub(crate) enum State {
 pub(crate) struct Batch<T> {
     pub(crate) id: u64,
     pub(crate) stamp: Stamp,
-    /// Kept until the batch is settled, because a new stamp means a new encoding.
+    /// The records are kept until the batch is settled, because a new stamp requires encoding them again.
     pub(crate) records: Vec<Record>,
     pub(crate) tickets: Vec<T>,
     pub(crate) wire: Option<Bytes>,
     pub(crate) deadline: Instant,
     pub(crate) state: State,
-    /// An attempt under this stamp may have been appended, with its response lost.
+    /// Whether an attempt under this stamp may have been appended, although no response confirmed it.
     pub(crate) lost: bool,
-    /// The records that have failed alone. They count as settled when the batch does.
+    /// The number of records that `remove_refused` has taken out. They count as settled when the batch does.
     pub(crate) removed: usize,
     attempt: u32,
-    /// Attempts under this stamp whose answers may still come.
+    /// The number of attempts under this stamp whose responses may still come.
     unanswered: u32,
     /// The first attempt under the current stamp. Responses to earlier ones are ignored.
     first_attempt: u32,
@@ -87,8 +88,8 @@ impl<T> Batch<T> {
         self.tickets.push(queued.ticket);
     }
 
-    /// Removes the records that have caused this refusal, and returns their tickets. `None` unless the other records
-    /// can be sent again.
+    /// Removes the records that have caused this refusal, and returns their tickets. Returns `None` and changes nothing
+    /// if the batch may have been appended, or if the error concerns none or all of its records.
     pub(crate) fn remove_refused(&mut self, error: &ClientError) -> Option<Vec<T>> {
         let latest_ms = error.metadata().get("latest_ms").and_then(|ms| ms.parse().ok()).unwrap_or(u64::MAX);
         let listed = error.metadata().get("positions").map(|text| listed_positions(text)).unwrap_or_default();
@@ -134,6 +135,7 @@ impl<T> Batch<T> {
         attempt == self.attempt && matches!(self.state, State::Outstanding { .. })
     }
 
+    /// Stops expecting responses to the attempts so far. If one was unanswered, the batch may have been appended.
     pub(crate) fn lose_answers(&mut self) {
         self.lost |= self.unanswered > 0;
         self.unanswered = 0;
@@ -164,14 +166,17 @@ impl<T> Batch<T> {
     }
 }
 
-/// The effect of an error on a batch.
+/// How the lane treats a batch after an error.
 pub(super) enum ErrorClass {
+    /// The batch can be sent again under the same stamp.
     Repeat,
     /// The broker expected another sequence, or doesn't know this producer.
     OutOfSequence,
     /// The broker has appended this sequence, but no longer remembers its offset.
     AppendedSomewhere,
+    /// Another producer has taken over this producer id.
     Fenced,
+    /// The broker has refused the batch, and would refuse it again.
     Never,
 }
 

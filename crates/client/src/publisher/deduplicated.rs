@@ -17,14 +17,17 @@ use crate::retry::{Backoff, Deadline};
 use crate::routing::{Router, TopicRef};
 use crate::wire::wire_message;
 
-/// Limits of one call. The broker makes one batch of it, so that all of its valid messages succeed or fail together.
+/// The most messages and bytes in one call. Within these limits the broker makes one batch of the call, so that all of
+/// its valid messages succeed or fail together.
 const CALL_MESSAGES_MAX: usize = 1_000;
 const CALL_BYTES_MAX: usize = 256 << 10;
 
-/// A call ends at the deadline of its oldest message, and so takes none whose deadline is much later.
+/// The most by which the deadlines of the messages in one call may differ. A call ends at the deadline of its oldest
+/// message, so a message with a much later deadline would fail too early.
 pub(super) const CALL_DEADLINES_WITHIN: Duration = Duration::from_secs(1);
 
-/// Keeps one partition's messages with and without an id in order: each kind waits until the other has its outcomes.
+/// Keeps the messages of one partition in order, although those with a deduplication id go by unary calls and the
+/// others through the lane. Messages of one kind wait until the earlier messages of the other kind have their outcomes.
 pub(super) struct Sequencer<T> {
     waiting: VecDeque<(Option<String>, Queued<T>)>,
     is_calling: bool,
@@ -43,7 +46,7 @@ impl<T> Sequencer<T> {
         self.waiting.is_empty() && !self.is_calling
     }
 
-    /// Messages with an id that have their outcome.
+    /// The number of messages with a deduplication id that have got their outcome.
     pub(super) fn settled(&self) -> u64 {
         self.settled
     }
@@ -127,7 +130,8 @@ async fn attempt(
     deadline: Deadline,
 ) -> Answered<pb::PublishResponse> {
     let refused = |error| Answered { outcome: Err(error), earlier_attempt_lost: false };
-    // The call names the topic, and would reach a new one of the same name.
+    // The request identifies the topic by name. If the topic was deleted, the request could reach a new topic with the
+    // same name.
     if router.view().partition_count(topic).is_none() {
         return refused(ClientError::known(Reason::TopicNotFound, format!("topic {:?} was deleted", topic.name)));
     }

@@ -1,5 +1,6 @@
-//! [`KeyGate`]: keeps the ordering keys of one partition free of gaps. It passes on one batch at a time, so that no
-//! later message of a key is under way when one fails.
+//! [`KeyGate`]: after a message has failed, fails the later messages of its ordering key, so that the key's messages
+//! are stored without gaps. The gate serves one partition. It passes on one batch at a time, so that no later message
+//! of a key is in flight when a message fails.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -8,21 +9,22 @@ use bytes::Bytes;
 use super::deduplicated::CALL_DEADLINES_WITHIN;
 use super::lane::{LaneSettings, Queued};
 
-/// The most paused keys of a partition. One more pauses all its keys.
+/// The most keys that a partition pauses individually. Beyond this limit, it pauses all its keys.
 const PAUSED_KEYS_MAX: usize = 10_000;
 
 /// A message with its deduplication id.
 type Entry<T> = (Option<String>, Queued<T>);
 
 pub(super) struct KeyGate<T> {
-    /// The messages, each with whether it must fail. They fail in turn, because flushes rely on the order of outcomes.
+    /// The waiting messages, each with whether it must fail because its key is paused. Such a message fails only when
+    /// it reaches the front, because flushes rely on the order of outcomes.
     waiting: VecDeque<(Entry<T>, bool)>,
     /// The keys of the messages that were passed on and have no outcome, in order.
     in_flight: VecDeque<Bytes>,
     paused: PausedKeys,
-    /// Whether `waiting` lacks the marks for a key in `paused`.
+    /// Whether a key was paused whose messages in `waiting` aren't marked to fail yet.
     has_new_pause: bool,
-    /// The number of messages that failed here.
+    /// The number of messages that the gate has failed because their key was paused.
     pub(super) refused: u64,
 }
 
@@ -49,7 +51,7 @@ impl<T> KeyGate<T> {
         self.waiting.push_back(((id, queued), is_paused));
     }
 
-    /// Records the outcome of the oldest messages in flight.
+    /// Records the outcome of the `count` oldest messages in flight. If they weren't stored, pauses their keys.
     pub(super) fn resolved(&mut self, count: usize, is_stored: bool) {
         let keys = self.in_flight.drain(..count.min(self.in_flight.len()));
         for key in keys.filter(|key| !is_stored && !key.is_empty()) {
@@ -76,7 +78,8 @@ impl<T> KeyGate<T> {
         }
     }
 
-    /// Returns the next message if it must fail.
+    /// Removes and returns the next message if its key is paused and all earlier messages have their outcomes. The
+    /// caller fails it.
     pub(super) fn pop_refused(&mut self) -> Option<Queued<T>> {
         self.mark_paused();
         self.waiting.front().filter(|(_, is_paused)| *is_paused && self.in_flight.is_empty())?;
@@ -100,11 +103,12 @@ impl<T> KeyGate<T> {
                 && id.is_some() == has_ids
                 && bytes <= limits.batch_bytes
                 && queued.deadline <= deadline + CALL_DEADLINES_WITHIN
-                // Messages with ids can fail one by one.
+                // Messages with a deduplication id can fail individually, so a batch of them takes only one message of
+                // each key.
                 && (!has_ids || key.is_empty() || keys.insert(key.clone()))
         });
         let count = fitting.count().max(1);
-        // With one deadline, they expire together.
+        // All messages get the deadline of the first, so that none is stored after an earlier one has expired.
         let batch: Vec<_> = self.waiting.drain(..count).map(|((id, it), _)| (id, Queued { deadline, ..it })).collect();
         self.in_flight.extend(batch.iter().map(|(_, queued)| queued.record.ordering_key.clone()));
         batch

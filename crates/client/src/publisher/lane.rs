@@ -1,4 +1,5 @@
-//! [`Lane`]: a publisher's queue and in-flight batches for one partition. Events in, effects out; no IO, no clock.
+//! [`Lane`]: a publisher's queue and in-flight batches for one partition. Its methods take events and return
+//! [`Effect`]s for the worker to perform. A lane does no IO and reads no clock.
 //!
 //! ```text
 //!   push ─▶ queue ──cut──▶ window (at most `in_flight` batches) ──settled──▶ outcomes, in order
@@ -30,11 +31,12 @@ pub(crate) struct LaneSettings {
     pub(crate) batch_bytes: usize,
     pub(crate) linger: Duration,
     pub(crate) in_flight: usize,
-    /// Without an answer for this long, the attempt is given up.
+    /// The timeout of an attempt. An attempt without a response for this long is given up.
     pub(crate) attempt: Duration,
-    /// Without a producer id, a batch that may have been appended must not be sent again.
+    /// Whether batches carry a producer id. Without one, a batch that may have been appended must not be sent again.
     pub(crate) idempotent: bool,
-    /// Whether a refused batch is sent again without the records that caused it. That leaves gaps in their keys.
+    /// Whether a refused batch is sent again without the records that caused the refusal. Later messages of their
+    /// ordering keys are then stored although these records are missing.
     pub(crate) splits_refused: bool,
 }
 
@@ -51,7 +53,7 @@ pub(crate) struct Queued<T> {
 /// An action that the lane asks its owner to perform.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Effect<T> {
-    /// Send this batch; answer with its id and attempt.
+    /// Send this batch, and pass the response to [`Lane::answered`] with the same `batch` and `attempt`.
     Transmit { batch: u64, attempt: u32 },
     /// Report the outcome to these tickets, which are in record order.
     Resolve { tickets: Vec<T>, outcome: Outcome },
@@ -62,7 +64,7 @@ pub(crate) enum Effect<T> {
 /// How a batch ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// On disk on a majority; the records have consecutive offsets from here.
+    /// The batch is on disk on a majority of the replicas. Its records have consecutive offsets from `base_offset`.
     Appended { base_offset: u64, duplicate: bool },
     /// Certainly not appended, now or later.
     Failed(ClientError),
@@ -80,11 +82,12 @@ pub(crate) struct Lane<T> {
     window: VecDeque<Batch<T>>,
     next_batch: u64,
     next_stamp: Stamp,
-    /// After a failure, only the first batch is sent until it is settled. Then pipelining resumes.
+    /// True after a failure: only the first batch is sent until it is settled. Then pipelining resumes.
     probing: bool,
-    /// Nothing is sent before this.
+    /// The end of the backoff. Nothing is sent before this time.
     resume_at: Option<Instant>,
-    /// Another producer took over this producer id: nothing can be published any more.
+    /// The error with which the broker reported that another producer has taken over this producer id. Nothing can be
+    /// published afterwards.
     fenced: Option<ClientError>,
     /// Why the last attempt failed; `None` once one succeeds.
     failure: Option<ClientError>,
@@ -122,7 +125,7 @@ impl<T> Lane<T> {
         self.urgent = self.queue.len();
     }
 
-    /// Records settled in order, from the first ever pushed.
+    /// The number of records, counted from the first that was ever pushed, that all have their outcome.
     pub(crate) fn settled(&self) -> u64 {
         self.settled
     }
@@ -152,7 +155,8 @@ impl<T> Lane<T> {
         self.resume_at = None;
     }
 
-    /// The encoded batch. `encode` runs once per stamp.
+    /// Returns the bytes of a batch; `None` if it is no longer in the window. They are cached, so `encode` runs only
+    /// once for each stamp.
     pub(crate) fn encoded<E>(
         &mut self,
         batch: u64,
@@ -264,6 +268,7 @@ impl<T> Lane<T> {
         if !batch.is_current(attempt) {
             return;
         }
+
         let may_be_appended = batch.may_be_appended();
         self.failure = Some(error.clone());
         match classify(&error) {
@@ -285,7 +290,8 @@ impl<T> Lane<T> {
                 self.fenced = Some(error.clone());
                 batch.state = State::Refused(error);
             }
-            // The batch is split once it is the head. Until then it keeps its place among the sequence numbers.
+            // The error names single records, which are removed once the batch is the head of the window. Until then
+            // the batch keeps its place among the sequence numbers.
             ErrorClass::Never
                 if !is_head
                     && self.settings.idempotent
@@ -339,7 +345,8 @@ impl<T> Lane<T> {
     /// Resolves the head as failed or unknown. The broker can no longer accept the sequences of later batches, so they
     /// move to the next epoch, or become unknown too.
     fn give_up_head(&mut self, error: &ClientError, effects: &mut Vec<Effect<T>>) {
-        // Only sequence numbers keep later batches from overtaking the rest of this one.
+        // The remaining records may be sent again only by an idempotent producer, because only sequence numbers keep
+        // later batches from overtaking them.
         let may_split = self.settings.splits_refused && self.settings.idempotent && self.fenced.is_none();
         if let Some(tickets) = self.window.front_mut().filter(|_| may_split).and_then(|it| it.remove_refused(error)) {
             effects.push(Effect::Resolve { tickets, outcome: Outcome::Failed(error.clone()) });
@@ -363,8 +370,8 @@ impl<T> Lane<T> {
         self.next_epoch(0, unknown.then_some(&error));
     }
 
-    /// Restamps the batches from `index` on in a new epoch. With `doubt`, those that may have been appended become
-    /// unknown instead.
+    /// Gives the batches from `index` on new stamps in the next epoch. If `doubt` has an error, the batches that may
+    /// have been appended end with that error and an unknown outcome instead.
     fn next_epoch(&mut self, index: usize, doubt: Option<&ClientError>) {
         self.next_stamp = self.next_stamp.next_epoch();
         for batch in self.window.iter_mut().skip(index).filter(|batch| !batch.is_settled()) {

@@ -65,7 +65,7 @@ impl Fixture {
         self.lane.disconnected(self.now, &ClientError::new(Cause::ConnectionLost, ""), PAUSE)
     }
 
-    /// Epoch, sequence and contents under which a batch would be encoded.
+    /// Returns the epoch, the base sequence and the records' names with which a batch would be encoded.
     fn stamp(&mut self, batch: u64) -> (u32, u64, String) {
         let mut seen = None;
         let _ = self.lane.encoded(batch, |stamp, records| {
@@ -149,7 +149,7 @@ fn a_flush_skips_the_linger_only_for_messages_already_queued() {
     assert_eq!(fixture.poll(), []);
     assert_eq!(fixture.lane.settled(), 0);
     fixture.appended(1, 1, 2);
-    // c is on disk, but a and b before it are not known to be.
+    // Record c is stored, but doesn't count as settled while a and b before it have no outcome.
     assert_eq!(fixture.lane.settled(), 0);
     fixture.appended(0, 1, 0);
     assert_eq!(fixture.lane.settled(), 3);
@@ -173,7 +173,8 @@ fn after_a_rejection_the_first_batch_is_retried_alone_before_its_successors() {
     fixture.push(&["a", "b", "c", "d", "e", "f"]);
     fixture.poll();
     assert_eq!(fixture.refused(0, 1, Reason::NoLeader), []);
-    // The others fail for the same reason, or because the first is missing. Neither has a further effect.
+    // The later batches are refused for the same reason, or because the first batch is missing. Neither refusal has a
+    // further effect.
     assert_eq!(fixture.refused(1, 1, Reason::NoLeader), []);
     assert_eq!(fixture.refused(2, 1, Reason::SequenceGap), []);
     assert_eq!(fixture.poll(), []);
@@ -310,7 +311,8 @@ fn unknown_producer_starts_a_new_epoch_unless_the_batch_may_have_been_appended()
     assert_eq!(fixture.poll(), [send(1, 2)]);
     assert_eq!(fixture.stamp(1), (1, 0, "c".to_owned()));
 
-    // The same, but an attempt was lost before: it may have been appended before the producer was forgotten.
+    // The broker forgets the producer again, but now after a lost attempt. That attempt may have been appended, so the
+    // outcome is unknown.
     fixture.cut_off();
     fixture.now += PAUSE;
     assert_eq!(fixture.poll(), [send(1, 3)]);
@@ -379,7 +381,7 @@ fn without_a_route_nothing_is_sent_and_the_deadline_still_applies() {
 }
 
 #[test]
-fn in_a_congested_publisher_keyed_records_wait_for_a_limited_time() {
+fn keyed_records_linger_longer_while_their_stream_has_too_many_batches_in_flight() {
     let congested = |key: &'static str| {
         let mut fixture = Fixture::new();
         let record = Record { ordering_key: key.into(), ..Record::default() };

@@ -13,13 +13,14 @@ use crate::error::ClientError;
 /// The message is on disk on a majority of its partition's replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Published {
-    /// Unique in the cluster for all time.
+    /// The message's id, which the cluster never uses again.
     pub message_id: MessageId,
     /// Partition number, from 0.
     pub partition: u32,
     /// Position in the partition.
     pub offset: u64,
-    /// An earlier attempt, or a message with the same deduplication id, was appended already. Nothing was stored twice.
+    /// Whether an earlier attempt, or a message with the same deduplication id, was appended already. Nothing was
+    /// stored twice.
     pub duplicate: bool,
 }
 
@@ -34,7 +35,7 @@ pub enum PublishError {
     },
     /// The message may be in the log. Publishing it again may store it twice; only reading can tell.
     ///
-    /// Happens when every attempt within the delivery deadline ended without a clear answer.
+    /// This happens when every attempt within the delivery deadline ended without a clear answer.
     #[error("may or may not have been published: {error}")]
     Unknown {
         /// The cause.
@@ -91,7 +92,8 @@ impl Future for Receipt {
     type Output = Result<Published, PublishError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        // The publisher's task answers everything before it ends, unless its runtime was shut down.
+        // The publisher's task reports every outcome before it ends, so the sender is dropped only if the task's
+        // runtime was shut down.
         let stopped = |_| Err(PublishError::Unknown { error: ClientError::closed("publisher") });
         Pin::new(&mut self.0).poll(context).map(|outcome| outcome.unwrap_or_else(stopped))
     }
@@ -102,14 +104,14 @@ impl Future for Receipt {
 pub struct Totals {
     /// Messages that the publisher accepted.
     pub accepted: u64,
-    /// Published, duplicates included.
+    /// Messages that were published, including duplicates.
     pub published: u64,
     /// Published messages that the broker recognised as duplicates.
     pub duplicates: u64,
-    /// Certainly not published.
+    /// Messages that certainly weren't published.
     pub failed: u64,
     /// Messages that may or may not have been published.
     pub unknown: u64,
-    /// Batches sent again after a refusal or a lost answer, each time counted.
+    /// How many times a batch was sent again, after a refusal or a lost response.
     pub repeated_batches: u64,
 }

@@ -6,8 +6,8 @@ use quorate_types::Partitioner as KeyHash;
 /// several partitions, and a long-lived one pays for a few small batches once.
 const SPREAD_MAX: u32 = 16;
 
-/// By ordering key where there is one; else sticky round robin: one partition until it got a batch's
-/// worth, then the next. Small batches on many partitions are the expensive way to send the same bytes.
+/// Chooses the partition of a message by its ordering key. Messages without a key go round robin, and stay with one
+/// partition until they would fill a batch, because small batches on many partitions cost more than a few large ones.
 ///
 /// A message to an idle partition is sent alone anyway, so a slow publisher moves to the next partition for each
 /// message.
@@ -20,7 +20,7 @@ pub(crate) struct Partitioner {
     current: u32,
     records: usize,
     bytes: usize,
-    /// Messages that still go to a partition of their own.
+    /// How many of the next messages without a key still go to a different partition each; see [`SPREAD_MAX`].
     spread: u32,
 }
 
@@ -35,7 +35,8 @@ pub(crate) enum Load {
 }
 
 impl Partitioner {
-    /// `start` spreads publishers that begin at the same time.
+    /// Creates a partitioner that moves to the next partition after `run_records` messages or `run_bytes` bytes. It
+    /// begins at partition `start`, which callers choose at random so that publishers don't all begin at the same one.
     pub(crate) fn new(partitions: u32, run_records: usize, run_bytes: usize, start: u32) -> Self {
         let current = start % partitions;
         let spread = partitions.min(SPREAD_MAX);

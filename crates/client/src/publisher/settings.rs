@@ -13,8 +13,8 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::routing::TopicRef;
 
-/// Batches in flight per partition. Fewer than the broker remembers per producer, so that a repeat of
-/// any of them is always recognised.
+/// The most batches in flight per partition. The broker remembers more batches than this for each producer, so it
+/// recognises the retry of any of them.
 const IN_FLIGHT_BATCHES: usize = 5;
 const _: () = assert!(IN_FLIGHT_BATCHES < PRODUCER_WINDOW_BATCHES);
 
@@ -74,15 +74,16 @@ impl PublisherBuilder {
 
     /// Longest wait for a batch to fill while an earlier one of its partition is under way. Default 5 ms.
     ///
-    /// With nothing under way a batch goes at once, with what has arrived together: an idle publisher adds no delay.
-    /// While 64 batches are in flight to a node, messages with an ordering key wait for one of them to end, at most
-    /// 200 times as long.
+    /// If no batch of the partition is in flight, the messages that have arrived together are sent at once, so an idle
+    /// publisher adds no delay. While 64 batches are in flight to a node, messages with an ordering key wait for one of
+    /// those batches to end, for at most 200 times the linger time.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.settings.linger = linger;
         self
     }
 
-    /// Messages accepted but without an outcome, in bytes; beyond it `send` waits. Default 64 MiB.
+    /// The most bytes of messages that are accepted but have no outcome yet. At this limit, `send` waits. Default
+    /// 64 MiB.
     pub fn buffer_bytes(mut self, bytes: u32) -> Self {
         self.settings.buffer_bytes = bytes;
         self
@@ -110,9 +111,9 @@ impl PublisherBuilder {
 
     /// Whether the broker recognises repeats by producer id and sequence. Default true.
     ///
-    /// Without it, a batch whose outcome is unclear is not repeated: its messages are
-    /// [`PublishError::Unknown`](super::PublishError::Unknown) at once, and order within a partition may
-    /// break where a batch is refused while its successors are under way.
+    /// Without idempotence, a batch whose outcome is unclear is not repeated: its messages are
+    /// [`PublishError::Unknown`](super::PublishError::Unknown) at once. The order within a partition may also break, if
+    /// a batch is refused while later batches are in flight.
     pub fn idempotent(mut self, idempotent: bool) -> Self {
         self.settings.idempotent = idempotent;
         self
@@ -192,7 +193,7 @@ impl Settings {
             idempotent: self.idempotent,
             splits_refused: !self.pauses_keys,
         };
-        // 0 means "no producer" on the wire, so the random id is drawn from the others.
+        // The random id starts at 1, because 0 means "no producer" on the wire.
         let producer = self.idempotent.then(|| ProducerId::new(fastrand::u64(1..)));
         WorkerSettings { topic, partitions, codec: self.compression, producer, lane, pauses_keys: self.pauses_keys }
     }

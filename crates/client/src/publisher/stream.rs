@@ -24,7 +24,8 @@ pub(super) enum StreamEvent {
         stream: StreamId,
         response: pb::PublishStreamResponse,
     },
-    /// `opened`: the node had accepted the call, so batches may have been taken.
+    /// The stream has ended with `error`. `opened` says whether the node had accepted the call, and so may have
+    /// appended batches.
     Lost {
         stream: StreamId,
         error: ClientError,
@@ -34,7 +35,7 @@ pub(super) enum StreamEvent {
 
 /// An attempt that awaits its response.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Sent {
+pub(super) struct SentAttempt {
     pub(super) partition: u32,
     pub(super) batch: u64,
     pub(super) attempt: u32,
@@ -49,9 +50,9 @@ pub(super) struct Streams {
 
 struct Stream {
     route: Route,
-    /// Bounded by the lanes' windows and, through them, by the publisher's byte budget.
+    /// The queue of batches to send. It needs no limit of its own, because the lanes limit their batches in flight.
     requests: mpsc::UnboundedSender<pb::PublishStreamRequest>,
-    outstanding: BTreeMap<u64, Sent>,
+    outstanding: BTreeMap<u64, SentAttempt>,
     next_sequence: u64,
     _ends_task: DropGuard,
 }
@@ -98,7 +99,7 @@ impl Streams {
         let Some(stream) = self.open.get_mut(&id) else { return };
         let sequence = stream.next_sequence;
         stream.next_sequence += 1;
-        stream.outstanding.insert(sequence, Sent { partition, batch, attempt });
+        stream.outstanding.insert(sequence, SentAttempt { partition, batch, attempt });
         let request = pb::PublishStreamRequest { sequence, topic_id: topic.id.get(), partition, batch: bytes };
         let _ = stream.requests.send(request);
     }
@@ -108,14 +109,14 @@ impl Streams {
         self.open.get(&id).map_or(0, |stream| stream.outstanding.len())
     }
 
-    pub(super) fn answered(&mut self, id: StreamId, sequence: u64) -> Option<(Sent, Route)> {
+    pub(super) fn answered(&mut self, id: StreamId, sequence: u64) -> Option<(SentAttempt, Route)> {
         let stream = self.open.get_mut(&id)?;
         let sent = stream.outstanding.remove(&sequence)?;
         Some((sent, stream.route.clone()))
     }
 
     /// Removes a stream that has ended, and returns its unanswered attempts.
-    pub(super) fn remove(&mut self, id: StreamId) -> Option<(Route, Vec<Sent>)> {
+    pub(super) fn remove(&mut self, id: StreamId) -> Option<(Route, Vec<SentAttempt>)> {
         let stream = self.open.remove(&id)?;
         self.ids.retain(|_, open| *open != id);
         Some((stream.route, stream.outstanding.into_values().collect()))

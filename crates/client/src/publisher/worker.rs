@@ -93,7 +93,7 @@ pub(super) struct Worker {
 struct Slot {
     lane: Lane<Ticket>,
     sequencer: Sequencer<Ticket>,
-    /// Empty unless the publisher pauses keys.
+    /// Holds back the messages of paused keys. It stays empty unless the publisher pauses keys.
     gate: KeyGate<Ticket>,
     backoff: Backoff,
     route: Option<(StreamId, Route)>,
@@ -103,7 +103,7 @@ struct Slot {
 }
 
 struct Flush {
-    /// Per lane, how many records must be settled.
+    /// For each partition, the number of messages that it had accepted at the flush. All of them must be settled.
     targets: Vec<u64>,
     reply: oneshot::Sender<Totals>,
 }
@@ -160,6 +160,8 @@ impl Worker {
                 }
                 () = sleep_until(timer) => self.touch_due(),
             }
+
+            // Let the application finish a burst of messages, so that they share batches.
             let accepted = |totals: &Totals| usize::try_from(totals.accepted - before.accepted).unwrap_or(usize::MAX);
             let published = usize::try_from(self.totals.published - before.published).unwrap_or(usize::MAX);
             let mut burst = Burst::after(accepted(&self.totals).max(published));
@@ -168,6 +170,7 @@ impl Worker {
             {
                 self.take_requests(request);
             }
+
             while let Some(partition) = self.held_back.pop(&self.streams) {
                 self.service(partition);
             }
@@ -298,7 +301,8 @@ impl Worker {
             self.router.suspect(&route.connection);
         }
         let now = Instant::now();
-        // A stream that was refused before it opened carried nothing, and the refusal holds for each batch.
+        // If the node refused the call before the stream opened, it has appended nothing. The refusal then is the
+        // definite answer to each batch.
         let refused = !opened && error.executed() == quorate_types::Executed::No;
         for sent in outstanding {
             let slot = &mut self.slots[sent.partition as usize];
@@ -383,12 +387,14 @@ impl Worker {
         if slot.lane.is_empty() {
             return false;
         }
+
         let Some(best) = self.router.partition(&self.settings.topic, partition) else { return false };
         let leader_moved = best.leadership.term > slot.leadership.term && best.leadership.node.is_some();
         slot.leadership = best.leadership;
         if leader_moved {
             slot.lane.resume();
         }
+
         let same_way = slot
             .route
             .as_ref()
@@ -397,8 +403,8 @@ impl Worker {
             return true;
         }
         if slot.lane.awaits_answers() {
-            // A batch must not overtake its predecessor, so the route changes only when none is in flight. A deposed
-            // leader isn't waited for: the new one recognises duplicates.
+            // A batch must not overtake its predecessor, so the route changes only when no batch is in flight. An
+            // idempotent lane doesn't wait for a former leader, because the new leader recognises duplicates.
             if !(leader_moved && self.settings.lane.idempotent) {
                 return false;
             }

@@ -15,7 +15,8 @@ use tokio::time::Instant;
 use crate::Version;
 use crate::bus::lock;
 
-/// How long a claim outlasts its step's timeout: the time for appending the claim, and as much for the outcome.
+/// How long a claim outlasts its step's timeout. It allows `CLAIM_TIME` for appending the claim, and the same again for
+/// appending the outcome.
 const GRACE: Duration = CLAIM_TIME.saturating_mul(2);
 
 /// How long an expired claim stays in [`SeenClaims`].

@@ -1,7 +1,7 @@
 //! Advances a saga when one of its states, or its deadline, is delivered.
 //!
 //! A delivery is acknowledged only once the saga has a later state. So an unfinished saga always has an unsettled
-//! message that a worker gets.
+//! message, which the broker keeps delivering to workers.
 
 use std::time::Duration;
 
@@ -15,10 +15,12 @@ use crate::bus::attempts::{OUTAGE_PAUSE, StepHandler, call_handler};
 use crate::bus::saga::SagaCall;
 use crate::{ClientError, Delivery, Version};
 
-/// The number of claims that may be stored too late to use before the attempt counts as failed.
+/// An attempt counts as failed after this many of its claims were stored so slowly that too little time remained for
+/// the handler.
 const LATE_CLAIMS_MAX: u32 = 5;
 
-/// Makes one attempt of an action or compensation, unless another worker has.
+/// Makes one attempt of the action or compensation that the delivered state names, unless another worker has already
+/// made that attempt.
 pub(in crate::bus) async fn take_step(
     parts: &Parts,
     handler: &StepHandler,
@@ -70,6 +72,7 @@ async fn attempt(
     mut version: Version,
 ) -> Result<Option<Version>, ClientError> {
     let direct = &parts.sagas.direct;
+    // Claim the step again and again, until a claim is stored fast enough to leave time for the handler.
     let mut late_claims = 0;
     let limit = loop {
         let sent = Instant::now();
@@ -87,6 +90,7 @@ async fn attempt(
             return direct.advance(state, version, SagaEvent::Failed(error)).await;
         }
     };
+
     let saga_id = state.id.clone();
     let attempt = state.failed_attempts.saturating_add(1);
     let call = SagaCall { saga_id, key: state.key(), attempt, results: state.results.clone() };
@@ -96,6 +100,7 @@ async fn attempt(
         Err(error) if error.is_permanent => SagaEvent::FailedPermanently(error.text),
         Err(error) => SagaEvent::Failed(error.text),
     };
+
     loop {
         match direct.advance(state.clone(), version, event.clone()).await {
             // Keep retrying through an outage: if the outcome is lost, a step that succeeded counts as failed.

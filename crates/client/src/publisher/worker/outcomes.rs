@@ -33,7 +33,7 @@ impl Worker {
         }
     }
 
-    /// Fails the next messages of paused keys, and passes the following batch on.
+    /// Fails the next messages whose keys are paused, and moves the following batch from the gate to the lane.
     pub(super) fn advance_gate(&mut self, partition: u32) {
         while let Some(queued) = self.slots[partition as usize].gate.pop_refused() {
             let key = String::from_utf8_lossy(&queued.record.ordering_key);
@@ -44,7 +44,7 @@ impl Worker {
         for (id, queued) in slot.gate.pop_batch(&self.settings.lane) {
             slot.sequencer.push(&mut slot.lane, id, queued);
         }
-        // No further message can join this batch.
+        // The gate passes on nothing more until this batch has its outcome, so lingering would gain nothing.
         slot.lane.flush();
     }
 
