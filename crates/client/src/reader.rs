@@ -1,8 +1,8 @@
 //! [`Reader`]: a topic's messages as an async stream.
 //!
-//! One `Read` call per leader node brings whole batches. What is delivered is decided here, by a cursor
-//! per partition: within a partition no message is missing, none comes twice, and the order is that of
-//! the log, whatever happens to leaders meanwhile. Across partitions there is no order.
+//! The reader makes one `Read` call to each node that leads some of the partitions, and receives whole batches. A
+//! cursor for each partition selects the records to return. So within a partition no message is missing, none comes
+//! twice, and the order is that of the log, even if leaders change. Across partitions there is no order.
 
 mod cursor;
 mod stream;
@@ -63,7 +63,8 @@ impl ReaderBuilder {
         }
     }
 
-    /// Where partitions start that have no start of their own. Default the earliest record.
+    /// Sets the start of all partitions, except those named in [`partition`](Self::partition). Default the earliest
+    /// record.
     pub fn from(mut self, start: Start) -> Self {
         self.start = start;
         self
@@ -103,21 +104,24 @@ impl ReaderBuilder {
         self
     }
 
-    /// Only messages that match, in CEL as the filter of a subscription. The broker evaluates it, and what doesn't
-    /// match isn't sent. One that can't be read ends the stream with `INVALID_FILTER`.
+    /// Reads only the messages that match this CEL expression, which is written like the filter of a subscription. The
+    /// broker evaluates it, and doesn't send the other messages. An invalid expression ends the stream with
+    /// `INVALID_FILTER`.
     pub fn filter(mut self, filter: impl Into<String>) -> Self {
         self.filter = filter.into();
         self
     }
 
-    /// Sends the partition and the offsets of each gap that only aborted Kafka transactions have left, before the
-    /// reader returns a later message. A gap may be sent twice. Reports none with a filter, or from an older node.
+    /// Reports to `gaps` the partition and the offsets of each gap that consists only of aborted Kafka transactions,
+    /// before the reader returns a later message. A gap may be reported twice. No gaps are reported if the reader has a
+    /// filter, or reads from an older node.
     pub fn report_aborted(mut self, gaps: mpsc::UnboundedSender<(u32, Range<u64>)>) -> Self {
         self.aborted = Some(gaps);
         self
     }
 
-    /// Messages fetched ahead of the caller, in bytes. Default 16 MiB. A larger batch is fetched all the same, alone.
+    /// The most bytes of messages that are fetched before the caller asks for them. Default 16 MiB. A batch above this
+    /// limit is still fetched, but alone.
     pub fn prefetch_bytes(mut self, bytes: u32) -> Self {
         self.prefetch_bytes = bytes.max(1);
         self
@@ -141,6 +145,7 @@ impl ReaderBuilder {
                 format!("topic {:?} has {count} partitions, numbered from 0; there is no {partition}", topic.name);
             return Err(ClientError::known(Reason::PartitionNotFound, message).with_fact("partition", partition));
         }
+
         let start = if self.resumed.is_empty() { self.start } else { self.start.in_later_partitions() };
         let all = || (0..count).map(|partition| (partition, start)).collect();
         let mut starts = if self.starts.is_empty() { all() } else { self.starts.clone() };
@@ -151,8 +156,9 @@ impl ReaderBuilder {
             starts.iter().map(|(partition, start)| (*partition, Cursor::new(*start, self.stop_at_end))).collect();
         let follows_all = self.starts.is_empty() && !self.stop_at_end;
         let later = follows_all.then(|| self.start.in_later_partitions());
+
         let budget = Arc::new(Semaphore::new(self.prefetch_bytes as usize));
-        // Bounded by the byte budget: every chunk holds a share of it.
+        // The channel needs no limit of its own: every chunk holds a part of the byte budget.
         let (output, chunks) = mpsc::unbounded_channel();
         let ends = Arc::default();
         let settings = WorkerSettings {
@@ -192,15 +198,15 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Per partition that has delivered anything, the offset that follows: to continue later from
-    /// [`Start::Offset`].
+    /// Returns the offset after the last returned message, for each partition that has had a message. A later reader
+    /// can continue there with [`Start::Offset`].
     #[must_use]
     pub fn positions(&self) -> &BTreeMap<u32, u64> {
         &self.positions
     }
 
-    /// Like [`positions`](Self::positions), and with the partitions that have delivered nothing if their start offset
-    /// is known: to continue later with [`ReaderBuilder::resume_from`].
+    /// Like [`positions`](Self::positions), but also has the partitions without a returned message, if their start
+    /// offset is known. Pass the result to [`ReaderBuilder::resume_from`] to continue later.
     #[must_use]
     pub fn resume_positions(&self) -> BTreeMap<u32, u64> {
         self.starts_and(&self.positions)

@@ -27,11 +27,11 @@ use crate::routing::Router;
 use crate::span::Span;
 use crate::wire::wire_duration;
 
-/// How long after the deadline the connection counts as lost. A node reports a timeout itself shortly before the
-/// deadline.
+/// How long after a request's deadline the client still waits, before the connection counts as lost. Normally the node
+/// reports the timeout itself, shortly before the deadline.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The most of its timeout that a request may have used before it joins a batch.
+/// A request that has already used more of its timeout than this doesn't join a batch.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(1);
 
 /// The longest time that a node waits for a reply.
@@ -61,7 +61,7 @@ pub struct RequestBuilder {
 /// The reply of a program to a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reply {
-    /// At most 1 MiB, together with the attributes.
+    /// The reply's data. Together with the attributes, it has at most 1 MiB.
     pub data: Bytes,
     /// The reply's attributes.
     pub attributes: BTreeMap<String, String>,
@@ -71,11 +71,12 @@ pub struct Reply {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Gathered {
-    /// In the order of their arrival; 3 MiB at most.
+    /// The replies, in the order of their arrival. Together they have at most 3 MiB.
     pub replies: Vec<Reply>,
-    /// One for each replier that failed or was lost, each reply that didn't fit, and each node that couldn't be asked.
+    /// An error text for each replier that failed or was lost, each reply that exceeded the 3 MiB, and each node that
+    /// couldn't be asked.
     pub errors: Vec<String>,
-    /// Repliers that hadn't answered yet. They may still execute the request.
+    /// The number of repliers that hadn't answered yet. They may still execute the request.
     pub unanswered: u32,
 }
 
@@ -189,7 +190,8 @@ impl RequestBuilder {
                 Err(_) => ClientError::new(Cause::ConnectionLost, "the node didn't answer in time"),
             };
             if error.is_transport() && deadline.remaining().is_zero() {
-                // The node's own answer came too late, by a moment.
+                // The deadline has passed, so the channel has timed out just before the node's own report of the
+                // timeout arrived. The connection isn't broken.
                 let text = format!("nobody replied to {:?} in time", self.message.name);
                 return Err(ClientError::deadline(text, Executed::Maybe));
             }

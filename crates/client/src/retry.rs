@@ -8,16 +8,16 @@ use tokio::time::Instant;
 
 use crate::error::ClientError;
 
-/// Reroutes that are retried without backoff, because a leader may have moved. More in a row suggest that two nodes
-/// redirect to each other.
+/// How many retries at another node skip the backoff, because the leader may just have moved. More redirects in a row
+/// suggest that two nodes redirect to each other.
 const FREE_REROUTES: u32 = 2;
 
 /// The backoff and timeouts of retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetrySettings {
-    /// First wait. Default 20 ms.
+    /// The wait before the first retry. Default 20 ms.
     pub delay_min: Duration,
-    /// Waits double up to this. Jitter adds up to as much again. Default 500 ms.
+    /// The wait doubles with each retry, up to this limit. Jitter adds up to the same amount again. Default 500 ms.
     pub delay_max: Duration,
     /// Total time for one administrative request or lookup, all attempts together. Default 30 s.
     pub total: Duration,
@@ -50,7 +50,8 @@ impl Backoff {
         Self { settings, delays: delays(settings), reroutes: 0, failures: 0 }
     }
 
-    /// How long to wait after this error. Zero: try at once, elsewhere.
+    /// Counts a failure, and returns how long to wait before the next attempt. Zero means that another node is to be
+    /// tried at once.
     pub(crate) fn after(&mut self, error: &ClientError) -> Duration {
         self.failures += 1;
         if matches!(error.advice(), RetryAdvice::Reroute | RetryAdvice::Move) && self.reroutes < FREE_REROUTES {

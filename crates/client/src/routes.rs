@@ -30,12 +30,13 @@ use crate::wire::{duration, request_id, wire_duration};
 #[derive(Debug, Clone)]
 pub struct Routes {
     client: Client,
-    /// `Some(None)` removes the setting.
+    /// The value from [`Routes::with_skip_unhealthy`]; `None` if that wasn't called. `Some(None)` removes the setting.
     skip_unhealthy: Option<Option<SkipUnhealthy>>,
 }
 
 /// Makes a route with [`RouteStrategy::First`] also skip a destination whose subscriptions are all unhealthy: paused,
-/// stopped, with an open circuit breaker, or too far behind. If all destinations are, the first with a leader is used.
+/// stopped, with an open circuit breaker, or too far behind. If all destinations are unhealthy, the first that has a
+/// leader is used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SkipUnhealthy {
@@ -50,7 +51,7 @@ pub struct SkipUnhealthy {
 pub struct RouteDetails {
     /// The route, as [`Routes::get`] returns it.
     pub route: Route,
-    /// `None`: a destination is skipped only if it has no leader.
+    /// The setting for unhealthy destinations. With `None`, a destination is skipped only if it has no leader.
     pub skip_unhealthy: Option<SkipUnhealthy>,
 }
 
@@ -58,17 +59,17 @@ pub struct RouteDetails {
 /// subscription.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Route {
-    /// Its name, and that of its subscription.
+    /// The route's name, which is also the name of its subscription.
     pub name: String,
-    /// The topic whose messages it takes.
+    /// The topic whose messages the route takes.
     pub source: String,
-    /// Which messages it takes. Empty: all.
+    /// An expression that selects the messages to route. Empty selects all.
     pub filter: String,
-    /// The topics that they go to, with their weights.
+    /// The destination topics, each with its weight.
     pub to: Vec<(String, u32)>,
     /// Which of the topics gets a message.
     pub strategy: RouteStrategy,
-    /// Attributes that get a new value, an expression each.
+    /// The attributes to set, each with an expression for its new value.
     pub set_attributes: BTreeMap<String, String>,
     /// Attributes that are removed.
     pub remove_attributes: Vec<String>,
@@ -78,8 +79,7 @@ pub struct Route {
     pub data: String,
     /// The topic for messages on which an expression fails. `None`: they are skipped.
     pub dead_letter_topic: Option<String>,
-    /// Changes with every change of the route. In an update: fails with `ETAG_MISMATCH` unless it is current. Empty:
-    /// isn't compared.
+    /// The version of the route's settings. An update fails with `ETAG_MISMATCH` unless its etag is current or empty.
     pub etag: String,
 }
 
@@ -120,7 +120,7 @@ pub struct RouteTested {
 }
 
 impl Route {
-    /// A route that takes all messages of a topic to the first of these that has a leader.
+    /// Creates a route that sends all messages of the topic `source` to the first topic in `to` that has a leader.
     #[must_use]
     pub fn new(
         name: impl Into<String>,
@@ -161,7 +161,7 @@ impl Route {
         }
     }
 
-    /// `None`: the subscription isn't a route.
+    /// Converts a subscription to its route. Returns `None` if the subscription isn't a route.
     fn from_wire(subscription: pb::Subscription) -> Option<Self> {
         let route = subscription.route?;
         Some(Self {
@@ -207,8 +207,8 @@ impl Routes {
         Self { client, skip_unhealthy: None }
     }
 
-    /// Makes the following creations and updates set this, or remove it with `None`. Without this call, an update keeps
-    /// the route's setting, provided that the caller may look the route up.
+    /// Makes later creations and updates through the returned handle set [`SkipUnhealthy`], or remove it with `None`.
+    /// Without this call, an update keeps the route's setting, provided that the caller may look the route up.
     #[must_use]
     pub fn with_skip_unhealthy(mut self, skip: Option<SkipUnhealthy>) -> Self {
         self.skip_unhealthy = Some(skip);
@@ -282,7 +282,8 @@ impl Routes {
         let paths = ["route", "filter", "dead_letter_policy"].map(str::to_owned).to_vec();
         let update_mask = Some(prost_types::FieldMask { paths });
         let skip = match self.skip_unhealthy {
-            // The broker replaces the whole route, and `Route` has no field for this setting.
+            // An update replaces the whole route, and `Route` has no field for `skip_unhealthy`. So the current value
+            // is read and sent back.
             None if route.strategy == RouteStrategy::First => match self.describe(&route.name).await {
                 Ok(current) => current.skip_unhealthy,
                 Err(error) if error.is(Reason::PermissionDenied) || error.is(Reason::SubscriptionNotFound) => None,

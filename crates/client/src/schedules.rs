@@ -46,7 +46,8 @@ pub enum Timing {
     EveryFrom {
         /// Whole seconds.
         interval: Duration,
-        /// The first occurrence, rounded down to a whole second. Occurrences before the put are left out.
+        /// The first occurrence, rounded down to a whole second. Occurrences before the time of [`Schedules::put`]
+        /// aren't published.
         start: SystemTime,
     },
 }
@@ -55,12 +56,12 @@ pub enum Timing {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Missed {
-    /// The newest occurrence.
+    /// Publishes only the newest occurrence.
     #[default]
     Latest,
-    /// The newest occurrence, unless that is more than a minute late too.
+    /// Publishes the newest occurrence, unless that is more than a minute late too.
     Skip,
-    /// The newest occurrences, up to this number: 1 to 100.
+    /// Publishes the newest occurrences, up to this number: 1 to 100.
     All(u32),
 }
 
@@ -69,7 +70,8 @@ pub enum Missed {
 #[non_exhaustive]
 #[must_use]
 pub struct ScheduleSpec {
-    /// The name, which needs the permissions of a subscription with that name.
+    /// The schedule's name. To manage the schedule, a caller needs the same permissions as for a subscription with this
+    /// name.
     pub name: String,
     /// The topic. It can't change.
     pub topic: String,
@@ -85,7 +87,7 @@ pub struct ScheduleSpec {
     pub ordering_key: String,
     /// The priority, 0 to 9.
     pub priority: u8,
-    /// Whether it is paused. A put sets that only for a new schedule.
+    /// Whether the schedule is paused. [`Schedules::put`] uses this field only for a new schedule.
     pub paused: bool,
 }
 
@@ -103,9 +105,10 @@ pub struct Schedule {
     pub create_time: Option<SystemTime>,
     /// The partition of its messages.
     pub partition: u32,
-    /// The next five occurrences; none during a pause, in a standby, and while its owner may not publish.
+    /// The next five occurrences. Empty while the schedule is paused, the cluster is a standby, or the owner may not
+    /// publish.
     pub next_times: Vec<SystemTime>,
-    /// `None`: the partition's leader didn't answer.
+    /// The schedule's counters and last occurrence; `None` if the partition's leader didn't answer.
     pub status: Option<ScheduleStatus>,
     /// Sentences for the user, if the timing probably doesn't mean what was intended.
     pub warnings: Vec<String>,
@@ -123,9 +126,9 @@ pub struct ScheduleStatus {
     pub dropped: u64,
     /// The number of times of day that got no occurrence of their own, because the clocks were put forward.
     pub clock_skipped: u64,
-    /// The planned time of the last published one.
+    /// The planned time of the last published occurrence.
     pub last_planned_time: Option<SystemTime>,
-    /// The id of its message.
+    /// The message id of the last published occurrence.
     pub last_message_id: Option<MessageId>,
     /// Why the schedule can't publish.
     pub problem: Option<String>,
@@ -173,6 +176,7 @@ impl ScheduleSpec {
                 (String::new(), String::new(), Some(wire_duration(interval)), Some(prost_types::Timestamp::from(start)))
             }
         };
+
         let (missed, missed_limit) = match missed {
             Missed::Latest => (pb::MissedPolicy::Latest, 0),
             Missed::Skip => (pb::MissedPolicy::Skip, 0),
@@ -182,6 +186,7 @@ impl ScheduleSpec {
             }
             Missed::All(limit) => (pb::MissedPolicy::All, limit),
         };
+
         let message =
             Some(pb::Message { data, attributes, ordering_key, priority: priority.into(), ..Default::default() });
         let missed = missed.into();
@@ -205,6 +210,7 @@ impl From<pb::Schedule> for Schedule {
     fn from(wire: pb::Schedule) -> Self {
         let time = |time: prost_types::Timestamp| SystemTime::try_from(time).ok();
         let text = |text: String| Some(text).filter(|text| !text.is_empty());
+
         let missed = match wire.missed() {
             pb::MissedPolicy::Unspecified | pb::MissedPolicy::Latest => Missed::Latest,
             pb::MissedPolicy::Skip => Missed::Skip,
@@ -215,12 +221,14 @@ impl From<pb::Schedule> for Schedule {
             (Some(interval), None) => Timing::Every(interval),
             (None, _) => Timing::cron(wire.cron, wire.time_zone),
         };
+
         let is_message_hidden = wire.message.is_none();
         let pb::Message { data, attributes, ordering_key, priority, .. } = wire.message.unwrap_or_default();
         let name = wire.name;
         let topic = wire.topic;
         let priority = priority.try_into().unwrap_or(u8::MAX);
         let paused = wire.paused;
+
         Self {
             spec: ScheduleSpec { name, topic, timing, missed, data, attributes, ordering_key, priority, paused },
             is_message_hidden,
@@ -267,8 +275,9 @@ fn present(schedule: Option<pb::Schedule>) -> Result<Schedule, ClientError> {
 }
 
 impl Schedules {
-    /// Creates a schedule, or replaces its definition. A service can call this at each start: that changes nothing,
-    /// and ends no pause. The schedule publishes with the permissions of the caller who has last changed it.
+    /// Creates a schedule, or replaces its definition. A service can call this at each start: putting the same
+    /// definition again changes nothing, and doesn't end a pause. The schedule publishes with the permissions of the
+    /// caller who has last changed it.
     ///
     /// # Errors
     /// `INVALID_ARGUMENT` with the field, `TOPIC_NOT_FOUND`, or why the topic would refuse the message.
@@ -276,7 +285,7 @@ impl Schedules {
         self.send(spec, false, false).await
     }
 
-    /// Like [`Schedules::put`], but replaces no other definition.
+    /// Like [`Schedules::put`], but fails if a schedule of this name exists with another definition.
     ///
     /// # Errors
     /// As [`Schedules::put`]; `RESOURCE_EXISTS`.
@@ -373,7 +382,7 @@ impl Schedules {
     /// `RESOURCE_NOT_FOUND`.
     pub async fn delete(&self, name: &str) -> Result<(), ClientError> {
         match ask!(self, delete_schedule, "DeleteSchedule", pb::DeleteScheduleRequest { name: name.to_owned() }) {
-            // An attempt whose answer was lost has deleted it.
+            // An earlier attempt, whose response was lost, has deleted the schedule.
             Answered { outcome: Err(error), earlier_attempt_lost: true } if error.is(Reason::ResourceNotFound) => {
                 Ok(())
             }

@@ -29,9 +29,9 @@ pub struct Schema {
     pub name: String,
     /// The language of its definitions.
     pub kind: SchemaType,
-    /// The oldest first.
+    /// The revisions, the oldest first.
     pub revisions: Vec<SchemaRevision>,
-    /// The directions in which a new revision must fit the earlier ones.
+    /// The directions in which a new revision must be compatible with the earlier ones.
     pub compatibility: SchemaCompatibility,
 }
 
@@ -43,9 +43,9 @@ pub struct SchemaRevision {
     pub id: String,
     /// When it was added.
     pub create_time: Option<SystemTime>,
-    /// Empty in a list.
+    /// The text of the definition. [`Schemas::list`] leaves it empty.
     pub definition: String,
-    /// See [`Schemas::with_descriptor_set`]. Empty in a list.
+    /// The imports of a Protobuf definition; see [`Schemas::with_descriptor_set`]. [`Schemas::list`] leaves this empty.
     pub descriptor_set: Bytes,
     /// See [`Schemas::with_message_name`].
     pub message_name: String,
@@ -55,9 +55,9 @@ pub struct SchemaRevision {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PutSchema {
-    /// The revision with the definition.
+    /// The id of the revision that has the given definition.
     pub revision_id: String,
-    /// False: the newest revision had the definition already.
+    /// Whether the schema has changed. It hasn't if the newest revision already had the definition.
     pub changed: bool,
 }
 
@@ -71,7 +71,8 @@ pub struct TopicSchema {
     pub encoding: SchemaEncoding,
     /// Whether each message begins with the header of Kafka's schema registries.
     pub registry_header: bool,
-    /// False: Google's Pub/Sub API has set the schema, and only its publishers are checked.
+    /// Whether the messages of all publishers are checked. If false, the schema was set through Google's Pub/Sub API,
+    /// and only messages that are published through that API are checked.
     pub enforced: bool,
 }
 
@@ -124,7 +125,7 @@ impl Schemas {
         Self { message_name: name.into(), ..self }
     }
 
-    /// Makes a put set the schema's compatibility, for its revision and for later ones.
+    /// Makes [`Schemas::put`] set the schema's compatibility, which applies to the new revision and to later ones.
     #[must_use]
     pub fn with_compatibility(self, compatibility: SchemaCompatibility) -> Self {
         Self { compatibility, ..self }
@@ -146,7 +147,8 @@ impl Schemas {
         Ok(self.send(name, kind, definition, true).await?.changed)
     }
 
-    /// Like [`Schemas::check`], with the result of the put. Its `revision_id` is empty if it would add a revision.
+    /// Like [`Schemas::check`], but returns the result that [`Schemas::put`] would have. Its `revision_id` is empty if
+    /// the put would add a revision.
     ///
     /// # Errors
     /// As [`Schemas::put`].
@@ -256,7 +258,7 @@ impl From<pb::Schema> for Schema {
             };
         Self {
             kind: schema.r#type(),
-            // An older node names none.
+            // An older node reports no compatibility, which counts as `Full`.
             compatibility: schema.compatibility().max(SchemaCompatibility::Full),
             name: schema.name,
             revisions: schema.revisions.into_iter().map(revision).collect(),

@@ -15,7 +15,8 @@ pub(crate) struct Spans {
     pub(crate) are_recorded: bool,
 }
 
-/// Ends when it is dropped. Boxed, because each queued message has one.
+/// The span of one operation, which ends when this value is dropped. The context is boxed to keep the value small,
+/// because each queued message has a span.
 #[derive(Debug)]
 pub(crate) struct Span {
     #[cfg(feature = "otel")]

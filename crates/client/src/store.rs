@@ -112,8 +112,8 @@ impl Store {
         self.put_if(key, value, Expected::Any).await
     }
 
-    /// Compare-and-set: like [`put`](Self::put) if the key has the expected revision. A key without a value has
-    /// [`Version::NONE`].
+    /// Compare-and-set: like [`put`](Self::put), but only if the key has the expected revision. A key without a value
+    /// has the revision [`Version::NONE`].
     ///
     /// # Errors
     /// `VERSION_MISMATCH`: [`ClientError::current_version`] returns the key's revision.
@@ -147,7 +147,7 @@ impl Store {
         self.delete_if(key, Expected::Any).await
     }
 
-    /// Like [`delete`](Self::delete) if the key has the expected revision.
+    /// Like [`delete`](Self::delete), but only if the key has the expected revision.
     ///
     /// # Errors
     /// As [`put_if`](Self::put_if).
@@ -200,7 +200,7 @@ impl Store {
                 Box::pin(async move { client.max_decoding_message_size(ANSWER_BYTES_MAX).list_values(request).await })
             });
             let pb::ListValuesResponse { entries, next_page_token: page_token } = answered.await.into_result()?;
-            // A node of 0.4.0 ignores `by_revision`. Its token has a `~` if its pages are in another order.
+            // A node of 0.4.0 ignores `by_revision`. If its pages are in another order, its page token contains a `~`.
             if request.by_revision && page_token.contains('~') {
                 let text = "the node runs 0.4.0, which can't list by revision; upgrade all nodes";
                 return Err(ClientError::known(Reason::NotYetSupported, text).with_fact("field", "by_revision"));
@@ -227,7 +227,8 @@ impl Store {
     }
 }
 
-/// An attempt with a lost response didn't succeed, or the broker would have recognised the request id.
+/// Marks `VERSION_MISMATCH` as not executed, even after an attempt whose response was lost. If that attempt had
+/// succeeded, the broker would have recognised the request id instead of reporting a mismatch.
 fn certain_if_mismatch(error: ClientError) -> ClientError {
     if error.is(Reason::VersionMismatch) { error.with_executed(Executed::No) } else { error }
 }

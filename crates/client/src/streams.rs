@@ -100,6 +100,7 @@ impl Streams {
             }
             events
         };
+
         let span = self.client.router().spans.send(&self.topic);
         let wire = |mut event: Message| {
             span.inject(&mut event.attributes);
@@ -114,6 +115,7 @@ impl Streams {
             request_id: request_id(),
             refuse_long_delays: true,
         };
+
         let answered =
             call_leader(self.client.router(), "AppendToStream", self.partition(key), self.deadline(), |channel| {
                 let request = request.clone();

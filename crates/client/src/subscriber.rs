@@ -104,9 +104,10 @@ impl SubscriberBuilder {
     /// How long the ack deadline of an in-flight message is extended automatically. After that the handler is assumed
     /// to hang, and the message is redelivered, perhaps to another subscriber. Default 1 h; zero disables extension.
     ///
-    /// The time counts from when the application gets the message. One ack deadline later, [`Subscriber::run`] logs a
-    /// handler that still has an unsettled message, and frees its slot, unless this is zero or [`Delivery::extend`] has
-    /// allowed more. The handler continues, and a redelivery to this subscriber waits as long again for its result.
+    /// The time counts from when the application gets the message. If a handler of [`Subscriber::run`] still hasn't
+    /// settled its message one ack deadline after that time, the subscriber logs a warning and no longer counts the
+    /// handler towards its concurrency. That doesn't happen if `time` is zero, or [`Delivery::extend`] has allowed
+    /// more. The handler continues, and a redelivery to this subscriber waits as long again for its result.
     ///
     /// In an ordered subscription, such a handler blocks its key. So its future is dropped once the message has had its
     /// last attempt, or after one further attempt if the subscription doesn't limit them.
@@ -134,9 +135,9 @@ impl SubscriberBuilder {
         self
     }
 
-    /// With a dead-letter policy, [`Subscriber::run`] runs a message alone if it may have crashed a worker. One
-    /// handler delays others in this way for at most this time, by default 30 s. Setting a time also makes every last
-    /// retry run alone. Zero turns isolation off.
+    /// Sets how long one handler may keep the others from running. With a dead-letter policy, [`Subscriber::run`] runs
+    /// a message alone if it may have crashed a worker, for at most this time, by default 30 s. Setting a time also
+    /// makes every last retry run alone. Zero turns isolation off.
     pub fn isolation_timeout(mut self, timeout: Duration) -> Self {
         self.isolation_timeout = Some(timeout.min(FOREVER));
         self
@@ -151,11 +152,13 @@ impl SubscriberBuilder {
         if self.handler_timeout == Some(Duration::ZERO) {
             return Err(ClientError::invalid_setting("handler_timeout is 0; it must be longer than 0"));
         }
+
         let look_up = || async {
             let subscription = self.client.subscriptions().look_up(self.subscription.clone(), true).await?;
             Ok((self.client.resolve(&subscription.topic).await?, subscription))
         };
         let ((topic, view), subscription) = wait_out(self.waits_at_start, &self.subscription, look_up).await?;
+
         let (output, deliveries) = mpsc::unbounded_channel();
         let (sender, commands) = mpsc::unbounded_channel();
         let crash_guard = CrashGuard::new(self.client.clone(), &subscription, self.isolation_timeout);
@@ -177,6 +180,7 @@ impl SubscriberBuilder {
         let worker =
             Worker::new(settings, Arc::clone(self.client.router()), output, control.clone(), Arc::clone(&running));
         tokio::spawn(worker.run(commands));
+
         let outstanding_messages = usize::try_from(self.outstanding_messages).unwrap_or(usize::MAX);
         let spans = self.client.router().spans;
         Ok(Subscriber {
@@ -231,14 +235,15 @@ impl Subscriber {
     /// Stops fetching, and returns prefetched messages without counting an attempt. Then waits up to `timeout` for the
     /// messages that the application has taken to be settled.
     pub async fn close(self, timeout: Duration) {
-        // The caller accepts redeliveries.
+        // After an error, messages may be redelivered. A caller who wants to know that uses `try_close`.
         let _ = self.try_close(timeout).await;
     }
 
     /// Like [`close`](Self::close), and reports whether the acknowledgements of [`Delivery::ack_later`] were confirmed.
     ///
     /// # Errors
-    /// If one failed, `timeout` ran out, or the subscriber had ended with an error. Messages may then be redelivered.
+    /// If an acknowledgement failed, `timeout` ran out, or the subscriber had ended with an error. Messages may then be
+    /// redelivered.
     pub async fn try_close(mut self, timeout: Duration) -> Result<(), ClientError> {
         let (done, closed) = oneshot::channel();
         // Send `Close` before closing the channel, or the worker would treat this as a drop.

@@ -139,7 +139,7 @@ pub struct TopicDetails {
     pub create_time: Option<SystemTime>,
     /// When its settings were last changed; `None` from an older node.
     pub update_time: Option<SystemTime>,
-    /// It has had its number of partitions since this time, or longer; `None` from an older node.
+    /// A time since which the topic's number of partitions hasn't changed; `None` from an older node.
     pub partitions_time: Option<SystemTime>,
     /// The settings that Kafka clients have given the topic, except those that [`Topic`] shows.
     pub kafka_settings: BTreeMap<String, String>,
@@ -153,9 +153,10 @@ pub struct TopicDetails {
     pub compaction: Option<Compaction>,
     /// See [`Topics::with_local_retention`].
     pub local_retention: Option<LocalRetention>,
-    /// See [`Topics::with_unhandled`]. `None`: the default in a topic that is no queue, or a cluster of older nodes.
+    /// See [`Topics::with_unhandled`]. `None` if the topic is no queue and has the default, or if the cluster's nodes
+    /// are too old for the setting.
     pub unhandled: Option<Unhandled>,
-    /// By partition, how it frees messages. Lacks the partitions that only retention cleans up.
+    /// How each partition frees messages, by partition number. Partitions that only retention cleans up are left out.
     pub cleanup: BTreeMap<u32, CleanupStatus>,
     /// The Kafka settings that don't have Kafka's meaning in this topic, each with the reason.
     pub ineffective_kafka_settings: BTreeMap<String, String>,
@@ -163,13 +164,14 @@ pub struct TopicDetails {
     pub schema: Option<crate::TopicSchema>,
 }
 
-/// What was deleted with a topic, as far as the caller may see it. Empty after a retry, and from an older node.
+/// The subscriptions and routes that were deleted with a topic, as far as the caller may see them. Both lists are empty
+/// after a retry, and from an older node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeletedTopic {
     /// The names of its subscriptions.
     pub subscriptions: Vec<String>,
-    /// The names of the routes from it.
+    /// The names of the routes whose source it was.
     pub routes: Vec<String>,
 }
 
@@ -190,7 +192,7 @@ pub struct PartitionStatus {
     pub bytes: u64,
     /// Number of individually deleted messages between the start and end offsets.
     pub deleted_messages: u64,
-    /// The leader didn't answer in time: offsets and bytes are unknown.
+    /// Whether the leader didn't answer in time. If so, the offsets and bytes are unknown.
     pub unavailable: bool,
 }
 
@@ -208,7 +210,7 @@ impl Topics {
         Self { client, options: TopicOptions::default() }
     }
 
-    /// Replaces all options of the following creations and updates.
+    /// Replaces all options that later creations and updates through the returned handle use.
     #[must_use]
     pub fn with_options(self, options: TopicOptions) -> Self {
         Self { options, ..self }
@@ -241,8 +243,8 @@ impl Topics {
         self
     }
 
-    /// Makes the following creations take the cluster's default for a retention limit, `age` or `bytes`, instead of the
-    /// value in their spec. A spec's retention otherwise replaces all defaults.
+    /// Makes the following creations use the cluster's default for one retention limit, instead of the value in their
+    /// spec. `limit` is `age` or `bytes`. Without this call, a spec's retention replaces all defaults.
     #[must_use]
     pub fn with_default_limit(mut self, limit: &str) -> Self {
         self.options.default_limits.push(limit.to_owned());

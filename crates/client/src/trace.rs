@@ -28,7 +28,7 @@ pub struct Trace {
     pub events: Vec<TraceEvent>,
     /// The message's history in each subscription of the topic that the caller may see.
     pub subscriptions: Vec<SubscriptionTrace>,
-    /// Log entries that the search didn't reach in time. Unless this is 0, events may be missing.
+    /// The number of log entries that the search didn't reach in time. Unless this is 0, events may be missing.
     pub unsearched_entries: u64,
 }
 
@@ -44,13 +44,13 @@ pub struct SubscriptionTrace {
     pub detail: String,
     /// The events in this subscription, oldest first.
     pub events: Vec<TraceEvent>,
-    /// The messages that were made of this one, in topics that the caller may read. At most 20.
+    /// The copies of this message in other topics, as far as the caller may read those topics. At most 20.
     pub copies: Vec<TraceCopy>,
     /// The number of further copies.
     pub omitted_copies: u64,
 }
 
-/// A message that a route, a transaction or a dead letter has made of the traced one.
+/// A copy of the traced message in another topic. A route or a transaction has published it, or it is a dead letter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TraceCopy {

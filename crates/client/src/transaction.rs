@@ -49,7 +49,8 @@ pub struct Transaction {
     /// The request, once it was sent. Retries reuse it, because its deliveries may no longer be in flight.
     request: Option<pb::CommitTransactionRequest>,
     committed: Option<Committed>,
-    /// An earlier call had an unknown outcome, so a later error doesn't prove that nothing was committed.
+    /// Whether an earlier commit had an unknown outcome, so that a later error doesn't prove that nothing was
+    /// committed.
     is_in_doubt: bool,
 }
 
@@ -167,7 +168,7 @@ impl Transaction {
                 answer_of(client.commit_transaction(request.clone()).boxed().await)
             }
         });
-        // Set before the wait, which the caller may cancel.
+        // The flag is set before the wait, because the caller may drop this future, which leaves the outcome unknown.
         let was_in_doubt = std::mem::replace(&mut self.is_in_doubt, true);
         let mut answered = answered.await;
         answered.earlier_attempt_lost |= was_in_doubt;

@@ -11,9 +11,9 @@ use crate::error::ClientError;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Zones {
-    /// See [`Cluster::set_leader_zone`].
+    /// The zone whose replicas lead while they are healthy; see [`Cluster::set_leader_zone`].
     pub leader_zone: Option<String>,
-    /// See [`Cluster::set_kafka_reads_in_zone`].
+    /// Whether Kafka consumers fetch from a replica in their own zone; see [`Cluster::set_kafka_reads_in_zone`].
     pub kafka_reads_in_zone: bool,
 }
 

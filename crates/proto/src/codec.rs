@@ -10,7 +10,9 @@ use tonic_prost::ProstDecoder;
 
 use crate::unary::Encode as _;
 
-/// Each call allocates two buffers, and most messages need far less than tonic's 8 KiB. The second number is tonic's.
+/// Returns the buffer settings of all calls. Each call allocates two buffers, and most messages need far less than
+/// tonic's 8 KiB, so the buffers start at 256 bytes. The threshold at which a stream yields its encoded bytes, 32 KiB,
+/// is tonic's default.
 pub(crate) fn buffers() -> BufferSettings {
     BufferSettings::new(256, 32 << 10)
 }

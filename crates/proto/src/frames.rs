@@ -6,7 +6,8 @@ use prost::bytes::{Buf, BufMut, Bytes, BytesMut};
 /// The size of a message's header: a compression flag and the length.
 pub const HEADER_BYTES: usize = 5;
 
-/// A message from this size on takes its buffer with it.
+/// After a message of at least this size, [`Frames`] moves the remaining bytes to a new buffer, so that the large
+/// buffer is freed together with the message.
 const LARGE_BYTES: usize = 16 << 10;
 
 /// Appends an uncompressed message whose encoded size is `length`.
@@ -17,7 +18,7 @@ pub fn put(buffer: &mut BytesMut, message: &impl Message, length: u32) {
     message.encode_raw(buffer);
 }
 
-/// Splits a body into its uncompressed messages. It keeps no memory of a large message that it has returned.
+/// Splits a body into its uncompressed messages. It doesn't keep the buffer of a large message that it has returned.
 #[derive(Default)]
 pub struct Frames(BytesMut);
 
@@ -37,7 +38,7 @@ impl Frames {
         Some(u32::from_be_bytes(self.0.get(1..HEADER_BYTES)?.try_into().ok()?) as usize)
     }
 
-    /// The next message, once it is complete. Otherwise reserves its memory.
+    /// Returns the next message if it has arrived completely. Otherwise reserves memory for the rest of the message.
     pub fn next_message(&mut self) -> Option<Bytes> {
         let length = self.next_length()?;
         let received = self.0.len() - HEADER_BYTES;

@@ -16,8 +16,8 @@ pub struct WatchClusterResponse {
     pub cluster: Option<ClusterMap>,
     pub changes: Option<ClusterMap>,
     pub removed_topics: Vec<String>,
-    /// For senders, instead of `cluster`: encoded parts of a [`ClusterMap`], which are sent one after the other. The
-    /// receiver decodes them as one map.
+    /// An alternative to `cluster` for senders: the encoded parts of a [`ClusterMap`], which are sent one after the
+    /// other. The receiver decodes them as one map, into `cluster`.
     pub encoded_cluster: Vec<Bytes>,
 }
 

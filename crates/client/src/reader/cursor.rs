@@ -5,10 +5,11 @@
 //!                                              to stop there, to start there, or to count back from there
 //! ```
 //!
-//! The end is asked for once and kept, so that "everything up to now" means the same before and after
-//! the loss of a leader.
+//! `Surveying` asks the broker for the end offset. The cursor does so only once and keeps the answer, so that
+//! "everything up to now" means the same before and after the loss of a leader.
 //!
-//! [`Start::Last`] is `Locating` after `Surveying`, because only the broker knows which offsets are deleted.
+//! With [`Start::Last`], the phase `Locating` comes between `Surveying` and `Reading`. It asks where the last records
+//! begin, because only the broker knows which offsets are deleted.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -29,14 +30,14 @@ pub enum Start {
     Latest,
     /// This offset; it must lie between the log start and the log end, both included.
     Offset(u64),
-    /// The first record whose publish time, in ms since 1970, isn't earlier.
+    /// The first record whose publish time is this time or later, in ms since 1970.
     Time(u64),
-    /// The last so many records of each partition, or all if there are fewer.
+    /// This many of the last records of each partition, or all records if there are fewer.
     Last(u64),
 }
 
 impl Start {
-    /// The first record whose publish time isn't earlier, as [`Start::Time`].
+    /// Returns the [`Start::Time`] for the first record whose publish time is `time` or later.
     #[must_use]
     pub fn at(time: SystemTime) -> Self {
         Self::Time(since_epoch_ms(time))
@@ -77,9 +78,10 @@ pub(crate) struct Cursor {
     phase: Phase,
     /// Offset of the next record to deliver; `None` until `start` has led to one.
     next: Option<u64>,
-    /// Reads from the log start, because [`Start::Last`] put `next` before it.
+    /// Whether the next request starts at the log start, because [`Start::Last`] has counted back to an offset that is
+    /// no longer retained.
     from_log_start: bool,
-    /// Delivering stops here.
+    /// With `stop_at_end`, the offset at which reading stops, once the broker has reported it.
     end: Option<u64>,
 }
 
@@ -138,8 +140,9 @@ impl Cursor {
         true
     }
 
-    /// Records where the last records begin according to the broker; `None` if it is too old to report that. A later
-    /// start than the counted one is ignored: it includes records that were published after the survey.
+    /// Records the offset at which the last records begin, according to the broker. `start` is `None` if the node is
+    /// too old to report it. If `start` is later than the offset that the cursor has counted back to, it is ignored:
+    /// the broker has then also counted records that were published after the cursor fetched the end offset.
     pub(crate) fn located(&mut self, start: Option<u64>) {
         if self.phase == Phase::Locating {
             self.next = self.next.map(|counted| start.map_or(counted, |start| start.min(counted)));
@@ -161,7 +164,8 @@ impl Cursor {
         self.advance(base_offset..batch_end, records)
     }
 
-    /// Moves the end up to the compacted offset. The only record of a key may now lie beyond the surveyed end.
+    /// Moves the end at which reading stops up to `compacted_offset`, and returns the new end. Compaction may have
+    /// removed the earlier records of a key, whose only record then lies beyond the end that was fetched at first.
     pub(crate) fn extend_to(&mut self, compacted_offset: u64) -> Option<u64> {
         self.end = self.end.map(|end| end.max(compacted_offset));
         self.end
@@ -172,7 +176,8 @@ impl Cursor {
         self.advance(deleted, Vec::new()).map(drop)
     }
 
-    /// Advances to `end`, up to which the broker has sent all matches of the filter. Returns the offsets that are new.
+    /// Advances to `end`, up to which the broker has sent all records that match the filter. Returns the range of
+    /// offsets that the cursor hadn't passed before.
     pub(crate) fn looked_through(&mut self, end: u64) -> Range<u64> {
         let next = self.next.unwrap_or(0);
         if self.phase != Phase::Reading || end <= next {
@@ -239,7 +244,8 @@ impl Cursor {
         }
         if self.stop_at_end {
             self.end = Some(end_offset);
-            // An offset past the end is still requested, so that the broker reports the error.
+            // There is nothing to read if the log is empty, or reading starts at its end. A start beyond the end is
+            // still requested, so that the broker reports the error.
             if end_offset == 0 && self.next.unwrap_or(0) == 0 || self.next == Some(end_offset) {
                 self.phase = Phase::Done;
             }

@@ -50,11 +50,11 @@ fn a_filtered_read_does_not_request_scanned_offsets_again() {
     // The broker has resolved the start; gaps are records that didn't match.
     assert_eq!(cursor.looked_through(8), 0..8);
     assert_eq!(position(&cursor), Position::Offset(8));
-    // Another leader repeats some of it.
+    // A new leader scans some of the same offsets again.
     assert_eq!(cursor.looked_through(8), 0..0);
     assert_eq!(cursor.looked_through(12), 8..12);
     assert_eq!(cursor.phase(), Phase::Reading);
-    // More was published since.
+    // More records were published after the end offset was fetched.
     assert_eq!(cursor.looked_through(25), 12..20);
     assert_eq!(cursor.phase(), Phase::Done);
 }
@@ -78,7 +78,7 @@ fn an_end_offset_lower_than_an_earlier_one_is_rejected() {
     cursor.ended(5);
     assert!(!cursor.ended(3));
     assert_eq!(cursor.phase(), Phase::Reading);
-    // The log was trimmed to nothing: its end is still its end.
+    // Retention has removed all records, so the broker sends only the unchanged end offset.
     assert!(cursor.ended(5));
     assert_eq!(cursor.phase(), Phase::Done);
 }
@@ -123,7 +123,7 @@ fn reading_the_last_n_records_skips_earlier_records_of_the_same_batch() {
 }
 
 #[test]
-fn reading_the_last_n_records_counts_neither_deleted_nor_later_ones() {
+fn reading_the_last_n_records_counts_neither_deleted_records_nor_those_published_later() {
     let located = |start| {
         let mut cursor = Cursor::new(Start::Last(2), true);
         cursor.ended(100);
@@ -137,6 +137,6 @@ fn reading_the_last_n_records_counts_neither_deleted_nor_later_ones() {
     assert_eq!(cursor.skip_deleted(2..99), Ok(()));
     assert_eq!(accept(&mut cursor, 99..100), Ok(vec![99]));
     assert_eq!(cursor.phase(), Phase::Done);
-    // Five records were published after the survey.
+    // Five records were published after the end offset was fetched.
     assert_eq!(position(&located(103)), Position::Offset(98));
 }

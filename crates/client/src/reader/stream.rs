@@ -16,7 +16,7 @@ pub(super) enum StreamEvent {
     Ended(StreamId, Option<ClientError>),
 }
 
-/// Dropping it cancels the call.
+/// An open `Read` call. Dropping this value cancels the call.
 pub(super) struct ReadStream {
     pub(super) phase: Phase,
     _ends_task: DropGuard,

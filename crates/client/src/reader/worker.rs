@@ -24,7 +24,8 @@ use crate::routing::{
     Assignment, FAILURES_UNTIL_REFRESH, PartitionState, Route, Router, RoutingMode, StreamId, TopicRef, named_partition,
 };
 
-/// Batches between the network and the cursors; HTTP/2's flow control holds back the rest.
+/// The capacity of the channel from the streams to the worker. When it is full, HTTP/2's flow control holds back
+/// further batches.
 const EVENTS_MAX: usize = 8;
 
 /// How long the application may stop consuming before the streams are closed. A node drops the whole connection of a
@@ -186,7 +187,7 @@ impl Worker {
                 self.take_starts(id, &content);
                 Ok(())
             }
-            // Requested only while locating.
+            // Start offsets are requested only in the phase `Locating`, which the previous arm handles.
             StreamEvent::Content(_, Content::Started(_)) => Ok(()),
             StreamEvent::Content(id, Content::Batch(batch)) => self.take_batch(id, batch).await,
             StreamEvent::Content(id, Content::Deleted(deleted)) => self.take_deleted(id, &deleted),
@@ -274,7 +275,7 @@ impl Worker {
         self.emit_chunk(messages, bytes).await
     }
 
-    /// Messages of one partition that the filter matches.
+    /// Passes on a response of a filtered read, which has the matching messages of one partition.
     async fn take_found(&mut self, id: StreamId, found: pb::read_response::Messages) -> Result<(), ClientError> {
         let bytes = found.encoded_len();
         let Some((partition, end)) = found.messages.last().map(|last| (last.partition, last.offset.saturating_add(1)))
@@ -370,7 +371,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Rereads from the same offset, in case the error was transient. Fails if it keeps recurring.
+    /// Closes a stream after an invalid response, so that the partition is read again from the same offset, in case the
+    /// error was transient. Returns the error if the partition keeps failing.
     fn read_again(&mut self, id: StreamId, partition: u32, error: ClientError) -> Result<(), ClientError> {
         let failures = self.assignment.partition(partition).map_or(0, |state| state.failures());
         if failures >= FAILURES_UNTIL_REFRESH {

@@ -42,7 +42,7 @@ pub struct Replier {
 /// A request to be answered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// At most 1 MiB, together with the attributes.
+    /// The request's data. Together with the attributes, it has at most 1 MiB.
     pub data: Bytes,
     /// The request's attributes.
     pub attributes: BTreeMap<String, String>,
@@ -69,12 +69,13 @@ impl Replier {
         self
     }
 
-    /// Ends [`run`](Self::run), also that of clones, once the requests that have come are answered.
+    /// Ends [`run`](Self::run) on this replier and all its clones, once the requests that have arrived are answered.
     pub fn close(&self) {
         self.closing.cancel();
     }
 
-    /// Waits until [`run`](Self::run), of this or a clone, is connected: from then on requests find it.
+    /// Waits until [`run`](Self::run), on this replier or a clone, has connected to a node. From then on, requests
+    /// reach it.
     pub async fn ready(&self) {
         // This fails only without a sender, and `self` holds one.
         let _ = self.is_ready.subscribe().wait_for(|is_ready| *is_ready).await;
@@ -95,7 +96,7 @@ impl Replier {
     /// ```
     ///
     /// # Errors
-    /// Why no node serves it: `PERMISSION_DENIED`, `INVALID_NAME`, or that none can be reached.
+    /// `PERMISSION_DENIED`, `INVALID_NAME`, or if no node can be reached.
     pub async fn run<H, F, R, E>(&self, mut handler: H) -> Result<(), ClientError>
     where
         H: FnMut(Request) -> F,
@@ -140,11 +141,13 @@ impl Replier {
         let name = self.name.clone();
         let consumer_name = self.consumer_name.to_string();
         send(Message::Open(Open { name, concurrency: self.concurrency, consumer_name }));
+
         let mut client = RequestServiceClient::new(route.connection.channel.clone())
             .max_decoding_message_size(crate::ANSWER_BYTES_MAX);
         let opened = client.reply(UnboundedReceiverStream::new(outbound)).await;
         let mut requests = opened.map_err(|status| ClientError::from_status(&status))?.into_inner();
         self.is_ready.send_replace(true);
+
         let mut is_closing = false;
         loop {
             let request = tokio::select! {
@@ -157,6 +160,7 @@ impl Replier {
             };
             let Some(pb::ReplyResponse { number, data, attributes, timeout_ms }) = request else { return Ok(()) };
             backoff.reset();
+
             #[cfg(feature = "otel")]
             let span = crate::otel::process_request(&self.name, &attributes);
             let handled = handler(Request { data, attributes, timeout: Duration::from_millis(timeout_ms) });

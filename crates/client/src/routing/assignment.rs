@@ -30,7 +30,7 @@ type PartitionGroup = (Route, Vec<u32>);
 pub(crate) struct OpenStream<S> {
     pub(crate) route: Route,
     opened_at: Instant,
-    /// Dropping it ends the call.
+    /// The reader's or subscriber's handle of the call. Dropping it ends the call.
     stream: S,
 }
 
@@ -45,9 +45,9 @@ impl<S> Assignment<S> {
         self.partitions.entry(partition).or_insert_with(|| PartitionState::new(&self.router));
     }
 
-    /// The partitions that need a stream now. Those that are reached by the same route and are of the same kind can
-    /// share one. `kind` returns `None` for a partition that needs no stream; `route` gets the partition and the number
-    /// of its failures in a row.
+    /// Returns the partitions that need a stream now, in groups that can share one stream: they have the same route and
+    /// the same kind. `kind` gives a partition's kind, such as a reader's phase, or `None` if the partition needs no
+    /// stream. `route` chooses a route, given the partition and its number of consecutive failures.
     pub(crate) fn due<K: Ord>(
         &mut self,
         kind: impl Fn(u32) -> Option<K>,
@@ -112,7 +112,7 @@ impl<S> Assignment<S> {
         self.partitions.get_mut(&partition)
     }
 
-    /// A partition, if this stream serves it.
+    /// Returns the state of a partition, if the stream `id` serves that partition.
     pub(crate) fn served_by(&mut self, id: StreamId, partition: u32) -> Option<&mut PartitionState> {
         self.partition(partition).filter(|state| state.stream == Some(id))
     }
@@ -122,7 +122,8 @@ impl<S> Assignment<S> {
         self.partitions.iter().filter(move |(_, state)| state.stream == Some(id)).map(|(partition, _)| *partition)
     }
 
-    /// Learns about the cluster from the error that ended a stream, or a partition of it.
+    /// Tells the router about the error that ended a stream, so that it replaces a broken connection and applies a
+    /// leader hint.
     pub(crate) fn learn(&self, id: StreamId, error: &ClientError) {
         let Some(route) = self.route(id) else { return };
         if error.is_transport() {
@@ -135,7 +136,7 @@ impl<S> Assignment<S> {
         }
     }
 
-    /// Forgets a stream that ended. Its partitions get another one after a pause.
+    /// Removes a stream that has ended. Its partitions get a new stream after their backoff.
     pub(crate) fn lose(&mut self, id: StreamId, error: &ClientError) {
         let Some(OpenStream { opened_at, .. }) = self.streams.remove(&id) else { return };
         let lived = opened_at.elapsed();
@@ -147,15 +148,15 @@ impl<S> Assignment<S> {
         }
     }
 
-    /// Takes a partition away from a stream that stays. It gets another one after a pause. False: the stream didn't
-    /// serve it.
+    /// Takes a partition away from a stream that stays open. The partition gets a new stream after its backoff. Returns
+    /// false if the stream didn't serve the partition.
     pub(crate) fn lose_partition(&mut self, id: StreamId, partition: u32, error: &ClientError) -> bool {
         let Some(lived) = self.streams.get(&id).map(|open| open.opened_at.elapsed()) else { return false };
         let state = self.served_by(id, partition);
         state.map(|state| state.lose(lived, error)).is_some()
     }
 
-    /// Closes a stream. Its partitions get another one at once.
+    /// Closes a stream. Its partitions get a new stream at once, without backoff.
     pub(crate) fn leave(&mut self, id: StreamId) {
         self.streams.remove(&id);
         let served = self.partitions.values_mut().filter(|state| state.stream == Some(id));
@@ -198,7 +199,8 @@ impl<S> Assignment<S> {
     pub(crate) fn gave_up(&mut self, leader_timeout: Duration) -> Option<ClientError> {
         let now = Instant::now();
         for state in self.partitions.values_mut() {
-            // A stream that has lived for a while works, even if there is nothing to send.
+            // A stream that has stayed open for `LEADER_PROVEN_AFTER` counts as a success, even if it had no messages
+            // to send.
             let opened_at = state.stream.and_then(|id| self.streams.get(&id)).map(|open| open.opened_at);
             if state.failing().is_some() && opened_at.is_some_and(|at| at + LEADER_PROVEN_AFTER <= now) {
                 state.record_success();

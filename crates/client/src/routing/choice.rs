@@ -5,7 +5,7 @@
 pub(crate) struct Candidates<'a> {
     /// The partition's leader, where known.
     pub(crate) leader: Option<&'a str>,
-    /// The seed node, whose map this client watches.
+    /// The address of a seed node, which is a node whose cluster map this client watches.
     pub(crate) seed: Option<&'a str>,
     /// All known addresses: first the configured ones, then those of the map.
     pub(crate) others: &'a [&'a str],
@@ -20,8 +20,8 @@ pub(crate) enum Choice<'a> {
 }
 
 impl<'a> Candidates<'a> {
-    /// The leader if it can be reached from here, else any node that can: one reachable node is enough,
-    /// whatever addresses the others advertise.
+    /// Chooses the leader if this client can reach it, and otherwise any reachable node. So one reachable node is
+    /// enough, whatever addresses the other nodes advertise.
     pub(crate) fn choose(self, is_up: impl Fn(&str) -> bool) -> Option<Choice<'a>> {
         // `is_up` also starts dialling, so call it for the leader even if the request is forwarded this time.
         if let Some(leader) = self.leader.filter(|leader| is_up(leader)) {

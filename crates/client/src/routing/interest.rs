@@ -1,10 +1,12 @@
-//! [`Interest`]: the topics that a client uses, and so watches. [`Coverage`]: those that its view has heard about.
+//! [`Interest`]: the topics that a client uses, and so watches in the cluster map. [`Coverage`]: the topics for which
+//! the client has received a map.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::v1 as pb;
 
-/// A client that uses more topics watches all, because each new name reopens its streams.
+/// The most topics that a client watches by name. Beyond this it watches all topics, because each new name makes it
+/// open its `WatchCluster` streams again.
 const NAMED_TOPICS_MAX: usize = 100;
 
 /// The topics that a cluster map covers. A client's interest only grows.
@@ -50,7 +52,8 @@ pub(super) struct Coverage {
 }
 
 impl Coverage {
-    /// The version that covers a topic, or with `None` all topics.
+    /// Returns the version of the newest map that covered a topic, or with `None` all topics. Returns `None` if no map
+    /// has covered them yet.
     pub(super) fn version(&self, topic: Option<&str>) -> Option<u64> {
         topic.and_then(|topic| self.named.get(topic).copied()).max(self.all)
     }
@@ -106,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_update_add_and_remove_topics_and_keep_the_rest() {
+    fn a_cluster_map_delta_updates_adds_and_removes_topics_and_keeps_the_others() {
         let nodes = vec![pb::Node { node_id: 1, ..Default::default() }];
         let first = map(1, &[("a", &[(0, 1), (1, 1)]), ("b", &[(0, 1), (1, 1)]), ("c", &[(0, 1)]), ("d", &[(0, 1)])]);
         let mut known = Some(pb::ClusterMap { nodes: nodes.clone(), ..first });

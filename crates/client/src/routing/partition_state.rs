@@ -12,8 +12,8 @@ use crate::routing::{Router, StreamId};
 /// A stream that stays open this long counts as successful, so its end resets the backoff.
 const STREAM_LIFE_MIN: Duration = Duration::from_secs(2);
 
-/// A stream that stays open this long has had a leader. A node waits up to 5 s for one before it reports `NO_LEADER`,
-/// so [`STREAM_LIFE_MIN`] doesn't show that.
+/// A stream that stays open this long proves that its partition had a leader. [`STREAM_LIFE_MIN`] is too short for
+/// that, because a node waits up to 5 s for a leader before it reports `NO_LEADER`.
 pub(crate) const LEADER_PROVEN_AFTER: Duration = Duration::from_secs(8);
 
 /// Number of consecutive failures after which the cluster map is refreshed, in case it is stale.

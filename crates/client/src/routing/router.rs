@@ -80,7 +80,8 @@ pub(crate) struct Router {
     /// Notified when a watcher leaves its seed node.
     left: Notify,
     stale: Arc<Notify>,
-    /// Whether a node has answered the first watch, so that the cluster id is known if it can be.
+    /// Whether the client has stopped waiting to learn the cluster id: a node has answered a watch of the cluster map,
+    /// or the wait has timed out.
     is_identified: watch::Sender<bool>,
     retry: RetrySettings,
     pub(crate) spans: Spans,
@@ -242,7 +243,7 @@ impl Router {
             }
             let mut links = self.links.changes();
             while !self.links.are_all_absent() {
-                // The channel lives as long as the router.
+                // This fails only without a sender, and `self.links` holds the sender.
                 let _ = links.changed().await;
             }
         };
@@ -332,7 +333,8 @@ impl Router {
     /// Merges a node's map of the topics in `interest` into the view. Fails if the node belongs to another cluster.
     pub(crate) fn merge(&self, answer: pb::ClusterMap, interest: &Interest) -> Result<(), ClientError> {
         let id = answer.cluster_id.clone();
-        // Before the view changes, because that starts the requests that wait for a topic.
+        // The cluster id is learned before the view changes. The change wakes the requests that wait for a topic, and
+        // they must carry the id.
         let outcome = self.map.merge(answer, interest, || self.links.cluster_id.learn_from_map(&id));
         let view = self.view();
         self.links
@@ -340,7 +342,8 @@ impl Router {
         outcome
     }
 
-    /// Reserves a connected node that no other watcher uses. Chooses `last` again only if there is no other.
+    /// Reserves a connected node that no other watcher uses, as the seed node of a watcher. Chooses the watcher's
+    /// `last` node again only if no other is available.
     pub(super) fn take_seed(&self, last: Option<&Arc<str>>) -> Option<Connection> {
         let view = self.view();
         let candidates = self.addresses(&view);
@@ -433,7 +436,7 @@ impl Route {
     }
 }
 
-/// See [`Router::watch_routes`].
+/// Notifies of changes of the view and of the connections; from [`Router::watch_routes`].
 #[derive(Debug)]
 pub(crate) struct RouteChanges {
     view: watch::Receiver<Arc<ClusterView>>,

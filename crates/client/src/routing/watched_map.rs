@@ -43,8 +43,8 @@ impl WatchedMap {
         let _ = self.coverage.subscribe().wait_for(|coverage| coverage.version(topic).is_some()).await;
     }
 
-    /// Merges a node's map of the topics in `interest`. Fails if the node belongs to another cluster. Otherwise
-    /// calls `accepted` before the view changes.
+    /// Merges a node's map of the topics in `interest` into the view. Fails if the node belongs to another cluster.
+    /// Otherwise calls `accepted` before the view changes.
     pub(super) fn merge(
         &self,
         answer: pb::ClusterMap,
@@ -53,7 +53,7 @@ impl WatchedMap {
     ) -> Result<(), ClientError> {
         let version = answer.version;
         let mut outcome = Ok(());
-        // Under this lock, so that the view and its coverage change together.
+        // The view is updated while the coverage is locked, so that the two change together.
         self.coverage.send_modify(|coverage| {
             let is_newer = |topic: &str| interest.includes(topic) && coverage.version(Some(topic)) <= Some(version);
             self.update(|view| {
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_map_changes_only_the_topics_that_it_covers_and_is_newest_for() {
+    fn a_cluster_map_changes_a_topic_only_if_it_covers_the_topic_and_no_newer_map_has() {
         let watched = WatchedMap::new();
         let merged = |version, names: &[&str], existing: &[&str]| {
             let topic = |name: &&str| pb::TopicPlacement { name: (*name).to_owned(), ..Default::default() };

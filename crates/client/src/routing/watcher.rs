@@ -79,7 +79,8 @@ impl Watcher {
             loop {
                 let answer = tokio::select! {
                     answer = answers.message() => answer,
-                    // Only after the first map, or a client that keeps adding topics would get none.
+                    // Reopen the stream for new topics only after its first map. Otherwise a client that keeps adding
+                    // topics would never get a map.
                     Ok(()) = self.interest.changed(), if map.is_some() => break,
                     () = self.stale.notified() => {
                         if opened.elapsed() > SEED_WATCH_MIN {

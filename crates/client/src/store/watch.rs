@@ -27,8 +27,8 @@ pub enum Change {
     Deleted(String),
     /// All changes that were acknowledged before the watch began, or before the last `Reset`, have been delivered.
     CaughtUp,
-    /// The watch fell behind compaction, and may have missed a deletion. Drop what it has delivered: the whole store
-    /// follows again.
+    /// The watch fell behind compaction, and may have missed a deletion. Discard all entries that the watch has
+    /// delivered so far: it now delivers the whole store again.
     Reset,
 }
 
@@ -37,14 +37,15 @@ pub enum Change {
 #[must_use = "streams do nothing unless polled"]
 pub struct Watch(BoxStream<'static, Result<Change, ClientError>>);
 
-struct Follower {
+struct WatchState {
     client: Client,
     /// The request without positions.
     request: pb::WatchValuesRequest,
     positions: BTreeMap<u32, pb::WatchPosition>,
     call: Option<(Route, Streaming<pb::WatchValuesResponse>)>,
     is_caught_up: bool,
-    /// Is reset by progress, not by a call that only begins.
+    /// The backoff is reset only when changes arrive or the watch catches up. A call that opens and then fails doesn't
+    /// reset it.
     backoff: Backoff,
 }
 
@@ -55,17 +56,17 @@ impl Watch {
         let prefix = prefix.to_owned();
         let request = pb::WatchValuesRequest { store, prefix, only_new, positions: Vec::new() };
         let backoff = Backoff::new(client.router().retry());
-        let follower =
-            Follower { client, request, positions: BTreeMap::new(), call: None, is_caught_up: false, backoff };
-        let responses = stream::try_unfold(follower, async |mut follower| {
-            let changes = follower.next_changes().await?;
-            Ok::<_, ClientError>(Some((stream::iter(changes).map(Ok), follower)))
+        let state =
+            WatchState { client, request, positions: BTreeMap::new(), call: None, is_caught_up: false, backoff };
+        let responses = stream::try_unfold(state, async |mut state| {
+            let changes = state.next_changes().await?;
+            Ok::<_, ClientError>(Some((stream::iter(changes).map(Ok), state)))
         });
         Self(responses.try_flatten().boxed())
     }
 }
 
-impl Follower {
+impl WatchState {
     async fn next_changes(&mut self) -> Result<Vec<Change>, ClientError> {
         // An idle store sends nothing, so the deadline begins with the first failure.
         let mut deadline = None;

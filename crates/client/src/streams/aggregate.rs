@@ -48,8 +48,8 @@ impl Streams {
     }
 
     /// Stores the state that a stream has at `version`, in the keyed topic `TOPIC.snapshots`. Creates that topic if it
-    /// is missing. Stores nothing, and logs a warning, if loading would change the JSON. Only
-    /// [`snapshot_checked`](Self::snapshot_checked) notices a field that serde doesn't write.
+    /// is missing. Stores nothing, and logs a warning, if loading the state and saving it again would change its JSON.
+    /// Only [`snapshot_checked`](Self::snapshot_checked) notices a field that serde doesn't write.
     ///
     /// # Errors
     /// `INVALID_JSON`; `MESSAGE_TOO_LARGE`; or why the topic can't be created.
@@ -116,7 +116,8 @@ impl Streams {
         }
         let newest = match snapshots.last(key).await {
             Err(error) if error.is(Reason::TopicNotFound) || error.is(Reason::TopicNotKeyed) => None,
-            // The events still give the state, for example after the snapshot's key was removed.
+            // The snapshot can't be opened, for example because its encryption key was removed. The state is then
+            // computed from the events alone.
             Err(error) if matches!(error.cause(), crate::Cause::Envelope(_)) => None,
             found => found?.0.filter(|snapshot| snapshot.attribute(SCHEMA) == Some(A::SCHEMA)),
         };

@@ -17,11 +17,11 @@ impl Streams {
     /// first events of a stream with more than 1,000.
     pub async fn delete(&self, key: &str, expected: impl Into<Expected>) -> Result<(u64, Version), ClientError> {
         self.client.resolve(&self.topic).await?;
-        // Snapshots go first: one that outlived its events would bring the state back.
+        // The snapshots are deleted first, because a snapshot that outlived its events would bring the state back.
         let snapshots = self.client.streams(format!("{}.snapshots", self.topic));
         match snapshots.delete_events(key, Expected::Any).await {
             Err(error) if error.is(Reason::TopicNotFound) || error.is(Reason::TopicNotKeyed) => {}
-            // The name is too long for a topic.
+            // With `.snapshots`, the name is too long for a topic, so there are no snapshots.
             Err(error) if error.is(Reason::InvalidName) => {}
             // A caller who can't see the topic can't load its snapshots either.
             Err(error) if error.is(Reason::PermissionDenied) && snapshots.partition(key).is_none() => {}
@@ -35,7 +35,7 @@ impl Streams {
         let key = key.to_owned();
         let expected_version = expected.to_string();
         let request = pb::DeleteStreamRequest { topic, key, expected_version };
-        // The node reads the whole stream first.
+        // The call gets a longer timeout, because the node reads the whole stream before it deletes the events.
         let router = self.client.router();
         let answered = call_lasting(router, "DeleteStream", router.retry().attempt, |channel| {
             let request = request.clone();

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_field_is_refused_but_sets_and_floats_are_not() {
+    fn a_snapshot_is_refused_if_loading_loses_a_field_but_not_for_set_order_or_float_rounding() {
         let loads = |account| load::<Account>(&serde_json::to_vec(&account).unwrap()).is_ok();
         let rates = (1..1_000).map(|number| 1.0 / f64::from(number)).collect();
         assert!(loads(Account { balance: 0, owners: (0..100).collect(), rates }));

@@ -18,7 +18,7 @@ impl DeliveryId {
         AckId::parse(&ack_id).map_or(Self::Opaque(ack_id), Self::Parsed)
     }
 
-    /// The subscription's generation at the time of the delivery.
+    /// The subscription's generation at the time of the delivery. A seek changes the generation.
     pub(super) fn generation(&self) -> u32 {
         if let Self::Parsed(id) = self { id.generation } else { 0 }
     }
@@ -55,7 +55,8 @@ impl Acks {
         self.count
     }
 
-    /// Adds an ack. With `as_range` it continues the last range if it can.
+    /// Adds an ack. `as_range` says whether the node understands ranges, so that consecutive ids can be combined into
+    /// one.
     pub(super) fn push(&mut self, id: &DeliveryId, as_range: bool) {
         match self.ranges.last_mut().filter(|_| self.next.as_ref() == Some(id)) {
             Some(range) => range.following += 1,

@@ -37,6 +37,8 @@ impl Arrival {
         let attempt = first.delivery_attempt;
         let last_error = first.last_error;
         each(Self { message, publisher_id: publisher.clone(), ack_id, attempt, last_error, order });
+
+        // Each following delivery is a first attempt, and has the next offset and the next ack id.
         for next in range.following {
             let ack_id = next_id.ok_or_else(|| malformed("a range of deliveries with a wrong ack id"))?;
             offset = offset.checked_add(1).ok_or_else(|| malformed("a range of deliveries with a wrong offset"))?;
@@ -58,6 +60,7 @@ impl Arrival {
             let order = pb::KeyOrder::Unspecified;
             each(Self { message, publisher_id, ack_id, attempt: 1, last_error: String::new(), order });
         }
+
         Ok(())
     }
 }

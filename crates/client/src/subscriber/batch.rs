@@ -17,11 +17,13 @@ use super::in_flight::DeliveryNumber;
 /// and they must not be handled.
 #[derive(Debug)]
 pub(super) struct Batch {
-    /// Identifies the ordering key. Its batches share this, because a handler can outlive its batch.
+    /// Identifies the ordering key, by the number of the key's first delivery. All batches of the key share this value,
+    /// because a handler can outlive its batch and must still block the key's next batch.
     pub(super) key_id: Arc<DeliveryNumber>,
     /// Deliveries from this number on are revoked.
     end: AtomicU64,
-    /// The application has started the deliveries before this number. Later ones may be taken, and wait for their key.
+    /// The application has started to handle the deliveries before this number. Later deliveries may already count as
+    /// taken while they wait for the key's running handler.
     started: AtomicU64,
     since: Instant,
 }
@@ -41,8 +43,9 @@ impl Batch {
         self.end.fetch_min(number.0, Ordering::Relaxed);
     }
 
-    /// Records that a delivery is about to start. Call it before the delivery is marked as taken: the lock of the
-    /// prefetch then either shows this to a recall, or shows the recall to the application.
+    /// Records that a delivery is about to start. Call this before the delivery is marked as taken, which locks the
+    /// `PrefetchTracker`. If the node recalls the delivery at the same time, that lock decides the race: either the
+    /// worker sees that the delivery has started, or the application sees that it was recalled.
     pub(super) fn note_start(&self, number: DeliveryNumber) {
         self.started.fetch_max(number.next().0, Ordering::Relaxed);
     }

@@ -1,8 +1,10 @@
-//! [`CrashGuard`]: makes the broker charge a crash to the message that causes it.
+//! [`CrashGuard`]: when a message crashes the process, makes the broker count a failed attempt for that message, and
+//! not for the other messages in flight.
 //!
-//! The broker charges every delivery that is reported as taken and isn't settled. Those reports and the acks normally
-//! lag behind the handlers, because waiting would cost a round trip per message. After a sign of a crash, a handler
-//! starts only once the node has them. A message that must not be charged for another one also runs alone.
+//! After a crash, the broker counts an attempt for every delivery that was reported as taken and isn't settled. Those
+//! reports and the acks normally lag behind the handlers, because waiting for them would cost a round trip per message.
+//! After a sign of a crash, a handler starts only once the node has received them. A message that may have caused the
+//! crash also runs alone, so that no other message loses an attempt with it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -23,22 +25,24 @@ const ISOLATION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 pub(super) struct CrashGuard {
     client: Client,
     subscription: String,
-    /// 0 without a dead-letter policy.
+    /// The most attempts that the subscription's dead-letter policy allows; 0 without such a policy.
     pub(super) attempts_max: Arc<AtomicU32>,
     isolation_timeout: Duration,
-    /// Whether a last retry runs alone without a sign of a crash.
+    /// Whether a message's last retry runs alone even if there is no sign of a crash.
     isolates_last_retries: bool,
-    /// The run that excludes others until its settlement is confirmed, and the end of its isolation timeout.
+    /// The handler call that runs alone, and the end of its isolation timeout. No other handler starts until that time,
+    /// or until the node has confirmed the call's ack or nack.
     isolated: Option<(Arc<HandlerRun>, Instant)>,
 }
 
 impl Delivery {
-    /// A crash leaves no error text.
+    /// Whether the previous attempt may have ended in a crash. Unlike a nack, a crash leaves no error text.
     pub(super) fn may_have_crashed(&self) -> bool {
         self.attempt > 1 && self.last_error.is_empty()
     }
 
-    /// Whether the handler must wait until the node knows that it starts.
+    /// Whether the handler may start only after the node has learned that this delivery is taken. That applies to
+    /// retries, and to the deliveries that follow a sign of a crash.
     pub(super) fn needs_announcement(&self, running: &Running) -> bool {
         self.attempt > 1 || self.number.0 < running.suspect_until.load(Ordering::Relaxed)
     }
@@ -56,7 +60,8 @@ impl CrashGuard {
         }
     }
 
-    /// Applies changes of the dead-letter policy, and never ends. The streams report errors.
+    /// Returns a future that keeps `attempts_max` up to date with the dead-letter policy, and never ends. It ignores
+    /// failed lookups, because the subscriber's streams report a lasting error anyway.
     pub(super) fn follow_policy(&self) -> impl Future<Output = ()> + use<> {
         let subscriptions = self.client.subscriptions();
         let name = self.subscription.clone();
@@ -81,7 +86,7 @@ impl CrashGuard {
         is_at_risk && attempts_max > 0 && !self.isolation_timeout.is_zero()
     }
 
-    /// Waits until each run has ended, or has lasted for the isolation timeout.
+    /// Waits until each running handler has ended, or has run for the isolation timeout.
     pub(super) async fn others_ended(&self, running: &Running) {
         let waiting_since = Instant::now();
         let start = |run: &Arc<HandlerRun>| run.task.get().map_or(waiting_since, |(_, start)| *start);
@@ -94,7 +99,8 @@ impl CrashGuard {
         self.isolated = Some((Arc::clone(run), Instant::now() + self.isolation_timeout));
     }
 
-    /// Waits until no run excludes others.
+    /// Waits until the handler that runs alone, if there is one, has its ack or nack confirmed, or has used up the
+    /// isolation timeout.
     pub(super) async fn isolation_ended(&mut self, running: &Running, control: &SubscriberControl) {
         let Some((run, until)) = &self.isolated else { return };
         let confirmed = async {

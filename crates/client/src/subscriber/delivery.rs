@@ -39,7 +39,8 @@ pub struct Delivery {
     pub(super) control: Option<SubscriberControl>,
     /// The subscription's generation, which a seek changes.
     pub(super) generation: u32,
-    /// `Some` if [`Subscriber::run`](crate::Subscriber::run) settles the delivery instead of `Drop`.
+    /// The handler call that has this delivery. If there is one, [`Subscriber::run`](crate::Subscriber::run) settles
+    /// the delivery instead of `Drop`.
     pub(super) run: Option<Arc<HandlerRun>>,
 }
 
@@ -197,7 +198,8 @@ impl Delivery {
         answered.map(|outcome| outcome.unwrap_or_else(|_| Err(ClientError::closed("subscriber"))))
     }
 
-    /// Like [`Delivery::mark_taken`], for a delivery that starts now. A recall no longer returns it.
+    /// Like [`Delivery::mark_taken`], for a delivery that the application starts to handle now. If the node recalls the
+    /// delivery afterwards, the worker no longer returns it.
     pub(super) fn is_deliverable(&self, control: &SubscriberControl) -> bool {
         if let Some(batch) = &self.batch {
             batch.note_start(self.number);

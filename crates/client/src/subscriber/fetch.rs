@@ -12,7 +12,8 @@ use crate::outage::FOREVER;
 impl Subscriber {
     /// Returns up to `max_messages` deliveries as soon as there are any, or none after `timeout`. A batch is never
     /// larger than [`outstanding_messages`](super::SubscriberBuilder::outstanding_messages). Settle the deliveries one
-    /// by one, or with [`Delivery::ack_all`]. A crash charges an attempt to all of them; dropping the future, to none.
+    /// by one, or with [`Delivery::ack_all`]. If the process crashes, each of them counts a failed attempt. Dropping
+    /// this future costs no attempt.
     ///
     /// # Errors
     /// The error that ends the subscriber's stream, and `CLIENT_CLOSED` after it; `INVALID_SETTING` for 0 messages.
@@ -27,7 +28,7 @@ impl Subscriber {
     async fn next_batch(&mut self, max_messages: usize, timeout: Duration) -> Result<Vec<Delivery>, ClientError> {
         self.running.has_handlers.store(false, Ordering::Relaxed);
         let deadline = Instant::now() + timeout.min(FOREVER);
-        let mut batch = Unseen(Vec::new());
+        let mut batch = UnseenDeliveries(Vec::new());
         while batch.0.is_empty()
             && let Ok(first) = timeout_at(deadline, self.deliveries.recv()).await
         {
@@ -45,9 +46,9 @@ impl Subscriber {
 }
 
 /// Deliveries that the application hasn't seen, so dropping them must not count as an attempt.
-struct Unseen(Vec<Delivery>);
+struct UnseenDeliveries(Vec<Delivery>);
 
-impl Drop for Unseen {
+impl Drop for UnseenDeliveries {
     fn drop(&mut self) {
         self.0.drain(..).for_each(Delivery::release);
     }

@@ -58,12 +58,14 @@ pub(super) enum SubscriberCommand {
         time: Duration,
         answer: Answer,
     },
-    /// Answers once the node has the earlier acks, and knows that this delivery is taken.
+    /// Tells the node that this delivery is taken. The worker answers once the node knows that, and has all earlier
+    /// acks.
     Announce {
         number: DeliveryNumber,
         answer: Answer,
     },
-    /// Answers once the delivery `settled` is no longer in flight, or at once without one.
+    /// The worker signals `done` once the delivery `settled` is no longer in flight. If `settled` is `None`, it signals
+    /// as soon as it handles this command.
     CatchUp {
         settled: Option<DeliveryNumber>,
         done: oneshot::Sender<()>,
@@ -91,7 +93,8 @@ pub(super) struct InFlightDelivery {
     pub(super) ack_id: DeliveryId,
     pub(super) stream: StreamId,
     pub(super) bytes: u64,
-    /// Whether the delivery counts against its stream's credit. Those of a hung handler's key free theirs early.
+    /// Whether the delivery counts against its stream's flow-control credit. Deliveries whose ordering key is blocked
+    /// by a hung handler free their credit before they are settled.
     pub(super) holds_credit: bool,
     pub(super) batch: Option<Arc<Batch>>,
     pub(super) partition: u32,
@@ -103,7 +106,8 @@ pub(super) struct InFlightDelivery {
     /// Whether the lease has ended, or is left to expire.
     pub(super) is_lost: bool,
     pub(super) is_loss_logged: bool,
-    /// Whether the delivery was returned on a recall. That nack isn't its `sent_action`.
+    /// Whether the delivery was returned because the node recalled it. The nack that returned it isn't recorded in
+    /// `sent_action`.
     pub(super) is_recalled: bool,
     /// Whether the lease outlasts its stream, because the partition has moved in a planned way.
     pub(super) is_kept: bool,
@@ -156,7 +160,8 @@ impl InFlightDelivery {
         self.nack.as_deref().cloned().unwrap_or_else(|| pb::Nack { untouched: true, ..pb::Nack::default() })
     }
 
-    /// Stops the extensions, and keeps the delivery and the later ones of its key from the application.
+    /// Stops extending the lease, and keeps the application from starting this delivery and the later deliveries of its
+    /// ordering key.
     pub(super) fn revoke(&mut self, number: DeliveryNumber, prefetch: &PrefetchTracker) {
         self.is_lost = true;
         match &self.batch {

@@ -51,7 +51,8 @@ impl KeyQueues {
         subscriber: &mut Subscriber,
     ) -> Option<Result<(Delivery, KeyGuard), ClientError>> {
         loop {
-            // Without a queue no key can finish, as in every unordered subscription.
+            // If there is no queue, no key has a running handler that could finish. That is always so in an unordered
+            // subscription.
             let event = if self.queues.is_empty() {
                 Either::Right(subscriber.deliveries.recv().await)
             } else {
@@ -86,7 +87,8 @@ impl KeyQueues {
             self.queues.insert(*queue.batch.key_id, queue);
             return Some(delivery);
         };
-        // The node would deliver the first message of a new batch again at once.
+        // The first message of a new batch is queued even beyond the limit. If it were released, the node would deliver
+        // it again at once.
         let newest = queue.waiting.back().and_then(|last| last.batch.as_ref()).unwrap_or(&queue.batch);
         let has_room = self.count < self.waiting_max || !Arc::ptr_eq(newest, &batch);
         if has_room && delivery.mark_taken(control) {
@@ -98,7 +100,8 @@ impl KeyQueues {
         None
     }
 
-    /// Returns the key's next valid delivery after a handler has ended. Releases revoked ones, and all while paused.
+    /// Returns the key's next valid delivery after its handler has ended. Releases the revoked deliveries before that
+    /// one. While the subscriber is paused, releases all waiting deliveries of the key.
     fn next_of(&mut self, batch: DeliveryNumber, is_paused: bool) -> Option<Delivery> {
         let mut queue = self.queues.remove(&batch)?;
         while let Some(next) = queue.waiting.pop_front() {

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use super::Delivery;
 use super::running::HandlerRun;
 
-/// A field of the public `MessageCall`. It leaves that type's marker traits as the other fields make them.
+/// Tells whether a handler's lease is lost. It is a field of the public `MessageCall`, so it must implement the same
+/// auto traits as the other fields, including `UnwindSafe`. Otherwise that type's API would change.
 #[derive(Clone)]
 pub(crate) struct LeaseWatch(Option<Arc<HandlerRun>>);
 

@@ -15,7 +15,8 @@ use super::in_flight::{DeliveryNumber, SubscriberCommand};
 /// deliveries in the order of their numbers.
 #[derive(Debug, Default)]
 pub(super) struct PrefetchTracker {
-    /// The worker was notified of a taken delivery, and hasn't read the state yet.
+    /// True from when the worker is notified of a taken delivery until it reads the state. No further notification is
+    /// sent meanwhile.
     notified: AtomicBool,
     state: Mutex<State>,
 }
@@ -67,7 +68,8 @@ impl PrefetchTracker {
         state.taken.max(state.returned)
     }
 
-    /// Marks the untaken deliveries before `next` as returned, and returns their range.
+    /// Marks all deliveries before `next` that the application hasn't taken as returned to the broker. Returns the
+    /// range of the deliveries that this call has marked.
     pub(super) fn recall(&self, next: DeliveryNumber) -> Range<DeliveryNumber> {
         let mut state = self.state();
         let recalled = state.taken.max(state.returned)..next;
@@ -108,7 +110,7 @@ impl SubscriberControl {
         // Hold the lock until the command is queued, so that the worker sees concurrent calls in the same order.
         let mut state = self.prefetch.state();
         state.paused = paused;
-        // A subscriber that has ended delivers nothing anyway.
+        // Sending fails only if the worker has ended, and then there is nothing to pause or resume.
         let _ = self.send(SubscriberCommand::Pause(paused));
     }
 
@@ -127,7 +129,7 @@ impl SubscriberControl {
     pub(super) fn take(&self, number: DeliveryNumber) -> bool {
         let may = self.prefetch.take(number);
         if may && !self.prefetch.notified.swap(true, Ordering::Relaxed) {
-            // A worker that has ended delivers nothing anyway.
+            // Sending fails only if the worker has ended, and then there is no stream to report on.
             let _ = self.send(SubscriberCommand::Taken);
         }
         may
@@ -148,10 +150,11 @@ impl SubscriberControl {
         let _ = self.send(command);
     }
 
-    /// Waits until the worker has passed on the deliveries that it is decoding, and until `settled` is confirmed.
+    /// Waits until the worker has passed on the deliveries that it is decoding. If `settled` names a delivery, also
+    /// waits until the node has confirmed its ack or nack.
     pub(super) async fn caught_up(&self, settled: Option<DeliveryNumber>) {
         let (done, caught_up) = oneshot::channel();
-        // A worker that has ended drops the sender.
+        // If the worker has ended, `done` is dropped, which also ends the wait.
         let _ = self.send(SubscriberCommand::CatchUp { settled, done });
         let _ = caught_up.await;
     }
@@ -178,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delivery_either_starts_or_is_withdrawn_but_never_both() {
+    fn a_recalled_delivery_is_withdrawn_only_if_the_application_has_not_taken_it() {
         let prefetch = PrefetchTracker::default();
         assert!(prefetch.take(DeliveryNumber(0)));
         assert!(!prefetch.withdraw(DeliveryNumber(0), None));

@@ -58,13 +58,16 @@ impl Subscriber {
         if concurrency == 0 {
             return Err(ClientError::invalid_setting("concurrency is 0; it must be at least 1"));
         }
+
         self.running.has_handlers.store(true, Ordering::Relaxed);
         let stop = CancellationToken::new();
         tokio::spawn(stop.clone().run_until_cancelled_owned(self.crash_guard.follow_policy()));
         let _ends_task = stop.drop_guard();
+
         let key_queues = KeyQueues::new(self.outstanding_messages / 2);
         let limit = self.handler_timeout;
         let mut dispatcher = Dispatcher { subscriber: self, concurrency, key_queues, candidate: None };
+        // The deliveries whose handlers wait until the node knows that they start; see `crash_guard`.
         let mut announcements = FuturesUnordered::new();
         loop {
             let next = if announcements.is_empty() {
@@ -81,6 +84,7 @@ impl Subscriber {
                     next = dispatcher.next() => next,
                 }
             };
+
             let Some((delivery, work)) = next? else { return Ok(()) };
             if delivery.needs_announcement(&work.running) {
                 announcements.push(announce(delivery, work));
@@ -101,11 +105,12 @@ struct Dispatcher<'a> {
 }
 
 impl Dispatcher<'_> {
-    /// Waits for a free slot and a delivery. Cancel safe.
+    /// Waits until fewer than `concurrency` handlers run, and a delivery may start. Cancel-safe.
     async fn next(&mut self) -> Result<Option<(Delivery, Work)>, ClientError> {
         let subscriber = &mut *self.subscriber;
         loop {
-            // Wait first, so that a waiting message stays prefetched and can still go to others.
+            // Wait for a free slot before taking a message. Until then the message stays prefetched, and can still go
+            // to another subscriber without costing an attempt.
             while subscriber.running.slots_in_use() >= self.concurrency {
                 subscriber.running.ended.notified().await;
             }
@@ -149,7 +154,8 @@ async fn announce(delivery: Delivery, work: Work) -> Option<(Delivery, Work)> {
     may_start.then_some((delivery, work))
 }
 
-/// A handler's slot. Dropping it settles the message, and only then lets the key's next message start.
+/// One call of the handler, which counts towards the concurrency. Dropping this value settles the message, and only
+/// then lets the key's next message start.
 struct Work {
     run: Arc<HandlerRun>,
     running: Arc<Running>,

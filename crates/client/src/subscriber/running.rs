@@ -1,5 +1,8 @@
-//! [`Running`]: the messages that have a handler. A handler can outlive its lease, and then adopts the redelivery of
-//! its message, so that no message runs twice at once.
+//! [`Running`]: the messages that have a running handler. Each call of the handler is a *run*, and holds one of the
+//! `concurrency` slots of `Subscriber::run`.
+//!
+//! A run can outlive its lease. It then *adopts* the redelivery of its message: the redelivery waits for the run's
+//! result instead of getting a handler of its own, so that no message runs twice at once.
 
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -16,13 +19,14 @@ use super::batch::Batch;
 use super::in_flight::{DeliveryNumber, SubscriberCommand};
 use super::{Delivery, SubscriberControl};
 
-/// The most handlers that continue without a slot. Further ones keep theirs.
+/// The most overdue handlers that continue without counting towards the concurrency. Further overdue handlers keep
+/// their slots.
 const OVERDUE_RUNS_MAX: usize = 1_000;
 
-/// The error of an attempt whose redelivery has waited in vain for the handler that has its message.
+/// The error text of a redelivery that has used up its time while it waited for the handler of an earlier attempt.
 pub(super) const STILL_RUNNING: &str = "the handler of an earlier attempt is still running";
 
-/// Shared by a subscriber, its worker and its handlers' tasks.
+/// The running handlers of a subscriber. The subscriber, its worker and the handlers' tasks share this value.
 #[derive(Debug, Default)]
 pub(super) struct Running {
     runs: Mutex<FxHashMap<MessageId, Arc<HandlerRun>>>,
@@ -32,9 +36,11 @@ pub(super) struct Running {
     overdue: AtomicUsize,
     /// Notified when a run has ended, or has given up its slot.
     pub(super) ended: Notify,
-    /// Whether `run` has taken the latest delivery. If not, the application handles a delivery as soon as it takes it.
+    /// Whether `Subscriber::run` takes the deliveries. If not, the application takes them from the stream or with
+    /// `fetch`, and is assumed to handle each delivery as soon as it has taken it.
     pub(super) has_handlers: AtomicBool,
-    /// The deliveries before this number may have been prefetched by a worker that crashed.
+    /// The deliveries before this number may have been prefetched by a process that crashed, so one of them may have
+    /// caused the crash.
     pub(super) suspect_until: AtomicU64,
 }
 
@@ -48,7 +54,8 @@ pub(super) struct HandlerRun {
     generation: u32,
     batch: Option<Arc<Batch>>,
     control: SubscriberControl,
-    /// The handler's task and its start. Empty while the run waits for the node.
+    /// The handler's task, and when it started. Empty while the run waits for the node to confirm that the delivery is
+    /// taken.
     pub(super) task: OnceLock<(AbortHandle, Instant)>,
     /// Whether the run counts against the concurrency.
     holds_slot: AtomicBool,
@@ -59,7 +66,7 @@ pub(super) struct HandlerRun {
 struct RunState {
     /// The newest redelivery of the message.
     redelivery: Option<Box<Delivery>>,
-    /// The delivery whose ack id a transaction has.
+    /// The delivery whose ack id the handler has put into a transaction.
     transacted: Option<DeliveryNumber>,
     /// The delivery that got the ack or nack.
     settled: Option<DeliveryNumber>,
@@ -78,7 +85,8 @@ impl Running {
         all
     }
 
-    /// Gives a delivery to the run that has its message. Returns it if there is none.
+    /// Lets the run that is handling the delivery's message adopt the delivery. Returns the delivery if there is no
+    /// such run.
     pub(super) fn offer(&self, delivery: Delivery) -> Option<Delivery> {
         let runs = lock(&self.runs);
         let Some(run) = runs.get(&delivery.message.message_id) else { return Some(delivery) };
@@ -86,7 +94,8 @@ impl Running {
         None
     }
 
-    /// Like [`Running::offer`], and registers a run for a delivery that it returns.
+    /// Registers a new run for a delivery, and returns both. Returns `None` if an earlier run of the same message
+    /// adopts the delivery instead.
     pub(super) fn begin(&self, mut delivery: Delivery) -> Option<(Delivery, Arc<HandlerRun>)> {
         let message_id = delivery.message.message_id;
         let run = Arc::new(HandlerRun {
@@ -113,7 +122,8 @@ impl Running {
         }
     }
 
-    /// Removes a run, and releases a redelivery that its result doesn't hold for.
+    /// Removes a run that has ended, and frees its slot. If the run still has a redelivery, the run's result didn't
+    /// apply to that delivery, which is released.
     pub(super) fn end(&self, run: &HandlerRun) {
         self.forget(run);
         let counter = if run.holds_slot.swap(false, Ordering::AcqRel) { &self.count } else { &self.overdue };
@@ -136,7 +146,8 @@ impl Running {
     /// Lets another handler start in the place of this run. Returns false if that has happened before, or if too
     /// many runs have no slot.
     pub(super) fn free_slot(&self, run: &HandlerRun) -> bool {
-        // Counted first, because the run may end at any moment.
+        // The run is counted as overdue before it gives up its slot, because it may end at any moment, and `end` then
+        // decrements that count.
         let has_room = self.overdue.fetch_add(1, Ordering::AcqRel) < OVERDUE_RUNS_MAX;
         let is_freed = has_room && run.holds_slot.swap(false, Ordering::AcqRel);
         let counter = if is_freed { &self.count } else { &self.overdue };
@@ -165,7 +176,8 @@ impl HandlerRun {
 
     /// The delivery that holds the message's lease, as far as this client knows.
     pub(super) fn newest(&self) -> DeliveryNumber {
-        // After a seek, the message must be handled again.
+        // A redelivery from another generation follows a seek. The message must then be handled again, so that
+        // redelivery doesn't belong to this run.
         let state = lock(&self.state);
         state.redelivery.as_ref().filter(|it| it.generation == self.generation).map_or(self.number, |it| it.number)
     }
@@ -179,8 +191,9 @@ impl HandlerRun {
         }
     }
 
-    /// The attempt of a delivery that [`HandlerRun::newest`] has returned. If the run has adopted another one since,
-    /// this is the run's first attempt, so that the new delivery doesn't seem to have used up its time.
+    /// Returns the attempt number of a delivery that [`HandlerRun::newest`] has returned. If the run has adopted
+    /// another redelivery since then, returns the attempt with which the run began, so that the new redelivery doesn't
+    /// seem to have used up its time.
     pub(super) fn attempt_of(&self, delivery: DeliveryNumber) -> u32 {
         lock(&self.state).redelivery.as_ref().filter(|it| it.number == delivery).map_or(self.attempt, |it| it.attempt)
     }
@@ -210,7 +223,8 @@ impl HandlerRun {
         lock(&self.state).settled
     }
 
-    /// Sends an ack, nack or release, unless the run has sent one. It goes to the redelivery if it holds for that.
+    /// Sends an ack, nack or release, unless the run has already sent one. If the run has adopted a redelivery to which
+    /// the result applies, the command goes to that redelivery, and the original delivery is released.
     pub(super) fn settle(&self, mut command: SubscriberCommand) {
         use SubscriberCommand::{Ack, DeadLetter, Nack, Release};
 
@@ -225,9 +239,10 @@ impl HandlerRun {
         let is_nack = matches!(command, Nack { .. });
         let redelivery = state.redelivery.take_if(|redelivery| {
             redelivery.generation == self.generation
-                // The handler may have ignored `DELIVERY_LOST`, so an ack could lose the transaction's messages.
+                // A transaction that named an older delivery may have failed with `DELIVERY_LOST`, and the handler may
+                // have ignored that. Acknowledging the redelivery would then lose the transaction's messages.
                 && transacted.is_none_or(|number| number == redelivery.number)
-                // One run costs one attempt.
+                // A nack applies only to a redelivery of the same attempt, so that one run never costs two attempts.
                 && (!is_nack || redelivery.attempt == self.attempt)
         });
         let Some(mut redelivery) = redelivery else {
@@ -243,7 +258,7 @@ impl HandlerRun {
         self.control.settle(self.batch.as_deref(), Release { number: self.number });
     }
 
-    /// Nacks the redelivery that waits for this run, if `is_overdue` says so.
+    /// Nacks the redelivery that waits for this run, if `is_overdue` returns true for its number.
     pub(super) fn fail_redelivery(&self, is_overdue: impl Fn(DeliveryNumber) -> bool) {
         let Some(mut redelivery) = lock(&self.state).redelivery.take_if(|it| is_overdue(it.number)) else { return };
         let error = STILL_RUNNING.to_owned();

@@ -41,7 +41,7 @@ pub(super) struct SubscribeStream {
     requests: mpsc::UnboundedSender<pb::SubscribeRequest>,
     /// Whether the stream is open; shared with its deliveries.
     pub(super) stream_open: Arc<AtomicBool>,
-    /// The deliveries not yet reported to the node as taken, in order of arrival.
+    /// The deliveries that the application hasn't taken according to the last report to the node, in order of arrival.
     waiting: VecDeque<DeliveryNumber>,
     /// The number of deliveries reported as taken.
     taken: u64,
@@ -103,8 +103,8 @@ impl SubscribeStream {
         (more > 0).then_some(self.taken)
     }
 
-    /// Sends the queued acks, how many deliveries were taken (all before `done`), and credit if the subscriber is
-    /// fetching.
+    /// Sends the queued acks, and reports the deliveries before `done` as taken by the application. If `is_fetching`,
+    /// also grants credit for more deliveries.
     pub(super) fn flush(&mut self, done: DeliveryNumber, is_fetching: bool) {
         let taken = self.newly_taken(done);
         let is_sending = taken.is_some() || self.acks.len() > 0;

@@ -5,8 +5,8 @@ use quorate_proto::v1 as pb;
 
 use crate::routing::RoutingMode;
 
-/// Upper limit of the threshold from which credit is granted without delay. It applies however large the window is,
-/// because a node caps the credit that it accepts.
+/// The upper limit of [`Window::short_at`]. A very large window needs it, because a node caps the credit that it
+/// accepts, and would run out before a quarter of that window is spent.
 const SHORT_AT_MAX: pb::Credit = pb::Credit { messages: 256, bytes: 4 << 20, taken: 0, ends: false };
 
 #[derive(Debug)]

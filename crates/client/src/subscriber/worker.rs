@@ -50,7 +50,7 @@ pub(super) struct WorkerSettings {
     pub(super) outstanding_messages: u32,
     pub(super) outstanding_bytes: u64,
     pub(super) extend_for: Duration,
-    /// Whether `extend_for` is a handler's timeout, which cancels it.
+    /// Whether `extend_for` comes from `handler_timeout`, so that a handler is cancelled when that time has passed.
     pub(super) cancels_handlers: bool,
     /// The subscription's limit on attempts, or 0 without one. The crash guard keeps it up to date.
     pub(super) attempts_max: Arc<AtomicU32>,
@@ -72,18 +72,19 @@ pub(super) struct Worker {
     control: SubscriberControl,
     paused: bool,
     running: Arc<Running>,
-    /// By partition, the offset after the highest that was delivered.
+    /// For each partition, the offset that follows the highest offset delivered so far.
     delivered_ends: Vec<u64>,
     lease_check: LeaseCheck,
     outage_log: OutageLog,
-    /// The caller that waits until a delivery is no longer in flight.
+    /// The delivery that a `CatchUp` command waits for, and the channel to signal once it is no longer in flight.
     awaited: Option<(DeliveryNumber, oneshot::Sender<()>)>,
     closing: Option<oneshot::Sender<Result<(), ClientError>>>,
     /// Tasks that a close waits for: the streams, and acknowledgements rerouted because their stream is gone.
     tasks: TaskTracker,
-    /// The first failure of an acknowledgement that nobody awaited.
+    /// The first failure of an acknowledgement whose outcome the application didn't await. `try_close` reports it.
     unconfirmed: Arc<OnceLock<ClientError>>,
-    /// The queue of unary calls for kept leases, once there has been one.
+    /// The queue of unary calls for leases that have outlasted their stream; see `kept`. `None` until the first such
+    /// call.
     kept_requests: Option<mpsc::UnboundedSender<kept::KeptRequest>>,
 }
 
@@ -129,7 +130,7 @@ impl Worker {
             if let Some(closed) = self.closing.take_if(|_| self.in_flight.is_empty()) {
                 let tasks = self.tasks.clone();
                 let unconfirmed = Arc::clone(&self.unconfirmed);
-                // Ends the streams first.
+                // Dropping the worker closes the streams, which lets their tasks end.
                 drop(self);
                 tasks.close();
                 tasks.wait().await;
@@ -326,11 +327,13 @@ impl Worker {
             run: None,
         };
         if delivery.may_have_crashed() {
-            // The cause is among the messages that the crashed worker had prefetched.
+            // The message that caused the crash is among those that the crashed process had prefetched, so the next
+            // `outstanding_messages` deliveries are suspect.
             let until = number.0 + u64::from(self.settings.outstanding_messages);
             self.running.suspect_until.store(until, Ordering::Relaxed);
         }
-        // A later message of a batch must be handled again, after the earlier ones.
+        // A running handler can adopt only the first message of an ordering key's batch. A later message must be
+        // handled again, after the earlier ones.
         let may_be_adopted = may_be_running && order != pb::KeyOrder::Next && !is_late;
         let delivery = if may_be_adopted { self.running.offer(delivery) } else { Some(delivery) };
         if let Some(delivery) = delivery
@@ -341,7 +344,8 @@ impl Worker {
         }
     }
 
-    /// Records a delivery. Returns false if it is certainly the first of its message, which saves a look-up.
+    /// Records that the message at `offset` was delivered. Returns false if this is certainly its first delivery to
+    /// this subscriber, so that the caller needn't search for a running handler of the message.
     fn may_be_repeated(&mut self, partition: u32, offset: u64) -> bool {
         let index = partition as usize;
         if index >= self.delivered_ends.len() {

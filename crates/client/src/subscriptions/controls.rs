@@ -31,13 +31,14 @@ pub struct DeliveryControls {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CircuitBreaker {
-    /// The share of the window that must have failed: 1 to 100. Default 50.
+    /// The percentage of the messages in `window` that must have failed for the breaker to open: 1 to 100. Default 50.
     pub failure_percent: Option<u32>,
     /// How many of a partition's latest messages are considered: 2 to 1,000. Default 20.
     pub window: Option<u32>,
     /// How many different messages must have failed: 2 to `window`. Default 5.
     pub min_failures: Option<u32>,
-    /// The time until the first probe, and between probes: 100 ms to 1 h. Default 30 s.
+    /// How long an open breaker waits before it delivers a message as a probe, and between probes: 100 ms to 1 h.
+    /// Default 30 s.
     pub probe_interval: Option<Duration>,
 }
 
@@ -51,10 +52,10 @@ pub struct Push {
     pub format: PushFormat,
     /// Concurrent requests per node: 1 to 256. Default 16.
     pub max_concurrency: Option<u32>,
-    /// Signs requests as in Standard Webhooks: 16 to 128 bytes. Empty: no signature. `None` keeps the present secret.
-    /// Responses never have it.
+    /// The secret that signs requests as in Standard Webhooks: 16 to 128 bytes. With an empty secret, requests aren't
+    /// signed. `None` keeps the present secret. Responses never contain it.
     pub secret: Option<String>,
-    /// Only in responses. Changes with the secret; empty if requests aren't signed.
+    /// A fingerprint that changes with the secret; empty if requests aren't signed. Only responses set it.
     pub secret_fingerprint: String,
 }
 
@@ -73,7 +74,8 @@ pub enum PushFormat {
     CloudEvent,
 }
 
-/// The controls that creations and updates set. `Some(None)` removes one.
+/// The controls that creations and updates set. A field with `None` leaves its control as it is, and `Some(None)`
+/// removes the control.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ControlsChange {
     starts_paused: bool,
@@ -83,7 +85,8 @@ pub(super) struct ControlsChange {
 }
 
 impl Subscriptions {
-    /// Makes the following creations and updates set this circuit breaker, or remove it with `None`.
+    /// Makes later creations and updates through the returned handle set this circuit breaker, or remove it with
+    /// `None`.
     ///
     /// ```no_run
     /// # use quorate_client::{CircuitBreaker, Client, ClientError, SubscriptionSpec};
@@ -98,22 +101,23 @@ impl Subscriptions {
         self
     }
 
-    /// Makes the following creations and updates set this push destination, or remove it with `None`.
+    /// Makes later creations and updates through the returned handle set this push destination, or remove it with
+    /// `None`.
     #[must_use]
     pub fn with_push(mut self, push: Option<Push>) -> Self {
         self.controls.push = Some(push);
         self
     }
 
-    /// Makes the following creations and updates limit the deliveries per second, retries included: 1 to 1,000,000.
-    /// `None` or 0 removes the limit.
+    /// Makes later creations and updates through the returned handle limit the deliveries per second, retries included:
+    /// 1 to 1,000,000. `None` or 0 removes the limit.
     #[must_use]
     pub fn with_max_deliveries_per_second(mut self, limit: Option<u32>) -> Self {
         self.controls.max_deliveries_per_second = Some(limit.filter(|limit| *limit > 0));
         self
     }
 
-    /// Makes the following creations start paused, or not.
+    /// Chooses whether the subscriptions that the returned handle creates start paused.
     #[must_use]
     pub fn starting_paused(mut self, paused: bool) -> Self {
         self.controls.starts_paused = paused;
@@ -157,7 +161,7 @@ impl ControlsChange {
         subscription.push = self.push.clone().flatten().map(Into::into);
     }
 
-    /// The paths of an update mask.
+    /// Returns the field paths that an update mask needs for these controls.
     pub(super) fn paths(&self) -> impl Iterator<Item = String> {
         let masked = [
             ("circuit_breaker", self.circuit_breaker.is_some()),
@@ -174,7 +178,7 @@ impl ControlsChange {
             let message = "a node of an older version created the subscription, without max_deliveries_per_second";
             return Err(ClientError::known(Reason::NotYetSupported, message).with_executed(Executed::Maybe));
         }
-        // A node that lacks the other controls reports no times.
+        // A node that is too old for pauses, circuit breakers and push is recognised by its missing `create_time`.
         let sets_any =
             self.starts_paused || self.circuit_breaker.flatten().is_some() || matches!(self.push, Some(Some(_)));
         if !sets_any || created.is_none_or(|created| created.create_time.is_some()) {

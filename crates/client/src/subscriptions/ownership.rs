@@ -10,7 +10,8 @@ use crate::error::{Cause, ClientError};
 use crate::known_fields::call_with_settings;
 use crate::wire::request_id;
 
-/// The owners of a subscription or route. In a closed cluster, it stops when one of them loses a permission.
+/// The owners of a subscription or route. In a closed cluster, the subscription or route stops when an owner loses a
+/// permission that it needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Ownership {
@@ -18,7 +19,8 @@ pub struct Ownership {
     pub subscription: String,
     /// The callers who attached it to its topic, destinations and dead-letter topic, such as `key:billing`.
     pub owners: Vec<String>,
-    /// Whether one of these topics was attached without an owner. No revocation stops that use.
+    /// Whether its topic, a destination or its dead-letter topic was attached without an owner. Revoking permissions
+    /// doesn't stop the use of such a topic.
     pub lacks_owner: bool,
     /// Why deliveries or dead letters are stopped.
     pub stopped: Option<String>,

@@ -27,9 +27,9 @@ pub struct PartitionProgress {
     pub accuracy: Accuracy,
     /// A limit that holds back messages, with its value: `unsettled`, `gaps`, `dead_letters` or `memory`.
     pub reached_limit: Option<(String, u64)>,
-    /// The messages that retention has lately removed before they were settled.
+    /// The number of messages that retention has recently removed before they were settled.
     pub recently_lost: u64,
-    /// When the backlog is gone, or loses messages.
+    /// The forecast of when the backlog will be gone, or will lose messages to retention.
     pub forecast: BacklogForecast,
 }
 
@@ -67,13 +67,13 @@ impl Eq for Consumer {}
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConsumerState {
-    /// The leader runs an older version, or this client does.
+    /// The leader is too old to report a state, or this client is too old to know the reported one.
     Unknown,
     /// It gets as many messages as it asks for.
     Healthy,
     /// It is far slower than another consumer, and holds only a few seconds of work.
     Slow,
-    /// It fails far more often than another consumer, and gets only probes until one succeeds.
+    /// It fails far more often than another consumer, and gets only occasional messages as probes, until one succeeds.
     Failing,
 }
 
@@ -81,7 +81,7 @@ pub enum ConsumerState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConsumerKind {
-    /// Its node runs an older version, or this client does.
+    /// The node is too old to report a kind, or this client is too old to know the reported one.
     Unknown,
     /// A subscriber's stream.
     Stream,
@@ -94,7 +94,7 @@ pub enum ConsumerKind {
 }
 
 impl PartitionProgress {
-    /// `None` if the leader didn't answer, or runs an older version.
+    /// Converts a partition's status. Returns `None` if the leader didn't answer, or is too old to report a position.
     pub(super) fn from_wire(status: &pb::SubscriptionPartitionStatus) -> Option<Self> {
         Some(Self {
             position_offset: status.position_offset?,

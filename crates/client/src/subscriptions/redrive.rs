@@ -10,10 +10,12 @@ use crate::call::call;
 use crate::client::Client;
 use crate::error::ClientError;
 
-/// The wait for subscribers while the backlog is full.
+/// The pause before the next step while the backlog of redriven messages is full, so that subscribers can process some
+/// of them.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
 
-/// A redrive; from [`Subscriptions::redrive`]. It can be stopped at any time: a later one skips what is done.
+/// Delivers a subscription's dead letters again; from [`Subscriptions::redrive`]. It can be stopped at any time,
+/// because a later redrive skips the dead letters that are already redriven.
 #[derive(Debug)]
 #[must_use = "nothing is redriven until `run` or `step` is called"]
 pub struct Redrive {

@@ -62,7 +62,7 @@ pub struct SubscriptionDetails {
     pub skipped: BTreeMap<u32, SkippedTotals>,
     /// The position and consumers of each partition that answered.
     pub progress: BTreeMap<u32, PartitionProgress>,
-    /// The pause, the circuit breaker and the push destination.
+    /// Whether the subscription is paused, and its circuit breaker, push destination and rate limit.
     pub controls: DeliveryControls,
     /// When the subscription was created; `None` from an older node.
     pub create_time: Option<SystemTime>,
@@ -96,7 +96,8 @@ impl SubscriptionDetails {
         self.progress.values().map(|it| it.accuracy).fold(Accuracy { may_be_more, may_be_less: false }, Accuracy::with)
     }
 
-    /// When all partitions have caught up, and when the first loses messages.
+    /// Returns the forecast of when all partitions will have caught up, and when the first partition will lose
+    /// messages.
     #[must_use]
     pub fn forecast(&self) -> BacklogForecast {
         let all = self.subscription.partition_status.iter().map(|it| self.progress.get(&it.partition));

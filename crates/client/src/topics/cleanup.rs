@@ -16,11 +16,12 @@ use crate::wire::wire_duration;
 pub struct Compaction {
     /// For how long a tombstone stays after the older values of its key are removed. Default 1 day.
     pub tombstone_retention: Option<Duration>,
-    /// No younger message is removed.
+    /// The minimum age of a message before compaction may remove it.
     pub min_lag: Option<Duration>,
-    /// A message of this age is compacted, even if a subscription still needs it.
+    /// The age at which a message is compacted even if a subscription still needs it.
     pub max_lag: Option<Duration>,
-    /// Output only. False: the topic keeps every message until [`Topics::compact`] is called.
+    /// Whether compaction has started. If not, the topic keeps every message until [`Topics::compact`] is called. Only
+    /// responses set this field.
     pub started: bool,
 }
 
@@ -28,39 +29,44 @@ pub struct Compaction {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CleanupStatus {
-    /// The step of a rewrite: `waiting`, `reading`, `copying`, `verifying` or `failed`. Empty: there is none.
+    /// The current step of the rewrite that removes messages from the partition's log: `waiting`, `reading`, `copying`,
+    /// `verifying` or `failed`. Empty if there is no rewrite.
     pub activity: String,
     /// The progress of the activity.
     pub percent: u32,
     /// The kind of obstacle to a rewrite, or to freeing a queue's oldest message, such as `subscription`. May be empty.
     pub blocked_by: String,
-    /// The name of the subscription or snapshot, if the caller may see it.
+    /// The name of the subscription or snapshot that is the obstacle, if the caller may see it.
     pub blocker: String,
-    /// `blocked_by` as a clause.
+    /// A description of the obstacle in `blocked_by`, as a clause for people to read.
     pub why: String,
     /// For how long the present leader has seen that obstacle.
     pub blocked_for: Duration,
-    /// No key has two messages before this offset.
+    /// The offset up to which the partition is compacted. Before it, no key has two messages.
     pub compacted_offset: u64,
-    /// The bytes that were appended to a compacted topic after that offset.
+    /// The bytes that were appended to a compacted topic after `compacted_offset`.
     pub uncompacted_bytes: u64,
-    /// No subscription needs an earlier message. Only with a retention of acknowledged messages.
+    /// The offset before which no subscription needs a message. It is set only if the topic has a retention of
+    /// acknowledged messages.
     pub settled_offset: Option<u64>,
-    /// The partition of a queue refuses publishers.
+    /// Whether the partition belongs to a queue and has reached a limit, so that it refuses publishers.
     pub full: bool,
-    /// A rewrite was asked for, and isn't finished.
+    /// Whether a rewrite was requested, and isn't finished.
     pub requested: bool,
     /// The number of finished rewrites.
     pub rewrites: u64,
-    /// Present with a local retention, and while the partition has messages in the tier.
+    /// The status of the partition's messages in object storage. It is present if the topic has a local retention, or
+    /// the partition still has messages there.
     pub tier: Option<super::TierStatus>,
-    /// Present once the partition has, or has removed, a message that nobody has handled.
+    /// The status of the messages that no consumer has handled. It is present once the partition has such a message, or
+    /// has removed one.
     pub unhandled: Option<UnhandledStatus>,
     /// When the message at the settled offset is due, if that is in the future.
     pub oldest_due_time: Option<SystemTime>,
-    /// The failed attempts of that message.
+    /// The number of failed attempts of the message at the settled offset.
     pub oldest_attempts: u32,
-    /// The bytes of unneeded messages that stay behind it, because the queue is keyed or has a tier.
+    /// The bytes of unneeded messages after the message at the settled offset. They stay as long as that message does,
+    /// because the queue is keyed or has a tier.
     pub held_bytes: u64,
 }
 
@@ -81,15 +87,15 @@ pub enum Unhandled {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnhandledStatus {
-    /// Their number.
+    /// The number of unhandled messages.
     pub messages: u64,
-    /// The oldest of them.
+    /// The offset of the oldest unhandled message.
     pub first_offset: Option<u64>,
-    /// From when a queue may remove the first of them.
+    /// The time from which a queue may remove the oldest unhandled message.
     pub removal_time: Option<SystemTime>,
-    /// How many such messages the partition has ever removed.
+    /// The number of unhandled messages that the partition has ever removed.
     pub removed_messages: u64,
-    /// Whether a diagnosis has a notice about them.
+    /// Whether [`Cluster::diagnose`](crate::Cluster::diagnose) has a notice about the unhandled messages.
     pub reported: bool,
     /// How many of the messages a deleted subscription has left unfinished. Only a seek delivers these again.
     pub abandoned_messages: u64,
@@ -130,8 +136,9 @@ impl Topics {
         self
     }
 
-    /// Makes the following creations and updates set the age at which a message is removed, once no subscription needs
-    /// it, and outside a queue no earlier one either. `None` is the default: 1 hour in a queue, and otherwise never.
+    /// Makes the following creations and updates set the age at which a message that no subscription needs is removed.
+    /// In a topic that is no queue, the message also stays while a subscription needs an earlier one. `None` is the
+    /// default: 1 hour in a queue, and otherwise never.
     #[must_use]
     pub fn with_acknowledged_retention(mut self, age: Option<Duration>) -> Self {
         self.options.acknowledged_retention = Some(age);

@@ -7,10 +7,11 @@ use quorate_proto::v1 as pb;
 use super::Topics;
 use crate::wire::wire_duration;
 
-/// The limits beyond which a partition's oldest messages move to the tier. At least one is needed.
+/// The limits beyond which a partition's oldest messages move to the tier, which is object storage. At least one limit
+/// must be set.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LocalRetention {
-    /// The age from which they move.
+    /// The age at which messages move to the tier.
     pub age: Option<Duration>,
     /// The bytes that a partition keeps on the nodes.
     pub bytes: Option<u64>,
@@ -20,17 +21,17 @@ pub struct LocalRetention {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TierStatus {
-    /// Earlier messages are only in the tier.
+    /// The offset of the oldest message on the nodes. Earlier messages are only in the tier.
     pub local_start_offset: u64,
     /// The bytes that each replica stores.
     pub local_bytes: u64,
     /// The size of the partition's objects, after compression.
     pub stored_bytes: u64,
-    /// Their number.
+    /// The number of the partition's objects.
     pub objects: u64,
     /// The kind of obstacle to moving messages, such as `store`. May be empty.
     pub blocked_by: String,
-    /// `blocked_by` as a clause.
+    /// A description of the obstacle in `blocked_by`, as a clause for people to read.
     pub why: String,
     /// For how long the present leader has seen that obstacle.
     pub blocked_for: Duration,

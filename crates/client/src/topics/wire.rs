@@ -106,6 +106,7 @@ impl TopicUpdate {
             unhandled,
             kafka_settings,
         } = options;
+
         let masked = [
             ("retention", self.retention.is_some()),
             ("max_message_bytes", self.max_message_bytes.is_some()),
@@ -121,6 +122,7 @@ impl TopicUpdate {
             ("set_kafka_settings", !kafka_settings.is_empty()),
         ];
         let paths = masked.iter().filter(|(_, given)| *given).map(|(path, _)| (*path).to_owned()).collect();
+
         let topic = pb::Topic {
             name,
             retention: self.retention.map(Into::into),

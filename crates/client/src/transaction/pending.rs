@@ -12,7 +12,9 @@ use crate::error::ClientError;
 use crate::message::ReceivedMessage;
 use crate::wire::{duration, wire_duration};
 
-/// Check-back and expiry settings of a half message. By default there is no check-back, and it expires after 24 hours.
+/// The settings of a half message, which is a transaction that waits for a decision. While the decision is overdue, the
+/// broker can ask for it with a check-back: a message to `check_topic`. By default there is no check-back, and the half
+/// message expires after 24 hours.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hold {
     /// The topic that gets copies of the first message while the decision is overdue; see [`Client::half_message_of`].

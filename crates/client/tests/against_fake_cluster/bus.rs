@@ -44,7 +44,7 @@ async fn a_sender_creates_a_deleted_subscription_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn concurrent_submissions_share_their_checks() {
+async fn concurrent_submissions_of_a_task_share_the_lookups_of_its_subscription() {
     let cluster = FakeCluster::start(1, 1);
     let bus = Bus::open(cluster.client(&[1]), "shop", "orders").await.unwrap();
     bus.submit_task("print", &0).await.unwrap();
@@ -69,7 +69,7 @@ async fn a_submission_waits_for_the_cluster_until_the_delivery_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handler_has_its_own_options_the_message_id_and_a_permanent_error() {
+async fn a_task_handler_obeys_its_options_sees_the_message_id_and_can_fail_permanently() {
     let cluster = FakeCluster::start(1, 1);
     let bus = Bus::open(cluster.client(&[1]), "shop", "orders").await.unwrap();
     let options = HandlerOptions::default().concurrency(1).attempts(2).timeout(Duration::from_secs(3));
@@ -123,9 +123,9 @@ async fn a_handler_sees_the_planned_time_and_comparisons_of_calls_ignore_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_calls_of_workers_and_senders_can_be_spawned() {
+async fn the_futures_of_the_bus_subscriber_and_projection_are_send() {
     let client = FakeCluster::start(1, 1).client(&[1]);
-    // It is enough that this compiles.
+    // The test only has to compile: `spawn` requires that the futures of all these calls are `Send`.
     let task = tokio::spawn(async move {
         let bus = Bus::open(client.clone(), "shop", "orders").await?;
         bus.start().await?;

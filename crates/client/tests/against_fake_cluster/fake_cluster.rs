@@ -62,7 +62,8 @@ struct State {
     /// While set, cluster maps report these leaders and terms instead of the current ones.
     stale_leaders: Option<Vec<(u64, u64)>>,
     connections: BTreeMap<u64, CancellationToken>,
-    /// Cancelled for frozen nodes, whose connections stay open but carry no data.
+    /// A token for each node, which is cancelled when the node freezes. Its connections then stay open but carry no
+    /// data.
     frozen: BTreeMap<u64, CancellationToken>,
     faults: VecDeque<Fault>,
     served: Served,
@@ -73,7 +74,7 @@ struct State {
     seeks: Vec<pb::SeekSubscriptionRequest>,
     /// All `Read` requests, in order.
     reads: Vec<pb::ReadRequest>,
-    /// The acknowledged ack ids.
+    /// The message ids of the acknowledged deliveries.
     acknowledged: BTreeSet<String>,
     /// How many requests were answered by a replier.
     replies: usize,
@@ -116,6 +117,7 @@ impl FakeCluster {
             leader: u64::from(index) % nodes + 1,
             term: 1,
         };
+
         let state = State {
             topics: BTreeMap::from([(TOPIC.to_owned(), TOPIC_ID)]),
             partitions: (0..partitions).map(partition).collect(),
@@ -139,6 +141,7 @@ impl FakeCluster {
             identity: identity::Identity::default(),
             deliveries: deliveries::Deliveries::default(),
         };
+
         let (listeners, incoming): (BTreeMap<_, _>, Vec<_>) = (1..=nodes)
             .map(|node| {
                 let (listener, incoming) = mpsc::unbounded_channel();
@@ -332,6 +335,7 @@ impl FakeCluster {
             metadata_voter: true,
             ..Default::default()
         });
+
         let placement = |(index, partition): (u32, &Partition)| {
             let stale = state.stale_leaders.as_ref().map(|leaders| leaders[index as usize]);
             let (leader_node_id, leader_term) = stale.unwrap_or((partition.leader, partition.term));
@@ -343,6 +347,7 @@ impl FakeCluster {
             }
         };
         let partitions: Vec<_> = (0u32..).zip(&state.partitions).map(placement).collect();
+
         let topics = state.topics.iter().map(|(name, topic_id)| pb::TopicPlacement {
             name: name.clone(),
             topic_id: *topic_id,

@@ -131,7 +131,7 @@ async fn without_a_limit_on_attempts_a_hung_handler_is_cancelled_after_one_furth
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hung_handler_whose_message_has_ended_elsewhere_is_dropped_before_its_key_goes_on() {
+async fn a_hung_handler_whose_message_was_settled_elsewhere_is_cancelled_before_the_next_message_of_its_key() {
     let (cluster, calls) = start_worker(Some(3), HANG).await;
     sleep(100 * SECOND).await;
     assert_eq!(calls.text(), "+0");
@@ -154,7 +154,7 @@ async fn a_long_job_that_ends_between_two_attempts_is_acknowledged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_messages_of_a_hung_key_free_their_credit_once() {
+async fn messages_blocked_by_a_hung_handler_free_their_flow_control_credit_only_once() {
     let (cluster, _calls) = start_worker(Some(3), 60 * SECOND).await;
     let credit_of = |request: Request| if let Request::Credit(credit) = request { credit.messages } else { 0 };
     let granted = || cluster.subscriber_requests().into_iter().map(credit_of).sum::<u32>();
@@ -168,7 +168,7 @@ async fn the_messages_of_a_hung_key_free_their_credit_once() {
 
 /// This test uses the real clock, because the paused one has only one thread.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cancelled_handler_that_blocks_its_thread_keeps_its_key() {
+async fn a_cancelled_handler_that_blocks_its_thread_delays_the_next_message_of_its_key() {
     let cluster = FakeCluster::start(2, 1);
     cluster.order_deliveries();
     let client = cluster.client(&[1]);

@@ -28,7 +28,7 @@ async fn a_caller_that_may_not_read_the_map_learns_the_id_from_the_refusal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_and_streams_move_from_a_foreign_node_to_the_others() {
+async fn calls_and_streams_avoid_a_node_that_belongs_to_another_cluster() {
     for kind in ["call", "request", "publish"] {
         let cluster = FakeCluster::start(3, 1);
         let client = cluster.client(&[1]);
@@ -45,7 +45,7 @@ async fn calls_and_streams_move_from_a_foreign_node_to_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_kind_of_call_reports_the_mismatch_until_the_cluster_is_back() {
+async fn every_kind_of_call_reports_cluster_mismatch_while_only_another_cluster_answers() {
     let cluster = FakeCluster::start(2, 1);
     let client = cluster.client(&[1]);
     client.subscriptions().create(SubscriptionSpec::named("work", TOPIC)).await.unwrap();

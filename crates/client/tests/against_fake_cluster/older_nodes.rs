@@ -20,7 +20,7 @@ async fn a_setting_that_the_node_would_ignore_fails_and_creates_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn defaults_fall_back_at_an_older_node() {
+async fn an_older_node_creates_a_topic_whose_unknown_settings_only_ask_for_defaults() {
     let cluster = FakeCluster::start(1, 1);
     let topics = cluster.client(&[1]).topics().with_queue(false).with_default_limit("age");
     let labels = [("team".to_owned(), "billing".to_owned())].into();

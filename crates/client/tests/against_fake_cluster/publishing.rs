@@ -214,6 +214,7 @@ async fn publish_with_faults(
     let cluster = FakeCluster::start(3, 3);
     let publisher = cluster.client(&[1, 2, 3]).publisher(TOPIC).batch_records(7).delivery_timeout(delivery_timeout);
     let publisher = publisher.attempt_timeout(Duration::from_secs(2)).build().await.unwrap();
+
     let inject_faults = async {
         for _ in 0..60 {
             let fault = match fastrand::usize(..9) {
@@ -230,6 +231,7 @@ async fn publish_with_faults(
             }
         }
     };
+
     let (outcomes, ()) = tokio::join!(outcomes_of(&publisher, 0..1000), inject_faults);
     assert!(cluster.pending_faults() < 60, "no fault of seed {seed} happened");
     (cluster, outcomes)
@@ -277,7 +279,7 @@ async fn under_faults_that_outlast_the_deadline_every_outcome_is_correct() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_key_is_paused_on_request_until_it_is_resumed() {
+async fn with_pause_keys_on_failure_a_failed_key_refuses_messages_until_it_is_resumed() {
     let cluster = FakeCluster::start(1, 1);
     let builder = cluster.client(&[1]).publisher(TOPIC).batch_records(1).pause_keys_on_failure();
     let publisher = builder.build().await.unwrap();

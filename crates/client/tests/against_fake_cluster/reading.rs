@@ -203,7 +203,7 @@ async fn a_follower_read_avoids_the_leader_and_works_without_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_resumed_reader_misses_no_partition_and_repeats_no_quiet_one() {
+async fn a_resumed_reader_reads_partitions_without_a_position_and_skips_old_messages_of_idle_partitions() {
     let client = FakeCluster::start(1, 2).client(&[1]);
     let publisher = client.publisher(TOPIC).build().await.unwrap();
     publisher.publish(Message::new("old").partition(0)).await.unwrap();

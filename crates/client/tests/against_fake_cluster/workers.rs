@@ -64,7 +64,7 @@ async fn the_first_extension_comes_within_the_shortest_ack_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_in_the_prefetch_does_not_use_up_the_extensions() {
+async fn the_time_that_a_message_is_only_prefetched_does_not_count_towards_extend_for() {
     let (cluster, builder) = queue(&[8, 8, 8, 8]).await;
     let worker = tokio::spawn(work(builder.extend_for(10 * SECOND), 1));
     sleep(25 * SECOND).await;
@@ -85,7 +85,7 @@ async fn an_application_that_takes_nothing_loses_its_prefetched_messages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handler_keeps_its_message_through_a_change_of_leader() {
+async fn a_running_handler_is_not_called_again_for_the_redelivery_after_a_leader_change() {
     for concurrency in [1, 4] {
         let (cluster, builder) = queue(&[20]).await;
         let worker = tokio::spawn(work(builder, concurrency));
@@ -122,7 +122,7 @@ async fn last_retries_after_an_error_run_alone_only_with_an_explicit_isolation_t
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_crash_the_node_knows_which_handler_starts() {
+async fn after_a_crash_each_handler_starts_only_once_the_node_knows_its_delivery_is_taken() {
     let (cluster, builder) = queue(&[0; 4]).await;
     cluster.set_attempt(0, 2);
     let mut known = Vec::new();
@@ -154,7 +154,7 @@ async fn isolation_ends_at_its_timeout_and_can_be_turned_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_charges_no_message_that_waits_to_run_alone() {
+async fn closing_a_subscriber_costs_no_attempt_of_a_message_that_waits_to_run_alone() {
     let (cluster, builder) = queue(&[100, 1, 1]).await;
     cluster.set_attempt(1, 2);
     assert_eq!(work(builder.isolation_timeout(Duration::MAX), 2).await, "+0 -0");
@@ -189,7 +189,7 @@ async fn a_redelivery_is_released_for_a_second_call_if_its_handler_never_ends() 
     let (ran, ()) = tokio::join!(timeout(200 * SECOND, subscriber.run(1, handler)), redelivery);
     ran.unwrap_err();
     assert_eq!((calls.load(Ordering::Relaxed), cluster.failures()), (1, vec![]));
-    // The fake cluster doesn't deliver a released message again.
+    // The fake cluster doesn't deliver a released message again, so the test checks for the release, which is a nack.
     assert!(cluster.subscriber_requests().iter().any(|request| matches!(request, Request::Nack(_))));
 }
 
@@ -241,7 +241,7 @@ async fn subscribers_and_repliers_wait_out_outages_at_their_start_and_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handler_keeps_its_ordering_key_through_a_change_of_leader() {
+async fn later_messages_of_a_key_wait_for_its_running_handler_after_a_leader_change() {
     let (cluster, builder) = queue(&[20, 1, 1]).await;
     cluster.order_deliveries();
     let worker = tokio::spawn(work(builder, 4));
@@ -251,7 +251,7 @@ async fn a_handler_keeps_its_ordering_key_through_a_change_of_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failure_is_charged_to_a_redelivery_only_if_that_is_the_same_attempt() {
+async fn a_failed_handler_nacks_the_redelivery_of_its_message_only_if_that_has_the_same_attempt_number() {
     for (attempt, failures) in [(1, 1), (2, 0)] {
         let (cluster, builder) = queue(&[20]).await;
         let worker = tokio::spawn(work(builder.handler_timeout(10 * SECOND), 1));

@@ -7,7 +7,8 @@ use crate::error::ClientError;
 use crate::retry::Deadline;
 
 impl Router {
-    /// Waits until a node has sent or refused its map. One that does neither gets half of the caller's time.
+    /// Waits until a node has sent or refused its cluster map, so that requests can carry the cluster id. If no node
+    /// does either, the wait ends after half of the time until `deadline`, or after the timeout of one attempt.
     pub(crate) async fn identified(&self, deadline: Deadline) {
         let mut is_identified = self.is_identified.subscribe();
         let timeout = self.retry.attempt.min(deadline.remaining() / 2);
@@ -25,8 +26,8 @@ impl Router {
         self.links.mark_own(address);
     }
 
-    /// Learns the id from a node that knows the caller, but denies it the map. One that doesn't know the caller may
-    /// belong to another cluster.
+    /// Learns the cluster id from a node that has authenticated the caller, but denies it the cluster map. A node that
+    /// can't authenticate the caller is ignored, because it may belong to another cluster.
     pub(in crate::routing) fn learn_from_refusal(&self, address: &str, status: &Status) {
         if status.code() == Code::PermissionDenied {
             self.links.cluster_id.learn_from_response(status.metadata());
@@ -34,7 +35,8 @@ impl Router {
         }
     }
 
-    /// Returns `CLUSTER_MISMATCH` if only nodes of another cluster answer. That explains any timeout.
+    /// Returns `CLUSTER_MISMATCH` if only nodes of another cluster answer. Callers report this instead of a timeout,
+    /// because it is the timeout's cause.
     pub(crate) fn mismatch(&self) -> Option<ClientError> {
         self.links.mismatch()
     }

@@ -22,7 +22,8 @@ impl Worker {
             if leases_kept {
                 moved.filter(|(_, entry)| entry.stream == id).for_each(|(_, entry)| entry.is_kept = true);
             } else {
-                // A kept lease belongs to no stream. Its next extension shows whether it has ended.
+                // A lease that was kept through an earlier move no longer depends on a stream, so it isn't revoked. Its
+                // next extension shows whether it has ended.
                 moved
                     .filter(|(_, entry)| !entry.is_kept)
                     .for_each(|(number, it)| it.revoke(*number, &self.control.prefetch));

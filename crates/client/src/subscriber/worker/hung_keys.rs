@@ -1,7 +1,8 @@
 //! Keeps a handler that never ends from blocking its ordering key for good.
 //!
-//! A handler that has outlasted `extend_for` may still finish, and no other call of its key may run beside it. So the
-//! worker cancels it once there is no attempt left to wait for. The key goes on when the future has been dropped.
+//! A handler that has outlasted `extend_for` may still finish, and no other handler of its key may run beside it. So
+//! the worker cancels the handler only once its message has no attempt left. The key's next message starts when the
+//! handler's future has been dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -55,8 +56,9 @@ impl Worker {
         }
     }
 
-    /// Fails the attempt of a redelivery that has waited for a handler in vain. The application never took it, so the
-    /// expiry of its lease might cost no attempt. It stays in flight here, because the handler may yet acknowledge it.
+    /// Nacks a redelivery that has used up its time while it waited for the hung handler. The application never took
+    /// the redelivery, so the expiry of its lease might not count as an attempt. The worker keeps its in-flight entry,
+    /// because the handler may yet acknowledge it.
     fn charge_attempt(&mut self, number: DeliveryNumber) {
         let Some(entry) = self.in_flight.get_mut(&number).filter(|entry| !entry.is_lost) else { return };
         entry.revoke(number, &self.control.prefetch);

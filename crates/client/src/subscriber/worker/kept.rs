@@ -1,5 +1,5 @@
-//! Settles the deliveries whose leases have outlasted their stream, after a planned change of leader or the shutdown
-//! of a node. Their acks, nacks and extensions go to any node as unary calls, in their order.
+//! Settles *kept* deliveries: those whose leases have outlasted their stream, after a planned change of leader or the
+//! shutdown of a node. Their acks, nacks and extensions go to any node as unary calls, one after another.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::subscriber::answers::unknown;
 use crate::subscriber::in_flight::DeliveryNumber;
 use crate::subscriber::stream::{ACK_IDS_MAX, StreamEvent};
 
-/// The shortest extension that is sent again.
+/// The shortest time that an extension asks for when it is sent again. The broker accepts no shorter lease.
 const EXTENSION_MIN: Duration = Duration::from_secs(1);
 
 /// A request, and the stream that had delivered its messages.
@@ -49,11 +49,12 @@ impl Worker {
             self.tasks.spawn(run(router, subscription, queue, self.event_sender.clone()));
             requests
         });
-        // The task ends only after the worker.
+        // Sending can't fail, because the task runs until the worker drops this sender.
         let _ = requests.send((stream, request));
     }
 
-    /// Sends again what a kept delivery has asked on its stream, which has ended without the answers.
+    /// Sends the extensions and the ack or nack of a kept delivery again, because its stream has ended without
+    /// answering them.
     pub(super) fn resend_kept(&mut self, number: DeliveryNumber) {
         let Some(entry) = self.in_flight.get_mut(&number) else { return };
         let stream = entry.stream;
@@ -73,7 +74,7 @@ impl Worker {
     }
 }
 
-/// Makes the calls, and reports their results as if the streams had answered.
+/// Sends the queued requests as unary calls, and reports their results to the worker as if the streams had answered.
 async fn run(
     router: Arc<Router>,
     subscription: String,
@@ -84,7 +85,8 @@ async fn run(
     while queue.recv_many(&mut waiting, ACK_IDS_MAX).await > 0 {
         let mut requests = waiting.drain(..).peekable();
         while let Some((stream, mut request)) = requests.next() {
-            // Each queued ack has one id, so they fit into one call.
+            // Consecutive acks are merged into one call. They fit, because each has one id, and at most `ACK_IDS_MAX`
+            // requests are taken from the queue at once.
             while let Request::Ack(ack) = &mut request
                 && let Some((_, Request::Ack(next))) = requests.next_if(|(_, next)| matches!(next, Request::Ack(_)))
             {
@@ -98,7 +100,8 @@ async fn run(
     }
 }
 
-/// Repeats a request until its outcomes are known. If that fails, an ack's is unknown, and any other's lease is lost.
+/// Repeats a request until its outcomes are known. If the retries run out, an ack gets the outcome `Unknown`, and a
+/// nack or an extension gets `LeaseLost`.
 async fn settle(router: &Router, subscription: &str, request: &Request) -> Vec<pb::Settlement> {
     let (action, ack_ids) = match request {
         Request::Ack(ack) => (pb::Action::Ack, &ack.ack_ids),
@@ -109,7 +112,7 @@ async fn settle(router: &Router, subscription: &str, request: &Request) -> Vec<p
     let mut backoff = Backoff::new(router.retry());
     let until = Instant::now() + router.retry().total;
     while let Some(settlements) = call_once(router, subscription, request).await {
-        // The worker repeats an ack itself.
+        // An ack with an unknown outcome isn't repeated here, because the worker repeats it.
         let is_known = action == pb::Action::Ack || settlements.iter().all(|it| it.outcome() != pb::Outcome::Unknown);
         if is_known {
             return settlements;

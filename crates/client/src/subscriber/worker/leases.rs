@@ -22,8 +22,9 @@ use crate::wire::wire_duration;
 /// Leases are extended three times per ack deadline, so that one lost extension does no harm.
 const EXTENSIONS_PER_DEADLINE: u32 = 3;
 
-/// The time between checks of the leases, and the age at which one is first extended. A delivery doesn't say how long
-/// its lease is, and the ack deadline may just have been lowered to its minimum of 1 s.
+/// The time between checks of the leases, and the age at which a lease is first extended. The first extension comes so
+/// early because a delivery doesn't say how long its lease is, and the ack deadline may just have been lowered to its
+/// minimum of 1 s.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The time between checks while nothing is in flight.
@@ -43,7 +44,7 @@ impl WorkerSettings {
 /// The state of the last check of the leases.
 pub(super) struct LeaseCheck {
     at: Instant,
-    /// The deliveries before this one were taken.
+    /// The application had taken the deliveries before this number.
     taken: DeliveryNumber,
     /// When the application last took a delivery, or had a handler within its time limit.
     progress_at: Instant,
@@ -77,13 +78,15 @@ impl Worker {
         for run in self.running.all() {
             let Some((task, start)) = run.task.get() else { continue };
             if run.settled().is_some() {
-                // A handler that blocks its thread survives its cancellation.
+                // The run is settled but hasn't ended: a handler that blocks its thread survives its cancellation. A
+                // redelivery must not wait for that handler forever.
                 if self.settings.hang_timeout().is_some_and(|limit| now >= *start + limit) {
                     let waited = |number| self.in_flight.get(&number).map(|entry| now - entry.since);
                     run.fail_redelivery(|number| waited(number) >= Some(self.settings.ack_deadline));
                 }
                 continue;
             }
+
             let Some(first) = self.in_flight.get_mut(&run.number) else { continue };
             let newest = run.newest();
             let keep_until = first.keep_until;
@@ -93,13 +96,16 @@ impl Worker {
                 let message_id = run.message_id;
                 warn!(subscription, %message_id, "a handler has lost its lease; another worker may get its message");
             }
+
             let (Some(limit), Some(entry)) = (self.settings.hang_timeout(), self.in_flight.get_mut(&newest)) else {
                 continue;
             };
-            // A redelivery that waits for an overdue handler gets the time that a handler of its own would.
+            // A redelivery that waits for an overdue handler gets as much time as a new handler would, counted from its
+            // arrival.
             let is_overdue = !run.holds_slot() || (run.is_ordered() && entry.since >= *start + limit);
             let since = if is_overdue && newest != run.number { entry.since } else { *start };
             entry.extend_until = Some(since + limit).max(keep_until).max(entry.keep_until);
+
             if entry.extend_until > Some(now) {
                 self.lease_check.progress_at = now;
             } else if self.settings.cancels_handlers {
@@ -112,7 +118,7 @@ impl Worker {
             } else if run.is_ordered() {
                 self.supervise_hung_key(&run, newest, limit);
             } else if !run.holds_slot() && newest != run.number {
-                // The handler may never end, and a second call may succeed.
+                // The handler may never end, so the redelivery gets a second call of the handler, which may succeed.
                 self.running.forget(&run);
             }
         }
@@ -125,6 +131,7 @@ impl Worker {
         let extended = now + settings.ack_deadline;
         let interval = settings.time_between_extensions();
         let has_handlers = self.running.has_handlers.load(Ordering::Relaxed);
+
         let mut due = Vec::new();
         for (number, entry) in self.in_flight.iter_mut().filter(|(_, it)| it.sent_action.is_none() && !it.is_lost) {
             if settings.extend_for.is_zero() {
@@ -132,16 +139,19 @@ impl Worker {
             } else if *number < check.taken && !has_handlers {
                 entry.extend_until.get_or_insert(now + settings.extend_for);
             }
+
             // An extension replaces the deadline, so don't shorten one that the application set.
             if entry.keep_until.is_some_and(|until| until > extended) {
                 continue;
             }
+
             let is_hung = |timeout| now >= check.progress_at.max(entry.since) + timeout;
             match entry.extend_until {
                 // The lease will expire soon without notice from the node. Revoke the rest of the batch locally.
                 Some(until) if now >= until + interval => entry.batch.iter().for_each(|batch| batch.end_at(*number)),
                 Some(until) if now >= until => {}
-                // The lease expires without an attempt. A nack would free the credit, and bring the message back here.
+                // The application seems to hang, and hasn't started this message. Let the lease expire, which costs no
+                // attempt. A nack would free the credit, and the node would send the message here again.
                 None if settings.hang_timeout().is_some_and(is_hung) => entry.revoke(*number, &self.control.prefetch),
                 _ if now
                     >= entry.extended_at.map_or(entry.since + CHECK_INTERVAL, |at| at + interval - CHECK_INTERVAL) =>
@@ -151,7 +161,8 @@ impl Worker {
                 _ => {}
             }
         }
-        // In the order of delivery, so that the answers form ranges.
+
+        // The extensions are sent in the order of delivery, so that the node can answer with ranges.
         due.sort_unstable_by_key(|(number, _)| **number);
         let mut by_stream: BTreeMap<StreamId, Vec<String>> = BTreeMap::new();
         for (_, entry) in due {
@@ -159,6 +170,7 @@ impl Worker {
             entry.extensions.push_back(None);
             by_stream.entry(entry.stream).or_default().push(entry.ack_id.to_string());
         }
+
         for (stream, ack_ids) in by_stream {
             for ack_ids in ack_ids.chunks(ACK_IDS_MAX) {
                 self.request_extension(stream, ack_ids.to_vec(), self.settings.ack_deadline);

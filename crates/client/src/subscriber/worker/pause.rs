@@ -56,7 +56,8 @@ impl Worker {
             self.next_number = number.next();
             let bytes = message.data.len() as u64;
             if let Some(from) = self.assignment.stream_mut(stream) {
-                // Record them, because the node includes them in its count of deliveries.
+                // The stream must record these deliveries too, because the node includes them in its count of
+                // deliveries.
                 from.arrived(number, bytes);
                 from.window.free(bytes);
             }

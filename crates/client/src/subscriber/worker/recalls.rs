@@ -1,7 +1,9 @@
-//! Returns the prefetched deliveries that a node asks for, as when their messages are cancelled or have expired.
+//! Handles recalls. In a recall, a node asks the subscriber to return prefetched deliveries, for example because their
+//! messages were cancelled or have expired.
 //!
-//! A returned [`Delivery`](crate::Delivery) stays in the application's queue, and is released like any lost one when
-//! its turn comes. It keeps its credit until then, so that the queue of a busy application can't grow without limit.
+//! A returned [`Delivery`](crate::Delivery) stays in the application's queue. When it reaches the front, it is released
+//! like any delivery that has lost its lease. It keeps its credit until then, so that the queue of a busy application
+//! can't grow without limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +12,8 @@ use crate::routing::StreamId;
 use crate::subscriber::ack_ids::DeliveryId;
 
 impl Worker {
-    /// Returns those of the deliveries that haven't started, and keeps them from starting.
+    /// Returns the recalled deliveries to the node, and keeps the application from starting them. Deliveries that have
+    /// already started stay in flight.
     pub(super) fn return_recalled(&mut self, ack_ids: Vec<String>) {
         // A redelivery that a handler has adopted is running, although the application has never taken it.
         let adopted: BTreeSet<_> = self.running.all().iter().map(|run| run.newest()).collect();

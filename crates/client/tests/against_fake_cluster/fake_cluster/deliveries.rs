@@ -17,9 +17,10 @@ use super::nodes::{Answers, Node, received};
 
 #[derive(Default)]
 pub(super) struct Deliveries {
-    /// Makes the ack ids of one message differ.
+    /// Counts the scans for messages to deliver. It is part of each ack id, so that two deliveries of a message have
+    /// different ids.
     rounds: u64,
-    /// The attempts of messages by offset, where they aren't 1.
+    /// The attempt numbers of messages, by offset. A message without an entry is delivered as attempt 1.
     attempts: BTreeMap<u64, u32>,
     /// The error text of all deliveries.
     last_error: String,
@@ -82,8 +83,9 @@ impl Node {
     ) {
         let mut changes = self.cluster.0.changes.subscribe();
         let answer = |response| answers.send(Ok(pb::SubscribeResponse { response: Some(response) }));
-        // The next offset by partition.
+        // For each partition of this stream, the offset from which messages are yet to be delivered.
         let mut positions: BTreeMap<u32, u64> = BTreeMap::new();
+
         loop {
             for (partition, next) in &mut positions {
                 let deliveries = self.unacknowledged(*partition, *next);
@@ -92,6 +94,7 @@ impl Node {
                     return;
                 }
             }
+
             tokio::select! {
                 request = requests.message() => {
                     let Ok(Some(request)) = request else { return self.count_graceful_close(&answers).await };

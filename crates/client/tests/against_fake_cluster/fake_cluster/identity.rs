@@ -36,7 +36,7 @@ impl FakeCluster {
         self.state().identity.is_map_denied = true;
     }
 
-    /// Returns the node and the cluster id of each call that was admitted since the last time.
+    /// Returns the node and the cluster id of each call that was admitted since this method was last called.
     pub(crate) fn take_calls(&self) -> Vec<(u64, Option<u64>)> {
         std::mem::take(&mut self.state().identity.calls)
     }

@@ -289,7 +289,7 @@ impl ClusterService for Node {
         self.check_map_access()?;
         let node = self.clone();
         let maps = WatchStream::new(self.cluster.0.changes.subscribe());
-        // Like an older node, it ignores the request.
+        // Like an older node, the fake ignores the topics in the request, and always sends the whole map.
         let maps = maps.map(move |_| Some(node.cluster.map(node.id)));
         let maps = maps.map(|cluster| Ok(pb::WatchClusterResponse { cluster, ..Default::default() }));
         Ok(self.stream(maps))

@@ -35,7 +35,7 @@ impl TopicService for Node {
         let topic = request.into_inner().topic.unwrap_or_default();
         let topic_id = {
             let mut state = self.cluster.state();
-            // The version rises with every topic, so that no id is used twice.
+            // The version of the cluster map rises with every new topic, so no id is used twice.
             let id = TopicId::new(TOPIC_ID + state.version);
             let topic_id = if topic.keyed { id.keyed() } else { id }.get();
             state.topics.insert(topic.name.clone(), topic_id);
