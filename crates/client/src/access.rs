@@ -437,7 +437,8 @@ impl From<Grant> for pb::Grant {
 }
 
 impl From<(pb::Quota, pb::Quota)> for QuotaInfo {
-    fn from((limits, used): (pb::Quota, pb::Quota)) -> Self {
+    fn from(limits_and_usage: (pb::Quota, pb::Quota)) -> Self {
+        let (limits, used) = limits_and_usage;
         let amounts = |quota: &pb::Quota, keep: fn(&u64) -> bool| Quota {
             in_bytes_per_second: quota.in_bytes_per_second.filter(keep),
             out_bytes_per_second: quota.out_bytes_per_second.filter(keep),

@@ -42,8 +42,8 @@ pub struct ConsumerGroup {
     pub lag: u64,
     /// The number of partitions with a committed offset whose leader didn't answer. `lag` doesn't include them.
     pub unreachable_partitions: u32,
-    /// The topics with a committed offset or an assigned partition. [`ConsumerGroups::list`] returns only the first
-    /// 100.
+    /// The topics with a committed offset or an assigned partition. [`ConsumerGroups::list`] returns only the
+    /// first 100.
     pub topics: Vec<String>,
     /// The members. [`ConsumerGroups::list`] leaves this empty.
     pub members: Vec<GroupMember>,
@@ -71,8 +71,8 @@ pub struct ShareGroup {
     pub member_count: u32,
     /// The members. [`ConsumerGroups::list_with_share_groups`] leaves this empty.
     pub members: Vec<GroupMember>,
-    /// The subscriptions through which the group consumes, as far as the caller may see them.
-    /// [`ConsumerGroups::list_with_share_groups`] returns only the first 100.
+    /// The subscriptions through which the group consumes, as far as the caller may see them. A list of groups has
+    /// only the first 100 for each group.
     pub subscriptions: Vec<String>,
 }
 

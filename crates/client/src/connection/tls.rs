@@ -166,7 +166,7 @@ impl TlsSettings {
         let config = config.map_err(|error| ClientError::invalid_setting(error.to_string()))?;
         let config = config.with_root_certificates(self.authorities.parse(&contents.authorities)?);
         let mut config = match self.identity.as_ref().zip(contents.identity.as_ref()) {
-            Some((files, contents)) => own_certificate(config, files, contents)?,
+            Some(((certificate, key), contents)) => own_certificate(config, certificate, key, contents)?,
             None => config.with_no_client_auth(),
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
@@ -199,7 +199,8 @@ impl ReloadingConnector {
 /// Adds the client certificate to `config`. Errors never contain the files' contents.
 fn own_certificate(
     config: ConfigBuilder<ClientConfig, WantsClientCert>,
-    (certificate, key): &(PathBuf, PathBuf),
+    certificate: &Path,
+    key: &Path,
     contents: &(Vec<u8>, Vec<u8>),
 ) -> Result<ClientConfig, ClientError> {
     let wrong =

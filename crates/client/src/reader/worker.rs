@@ -77,7 +77,8 @@ pub(super) struct Worker {
 fn served<'a>(
     cursors: &'a mut BTreeMap<u32, Cursor>,
     assignment: &'a mut Assignment<ReadStream>,
-    (id, partition): (StreamId, u32),
+    id: StreamId,
+    partition: u32,
 ) -> Option<(&'a mut Cursor, &'a mut PartitionState)> {
     Some((cursors.get_mut(&partition)?, assignment.served_by(id, partition)?))
 }
@@ -183,24 +184,27 @@ impl Worker {
         match event {
             // Ignore events from a stream that was closed.
             StreamEvent::Content(id, _) | StreamEvent::Ended(id, _) if !self.assignment.is_open(id) => Ok(()),
+
             StreamEvent::Content(id, content) if self.is_locating(id) => {
                 self.take_starts(id, &content);
                 Ok(())
             }
             // Start offsets are requested only in the phase `Locating`, which the previous arm handles.
             StreamEvent::Content(_, Content::Started(_)) => Ok(()),
+
             StreamEvent::Content(id, Content::Batch(batch)) => self.take_batch(id, batch).await,
             StreamEvent::Content(id, Content::Deleted(deleted)) => self.take_deleted(id, &deleted),
             StreamEvent::Content(id, Content::End(end)) => {
                 self.take_end(id, &end);
                 Ok(())
             }
+
             StreamEvent::Content(id, Content::Messages(found)) if !self.settings.filter.is_empty() => {
                 self.take_found(id, found).await
             }
             StreamEvent::Content(id, Content::LookedThrough(looked)) => {
-                let of_stream = (id, looked.partition);
-                if let Some((cursor, state)) = served(&mut self.cursors, &mut self.assignment, of_stream) {
+                let served = served(&mut self.cursors, &mut self.assignment, id, looked.partition);
+                if let Some((cursor, state)) = served {
                     cursor.looked_through(looked.next_offset);
                     state.record_success();
                 }
@@ -211,6 +215,7 @@ impl Worker {
                     ClientError::new(Cause::Protocol, "the node sent single messages where batches were asked for");
                 self.lose(id, &error)
             }
+
             StreamEvent::Ended(id, error) => {
                 let ended = || ClientError::known(Reason::Draining, "the node ended the stream");
                 self.lose(id, &error.unwrap_or_else(ended))
@@ -234,8 +239,8 @@ impl Worker {
     }
 
     fn take_deleted(&mut self, id: StreamId, deleted: &pb::read_response::Deleted) -> Result<(), ClientError> {
-        let of_stream = (id, deleted.partition);
-        let Some((cursor, _)) = served(&mut self.cursors, &mut self.assignment, of_stream) else { return Ok(()) };
+        let served = served(&mut self.cursors, &mut self.assignment, id, deleted.partition);
+        let Some((cursor, _)) = served else { return Ok(()) };
         if deleted.compacted_offset > 0
             && let Some(end) = cursor.extend_to(deleted.compacted_offset)
         {
@@ -258,7 +263,7 @@ impl Worker {
         }
         let partition = batch.partition;
         let bytes = batch.batch.len();
-        let served = served(&mut self.cursors, &mut self.assignment, (id, partition));
+        let served = served(&mut self.cursors, &mut self.assignment, id, partition);
         let Some((cursor, state)) = served else { return Ok(()) };
         let accepted = decode(PartitionId::new(topic.id, partition), batch.batch, &batch.publishers)
             .and_then(|records| cursor.accept(batch.base_offset, records).map_err(|gap| gap.in_partition(partition)));
@@ -291,7 +296,7 @@ impl Worker {
         if messages.iter().any(|message| message.message_id.topic != topic.id) {
             return Err(self.created_again());
         }
-        let served = served(&mut self.cursors, &mut self.assignment, (id, partition));
+        let served = served(&mut self.cursors, &mut self.assignment, id, partition);
         let Some((cursor, state)) = served else { return Ok(()) };
         let due = cursor.looked_through(end);
         state.record_success();
@@ -332,7 +337,7 @@ impl Worker {
 
     fn take_end(&mut self, id: StreamId, end: &pb::read_response::EndOfPartition) {
         let phase = self.assignment.stream(id).map(|stream| stream.phase);
-        let served = served(&mut self.cursors, &mut self.assignment, (id, end.partition));
+        let served = served(&mut self.cursors, &mut self.assignment, id, end.partition);
         let Some((cursor, state)) = served else { return };
         if phase != Some(cursor.phase()) {
             return;

@@ -91,6 +91,7 @@ impl Watcher {
                 };
                 let answer = answer.map_err(|status| ClientError::from_status(&status))?;
                 let answer = answer.ok_or_else(|| ClientError::known(Reason::Draining, "the node ended the watch"))?;
+
                 let is_first = map.is_none();
                 interest::apply(&mut map, answer);
                 let (Some(map), Some(router)) = (&map, self.router.upgrade()) else { continue };

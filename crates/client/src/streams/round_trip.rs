@@ -59,7 +59,7 @@ mod tests {
         const SCHEMA: &'static str = "account/1";
         type Event = ();
 
-        fn apply(&mut self, (): ()) {}
+        fn apply(&mut self, _: ()) {}
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! [`Worker`]: the task that owns a subscriber's streams and tracks its in-flight deliveries.
 
+mod commands;
 mod endings;
 mod hung_keys;
 mod kept;
@@ -13,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_proto::v1 as pb;
-use quorate_proto::v1::subscribe_request::{Open, Request};
+use quorate_proto::v1::subscribe_request::Open;
 use quorate_proto::v1::subscribe_response::Response;
 use quorate_types::Reason;
 use rustc_hash::FxHashMap;
@@ -22,20 +23,17 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use self::leases::LeaseCheck;
+use super::Delivery;
 use super::ack_ids::DeliveryId;
-use super::answers::truncate_error;
 use super::arrival::Arrival;
 use super::batch::Batches;
-use super::in_flight::{DeliveryNumber, DeliveryRef, InFlightDelivery, SubscriberCommand};
+use super::in_flight::{DeliveryNumber, InFlightDelivery, SubscriberCommand};
 use super::prefetch::SubscriberControl;
 use super::running::Running;
 use super::stream::{StreamEvent, SubscribeStream};
-use super::{Delivery, Settled};
-use crate::burst::Burst;
 use crate::error::ClientError;
 use crate::outage::{OUTAGE_AFTER, OutageLog};
 use crate::routing::{Assignment, Router, StreamId, TopicRef};
-use crate::wire::wire_duration;
 
 /// Capacity of the channel from the streams to the worker.
 const EVENTS_MAX: usize = 8;
@@ -128,24 +126,21 @@ impl Worker {
         let mut routes = self.router.watch_routes();
         loop {
             if let Some(closed) = self.closing.take_if(|_| self.in_flight.is_empty()) {
-                let tasks = self.tasks.clone();
-                let unconfirmed = Arc::clone(&self.unconfirmed);
-                // Dropping the worker closes the streams, which lets their tasks end.
-                drop(self);
-                tasks.close();
-                tasks.wait().await;
-                let _ = closed.send(unconfirmed.get().cloned().map_or(Ok(()), Err));
+                self.finish_close(closed).await;
                 return;
             }
+
             if let Some((_, done)) = self.awaited.take_if(|(number, _)| !self.in_flight.contains_key(number)) {
                 let _ = done.send(());
             }
+
             self.assign();
             self.flush_streams();
             if let Some(error) = self.timeout_error() {
                 let _ = self.output.send(Err(error));
                 return;
             }
+
             let timer = self.next_timer();
             let outcome = tokio::select! {
                 () = self.output.closed(), if self.closing.is_none() => {
@@ -161,24 +156,12 @@ impl Worker {
                     Ok(())
                 }
                 Some(command) = commands.recv() => {
-                    let mut burst = Burst::after(1 + commands.len());
-                    let mut next = Some(command);
-                    while let Some(command) = next {
-                        self.handle_command(command);
-                        next = if commands.is_empty() {
-                            burst.next(&mut commands).await
-                        } else {
-                            commands.try_recv().ok()
-                        };
-                    }
+                    self.handle_burst(command, &mut commands).await;
                     Ok(())
                 }
                 Some(event) = self.events.recv() => self.take(event),
                 () = routes.changed() => {
-                    self.assignment.resume();
-                    // The topic may have got more partitions.
-                    let count = self.router.view().partition_count(&self.settings.topic).unwrap_or_default();
-                    (0..count).for_each(|partition| self.assignment.add(partition));
+                    self.apply_route_changes();
                     Ok(())
                 }
                 () = tokio::time::sleep_until(timer) => {
@@ -191,6 +174,26 @@ impl Worker {
                 return;
             }
         }
+    }
+
+    /// Ends the worker, waits for its streams and acknowledgements, and reports to `closed` whether one of the
+    /// acknowledgements has failed.
+    async fn finish_close(self, closed: oneshot::Sender<Result<(), ClientError>>) {
+        let tasks = self.tasks.clone();
+        let unconfirmed = Arc::clone(&self.unconfirmed);
+        // Dropping the worker closes the streams, which lets their tasks end.
+        drop(self);
+        tasks.close();
+        tasks.wait().await;
+        let _ = closed.send(unconfirmed.get().cloned().map_or(Ok(()), Err));
+    }
+
+    /// Ends the backoff of the partitions, because they may have a better route now, and adds the topic's new ones.
+    fn apply_route_changes(&mut self) {
+        self.assignment.resume();
+        // The topic may have got more partitions.
+        let count = self.router.view().partition_count(&self.settings.topic).unwrap_or_default();
+        (0..count).for_each(|partition| self.assignment.add(partition));
     }
 
     /// Opens streams for the partitions that have none. A partition on a forwarded stream stays there, because closing
@@ -241,6 +244,7 @@ impl Worker {
                     .for_each(|range| self.settled_range(range.first.unwrap_or_default(), range.following));
                 Ok(())
             }
+
             // An older node sends no ranges.
             StreamEvent::Response(id, Response::Deliveries(pb::Deliveries { deliveries })) => {
                 let single = |first| pb::DeliveryRange { first: Some(first), following: Vec::new() };
@@ -250,6 +254,7 @@ impl Worker {
                 settlements.into_iter().for_each(|settlement| self.settled_range(settlement, 0));
                 Ok(())
             }
+
             StreamEvent::Response(id, Response::Ended(ended)) => {
                 self.lose_partition(id, ended);
                 Ok(())
@@ -285,11 +290,14 @@ impl Worker {
         Ok(())
     }
 
+    /// Records a delivery as in flight, and passes it to the application or to the handler that already has its
+    /// message.
     fn deliver(&mut self, stream: StreamId, arrival: Arrival, now: Instant) {
         let Arrival { message, publisher_id, ack_id, attempt, last_error, order } = arrival;
         if !self.assignment.is_open(stream) {
             return;
         }
+
         let state = self.assignment.partition(message.partition);
         let is_assigned = state.is_some();
         let is_late = state.as_ref().is_some_and(|state| state.stream != Some(stream));
@@ -297,12 +305,14 @@ impl Worker {
             state.record_success();
         }
         let may_be_running = is_assigned && self.may_be_repeated(message.partition, message.offset);
+
         let number = self.next_number;
         self.next_number = number.next();
         let Some(from) = self.assignment.stream_mut(stream) else { return };
         let bytes = message.data.len() as u64;
         from.arrived(number, bytes);
         let stream_open = Arc::clone(&from.stream_open);
+
         let batch = self.batches.of(number, message.partition, &message.ordering_key, order);
         let mut entry = InFlightDelivery::new(ack_id.clone(), stream, message.partition, bytes, batch.clone(), now);
         if is_late {
@@ -312,6 +322,7 @@ impl Worker {
         self.in_flight.insert(number, entry);
         let generation = ack_id.generation();
         self.by_ack_id.insert(ack_id, number);
+
         let control = Some(self.control.clone());
         let delivery = Delivery {
             message,
@@ -326,12 +337,8 @@ impl Worker {
             generation,
             run: None,
         };
-        if delivery.may_have_crashed() {
-            // The message that caused the crash is among those that the crashed process had prefetched, so the next
-            // `outstanding_messages` deliveries are suspect.
-            let until = number.0 + u64::from(self.settings.outstanding_messages);
-            self.running.suspect_until.store(until, Ordering::Relaxed);
-        }
+        self.note_sign_of_crash(&delivery);
+
         // A running handler can adopt only the first message of an ordering key's batch. A later message must be
         // handled again, after the earlier ones.
         let may_be_adopted = may_be_running && order != pb::KeyOrder::Next && !is_late;
@@ -344,6 +351,16 @@ impl Worker {
         }
     }
 
+    /// If an earlier attempt of this delivery may have ended in a crash, marks the following deliveries as suspect.
+    fn note_sign_of_crash(&self, delivery: &Delivery) {
+        if delivery.may_have_crashed() {
+            // The message that caused the crash is among those that the crashed process had prefetched, so the next
+            // `outstanding_messages` deliveries are suspect.
+            let until = delivery.number.0 + u64::from(self.settings.outstanding_messages);
+            self.running.suspect_until.store(until, Ordering::Relaxed);
+        }
+    }
+
     /// Records that the message at `offset` was delivered. Returns false if this is certainly its first delivery to
     /// this subscriber, so that the caller needn't search for a running handler of the message.
     fn may_be_repeated(&mut self, partition: u32, offset: u64) -> bool {
@@ -353,75 +370,6 @@ impl Worker {
         }
         let end = &mut self.delivered_ends[index];
         offset < std::mem::replace(end, offset.saturating_add(1).max(*end))
-    }
-
-    /// Executes a command. An ack or nack goes over the stream that delivered the message. If that stream is gone, an
-    /// ack goes through any node.
-    fn handle_command(&mut self, command: SubscriberCommand) {
-        let (number, request, answer) = match command {
-            SubscriberCommand::Close(done) => {
-                self.assignment.streams_mut().for_each(|stream| stream.end_credit());
-                return self.closing = Some(done);
-            }
-            SubscriberCommand::Pause(paused) => return self.set_paused(paused),
-            // The command only wakes the worker: the next flush reports the count.
-            SubscriberCommand::Taken => return,
-            SubscriberCommand::Extend { number, time, answer } => return self.extend_one(number, time, answer),
-            SubscriberCommand::Announce { number, answer } => return self.announce(number, answer),
-            SubscriberCommand::CatchUp { settled: None, done } => return done.send(()).unwrap_or_default(),
-            SubscriberCommand::CatchUp { settled: Some(number), done } => return self.awaited = Some((number, done)),
-            SubscriberCommand::Identify { number, answer } => {
-                let subscription = &self.settings.subscription;
-                let name = |entry: &InFlightDelivery| DeliveryRef {
-                    subscription: subscription.clone(),
-                    ack_id: entry.ack_id.to_string(),
-                };
-                // The caller may have stopped waiting.
-                let _ = answer.send(self.in_flight.get(&number).map(name));
-                return;
-            }
-            SubscriberCommand::Ack { number, answer } => (number, None, answer),
-            SubscriberCommand::Nack { number, pause, error, answer } => {
-                let pause = pause.map(wire_duration);
-                (number, Some(pb::Nack { pause, error: truncate_error(error), ..pb::Nack::default() }), answer)
-            }
-            SubscriberCommand::DeadLetter { number, error, answer } => {
-                let nack = pb::Nack { error: truncate_error(error), dead_letter: true, ..pb::Nack::default() };
-                (number, Some(nack), Some(answer))
-            }
-            // Pausing has already returned this delivery.
-            SubscriberCommand::Release { number }
-                if self.in_flight.get(&number).is_some_and(|entry| entry.sent_action.is_some()) =>
-            {
-                return;
-            }
-            SubscriberCommand::Release { number } => {
-                (number, Some(pb::Nack { untouched: true, ..pb::Nack::default() }), None)
-            }
-        };
-        let Some(entry) = self.in_flight.get_mut(&number) else { return };
-        entry.answer = answer;
-        entry.sent_action = Some(if request.is_some() { pb::Action::Nack } else { pb::Action::Ack });
-        entry.nack = request.clone().map(Box::new);
-        match (self.assignment.stream_mut(entry.stream), request) {
-            (Some(stream), None) => stream.ack(&entry.ack_id),
-            (Some(stream), Some(nack)) => {
-                // Earlier acks must arrive first, because the nack revokes later messages of its key.
-                stream.send_acks();
-                stream.send(Request::Nack(pb::Nack { ack_ids: vec![entry.ack_id.to_string()], ..nack }));
-            }
-            (None, request) if entry.is_kept => {
-                let stream = entry.stream;
-                let ack_ids = vec![entry.ack_id.to_string()];
-                match request {
-                    None => self.send_for(stream, Request::Ack(pb::Ack { ack_ids })),
-                    Some(nack) => self.send_for(stream, Request::Nack(pb::Nack { ack_ids, ..nack })),
-                }
-            }
-            (None, None) => self.acknowledge_elsewhere(number),
-            // The lease ended with the stream, so the message is redelivered without a nack.
-            (None, Some(_)) => self.settle(number, Ok(Settled::LeaseLost)),
-        }
     }
 
     fn flush_streams(&mut self) {

@@ -148,21 +148,41 @@ impl Node {
         }
     }
 
+    fn record_read(&self, request: &pb::ReadRequest, local: bool) {
+        let mut state = self.cluster.state();
+        state.served.reads += 1;
+        state.reads.push(request.clone());
+        if local {
+            state.local_reads.push(self.id);
+        }
+    }
+
+    /// Finds the batch that holds `offset`. Returns its base offset, its bytes and the offset that follows it.
+    fn batch_at(&self, partition: u32, offset: u64) -> Option<(u64, bytes::Bytes, u64)> {
+        let state = self.cluster.state();
+        let partition = &state.partitions[partition as usize];
+        if offset >= partition.end {
+            return None;
+        }
+
+        let after = partition.log.partition_point(|(base, _)| *base <= offset);
+        let (base_offset, batch) = partition.log[after.checked_sub(1)?].clone();
+        let following = partition.log.get(after).map_or(partition.end, |(base, _)| *base);
+        Some((base_offset, batch, following))
+    }
+
     async fn read(
         self,
         request: pb::ReadRequest,
         direct: bool,
         answers: mpsc::Sender<Result<pb::ReadResponse, Status>>,
     ) {
-        use pb::read_response::{Batch, Content, EndOfPartition};
+        use pb::read_response::{Content, EndOfPartition};
         let mut changes = self.cluster.0.changes.subscribe();
         let send = async |content| answers.send(Ok(pb::ReadResponse { content: Some(content) })).await.is_ok();
-        self.cluster.state().served.reads += 1;
-        self.cluster.state().reads.push(request.clone());
         let local = request.consistency() == pb::Consistency::Local;
-        if local {
-            self.cluster.state().local_reads.push(self.id);
-        }
+        self.record_read(&request, local);
+
         let mut next = BTreeMap::new();
         let mut end = BTreeMap::new();
         for asked in &request.partitions {
@@ -170,6 +190,7 @@ impl Node {
             next.insert(asked.partition, first_offset(asked.start, log_end));
             end.insert(asked.partition, log_end);
         }
+
         loop {
             for (partition, next) in &mut next {
                 if let Err((reason, facts)) = self.admit(*partition, direct)
@@ -182,31 +203,9 @@ impl Node {
                     let _ = answers.send(Err(status(reason, facts))).await;
                     return;
                 }
-                loop {
-                    let batch = {
-                        let state = self.cluster.state();
-                        let log = &state.partitions[*partition as usize].log;
-                        let at = log.partition_point(|(base, _)| base <= next);
-                        // The batch that holds the offset, or the one that begins with it.
-                        let holding =
-                            at.checked_sub(1).map(|before| (log[before].clone(), log.get(at).map(|(base, _)| *base)));
-                        let log_end = state.partitions[*partition as usize].end;
-                        holding
-                            .filter(|_| *next < log_end)
-                            .map(|(batch, following)| (batch, following.unwrap_or(log_end)))
-                    };
-                    let Some(((base_offset, batch), following)) = batch else { break };
-                    let content = if request.filter.is_empty() {
-                        vec![Content::Batch(Batch {
-                            topic_id: TOPIC_ID,
-                            partition: *partition,
-                            base_offset,
-                            batch,
-                            ..Batch::default()
-                        })]
-                    } else {
-                        filtered(*partition, *next, (base_offset, batch), &request.filter)
-                    };
+
+                while let Some((base_offset, batch, following)) = self.batch_at(*partition, *next) {
+                    let content = batch_responses(*partition, *next, base_offset, batch, &request.filter);
                     *next = following;
                     for content in content {
                         if !send(content).await {
@@ -215,6 +214,7 @@ impl Node {
                     }
                 }
             }
+
             if request.stop_at_end {
                 for (partition, end_offset) in end {
                     let _ = send(Content::End(EndOfPartition { partition, end_offset })).await;
@@ -229,14 +229,20 @@ impl Node {
     }
 }
 
-/// Builds the responses for one batch of a filtered read. Here a filter matches the messages that contain it as text.
-fn filtered(
+/// Builds the responses for one batch of a read. Without a filter, the whole batch is sent. Here a filter matches the
+/// messages that contain it as text, from the offset `next` on.
+fn batch_responses(
     partition: u32,
     next: u64,
-    (base_offset, batch): (u64, bytes::Bytes),
+    base_offset: u64,
+    batch: bytes::Bytes,
     filter: &str,
 ) -> Vec<pb::read_response::Content> {
-    use pb::read_response::{Content, LookedThrough, Messages};
+    use pb::read_response::{Batch, Content, LookedThrough, Messages};
+    if filter.is_empty() {
+        return vec![Content::Batch(Batch { topic_id: TOPIC_ID, partition, base_offset, batch, ..Batch::default() })];
+    }
+
     let records = RecordBatch::trusted(batch).unwrap().records().unwrap();
     let next_offset = base_offset + records.len() as u64;
     let found = (base_offset..).zip(records).filter(|(offset, record)| {

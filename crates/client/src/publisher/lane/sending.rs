@@ -1,0 +1,75 @@
+//! Decides when a [`Lane`] cuts a batch from its queue, and which of its batches it sends.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Effect, Lane};
+use crate::publisher::batch::{Batch, State};
+use crate::publisher::congestion::LINGER_FACTOR;
+
+impl<T> Lane<T> {
+    /// Sends the batches that wait for a retry, and then new batches while the window has room.
+    pub(super) fn transmit(&mut self, now: Instant, effects: &mut Vec<Effect<T>>) {
+        let mut first = true;
+        for batch in self.window.iter_mut().filter(|batch| !batch.is_settled()) {
+            if batch.state == State::Waiting && (first || !self.probing) {
+                let attempt = batch.begin_attempt(now);
+                effects.push(Effect::Transmit { batch: batch.id, attempt });
+            }
+            first = false;
+        }
+        while !self.probing && self.window.len() < self.settings.in_flight && self.should_cut(now) {
+            // The batch takes its oldest record's deadline, so that no record exceeds its delivery timeout.
+            let Some(deadline) = self.queue.front().map(|queued| queued.deadline) else { break };
+            let mut batch = self.cut(deadline);
+            let attempt = batch.begin_attempt(now);
+            effects.push(Effect::Transmit { batch: batch.id, attempt });
+            self.window.push_back(batch);
+            debug_assert!(self.window.len() <= self.settings.in_flight, "more batches in flight than may be");
+        }
+    }
+
+    /// Whether to cut a batch now. Lingering only pays while an earlier batch is in flight, so an idle lane sends at
+    /// once, as does one with a full batch.
+    fn should_cut(&self, now: Instant) -> bool {
+        let Some(front) = self.queue.front() else { return false };
+        self.queue.len() >= self.settings.batch_records
+            || self.queue_bytes >= self.settings.batch_bytes
+            || self.urgent > 0
+            || (self.window.is_empty() && !self.is_held_back())
+            || now >= front.accepted_at + self.linger()
+    }
+
+    /// Whether the next batch waits for the congestion to end. Records without a key fill one partition at a time, and
+    /// gain nothing by waiting.
+    pub(crate) fn is_held_back(&self) -> bool {
+        self.is_congested && self.queue.front().is_some_and(|front| !front.record.ordering_key.is_empty())
+    }
+
+    pub(super) fn linger(&self) -> Duration {
+        self.settings.linger.saturating_mul(if self.is_held_back() { LINGER_FACTOR } else { 1 })
+    }
+
+    /// Takes as many records from the queue as fit into one batch, and gives the batch the next stamp.
+    fn cut(&mut self, deadline: Instant) -> Batch<T> {
+        let mut batch = Batch::new(self.next_batch, self.next_stamp, deadline);
+        self.next_batch += 1;
+        let fitting = self.settings.batch_bytes / self.queue.front().map_or(1, |front| front.bytes.max(1));
+        batch.reserve(self.queue.len().min(self.settings.batch_records).min(fitting));
+        let mut bytes = 0;
+        while let Some(front) = self.queue.front() {
+            let full =
+                batch.records.len() >= self.settings.batch_records || bytes + front.bytes > self.settings.batch_bytes;
+            if full && !batch.records.is_empty() {
+                break;
+            }
+            bytes += front.bytes;
+            if let Some(queued) = self.pop_queue() {
+                batch.push(queued);
+            }
+        }
+        self.next_stamp = batch.stamp_after();
+        batch
+    }
+}

@@ -1,0 +1,100 @@
+//! Executes the commands that the application sends to the worker, such as acks, nacks and pauses.
+
+use quorate_proto::v1 as pb;
+use quorate_proto::v1::subscribe_request::Request;
+use tokio::sync::mpsc;
+
+use super::Worker;
+use crate::burst::Burst;
+use crate::subscriber::Settled;
+use crate::subscriber::answers::truncate_error;
+use crate::subscriber::in_flight::{Answer, DeliveryNumber, DeliveryRef, InFlightDelivery, SubscriberCommand};
+use crate::wire::wire_duration;
+
+impl Worker {
+    /// Executes `first` and the commands that follow it in a burst, so that their acks share a request.
+    pub(super) async fn handle_burst(
+        &mut self,
+        first: SubscriberCommand,
+        commands: &mut mpsc::UnboundedReceiver<SubscriberCommand>,
+    ) {
+        let mut burst = Burst::after(1 + commands.len());
+        let mut next = Some(first);
+        while let Some(command) = next {
+            self.handle_command(command);
+            next = if commands.is_empty() { burst.next(commands).await } else { commands.try_recv().ok() };
+        }
+    }
+
+    pub(super) fn handle_command(&mut self, command: SubscriberCommand) {
+        match command {
+            SubscriberCommand::Close(done) => {
+                self.assignment.streams_mut().for_each(|stream| stream.end_credit());
+                self.closing = Some(done);
+            }
+            SubscriberCommand::Pause(paused) => self.set_paused(paused),
+            // The command only wakes the worker: the next flush reports the number of taken deliveries.
+            SubscriberCommand::Taken => {}
+            SubscriberCommand::Extend { number, time, answer } => self.extend_one(number, time, answer),
+            SubscriberCommand::Announce { number, answer } => self.announce(number, answer),
+            SubscriberCommand::CatchUp { settled: None, done } => done.send(()).unwrap_or_default(),
+            SubscriberCommand::CatchUp { settled: Some(number), done } => self.awaited = Some((number, done)),
+            SubscriberCommand::Identify { number, answer } => {
+                let subscription = &self.settings.subscription;
+                let name = |entry: &InFlightDelivery| DeliveryRef {
+                    subscription: subscription.clone(),
+                    ack_id: entry.ack_id.to_string(),
+                };
+                // The caller may have stopped waiting.
+                let _ = answer.send(self.in_flight.get(&number).map(name));
+            }
+
+            SubscriberCommand::Ack { number, answer } => self.send_ack_or_nack(number, None, answer),
+            SubscriberCommand::Nack { number, pause, error, answer } => {
+                let pause = pause.map(wire_duration);
+                let nack = pb::Nack { pause, error: truncate_error(error), ..pb::Nack::default() };
+                self.send_ack_or_nack(number, Some(nack), answer);
+            }
+            SubscriberCommand::DeadLetter { number, error, answer } => {
+                let nack = pb::Nack { error: truncate_error(error), dead_letter: true, ..pb::Nack::default() };
+                self.send_ack_or_nack(number, Some(nack), Some(answer));
+            }
+            SubscriberCommand::Release { number } => {
+                // Pausing may already have returned this delivery.
+                if self.in_flight.get(&number).is_none_or(|entry| entry.sent_action.is_none()) {
+                    let nack = pb::Nack { untouched: true, ..pb::Nack::default() };
+                    self.send_ack_or_nack(number, Some(nack), None);
+                }
+            }
+        }
+    }
+
+    /// Sends the nack in `request`, or an ack if there is none, over the stream that delivered the message. If that
+    /// stream is gone, an ack goes through any node, and so does a nack if the lease has outlasted the stream.
+    fn send_ack_or_nack(&mut self, number: DeliveryNumber, request: Option<pb::Nack>, answer: Option<Answer>) {
+        let Some(entry) = self.in_flight.get_mut(&number) else { return };
+        entry.answer = answer;
+        entry.sent_action = Some(if request.is_some() { pb::Action::Nack } else { pb::Action::Ack });
+        entry.nack = request.clone().map(Box::new);
+
+        match (self.assignment.stream_mut(entry.stream), request) {
+            (Some(stream), None) => stream.ack(&entry.ack_id),
+            (Some(stream), Some(nack)) => {
+                // Earlier acks must arrive first, because the nack revokes later messages of its key.
+                stream.send_acks();
+                stream.send(Request::Nack(pb::Nack { ack_ids: vec![entry.ack_id.to_string()], ..nack }));
+            }
+            (None, request) if entry.is_kept => {
+                let stream = entry.stream;
+                let ack_ids = vec![entry.ack_id.to_string()];
+                match request {
+                    None => self.send_for(stream, Request::Ack(pb::Ack { ack_ids })),
+                    Some(nack) => self.send_for(stream, Request::Nack(pb::Nack { ack_ids, ..nack })),
+                }
+            }
+            (None, None) => self.acknowledge_elsewhere(number),
+            // The lease ended with the stream, so the message is redelivered without a nack.
+            (None, Some(_)) => self.settle(number, Ok(Settled::LeaseLost)),
+        }
+    }
+}
