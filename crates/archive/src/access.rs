@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::Cluster;
 use crate::{Error, Result};
 
-/// What every run records about access control, so that a restore can report what it leaves out.
+/// The state of access control, which every run of a backup records so that a restore can report what it leaves out.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct AccessSummary {
     /// The name of the [`AccessMode`].
     pub(crate) mode: String,
     /// Number of keys, grants and quotas.
     pub(crate) rules: u64,
-    /// Whether the cluster map contains them.
+    /// Whether the run's cluster map contains those keys, grants and quotas.
     pub(crate) is_included: bool,
 }
 
@@ -30,7 +30,8 @@ impl AccessSummary {
     }
 }
 
-/// Adds keys, grants and quotas to the target. Returns what it left out.
+/// Adds keys, grants and quotas to the target. Returns a description of each one that was left out because of a
+/// conflict.
 pub(crate) async fn restore_rules(target: &Cluster, wanted: &Access) -> Result<Vec<String>> {
     let present = target.export(true).await?.map;
     let (changes, left_out) = plan(wanted, &present.access);
@@ -40,7 +41,7 @@ pub(crate) async fn restore_rules(target: &Cluster, wanted: &Access) -> Result<V
     Ok(left_out)
 }
 
-/// Raises the target's access mode.
+/// Sets the target's access mode, unless its present mode is at least as strict.
 pub(crate) async fn restore_mode(target: &Cluster, mode: AccessMode) -> Result<()> {
     if mode > target.export(true).await?.map.access.mode {
         target.change_access(AccessChange::SetMode(mode)).await.map_err(|error| {
@@ -111,7 +112,8 @@ fn plan(wanted: &Access, present: &Access) -> (Vec<AccessChange>, Vec<String>) {
             Some(other) if other != quota => left_out.push(format!("the quota of {scope}: this cluster has another")),
             Some(_) => {}
             None => {
-                // Naming a count would need feature level 3, even without a limit.
+                // Only the resources that have a limit are named. Naming a limit on a count needs feature level 3, even
+                // if it is zero.
                 let limits = Resource::ALL.into_iter().map(|it| (it, quota.get(it))).filter(|(_, limit)| *limit > 0);
                 changes.push(AccessChange::SetQuota { scope: scope.clone(), limits: limits.collect() });
             }

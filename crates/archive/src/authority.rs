@@ -6,7 +6,8 @@ use quorate_proto::v1::CertificateAuthority;
 
 use crate::{Error, Result, Store};
 
-/// The directory. It has one file for each run that was created with the authority, named by the run's time.
+/// The directory of the certificate authority. It has one file for each run that was created with `--with-ca`, named by
+/// the run's time.
 pub(crate) const DIRECTORY: &str = "ca";
 
 pub(crate) async fn save(store: &Store, time_ms: u64, ca: &CertificateAuthority) -> Result<()> {

@@ -89,7 +89,7 @@ pub struct Created {
     /// were copied. Those that a subscription moved to another topic during the run may be in neither.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub overtaken_partitions: Vec<String>,
-    /// Damaged files of newer runs than the one that this run builds on.
+    /// The damaged run files that are newer than the run on which this run builds.
     pub damaged_runs: Vec<String>,
     /// Why the cluster wasn't informed of the run. Its metrics then show an older one.
     pub unrecorded: Option<String>,
@@ -248,7 +248,7 @@ async fn create_from(source: Cluster, store: &Store, options: Options) -> Result
     })
 }
 
-/// The kinds of state that a restore of the run with these flags leaves out.
+/// Lists the kinds of state that a restore of the run leaves out.
 pub(crate) fn left_out(run: &Run, flags: &[&str]) -> Vec<&'static str> {
     let lacking = [(run.owners.is_none(), State::Owners), (!run.has_blobs, State::Blobs)];
     let lacking = lacking.into_iter().filter_map(|(is_lacking, state)| is_lacking.then_some(state.name()));

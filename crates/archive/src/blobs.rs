@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::{Cluster, Exported};
 use crate::{Error, Result};
 
-/// The attributes by which a message names its blob. A publisher can make them up.
+/// The attributes by which a message names its blob. A publisher can set them to anything, so the blob may not exist.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Blob {
     id: String,
@@ -25,7 +25,8 @@ pub(crate) struct Blob {
     size: u64,
 }
 
-/// Blobs, each with the offset of the newest message that names it; `None`: a pending transaction does.
+/// The blobs that some messages name, each with the offset of the newest of those messages. The offset is `None` if
+/// only a pending transaction names the blob.
 #[derive(Default)]
 pub(crate) struct Named(pub(crate) BTreeMap<Blob, Option<u64>>);
 
@@ -117,7 +118,7 @@ impl Cluster {
         parts.map_ok(move |parts| stream::try_unfold((parts.into_iter(), Context::new(&SHA256)), read)).try_flatten()
     }
 
-    /// Gives the cluster its own copy of a blob. Reads `parts` only if it has none.
+    /// Gives the cluster its own copy of a blob. Reads `parts` only if the cluster doesn't have a complete copy yet.
     pub(crate) async fn import_blob(
         &self,
         topic: TopicId,

@@ -1,4 +1,5 @@
-//! Blocks of rewritten logs among the exported batches (ADR 0089). Copies keep them as they are wherever they can.
+//! Handles the *blocks* among exported batches. A block holds the batches that a rewrite, such as a compaction, has
+//! kept of a range of offsets (ADR 0089). Backups and mirrors copy a block unchanged wherever they can.
 
 use std::ops::Range;
 
@@ -10,7 +11,7 @@ pub(crate) fn is_block(batch: &ExportedBatch) -> bool {
     batch.block_offsets > 0
 }
 
-/// Wraps a block. The delayed messages after it are due after `released_ms`.
+/// Wraps a block as an exported batch. The delayed messages that follow the block become due after `released_ms`.
 pub(crate) fn exported(block: &Block, released_ms: u64) -> ExportedBatch {
     let start = block.summary.offsets.start.get();
     let end = block.summary.offsets.end.get();
@@ -37,7 +38,7 @@ pub(crate) fn decode(exported: &ExportedBatch, partition: PartitionId) -> Result
     Ok((block, batches))
 }
 
-/// The batches of a block, each by itself. None if it is damaged.
+/// Unpacks a block into exported batches. Yields nothing if the block is damaged.
 pub(crate) fn batches(exported: &ExportedBatch) -> impl Iterator<Item = ExportedBatch> + use<> {
     let batches = Block::decode(&exported.block).and_then(|block| block.batches()).unwrap_or_default();
     batches.into_iter().map(|CopiedBatch { base_offset, appended_ms, released_ms, batch }| {
@@ -58,8 +59,9 @@ pub(crate) fn count(exported: &ExportedBatch) -> u64 {
     Block::decode(&exported.block).map_or(0, |block| block.summary.count())
 }
 
-/// Prepares a block for a restore into the partition `to`. Drops the offsets before `next`, and splits it at the first
-/// batch that isn't wanted. Each part gets the append time of its first batch.
+/// Prepares a block of the partition `from` for a restore into the partition `to`. Drops the offsets before `next`, and
+/// splits the block at the first batch for whose offset and append time `is_wanted` is false. Each part gets the append
+/// time of its first batch.
 pub(crate) fn for_restore(
     exported: &ExportedBatch,
     (from, to): (PartitionId, PartitionId),

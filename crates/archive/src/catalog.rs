@@ -30,7 +30,8 @@ struct SnapshotClock {
     expires_ms: u64,
 }
 
-/// Builds the command that replaces a document of `map`. Only an importing `topic` authorizes it.
+/// Builds the command that replaces a catalog document of the target, whose cluster map is `map`. The target accepts
+/// the command only while `topic` is being imported.
 pub(crate) fn write(
     map: &ClusterMap,
     topic: TopicId,
@@ -43,8 +44,9 @@ pub(crate) fn write(
     ImportCommand::Change(topic, ImportChange::Document(command))
 }
 
-/// Plans the deletion of a topic that the source keeps only for its subscriptions. It must follow the creation of all
-/// subscriptions, because the cluster removes such a topic as soon as none needs it.
+/// Plans the deletion of a *retired* topic, which a Pub/Sub client has deleted and the source keeps only for its
+/// subscriptions. Call this after all subscriptions were created, because the target removes a retired topic as soon as
+/// no subscription needs it.
 pub(crate) fn retirement(original: &Original, target: &ClusterMap) -> Result<Vec<ImportCommand>> {
     let copy = original.importing_in(target).filter(|it| original.is_retired() && !target.catalog.is_retired(it.id));
     let commands = copy.map(|copy| {
@@ -61,8 +63,8 @@ pub(crate) fn retirement(original: &Original, target: &ClusterMap) -> Result<Vec
     Ok(commands.into_iter().collect())
 }
 
-/// Copies the documents that belong to no topic: all schemas, and detached subscriptions. Returns those that it left
-/// out. `topic` is any importing topic.
+/// Copies the documents that belong to no topic: all schemas, and detached subscriptions. Returns a description of each
+/// document that was left out. `topic` is any topic that is being imported; the commands need one to be accepted.
 pub(crate) async fn copy_unowned(target: &Cluster, source: &ClusterMap, topic: TopicId) -> Result<Vec<String>> {
     let (map, now_ms) = target.map().await?;
     let mut left_out = Vec::new();
@@ -111,7 +113,8 @@ pub(crate) async fn restart_clocks(target: &Cluster, map: &ClusterMap, topic: &T
     Ok(())
 }
 
-/// Appends the new times. In Protocol Buffers the last value of a field wins, and unknown fields stay intact.
+/// Returns the document with its clocks restarted at `now_ms`. The new times are appended, because in Protocol Buffers
+/// the last value of a field wins, and the fields that this version doesn't know then stay intact.
 fn restarted(kind: Kind, document: &Document, now_ms: u64) -> Vec<u8> {
     let times = match kind {
         Kind::Snapshot => SnapshotClock { expires_ms: now_ms + SNAPSHOT_LIFE_MS }.encode_to_vec(),

@@ -28,9 +28,11 @@ use crate::{Error, Result, blocks, each, placeholders};
 pub(crate) struct Cluster {
     archive: Archive,
     client: Client,
-    /// Identifies this command's holds on the messages of queues.
+    /// Identifies this backup or mirror to the source. A queue *holds* the messages that a copy still needs, which
+    /// means that it doesn't free them for a while.
     pub(crate) copy_id: u64,
-    /// Whether exported positions include a queue's record of handled jobs. Commands before 0.4.0 didn't ask for it.
+    /// Whether exported positions include a queue's record of handled jobs. Versions of the command line before 0.4.0
+    /// didn't ask for that record.
     pub(crate) reads_jobs: bool,
 }
 
@@ -68,7 +70,7 @@ impl Cursor {
         }
     }
 
-    /// The request for the batches and gaps from here on.
+    /// Builds the request that exports the batches, blocks and gaps from this position on.
     pub(crate) fn request(self, group: GroupId) -> ExportPartitionRequest {
         ExportPartitionRequest {
             group_id: group.get(),
@@ -146,7 +148,8 @@ impl Cluster {
         answer.ca.ok_or_else(|| Error::Refused("--with-ca needs a newer version on the cluster's nodes".to_owned()))
     }
 
-    /// Installs a certificate authority. Returns whether it waits for the end of a rotation before it signs.
+    /// Installs a certificate authority. Returns whether the new authority signs certificates only after a rotation has
+    /// ended, because the cluster had another one.
     pub(crate) async fn import_authority(&self, ca: CertificateAuthority) -> Result<bool> {
         let change =
             AccessChange::AnnounceAuthority { authority: ca.certificate.into(), key: PrivateKey::new(ca.key.into()) };
@@ -154,7 +157,7 @@ impl Cluster {
         Ok(self.archive.import_metadata(ImportMetadataRequest { command }).await?.ca_awaits_rotation)
     }
 
-    /// Reports a run, for the cluster's metrics. Does nothing on nodes that have no such metrics.
+    /// Reports a run of a backup, for the cluster's metrics. Does nothing on nodes that have no such metrics.
     pub(crate) async fn record_backup(&self, request: RecordBackupRequest) -> Result<()> {
         match self.archive.record_backup(request).await {
             Err(error) if !matches!(error.cause(), Cause::Unrecognised { .. }) => Err(error.into()),
@@ -162,14 +165,17 @@ impl Cluster {
         }
     }
 
-    /// Summarizes access control, as far as the caller may see it. `None`: this version doesn't know the mode.
+    /// Summarizes access control, as far as the caller may see it. Returns `None` if this version doesn't know the
+    /// cluster's access mode.
     pub(crate) async fn access(&self) -> Result<Option<AccessSummary>> {
         let it = self.client.access().get().await?;
         let rules = (it.keys.len() + it.grants.len() + it.quotas.len()) as u64;
         Ok(it.mode.map(|mode| AccessSummary { mode: mode.to_string(), rules, is_included: false }))
     }
 
-    /// Separates the failure of one partition, which is the inner error, from that of the whole command.
+    /// Classifies the error of an operation on one partition. The inner error affects only that partition, so the
+    /// caller can continue with the others. The outer error means that the topic is gone, or that the whole operation
+    /// must fail.
     pub(crate) async fn isolate<T>(&self, outcome: Result<T>) -> Result<Result<T>> {
         match outcome {
             Err(Error::Cluster(error)) if error.is(Reason::TopicNotFound) => Err(error.into()),
@@ -183,19 +189,20 @@ impl Cluster {
         Ok(self.log_with_positions(group).await?.positions)
     }
 
-    /// The offsets of a partition, and its positions.
+    /// Reads the offsets of a partition, and its positions: the state of subscriptions, deletions and pending
+    /// transactions.
     pub(crate) async fn log_with_positions(&self, group: GroupId) -> Result<ExportPartitionResponse> {
         let request = ExportPartitionRequest { holds_nothing: true, ..self.positions_request(group) };
         Ok(self.archive.export_partition(request).await?)
     }
 
-    /// Like [`Cluster::positions`], for a cut: a queue holds the messages that they need.
+    /// Reads a partition's offsets and positions for a cut. A queue then holds the messages that those positions need.
     pub(crate) async fn held_positions(&self, group: GroupId) -> Result<ExportPartitionResponse> {
         let request = ExportPartitionRequest { copy_id: self.copy_id, ..self.positions_request(group) };
         Ok(self.archive.export_partition(request).await?)
     }
 
-    /// Ends this command's hold. It also ends by itself, so a failure needs no report.
+    /// Lets a queue free the messages that it holds for this copy. A hold also expires, so a failure needs no report.
     pub(crate) async fn release(&self, group: GroupId) {
         let group_id = group.get();
         let copy_id = self.copy_id;
@@ -211,7 +218,7 @@ impl Cluster {
             .await?)
     }
 
-    /// The ends of the logs, including what waits behind open Kafka transactions.
+    /// Reads the ends of the logs, including the records that open Kafka transactions keep from readers.
     pub(crate) async fn ends(&self, groups: impl Iterator<Item = GroupId>) -> Result<BTreeMap<GroupId, u64>> {
         Ok(each(groups.map(async |group| {
             Ok((group, self.offsets(group).await.map(|it| it.uncommitted_end_offset.unwrap_or(it.end_offset))?))
@@ -221,7 +228,8 @@ impl Cluster {
         .collect())
     }
 
-    /// Reads batches and gaps, also those of blocks, as they are now.
+    /// Reads a page of batches and gaps, with the blocks unpacked. Sets no hold, and accepts that compaction may have
+    /// removed records.
     pub(crate) async fn page(&self, group: GroupId, cursor: Cursor) -> Result<ExportPartitionResponse> {
         let request =
             ExportPartitionRequest { seen_compacted_offset: u64::MAX, holds_nothing: true, ..cursor.request(group) };
@@ -292,7 +300,8 @@ impl Cluster {
         self.import(group, ImportPartitionRequest { positions, ..Default::default() }).await
     }
 
-    /// Puts the leader epochs of a copy above those that Kafka's clients have seen under its topic id.
+    /// Raises the leader epochs of a copy above those that Kafka's clients have seen at the source. The copy has the
+    /// same topic id, so those clients would take a lower epoch for outdated metadata.
     pub(crate) async fn raise_leader_epochs(&self, map: &ClusterMap, topic: TopicId, now_ms: u64) -> Result<()> {
         if map.writable_level() < GAPS_LEVEL {
             return Ok(());
@@ -320,7 +329,8 @@ impl Cluster {
         self.change(command).await
     }
 
-    /// The newest map, or else `earlier`. It is only for the report on finished work, which must not fail a command.
+    /// Reads the newest cluster map, or returns `earlier` if that fails. The map is only for a report on finished work,
+    /// so its failure must not fail the restore or promotion.
     pub(crate) async fn map_for_report(&self, earlier: &Arc<ClusterMap>) -> Arc<ClusterMap> {
         self.map().await.map_or_else(|_| Arc::clone(earlier), |(map, _)| map)
     }

@@ -22,12 +22,12 @@ const PROBES_AT_ONCE: usize = 128;
 /// The interval between checks whether a partition's open Kafka transactions have ended.
 const TRANSACTION_POLL: Duration = Duration::from_millis(250);
 
-/// A consistent cut across partitions: each one's positions, and its log end as read after the positions of all
-/// partitions.
+/// A consistent cut across partitions. It has each partition's positions (the state of subscriptions, deletions and
+/// pending transactions), and its log end, which is read after the positions of all partitions.
 ///
 /// A message that a position counts as routed, committed or dead-lettered is therefore within the log of its
-/// destination. A redrive marks a dead letter after it has unsettled its message, so those marks are read before all
-/// other positions.
+/// destination. A redrive first makes a message unsettled in its subscription, and then marks the dead letter as
+/// redriven. So those marks are read before all other positions.
 pub(crate) type Cut = BTreeMap<GroupId, ExportPartitionResponse>;
 
 /// The partitions that couldn't be read, each with its error.
@@ -36,24 +36,27 @@ pub(crate) type Failures = BTreeMap<GroupId, Error>;
 /// The rule by which a cut waits for open Kafka transactions.
 #[derive(Clone, Copy)]
 pub(crate) enum TransactionWait {
-    /// A partition's end lies beyond them. The caller waits until it can read that far.
+    /// The cut doesn't wait: a partition's end includes the records of open transactions. The caller waits until it can
+    /// read that far.
     Later,
-    /// The cut waits for them.
+    /// The cut waits until the open transactions have ended.
     Now {
-        /// After this time, a partition's end moves past them, and `open_transactions` has their records. A node of an
-        /// older version can't do that.
+        /// After this time the cut stops waiting. The partition's end then includes the records of open transactions,
+        /// and `open_transactions` lists their offsets. A node of an older version can't report those.
         skip_after: Duration,
         /// After this time, the partition fails.
         fail_after: Duration,
     },
 }
 
-/// The entry of a cut, from the answer with the positions and the later one with the end.
+/// Combines two answers of a partition into its entry in a cut: `read` has the positions, and the later `end` has the
+/// end of the log.
 fn joined(read: ExportPartitionResponse, end: ExportPartitionResponse) -> ExportPartitionResponse {
-    // A node of an older version names no offset.
+    // A node of an older version reports no `needed_offset`, so every message of its queue counts as needed.
     let needed_offset = read.needed_offset.or(read.is_queue.then_some(read.log_start_offset));
     let needed_offset = needed_offset.filter(|_| !is_planted(Bug::OutrunCutAccepted));
-    // A rewrite between the two answers counts as one during the copy.
+    // The generation and the compacted offset come from the first answer. A rewrite between the two answers is then
+    // noticed like one that happens during the copy.
     ExportPartitionResponse {
         log_start_offset: end.log_start_offset,
         end_offset: end.end_offset,
@@ -106,7 +109,8 @@ impl Cluster {
         Ok(each_up_to(PROBES_AT_ONCE, probes).await?.into_iter().flatten().collect())
     }
 
-    /// Like [`Cluster::offsets`], but no open Kafka transaction holds back an acknowledged message.
+    /// Reads the offsets of a partition, with an `end_offset` that includes every acknowledged message. In
+    /// [`Cluster::offsets`], an open Kafka transaction may keep that end lower.
     async fn complete_offsets(
         &self,
         group: GroupId,
@@ -145,6 +149,8 @@ impl Cluster {
         wait: TransactionWait,
     ) -> Result<Option<Cut>> {
         let marks = self.redrive_marks(originals, failures).await?;
+
+        // The positions of all partitions are read before the first log end.
         let wanted = originals.iter().flat_map(|it| groups(&it.topic)).filter(|group| !failures.contains_key(group));
         let with_marks = |group: GroupId, positions: Bytes| {
             let Some((id, earlier)) = marks.get(&group) else { return Ok::<_, Error>(positions) };
@@ -160,6 +166,7 @@ impl Cluster {
             Ok((group, self.isolate(read).await?))
         }));
         let positions = positions.await?;
+
         let began = Instant::now();
         let ends = positions.into_iter().map(async |(group, positions)| match positions {
             Ok(read) => {
@@ -168,6 +175,7 @@ impl Cluster {
             }
             Err(error) => Ok((group, Err(error))),
         });
+
         let mut cut = Cut::new();
         for (group, outcome) in each(ends).await? {
             match outcome {
@@ -175,18 +183,22 @@ impl Cluster {
                 Err(error) => _ = failures.insert(group, error),
             }
         }
+
         for group in originals.iter().filter(|it| it.destinations().is_empty()).flat_map(|it| groups(&it.topic)) {
-            // No route, dead letter or transaction moves the messages of such a partition.
+            // No route, dead letter or transaction moves the messages of such a partition to another topic. So the copy
+            // loses nothing if retention removes unsettled ones.
             cut.get_mut(&group)
                 .filter(|it| it.has_sent == Some(false))
                 .into_iter()
                 .for_each(|it| it.unsettled_offset = None);
         }
+
         let (now, _) = self.map().await?;
         Ok(Some(cut).filter(|_| !originals.iter().any(|it| it.has_grown_in(&now))))
     }
 
-    /// Reads the marks of redrives in each partition that has any.
+    /// Reads, for each partition of a dead-letter topic, the state of the subscription that marks its redriven dead
+    /// letters.
     async fn redrive_marks(
         &self,
         originals: &[Original],

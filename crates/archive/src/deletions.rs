@@ -16,9 +16,9 @@ use crate::{Error, Result, blocks, placeholders};
 #[derive(Clone)]
 pub(crate) struct Deletions {
     partition: PartitionId,
-    /// In order, and not adjacent.
+    /// The deleted ranges, in ascending order. No two of them overlap or touch.
     ranges: Vec<Range<Offset>>,
-    /// Whether a stream keeps its version when its last event is left out.
+    /// Whether the topic has streams with versions. A stream must keep its version when its last event is left out.
     has_versions: bool,
 }
 
@@ -36,7 +36,7 @@ pub(crate) fn is_aborted(batch: &ExportedBatch) -> bool {
     RecordBatch::trusted(batch.batch.clone()).is_ok_and(|batch| placeholder::is_placeholder(&batch))
 }
 
-/// Whether an exported batch or block may have messages.
+/// Whether an exported batch or block may have messages, unlike a gap or a placeholder.
 pub(crate) fn is_real(batch: &ExportedBatch) -> bool {
     placeholders::offsets_of(batch).is_none() && !is_aborted(batch)
 }
@@ -46,7 +46,7 @@ fn offsets_of(batch: &ExportedBatch) -> Range<Offset> {
 }
 
 impl Deletions {
-    /// `map` is the target's, and has the partition's topic.
+    /// Sorts and merges the `deleted` ranges. `map` is the target's cluster map, and must have the partition's topic.
     pub(crate) fn new(partition: PartitionId, map: &ClusterMap, mut deleted: Vec<Range<Offset>>) -> Self {
         deleted.retain(|range| !range.is_empty());
         deleted.sort_unstable_by_key(|range| range.start);
@@ -71,7 +71,8 @@ impl Deletions {
         starts.zip(ends).map(|(start, end)| start..end).filter(|kept| !kept.is_empty()).collect()
     }
 
-    /// Replaces the batches that have deleted messages, or begin before `next`, by blocks with their other messages.
+    /// Leaves out the deleted messages, and those before the offset `next`. Each batch that loses messages is replaced
+    /// by blocks with its remaining ones.
     pub(crate) fn leave_out(&self, batches: Vec<ExportedBatch>, next: u64) -> Result<Vec<ExportedBatch>> {
         let mut result = Vec::new();
         let mut survivors = None::<Survivors<'_>>;
@@ -109,7 +110,7 @@ impl<'a> Survivors<'a> {
         Self { deletions, block: BlockBuilder::new(start), next: start, full: Vec::new() }
     }
 
-    /// Adds the messages of a batch or block that follow the earlier ones, and lie before `end`.
+    /// Adds the messages of a batch or block that aren't deleted, lie before `end`, and weren't added before.
     pub(crate) fn add(&mut self, exported: &ExportedBatch, end: Offset) -> Result<()> {
         let wanted = self.next..offsets_of(exported).end.min(end);
         if !wanted.is_empty() && is_real(exported) {

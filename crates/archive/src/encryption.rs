@@ -22,7 +22,7 @@ use crate::{Error, Result, Store};
 
 /// The directory of the data keys.
 pub(crate) const KEYS: &str = "keys";
-/// Files per data key. Without its key, most of a backup would be lost.
+/// The number of files in which each data key is stored. Losing a data key would make most of a backup unreadable.
 const COPIES: usize = 2;
 const PURPOSE: &str = "quorate backup";
 const FORMAT: u8 = 1;
@@ -32,16 +32,17 @@ const RUN_SUFFIX: &str = r#""}"#;
 /// The keys of an encrypted backup.
 pub(crate) struct Keys {
     masters: KeyFile,
-    /// By the stem of their files, so the oldest comes first. The last one encrypts.
+    /// The data keys, by the name of their files without the checksum (the *stem*). A stem begins with a time, so the
+    /// last key is the newest, and encrypts new files.
     data_keys: BTreeMap<String, DataKey>,
-    /// The files that are damaged or have another master key than the current one, by stem.
+    /// The key files that are damaged, or wrapped by another master key than the current one, by stem.
     outdated: BTreeMap<String, Vec<String>>,
 }
 
 struct DataKey {
     id: KeyId,
     secret: Secret,
-    /// Intact files under the current master key.
+    /// The number of intact files in which the current master key wraps this key.
     copies: usize,
 }
 
@@ -58,9 +59,11 @@ impl Store {
             return if files.is_empty() { Ok(()) } else { Err(refused("is encrypted; add --master-key-file FILE")) };
         };
         let masters = KeyFile::load(key_file).map_err(|error| Error::Refused(error.to_string()))?;
+
+        // A location without keys may be encrypted only if it is empty.
         if files.is_empty() {
             if let Some(run) = self.list(RUNS).await?.into_keys().next_back() {
-                // Reports an encrypted run as such.
+                // If the run is encrypted, this fails with an error about the missing keys.
                 self.get(&run).await?;
             } else if self.list(DATA).await?.is_empty() {
                 self.keys = Some(Keys { masters, data_keys: BTreeMap::new(), outdated: BTreeMap::new() });
@@ -70,6 +73,7 @@ impl Store {
                 "holds an unencrypted backup; omit --master-key-file, or choose a new location for encrypted ones",
             ));
         }
+
         let mut data_keys = BTreeMap::new();
         let mut missing = BTreeMap::new();
         let mut outdated: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -93,6 +97,7 @@ impl Store {
             }
             outdated.entry(stem).or_default().push(file);
         }
+
         // An interrupted rotation leaves copies under the old master key beside those under the new one.
         if let Some((_, error)) = missing.iter().find(|(stem, _)| !data_keys.contains_key(*stem)) {
             return Err(refused(&format!("can't be decrypted: {error}")));
@@ -119,7 +124,8 @@ impl Keys {
         if let Some(stem) = self.outdated.keys().find(|stem| !self.data_keys.contains_key(*stem)) {
             return Err(Error::damaged(stem, "all copies of this data key are damaged; back up to a new location"));
         }
-        // With a new data key, an old master key and an old copy of `keys/` don't open new files.
+        // A new master key gets a new data key, so that the old master key and an old copy of `keys/` can't decrypt new
+        // files.
         if self.data_keys.values().next_back().is_none_or(|newest| newest.copies == 0) {
             let time_of = |stem: &String| stem.split(['/', '-']).nth(1)?.parse::<u128>().ok();
             let after_newest = self.data_keys.keys().next_back().and_then(time_of).map_or(0, |ms| ms.saturating_add(1));
@@ -129,9 +135,10 @@ impl Keys {
             self.data_keys.insert(format!("{KEYS}/{:015}-{}", now_ms.max(after_newest), key.id), key);
         }
         store.create_private_directory(KEYS)?;
-        // The newest first, so that an interrupted rotation has its new data key.
+        // The newest key is written first, so that the new data key is stored even if the rotation is interrupted.
         for (stem, key) in self.data_keys.iter_mut().rev() {
-            // Files are deleted only in favour of new ones: a concurrent rotation may delete the existing copies.
+            // Outdated files are deleted only after new copies were written. The intact copies don't count, because a
+            // concurrent rotation may delete them.
             if self.outdated.contains_key(stem) {
                 key.copies = 0;
             }
@@ -183,7 +190,8 @@ impl DataKey {
     }
 }
 
-/// Fails if a store without keys has an encrypted run.
+/// Fails if the file is an encrypted run. A store without keys calls this, to report the missing keys instead of an
+/// unknown format.
 pub(crate) fn refuse_encrypted_run(name: &str, content: &[u8]) -> Result<()> {
     if is_run(name) && content.starts_with(RUN_PREFIX.as_bytes()) {
         return Err(Error::Refused(format!("{name} is encrypted, and the backup's directory {KEYS}/ is missing")));

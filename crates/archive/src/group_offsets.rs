@@ -22,14 +22,14 @@ const UNIMPLEMENTED: i32 = 12;
 /// Coordinators that are read at the same time. Each one without a leader takes a whole timeout.
 const COORDINATORS_AT_ONCE: usize = 16;
 
-/// Committed offsets, by group and partition.
+/// Committed offsets, by consumer group and partition.
 #[derive(Clone, Default)]
 pub(crate) struct GroupOffsets(pub(crate) BTreeMap<String, BTreeMap<PartitionId, ExportedOffset>>);
 
 /// The offsets of each coordinator, or why they couldn't be read.
 pub(crate) type ByCoordinator = BTreeMap<u32, Result<GroupOffsets>>;
 
-/// Whether the cluster has nodes of a release without consumer groups.
+/// Whether the error means that the cluster has nodes of a release without consumer groups.
 pub(crate) fn is_unsupported(error: &Error) -> bool {
     let Error::Cluster(error) = error else { return false };
     error.is(Reason::NotYetSupported) || matches!(error.cause(), Cause::Unrecognised { code: UNIMPLEMENTED, .. })
@@ -91,7 +91,7 @@ impl GroupOffsets {
         self
     }
 
-    /// The offsets that `other` lacks, or has in a form for which `is_same` is false.
+    /// Returns the offsets that `other` lacks, or that differ from those in `other` according to `is_same`.
     pub(crate) fn without(&self, other: &Self, is_same: impl Fn(&ExportedOffset, &ExportedOffset) -> bool) -> Self {
         let mut rest = self.clone();
         for (group, offsets) in &mut rest.0 {
@@ -103,7 +103,7 @@ impl GroupOffsets {
         rest
     }
 
-    /// Splits the offsets into the parts that one request takes.
+    /// Splits the offsets into parts that each belong to one consumer group, and fit into one request.
     fn parts(&self) -> Vec<(String, Vec<ExportedOffset>)> {
         let mut parts = Vec::new();
         for (group, offsets) in &self.0 {
@@ -115,7 +115,7 @@ impl GroupOffsets {
 }
 
 impl Cluster {
-    /// Reads the offsets of all coordinators. An older cluster has none.
+    /// Reads the offsets of all coordinators. The result is empty for a cluster of a release without consumer groups.
     pub(crate) async fn group_offsets(&self) -> Result<ByCoordinator> {
         let count = match self.archive().export_group_offsets(ExportGroupOffsetsRequest::default()).await {
             Ok(answer) => answer.coordinators,

@@ -13,7 +13,7 @@ use crate::placeholders::{Placeholders, offsets_of};
 pub(crate) struct Importer<'a> {
     target: &'a Cluster,
     group: GroupId,
-    /// Set if the cluster is below feature level 4, and has no gaps.
+    /// Set if the target is below feature level 4. It then can't store gaps, so placeholders fill them.
     placeholders: Option<&'a Placeholders<'a>>,
     /// The end of the copy's log.
     pub(crate) end: u64,
@@ -29,7 +29,8 @@ impl<'a> Importer<'a> {
         Self { target, group, placeholders, end }
     }
 
-    /// Appends batches from the end of the log on. Ignores the gaps among them: all offsets without a batch become one.
+    /// Appends batches at the end of the log. The gaps among `batches` are ignored. Instead, a gap is written wherever
+    /// a batch begins after the end of the log.
     pub(crate) async fn append(&mut self, batches: Vec<ExportedBatch>) -> Result<()> {
         let mut request = Vec::new();
         let mut bytes = 0;
@@ -59,8 +60,8 @@ impl<'a> Importer<'a> {
         self.send(request).await
     }
 
-    /// Gives clients' records no offset before `append_offset`, and removes the messages before `removed_before`.
-    /// Needs feature level 4.
+    /// Sets the lowest offset that a client's next record may get to `append_offset`, and removes the messages before
+    /// `removed_before`. Needs feature level 4.
     pub(crate) async fn set_bounds(&self, removed_before: u64, append_offset: u64) -> Result<()> {
         let request = ImportPartitionRequest {
             append_offset: Some(append_offset).filter(|offset| *offset > self.end),

@@ -105,7 +105,7 @@ async fn each<T>(work: impl IntoIterator<Item = impl Future<Output = Result<T>>>
     each_up_to(AT_ONCE, work).await
 }
 
-/// Like [`each`], with another number at a time.
+/// Like [`each`], but awaits `at_once` futures at a time.
 async fn each_up_to<T>(
     at_once: usize,
     work: impl IntoIterator<Item = impl Future<Output = Result<T>>>,

@@ -47,7 +47,7 @@ const REWRITE_AFTER: Duration = Duration::from_secs(300);
 const SLOW_TOPIC_WAIT: Duration = Duration::from_secs(1);
 /// The pause before a sync checks its other topics again.
 const PENDING_PAUSE: Duration = Duration::from_millis(200);
-/// The most syncs that wait. Each holds the positions of all partitions.
+/// The limit on syncs that wait for their followers. Each keeps the positions of all partitions in memory.
 const PENDING_SYNCS_MAX: usize = 8;
 
 /// How a mirror runs.
@@ -82,11 +82,13 @@ pub async fn run(
     if map.id == target_id {
         return Err(Error::Refused("source and target are the same cluster; name the target with --server".to_owned()));
     }
-    // Tests the permission to import.
+
+    // This command changes nothing. It fails early if the caller lacks the permission to import.
     target.change(ImportCommand::Synced(Vec::new(), 0)).await?;
     if let Err(error) = options.topics.check("topic", map.topics.keys()) {
         report(format!("{error} yet"));
     }
+
     let link = Arc::new(Link {
         source,
         target,
@@ -107,6 +109,7 @@ pub async fn run(
         check_topics: BTreeSet::new(),
         cleared_at: Instant::now(),
     };
+
     loop {
         let next = Instant::now() + mirror.link.options.sync_every;
         if let Err(error) = mirror.round(next).await {
@@ -121,24 +124,27 @@ struct Mirror {
     followers: Followers,
     /// The syncs that wait for followers, the oldest first. Each topic waits in at most one.
     pending: Vec<PendingSync>,
-    /// The positions last written to each target group. Saves idle partitions a log entry per sync.
+    /// The positions that were last written to each partition of the target. Unchanged positions aren't written again,
+    /// so an idle partition gets no log entry for each sync.
     written: BTreeMap<GroupId, Bytes>,
-    /// The [`SourceMarks::freeing_rounds`] of target groups.
+    /// The [`SourceMarks::freeing_rounds`] that were last written to each partition of the target.
     freeing_rounds: BTreeMap<GroupId, u64>,
     written_offsets: WrittenOffsets,
     sent_owners: SentOwners,
-    /// The topics in which half messages of the selected topics have asked for their decisions. They are mirrored too.
+    /// The topics to which half messages of the selected topics send their check-backs. They are mirrored too.
     check_topics: BTreeSet<TopicId>,
     cleared_at: Instant,
 }
 
-/// The time up to which a sync that began at `time_ms` is complete. If the source is a mirror, that is its last sync.
+/// The time up to which a sync that began at `time_ms` is complete. If the source's topic is itself a mirror, it is
+/// complete only up to its own last sync.
 fn complete_until(original: &Original, time_ms: u64) -> u64 {
     let upstream = original.map.imports.get(&original.topic.id).filter(|it| !it.is_finished);
     upstream.map_or(time_ms, |it| it.synced_ms.min(time_ms))
 }
 
-/// Pairs the source and target groups of a topic's partitions. Empty if the copy accepts no imports.
+/// Pairs the Raft groups of a topic's partitions in the source with those in the target. The result is empty if the
+/// copy accepts no imports.
 fn pairs(original: &Original, target: &ClusterMap) -> Vec<(GroupId, GroupId)> {
     groups(&original.topic).zip(original.importing_in(target).into_iter().flat_map(|copy| groups(copy))).collect()
 }
@@ -196,7 +202,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Takes a cut for the topics that wait for no earlier one.
+    /// Takes a cut, and adds a pending sync for the topics that aren't waiting in an earlier sync.
     async fn begin_sync(&mut self, time_ms: u64, originals: Vec<Original>, source: &ClusterMap) -> Result<()> {
         let link = Arc::clone(&self.link);
         let is_pending = |id: &TopicId| self.pending.iter().any(|sync| sync.unwritten.contains(id));
@@ -222,7 +228,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Writes the topics that are ready. After an error, those get a new cut.
+    /// Writes the topics of all pending syncs whose followers have passed the cut. If writing fails, those topics leave
+    /// their sync, and get a new cut in a later round.
     async fn write_ready(&mut self) -> Result<()> {
         let mut result = Ok(());
         for mut sync in std::mem::take(&mut self.pending) {
@@ -254,7 +261,8 @@ impl Mirror {
         if prepared.is_empty() { Ok(()) } else { self.write(sync, prepared, &target).await }
     }
 
-    /// Notes the check topics of the cut's half messages. Returns whether one is new and not among `originals`.
+    /// Remembers the topics to which the cut's half messages send their check-backs. Returns whether one of them is new
+    /// and not among `originals`. The cut is then incomplete, and the next round takes another.
     fn finds_check_topics(&mut self, cut: &Cut, originals: &[Original], source: &ClusterMap) -> Result<bool> {
         let mut is_any_new = false;
         for partition in cut.values().filter(|_| !self.link.options.topics.0.is_empty()) {
@@ -271,7 +279,7 @@ impl Mirror {
         originals.retain(|it| !problems.contains_key(&it.name));
     }
 
-    /// Starts and stops followers.
+    /// Starts a follower for each partition of `originals` that has none, and stops all other followers.
     fn follow(&mut self, originals: &[Original], target: &ClusterMap) {
         let mut running = std::mem::take(&mut self.followers);
         for original in originals {
@@ -290,8 +298,9 @@ impl Mirror {
         }
     }
 
-    /// Finds the topics whose source has freed deleted ranges that the copy has never got. For the other partitions,
-    /// returns the marks to store after their positions.
+    /// Returns an error for each topic whose source has erased deleted messages, and forgotten their offsets, before
+    /// the copy got those deletions. For the partitions of the other topics, returns the marks that must be stored
+    /// after their positions.
     async fn check_deletions(
         &self,
         originals: &[Original],

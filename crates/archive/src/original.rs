@@ -17,7 +17,7 @@ use crate::{Error, Result, skipping};
 #[derive(Clone, Debug, Default)]
 pub struct Selection(pub Vec<String>);
 
-/// A topic of the source.
+/// A topic of the source, with the source's cluster map and the name of its copy.
 #[derive(Clone)]
 pub(crate) struct Original {
     pub(crate) map: Arc<ClusterMap>,
@@ -45,8 +45,8 @@ impl Selection {
         unknown.map_or(Ok(()), |pattern| Err(Error::Refused(format!("no {kind} matches {pattern:?}"))))
     }
 
-    /// Returns the selected topics and, transitively, those of their route and dead-letter destinations that `may_add`
-    /// allows.
+    /// Returns the selected topics, and the topics that their routes and dead letters go to, directly or through other
+    /// topics. Adds only the destinations for which `may_add` is true.
     pub(crate) fn with_destinations(&self, all: Vec<Original>, may_add: impl Fn(&Original) -> bool) -> Vec<Original> {
         let (mut next, others): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|it| self.has(&it.name) && !it.is_only_destination());
@@ -111,7 +111,8 @@ impl Original {
         self.map.imports.get(&self.topic.id).is_some_and(|it| !it.is_finished && it.synced_ms == 0)
     }
 
-    /// Whether the copy skips offsets, given the count that was asked for. A renamed copy has new ids anyway.
+    /// Whether the copy leaves offsets unused, given the count that the user has asked for. A renamed copy needn't,
+    /// because its messages have new ids anyway.
     pub(crate) fn skips(&self, wanted: Option<u64>, target: &ClusterMap) -> bool {
         wanted != Some(0) && !self.is_renamed() && skipping::is_possible(&self.topic.retention, target)
     }
@@ -132,7 +133,7 @@ impl Original {
             || !Self { map: Arc::clone(later), ..self.clone() }.destinations().is_subset(&self.destinations())
     }
 
-    /// The topics that its routes and dead letters go to.
+    /// The topics that this topic's routes and dead letters go to.
     pub(crate) fn destinations(&self) -> BTreeSet<TopicId> {
         let routes = self.subscriptions().filter_map(|it| self.map.routes.get(&it.id)).flat_map(|route| &route.to);
         let dead_letters = self.subscriptions().filter_map(|it| Some(it.dead_letter.as_ref()?.topic));
@@ -141,7 +142,7 @@ impl Original {
 
     /// Finds the topic's copy in the target. Fails if an unrelated topic has its name.
     pub(crate) fn copy_in<'a>(&self, target: &'a ClusterMap) -> Result<Option<&'a Arc<TopicState>>> {
-        // Retiring a topic renames it.
+        // Retiring a topic renames it, so the copy of a retired topic is found by its id.
         let by_id = target.topic_by_id(self.topic.id).filter(|_| self.is_retired());
         match by_id.or(target.topics.get(&self.name)) {
             Some(other) if target.imports.get(&other.id).is_none_or(|import| import.origin != self.origin) => {

@@ -1,5 +1,6 @@
-//! Copies the owners of subscriptions. What a revoked permission has stopped at the source stays stopped: by its owner
-//! if that lacks the permission in the target too, and otherwise by a pause.
+//! Copies the owners of subscriptions. A subscription that has stopped at the source, because its owner has lost a
+//! permission, must stay stopped in the target. If the owner lacks the permission there too, that stops it. Otherwise
+//! it is paused.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +15,9 @@ use crate::cluster::Cluster;
 use crate::original::Original;
 use crate::settings::destination;
 
-/// The owners that were last sent for each subscription of the target, and whether it pushed then. The target
-/// doesn't keep those that it doesn't know, or that would stop a pull subscription.
+/// The owners that were last sent for each subscription of the target, and whether it was a push subscription then. The
+/// target drops owners that it doesn't know, or that would stop a pull subscription. Without this record they would be
+/// sent again in every sync.
 #[derive(Default)]
 pub(crate) struct SentOwners(BTreeMap<SubscriptionId, (Vec<ExportedOwner>, bool)>);
 
@@ -56,7 +58,7 @@ fn pairs<'a>(
 }
 
 impl SentOwners {
-    /// Sends the owners that differ. Returns whether there were any.
+    /// Sends the owners of each subscription for which the target has other owners. Returns whether any were sent.
     pub(crate) async fn sync(
         &mut self,
         cluster: &Cluster,

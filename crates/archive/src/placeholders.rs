@@ -1,6 +1,7 @@
 //! Placeholders: empty, deleted messages that stand for a gap in a cluster below feature level 4 (ADR 0046).
 //!
-//! Their gap's name is `CLUSTER/GROUP/OFFSET`: the partition that it was written to, and its first offset.
+//! Placeholders carry the name of their gap, `CLUSTER/GROUP/OFFSET`: the partition to which the gap was written, and
+//! its first offset.
 
 use std::ops::Range;
 
@@ -36,7 +37,8 @@ pub(crate) fn offsets_of(batch: &ExportedBatch) -> Option<Range<Offset>> {
     is_gap.then(|| Offset::new(batch.base_offset)..Offset::new(Cursor::after(batch).offset))
 }
 
-/// Finds the gap that an interrupted command wrote at the end of a log. Ignores a gap that was copied from elsewhere.
+/// Finds the gap of placeholders that an interrupted restore or promotion has written at the end of a log. Ignores a
+/// gap that was copied from another partition.
 pub(crate) async fn last_gap(
     target: &Cluster,
     cluster: Option<ClusterId>,
@@ -79,7 +81,7 @@ impl<'a> Placeholders<'a> {
             return Ok(gap.end);
         }
         let positions = Positions::decode(&self.target.positions(self.group).await?)?;
-        // All full batches of a gap have the same content.
+        // All full batches of a gap have the same content, so it is encoded only once.
         let mut previous: Option<ExportedBatch> = None;
         loop {
             let mut batches = Vec::new();

@@ -38,7 +38,8 @@ fn interrupted() -> Error {
 }
 
 impl Cluster {
-    /// Returns whether the step was accepted. A retry of an accepted step is refused.
+    /// Sends one step of a replacement, and returns whether the target has accepted it. A retry of an accepted step is
+    /// refused.
     async fn replace(&self, group: GroupId, generation: u64, step: Step) -> Result<bool> {
         let replacement = Some(ReplacementStep { generation, step: Some(step) });
         let request = ImportPartitionRequest { group_id: group.get(), replacement, ..Default::default() };
@@ -47,7 +48,8 @@ impl Cluster {
 }
 
 impl<'a> Replacement<'a> {
-    /// Begins to replace the log up to its present end. Takes over from an importer that is idle for `idle_max`.
+    /// Begins to replace the log up to its present end. If another mirror or restore is replacing it, takes over once
+    /// that has made no progress for `idle_max`.
     pub(crate) async fn begin(
         target: &'a Cluster,
         group: GroupId,
@@ -115,7 +117,8 @@ impl ReplacedLog<'_> {
         self.status.start_offset..self.status.end_offset
     }
 
-    /// Keeps the old log. The target also does that after a while, so a failure needs no report.
+    /// Aborts the replacement, so that the copy keeps its old log. The target also aborts an idle replacement after a
+    /// while, so a failure needs no report.
     pub(crate) async fn abort(self) {
         drop(self.target.replace(self.group, self.status.generation, Step::Abort(true)).await);
     }

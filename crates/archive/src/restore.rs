@@ -42,8 +42,8 @@ pub struct Options {
     pub with_access: bool,
     /// Also restores the certificate authority. Needs `with_access`.
     pub with_ca: bool,
-    /// Refuses to open closed data, to lower a replication factor, or to restore an incomplete partition or without
-    /// blobs.
+    /// Refuses the restore if it would open a closed cluster's data to everybody, lower a replication factor, restore
+    /// an incomplete partition, or leave out blobs.
     pub strict: bool,
     /// Pauses the schedules and push subscriptions before they can run.
     pub paused: bool,
@@ -74,7 +74,8 @@ pub struct Restored {
     pub incomplete_partitions: Vec<Incomplete>,
     /// Number of messages that were deleted at an unknown time, and are readable again.
     pub undeleted_messages: u64,
-    /// Topics with a partition that has the state of the run before that moment: it was compacted before the next run.
+    /// Topics with a partition that was restored to the last run before `time_ms`, because the partition was compacted
+    /// before the next run.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub compacted_since: Vec<TopicName>,
     /// The most offsets that a partition has left unused.
@@ -87,7 +88,7 @@ pub struct Restored {
     pub not_restored: Vec<String>,
     /// The warnings that were reported before the first change.
     pub warnings: Vec<String>,
-    /// Remarks on the backup that are no objection for [`Options::strict`].
+    /// Remarks on the backup. Unlike warnings, they never make [`Options::strict`] refuse a restore.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
     /// Number of blobs of which the cluster now has its own copy.
@@ -256,7 +257,7 @@ async fn copy_settings(target: &Cluster, originals: &[Original]) -> Result<Arc<C
     each(copies.map(|copy| target.raise_leader_epochs(&map, copy.id, now_ms))).await?;
     let map = reconcile(settings::subscriptions).await?;
     if SentOwners::default().sync(target, originals, &map).await? {
-        // A subscription that its owner now stops needs no pause.
+        // The plan is applied again, because a subscription that its restored owner now stops needs no pause.
         reconcile(settings::subscriptions).await?;
     }
     reconcile(catalog::retirement).await

@@ -28,7 +28,8 @@ use crate::{Error, Result, Store, blocks};
 
 /// The format that all releases read.
 const FIRST_FORMAT: u32 = 1;
-/// A run with gaps, blocks, blobs, queues or stopped subscriptions, which version 0.2 would restore or prune wrongly.
+/// The format of a run with gaps, blocks, blobs, queues or stopped subscriptions. Version 0.2 would restore or prune
+/// such a run wrongly, and refuses this format.
 const FORMAT: u32 = 2;
 /// The directory of the files that runs list.
 pub(crate) const DATA: &str = "data";
@@ -43,19 +44,20 @@ pub(crate) struct Run {
     /// The file with the cluster map.
     pub(crate) map: String,
     pub(crate) partitions: BTreeMap<GroupId, Partition>,
-    /// `None`: an older version wrote the run.
+    /// The state of access control. `None`: an older version wrote the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) access: Option<AccessSummary>,
-    /// Kept out of the file with the map, so that older versions can restore the run.
+    /// The topics' deduplication windows. They and the following settings are kept out of the file with the map, so
+    /// that older versions can restore the run.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) deduplication_windows: quorate_model::meta::deduplication::DeduplicationWindows,
-    /// Pauses, circuit breakers and push destinations. Kept out of that file too.
+    /// Pauses, circuit breakers and push destinations.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) delivery_controls: quorate_model::meta::details::Controls,
     /// Rate limits, and the other numbered settings of subscriptions.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub(crate) subscription_settings: quorate_model::meta::numbered::SettingsBySubscription,
-    /// Kafka's settings, and the names that the file with the map has aliases for.
+    /// The topics' Kafka settings, and the real names of the topics that have an alias in the file with the map.
     #[serde(default, skip_serializing_if = "quorate_model::meta::kafka_export::KafkaTopics::is_empty")]
     pub(crate) kafka_topics: quorate_model::meta::kafka_export::KafkaTopics,
     /// The settings of queues and of compaction.
@@ -70,7 +72,7 @@ pub(crate) struct Run {
     /// The committed offsets of consumer groups, by coordinator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) coordinators: BTreeMap<u32, groups::Coordinator>,
-    /// `None`: an older version wrote the run, or exported the map.
+    /// The owners of subscriptions. `None`: an older version wrote the run, or exported the map.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) owners: Option<Arc<ExportedOwners>>,
     /// Whether the run has the cluster's blobs, if there were any.
@@ -88,42 +90,45 @@ pub(crate) struct Partition {
     pub(crate) end: u64,
     /// The file with the positions.
     pub(crate) positions: String,
-    /// The handled messages of a queue, in base64. Kept out of that file, so that version 0.3 can restore the run.
+    /// The handled messages of a queue, in base64. They are kept out of the file with the positions, so that version
+    /// 0.3 can restore the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) jobs: Option<String>,
     /// The details of the schedules' progress. Kept out of `jobs`, so that version 0.4 can restore the run.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) schedule_details: DetailsBySchedule,
-    /// Consecutive, up to `end`. The first may begin before `start`.
+    /// The files with the messages. They are consecutive up to `end`, and the first may begin before `start`.
     pub(crate) segments: Vec<Segment>,
     /// Set if the partition couldn't be read up to the time of the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) stale: Option<Stale>,
-    /// The end of the pending gap; 0: there is none.
+    /// The offset that the source's next record would have got, if the source skips offsets after `end`; otherwise 0.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) append_offset: u64,
     /// Kafka's `DeleteRecords` had removed the messages before this offset.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) removed_before: u64,
-    /// The first record of an open Kafka transaction. Its records are gaps here, so the next run copies from there.
+    /// The offset of the first record of an open Kafka transaction. The transaction's records are gaps in this run, so
+    /// the next run copies again from this offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) open_from: Option<u64>,
     /// The generation of the log when the run began. The files of another generation aren't reused.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) generation: u64,
-    /// Before this offset, the files may lack records that later ones replace.
+    /// The source had compacted up to this offset. Before it, the files may lack records whose keys have later records.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) compacted_offset: u64,
     /// The compacted offset when the run began, if a compaction has finished during it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) first_compacted_offset: Option<u64>,
-    /// The rewrites that had freed deleted ranges. The positions have only the ranges of the last one.
+    /// The number of rewrites in which the source had erased deleted messages. The positions have the offsets that the
+    /// last of those rewrites erased, but not those of earlier ones.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) freeing_rounds: u64,
     /// The files have no message that was deleted before this erasure; 0: none, or unknown.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) erasure: u64,
-    /// Whether that erasure may have left replaced values.
+    /// Whether that erasure may have left values that later records of their keys have replaced.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) keeps_replaced: bool,
     /// Whether retention or compaction removed messages that the positions need, before they were copied.
@@ -177,9 +182,11 @@ impl Run {
             level_5,
             later,
         } = map.supplement();
+
         let has_additions =
             |it: &Partition| it.blobs.is_some() || it.append_offset > 0 || it.segments.iter().any(Segment::is_sparse);
         let is_stopped = map.exported_owners.iter().flat_map(|all| all.values()).flatten().any(|it| it.is_revoked);
+
         Self {
             format: if is_stopped || !cleanup.is_empty() || partitions.values().any(has_additions) {
                 FORMAT
@@ -237,14 +244,14 @@ impl Run {
         store.put(&format!("{RUNS}/{:015}", self.time_ms), content.into()).await
     }
 
-    /// The files that the run names itself. Its lists of blobs name further ones.
+    /// The files that the run names itself. The files with the blobs are named in its lists of blobs instead.
     pub(crate) fn files(&self) -> impl Iterator<Item = &String> {
         let offsets = self.coordinators.values().filter_map(|it| it.file.as_ref());
         self.partitions.values().flat_map(Partition::files).chain(offsets).chain([&self.map])
     }
 
-    /// Whether a command from before 0.4.0 wrote the run. Every later one sets `hidden_push_secrets`, and asks for the
-    /// record of handled jobs.
+    /// Whether a command line from before 0.4.0 wrote the run. Every later version sets `hidden_push_secrets`, and asks
+    /// for the record of handled jobs.
     pub(crate) fn is_of_older_command(&self) -> bool {
         self.hidden_push_secrets.is_none()
     }
@@ -310,12 +317,13 @@ impl Partition {
         }
     }
 
-    /// The offset after all that the source had used or skipped.
+    /// The offset after all offsets that the source had used or skipped.
     pub(crate) fn used_end(&self) -> u64 {
         self.end.max(self.append_offset)
     }
 
-    /// Whether a later run may have other messages at the offsets of a segment.
+    /// Whether the segment reaches into a Kafka transaction that was open, so that a later run may have other messages
+    /// at its offsets.
     pub(crate) fn is_provisional(&self, segment: &Segment) -> bool {
         self.open_from.is_some_and(|offset| segment.end > offset)
     }

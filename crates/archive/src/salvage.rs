@@ -27,13 +27,13 @@ pub trait Log {
     /// Reads the next batches; `None` at the end of the log, or at damage.
     fn next_batches(&mut self) -> impl Future<Output = Option<Vec<LogPart>>>;
 
-    /// The oldest offset that retention has kept at that point.
+    /// The oldest offset that retention had kept, as of the batches that were read.
     fn start(&self) -> u64;
 
     /// The state after the batches that were read.
     fn state(&self) -> LogState;
 
-    /// The consumer groups at that point, if the partition is a coordinator's.
+    /// The consumer groups as of the batches that were read, if the partition is a coordinator's.
     fn groups(&self) -> &Groups;
 }
 
@@ -91,13 +91,15 @@ pub async fn create<L: Log>(
     with_access: bool,
     open: impl AsyncFn(PartitionId, GroupId) -> Result<L, String>,
 ) -> Result<Salvaged> {
-    // A later run would reuse files with messages that the cluster may never commit.
+    // A salvage never shares a location with a backup. A later run would reuse the salvaged files, whose messages the
+    // cluster may never commit.
     if !Run::list(store).await?.is_empty() {
         return Err(Error::Refused(format!("{} holds a backup already; choose a new location", store.location)));
     }
     if map.id.is_none() {
         return Err(Error::Refused("the cluster has no id: its version has no backups".to_owned()));
     }
+
     let access =
         AccessSummary { mode: map.access.mode.to_string(), rules: map.access.rules(), is_included: with_access };
     let exported = map.encode_for_export(with_access);
@@ -105,6 +107,7 @@ pub async fn create<L: Log>(
     let mut map = ClusterMap::decode(&exported)?.with_supplement(map.supplement());
     map.exported_owners = Some(Arc::new(owners));
     let map = Arc::new(map);
+
     let originals: Vec<_> = Original::all(&map, None).into_iter().filter(|it| !it.is_partial()).collect();
     let mut partitions = BTreeMap::new();
     let mut uncertain = Vec::new();
@@ -129,11 +132,13 @@ pub async fn create<L: Log>(
             partitions.insert(group, partition);
         }
     }
+
     marks::hold_back(store, &originals, &mut partitions, None).await?;
     let mut run = Run::new(&map, store.put(&format!("{DATA}/map"), exported).await?, time_ms, partitions);
     run.coordinators = coordinators(store, &map, open).await?;
     run.access = Some(access);
     run.save(store).await?;
+
     let left_out = inventory::left_out(Method::Salvage, if with_access { &["--with-access"] } else { &[] });
     Ok(Salvaged { run: Summary::from(&run), incomplete: run.incomplete(&map), uncertain, open_transactions, left_out })
 }
@@ -163,7 +168,8 @@ async fn coordinators<L: Log>(
     Ok(coordinators)
 }
 
-/// Copies one log, and raises `time_ms` to its last append. Also returns its committed end and open transactions.
+/// Copies one log, and raises `time_ms` to the time of its last append. Returns the partition's entry, the offset up to
+/// which its messages are known to be committed, and the offsets of its open Kafka transactions.
 async fn copy(
     store: &Store,
     (id, group): (PartitionId, GroupId),
@@ -191,6 +197,7 @@ async fn copy(
             writer.push(&exported).await?;
         }
     }
+
     *time_ms = newest_ms.unwrap_or_default().max(*time_ms);
     let LogState { append_offset, removed_before, committed_end, positions, open_transactions, damage } = log.state();
     let start = log.start();
@@ -198,6 +205,7 @@ async fn copy(
     writer.skip_to(end);
     let mut segments = writer.finish().await?;
     segments.retain(|it| it.end > start);
+
     let (positions, jobs, schedule_details) = crate::run::split_positions(positions);
     let positions = store.put(&format!("{DATA}/{group}/positions"), positions).await?;
     let stale = damage.map(|why| Stale { as_of_ms: newest_ms, why });

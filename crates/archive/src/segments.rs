@@ -17,14 +17,14 @@ pub(crate) struct SegmentWriter<'a> {
     store: &'a Store,
     group: GroupId,
     id: PartitionId,
-    /// The files so far, consecutive.
+    /// The segments that were written or reused so far, with consecutive offsets.
     segments: Vec<Segment>,
     /// The batches that aren't written yet, and the offset of the first.
     content: Vec<u8>,
     content_start: u64,
     /// The gaps in `content`.
     gaps: Vec<Range<u64>>,
-    /// The offsets without records in the blocks of `content`; `None` if it has no block.
+    /// The number of offsets without records in the blocks of `content`; `None` if it has no block.
     removed: Option<u64>,
     /// The position after the last batch.
     pub(crate) cursor: Cursor,

@@ -49,7 +49,8 @@ pub(crate) fn of_topic(topic: TopicId, map: &ClusterMap) -> Vec<OwnedResource> {
     resources
 }
 
-/// Describes the senders of a topic that was opened between two maps. `paused`: the opening has paused them.
+/// Describes the senders of a topic, given the cluster maps from before and after it was opened to clients. `paused`
+/// says whether opening it has paused its senders.
 pub(crate) fn of_opened(topic: TopicId, before: &ClusterMap, after: &ClusterMap, paused: bool) -> Vec<Sender> {
     let copied_as_paused = of_topic(topic, before).into_iter().filter(|it| it.is_paused);
     let copied_as_paused = BTreeSet::from_iter(copied_as_paused.map(|it| (it.kind, it.name)));

@@ -42,6 +42,7 @@ pub(crate) async fn reconcile(
         let is_last = rounds.next().is_none();
         let mut problems = BTreeMap::new();
         let mut has_changed = false;
+
         for original in originals {
             let name = original.name.clone();
             match plan(original, &map) {
@@ -64,6 +65,7 @@ pub(crate) async fn reconcile(
                 Err(error) => _ = problems.insert(name, error),
             }
         }
+
         if !has_changed {
             return Ok((map, problems));
         }
@@ -78,6 +80,7 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
     let request_id = String::new();
     let TopicState { id, retention, max_message_bytes, ref labels, replication_factor, created_ms: time_ms, .. } =
         *original.topic;
+
     let Some(copy) = original.copy_in(target)? else {
         let replication_factor = Some(self::replication_factor(replication_factor, target));
         let labels = labels.clone();
@@ -101,6 +104,7 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
         };
         return Ok(vec![ImportCommand::Begin { topic, id, keeps_id: !original.is_renamed(), origin: original.origin }]);
     };
+
     if !target.is_importing(copy.id) {
         return Ok(Vec::new());
     }
@@ -111,6 +115,7 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
         }
         wanted.cleanup.unhandled = Unhandled::default();
     }
+
     let change = target.topic_settings(copy).change_to(wanted);
     let next =
         TopicSettingsChange { replication_factor: None, ..change }.next_import(&copy.name, target.writable_level());
@@ -122,7 +127,8 @@ pub(crate) fn replication_factor(wanted: u32, target: &ClusterMap) -> u32 {
     wanted.min(u32::try_from(target.nodes.len() - target.draining.len()).unwrap_or(u32::MAX))
 }
 
-/// The former name of a retired topic, if both clusters have it free. Retiring the copy appends the suffix again.
+/// The name that a retired topic had before its deletion, if no topic of either cluster has that name now. The copy is
+/// created under that name, because retiring it appends the suffix again.
 fn name_before_deletion(original: &Original, target: &ClusterMap) -> Option<TopicName> {
     let name = original.name.as_str().strip_suffix(&format!("-deleted-{}", original.topic.id))?;
     let is_free = original.map.topic(name).is_none() && target.topic(name).is_none();
@@ -178,7 +184,8 @@ fn share_groups(original: &Original, target: &ClusterMap) -> Vec<ImportChange> {
     let groups = original.map.share_groups().iter().filter(|_| target.writable_level() >= SHARE_GROUPS_LEVEL);
     let differing = groups.filter_map(|(id, group)| {
         if group.subscriptions.is_empty() {
-            // It may start on any topic after a failover, and its settings say at which record.
+            // A share group without subscriptions may begin to read any topic after a failover. Its settings say at
+            // which record it begins, so they are copied too.
             let present = target.share_groups().get(id);
             let differs =
                 present.map_or(!group.settings.is_empty(), |it| !it.exists() && it.settings != group.settings);
@@ -229,7 +236,8 @@ fn controls(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange
         let mut wanted = original.map.controls(it.id).clone();
         let copy = target.subscription(it.name.as_str())?;
         wanted.paused |= owners::needs_pause(it, &original.map, target);
-        // An export without push secrets has the subscription paused. The copy keeps the secrets that it has.
+        // If the source has hidden a subscription's push secrets, it exports the subscription as paused. The copy keeps
+        // the secrets that it already has.
         if original.hidden_secrets.as_ref().is_none_or(|hidden| hidden.contains(it.name.as_str())) {
             wanted.keep_push_secrets_of(target.controls(copy.id));
         }
@@ -306,7 +314,8 @@ fn subscription(wanted: &SubscriptionInfo, source: &ClusterMap, target: &Cluster
     }))
 }
 
-/// The target's topic with the name that `id` has at the source.
+/// Translates the id of a route's or dead letter's destination from the source to the target, where the topic has the
+/// same name.
 pub(crate) fn destination(id: TopicId, source: &ClusterMap, target: &ClusterMap) -> Result<TopicId> {
     if source.catalog.is_retired(id) && target.topic_by_id(id).is_some() {
         return Ok(id);
@@ -332,7 +341,7 @@ fn decode_schema(bytes: &[u8]) -> catalog::Schema {
     catalog::Schema::decode(bytes).unwrap_or_default()
 }
 
-/// Whether a target's nodes can't use a schema, because of their feature level.
+/// Whether a schema needs a higher feature level than the target has.
 pub(crate) fn is_too_new(target: &ClusterMap, schema: &[u8]) -> bool {
     let schema = decode_schema(schema);
     let own = if schema.compatibility == 0 { 0 } else { quorate_model::level::SCHEMA_FILES_LEVEL };

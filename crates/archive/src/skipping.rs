@@ -14,13 +14,14 @@ use crate::placeholders::{SKIP_OFFSETS_MAX, offsets_of};
 /// The offsets that are skipped in addition to the estimate, for bursts.
 const MARGIN: u64 = 100_000;
 
-/// The multiple of its last rate that a source is assumed to have kept up.
+/// The estimate assumes that the source has kept appending at this multiple of its last known rate.
 const RATE_FACTOR: u64 = 2;
 
 /// The number of newest offsets from which the rate is computed.
 const SAMPLE_OFFSETS: u64 = 1_000_000;
 
-/// The shortest time over which a sample is averaged. A few messages in one second are no rate.
+/// The shortest time over which a sample is averaged, if it is smaller than [`SAMPLE_OFFSETS`] or the copy is
+/// incomplete, and otherwise. A few messages in one second must not count as a high rate.
 const SHORT_SAMPLE_MS: u64 = 3_600_000;
 const FULL_SAMPLE_MS: u64 = 10_000;
 
@@ -51,7 +52,7 @@ pub(crate) fn is_possible(retention: &Retention, target: &ClusterMap) -> bool {
     target.writable_level() >= RETENTION_LEVEL || (retention.messages.is_none() && retention.bytes.is_none())
 }
 
-/// The number of newest messages of a source, and when the first of them was appended.
+/// A sample of a source's rate: the number of its newest messages, and when the first of them was appended.
 #[derive(Clone, Copy)]
 pub(crate) struct Sample {
     messages: u64,
@@ -59,7 +60,8 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
-    /// Adds those of `batches` that are among the last [`SAMPLE_OFFSETS`] before `end`, or later.
+    /// Adds the batches that end within the last [`SAMPLE_OFFSETS`] offsets before `end`, or beyond `end`, to the
+    /// sample.
     pub(crate) fn extend(sample: &mut Option<Self>, batches: &[ExportedBatch], end: u64) {
         for batch in batches.iter().filter(|it| is_real(it)) {
             let offsets = batch.base_offset..Cursor::after(batch).offset;
@@ -71,8 +73,9 @@ impl Sample {
     }
 }
 
-/// Returns the `wanted` count, or else estimates one from the messages at the offsets `log` of the copy. `read` also
-/// has the deleted messages that the copy lacks, and is used if it is the larger sample.
+/// Decides how many offsets a partition skips: the `wanted` count, or else an estimate from the rate of the copy's
+/// messages at the offsets `log`. `read` is a sample from the backup, which includes deleted messages that the copy
+/// lacks. The larger sample is used.
 pub(crate) async fn decide(
     target: &Cluster,
     (group, log): (GroupId, Range<u64>),
@@ -103,7 +106,8 @@ async fn sample(target: &Cluster, group: GroupId, log: &Range<u64>) -> Result<Op
     while cursor.offset < log.end {
         let page = target.page(group, cursor).await?;
         if let Some(first) = page.batches.iter().find(|it| it.base_offset < log.end && offsets_of(it).is_none()) {
-            // A purge starts at the log start, and its messages count. A later range may be an earlier copy's gap.
+            // A deleted range at the log start comes from a purge, and its messages count towards the rate. A later
+            // range may be a gap that an earlier restore or promotion has left, so it doesn't count.
             let deleted = Positions::decode(&target.positions(group).await?)?.deleted;
             let gaps = deleted.iter().filter(|it| it.start.get() > first.base_offset);
             let skipped: u64 = gaps.map(|it| it.end.get().min(log.end).saturating_sub(it.start.get())).sum();

@@ -83,7 +83,8 @@ impl Store {
         format!("{stem}.{hash}")
     }
 
-    /// Writes a file durably, and returns its name. `stem` isn't encrypted, so it must not depend on messages.
+    /// Writes a file durably, and returns its name: `stem`, followed by the hash of the content. Names aren't
+    /// encrypted, so `stem` must reveal nothing about messages.
     pub(crate) async fn put(&self, stem: &str, content: Bytes) -> Result<String> {
         self.put_raw(stem, self.encrypted(stem, content)?).await
     }

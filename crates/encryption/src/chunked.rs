@@ -41,7 +41,7 @@ pub fn decrypt(key: &Secret, context: &[u8], encrypted: &[u8]) -> Option<Vec<u8>
     let (commitment, chunks) = rest.split_first_chunk::<COMMITMENT_BYTES>()?;
     let message = MessageKey::derive(key, salt, context);
     verify_slices_are_equal(commitment, &message.commitment).ok()?;
-    // Only a short chunk ends a message.
+    // The last chunk is always shorter than a full one, so a message that ends after a full chunk was truncated.
     if chunks.len().is_multiple_of(CHUNK_BYTES + TAG_BYTES) {
         return None;
     }

@@ -13,7 +13,7 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 /// The master keys of a file. The first one encrypts. The others only decrypt, until a rotation is complete.
 pub struct KeyFile {
     path: PathBuf,
-    /// Never empty.
+    /// The keys in the order of their lines. There is at least one.
     keys: Vec<MasterKey>,
 }
 

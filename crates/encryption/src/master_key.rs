@@ -53,7 +53,7 @@ impl MasterKey {
         self.wrap_with_nonce(purpose, plain, random())
     }
 
-    /// Hashes `data` under this key, so that the result reveals nothing to others.
+    /// Hashes `data` under this key, so that the result reveals nothing to anybody who lacks the key.
     pub fn hash(&self, purpose: &str, data: &[u8]) -> Secret {
         derive(&derive(&self.0, &[purpose.as_bytes()]), &[data])
     }

@@ -27,7 +27,7 @@ const ENDPOINTS: [&str; 5] = ["endpoint_url_s3", "endpoint_url", "storage_endpoi
 
 const BY_HOST_NAME: &str = "virtual_hosted_style_request";
 
-/// The settings of one client.
+/// The settings from which a client of a bucket is built.
 #[derive(Clone)]
 pub(crate) struct Bucket<'a> {
     provider: Provider,
@@ -36,7 +36,7 @@ pub(crate) struct Bucket<'a> {
     /// The provider's variables, with their names in lower case.
     variables: BTreeMap<String, String>,
     retry: RetryConfig,
-    /// `None` if a variable sets the wait for an answer.
+    /// How long the store may be silent. `None` if an environment variable sets that timeout instead.
     silence: Option<SilenceLimit>,
 }
 
@@ -55,16 +55,17 @@ impl<'a> Bucket<'a> {
         let all = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         let own = all.filter(|(name, _)| name.starts_with(&provider.variable("").to_ascii_uppercase()));
         let variables = own.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
-        // The library counts the time for retries from the start of the first attempt.
+        // `object_store` counts the time for retries from the start of the first attempt.
         let (silence_seconds, retry_seconds, max_retries) = match caller {
-            // A signature must stay valid during all retries.
+            // The retries end after three minutes, because the request's signature must stay valid during all of them.
             Caller::Command => (900, 180, usize::MAX),
             Caller::Node => (30, 45, 5),
         };
         let backoff = BackoffConfig { max_backoff: RETRY_PAUSE_MAX, ..BackoffConfig::default() };
         let retry = RetryConfig { retry_timeout: Duration::from_secs(retry_seconds), max_retries, backoff };
         let mut bucket = Self { provider, name, prefix: Path::from(prefix), variables, retry, silence: None };
-        // A command's timeout also says how long it waits for a slow answer.
+        // For a command, the variable `timeout` also sets how long it waits for a slow answer, so it replaces the limit
+        // on silence.
         let timeout = bucket.setting("timeout").filter(|_| caller == Caller::Command);
         if timeout.or(bucket.setting("read_timeout")).is_none() {
             bucket.silence = Some(SilenceLimit(Duration::from_secs(silence_seconds)));
@@ -74,8 +75,9 @@ impl<'a> Bucket<'a> {
         Ok(bucket.with_default("timeout", REQUEST_TIMEOUT).with_default("disable_bulk_delete", "true"))
     }
 
-    /// The settings under which other tools find the same objects: the prefix isn't percent-encoded, and a store that
-    /// is addressed by host name gets the bucket in front of its endpoint. `None` if that changes nothing.
+    /// Returns the settings under which other tools find the same objects, unlike those that versions before 0.4.0
+    /// used. The prefix isn't percent-encoded, and a store that is addressed by host name gets the bucket's name in
+    /// front of its endpoint. Returns `None` if that changes nothing.
     pub(crate) fn corrected(&self, prefix: &str) -> Option<Self> {
         let segments = Vec::from_iter(prefix.split('/').filter(|segment| !segment.is_empty()));
         let prefix = Path::parse(segments.join("/")).unwrap_or_else(|_| self.prefix.clone());
@@ -86,7 +88,8 @@ impl<'a> Bucket<'a> {
         (corrected.prefix != self.prefix || corrected.variables != self.variables).then_some(corrected)
     }
 
-    /// The setting that makes requests name the bucket. The library takes such an endpoint for the bucket's own.
+    /// Returns the changed setting that makes requests name the bucket, if one is needed. With addressing by host name,
+    /// `object_store` assumes that the endpoint already includes the bucket's name.
     fn bucket_in_endpoint(&self) -> Option<(&'static str, String)> {
         let is_true = |value: &str| ["1", "true", "on", "yes", "y"].contains(&value.to_ascii_lowercase().as_str());
         let (setting, endpoint) = self.endpoint().filter(|_| self.provider == Provider::S3)?;
@@ -128,7 +131,7 @@ impl<'a> Bucket<'a> {
         self.variables.get(&self.provider.variable(setting)).map(String::as_str)
     }
 
-    /// Sets a value, unless a variable has.
+    /// Gives a setting this value, unless an environment variable has set it.
     pub(crate) fn with_default(&self, setting: &str, value: &str) -> Self {
         let mut bucket = self.clone();
         bucket.variables.entry(self.provider.variable(setting)).or_insert_with(|| value.to_owned());
@@ -173,7 +176,8 @@ impl<'a> Bucket<'a> {
         Ok(Arc::new(PrefixStore::new(built.map_err(|error| error.to_string())?, self.prefix.clone())))
     }
 
-    /// The library's own error for this names no cause.
+    /// Fails if the endpoint has no TLS, and that isn't allowed. The error of `object_store` for this case names no
+    /// cause.
     fn check_tls(&self) -> Result<(), String> {
         let plain = self.endpoint().filter(|(_, url)| url.starts_with("http:")).map(|(setting, _)| setting);
         let Some(setting) = plain.filter(|_| self.setting("allow_http").is_none_or(|it| it == "false")) else {

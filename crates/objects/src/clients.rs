@@ -14,14 +14,17 @@ type Client = Arc<dyn ObjectStore>;
 
 #[derive(Debug)]
 pub(crate) struct Clients {
-    /// Waits long for an answer.
+    /// The client with the full timeouts and retries.
     pub(crate) plain: Client,
     pub(crate) without_retries: Client,
-    /// Repeats a request when the store is silent. A node's plain client does that soon enough.
+    /// A client that gives up early when the store is silent, and repeats the request. Only commands have it, because a
+    /// node's plain client gives up soon enough.
     short_timeout: Option<Client>,
-    /// The store has missed the short timeout in all attempts of a request, and then answered.
+    /// Set once the store has missed the short timeout in all attempts of a request, and then answered the plain
+    /// client. Later requests skip the short timeout.
     is_slow: AtomicBool,
-    /// For a node whose store refuses checksums, and whether it has.
+    /// A client that sends no checksums, for a node whose store may refuse them. The flag is set while the store is
+    /// known to refuse them.
     pub(crate) without_checksum: Option<(Client, AtomicBool)>,
 }
 
@@ -61,7 +64,7 @@ impl Clients {
         }
     }
 
-    /// Sends a small request: with the short timeout, and with the plain one if that is never enough.
+    /// Sends a small request with the short timeout. If all of those attempts time out, sends it with the plain client.
     pub(crate) async fn send<T, F: Future<Output = Result<T>>>(&self, request: impl Fn(Client) -> F) -> Result<T> {
         if let Some(client) = self.short_timeout.clone().filter(|_| !self.is_slow.load(Ordering::Relaxed)) {
             match request(client).await {
@@ -75,7 +78,7 @@ impl Clients {
     }
 }
 
-/// The kind of a failure that has brought no answer from the store.
+/// The kind of the failure, if the request got no answer from the store at all.
 fn transport_failure(error: &Error) -> Option<HttpErrorKind> {
     let mut causes = std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source());
     causes.find_map(|it| it.downcast_ref::<HttpError>()).map(HttpError::kind)

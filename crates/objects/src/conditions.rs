@@ -9,7 +9,8 @@ use crate::{Objects, is_conflict, is_unsupported};
 
 const CONTENT: &[u8] = b"Quorate tests the store's conditional writes with this object.\n";
 
-/// A version that the test's object doesn't have. S3 and Azure compare the tag, and Google compares the generation.
+/// A tag and a generation that the test's object doesn't have. S3 and Azure compare the tag, and Google compares the
+/// generation.
 const WRONG_TAG: &str = "\"00000000000000000000000000000000\"";
 const WRONG_GENERATION: &str = "1";
 

@@ -28,7 +28,8 @@ pub use self::location::{Location, Provider};
 use self::place::Place;
 pub use self::place::notify_with;
 
-/// An upload beyond this size may rightly get no answer for a long time.
+/// The size up to which an upload is small, and should be answered quickly. A larger one may take long in a healthy
+/// store.
 const SMALL_BYTES: usize = 64 << 10;
 
 /// Attempts of an upload that times out.
@@ -38,7 +39,7 @@ const UPLOAD_ATTEMPTS: u32 = 3;
 const CONFLICT_ATTEMPTS: u32 = 20;
 const CONFLICT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Attempts to lock a file, with the same pause.
+/// Attempts to lock a file, with [`CONFLICT_PAUSE`] between them.
 const LOCK_ATTEMPTS: u32 = 50;
 
 /// The kind of process that sends the requests, which decides timeouts and retries.
@@ -62,7 +63,7 @@ pub struct Objects {
 }
 
 impl Objects {
-    /// Sends no request, and creates no directory.
+    /// Opens a location. Sends no request, and creates no directory.
     ///
     /// # Errors
     /// If the directory is missing, or the environment's settings are invalid.
@@ -70,7 +71,8 @@ impl Objects {
         match location {
             Location::Directory(root) => {
                 let files = LocalFileSystem::new_with_prefix(root).map_err(|error| error.to_string())?;
-                // Commands create private directories, which must keep their mode.
+                // Empty directories are removed only for a node. A command creates private directories, which would
+                // lose their mode if they were removed and created again.
                 let files = Arc::new(files.with_fsync(true).with_automatic_cleanup(caller == Caller::Node));
                 let place = Place::Only(Arc::new(Clients::of_directory(files)));
                 Ok(Self {
@@ -95,7 +97,8 @@ impl Objects {
         Self { place: Arc::new(place), caller: Caller::Command, directory: None, ignores_versions: false.into() }
     }
 
-    /// While `has_older_users` is true, an empty location gets the place in which versions before 0.4.0 look.
+    /// Says whether nodes of a version before 0.4.0 may use the location too. While `has_older_users` is true, an empty
+    /// location stores its objects where those versions look for them.
     pub fn share_with_older(&self, has_older_users: Box<dyn Fn() -> bool + Send + Sync>) {
         if let Place::Either(choice) = &*self.place {
             choice.has_older_users.get_or_init(|| has_older_users);
@@ -177,7 +180,8 @@ impl Objects {
         let mut retries = 1..CONFLICT_ATTEMPTS;
         loop {
             match self.upload_if(name, &content, &PutMode::Create).await {
-                // S3 gives the same answer while another write is under way, which may yet fail.
+                // S3 also reports a conflict while another write is under way, which may yet fail. So the conflict
+                // counts only if the object exists.
                 Err(error) if is_conflict(&error) && self.get(name).await?.is_some() => return Ok(()),
                 Err(error) if is_conflict(&error) && retries.next().is_some() => {
                     tokio::time::sleep(CONFLICT_PAUSE).await
@@ -187,9 +191,9 @@ impl Objects {
         }
     }
 
-    /// Writes a small object, unless `is_kept` accepts the present content. Of concurrent calls, each sees what those
-    /// before it wrote, if the store has conditional replacement or file locks. Returns `false` if this call has
-    /// replaced the object without either.
+    /// Writes a small object, unless `is_kept` is true for its present content. If the store has conditional
+    /// replacement or file locks, concurrent calls take effect one after the other. Returns `false` if this call has
+    /// replaced the object without either protection.
     pub async fn replace_unless(&self, name: &str, content: Bytes, is_kept: impl Fn(&[u8]) -> bool) -> Result<bool> {
         let lock = self.lock(name).await?;
         let mut retries = 1..CONFLICT_ATTEMPTS;
@@ -202,7 +206,8 @@ impl Objects {
                     return Ok(true);
                 }
                 mode = PutMode::Update(UpdateVersion { e_tag, version });
-                // A store that refuses the version which it still has lacks conditional replacement.
+                // If the store has refused the very version that it still has, it lacks conditional replacement. So
+                // does a directory. The object is then overwritten.
                 if self.directory.is_some() || refused.as_ref() == Some(&mode) {
                     mode = PutMode::Overwrite;
                 }
@@ -221,12 +226,12 @@ impl Objects {
         }
     }
 
-    /// A directory has no conditional replacement, so writers lock a file beside the object. A writer continues without
-    /// the lock if the file system has none, or its holder hangs.
+    /// Locks a file beside the object, because a directory has no conditional replacement. Returns `None` for a bucket,
+    /// if the file system has no locks, or if the lock's holder hangs. The writer then continues without a lock.
     async fn lock(&self, name: &str) -> Result<Option<File>> {
         let Some(path) = self.directory().map(|root| root.join(format!("{name}.lock"))) else { return Ok(None) };
         let locking = tokio::task::spawn_blocking(move || {
-            // The file may belong to another user.
+            // The lock file may belong to another user. Opening it for reading is enough to lock it.
             let file = File::create(&path).or_else(|_| File::open(&path)).ok()?;
             let mut retries = 1..LOCK_ATTEMPTS;
             loop {
@@ -239,7 +244,8 @@ impl Objects {
         Ok(locking.await?)
     }
 
-    /// Uploads with a condition. The first attempt has no retries: the library would retry the status 501 for minutes.
+    /// Uploads with a condition. The first attempt has no retries, because `object_store` would retry for minutes if
+    /// the store answers that it has no conditional writes (status 501).
     async fn upload_if(&self, name: &str, content: &Bytes, mode: &PutMode) -> Result<()> {
         let is_update = matches!(mode, PutMode::Update(_));
         match put(&*self.place.clients(true).await?.without_retries, name, content, mode).await {
@@ -257,11 +263,12 @@ impl Objects {
         }
     }
 
-    /// The library repeats neither a conditional write that times out, nor an upload that outlasts its time for
-    /// retries.
+    /// Uploads an object, and repeats the upload after a timeout. `object_store` itself repeats neither a conditional
+    /// write that times out, nor an upload that outlasts its time for retries.
     async fn upload(&self, name: &str, content: &Bytes, mode: &PutMode) -> Result<()> {
         let is_small = content.len() <= SMALL_BYTES;
-        // A node's tasks and clients repeat an upload themselves.
+        // An unconditional upload needs no repetition here if it is small, which `object_store` repeats, or if it is a
+        // node's, whose tasks and clients repeat it.
         let is_repeated = (is_small || self.caller == Caller::Node) && *mode == PutMode::Overwrite;
         let request = |client: Arc<dyn ObjectStore>| async move {
             let mut retries = 1..if is_repeated { 1 } else { UPLOAD_ATTEMPTS };
@@ -292,13 +299,15 @@ fn is_conflict(error: &Error) -> bool {
     matches!(error, Error::AlreadyExists { .. } | Error::Precondition { .. })
 }
 
-/// OSS answers with the code `NotImplemented`, and the status 400 or 501.
+/// Whether the store says that it doesn't implement the request. Alibaba's OSS answers with the code `NotImplemented`,
+/// and the status 400 or 501.
 fn is_not_implemented(error: &Error) -> bool {
     let text = error.to_string();
     text.contains("501 Not Implemented") || text.contains("NotImplemented")
 }
 
-/// Whether the store may lack a feature of the request. The library has the status only in its text.
+/// Whether the store may lack a feature that the request uses. `object_store` has the HTTP status only in the error's
+/// text.
 fn is_unsupported(error: &Error) -> bool {
     let text = error.to_string();
     text.contains("400 Bad Request") || text.contains("501 Not Implemented")

@@ -13,7 +13,7 @@ pub enum Location {
         provider: Provider,
         /// The bucket's name.
         name: String,
-        /// May be empty.
+        /// The prefix of the objects' names, which may be empty.
         prefix: String,
     },
 }
@@ -33,7 +33,7 @@ impl Location {
     /// The accepted forms, for error messages.
     pub const FORMS: &str = "a directory, or s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX";
 
-    /// `None`: the text is a URL of another kind, or names no bucket.
+    /// Parses a path or a bucket's URL. Returns `None` if the text is a URL of another kind, or names no bucket.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let Some((scheme, rest)) = text.split_once("://") else { return Some(Self::Directory(text.into())) };

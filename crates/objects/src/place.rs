@@ -1,7 +1,8 @@
 //! [`Place`]: where the objects of a location are.
 //!
-//! Versions before 0.4.0 percent-encoded the prefix, and took an endpoint that is addressed by host name for the
-//! bucket's own. A location that holds objects there stays there. The first request finds out.
+//! Versions before 0.4.0 percent-encoded the prefix, and assumed that an endpoint which is addressed by host name
+//! includes the bucket. So a location can have two places: that *earlier* place, and the *corrected* one. A location
+//! that has objects in the earlier place keeps using it. The first request lists both places to find out.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -15,13 +16,16 @@ use crate::Caller;
 use crate::bucket::Bucket;
 use crate::clients::Clients;
 
-/// Keeps the earlier place from becoming empty, so that a node that restarts chooses the same as the others.
+/// The name of an empty object that keeps the earlier place from becoming empty, so that a node that restarts chooses
+/// the same place as the other nodes.
 const MARKER: &str = "quorate-location";
 
-/// The statuses by which a store says that a place isn't the caller's. The library has them only in its text.
+/// The HTTP statuses by which a store says that a place doesn't exist or isn't the caller's. `object_store` has the
+/// status only in the error's text.
 const REFUSALS: [&str; 4] = ["400 Bad Request", "403 Forbidden", "404 Not Found", "405 Method Not Allowed"];
 
-/// A place with more objects of other programs is taken to hold Quorate's too.
+/// The limit on objects that are listed to find one of Quorate's. A place with more objects is assumed to hold
+/// Quorate's too.
 const LISTED_MAX: usize = 10_000;
 
 static NOTIFY: OnceLock<fn(&str)> = OnceLock::new();
@@ -42,7 +46,7 @@ pub(crate) struct Choice {
     corrected: Arc<Clients>,
     chosen: OnceCell<Arc<Clients>>,
     caller: Caller,
-    /// The location, and how its earlier place differs.
+    /// For messages: the location's name, and a description of how its earlier place differs from the corrected one.
     names: (String, String),
     has_same_bucket: bool,
     /// Whether nodes of an earlier version may use the location too.
@@ -51,7 +55,7 @@ pub(crate) struct Choice {
 
 /// Why a request has chosen no place.
 enum Undecided {
-    /// It uses this one, and the next request looks again.
+    /// This request uses these clients, and the next request tries again to choose a place.
     Uses(Arc<Clients>),
     Failed(Error),
 }
@@ -106,7 +110,8 @@ impl Choice {
             Err(error) if REFUSALS.iter().any(|status| error.to_string().contains(status)) => Content::Refused,
             Err(error) => return Err(error.into()),
         };
-        // If the endpoint answers like a bucket, the corrected host may not exist.
+        // If the earlier endpoint answers like a bucket, the corrected host may not exist. It is then asked without
+        // retries, so that its failure causes no long wait.
         let is_in_doubt = earlier == Content::Objects || (earlier == Content::Nothing && !self.has_same_bucket);
         let corrected = match is_in_doubt {
             true => has_own_objects(Arc::clone(&self.corrected.without_retries)).await,
@@ -116,17 +121,17 @@ impl Choice {
         match (earlier, corrected) {
             (Content::Objects, corrected) => self.keep_earlier(writes, corrected.unwrap_or(false)).await,
             (Content::Nothing, Ok(false)) if is_shared && writes => self.keep_earlier(writes, false).await,
-            // An older node may yet write to the earlier place.
+            // An older node may yet write to the earlier place, so a read doesn't make the choice final.
             (Content::Nothing, Ok(false)) if is_shared => Err(Undecided::Uses(Arc::clone(&self.corrected))),
             (_, Ok(_)) => Ok(Arc::clone(&self.corrected)),
             (_, Err(error)) if is_in_doubt => Err(self.unreachable_bucket(&error).into()),
-            // Wrong credentials make both places refuse, and must not choose one.
+            // Wrong credentials make both places refuse, which must not decide for either of them.
             (_, Err(error)) => Err(error.into()),
         }
     }
 
-    /// Explains why the named bucket can't be listed, although the endpoint alone can. That doesn't prove the endpoint
-    /// wrong: a service answers with its list of buckets, which the library takes for an empty bucket.
+    /// Explains why the named bucket can't be listed, although the endpoint alone can. The endpoint may still be right:
+    /// a service answers such a request with its list of buckets, which `object_store` takes for an empty bucket.
     fn unreachable_bucket(&self, error: &Error) -> Error {
         let location = &self.names.0;
         let bucket = location.split('/').next().unwrap_or_default();
@@ -144,7 +149,8 @@ impl Choice {
     async fn keep_earlier(&self, writes: bool, hides_objects: bool) -> Result<Arc<Clients>, Undecided> {
         if self.caller == Caller::Node {
             match self.earlier.put_marker(&Path::from(MARKER)).await {
-                // A salvage may have only the right to read.
+                // The marker is optional if writing is forbidden, because a salvage may have only the permission to
+                // read.
                 Ok(()) | Err(Error::PermissionDenied { .. }) => {}
                 Err(error) if writes => return Err(error.into()),
                 Err(_) => return Err(Undecided::Uses(Arc::clone(&self.earlier))),

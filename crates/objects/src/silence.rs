@@ -1,6 +1,7 @@
 //! [`SilenceLimit`]: ends a request when the store is silent, however long the transfer takes.
 //!
-//! While a body is sent, the kernel ends a connection that has taken nothing for 30 s, as the HTTP client asks of it.
+//! This module limits only the wait for an answer. While a request's body is being sent, the HTTP client's socket
+//! options make the kernel end a connection that has accepted no data for 30 s.
 
 use std::io;
 use std::pin::Pin;
@@ -22,7 +23,7 @@ use tokio::time::{Sleep, sleep};
 
 use crate::SMALL_BYTES;
 
-/// This much of a body that has been sent may still be in the buffers of sockets and proxies.
+/// The most bytes of a sent body that are assumed to be still in the buffers of sockets and proxies.
 const BUFFERED_BYTES_MAX: usize = 8 << 20;
 
 /// The slowest rate at which those buffers are expected to drain.
@@ -73,7 +74,8 @@ impl HttpService for Limited {
     }
 }
 
-/// A part of a request's body.
+/// A part of a request's body. When the connection has written and dropped the last part, the channel closes, and the
+/// wait for the answer begins.
 struct Part {
     data: Bytes,
     _sending: Arc<oneshot::Sender<()>>,
@@ -99,7 +101,8 @@ async fn holding(mut body: HttpRequestBody, sending: oneshot::Sender<()>) -> Res
 struct LimitedBody {
     body: HttpResponseBody,
     limit: Duration,
-    /// Runs while the reader waits.
+    /// The timeout for the next chunk. It runs only while the reader waits, so a slow reader isn't taken for a silent
+    /// store.
     silence: Option<Pin<Box<Sleep>>>,
 }
 
@@ -142,11 +145,12 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(30);
 
-    /// Takes a request's body for some time, and then sends a byte after each of the pauses.
+    /// A mock store that takes `upload_seconds` to read a request's body, and then answers with one byte after each of
+    /// the pauses.
     #[derive(Debug)]
     struct SlowStore {
         upload_seconds: u64,
-        /// `None`: it never answers.
+        /// The pauses in seconds. `None`: the store never answers.
         pauses: Option<Vec<u64>>,
     }
 

@@ -1,7 +1,7 @@
 //! Keeps a prune from deleting a file of a run that another backup saves at the same time.
 //!
-//! The prune announces its files, and then looks for new runs. The backup saves its run, and then looks for
-//! announcements. So at least one of them sees the other.
+//! The prune writes an *announcement* of the files that it will delete, and then looks for new runs. The backup saves
+//! its run, and then looks for announcements. So at least one of them sees the other.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -13,14 +13,15 @@ use crate::{Error, Result, Store, each};
 /// The directory of the announcements: lists of file names, one in each line.
 const DELETING: &str = "deleting";
 
-/// The age from which an announcement is taken for that of a prune which was killed.
+/// An announcement that is older than this is ignored, because the prune that wrote it was probably killed.
 const ABANDONED_AFTER: Duration = Duration::from_secs(6 * 60 * 60);
 
 fn is_abandoned(written: &SystemTime) -> bool {
     written.elapsed().is_ok_and(|age| age > ABANDONED_AFTER)
 }
 
-/// Deletes files that none of the `known` runs needs, except those of newer runs. Returns their number.
+/// Deletes `files`, which none of the `known` runs needs. Keeps the files that a run needs which was saved since
+/// `known` was listed. Returns the number of deleted files.
 pub(super) async fn delete_unused(store: &Store, mut files: BTreeSet<String>, known: &[(u64, String)]) -> Result<u64> {
     let earlier = store.list(DELETING).await?;
     each(earlier.iter().filter(|(_, written)| is_abandoned(written)).map(|(file, _)| store.delete(file))).await?;
@@ -42,7 +43,8 @@ pub(super) async fn delete_unused(store: &Store, mut files: BTreeSet<String>, kn
 }
 
 async fn announce(store: &Store, files: &BTreeSet<String>) -> Result<String> {
-    // Two prunes with the same files must not share an announcement.
+    // The time and the process id make the content unique, and so the file's name. Otherwise two prunes of the same
+    // files would share an announcement, and the first to finish would delete it.
     let lines =
         files.iter().fold(format!("{:?} {}\n", SystemTime::now(), std::process::id()), |all, it| all + it + "\n");
     store.put(&format!("{DELETING}/files"), lines.into()).await
@@ -65,7 +67,8 @@ async fn check_present(store: &Store, files: &[&String]) -> Result<()> {
     let mut announced = BTreeSet::new();
     for (file, _) in store.list(DELETING).await?.iter().filter(|(_, written)| !is_abandoned(written)) {
         match store.get(file).await {
-            // That prune has just ended, so the list below lacks its files.
+            // The announcement is gone, so its prune has just ended. The listing below shows which files it has
+            // deleted.
             Err(Error::Damaged { .. }) => {}
             lines => announced.extend(String::from_utf8_lossy(&lines?).lines().map(str::to_owned)),
         }

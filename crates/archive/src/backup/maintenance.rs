@@ -111,7 +111,7 @@ pub async fn verify(store: &Store) -> Result<Verified> {
     Ok(Verified { read, damaged: findings.into_iter().flatten().collect(), runs: summaries })
 }
 
-/// Deletes the runs and files that aren't needed to restore the time `keep` before the newest run, or any later one.
+/// Deletes old runs and their files. Every moment from `keep` before the newest run on can still be restored.
 ///
 /// # Errors
 /// If a run that stays can't be read; then nothing is deleted.
@@ -143,8 +143,8 @@ pub async fn prune(store: &Store, keep: Duration) -> Result<Tally> {
     Ok(Tally { runs: old.len() as u64, files: super::deleting::delete_unused(store, unused, &runs).await? })
 }
 
-/// When the first run with the newest erasure was written. An earlier file that no run lists may have erased messages,
-/// so it isn't kept for a backup in progress. Such a backup fails, and says so.
+/// Returns when the first run that includes the newest erasure was written. An older file that no run lists may hold
+/// erased messages, so a prune deletes it at once. A backup in progress that needs the file then fails with an error.
 async fn first_after_erasure(store: &Store, runs: &[(u64, String)]) -> Result<Option<SystemTime>> {
     let mut first = None;
     for (_, file) in runs.iter().rev() {

@@ -13,16 +13,18 @@ use crate::original::Original;
 use crate::run::{Partition, Run};
 use crate::{Error, Result, Store, each};
 
-/// A transaction that was committed before the run ends in its partitions within seconds. At a node of an older
-/// version, the run waits a little longer than the longest timeout.
+/// How long a run waits for open Kafka transactions. One that was committed before the run ends in its partitions
+/// within seconds, so the run then leaves out those still open. A node of an older version can't leave them out, so
+/// there the run waits a little longer than the longest timeout of a transaction.
 const TRANSACTION_WAIT: TransactionWait =
     TransactionWait::Now { skip_after: Duration::from_secs(5), fail_after: Duration::from_secs(16 * 60) };
 
-/// Attempts to take a cut while topics are being deleted or changed, and to copy one before a queue frees its jobs.
+/// The limit on two kinds of attempts: to take a cut while topics are being deleted or changed, and to copy a cut's
+/// messages before a queue frees them.
 pub(super) const CUT_ATTEMPTS: usize = 5;
 
-/// The first of those attempts that are also repeated if retention or compaction has overtaken them. A later one is
-/// kept with a warning: it is better than the state of the last run.
+/// How often a run takes another cut because retention or compaction has removed unsettled messages before they were
+/// copied. After that the copy is kept with a warning, because it is still better than the state of the last run.
 pub(super) const OVERTAKEN_ATTEMPTS: usize = 2;
 
 pub(super) struct SourceCut {
@@ -66,8 +68,9 @@ impl SourceCut {
         Err(Error::Refused("topics keep being deleted or changed; try again".to_owned()))
     }
 
-    /// Copies the partitions. `copies` has those of this run's earlier cuts, and gets the new ones. Returns the topics
-    /// that were deleted meanwhile, and the partitions whose cut is outrun.
+    /// Copies the partitions up to this cut. `copies` has the partitions that this run has copied for earlier cuts, and
+    /// gets the new ones. Returns the topics that were deleted meanwhile, and the partitions that need another cut
+    /// because the source has removed messages before they were copied.
     pub(super) async fn copy(
         &mut self,
         writer: &Writer<'_>,

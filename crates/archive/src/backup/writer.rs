@@ -28,16 +28,17 @@ pub(super) struct Writer<'a> {
     pub(super) store: &'a Store,
     /// The files in the store before the run.
     pub(super) present: &'a BTreeMap<String, SystemTime>,
-    /// The files of the last run that are still there.
+    /// The files of the last run that are still in the store, and so needn't be written again.
     pub(super) reusable: BTreeSet<&'a String>,
     /// `None`: the source exports no blobs.
     pub(super) blobs: Option<CopiedBlobs>,
 }
 
-/// The blobs of a run so far.
+/// The blobs that a run has copied so far.
 #[derive(Default)]
 pub(super) struct CopiedBlobs {
-    /// The blobs that were read from the source, and the sum of their sizes. Several partitions may name one.
+    /// The blobs that were read from the source, and the sum of their sizes. A blob that several partitions name is
+    /// read only once.
     read: Mutex<(BTreeMap<Blob, Content>, u64)>,
     /// The first failure of the source's store. No further blob is tried, because each would wait for a timeout.
     failure: OnceLock<String>,
@@ -55,8 +56,9 @@ impl Writer<'_> {
         if self.reusable.contains(&name) { Ok(name) } else { self.store.put(stem, content).await }
     }
 
-    /// Copies what `earlier` lacks: the last run's entry, or this run's for an earlier cut if it `is_of_this_run`.
-    /// Returns `None` if the cut is [outrun](is_outrun), or the copy [may revive](may_revive) a key.
+    /// Copies a partition up to the cut, and reuses the files of `earlier`. That is the partition's entry in the last
+    /// run or, with `is_of_this_run`, the entry that this run has made for an earlier cut. Returns `None` if another
+    /// cut is needed, because this one is [outrun](is_outrun) or the copy [may revive](may_revive) a value.
     pub(super) async fn partition(
         &self,
         (group, id): (GroupId, PartitionId),
@@ -141,7 +143,8 @@ impl Writer<'_> {
         }))
     }
 
-    /// Returns the blobs that needn't be read again, and those that the reused `segments` name.
+    /// Returns the blobs of `earlier` that needn't be read again, and the blobs that the messages in the reused
+    /// `segments` name.
     async fn known_blobs(
         &self,
         earlier: Option<&Partition>,
@@ -157,7 +160,8 @@ impl Writer<'_> {
         let Some(listed) = listed else {
             for segment in segments.chunks(1) {
                 match earlier.scan(self.store, segment, &mut named).await {
-                    // `verify` names the file. Once it is deleted, its messages are copied and scanned again.
+                    // A damaged segment is skipped: `verify` reports it. Once the operator has deleted the file, the
+                    // next run copies and scans its messages again.
                     Err(Error::Damaged { .. }) => {}
                     scanned => scanned?,
                 }
@@ -176,7 +180,8 @@ impl Writer<'_> {
         Ok((known, named))
     }
 
-    /// Copies the blobs that aren't `known`, and writes the partition's list.
+    /// Copies the named blobs that aren't `known`, and writes the partition's list of blobs. Returns the file with that
+    /// list, or `None` if there are no blobs.
     async fn list_blobs(
         &self,
         group: GroupId,
@@ -193,7 +198,7 @@ impl Writer<'_> {
                 Some(content) => content,
                 None => self.copy_blob(&blob, copied).await?,
             };
-            // The clean-up deletes the blobs of deleted messages.
+            // The source's clean-up deletes the blobs of deleted messages, so the absence of such a blob is no loss.
             let is_deleted = |offset| positions.deleted.iter().any(|range| range.contains(&Offset::new(offset)));
             let is_cleaned_up = matches!(content, Content::Lost(_)) && offset.is_some_and(is_deleted);
             list.push(ListedBlob { blob, offset, content: if is_cleaned_up { Content::Deleted } else { content } });

@@ -14,7 +14,7 @@ use super::refused;
 use super::source::{ENTRIES_MAX, Source, check_available};
 use crate::{Result, Store, each};
 
-/// The most ranges that a finding lists, and that its text shows.
+/// The most ranges of offsets that an [`Offsets`] keeps, and the most that its text shows.
 const RANGES_MAX: usize = 1_000;
 const SHOWN_MAX: usize = 10;
 
@@ -100,7 +100,8 @@ impl Audit {
     }
 }
 
-/// Audits every partition of a topic. Each tree must extend those of `since` that are of its partition.
+/// Audits every partition of a topic. `since` has earlier checkpoints, and each partition's tree must extend the ones
+/// of that partition.
 ///
 /// # Errors
 /// If the ledger is damaged, is of another topic or contradicts `since`; if the cluster or the store fails.
@@ -137,8 +138,8 @@ pub async fn audit(client: &Client, store: &Store, key: &Key, topic: &str, since
     Ok(audits)
 }
 
-/// Compares the retained messages among the `last` signed ones with their leaves. A client has removed those before
-/// `removed_before`.
+/// Compares the retained messages among the `last` signed ones with their leaves. `removed_before` is the offset before
+/// which a client has removed messages with Kafka's `DeleteRecords`.
 pub(super) async fn compare(source: &Source<'_>, log: &mut Log<'_>, removed_before: u64, last: u64) -> Result<Audit> {
     let status = source.status;
     let first = log.checkpoint.origin.first_offset;
@@ -153,14 +154,18 @@ pub(super) async fn compare(source: &Source<'_>, log: &mut Log<'_>, removed_befo
         unsigned,
         ..Audit::default()
     };
-    // Once retention has moved the log start further, those messages would have expired anyway.
+
+    // The signed offsets before the log start count as deleted if a client has moved the log start there. Once
+    // retention has moved it further, those messages would have expired anyway.
     if removed_before >= status.log_start_offset && std::mem::take(&mut audit.expired) > 0 {
         audit.deleted.add(first, start - 1);
     }
+
     let present_end = if source.reaches(end).await? { end } else { status.end_offset };
     if present_end < end {
         audit.truncated.add(present_end, end - 1);
     }
+
     start = start.max(end.saturating_sub(last));
     while start < present_end {
         let offsets = start..present_end.min(start.saturating_add(ENTRIES_MAX));

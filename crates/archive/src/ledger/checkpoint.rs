@@ -20,7 +20,7 @@ pub(super) struct Origin {
     pub(super) first_offset: u64,
 }
 
-/// A tree at one size.
+/// The size and the root hash of a partition's tree at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
     pub(super) origin: Origin,

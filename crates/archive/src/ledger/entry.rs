@@ -15,7 +15,8 @@ use super::merkle::{Hash, sha256};
 
 pub(super) const ENTRY_BYTES: usize = 41;
 
-/// A kind, the offset, and the message's salted hash.
+/// The bytes of a leaf: one byte that says whether the message was read or missed, the offset, and the message's salted
+/// hash.
 pub(super) type Entry = [u8; ENTRY_BYTES];
 
 const MISSED: u8 = 0;
@@ -84,7 +85,7 @@ pub(super) fn is_missed(entry: &Entry) -> bool {
     entry[0] == MISSED
 }
 
-/// The salt keeps a short message from being guessed from its hash.
+/// Derives the salt of one offset. The salt keeps a short message from being guessed from its hash.
 pub(super) fn salt(secret: &hmac::Key, origin: &Origin, offset: u64) -> Hash {
     let topic_id = origin.topic_id.to_be_bytes();
     let partition = origin.partition.to_be_bytes();

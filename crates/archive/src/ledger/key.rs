@@ -132,7 +132,8 @@ impl Key {
 }
 
 impl Private {
-    /// Authenticates a step, so that access to the store is not enough to get leaves signed.
+    /// Authenticates a step, which is a file with the next entries to sign. Write access to the store is then not
+    /// enough to get leaves signed.
     pub(super) fn step_tag(&self, checkpoint: &str, entries: &[u8]) -> Hash {
         mac(&self.step_secret, &[checkpoint.as_bytes(), entries])
     }

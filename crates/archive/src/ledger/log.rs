@@ -18,7 +18,7 @@ pub(super) const CHECKPOINT: &str = "checkpoint";
 /// The object with which a signer tests a bucket's conditional writes.
 const WRITE_TEST: &str = "write-test";
 
-/// The largest file that is read. A step, the largest kind, has less than 3 MiB.
+/// The size limit of a file that is read. The largest kind of file is a signer's step, which has less than 3 MiB.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// A partition's directory in the store.
@@ -75,8 +75,8 @@ impl<'a> Directory<'a> {
         Ok(self.store.files.test_conditions(&self.path(WRITE_TEST)).await?)
     }
 
-    /// Stores a signed checkpoint, unless another signer has stored one of that size or beyond. Returns `false`
-    /// if the store couldn't rule that out.
+    /// Stores a signed checkpoint, unless another signer has stored one of at least that size. Returns `false` if the
+    /// store had neither a lock nor a conditional write, so that a newer checkpoint may have been replaced.
     pub(super) async fn advance_checkpoint(&self, checkpoint: &Checkpoint, note: &str, key: &Key) -> Result<bool> {
         let is_kept = |present: &[u8]| {
             let present = Checkpoint::open(&String::from_utf8_lossy(present), key);
@@ -115,7 +115,7 @@ impl<'a> Directory<'a> {
 }
 
 impl<'a> Log<'a> {
-    /// Reads the checkpoint and the tree's edge. Returns `None` if the partition has no checkpoint.
+    /// Reads the checkpoint and the last tile of each level. Returns `None` if the partition has no checkpoint.
     pub(super) async fn open(directory: Directory<'a>, key: &Key) -> Result<Option<Self>> {
         let Some(note) = directory.get(CHECKPOINT).await? else { return Ok(None) };
         let note = String::from_utf8_lossy(&note).into_owned();
@@ -151,7 +151,7 @@ impl<'a> Log<'a> {
         self.subtree(offset - self.checkpoint.origin.first_offset, 0).await
     }
 
-    /// The hashes of a proof's ranges.
+    /// Computes the root hash of each range of leaves. Together they are a proof.
     pub(super) async fn path(&mut self, ranges: Vec<Range<u64>>) -> Result<Vec<Hash>> {
         let mut path = Vec::new();
         for Range { start, mut end } in ranges {
@@ -176,11 +176,11 @@ impl<'a> Log<'a> {
         Ok(path)
     }
 
-    /// The root of the complete subtree that begins at leaf `start`.
+    /// Returns the root hash of the complete subtree of this height that begins at leaf `start`.
     async fn subtree(&mut self, start: u64, height: usize) -> Result<Hash> {
         let wanted = height / HEIGHT;
         let number = |level: usize| start >> (HEIGHT * level);
-        // Verify the tiles from the edge down, each against its hash in the tile above.
+        // The tiles are verified from the top level down, each against its hash in the tile above.
         for level in (wanted..self.tree.edge.len()).rev() {
             let index = number(level) >> HEIGHT;
             if self.known(level, index).is_some() {

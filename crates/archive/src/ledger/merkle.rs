@@ -22,7 +22,8 @@ pub(super) fn node_hash(left: &Hash, right: &Hash) -> Hash {
     sha256(&[&[1], left, right])
 }
 
-/// The root above these leaves, or above subtrees of one size of which the last may be smaller.
+/// Computes the root above `hashes`. They are either leaves, or the roots of subtrees of equal size, of which the last
+/// may be smaller.
 pub(super) fn root_of(hashes: &[Hash]) -> Hash {
     match hashes {
         [] => sha256(&[]),
@@ -71,13 +72,14 @@ pub(super) fn is_included(leaf: Hash, index: u64, (size, root): (u64, Hash), pat
     ranges.len() == path.len() && ranges.iter().zip(path).fold(leaf, up) == root
 }
 
-/// The ranges whose hashes prove that the tree extends the one of `old` leaves, which is not larger.
+/// The ranges whose hashes prove that a tree of `size` leaves extends its earlier state with `old` leaves. `old` must
+/// not exceed `size`.
 pub(super) fn consistency_ranges(old: u64, size: u64) -> Vec<Range<u64>> {
     if old == 0 {
         return Vec::new();
     }
     let (last, mut ranges) = descend(size, old - 1, |subtree| subtree.end == old);
-    // The verifier knows the old root.
+    // If that subtree begins at leaf 0, it is the whole old tree. The verifier knows its root, so the proof omits it.
     if last.start > 0 {
         ranges.insert(0, last);
     }

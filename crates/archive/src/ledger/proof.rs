@@ -61,9 +61,11 @@ pub async fn prove(
     let topic = details.topic.to_string();
     let partition = details.partition;
     let offset = details.offset;
+
     let log = Log::open(Directory::new(store, &topic, partition), key).await?;
     let mut log = log.ok_or_else(|| refused(format!("{} has no ledger of {topic}/{partition}", store.location)))?;
     log.check_topic(id.topic.get())?;
+
     let first = log.checkpoint.origin.first_offset;
     let end = log.checkpoint.end_offset();
     let fault = |why: &str| Err(refused(format!("message {id}, at offset {offset} of {topic}/{partition}, {why}")));
@@ -73,6 +75,7 @@ pub async fn prove(
     if offset >= end {
         return fault("isn't signed yet; try again after the next round of `quorate ledger run`");
     }
+
     let message = ProvenMessage::from(details);
     let salt = salt(secret, &log.checkpoint.origin, offset);
     let signed = log.leaf(offset).await?;
@@ -82,12 +85,14 @@ pub async fn prove(
     if signed != leaf_hash(&message.entry(offset, &salt)) {
         return fault("differs from the message that was signed");
     }
+
     let encoded = |hashes: Vec<Hash>| hashes.iter().map(encode).collect();
     let inclusion = encoded(log.path(inclusion_ranges(offset - first, log.tree.size)).await?);
     let consistency = match since {
         Some(old) => Some(Consistency { old_size: old.size, hashes: encoded(log.consistency(old).await?) }),
         None => None,
     };
+
     let message_id = id.to_string();
     let salt = encode(salt);
     let checkpoint = log.note;

@@ -4,9 +4,10 @@
 //!  read two replicas ─▶ create steps/SIZE ─▶ read it back ─▶ write tiles ─▶ sign ─▶ advance checkpoint
 //! ```
 //!
-//! A step holds the entries that follow a size. It is created only if it is missing, and never changes. Everything
-//! after it is computed from the stored step, so a restarted or a second signer signs the same tree. That holds
-//! only in a store that obeys the condition, so the signer tests its store before it opens a tree.
+//! A *step* is a file with the entries that follow a tree of a given size. It is created only if it is missing, and
+//! never changes. Tiles and checkpoint are computed from the stored step, so a restarted or a second signer signs the
+//! same tree. That needs a store that refuses to create a file twice, so the signer tests its store before it opens a
+//! tree.
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use quorate_client::{Client, PartitionStatus, Reason, Topic};
@@ -187,8 +188,8 @@ impl<'a> Context<'a> {
         Ok(())
     }
 
-    /// Returns whether the store ignores conditions. Refuses such a store unless it has the topic's ledger already,
-    /// because a ledger that stopped would miss messages.
+    /// Returns whether the store ignores the condition of a write. Refuses such a store, unless it has the topic's
+    /// ledger already: stopping an existing ledger would make it miss messages.
     async fn test_store(&self, topic: &Topic) -> Result<bool> {
         match Directory::new(self.store, &topic.name, 0).test_conditions().await {
             Ok(true) => Ok(false),
@@ -198,7 +199,8 @@ impl<'a> Context<'a> {
                 let refusal = refused(format!("{}: {why}", self.store.location));
                 if self.has_ledger(topic).await? { Ok(true) } else { Err(refusal) }
             }
-            // The store's policy may allow only the files that earlier versions wrote.
+            // The store's access policy may allow only the files that earlier versions wrote, and so refuse the test's
+            // file. An existing ledger then continues without the test.
             Err(error @ Error::Store(quorate_objects::Error::PermissionDenied { .. })) => {
                 if self.has_ledger(topic).await? { Ok(false) } else { Err(error) }
             }
@@ -218,7 +220,8 @@ impl<'a> Context<'a> {
     /// Opens or creates a tree, completes its interrupted steps, and compares it with the partition.
     async fn open(&self, topic: &Topic, status: &PartitionStatus, progress: &mut Progress) -> Result<Log<'a>> {
         let directory = Directory::new(self.store, &topic.name, status.partition);
-        // A used directory must never get a second origin. The empty checkpoint fixes the first before any step.
+        // A directory with steps must never get a second origin. So an empty checkpoint, which names the origin, is
+        // written before the first step.
         if directory.get(&step_name(0)).await?.is_none() {
             let origin = Origin {
                 key_name: self.key.name().to_owned(),
@@ -242,7 +245,8 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Signs the stored step that follows the tree. Returns false if there is none.
+    /// Adds the entries of the next stored step to the tree, and signs the result. Returns `false` if the store has no
+    /// such step.
     async fn apply_step(&self, source: &Source<'_>, log: &mut Log<'_>, progress: &mut Progress) -> Result<bool> {
         let directory = &log.directory;
         let name = step_name(log.tree.size);
@@ -252,29 +256,34 @@ impl<'a> Context<'a> {
         if verify_slices_are_equal(tag, &expected).is_err() {
             return Err(directory.fault(&name, "the step is damaged, or wasn't written with this key for this tree"));
         }
+
         let entries: &[Entry] = entries.as_chunks().0;
         let absent = (log.checkpoint.end_offset()..).zip(entries).filter(|(_, entry)| is_missed(entry));
         let absent = Vec::from_iter(absent.map(|(offset, _)| offset));
         let aborted = source.aborted_among(&absent).await?.len();
-        // A signature is permanent, so a flipped bit in memory must not reach it.
+
+        // The tree is computed twice, because a signature is permanent and must not cover a bit that flipped in memory.
         let extended = log.tree.extended(entries);
         let root = extended.0.root();
         let again = log.tree.extended(entries);
         if log.tree.root() != log.checkpoint.root || again != extended || again.0.root() != root {
             return Err(refused("two computations of one tree differ; check this machine's memory"));
         }
+
         let (tree, tiles) = extended;
         each(tiles.into_iter().map(async |(tile, content)| directory.put(&tile.path(), content).await)).await?;
         let checkpoint = Checkpoint { origin: log.checkpoint.origin.clone(), size: tree.size, root };
         let note = self.key.sign(&checkpoint.text())?;
         progress.unlocked_writes += u64::from(!directory.advance_checkpoint(&checkpoint, &note, self.key).await?);
+
         for level in (0..log.tree.edge.len()).map(Some).chain([None]) {
             let before = Tile::last(level, log.tree.size);
             if before.width > 0 && before.index < Tile::last(level, tree.size).index {
-                // Partial tiles only take space, and a store may forbid deleting.
+                // The error is ignored, because partial tiles only take space, and a store may forbid deleting.
                 _ = directory.delete_partial(before).await;
             }
         }
+
         progress.missed += (absent.len() - aborted) as u64;
         progress.signed += (entries.len() - absent.len()) as u64;
         log.tree = tree;

@@ -16,7 +16,7 @@ use crate::{Error, Result};
 /// The most entries that are computed, and signed, at a time.
 pub(super) const ENTRIES_MAX: u64 = 1 << 16;
 
-/// How long a read waits for a leader. Other partitions wait as long for their next round.
+/// How long a read waits for a leader. It is short, because the other partitions' next round waits for this read.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often, and at which interval, two replicas are compared before a round gives up. A follower learns of a commit
@@ -45,7 +45,8 @@ impl<'a> Source<'a> {
         Self { client, secret, origin, status }
     }
 
-    /// Whether the partition's log reaches an offset. The status may be older than that offset, so the leader decides.
+    /// Whether the partition's log reaches an offset. If `status` says no, the leader is asked, because `status` may be
+    /// outdated.
     pub(super) async fn reaches(&self, offset: u64) -> Result<bool> {
         if self.status.end_offset >= offset {
             return Ok(true);
@@ -56,7 +57,8 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// The end of what can be signed. Readers don't get the messages from an open Kafka transaction on.
+    /// Returns the offset up to which messages can be signed. Readers don't get the messages from the start of an open
+    /// Kafka transaction on.
     pub(super) async fn readable_end(&self) -> Result<u64> {
         let mut reader = self.reader(Start::Latest).build().await?;
         let partition = self.origin.partition;
@@ -71,13 +73,13 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
-    /// The leader's entries. Offsets without a message are missed.
+    /// Computes the entries from the leader's messages. An offset without a message gets the entry for a missed one.
     pub(super) async fn entries(&self, offsets: Range<u64>) -> Result<Vec<Entry>> {
         self.read(offsets, None).await
     }
 
-    /// Those of these missed offsets, in ascending order, that the leader reports as aborted Kafka records. They never
-    /// were messages.
+    /// Returns the offsets among `missed` that the leader reports as records of aborted Kafka transactions, which never
+    /// were messages. `missed` must be in ascending order.
     pub(super) async fn aborted_among(&self, missed: &[u64]) -> Result<BTreeSet<u64>> {
         let missed = &missed[missed.partition_point(|it| *it < self.status.log_start_offset)..];
         let mut aborted = BTreeSet::new();
@@ -92,7 +94,8 @@ impl<'a> Source<'a> {
         Ok(aborted)
     }
 
-    /// The first entries on which the leader and a follower agree; more than `known`.
+    /// Returns the entries at the start of `offsets` on which the leader and a follower agree. Retries until there are
+    /// more than `known` of them.
     pub(super) async fn agreed_entries(&self, offsets: Range<u64>, known: usize) -> Result<Vec<Entry>> {
         let followers = u32::try_from(self.status.replicas.len().saturating_sub(1)).unwrap_or(0).max(1);
         for attempt in 0..COMPARISONS_MAX {

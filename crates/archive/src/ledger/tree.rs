@@ -30,7 +30,7 @@ pub(super) struct Tile {
     pub(super) width: usize,
 }
 
-/// A number's position within its tile.
+/// The position of the hash or entry with this number within its tile.
 pub(super) fn within_tile(number: u64) -> usize {
     number.to_le_bytes()[0].into()
 }

@@ -10,14 +10,14 @@ use crate::cut::Cut;
 use crate::group_offsets::{ByCoordinator, GroupOffsets, is_unsupported};
 use crate::original::Original;
 
-/// The offsets that this process has written, by coordinator. It removes no others: they may belong to groups that read
-/// the copy.
+/// The offsets that this process has written, by coordinator. The mirror removes only offsets that it has written
+/// itself, because other offsets may belong to consumer groups that read the copy.
 #[derive(Default)]
 pub(super) struct WrittenOffsets(BTreeMap<u32, GroupOffsets>);
 
 impl WrittenOffsets {
-    /// Writes the offsets in these topics that have changed, or with `rewrites` all. Reports problems, which don't hold
-    /// up the sync of the topics.
+    /// Writes the offsets in the topics `originals` that have changed, or all of them if `rewrites` is set. Problems
+    /// are only reported, so that they don't hold up the sync of the topics.
     pub(super) async fn sync(
         &mut self,
         link: &Link,
@@ -52,7 +52,8 @@ impl WrittenOffsets {
         ends: &BTreeMap<PartitionId, u64>,
         rewrites: bool,
     ) -> Result<()> {
-        // After an error, the next sync writes all of them again.
+        // The coordinator's entry is removed until the import has succeeded. After an error, the next sync therefore
+        // writes all of its offsets again.
         let before = self.0.remove(&coordinator).unwrap_or_default();
         let wanted = offsets.clone().within(ends);
         let changed = wanted.without(&before, |new, old| !rewrites && new == old);

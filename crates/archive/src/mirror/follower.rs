@@ -23,13 +23,14 @@ use crate::{Error, Result, UPGRADE_TARGET};
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Pause before a stopped follower retries: another mirror may have skipped the gap.
+/// The pause before a stopped follower tries again. Another mirror may meanwhile have moved the copy past the lost
+/// messages.
 const STOPPED_PAUSE: Duration = Duration::from_secs(10);
 
 /// The remedy for a copy that may keep what its source has removed.
 pub(super) const COPY_AGAIN: &str = "delete the topic in the target, and the mirror copies it again";
 
-/// The state that all followers share.
+/// The two clusters and the settings of a mirror, which all of its followers share.
 pub(super) struct Link {
     pub(super) source: Cluster,
     pub(super) target: Cluster,
@@ -45,11 +46,11 @@ pub(super) struct Link {
 /// The features that the two clusters support. They change during an upgrade.
 #[derive(Clone, Copy)]
 pub(super) struct Abilities {
-    /// The target takes gaps and removals.
+    /// Whether the target can store gaps, and remove the messages before an offset.
     has_gaps: bool,
-    /// As in [`Exported::has_blob_store`], of the source.
+    /// The source's [`Exported::has_blob_store`].
     source_blobs: Option<bool>,
-    /// Why the target takes no blobs.
+    /// Why the target can't store blobs; `None` if it can.
     blob_refusal: Option<&'static str>,
 }
 
@@ -70,7 +71,7 @@ impl Abilities {
 
 /// A partition of the source, and its copy.
 pub(super) struct Pair {
-    /// `TOPIC/INDEX`.
+    /// The partition's name in reports: `TOPIC/INDEX`.
     pub(super) label: String,
     pub(super) topic: TopicId,
     pub(super) from: GroupId,
@@ -89,19 +90,20 @@ pub(super) struct Follower {
 pub(super) struct Progress {
     /// The copy's end offset.
     pub(super) end: u64,
-    /// Since when a Kafka transaction has been open at that offset.
+    /// Since when an open Kafka transaction has kept the follower from reading beyond `end`.
     pub(super) blocked_since: Option<Instant>,
     /// The offset after the last messages that the source had freed before they were read.
     skipped_end: u64,
-    /// The source's generation at the last page with messages of a rewrite.
+    /// The source's generation when the follower last read a page with a block or a gap, which a rewrite may have left.
     generation: u64,
-    /// The source's compacted offset and its count of deletions at that page.
+    /// The source's compacted offset and its count of deletions when the follower read that page.
     compacted_offset: u64,
     deletions: u64,
 }
 
 impl Progress {
-    /// Whether the follower may have missed messages that the positions of a `cut` need, since it was at `before`.
+    /// Whether the copy can't take the positions of `cut`, because the source has removed messages that the follower
+    /// hadn't copied yet. `before` is the follower's progress before the cut was taken.
     pub(super) fn has_outrun(self, before: Self, cut: &ExportPartitionResponse) -> bool {
         let log_start_offset = if self.skipped_end > before.skipped_end { self.skipped_end } else { 0 };
         let generation = self.generation.max(cut.generation);
@@ -149,7 +151,8 @@ impl Follower {
 }
 
 impl Link {
-    /// Copies the log until a loss or a promotion stops it.
+    /// Copies the log as it grows. Returns `Ok` only if the follower must stop, because the source has removed messages
+    /// that the copy lacks, or because the copy is being promoted.
     async fn copy(&self, pair: &Pair, has_begun: &mut bool, progress: &watch::Sender<Option<Progress>>) -> Result<()> {
         let Pair { ref label, from, to, .. } = *pair;
         // Wait for the leaders before taking a permit, so that leaderless partitions don't block the others.
@@ -242,8 +245,9 @@ impl Link {
         }
     }
 
-    /// Appends batches, each after the blobs that it names. The target's clean-up deletes a blob that has had no
-    /// message for its grace period, so such a batch is appended at once, and its blobs are checked again afterwards.
+    /// Appends batches, each after copying the blobs that it names. The target's clean-up deletes a blob that no
+    /// message has named during its grace period. So a batch with blobs is appended at once, and its blobs are checked
+    /// again afterwards.
     async fn append(
         &self,
         pair: &Pair,
@@ -275,10 +279,11 @@ impl Link {
         Ok(())
     }
 
-    /// Decides whether the copy continues at the source's log start, which has passed `offset`.
+    /// Decides whether the copy continues at the source's log start, which has moved past `offset`, the next offset to
+    /// copy. Reports the loss, if there is one.
     fn accepts_loss(&self, label: &str, offset: u64, page: &ExportPartitionResponse) -> bool {
-        // A client has removed those messages and all that the copy has, or every subscription has settled them. The
-        // target keeps the older jobs of a queue then.
+        // Nothing is lost if a client has removed the skipped messages, and with them all that the copy has. Nothing is
+        // lost in a queue either: every subscription has settled the skipped jobs, and the target keeps the older ones.
         if page.log_start_offset <= page.removed_before_offset || page.is_queue {
             return true;
         }
@@ -298,7 +303,8 @@ impl Link {
                 (self.report)(format!("{label}: the payloads of blobs aren't copied: {why}"));
                 break;
             }
-            // A source of an older release exports no blobs. The target may use its store.
+            // A source of an older release exports no blobs. The blob is then read through the target, which may use
+            // the same object store as the source.
             let holder = if source_blobs.is_some() { &self.source } else { &self.target };
             match self.target.import_blob(topic, blob, holder.read_blob(blob)).await {
                 Err(Error::BlobLost(why)) => (self.report)(format!("{label}: a blob isn't copied: {why}")),

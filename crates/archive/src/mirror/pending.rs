@@ -1,5 +1,5 @@
-//! [`PendingSync`]: a cut whose topics wait for their followers. Each topic is written as soon as it is ready, so a
-//! slow topic delays only those whose messages may have moved to it.
+//! [`PendingSync`]: a cut whose topics wait until their followers have copied the logs up to it. Each topic is written
+//! as soon as it is ready, so a slow topic delays only the topics whose messages may have moved to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,31 +16,32 @@ use crate::original::Original;
 /// Once a Kafka transaction has been open for this time, syncs go on without its topic.
 const TRANSACTION_WAIT: Duration = Duration::from_secs(30);
 
-/// The followers, by source group and target group.
+/// The followers, by the Raft groups of their partition in the source and in the target.
 pub(super) type Followers = BTreeMap<(GroupId, GroupId), Follower>;
 
 pub(super) struct PendingSync {
     pub(super) time_ms: u64,
     /// All topics of the cut.
     originals: Vec<Original>,
-    /// Those that this sync has yet to write.
+    /// The topics whose settings and positions this sync has yet to write.
     pub(super) unwritten: BTreeSet<TopicId>,
     pub(super) cut: Cut,
     /// The progress of the followers before the cut, by source group.
     before: BTreeMap<GroupId, Progress>,
-    /// The groups whose state no longer changes.
+    /// The source's Raft groups that are ready or have failed. Their readiness is final, and isn't computed again.
     decided: BTreeMap<GroupId, State>,
     /// The offsets of consumer groups, read before the ends of the logs.
     pub(super) group_offsets: ByCoordinator,
     pub(super) replacements: Replacements,
 }
 
-/// Whether a copy has every message that the cut's positions need. The worst state is the greatest.
+/// Whether a copy has every message that the cut's positions need. The variants are ordered from best to worst, so
+/// `max` gives the readiness of several partitions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
     Ready,
     Waiting,
-    /// It gets the positions of a later cut.
+    /// The copy can't take the positions of this cut, and gets those of a later one.
     Failed,
 }
 
@@ -75,7 +76,7 @@ impl PendingSync {
         }
     }
 
-    /// Returns the unwritten topics that are ready, and gives up those that never will be.
+    /// Returns the unwritten topics that are ready. Removes the topics that have failed from this sync.
     pub(super) fn ready(&mut self, followers: &Followers, link: &Link) -> Vec<Original> {
         let mut states = BTreeMap::new();
         for original in &self.originals {
@@ -113,8 +114,8 @@ impl PendingSync {
         State::Failed
     }
 
-    /// Gives each topic the worst state of those to which its messages move. Its positions must not count a message
-    /// that the copy of its destination lacks.
+    /// Gives each topic the worst readiness among the topics to which its messages move. A topic's positions must not
+    /// count a message as moved while the copy of the destination lacks it.
     fn follow_destinations(&self, states: &mut BTreeMap<TopicId, State>) {
         let is_any_waiting = states.values().any(|state| *state == State::Waiting);
         let with_offsets: BTreeSet<TopicId> =
@@ -127,7 +128,8 @@ impl PendingSync {
             for destination in original.destinations().into_iter().chain(of_transactions) {
                 sources.entry(destination).or_default().push(id);
             }
-            // A consumer may publish to any topic before it acknowledges or commits.
+            // A consumer may publish to any topic before it acknowledges or commits. So a topic with consumers waits as
+            // long as any other topic does.
             let has_workers = original.subscriptions().any(|it| !original.map.routes.contains_key(&it.id));
             if is_any_waiting && (has_workers || with_offsets.contains(&id)) {
                 states.entry(id).and_modify(|state| *state = State::Waiting.max(*state));

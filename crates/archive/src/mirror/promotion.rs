@@ -55,7 +55,8 @@ struct Record {
     end_offsets: Vec<u64>,
 }
 
-/// The name of the document. No topic can have it, because it contains a slash.
+/// The name of the catalog document that records a topic's promotion. It can't collide with a topic's own document,
+/// because no topic name contains a slash.
 fn document_name(topic: &TopicState) -> String {
     format!("promotion/{}", topic.id)
 }
@@ -145,7 +146,7 @@ pub async fn promote(
     Ok(promoted)
 }
 
-/// The selected mirrors, with those that their routes, dead letters and check-backs go to.
+/// Returns the selected mirrored topics, and the mirrored topics that their routes, dead letters and check-backs go to.
 async fn select(cluster: &Cluster, mut topics: Selection, all: &[Original]) -> Result<Vec<Original>> {
     loop {
         let mut mirrored = topics.with_destinations(all.to_vec(), |_| true);
@@ -176,7 +177,7 @@ fn stopped(mirrored: &[Original]) -> Vec<SubscriptionName> {
 /// The offsets that a partition has skipped.
 struct Gap {
     partition: u32,
-    /// From the end of the copied messages on.
+    /// The skipped offsets, which begin at the end of the copied messages.
     offsets: Range<u64>,
     is_too_short: bool,
 }
@@ -197,7 +198,8 @@ async fn finish(
     let times = Times { copied_ms: synced_ms, known_ms: synced_ms, now_ms: log.time_ms };
     let Skip { count, is_too_low } = skipping::decide(cluster, (group, copied), None, wanted, times).await?;
     while gap.is_none() && !log.finished && count > 0 && map.writable_level() < GAPS_LEVEL {
-        // A running mirror may append first. The next round finds out, before anything is marked as deleted.
+        // A running mirror may append before the placeholders do. The loop's next pass then finds no gap and tries
+        // again, before anything is marked as deleted.
         filler.begin(log.end_offset, count).await?;
         log = cluster.offsets(group).await?;
         gap = last_gap(cluster, map.id, group, &log).await?;

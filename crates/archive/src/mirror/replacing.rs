@@ -1,7 +1,7 @@
 //! Replaces the log of a copy before a sync would make it differ from its source (ADR 0106).
 //!
-//! Source and copy compact at different times. A deletion then uncovers an older value in one of them, and nothing in
-//! the other.
+//! This file fetches the state of the copy and carries out the replacement. [`super::sync_plan`] decides whether one is
+//! needed.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -27,16 +27,19 @@ use crate::original::Original;
 use crate::replacement::Replacement;
 use crate::{Error, Result, UPGRADE_TARGET};
 
-/// After this time without progress, a mirror takes over the replacement of another.
+/// A mirror takes over another mirror's replacement once that has made no progress for this time. It also waits this
+/// long for the copy to catch up before it finishes a replacement.
 const IDLE_MAX: Duration = Duration::from_secs(15);
 /// The interval between two looks at the end of the copy's log.
 const END_POLL: Duration = Duration::from_millis(200);
 
-/// The target groups that a sync has checked, each with its replacement while that is running.
+/// The target's Raft groups that a sync has checked, each with the task that replaces its log while that task is
+/// running.
 #[derive(Default)]
 pub(super) struct Replacements(BTreeMap<GroupId, Option<AbortOnDropHandle<Result<()>>>>);
 
-/// The state that this process last wrote to the target groups.
+/// The positions, and the source's count of freeing rounds, that this process last wrote to each partition of the
+/// target.
 pub(super) struct Written<'a> {
     pub(super) positions: &'a BTreeMap<GroupId, Bytes>,
     pub(super) freeing_rounds: &'a BTreeMap<GroupId, u64>,
@@ -136,11 +139,13 @@ impl Link {
         result
     }
 
-    /// Fails if the source meanwhile removes records in a way that would make the copy wrong.
+    /// Reads the source's log again into the replacement, and finishes it. Fails if the source meanwhile removes
+    /// records in a way that would make the copy wrong.
     async fn read_again(&self, pair: &Pair, cut: &ExportPartitionResponse, mut into: Replacement<'_>) -> Result<()> {
         let offsets = into.log().offsets();
         let mut cursor = Cursor { offset: offsets.start, released_ms: 0 };
         let mut compacted_offset = cut.compacted_offset;
+
         while cursor.offset < offsets.end {
             let _permit = self.page_permits.acquire().await;
             let request = ExportPartitionRequest {
@@ -156,6 +161,7 @@ impl Link {
                     "the source has removed messages while the copy's log was replaced".to_owned(),
                 ));
             }
+
             compacted_offset = compacted_offset.max(page.compacted_offset);
             if self.abilities.borrow().has_blobs() {
                 // The target may have deleted the blob of a record that its own compaction had removed.
@@ -168,7 +174,9 @@ impl Link {
             let at_start = Cursor { offset: cursor.offset.max(page.log_start_offset), ..cursor };
             cursor = page.batches.last().map_or(at_start, Cursor::after);
         }
-        // After a compaction meanwhile, a key's only record may follow the replaced ones.
+
+        // If the source has compacted meanwhile, a key's only remaining record may lie beyond the replaced offsets. The
+        // follower must have copied it before the old log is dropped.
         let began = Instant::now();
         while self.target.offsets(pair.to).await?.end_offset < compacted_offset {
             if began.elapsed() >= IDLE_MAX {
@@ -176,6 +184,7 @@ impl Link {
             }
             sleep(END_POLL).await;
         }
+
         let marks = SourceMarks { compacted_offset: cut.compacted_offset, freeing_rounds: cut.freeing_rounds };
         into.finish(marks, cut.tombstone_floor).await
     }

@@ -1,5 +1,5 @@
-//! Restores the blobs that the messages name. One that the backup lacks is taken from the target's store, which may be
-//! that of the original cluster.
+//! Restores the blobs that the messages name. A blob that the backup lacks is taken from the target's object store,
+//! which may be the same as the original cluster's.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,13 @@ use crate::run::Partition;
 use crate::run::blobs::{Content, ListedBlob};
 use crate::{Error, MissingBlob, Result, each};
 
-/// The blobs of a restore, before it changes anything.
+/// The blobs that a restore has found before it changes anything.
 #[derive(Default)]
 pub(super) struct FoundBlobs<'a> {
     /// The blobs that can be imported, each with its topic and partition.
     wanted: Vec<(&'a Original, u32, ListedBlob)>,
     report: BlobReport,
-    /// Why the target takes none of the blobs.
+    /// A warning with the reason, if the target can't store any of the blobs.
     pub(super) warning: Option<String>,
 }
 
@@ -33,7 +33,8 @@ pub(super) struct BlobReport {
 }
 
 impl FoundBlobs<'_> {
-    /// Describes the missing blobs that the original cluster may have had.
+    /// Describes the missing blobs that the original cluster may have had. `--strict` refuses the restore because of
+    /// them.
     pub(super) fn objection(&self) -> Option<String> {
         let mut missing = self.report.missing.iter().filter(|it| !it.was_lost);
         let first = missing.next()?;
@@ -45,7 +46,8 @@ impl FoundBlobs<'_> {
 }
 
 impl BlobReport {
-    /// Notes the loss of a blob, or of a list if there is no `blob`. Returns any other error.
+    /// Records that a blob is damaged or lost. Without `blob`, the error concerns a partition's whole list of blobs.
+    /// Returns any other kind of error.
     fn note(&mut self, original: &Original, partition: u32, blob: Option<&ListedBlob>, error: Error) -> Result<()> {
         let topic = original.name.clone();
         let offset = blob.and_then(|it| it.offset);
@@ -126,7 +128,8 @@ impl Restorer<'_> {
         Ok(found)
     }
 
-    /// Lists the blobs of a partition that has no list. The restore of its messages reports damaged files.
+    /// Finds the blobs of a partition that has no list of them, by reading its messages. Skips damaged files, because
+    /// the restore of the messages reports them.
     async fn scan(&self, part: &Partition) -> Result<Vec<ListedBlob>> {
         let mut named = Named::default();
         for segment in part.segments.chunks(1) {
@@ -147,7 +150,8 @@ impl Restorer<'_> {
         Ok(named.0.into_iter().map(|(blob, offset)| ListedBlob { blob, offset, content: content() }).collect())
     }
 
-    /// Call this after the messages are imported, or the target's clean-up could delete the blobs as unused.
+    /// Imports the blobs. Call this after the messages are imported, or the target's clean-up could delete the blobs as
+    /// unused.
     pub(super) async fn import_blobs(&self, found: FoundBlobs<'_>, map: &ClusterMap) -> Result<BlobReport> {
         let FoundBlobs { wanted, mut report, .. } = found;
         let wanted = wanted.iter().filter_map(|entry| Some((entry, entry.0.importing_in(map)?.id)));

@@ -21,11 +21,13 @@ impl Restorer<'_> {
         let Some(run) = &self.before else { return Ok((0, Vec::new())) };
         let copies = copies.into_iter().filter(|(it, _)| !it.is_renamed() && !run.coordinators.is_empty());
         let pairs: Vec<_> = copies.flat_map(|(it, copy)| groups(&it.topic).zip(groups(copy))).collect();
-        // The copy's log is shorter than the run's if that ends in a gap.
+
+        // An offset must not lie beyond the end of the copy. That end is lower than the run's if the run ends in a gap.
         let copied = self.target.ends(pairs.iter().map(|(_, to)| *to)).await?;
         let ends =
             pairs.iter().filter_map(|(from, to)| run.partitions.get(from).map(|it| (it.id, it.end.min(copied[to]))));
         let ends: BTreeMap<_, _> = ends.collect();
+
         let mut all = GroupOffsets::default();
         let mut notes = Vec::new();
         for coordinator in run.coordinators.values().filter(|_| !ends.is_empty()) {
@@ -43,6 +45,7 @@ impl Restorer<'_> {
                 Err(error) => return Err(error),
             }
         }
+
         match self.target.import_group_offsets(&all, &GroupOffsets::default()).await {
             Err(error) if is_unsupported(&error) => {
                 notes.push("the offsets of consumer groups: the cluster has nodes of an older release".to_owned());

@@ -1,4 +1,4 @@
-//! Continues a restore that began with another run.
+//! Continues an interrupted restore that began with another run of the backup.
 //!
 //! The newer run may lack the tombstones and the deletions for records that the earlier attempt has imported. Those
 //! records are then replaced by the run's own.

@@ -17,11 +17,11 @@ use crate::run::{Partition, Segment};
 use crate::skipping::{self, Sample, Skip, Times};
 use crate::{Error, Result, UPGRADE_TARGET, blocks};
 
-/// What the restore of a partition imported and found.
+/// The result of restoring one partition.
 #[derive(Default)]
 pub(super) struct Outcome {
     pub(super) messages: u64,
-    /// Without `skip_damaged`, the partition is incomplete if there is any.
+    /// The damaged files. Without `skip_damaged`, the partition's restore has stopped at the first of them.
     pub(super) damage: Vec<Damage>,
     /// Messages that the backup has as deleted, and that are readable again.
     pub(super) undeleted: u64,
@@ -30,8 +30,8 @@ pub(super) struct Outcome {
     pub(super) is_compacted_since: bool,
 }
 
-/// The files of both runs, in order. Where both have the offsets of a Kafka transaction that was open in the earlier
-/// run, only the later one counts.
+/// The segments of the runs before and after the wanted time, in order. If a Kafka transaction was open in the earlier
+/// run, and the later run has its offsets too, only the later run's segments are used from there on.
 pub(super) fn segments<'a>(
     before: Option<&'a Partition>,
     after: Option<&'a Partition>,

@@ -20,7 +20,8 @@ pub(super) struct Restorer<'a> {
     pub(super) before: Option<Run>,
     /// The next run, which has the messages between `before` and `until_ms`.
     pub(super) after: Option<Run>,
-    /// For skipping offsets: the highest end of each partition in any run from `before` on, and the time of that state.
+    /// The highest end of each partition in any run from `before` on, and the time at which it had that end. The
+    /// restore skips offsets beyond it, so that no message id is used twice.
     pub(super) newest_ends: BTreeMap<GroupId, (u64, Option<u64>)>,
 }
 
@@ -56,8 +57,9 @@ impl<'a> Restorer<'a> {
         self.before.iter().chain(&self.after)
     }
 
-    /// The time that identifies the restored messages. A later run may have the records of a Kafka transaction that was
-    /// open in this one, so an interrupted restore must not continue with it.
+    /// The time that the target stores to identify this restore of a topic. A later run may have the records of a Kafka
+    /// transaction that was open in this one. In that case the run's own time is stored, so that an interrupted restore
+    /// can't continue with a later run.
     fn until_ms(&self, original: &Original) -> Option<u64> {
         let has_open = |run: &&Run| {
             groups(&original.topic).any(|group| run.partitions.get(&group).is_some_and(|it| it.open_from.is_some()))
@@ -98,11 +100,11 @@ impl<'a> Restorer<'a> {
         }
     }
 
-    /// The topics in which the half messages of these topics ask for their decisions.
+    /// The topics to which the half messages of `originals` send their check-backs.
     async fn check_topics(&self, originals: &[Original]) -> Result<BTreeSet<TopicId>> {
         let partitions = originals.iter().flat_map(|it| groups(&it.topic)).filter_map(|group| self.parts(group)[0]);
         let checks = each(partitions.map(async |it| match it.positions(self.store).await {
-            // The restore of the partition reports it.
+            // The restore of the partition reports the damaged file.
             Err(Error::Damaged { .. }) => Ok(Vec::new()),
             positions => Ok(positions?.check_topics().collect()),
         }));

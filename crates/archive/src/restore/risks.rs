@@ -14,7 +14,7 @@ use crate::original::Original;
 use crate::settings::{binding, replication_factor};
 use crate::{Result, UPGRADE_TARGET, senders};
 
-/// Topics or subscriptions that a warning names.
+/// The most topics or subscriptions that a warning lists by name.
 const NAMES_MAX: usize = 5;
 
 impl Restorer<'_> {
@@ -35,6 +35,7 @@ impl Restorer<'_> {
                 now.mode
             ));
         }
+
         let lowered: Vec<_> = originals
             .iter()
             .filter_map(|it| {
@@ -51,6 +52,7 @@ impl Restorer<'_> {
                 listed(&lowered, "topics")
             ));
         }
+
         let unskipped = originals.iter().filter(|it| !it.is_renamed() && !it.skips(self.options.skip_offsets, target));
         let unskipped: Vec<_> = unskipped.map(|it| it.name.to_string()).collect();
         if !unskipped.is_empty() && self.options.skip_offsets != Some(0) {
@@ -60,6 +62,7 @@ impl Restorer<'_> {
                 listed(&unskipped, "topics")
             ));
         }
+
         let is_overtaken = |group| self.parts(group)[0].is_some_and(|it| it.overtaken);
         let overtaken = originals.iter().filter(|it| !it.is_renamed() && groups(&it.topic).any(is_overtaken));
         let overtaken = Vec::from_iter(overtaken.map(|it| it.name.to_string()));
@@ -70,6 +73,7 @@ impl Restorer<'_> {
                 listed(&overtaken, "topics")
             ));
         }
+
         risks
     }
 
@@ -94,7 +98,7 @@ impl Restorer<'_> {
         })
     }
 
-    /// Describes the state that the run lacks, if an older command wrote it from a cluster that had such state.
+    /// Describes the state that the run lacks, if a command line from before 0.4.0 wrote it from a newer cluster.
     pub(super) async fn older_command_note(&self) -> Result<Option<String>> {
         let run = self.first_run();
         if !run.is_of_older_command() || run.map(self.store).await?.writable_level() < JOBS_LEVEL {
@@ -127,7 +131,8 @@ impl Restorer<'_> {
     }
 }
 
-/// Describes the schema that a renamed copy doesn't get. Attaching it would refuse messages that such a copy accepts.
+/// Describes the original's schema, which a renamed copy doesn't get. With the schema attached, the copy would refuse
+/// messages that renamed copies otherwise accept.
 pub(super) fn dropped_schema(original: &Original, target: &ClusterMap) -> Option<String> {
     let schema = binding(&original.map, original.topic.name.as_str()).filter(|_| original.is_renamed())?;
     let remedy = if target.catalog.get(Kind::Schema, &schema.name).is_some() {
@@ -151,7 +156,8 @@ pub(super) fn starting_senders(topics: impl Iterator<Item = TopicId>, target: &C
     })
 }
 
-/// Describes the owners that weren't restored. Each command that shows such resources gets a line of its own.
+/// Describes the resources whose owners weren't restored, with one line for each `quorate` command that shows such
+/// resources.
 pub(super) fn lost_owners(resources: &[OwnedResource]) -> Vec<String> {
     let mut names = BTreeMap::<&str, Vec<String>>::new();
     for OwnedResource { kind, name, .. } in resources {

@@ -10,12 +10,12 @@ use super::{Partition, Run, Segment};
 use crate::blobs::{Blob, Named};
 use crate::{Error, Result, Store, each};
 
-/// An entry of a partition's list.
+/// An entry in a partition's list of blobs.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct ListedBlob {
     #[serde(flatten)]
     pub(crate) blob: Blob,
-    /// The newest message that names the blob; `None`: a pending transaction does.
+    /// The offset of the newest message that names the blob; `None` if only a pending transaction names it.
     pub(crate) offset: Option<u64>,
     pub(crate) content: Content,
 }
@@ -65,7 +65,7 @@ impl Partition {
     }
 }
 
-/// The files of the blobs in each list of one run.
+/// A cache of the lists of blobs of the run that was read last: for the file of each list, the files with its blobs.
 #[derive(Default)]
 pub(crate) struct BlobFiles(BTreeMap<String, Vec<String>>);
 

@@ -13,7 +13,7 @@ use crate::{Error, Result, Store};
 /// The offsets of one coordinator.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Coordinator {
-    /// `None`: it has no offsets, or none were read.
+    /// The file with the offsets. `None`: the coordinator has no offsets, or they couldn't be read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) file: Option<String>,
     /// Set if the coordinator couldn't be read.
@@ -22,8 +22,8 @@ pub(crate) struct Coordinator {
 }
 
 impl Coordinator {
-    /// Stores the offsets of each coordinator. One that couldn't be read keeps its file of the last run. `reusable` has
-    /// the files of that run that are still there.
+    /// Stores the offsets of each coordinator. A coordinator that couldn't be read keeps its file of the last run, if
+    /// that is among the `reusable` files, which are still in the store.
     pub(crate) async fn store_all(
         store: &Store,
         read: ByCoordinator,

@@ -1,4 +1,5 @@
-//! Keeps the marks of redrives from getting ahead of the subscriptions that the messages were redriven to.
+//! A redrive returns dead letters to their subscription, and marks them as redriven in the dead-letter topic. A run
+//! must not have those marks without the subscription's matching state, or a restore would lose the messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +11,8 @@ use crate::cut::replace_state;
 use crate::original::Original;
 use crate::{Error, Result, Store};
 
-/// Gives a dead-letter topic the marks of the `last` run, or none, if one of its sources is incomplete. A message that
-/// was redriven since can then be redriven again.
+/// Resets the marks of a dead-letter topic to those of the `last` run, or to none, if the run has an incomplete topic
+/// that sends dead letters to it. A message that was redriven since then can be redriven again after a restore.
 pub(crate) async fn hold_back(
     store: &Store,
     originals: &[Original],
