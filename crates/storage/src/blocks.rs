@@ -1,7 +1,9 @@
-//! The index of blocks: which log entry has the copies of an offset, and which offsets have no record (ADR 0089).
+//! The index of blocks (ADR 0089). A *rewrite*, such as a compaction, copies the records that it keeps into new log
+//! entries, called *blocks*. Imports bring blocks too. This index says which log entry has the copy of an offset's
+//! record, and which offsets have no record.
 //!
-//! Each replica builds it while it applies the log, keeps it in memory, and stores a row for each block. A record takes
-//! at most two bytes of memory if its neighbours are near.
+//! Each replica builds the index while it applies the log, keeps it in memory, and stores a row for each block. A
+//! record takes at most two bytes of memory if the offsets of its neighbours are near.
 
 mod rows;
 mod tiered;
@@ -18,15 +20,15 @@ pub use self::rows::SharedBlocks;
 /// The blocks of one replica.
 #[derive(Default)]
 pub struct BlockIndex {
-    /// The rewrite whose copies readers get.
+    /// The last finished rewrite. Readers get its copies instead of the original records.
     generation: Generation,
-    /// Its blocks, and then the imported ones.
+    /// The blocks of that rewrite, followed by the imported blocks.
     blocks: Blocks,
-    /// The offsets that have no records but those of `blocks`, in order and not adjacent.
+    /// The ranges of offsets in which only the records in `blocks` exist. They are in ascending order, and don't touch.
     covered: Vec<Range<Offset>>,
     /// The blocks of the rewrite that is running.
     running: Blocks,
-    /// It decides for the offsets before the local start, whatever the blocks cover.
+    /// The offsets before the local start, which have moved to the tier. For them, `blocks` and `covered` are ignored.
     pub(crate) tiered: tiered::Tiered,
 }
 
@@ -46,13 +48,13 @@ struct Located {
 /// The location of the records from an offset on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Location {
-    /// In the entries that appended them.
+    /// The records are in the log entries that first appended them.
     Appended,
-    /// In the block of this log entry, which covers these offsets.
+    /// The records are in a block: the index of its log entry, and the offsets that it covers.
     Block(u64, Range<Offset>),
-    /// There are none before this offset.
+    /// There are no records until this offset.
     Absent(Offset),
-    /// In the tier.
+    /// The records have moved to the tier.
     Tier,
 }
 
@@ -60,7 +62,8 @@ impl Blocks {
     fn push(&mut self, index: u64, summary: &BlockSummary) {
         let mut records = RoaringTreemap::new();
         for run in summary.runs() {
-            // A range is stored as a run, which takes twice the memory of one value.
+            // The bitmap stores a range as a run, which takes twice the memory of a single value. So a range of one
+            // offset is inserted as a value.
             match run.end.get() - run.start.get() {
                 1 => _ = records.insert(run.start.get()),
                 _ => _ = records.insert_range(run.start.get()..run.end.get()),
@@ -69,7 +72,7 @@ impl Blocks {
         let total = self.0.last().map_or(0, |last| last.total) + summary.count();
         let offsets = summary.offsets.clone();
         let max_timestamp_ms = summary.max_timestamp_ms;
-        // The clone has no spare capacity.
+        // The bitmap is cloned to drop its spare capacity.
         self.0.push(Located { offsets, index, max_timestamp_ms, records: records.clone(), total });
     }
 
@@ -78,7 +81,8 @@ impl Blocks {
         &self.0[self.0.partition_point(|block| block.offsets.end <= offset)..]
     }
 
-    /// The number of records before `offset`, apart from a constant.
+    /// The number of records before `offset`, including those of blocks that were trimmed. Only the difference between
+    /// two ranks is meaningful.
     fn rank(&self, offset: Offset) -> u64 {
         match self.from(offset).first() {
             Some(block) => block.total - block.records.range_cardinality(offset.get()..),
@@ -98,7 +102,7 @@ impl Blocks {
 }
 
 impl BlockIndex {
-    /// The log index of the rewrite whose copies readers get.
+    /// The log index that identifies the last finished rewrite, whose copies readers get.
     pub fn generation(&self) -> u64 {
         self.generation.index
     }
@@ -127,7 +131,7 @@ impl BlockIndex {
             .extend(Some(adjacent.map_or(offsets.start, |it| it.start)..offsets.end).filter(|it| !it.is_empty()));
     }
 
-    /// Replaces the blocks before the end of a rewrite by its own.
+    /// Switches to a finished rewrite: its blocks replace all blocks before its end.
     fn finish(&mut self, generation: Generation) {
         let old = std::mem::replace(&mut self.blocks, std::mem::take(&mut self.running));
         self.generation = generation;
@@ -224,8 +228,8 @@ impl BlockIndex {
         parts
     }
 
-    /// The copies of the last rewrite from `offset` on, as the offset index would describe them. Imported blocks are in
-    /// that index.
+    /// Describes the last rewrite's blocks from `offset` on as blocks of the offset index. Imported blocks are left
+    /// out, because the offset index lists them itself.
     pub fn index_blocks(&self, offset: Offset) -> impl Iterator<Item = IndexBlock> {
         let copies = self.blocks.from(offset).iter().take_while(|block| block.offsets.start < self.generation.end);
         copies.map(|Located { offsets, index, max_timestamp_ms, .. }| IndexBlock {
@@ -235,7 +239,7 @@ impl BlockIndex {
         })
     }
 
-    /// The offset from which the offset index has rows.
+    /// The offset from which the offset index has rows. Earlier records are in a rewrite's blocks or in the tier.
     pub fn copies_end(&self) -> Offset {
         self.generation.end.max(self.local_start())
     }

@@ -10,26 +10,28 @@ use tokio::time::Instant;
 use crate::stagger::Stagger;
 use crate::storage::Storage;
 
-/// Work is charged, and may pause, once it has lasted this long.
+/// A worker runs for at least this time, a *slice*, before the time is charged to the budget and the worker may pause.
 const SLICE: Duration = Duration::from_millis(1);
-/// The most that one slice is charged. A longer one has mostly waited, or couldn't be divided.
+/// The most time that is charged for one slice. A longer slice has mostly waited, or was a step that couldn't be
+/// divided.
 const CHARGE_MAX: Duration = Duration::from_millis(250);
 /// The pause after a slice, as a multiple of its length. All workers together then run a fifth of the time.
 const PAUSE_FACTOR: f64 = 4.0;
-/// A worker's pause grows by at most this factor through the work of others.
+/// The work of other workers lengthens a worker's pause by at most this factor.
 const WORKERS_MAX: u32 = 4;
-/// How far the charges of all workers may be ahead of the clock.
+/// The limit on the pauses that all workers together still owe.
 const DEBT_MAX: Duration = Duration::from_secs(1);
 /// Work isn't paced on a node that has stored no message for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 
-/// One per node. Clones share the budget.
+/// Limits the time that background work takes from publishes. Each node has one budget, which clones share.
 #[derive(Clone, Default)]
 pub struct BackgroundBudget(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    /// Set for each publish, which thus needs no lock and no clock.
+    /// Set by each publish, and cleared by the next worker that is charged. A publish thus needs neither a lock nor the
+    /// clock.
     has_published: AtomicBool,
     disk_is_low: AtomicBool,
     stagger: OnceLock<Stagger>,
@@ -40,16 +42,17 @@ struct Shared {
 struct State {
     /// When a worker last noticed a publish.
     published_at: Option<Instant>,
-    /// When the slices so far are paid for.
+    /// The time at which the pauses for all slices so far will have ended.
     paid_at: Option<Instant>,
     paused: Duration,
 }
 
-/// How far a worker is behind its load: 0 for not at all, and from 1 on so far that it must not pause.
+/// How far a worker is behind with its work, which shortens its pauses: 0 means the full pause, and 1 or more means
+/// none.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Urgency(pub f64);
 
-/// One worker's use of the budget. It measures the time between two steps.
+/// Paces one worker. The time between two calls of [`Pacer::step`] counts as work.
 pub struct Pacer {
     budget: BackgroundBudget,
     slice_began: Mutex<Instant>,
@@ -63,7 +66,7 @@ impl Storage {
 }
 
 impl BackgroundBudget {
-    /// Records that the node stores messages. Background work yields to them.
+    /// Records that the node stores messages. Background work pauses only while that happens.
     pub fn record_publish(&self) {
         self.0.has_published.store(true, Ordering::Relaxed);
     }
@@ -79,12 +82,12 @@ impl BackgroundBudget {
         self.0.stagger.get_or_init(|| stagger);
     }
 
-    /// `None` while the storage doesn't belong to a running node.
+    /// The node's offset in the cycles of background work; `None` while the storage doesn't belong to a running node.
     pub(crate) fn stagger(&self) -> Option<Stagger> {
         self.0.stagger.get().copied()
     }
 
-    /// No work pauses while the disk is nearly full.
+    /// Sets whether the disk is nearly full. While it is, no background work pauses, because that work may free space.
     pub(crate) fn set_disk_is_low(&self, is_low: bool) {
         self.0.disk_is_low.store(is_low, Ordering::Relaxed);
     }
@@ -105,7 +108,7 @@ impl BackgroundBudget {
             return Duration::ZERO;
         }
         let worked = worked.min(CHARGE_MAX);
-        // Unlike `clamp`, these calls turn the NaN of a ratio of zeros into a number.
+        // The urgency may be NaN, from a ratio of zeros. Unlike `clamp`, `max` turns that into a number.
         let own_pause = worked.mul_f64(PAUSE_FACTOR * (1.0 - urgency.max(0.0)).max(0.0));
         let after_others = state.paid_at.map_or(now, |at| now.max(at + worked));
         let paid_at = (after_others + own_pause).min(now + DEBT_MAX);
@@ -133,7 +136,8 @@ impl Pacer {
         outcome
     }
 
-    /// Like [`Pacer::step`] for a thread. If it returns a pause, the caller waits and then calls [`Pacer::resume`].
+    /// Like [`Pacer::step`], for a worker that is a thread. If a pause is returned, the caller waits that long and then
+    /// calls [`Pacer::resume`].
     pub(crate) fn end_slice(&self, urgency: impl FnOnce() -> Urgency) -> Option<Duration> {
         let now = Instant::now();
         let mut began = self.slice_began.lock();
@@ -155,7 +159,7 @@ mod tests {
 
     use super::*;
 
-    /// Runs workers for ten seconds, and returns the percentage of the time in which each worked.
+    /// Runs one worker for each urgency for ten seconds, and returns the percentage of the time in which each worked.
     async fn shares(budget: &BackgroundBudget, publishes: bool, urgencies: &[f64]) -> Vec<u32> {
         let end = Instant::now() + Duration::from_secs(10);
         let work = async |urgency: &f64| {

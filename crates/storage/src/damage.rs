@@ -24,7 +24,7 @@ pub type Damaged = BTreeMap<ReplicaId, StorageError>;
 /// Maximum number of unreadable entries that are listed per replica.
 const UNREADABLE_ENTRIES_MAX: usize = 1_024;
 
-/// Counters of damage since the storage was opened, and gauges of what remains.
+/// Counters of the damage found since the storage was opened, and gauges of the damage that remains.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DamageCounts {
     /// Log entries that were replaced by a peer's copy.
@@ -41,18 +41,20 @@ pub struct DamageCounts {
 #[derive(Clone, Default)]
 pub(crate) struct DamageTracker {
     damaged: Arc<watch::Sender<Damaged>>,
-    /// Locked before `damaged` is changed.
+    /// To avoid deadlocks, this is always locked before `damaged` is changed.
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Default)]
 struct State {
-    /// No set is empty.
+    /// The indices of each replica's unreadable entries. A replica without any has no entry here.
     unreadable: BTreeMap<ReplicaId, BTreeSet<u64>>,
-    /// For each replica with a full list, a range that covers its other unreadable entries. All its indices move to the
-    /// list in turn; a repair only reads those that are intact.
+    /// For each replica whose set in `unreadable` is full, a range that covers its further unreadable entries. As
+    /// entries are repaired, every index of the range moves into the set. That includes intact entries, which a repair
+    /// then only reads.
     unlisted: BTreeMap<ReplicaId, Range<u64>>,
-    /// Replicas that were deleted or replaced. A read that was under way, or a peer's, may still find damage in them.
+    /// Replicas that were deleted or replaced, and whose damage is ignored. A read that was under way, or a peer's
+    /// request, may still find damage in them.
     retired: BTreeSet<ReplicaId>,
     /// Replicas that count as damaged only until their unreadable entries are repaired or removed.
     damaged_by_entries: BTreeSet<ReplicaId>,
@@ -71,7 +73,7 @@ impl DamageTracker {
         error
     }
 
-    /// Returns false if the replica was marked already.
+    /// Marks a replica as damaged. Returns false if it was marked already, or is retired.
     fn mark_damaged(&self, state: &mut State, replica: ReplicaId, error: &StorageError) -> bool {
         if state.retired.contains(&replica) {
             return false;
@@ -115,7 +117,8 @@ impl DamageTracker {
         let mut state = self.state.lock();
         let State { unreadable, unlisted, .. } = &mut *state;
         let Some(entries) = unreadable.get_mut(&replica) else { return };
-        // `any` stops after the first index that wasn't listed.
+        // The freed place goes to the next index of the unlisted range that isn't in the set yet. `any` consumes the
+        // range up to that index.
         if entries.remove(&index)
             && !unlisted.get_mut(&replica).is_some_and(|rest| rest.any(|next| entries.insert(next)))
         {

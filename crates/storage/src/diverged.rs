@@ -1,7 +1,9 @@
-//! Diverged copies: the old rows of replicas that differed from their groups (ADR 0080).
+//! Diverged copies: the old rows of a replica whose state differed from that of the other replicas of its Raft group
+//! (ADR 0080).
 //!
-//! The log and the state move to a replica id of their own, where only a salvage reads them. They move in steps, which
-//! needs no free space for a second copy, and continues after a restart. Only the operator deletes a copy.
+//! The replica's log and state move to a replica id of their own, where only a salvage reads them. They move in small
+//! steps, so the move needs no free space for a second copy, and continues after a restart. Only the operator deletes a
+//! copy.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -15,7 +17,7 @@ use crate::log_writer::Completion;
 use crate::storage::Storage;
 use crate::{keys, numbers};
 
-/// The ids of copies begin here. A cluster never allocates them.
+/// The first replica id for diverged copies. A cluster never allocates such high ids to real replicas.
 const FIRST_COPY: u64 = 1 << 63;
 /// The rows that one commit moves.
 const STEP: ScanLimit = ScanLimit { rows: 1_024, bytes: 1 << 20 };
@@ -31,11 +33,11 @@ pub struct DivergedCopy {
     pub replica: ReplicaId,
     /// When the difference was found, in ms since 1970.
     pub time_ms: u64,
-    /// Whether all rows have moved. The replica must not be opened before.
+    /// Whether all rows have moved. Until then, the replica must not be opened.
     pub is_complete: bool,
 }
 
-/// The copies of one storage.
+/// The list of a storage's diverged copies.
 #[derive(Default)]
 pub(crate) struct Copies {
     /// `None` until the list is loaded.
@@ -72,8 +74,8 @@ impl Storage {
         self.with_copies(|listed| listed.clone().unwrap_or_default())
     }
 
-    /// Begins to turn a closed replica's rows into a copy, unless that has begun. `successor` is the vote of the empty
-    /// replica that remains, and the entry that a candidate must have to get its next vote.
+    /// Begins to turn a closed replica's rows into a diverged copy, unless that has begun. An empty replica remains.
+    /// `successor` has the vote for that replica, and the log entry that a candidate must have to get its next vote.
     pub async fn begin_diverged_copy(
         &self,
         (group, replica): (GroupId, ReplicaId),
@@ -125,7 +127,7 @@ impl Storage {
                 }
                 Err(error) if !error.is_damage() => return Err(error),
                 Err(_) if limit.rows > 1 => tables.push((table, from, ScanLimit { rows: 1, bytes: 1 })),
-                // A salvage also ends at the first damaged entry.
+                // The rows after a damaged one are dropped. A salvage would stop at the first damaged entry anyway.
                 Err(error) => warn!(%replica, %error, "the diverged copy ends before a damaged row"),
             }
         }
@@ -145,7 +147,8 @@ impl Storage {
     pub async fn delete_diverged_copies(&self) -> Result<usize, StorageError> {
         let copies = self.load_diverged_copies().await?;
         for DivergedCopy { id, replica, .. } in &copies {
-            // Without its copy's row, a replica with a part of its rows would be opened.
+            // The move must end first. Once the copy's row is deleted, nothing would keep a replica with only a part of
+            // its rows from being opened.
             self.complete_diverged_copy(*replica).await?;
             let _changing = self.copies().changing.lock().await;
             if self.diverged_copies().iter().any(|copy| copy.id == *id && copy.is_complete) {
@@ -165,12 +168,12 @@ impl Storage {
         Ok(Some(EntryId { term, index }))
     }
 
-    /// Whether the last comparison found that the replica differs from the others.
+    /// Whether the last comparison of replicas found that this one differs from the others of its Raft group.
     pub async fn differs(&self, replica: ReplicaId) -> Result<bool, StorageError> {
         Ok(self.reader().get(Table::Raft, keys::differs(replica)).await?.is_some())
     }
 
-    /// Stores the result of a comparison.
+    /// Stores whether the replica differs from the others of its Raft group.
     pub fn set_differs(&self, replica: ReplicaId, differs: bool) {
         let table = Table::Raft;
         let key = keys::differs(replica);

@@ -57,9 +57,9 @@ pub(crate) struct Encryption {
     hash_key: EncryptingKey,
     keys_id: u64,
     earlier_commits: u64,
-    /// `None` once the storage is closed. The lock is held during file operations.
+    /// The state of key rotation; `None` once the storage is closed. The lock is held during file operations.
     rotation: Mutex<Option<Rotation>>,
-    /// Locked while this process may write the file `keys`.
+    /// The data directory, on which this process holds a file lock while it may write the file `keys`.
     directory: Mutex<Option<File>>,
     status: Mutex<EncryptionStatus>,
 }
@@ -106,28 +106,29 @@ impl Encryption {
         self.earlier_commits
     }
 
-    /// Replaces the values that need it by their ciphertext.
+    /// Encrypts the values of those rows that may hold users' data or secrets.
     pub(crate) fn encrypt(&self, ops: &mut [RowOp]) {
         self.cipher().encrypt(ops);
     }
 
-    /// Encrypts a log row with the data key and nonce of another row's `header`. The result repeats a nonce: compare
-    /// it, and never store or send it.
+    /// Encrypts a log row with the data key and nonce from another row's `header`. Reusing a nonce is unsafe, so the
+    /// result may only be compared. Never store or send it.
     pub(crate) fn encrypt_for_comparison(&self, header: &[u8], key: &[u8], row: &[u8]) -> Option<Bytes> {
         self.cipher().encrypt_with_header(header.try_into().ok()?, crate::Table::Log, key, row)
     }
 
-    /// Returns once no rotation writes to the directory any more.
+    /// Stops the rotation of keys, and unlocks the directory. Waits for a rotation that is under way.
     pub(crate) fn stop_rotation(&self) {
         self.rotation.lock().take();
         if let Some(directory) = self.directory.lock().take() {
-            // Closing the file unlocks it too, unless a child process has just inherited it.
+            // The lock is released explicitly, because closing the file doesn't release it while a child process has
+            // inherited the file.
             let _ = directory.unlock();
         }
     }
 
-    /// Rotates the keys that are due, and starts the thread that continues to do so. Call it before the first write,
-    /// with the directory that was locked before the keys were read.
+    /// Rotates the keys that are due, and starts the thread that continues to do so. Call it before the first write.
+    /// `directory` must have been locked before the keys were read.
     fn start_rotation(self: &Arc<Self>, directory: File) -> io::Result<()> {
         *self.directory.lock() = Some(directory);
         self.rotate()?;

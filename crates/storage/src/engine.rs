@@ -100,7 +100,8 @@ pub trait LogDevice: Send + 'static {
         durability: Durability,
     ) -> impl Future<Output = Result<(), StorageError>> + Send;
 
-    /// Does the work that a commit has postponed. Called when the engine asks for it, also if no commit follows.
+    /// Does work that earlier commits have postponed. The writer calls it when the engine asks for it, even if no
+    /// commit follows.
     fn tick(&mut self) -> Result<(), StorageError> {
         Ok(())
     }

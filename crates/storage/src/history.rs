@@ -49,22 +49,23 @@ struct Shared {
     store_id: u64,
     accepts_older: bool,
     acceptance_logged: std::sync::Once,
-    /// The peers that weren't met between the last acceptance of older data and this run. They may still report a
-    /// position from before the restore.
+    /// The peers that haven't reported to this node since an operator last accepted older data. They may still have
+    /// stored a position from before the restore, which is then accepted too.
     unmet: BTreeSet<u64>,
-    /// The id of each run, and the last commit before it.
+    /// By the number of each run, its random id and the last commit before it.
     runs: BTreeMap<u64, [u64; 2]>,
     current_run: u64,
     current_run_id: u64,
     peers: Mutex<BTreeMap<u64, StorePosition>>,
     /// Why this directory is an older copy.
     older_copy: OnceLock<String>,
-    /// Set once `older_copy` is on disk.
+    /// Gets the text of `older_copy` once that is on disk.
     recorded: watch::Sender<Option<String>>,
 }
 
 impl StoreHistory {
-    /// Begins a new run, durably. With `accepts_older`, an older copy is only logged, and an earlier finding is erased.
+    /// Begins a new run, durably. With `accepts_older`, finding that the directory is an older copy is only logged, and
+    /// the record of an earlier such finding is deleted.
     pub async fn begin(storage: &Storage, store_id: u64, accepts_older: bool) -> Result<StoreHistory, StorageError> {
         let mut runs = numbers::load(storage, keys::run(0)..keys::run(u64::MAX)).await?;
         let peers = numbers::load(storage, keys::peer_position(0)..keys::peer_position(u64::MAX)).await?;
@@ -122,7 +123,8 @@ impl StoreHistory {
         self.shared.peers.lock().get(&node).copied()
     }
 
-    /// Stores a position that a peer reported. It needs no sync: an earlier position is only a weaker check.
+    /// Stores a position that a peer reported. The write isn't synced, because keeping an earlier position after a
+    /// crash only weakens the check.
     pub fn record_peer_position(&self, node: u64, position: StorePosition) {
         let mut peers = self.shared.peers.lock();
         if peers.insert(node, position) != Some(position) {
@@ -153,7 +155,8 @@ impl StoreHistory {
         }
     }
 
-    /// Describes the part of `seen` that this history lacks.
+    /// Checks a position that a peer has `seen`. Returns a description of the run or commit that this directory lacks,
+    /// if any.
     fn lacks(&self, seen: StorePosition) -> Option<String> {
         let now = self.position();
         let runs = &self.shared.runs;

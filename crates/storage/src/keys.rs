@@ -45,8 +45,9 @@ use crate::engine::Table;
 
 /// The layout version (`docs/internals/data-layout.md`) of a directory that holds only data of feature level 1.
 pub(crate) const LAYOUT_FIRST: u8 = 3;
-/// The layout version of a directory with commands above feature level 1, which may have a journal. Version 4 never had
-/// one. Builds that read this version stop at an unknown command, so new feature levels need no new layout version.
+/// The layout version of a directory with commands above feature level 1, which may have a journal. A directory of
+/// version 4 never had a journal. Builds that read this version stop at an unknown command, so new feature levels need
+/// no new layout version.
 pub(crate) const LAYOUT_JOURNAL: u8 = 5;
 /// The layout version of an encrypted directory, from its first row on. It may hold everything that version 5 may.
 pub(crate) const LAYOUT_ENCRYPTED: u8 = 6;
@@ -139,7 +140,7 @@ pub(crate) fn is_engine_row(table: Table, key: &[u8]) -> bool {
     table == Table::Node && matches!(key.first(), Some(&(NODE_LAYOUT | NODE_JOURNAL_PROGRESS | NODE_JOURNAL_FILE)))
 }
 
-/// Whether an encrypted directory encrypts this row's value. The others hold only ids, offsets and times.
+/// Whether an encrypted directory encrypts this row's value. The unencrypted rows hold only ids, offsets and times.
 pub(crate) fn has_secret_value(table: Table, key: &[u8]) -> bool {
     match table {
         Table::Log | Table::State => true,
@@ -258,7 +259,7 @@ pub(crate) fn event(replica: ReplicaId, period: Offset, stream: StreamKey, offse
     [&replica[..], &[STATE_STREAM], &period, &stream.0.to_be_bytes(), &offset].concat()
 }
 
-/// Like [`event`], for a copy. The period is the rewrite's generation.
+/// Like [`event`], for a message that a rewrite has copied. `period` is then the rewrite's generation.
 pub(crate) fn copied_event(replica: ReplicaId, period: Offset, stream: StreamKey, offset: Offset) -> Vec<u8> {
     let mut key = event(replica, period, stream, offset);
     key[8] = STATE_COPIED_STREAM;
@@ -270,7 +271,7 @@ pub(crate) fn block(replica: ReplicaId, generation: u64, end: Offset) -> Vec<u8>
     [tagged(replica, STATE_BLOCK), numbers(&[generation, end.get()])].concat()
 }
 
-/// Key ranges of the blocks and the copied events of some rewrites.
+/// Key ranges of the blocks and of the stream index rows that the rewrites with these generations have written.
 pub(crate) fn of_generations(replica: ReplicaId, generations: Range<u64>) -> [Range<Vec<u8>>; 2] {
     let key = |tag, generation| [tagged(replica, tag), numbers(&[generation])].concat();
     [STATE_BLOCK, STATE_COPIED_STREAM].map(|tag| key(tag, generations.start)..key(tag, generations.end))
@@ -372,11 +373,13 @@ mod tests {
         assert_eq!(peer_position(9), [7, 0, 0, 0, 0, 0, 0, 0, 9]);
         assert_eq!(older_copy(), [8]);
         assert_eq!(keys_id(), [9]);
+
         assert_eq!(vote(replica), [&prefix[..], &[1]].concat());
         assert_eq!(purged(replica), [&prefix[..], &[2]].concat());
         assert_eq!(committed(replica), [&prefix[..], &[3]].concat());
         assert_eq!(group(replica), [&prefix[..], &[4]].concat());
         assert_eq!(scrub(replica), [&prefix[..], &[6]].concat());
+
         assert_eq!(checkpoint(replica), [&prefix[..], &[1]].concat());
         assert_eq!(kept(replica, 3), [&prefix[..], &[2, 0, 0, 0, 0, 0, 0, 0, 3]].concat());
         assert_eq!(entry(replica, 3), [&prefix[..], &[0, 0, 0, 0, 0, 0, 0, 3]].concat());
@@ -390,6 +393,7 @@ mod tests {
         assert_eq!(copied_event(replica, Offset::new(3), StreamKey(4), Offset::new(6)), fields);
         assert_eq!(block(replica, 3, Offset::new(6)), [&prefix[..], &[7], &[0; 7], &[3], &[0; 7], &[6]].concat());
         assert_eq!(erasure(), [12]);
+
         let lane = Lane { priority: 4, delayed: true };
         let at = LanePosition { due_ms: 5, offset: Offset::new(6) };
         let fields = [&prefix[..], &[3, 9], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 0, 0, 0, 0, 6]].concat();

@@ -13,8 +13,8 @@ use tracing::error;
 use crate::engine::{Durability, LogDevice, RowOp};
 use crate::error::StorageError;
 
-/// Row operations at which a commit takes no more writes. Large enough to share an fsync among hundreds of groups, and
-/// small enough that the first write of a burst doesn't wait for the last.
+/// The number of row operations at which a commit takes no more writes. It is large enough to share an fsync among
+/// hundreds of Raft groups, and small enough that the first write of a burst doesn't wait for the last.
 const COMMIT_OPS_MAX: usize = 4096;
 /// Bytes at which a commit takes no more writes. A single larger write is still committed whole.
 const COMMIT_BYTES_MAX: u64 = 8 << 20;
@@ -199,7 +199,8 @@ impl LogWriter {
         self.shared.waiting.lock()
     }
 
-    /// Adds rows to the next write, whenever that comes. Saves a wake-up and a system call.
+    /// Keeps rows until the next write, whenever that comes, and commits them with it. That saves waking the writer,
+    /// and a system call.
     pub(crate) fn defer(&self, ops: Vec<RowOp>, done: Completion) {
         let mut waiting = self.waiting();
         if waiting.deferred.ops.len() + ops.len() > DEFERRED_OPS_MAX {
@@ -271,7 +272,8 @@ impl LogWriter {
 /// thus syncs only as often as the disk allows, and no timer delays a write. A [`Cork`] lets a busy caller enqueue
 /// several writes at once.
 async fn writer_loop<D: LogDevice>(
-    // Declared first so that it is dropped last: once the channel closes, the device can be reopened.
+    // This parameter comes first so that it is dropped last. Its drop ends `LogWriter::close`, after which the device
+    // may be opened again.
     signal: FailureSignal,
     mut messages: mpsc::UnboundedReceiver<Message>,
     mut device: D,
@@ -293,6 +295,7 @@ async fn writer_loop<D: LogDevice>(
             }
             next = if batch.is_full() { None } else { messages.try_recv().ok() };
         }
+
         let is_empty = batch.writes.is_empty() && !batch.synced;
         let committed = if is_empty { Ok(()) } else { batch.commit(&mut device, &shared).await };
         if let Err(error) = committed.and_then(|()| if is_tick_due { device.tick() } else { Ok(()) }) {

@@ -106,7 +106,7 @@ impl RaftLog {
     }
 
     /// Makes all handles of a closed log see it as empty. Call it before its rows move to a diverged copy, or a reader
-    /// would take the missing rows for damage.
+    /// would report the missing rows as damage.
     pub fn forget_entries(&self) {
         let mut state = self.lock();
         state.bounds.last = None;
@@ -333,6 +333,8 @@ impl RaftLog {
         let mut next = range.start;
         let mut bytes_left = bytes_max;
         loop {
+            // Each round takes the rest from the tail cache if it can, and otherwise reads up to the cache's first
+            // entry from disk.
             let on_disk = {
                 let state = self.lock();
                 if state.removals != removals {
@@ -351,6 +353,7 @@ impl RaftLog {
                     first => stored.start..first.unwrap_or(u64::MAX).min(stored.end),
                 }
             };
+
             let scanned = self.scan(on_disk.clone(), bytes_left).await?;
             if self.lock().removals != removals {
                 return Ok(None);
@@ -359,6 +362,7 @@ impl RaftLog {
                 let hole = StorageError::Hole { replica: self.replica, expected: on_disk.start };
                 return Err(self.storage.record_damage(self.replica, hole));
             }
+
             next = on_disk.start + scanned.len() as u64;
             bytes_left = bytes_left.saturating_sub(scanned.iter().map(|entry| entry.body.len() as u64).sum());
             entries.extend(scanned);

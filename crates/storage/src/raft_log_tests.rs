@@ -207,7 +207,7 @@ async fn a_log_behind_its_checkpoint_is_not_opened() {
     let lost = StorageError::AppliedBeyondLog { replica: REPLICA, applied: id(1, 3), last: Some(id(1, 2)) };
     assert_eq!(RaftLog::open(&storage, REPLICA, NO_CACHE).await.err(), Some(lost));
 
-    // A checkpoint from the leader may lie beyond the log, because it moves the log along.
+    // A checkpoint from the leader may lie beyond the log, because installing it also purges the log up to that entry.
     let outcome = state.install_checkpoint(&log, &checkpoint(10)).await.unwrap();
     assert_eq!(outcome, PurgeOutcome::BeyondEnd);
     let log = RaftLog::open(&storage, REPLICA, NO_CACHE).await.unwrap();
@@ -244,7 +244,7 @@ async fn destroying_a_replica_does_not_affect_other_replicas() {
         log.save_vote(Bytes::from_static(b"v")).await.unwrap();
         logs.push(log);
     }
-    // This one has a vote and nothing else.
+    // This replica has only a vote, and no log entries.
     let voter = RaftLog::open(&storage, ReplicaId::new(u64::MAX), NO_CACHE).await.unwrap();
     voter.save_vote(Bytes::from_static(b"v")).await.unwrap();
     let all = [1, 2, 65_536, u64::MAX].map(ReplicaId::new);

@@ -20,7 +20,7 @@ use crate::error::StorageError;
 use crate::raft_log::RaftLog;
 use crate::state_store::StateStore;
 
-/// After this time in the tier, a read returns what it has.
+/// Once a read has spent this time on the tier, it returns the batches that it has so far.
 const TIER_READ_TIME: Duration = Duration::from_secs(2);
 
 /// Reads a replica's message batches directly from its log, as the bytes that the producer sent.
@@ -129,7 +129,8 @@ impl RecordReader {
         loop {
             let epoch = self.copies.epoch();
             let read = self.read_once(from, open, bytes_max).await;
-            // A rewrite or a change of the tier may have removed the entries or objects that were located.
+            // A failed read is repeated if a rewrite or a change of the tier has happened meanwhile, because that may
+            // have removed the entries or objects that it had located.
             if read.is_ok() || epoch == self.copies.epoch() {
                 return read;
             }
@@ -146,6 +147,7 @@ impl RecordReader {
         let mut bytes_left = bytes_max.max(1);
         let mut next = from;
         let mut tier_since = None;
+
         while next < open.end_offset && bytes_left > 0 {
             let copied = match self.locate(next) {
                 Location::Appended => None,
@@ -162,12 +164,13 @@ impl RecordReader {
                     break;
                 }
                 Location::Tier => match Box::pin(self.tier_batches(next)).await {
-                    // The next read reports the failure.
+                    // The batches so far are returned. The next read starts here, and reports the failure.
                     Err(_) if !batches.is_empty() => break,
                     Err(_) if is_planted(Bug::TierFailureReadAsGap) => Some((next..self.local_start(), Arc::default())),
                     read => Some(read?),
                 },
             };
+
             if let Some((offsets, all)) = copied {
                 let found = copies::take(&all, next, bytes_left);
                 bytes_left = bytes_left.saturating_sub(found.iter().map(|batch| batch.batch.len() as u64).sum());
@@ -175,6 +178,8 @@ impl RecordReader {
                 batches.extend(found);
                 continue;
             }
+
+            // The records are in the entries that appended them, which the offset index locates.
             let mut blocks = self.blocks(next, open).await?;
             match blocks.iter().position(IndexBlock::is_gap) {
                 Some(0) if batches.is_empty() => {
@@ -226,7 +231,8 @@ impl RecordReader {
             let epoch = self.copies.epoch();
             let closed = self.closed_block_since(time_ms, next).await;
             if epoch != self.copies.epoch() {
-                // Records have moved, so the search may have missed rows.
+                // A rewrite or the tier has moved records meanwhile, so the search may have missed rows of the offset
+                // index.
                 continue;
             }
             let closed = closed?;
@@ -271,7 +277,7 @@ impl RecordReader {
         }
         let _permit = self.log.storage().read_permit().await;
         let mut blocks = self.state.index_blocks_at(offset, BLOCKS_PER_READ).await?;
-        // Leaves out segments that were closed after the caller looked at the open one.
+        // Index blocks that were closed after the caller took `open` are left out, so that the read ends with `open`.
         blocks.retain(|block| block.base_offset < open.base_offset);
         match blocks.first() {
             Some(_) => Ok(blocks),
@@ -299,6 +305,7 @@ impl RecordReader {
         let mut rest = blocks;
         let mut bytes = 0;
         let mut batches = Vec::new();
+
         while position.offset < last.end_offset && bytes < bytes_max {
             // Batches before `from` are read only to count their records. With a minimum read size, and because a block
             // is small, one message takes a read or two instead of one for each entry before it.
@@ -326,6 +333,7 @@ impl RecordReader {
                 }
             }
         }
+
         self.remember(position);
         Ok(batches)
     }
@@ -365,7 +373,8 @@ impl RecordReader {
     /// Returns the closest known read position at or before `from` in the block.
     fn start(&self, from: Offset, block: &IndexBlock) -> Position {
         let ends = self.ends.lock();
-        // A read that ended before a gap has the first index of the block after it, and a lower offset.
+        // The offset must match too. A read that ended before a gap has the first index of the block after the gap, but
+        // a lower offset than that block.
         let offsets = block.base_offset..=from;
         let known = ends.iter().filter(|end| block.indices().contains(&end.index) && offsets.contains(&end.offset));
         let nearest = known.max_by_key(|end| end.index).copied();

@@ -50,23 +50,24 @@ impl<'db> Families<'db> {
     }
 }
 
-/// Flushes all tables atomically, and waits. A table must never be flushed alone: it would be ahead of the journal's
-/// progress.
+/// Flushes all tables atomically, and waits. A table must never be flushed alone, because it would then contain commits
+/// beyond the one that the stored progress of the journal names.
 fn flush(db: &DB) -> Result<(), StorageError> {
-    // Twice, because RocksDB 11 waits for the wrong memtable ids in an atomic flush: the first call may return when an
-    // earlier flush has ended. The second call then waits for the first one's.
+    // The flush is called twice, because RocksDB 11 waits for the wrong memtable ids in an atomic flush. The first call
+    // may return when an earlier flush has ended. The second call then waits for the flush of the first.
     for _ in 0..2 {
         db.flush_cfs_opt(&Families::of(db)?.0, &FlushOptions::default())?;
     }
     Ok(())
 }
 
-/// RocksDB slows writes down from 20 files on level 0.
+/// The number of files on level 0 from which no background flush is started. RocksDB slows writes down from 20 files.
 const LEVEL_0_FILES_MAX: u64 = 16;
 
 /// Starts a [`flush`] in the background. Returns false if the database is too busy for it.
 fn start_flush(db: &DB) -> Result<bool, StorageError> {
-    // Even a flush in the background makes its caller wait until it would stall no writes.
+    // Even for a flush in the background, RocksDB blocks the caller until that flush would stall no writes. So this
+    // checks first that it wouldn't.
     for family in Families::of(db)?.0 {
         let count = |property: &str| db.property_int_value_cf(family, property).map(Option::unwrap_or_default);
         if count("rocksdb.num-immutable-mem-table")? > 0 || count("rocksdb.num-files-at-level0")? >= LEVEL_0_FILES_MAX {

@@ -131,7 +131,7 @@ impl SimDisk {
     }
 
     /// Makes the disk acknowledge each sync `sync_delay` before performing it, to show that tests detect such a disk. A
-    /// power loss then drops all unsynced commits, so disks with equal lateness that lose power together roll back to
+    /// power loss then drops all unsynced commits, so disks with the same delay that lose power together roll back to
     /// the same moment.
     pub fn acknowledge_early(&self, sync_delay: Duration) {
         self.lock().sync_delay = Some(sync_delay);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_model::NodeId;
 
-/// The positions in a cycle. Each node id has a position of its own.
+/// The number of positions in a cycle. Each node id has a position of its own.
 const POSITIONS: u32 = 1 << 16;
 /// The distance between the positions of consecutive node ids: [`POSITIONS`] divided by the golden ratio. That ratio
 /// spreads any number of consecutive ids almost evenly, so a node needn't know how many others there are.
@@ -36,8 +36,8 @@ impl Stagger {
         files * self.0 / POSITIONS
     }
 
-    /// The time from a moment until the node's next turn, which is at most `period`. The node has one turn in each
-    /// period of the wall clock. If the nodes' clocks differ, their turns are merely spread less evenly.
+    /// The time from the moment `since_epoch` until the node's next turn, which is at most `period`. The node has one
+    /// turn in each period of the wall clock. If the nodes' clocks differ, their turns are merely spread less evenly.
     #[must_use]
     pub fn until_turn(self, since_epoch: Duration, period: Duration) -> Duration {
         let periods = since_epoch.div_duration_f64(period) - f64::from(self.0) / f64::from(POSITIONS);

@@ -40,11 +40,12 @@ struct Recent {
     blocks: VecDeque<IndexBlock>,
     /// Number of blocks added so far, which is also the number of the newest block.
     put: u64,
-    /// Segments up to this number can be read from the database.
+    /// The index blocks up to this number can be read from the database.
     readable: u64,
     /// Blocks below this offset were removed since the process started.
     removed_to: Offset,
-    /// The ends of the last purge's range deletions: in the retained checkpoints, and in the offset index.
+    /// Where the last purge's range deletions ended: the log index in the retained checkpoints, and the offset in the
+    /// offset index.
     purged_to: (u64, u64),
     /// The end of the last [`StateStore::trim`] of each index, by the index's first key.
     trimmed_to: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -145,9 +146,9 @@ impl StateStore {
         outcome
     }
 
-    /// Returns the operation that deletes the oldest rows of an index in the state table; `None` if they are gone.
-    /// `keys` begins at the index's first possible key. As in [`StateStore::purge`], deletions don't overlap, so no row
-    /// may be added below an earlier end.
+    /// Returns the operation that deletes the oldest rows of an index in the state table; `None` if they are gone
+    /// already. `keys` must begin at the index's first possible key. As in [`StateStore::purge`], each deletion begins
+    /// where the last one ended, so a row that is added before that end would never be deleted.
     pub(crate) fn trim(&self, keys: Range<Vec<u8>>) -> Option<RowOp> {
         let mut recent = self.lock();
         let last_end = recent.trimmed_to.entry(keys.start.clone()).or_insert(keys.start);

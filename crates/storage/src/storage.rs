@@ -27,7 +27,7 @@ use crate::tail_cache::TailBudget;
 pub struct Storage {
     writer: LogWriter,
     reader: Arc<dyn RowReader>,
-    /// Reads without marking a replica as damaged, for log entries: those are repaired first.
+    /// A reader that doesn't mark a replica as damaged. Log entries are read with it, because they can be repaired.
     untracked_reader: Arc<dyn RowReader>,
     damage: DamageTracker,
     copies: Arc<Copies>,
@@ -36,7 +36,7 @@ pub struct Storage {
     blocks: Arc<crate::records::BlockCache>,
     pub(crate) tier: Arc<OnceLock<Arc<dyn crate::TierSource>>>,
     read_permits: Arc<Semaphore>,
-    /// Set once rows newer than the first feature level are allowed.
+    /// Set once [`Storage::admit_level`] has enqueued the layout version for rows above the first feature level.
     newer: Arc<OnceLock<()>>,
     /// The last commit that recovery found.
     opened_at_commit: u64,
@@ -69,12 +69,12 @@ pub(crate) trait EngineControl: Send + Sync + 'static {
         Box::pin(std::future::ready(None))
     }
 
-    /// Returns true if the log row `key` is stored apart from its checksum, and `entry` has that checksum and length.
+    /// Whether the log row `key` is a pointer into the journal with the checksum and the length of `entry`.
     fn has_checksum_of(&self, _key: Vec<u8>, _entry: Bytes) -> BoxFuture<'static, bool> {
         Box::pin(std::future::ready(false))
     }
 
-    /// Reads the first `len` bytes of a log row that is stored apart from its checksum, without checking them.
+    /// Reads the first `len` bytes of the journal entry that the log row `key` points to, without checking them.
     fn unchecked_prefix(&self, _key: Vec<u8>, _len: usize) -> BoxFuture<'static, Option<Vec<u8>>> {
         Box::pin(std::future::ready(None))
     }
@@ -282,7 +282,7 @@ impl Storage {
     /// would diverge from other replicas. Before any newer row is written, the directory therefore gets a layout
     /// version that those builds reject. With that version, commits go to the journal, unless it is turned off.
     pub fn admit_level(&self, level: u32) {
-        // An encrypted directory has a higher version from the start.
+        // An encrypted directory has a higher layout version from the start.
         if level > FIRST_LEVEL && self.encryption.is_none() {
             self.newer.get_or_init(|| {
                 let value = Bytes::from_static(&[keys::LAYOUT_JOURNAL]);

@@ -1,5 +1,5 @@
-//! The index of a keyed topic's messages by ordering key. Each replica writes it while it applies the log. A row's
-//! value:
+//! The stream index, which finds a keyed topic's messages by ordering key. A *stream* is the messages with one key, and
+//! those are its *events*. Each replica writes the index while it applies the log. A row has one of two values:
 //!
 //! ```text
 //! 01 · log index u64 · position in its batch u32
@@ -25,10 +25,11 @@ use crate::state_store::StateStore;
 const POINTER: u8 = 1;
 const WITH_COPY: u8 = 2;
 
-/// A part of the index.
+/// A part of the index with its own range of row keys. The index is divided into periods, so that retention can delete
+/// the rows of a whole period at once.
 #[derive(Clone, Copy)]
 enum Part {
-    /// The copies of the rewrite with this generation.
+    /// The rows for the messages that the rewrite with this generation has copied.
     Copies(Offset),
     Period(Offset),
 }
@@ -45,9 +46,10 @@ fn parts(
 /// The last messages of some streams, in the order of the index. That order differs between encrypted directories.
 #[derive(Debug, Default)]
 pub struct LastEvents {
-    /// Each row with its place in that order, the highest first.
+    /// Each stream's last message, with the stream's *place* in that order, which is the keyed hash of its ordering
+    /// key. The highest place comes first.
     pub rows: Vec<(u128, StreamRow)>,
-    /// The place below which further streams may follow.
+    /// If further streams may follow, the place below which the next call continues.
     pub more_below: Option<u128>,
 }
 
@@ -88,7 +90,7 @@ impl StateStore {
         self.storage().write_deferred(rows.iter().map(put).collect(), Completion::call(written));
     }
 
-    /// The rows for the copies of a rewrite.
+    /// Builds the rows that add the messages which a rewrite has copied to their streams.
     pub(crate) fn copied_event_rows(&self, StreamRows { period, rows }: &StreamRows) -> Vec<RowOp> {
         let put = |(key, row): &(StreamKey, StreamRow)| RowOp::Put {
             table: Table::State,
@@ -117,13 +119,13 @@ impl StateStore {
         Ok(last)
     }
 
-    /// Identifies the order of [`LastEvents`].
+    /// Returns a number that identifies this directory's order of streams in [`LastEvents`].
     pub fn stream_order(&self) -> u32 {
         u32::try_from(self.storage().keyed_hash(0) >> 96).expect("32 bits are left")
     }
 
-    /// Finds the last message of about `streams_max` streams, whose places are below `below`. Its cost doesn't depend
-    /// on their earlier messages. The messages may be newer than the scope.
+    /// Finds the last message of about `streams_max` streams whose places are below `below`. The cost doesn't depend on
+    /// the number of earlier messages in those streams. The messages found may be newer than `scope`.
     pub async fn last_events(
         &self,
         scope: &IndexScope,
@@ -151,7 +153,8 @@ impl StateStore {
             more_below = more_below.max(rows.last().filter(|_| rows.len() >= streams_max).map(|(place, _)| *place));
             found.extend(rows.into_iter().filter(|(_, row)| row.offset >= offsets.start));
         }
-        // Another part may have a later message of the streams that one part's scan hasn't reached.
+        // Streams below `more_below` are left to the next call. One part's scan hasn't reached them, and that part may
+        // have a later message of them.
         found.retain(|(place, _)| Some(*place) >= more_below);
         found.sort_unstable_by_key(|(place, row)| Reverse((*place, row.offset)));
         found.dedup_by_key(|(place, _)| *place);

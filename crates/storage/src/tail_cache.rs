@@ -24,7 +24,7 @@ impl Default for TailCacheLimits {
 /// Default limit on the total bytes in a node's tail caches.
 const NODE_BYTES_DEFAULT: u64 = 64 << 20;
 
-/// Eviction goes this many sixteenths below the node's limit, so that not every append has to evict.
+/// Eviction continues until this many sixteenths of the node's limit are free, so that not every append has to evict.
 const RECLAIM_SIXTEENTHS: u64 = 1;
 
 /// The memory budget shared by all tail caches of a node. With only a limit per replica, memory would grow with the
@@ -73,7 +73,7 @@ impl TailBudget {
         if self.used() <= bytes_max {
             return;
         }
-        // Another thread is already evicting.
+        // If the lock is taken, another thread is already evicting.
         let Some(caches) = self.caches.try_lock() else { return };
         let goal = bytes_max - bytes_max / 16 * RECLAIM_SIXTEENTHS;
         let now = self.clock.load(Ordering::Relaxed);
@@ -102,7 +102,8 @@ impl TailBudget {
     }
 }
 
-/// One replica's tail cache, shared between its log and the node's budget. Its lock is the innermost one.
+/// One replica's tail cache, shared between its log and the node's budget. No other lock may be taken while it is
+/// locked.
 #[derive(Clone)]
 pub(crate) struct SharedTail {
     cache: Arc<Mutex<TailCache>>,

@@ -16,7 +16,7 @@ use self::world::{History, World};
 const SIM_RUNS: u64 = 300;
 const ROCKS_RUNS: u64 = 12;
 
-/// Counts the cases that the runs hit. Runs that never lose a write would prove nothing.
+/// Counts how the runs ended, and whether they lost writes. Runs that never lose a write would prove nothing.
 #[derive(Debug, Default)]
 struct Coverage {
     lost: usize,

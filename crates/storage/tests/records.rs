@@ -36,7 +36,7 @@ impl Partition {
     async fn new() -> Partition {
         let disk = SimDisk::new(|| Duration::from_millis(1));
         let storage = disk.open(Path::new("sim")).unwrap();
-        // Small, so that reads also go to disk.
+        // The cache is small, so that reads also go to disk.
         let log = RaftLog::open(&storage, REPLICA, TailCacheLimits { bytes: 2000 }).await.unwrap();
         let state = StateStore::new(&storage, REPLICA);
         let machine = Machine::new(MachineKind::Partition(PARTITION));

@@ -20,11 +20,12 @@ use crate::state_store::StateStore;
 /// Rows per read.
 const SCAN_ROWS: usize = 256;
 
-/// The index for all readers of a replica. It may be locked while the state machine is, and never the other way round.
+/// The [`BlockIndex`] that all readers of a replica share. To avoid deadlocks, never lock the state machine while this
+/// index is locked. The opposite order is allowed.
 #[derive(Default)]
 pub struct SharedBlocks {
     index: RwLock<BlockIndex>,
-    /// Lets partitions without blocks skip the lock.
+    /// Set once the index has been written. Until then, readers skip the lock.
     is_used: AtomicBool,
 }
 
@@ -49,8 +50,8 @@ impl SharedBlocks {
         *self.index.write() = BlockIndex::default();
     }
 
-    /// Reads the rows of the entries that `machine` has applied, and deletes those that it doesn't need. An incomplete
-    /// replica has lost the log before the running rewrite.
+    /// Loads the index from the rows of the entries that `machine` has applied, and deletes the rows of older rewrites.
+    /// `is_incomplete` means that the replica lacks the log before the running rewrite, and so the blocks in that part.
     pub async fn load(
         &self,
         store: &StateStore,
@@ -97,13 +98,15 @@ impl SharedBlocks {
         let mut index = self.write();
         index.finish(machine.rewrites().finished);
         index.tiered.set_state(machine.tier(), machine.log_start());
-        // Readers may hold batches of replaced objects.
+        // The offsets that the rewrite has freed in the tier are marked as absent, because readers may still hold
+        // batches of the objects that it has replaced.
         index
             .tiered
             .add_absent(machine.rewrites().freed.iter().filter(|it| it.start < machine.tier().local_start).cloned());
     }
 
-    /// Follows a change of the tier. `absent` are offsets without a readable record, whose batches readers may hold.
+    /// Updates the index after the tier has changed. `absent` has offsets whose records must no longer be read,
+    /// although readers may still hold their batches.
     pub fn follow_tier(&self, machine: &PartitionMachine, absent: Vec<Range<Offset>>) {
         let mut index = self.write();
         index.tiered.set_state(machine.tier(), machine.log_start());
@@ -116,17 +119,19 @@ impl SharedBlocks {
         tiered.manifest = Some((name, manifest));
     }
 
-    /// Changes whenever records get another location.
+    /// Returns a value that changes whenever a rewrite or the tier moves records. A reader compares it before and after
+    /// a read.
     pub fn epoch(&self) -> (u64, u64) {
         self.get().map_or((0, 0), |index| (index.generation(), index.tiered.state.version))
     }
 
-    /// Forgets the copies of a rewrite that has ended without them.
+    /// Forgets the blocks of a rewrite that was aborted.
     pub fn abort(&self) {
         self.write().running = Blocks::default();
     }
 
-    /// Follows the log start. Returns whether rows can be deleted.
+    /// Drops the blocks that end at or before the log start. Returns whether there were any, so that their rows can be
+    /// deleted.
     pub fn trim_to(&self, log_start: Offset) -> bool {
         let has_passed = |index: &BlockIndex| index.blocks.0.first().is_some_and(|it| it.offsets.end <= log_start);
         self.get().is_some_and(|index| has_passed(&index)) && self.write().trim_to(log_start)
@@ -149,7 +154,8 @@ impl StateStore {
         self.storage().write_ordered(self.trim(from..to).into_iter().collect(), Completion::None);
     }
 
-    /// Adds the blocks of a generation that end after `from`, up to the log entry `applied`. A replay adds the others.
+    /// Adds the stored blocks of a generation that end after `from` to the index, if their log entry is at most
+    /// `applied`. Later blocks are added when their entries are applied again.
     async fn read_blocks(
         &self,
         generation: u64,

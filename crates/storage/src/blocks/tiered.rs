@@ -1,7 +1,8 @@
 //! The part of a [`BlockIndex`](super::BlockIndex) for the offsets in the tier.
 //!
-//! An offset counts as present until the replica knows better. Every read of the tier first loads the manifest, which
-//! lists the absent ones. An absent offset never gets a record again, so they are only added to.
+//! An offset counts as present until the replica learns that it has no record. Every read of the tier first loads the
+//! manifest, which lists the absent offsets. An absent offset never gets a record again, so the set of absent offsets
+//! only grows.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ pub(crate) struct Tiered {
     pub(crate) state: Tier,
     /// The manifest that was loaded last.
     pub(crate) manifest: Option<(ObjectName, Arc<Manifest>)>,
-    /// In order and not adjacent, each with the number of offsets in it and before it.
+    /// The ranges of offsets without records, in ascending order and not touching. Each has the total number of absent
+    /// offsets up to its end.
     absent: Vec<(Range<Offset>, u64)>,
     log_start: Offset,
 }
@@ -27,7 +29,7 @@ impl Tiered {
         self.manifest.take_if(|_| state.manifest.is_none());
     }
 
-    /// Also drops the ranges before the log start.
+    /// Adds ranges of absent offsets, and drops the ranges that end before the log start.
     pub(super) fn add_absent(&mut self, ranges: impl IntoIterator<Item = Range<Offset>>) {
         let mut all: Vec<_> =
             std::mem::take(&mut self.absent).into_iter().map(|(range, _)| range).chain(ranges).collect();

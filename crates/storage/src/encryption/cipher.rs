@@ -18,7 +18,7 @@ use crate::engine::{RowOp, Table};
 use crate::error::StorageError;
 use crate::keys;
 
-/// The format bytes. They differ from that of a pointer into the journal.
+/// The first byte of an encrypted value. Both formats differ from the first byte of a pointer into the journal.
 const ENCRYPTED: u8 = 0x80;
 const COMPRESSED_AND_ENCRYPTED: u8 = 0x81;
 const NONCE_AT: usize = 5;
@@ -30,9 +30,9 @@ type Header = [u8; HEADER_BYTES];
 
 /// The data keys of a directory. The last one encrypts.
 pub(super) struct Cipher {
-    /// Key number 1 comes first.
+    /// The data keys in the order of their numbers, which begin at 1.
     keys: Vec<LessSafeKey>,
-    /// Values that the last key has encrypted.
+    /// The number of values that the last key has encrypted.
     values: AtomicU64,
 }
 
@@ -53,7 +53,8 @@ impl Cipher {
             return;
         }
         self.values.fetch_add(count as u64, Ordering::Relaxed);
-        // Random, because a cloned virtual machine would repeat a counter. One call serves the whole write.
+        // The nonces are random, because a cloned virtual machine would repeat a counter. They are drawn in one call
+        // for the whole write.
         let mut nonces = vec![[0; NONCE_LEN]; count];
         fill_random(nonces.as_flattened_mut());
         let mut header = [0; HEADER_BYTES];
@@ -63,7 +64,7 @@ impl Cipher {
             let RowOp::Put { table, key, value } = op else { continue };
             header[0] = ENCRYPTED;
             header[NONCE_AT..].copy_from_slice(&nonce);
-            // RocksDB can't compress ciphertext.
+            // Checkpoints are compressed before they are encrypted, because RocksDB can't compress ciphertext.
             if keys::is_checkpoint(*table, key) {
                 header[0] = COMPRESSED_AND_ENCRYPTED;
                 *value = lz4_flex::block::compress_prepend_size(value).into();
@@ -72,7 +73,7 @@ impl Cipher {
         }
     }
 
-    /// Returns `None` if the header names an unknown data key.
+    /// Encrypts a value with the data key and nonce in `header`. Returns `None` if that key is unknown.
     pub(super) fn encrypt_with_header(&self, header: &Header, table: Table, key: &[u8], value: &[u8]) -> Option<Bytes> {
         let mut row = Vec::with_capacity(HEADER_BYTES + value.len() + TAG_BYTES);
         row.extend_from_slice(header);
@@ -167,7 +168,7 @@ mod tests {
         for at in 0..row.len() {
             let mut changed = row.to_vec();
             changed[at] ^= 1;
-            // A data key that the directory lacks isn't damage.
+            // A change to the key's number names a data key that the directory lacks, which isn't reported as damage.
             assert_eq!(is_damage(Table::Log, b"key", changed.into()), !(1..NONCE_AT).contains(&at), "{at}");
             assert!(is_damage(Table::Log, b"key", row.slice(..at)), "{at}");
         }

@@ -50,7 +50,8 @@ pub(super) fn run(dir: &Path, options: &RocksOptions, key_file: &Path, master: &
     block_on(old.close());
     let committed = copied.and_then(|()| Ok(fs::rename(dir.join("db"), dir.join(STAGING).join(REPLACED))?));
     settle(dir).map_err(io_error(dir))?;
-    // Never reported as damage: the node may be able to repair the rows when it runs without a key.
+    // A failure is never reported as damage, because the node may be able to repair the rows when it runs without a
+    // key.
     committed.map_err(|error| {
         let detail = format!(
             "it can't be encrypted, and stays unencrypted: {error}. Remove storage.key_file to start the node, or \
@@ -71,7 +72,7 @@ pub fn is_conversion_unfinished(dir: &Path) -> bool {
     dir.join(STAGING).join(REPLACED).exists()
 }
 
-/// Completes a conversion that has passed its commit point, and deletes what an earlier one has left.
+/// Completes a conversion that has passed its commit point. Deletes the files of a conversion that hasn't.
 pub(super) fn settle(dir: &Path) -> io::Result<()> {
     let staging = dir.join(STAGING);
     if staging.join(REPLACED).try_exists()? {
@@ -122,7 +123,7 @@ async fn copy_rows(old: &Storage, new: &Storage, encryption: &Encryption) -> Res
     for table in Table::ALL {
         let mut from = Vec::new();
         loop {
-            // The end sorts after every key.
+            // The end of the range sorts after every key.
             let rows = old.reader().scan(table, from..vec![0xff; 64], STEP, Direction::Forward).await?;
             let Some((last, _)) = rows.last() else { break };
             // A key with a zero appended is the next possible key.

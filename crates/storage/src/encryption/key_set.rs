@@ -1,7 +1,7 @@
 //! [`KeySet`]: the keys of a data directory, stored in two equal files under a master key.
 //!
-//! The keys are no rows, because old versions of a row stay in journal and table files, where a retired master key
-//! would open them.
+//! The keys aren't stored as rows, because old versions of a row stay in journal and table files. A retired master key
+//! could decrypt them there.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -13,24 +13,24 @@ use quorate_encryption::{KeyFile, MasterKey, Secret, UnwrapError, random};
 
 use crate::error::OpenError;
 
-/// The two copies. A data key is used only after both have it, so either one opens every row.
+/// The two files with the keys. A data key is used only after both files have it, so either file can decrypt every row.
 pub(crate) const KEYS_FILES: [&str; 2] = ["keys", "keys.copy"];
-/// The file that is renamed to a copy.
+/// The file to which new keys are written, before it is renamed to one of [`KEYS_FILES`].
 const TEMPORARY: &str = "keys.new";
 const PURPOSE: &str = "quorate data directory";
 const FORMAT: u8 = 1;
 
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct KeySet {
-    /// Random. The database stores it too.
+    /// A random id. The database stores it too, so that the keys of another directory are recognised.
     pub(super) id: u64,
     /// See [`Encryption::earlier_commits`](super::Encryption::earlier_commits).
     pub(super) earlier_commits: u64,
-    /// Values that the last data key had encrypted when the set was stored.
+    /// The number of values that the last data key had encrypted when the set was stored.
     pub(super) values: u64,
     /// Encrypts the hashes within row keys. Never changes, because lookups must find old rows.
     pub(super) hash_key: Secret,
-    /// The oldest first; never empty.
+    /// The data keys, the oldest first. There is at least one.
     pub(super) data_keys: Vec<DataKey>,
 }
 

@@ -67,7 +67,8 @@ fn load_masters(dir: &Path, key_file: &Path) -> Result<KeyFile, OpenError> {
     KeyFile::load(key_file).map_err(|error| OpenError::Key { dir: dir.to_owned(), why: error.to_string() })
 }
 
-/// Excludes other processes from the file `keys` and from replacing the database. RocksDB's own lock covers neither.
+/// Locks the directory, so that no other process writes the file `keys` or replaces the database. RocksDB's own lock
+/// prevents neither.
 fn lock(dir: &Path) -> Result<File, OpenError> {
     let directory = File::open(dir).map_err(io_error(dir))?;
     match directory.try_lock() {

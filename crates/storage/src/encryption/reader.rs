@@ -13,7 +13,8 @@ use crate::error::StorageError;
 
 /// Wraps the [`RowReader`] of an encrypted directory. Limits in bytes apply to the rows as they are stored.
 ///
-/// Each read takes the data keys after it has ended, because it may find a row that is newer than its start.
+/// Each read takes the data keys only after it has its rows, because a row may use a key that was added during the
+/// read.
 pub(crate) struct DecryptingReader {
     pub(crate) rows: Arc<dyn RowReader>,
     pub(crate) encryption: Arc<Encryption>,

@@ -12,9 +12,10 @@ use super::key_set::{DataKey, KEYS_FILES, KeySet};
 
 /// Age at which a data key is replaced.
 const KEY_AGE_MAX_MS: u64 = 7 * 24 * 3_600 * 1_000;
-/// Values after which a data key is replaced: a quarter of the limit for random nonces.
+/// The number of encrypted values after which a data key is replaced: a quarter of the number that is safe for AES-GCM
+/// with random nonces.
 const KEY_VALUES_MAX: u64 = 1 << 30;
-/// Values after which their count is stored. A restart forgets at most this many.
+/// The count of encrypted values is stored whenever it has grown by this much. A restart forgets at most this many.
 const UNSTORED_VALUES_MAX: u64 = 1 << 24;
 
 pub(super) struct Rotation {
@@ -22,13 +23,13 @@ pub(super) struct Rotation {
     key_file: PathBuf,
     master: MasterKey,
     keys: KeySet,
-    /// The content that both copies must have.
+    /// The content that both files with the keys must have.
     stored: Vec<u8>,
     problem: Option<String>,
 }
 
 impl Rotation {
-    /// Begins with keys that are stored in `dir` under `master`, in at least one copy.
+    /// Starts from keys that `master` wraps in at least one of the two files in `dir`.
     pub(super) fn new(dir: &Path, key_file: &Path, master: MasterKey, keys: KeySet) -> Rotation {
         let stored = fs::read(dir.join(KEYS_FILES[0])).unwrap_or_default();
         Rotation { dir: dir.to_owned(), key_file: key_file.to_owned(), master, keys, stored, problem: None }
@@ -46,8 +47,9 @@ impl Rotation {
         }
     }
 
-    /// Reads the key file, and rewrites the copies if the keys change or a copy is damaged. `values` counts what the
-    /// last data key has encrypted. Returns true if a data key was added. An unusable key file keeps the master key.
+    /// Reads the key file, and rewrites the two files with the data keys if the keys change or one of those files is
+    /// damaged. `values` is the number of values that the last data key has encrypted. Returns true if a data key was
+    /// added. If the key file is unusable, the current master key stays in use.
     pub(super) fn update(&mut self, values: u64, now_ms: u64) -> io::Result<bool> {
         let file = KeyFile::load(&self.key_file);
         let master = file.as_ref().map_or(&self.master, KeyFile::current).clone();
@@ -62,9 +64,10 @@ impl Rotation {
     }
 
     fn store(&mut self, master: MasterKey, values: u64, now_ms: u64) -> io::Result<bool> {
-        // A key that was created while the clock was far ahead is replaced too.
+        // The difference is absolute, so that a key that was created while the clock was far ahead is replaced too.
         let is_old = self.keys.data_keys.last().is_none_or(|key| key.created_ms.abs_diff(now_ms) >= KEY_AGE_MAX_MS);
-        // With a new data key, an old master key and an old copy of the file don't open new rows.
+        // A new master key gets a new data key, so that the old master key and an old copy of the file `keys` can't
+        // decrypt new rows.
         let adds_key = is_old || values >= KEY_VALUES_MAX || master.id() != self.master.id();
         let is_intact = |name: &&str| fs::read(self.dir.join(name)).is_ok_and(|found| found == self.stored);
         if !adds_key && values < self.keys.values + UNSTORED_VALUES_MAX && KEYS_FILES.iter().all(is_intact) {
@@ -76,7 +79,8 @@ impl Rotation {
             keys.values = 0;
         }
         if master.id() != self.master.id() {
-            // The operator may have copied the file a moment ago. Not every file system can sync a read-only file.
+            // The key file is synced before the data keys depend on it, because the operator may have written it a
+            // moment ago. Errors are ignored, because not every file system can sync a read-only file.
             let synced = [self.key_file.as_path()].into_iter().chain(self.key_file.parent());
             synced.for_each(|path| _ = fs::File::open(path).and_then(|file| file.sync_all()));
         }

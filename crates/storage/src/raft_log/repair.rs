@@ -27,7 +27,8 @@ use crate::storage::Storage;
 /// Rows fetched from disk at a time.
 const SCAN_ROWS: usize = 1_024;
 
-/// Number of consecutive entries of a log that can be repaired concurrently.
+/// The number of locks for repairs, which an entry chooses by its index. This many consecutive entries can be repaired
+/// concurrently.
 const REPAIR_LOCKS: usize = 8;
 
 /// The other replicas of a group, as a source of log entries.
@@ -60,7 +61,8 @@ impl Storage {
 
     /// Reads an entry from disk for another replica's repair. The replica needn't be open.
     pub async fn entry_for_peer(&self, replica: ReplicaId, index: u64) -> Fetched {
-        // Read first: the entries that this row covers are on disk before it, and are never replaced.
+        // The commit index is read before the entry. The entries up to that index reach the disk before it, and are
+        // never replaced, so the entry read next is really the committed one.
         let committed = load_entry_id(self, keys::committed(replica)).await.ok().flatten();
         match read(self, replica, index).await {
             Ok(entry) => Fetched::Entry { entry, is_committed: committed.is_some_and(|id| id.index >= index) },
@@ -79,7 +81,8 @@ async fn read(storage: &Storage, replica: ReplicaId, index: u64) -> Result<LogEn
     LogEntry::from_row(index, &row.ok_or(StorageError::Hole { replica, expected: index })?)
 }
 
-/// The part of a repair that doesn't need an open log.
+/// Fetches and stores copies of damaged entries. It needs no open log, so it can also repair entries while the log is
+/// being opened.
 pub(super) struct Repairer {
     storage: Storage,
     replica: ReplicaId,
@@ -90,7 +93,7 @@ pub(super) struct Repairer {
 
 /// No usable copy of an entry arrived.
 struct NoCopy {
-    /// Every peer answered, so that waiting for one won't help.
+    /// Whether every peer has answered, so that waiting for a peer won't help.
     is_final: bool,
 }
 
@@ -113,11 +116,14 @@ impl Repairer {
             };
             Ok((first, self.load_end(Direction::Backward).await?))
         };
+
         let loaded: Result<_, StorageError> = load(None).await;
         if !loaded.as_ref().is_err_and(StorageError::is_damage) {
             return loaded;
         }
-        // A failed scan doesn't name its row. The last entry is the last committed one, or follows it closely.
+
+        // A failed scan doesn't say which row is damaged. So the candidates are read one by one: the first entry, and
+        // the entries from the last committed one to the end, which are few.
         let first = purged.map_or(0, |id| id.index + 1);
         let tail = committed.map_or(0, |id| id.index).max(first + 1);
         let may_skip_first = self.source.is_some() && committed.is_some_and(|id| id.index > first);
@@ -137,6 +143,7 @@ impl Repairer {
                 Err(error) => return Err(error),
             }
         }
+
         load(unreadable_first).await.map_err(|error| self.storage.record_damage(self.replica, error))
     }
 
@@ -192,7 +199,7 @@ impl Repairer {
         control.has_checksum_of(key, row).await
     }
 
-    /// Enqueues the copy at once. The future resolves when it is durable.
+    /// Enqueues the write of a peer's copy before it returns. The future resolves when the copy is durable.
     fn write(&self, copy: LogEntry, damage: &StorageError) -> impl Future<Output = Result<(), StorageError>> + use<> {
         let replica = self.replica;
         let index = copy.id.index;
@@ -237,7 +244,8 @@ impl RaftLog {
     async fn scan_damaged(&self, wanted: Range<u64>, bytes: u64) -> Result<Vec<LogEntry>, StorageError> {
         let found = self.read_each(wanted.clone().take(SCAN_ROWS).collect(), bytes).await?;
         let entries: Vec<LogEntry> = found.into_iter().map_while(|entry| entry).collect();
-        // A new row hides a corrupt payload, but not a corrupt block of keys. That needs a rebuild.
+        // The scan is repeated after the repair. A new row hides a corrupt payload, but not a corrupt block of keys in
+        // RocksDB. If the scan still fails, the replica needs a rebuild.
         if let Err(error) = self.scan_rows(wanted.start..wanted.start + entries.len() as u64, bytes).await {
             self.storage.record_damage(self.replica, error);
         }
@@ -265,8 +273,8 @@ impl RaftLog {
         }
     }
 
-    /// Reads entries one by one, and repairs them. Stops after `bytes`, or before an entry that stays unreadable. Fails
-    /// if that is the first.
+    /// Reads entries one by one, and repairs the damaged ones. Stops after `bytes`, or before an entry that stays
+    /// unreadable. Fails if the first entry stays unreadable.
     async fn read_each(&self, indices: Vec<u64>, mut bytes: u64) -> Result<Vec<Option<LogEntry>>, StorageError> {
         let mut entries = Vec::new();
         for index in indices {
@@ -304,6 +312,7 @@ impl RaftLog {
                 }
                 (state.removals, state.committed, state.bounds.last)
             };
+
             // The entry's row may still be in the writer's queue.
             self.storage.written().await?;
             let damage = match read(&self.storage, self.replica, index).await {
@@ -314,6 +323,7 @@ impl RaftLog {
                 Err(damage) if damage.is_damage() => damage,
                 Err(error) => return Err(error),
             };
+
             let copy = self.repairer.fetch(index, committed, last).await;
             // Check and enqueue under one lock, so that no purge or truncation is undone.
             let (copy, written) = {

@@ -13,7 +13,7 @@ use crate::{EntryKind, SimDisk, TailCacheLimits};
 const REPLICA: ReplicaId = ReplicaId::new(70_000);
 const FETCH_TIME: Duration = Duration::from_secs(1);
 
-/// Peers whose answers the test sets, whatever the index.
+/// Mock peers that give the answers which the test has set, for any index.
 #[derive(Clone, Default)]
 struct Peers(Arc<Mutex<Vec<Fetched>>>);
 
@@ -68,9 +68,9 @@ async fn repair_accepts_a_peers_entry_only_if_it_is_provably_identical() {
         (7, 3, copy(1, 3, true), true),
         (0, 2, copy(1, 2, false), true),
         (0, 7, copy(3, 7, false), true),
-        // A deposed leader's entry, where this log has a committed one.
+        // The peer has a deposed leader's entry, where this log has a committed one.
         (7, 3, copy(2, 3, false), false),
-        // The committed entry, where this log has a deposed leader's.
+        // The peer has the committed entry, where this log has a deposed leader's.
         (3, 5, copy(4, 5, true), false),
         (3, 4, copy(1, 4, true), false),
         (7, 2, copy(1, 1, true), false),

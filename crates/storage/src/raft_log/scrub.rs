@@ -10,7 +10,7 @@ use crate::error::StorageError;
 use crate::log_writer::Completion;
 use crate::{keys, numbers};
 
-/// Limits of one step.
+/// The most rows and bytes that one [`Scrub::step`] reads.
 const STEP: ScanLimit = ScanLimit { rows: 1_024, bytes: 1 << 20 };
 
 /// How far the background scrub of a replica has come. It survives restarts.
@@ -69,8 +69,8 @@ impl RaftLog {
 }
 
 impl Scrub {
-    /// Reads about 1 MiB, and returns how many bytes; `None` at the end. Damage is no error: it is repaired, or else
-    /// shows in [`RaftLog::has_damage`].
+    /// Reads about 1 MiB, and returns the number of bytes; `None` at the end of the scrub. Damage isn't returned as an
+    /// error: it is repaired, or else shows in [`RaftLog::has_damage`].
     pub async fn step(&mut self) -> Result<Option<u64>, StorageError> {
         let _permit = self.log.storage.read_permit().await;
         let entries = {
@@ -89,7 +89,7 @@ impl Scrub {
     }
 
     async fn read_entries(&mut self, indices: Range<u64>) -> Result<u64, StorageError> {
-        // The tail cache is bypassed, so its entries must be on disk.
+        // The scrub bypasses the tail cache, so it first waits until the cached entries are on disk.
         self.log.storage.written().await?;
         let rows = self.scan_disk(Table::Log, keys::entries(self.log.replica, indices.clone())).await;
         let rows = indices.clone().zip(rows.unwrap_or_default());
@@ -121,7 +121,7 @@ impl Scrub {
     }
 }
 
-/// Turns damage, which the read has recorded, into an empty result.
+/// Turns an error about damage into an empty result. The failed read has already recorded the damage.
 fn unless_damaged<T>(read: Result<Vec<T>, StorageError>) -> Result<Vec<T>, StorageError> {
     read.or_else(|error| if error.is_damage() { Ok(Vec::new()) } else { Err(error) })
 }

@@ -12,12 +12,13 @@ use crate::blocks::{Location, SharedBlocks};
 
 /// The most decompressed blocks that a node keeps. Each takes about half a megabyte.
 const CACHED_BLOCKS: usize = 16;
-/// A larger block has only one batch, so nobody reads it piece by piece.
+/// The size limit of a cached block. A larger block has only one batch, so it is never read piece by piece.
 const CACHED_BLOCK_BYTES_MAX: u64 = 256 << 10;
 
 type Batches = Arc<Vec<CopiedBatch>>;
 
-/// The blocks that were read last on this node, the newest last. Each has its reader and its log index.
+/// The blocks that were read last on this node, the newest last. Each is stored with the identity of its reader and its
+/// log index.
 #[derive(Default)]
 pub(crate) struct BlockCache(Mutex<VecDeque<(Weak<()>, u64, Batches)>>);
 
@@ -36,7 +37,7 @@ impl From<&CopiedBatch> for StoredBatch {
 }
 
 impl RecordReader {
-    /// Makes the reader find the blocks of this index.
+    /// Gives the reader the replica's index of blocks, so that it finds rewritten, imported and tiered records.
     #[must_use]
     pub fn with_blocks(self, blocks: Arc<SharedBlocks>) -> Self {
         Self { copies: blocks, ..self }

@@ -31,8 +31,9 @@ impl RecordReader {
         Err(ReadRecordsError::BeforeLogStart { offset })
     }
 
-    /// Reads the next commands from the start of `indices`, and advances that start. If `appends` holds an offset at or
-    /// before that position, entries that the offset index lists as appends are skipped, and `appends` advances too.
+    /// Reads the next commands from the start of `indices`, and advances that start. `appends` lets it skip the entries
+    /// that the offset index lists as appends. It must then hold a message offset at or before the start of `indices`,
+    /// and is advanced too.
     pub async fn commands(
         &self,
         indices: &mut Range<u64>,
@@ -52,7 +53,7 @@ impl RecordReader {
         let passed = blocks.iter().rfind(|block| block.indices().end <= indices.start);
         *appends = passed.map(|block| block.end_offset).or(*appends);
         let commands = entries.into_iter().flatten().filter(|entry| entry.kind == EntryKind::Command);
-        // A command that can't be decoded had no effect.
+        // A command that can't be decoded is skipped, because the state machine has ignored it too.
         Ok(commands.filter_map(|entry| PartitionCommand::decode(&entry.body).ok()).collect())
     }
 }

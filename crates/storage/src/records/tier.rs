@@ -14,7 +14,8 @@ use crate::{StateStore, Storage};
 /// The offsets that a block covers, and its batches.
 pub type TierBlock = (Range<Offset>, Arc<Vec<CopiedBatch>>);
 
-/// A node's access to the tier. An error is a sentence that clients may see.
+/// A node's access to the tier, the object store to which older records move. The text of an error may be shown to
+/// clients.
 pub trait TierSource: Send + Sync {
     /// Reads a manifest.
     fn manifest<'a>(&'a self, pointer: &'a ManifestPointer) -> BoxFuture<'a, Result<Arc<Manifest>, String>>;
@@ -62,7 +63,8 @@ impl RecordReader {
         self.copies.epoch().1
     }
 
-    /// The current manifest. Afterwards, the index of blocks knows its absent offsets.
+    /// Returns the tier's current manifest, and loads it if necessary. Loading also adds its absent offsets to the
+    /// index of blocks.
     pub async fn manifest(&self) -> Result<Arc<Manifest>, ReadRecordsError> {
         let known = self.copies.get().map(|it| (it.tiered.state.manifest.clone(), it.tiered.manifest.clone()));
         match known.unwrap_or_default() {
@@ -111,7 +113,7 @@ impl RecordReader {
         Ok(None)
     }
 
-    /// The objects that end after `from`, as the offset index would describe them.
+    /// Describes the tier's objects that end after `from` as blocks of the offset index.
     pub async fn tier_index_blocks(&self, from: Offset) -> Result<Vec<IndexBlock>, ReadRecordsError> {
         let manifest = self.manifest().await?;
         Ok(manifest.objects_from(from).iter().map(|it| described(&it.offsets, it.max_timestamp_ms)).collect())

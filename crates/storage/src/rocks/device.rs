@@ -20,7 +20,8 @@ pub(crate) struct RocksDevice {
     /// The last durable commit of the journal. Without a journal, the last synced sequence number of RocksDB.
     synced: Arc<AtomicU64>,
     files: Arc<JournalFiles>,
-    /// `None` at feature level 1, where builds without a journal must still be able to open the directory.
+    /// The journal's writer. It is `None` at feature level 1, where builds without a journal must still be able to open
+    /// the directory.
     journal: Option<JournalWriter>,
     /// If false, `journal` stays `None` at every feature level.
     wants_journal: bool,
@@ -57,7 +58,8 @@ impl RocksDevice {
                 self.synced.store(journal.synced(), Ordering::Release);
                 self.floor.raise(journal.synced())?;
             }
-            // `peek_older_copy` doesn't read the journal, and the node exits right after this finding.
+            // The row that marks the directory as an older copy is flushed at once. `peek_older_copy` doesn't read the
+            // journal, and the node exits right after writing that row.
             if ops.iter().any(changes_older_copy) {
                 flush(&self.db)?;
             }
@@ -129,7 +131,7 @@ impl Drop for RocksDevice {
         {
             tracing::warn!(%error, "the journal could not be sealed; the next start replays it");
         }
-        // Also flushes the rows that were written without the write-ahead log.
+        // This call also flushes the rows that were written without the write-ahead log.
         self.db.cancel_all_background_work(true);
     }
 }

@@ -51,6 +51,7 @@ impl Floor {
                 newest = slot;
             }
         }
+
         let mut manifest = ManifestFloor::default();
         for slot in 0..SLOTS {
             let at = MANIFEST_SLOTS_AT + slot * MANIFEST_SLOT_BYTES as u64;
@@ -60,6 +61,7 @@ impl Floor {
                 manifest = ManifestFloor { number, bytes };
             }
         }
+
         let slot = (newest + 1) % SLOTS;
         Ok(Floor {
             file,
@@ -78,7 +80,8 @@ impl Floor {
         Arc::clone(&self.postponed)
     }
 
-    /// Makes up for a skipped write, once that is allowed. Otherwise a quiet node would never record its last commits.
+    /// Writes the floor if [`Floor::raise`] has postponed that, and [`WRITE_INTERVAL`] has passed. Otherwise a quiet
+    /// node would never record its last commits.
     pub(super) fn catch_up(&mut self) -> Result<(), StorageError> {
         if self.latest == self.recorded { Ok(()) } else { self.raise(self.latest) }
     }

@@ -40,7 +40,7 @@ pub(crate) struct RocksParts {
 pub(crate) fn open(dir: &Path, options: &RocksOptions, keys_id: Option<u64>) -> Result<RocksParts, OpenError> {
     let io = |error: std::io::Error| OpenError::Io { dir: dir.to_owned(), detail: error.to_string() };
     let database = dir.join("db");
-    // Private to the node's user, because the directory holds messages and private keys.
+    // The directory is private to the node's user, because it holds messages and private keys.
     DirBuilder::new().recursive(true).mode(0o700).create(&database).map_err(io)?;
     check_complete(dir, &database)?;
     // Read the sync markers first: RocksDB's recovery deletes the WAL files.
@@ -288,7 +288,7 @@ fn check_node_rows(db: &DB) -> Result<(), StorageError> {
 
 /// The [`EngineControl`] of RocksDB: metrics, space reclamation and shutdown.
 pub(crate) struct RocksControl {
-    /// Weak, so that the database closes with its writer and readers.
+    /// The reference is weak, so that the database closes as soon as its writer and readers have ended.
     db: Weak<DB>,
     files: Arc<JournalFiles>,
     reader: Arc<RocksReader>,

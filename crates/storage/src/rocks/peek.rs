@@ -11,7 +11,7 @@ use crate::error::{OpenError, StorageError};
 use crate::identity::NodeIdentity;
 use crate::keys;
 
-/// Read attempts. A running node may delete a file after it was listed and before it is read.
+/// How often a read is tried. A running node may delete a file after it was listed and before it is read.
 const ATTEMPTS: usize = 5;
 
 /// Reads the identity stored in the data directory; `None` if it has none yet.

@@ -28,7 +28,8 @@ pub(super) fn write_marker(dir: &Path, error: &StorageError) {
     }
 }
 
-/// Removes the marker file of an earlier run: a database that is opened despite it may never hit the damage again.
+/// Removes the marker file of an earlier run. A database that is opened despite the marker may never hit that damage
+/// again.
 pub(super) fn remove_marker(dir: &Path) -> io::Result<()> {
     unless_missing(fs::remove_file(dir.join(MARKER)))
 }

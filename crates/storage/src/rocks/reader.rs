@@ -156,6 +156,7 @@ pub(super) fn scan(
     if range.start >= range.end {
         return Ok(rows);
     }
+
     options.set_iterate_lower_bound(range.start);
     options.set_iterate_upper_bound(range.end);
     let mut cursor = db.raw_iterator_cf_opt(Families::of(db)?.get(table), options);
@@ -163,6 +164,7 @@ pub(super) fn scan(
         Direction::Forward => cursor.seek_to_first(),
         Direction::Backward | Direction::LastOfEachPrefix(_) => cursor.seek_to_last(),
     }
+
     let mut bytes = 0;
     while rows.len() < limit.rows.max(1)
         && let Some((key, value)) = cursor.item()
@@ -179,7 +181,8 @@ pub(super) fn scan(
             Direction::Backward => cursor.prev(),
             Direction::LastOfEachPrefix(length) => {
                 let prefix = &key[..length.min(key.len())];
-                // A step costs less than a seek, and many prefixes have only one row.
+                // This tries one step back before it seeks, because a step is cheaper, and many prefixes have only one
+                // row.
                 cursor.prev();
                 if cursor.key().is_some_and(|earlier| earlier.starts_with(prefix)) {
                     cursor.seek_for_prev(prefix);
@@ -187,6 +190,7 @@ pub(super) fn scan(
             }
         }
     }
+
     // An iterator that hits corruption looks exhausted. Only its status shows the error.
     cursor.status()?;
     Ok(rows)

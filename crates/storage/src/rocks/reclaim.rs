@@ -41,11 +41,12 @@ pub(super) struct Reclaimer {
     ended: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
-/// The writer's handle for reporting deleted rows.
+/// The writer's handle to the reclaimer. The writer reports deleted rows and sealed files through it, and starts
+/// passes.
 #[derive(Clone)]
 pub(super) struct Trims(Arc<Shared>);
 
-/// Takes the outcome of an erasure.
+/// The channel through which the caller of an erasure gets its outcome.
 type Erased = oneshot::Sender<Result<(), StorageError>>;
 
 /// The deleted key range of each replica.
@@ -87,14 +88,14 @@ struct State {
     pause: Duration,
     /// Journal files sealed since garbage was last estimated.
     sealed_files: u32,
-    /// The last journal collection, if it was interrupted.
+    /// The last collection of journal files, if it was interrupted.
     unfinished: Option<pass::Unfinished>,
     periodic: Option<Periodic>,
-    /// Waits for an erasure, for which the journal isn't sealed yet.
+    /// The caller of an erasure that can't begin yet, because the writer must first seal the open journal file.
     asked_erasure: Option<Erased>,
-    /// Waits for an erasure that the next pass runs.
+    /// The caller of the erasure that the next pass runs.
     erasure: Option<Erased>,
-    /// The next pass starts without delay.
+    /// Whether the next pass starts without delay.
     is_urgent: bool,
     disk_is_low: bool,
     closing: bool,
@@ -103,8 +104,9 @@ struct State {
 /// Number of newly sealed journal files at which a pass starts without delay and interrupts the moving of entries.
 const SEALED_FILES_MAX: u32 = 8;
 
-/// Hourly flushes and sweeps are due early by the node's offset in this time. It is long enough to separate the nodes'
-/// flushes, and leaves half of the usual delay in which further deletions can join a sweep.
+/// Hourly flushes and sweeps start early by a part of this time, which depends on the node's offset. The time is long
+/// enough to separate the nodes' flushes, and leaves half of the usual delay in which further deletions can join a
+/// sweep.
 const PERIODIC_HEAD_START_MAX: Duration = Duration::from_secs(5);
 
 impl State {
@@ -147,7 +149,8 @@ impl Trims {
         self.0.periodic_work().is_some()
     }
 
-    /// If a periodic flush or sweep is due, calls `seal` to seal the open journal file, and then starts it.
+    /// If a periodic flush, a sweep or an erasure is due, calls `seal` to seal the open journal file, and then starts
+    /// the pass.
     pub(super) fn start_periodic_pass(
         &self,
         seal: impl FnOnce() -> Result<(), StorageError>,
@@ -242,7 +245,7 @@ impl Shared {
         is_asked.then_some(Periodic::Erase).or_else(|| self.schedule().due(Instant::now() + head_start, disk_is_low))
     }
 
-    /// Leaves the disk to others for a time. Fails at once when the storage closes.
+    /// Sleeps, so that other work gets the disk. Fails at once when the storage closes.
     fn rest(&self, time: Duration) -> Result<(), StorageError> {
         let mut state = self.lock();
         self.changed.wait_while_for(&mut state, |state| !state.closing, time);
@@ -285,8 +288,9 @@ impl Reclaimer {
             budget: BackgroundBudget::default(),
             has_direct_io,
         });
+
         let (end, ended) = oneshot::channel();
-        // A weak reference, so that this thread doesn't keep the database open after the storage is dropped.
+        // The reference is weak, so that this thread doesn't keep the database open after the storage is dropped.
         let db = Arc::downgrade(db);
         let work = Arc::clone(&shared);
         thread::Builder::new().name("quorate-reclaim".to_owned()).spawn(move || {

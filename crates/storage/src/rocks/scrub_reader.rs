@@ -1,8 +1,8 @@
 //! Reads for the scrubber. They bypass the page cache, so they see the disk and evict nothing (ADR 0043).
 //!
 //! RocksDB chooses direct reads per database, not per read. So the scrubber opens the directory a second time,
-//! read-only. That *view* shows the rows that were flushed when it was opened. It only tells that rows are readable:
-//! after any failure the caller repeats the read in the normal way, which finds and repairs the damage.
+//! read-only. That *view* shows the rows that were flushed when it was opened. It serves only to confirm that rows are
+//! readable. After any failure the caller repeats the read in the normal way, which finds and repairs the damage.
 
 use std::fs::{self, File};
 use std::ops::Range;
@@ -158,8 +158,9 @@ impl Worker {
         self.next_open = Instant::now() + began.elapsed() * PAUSE_FACTOR;
     }
 
-    /// Drops the database's files from the page cache, so that normal reads meet the damage too. RocksDB's errors don't
-    /// always name the file. Once per view is enough: pages that are read later come from the disk.
+    /// Drops the database's files from the page cache, so that normal reads find the damage too. All files are dropped,
+    /// because RocksDB's errors don't always name the file. Once per view is enough: pages that are read later come
+    /// from the disk.
     fn evict_database(&mut self) {
         if self.view.as_mut().is_none_or(|view| std::mem::replace(&mut view.has_failed, true)) {
             return;
@@ -168,7 +169,7 @@ impl Worker {
         // Never open `LOCK`: closing any handle of a file releases the process's lock on it.
         let data = paths.filter(|path| path.extension().is_some_and(|it| it == "sst" || it == "blob"));
         for file in data.flat_map(File::open) {
-            // Advice only. If it fails, a later scrub finds the damage.
+            // The error is ignored. If the file stays cached, a later scrub finds the damage again.
             let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
         }
     }

@@ -40,7 +40,8 @@ impl RocksOptions {
     /// Size of the log table's write buffer. A larger buffer means fewer flushes, and longer runs of one replica's
     /// entries in the blob files.
     pub(super) fn log_buffer_bytes(&self) -> usize {
-        // A quarter, because two buffers exist during a flush and the other tables need buffers too.
+        // The buffer gets a quarter of the memory, because two buffers exist during a flush, and the other tables need
+        // buffers too.
         (self.memory() / 4).min(LOG_BUFFER_BYTES_MAX)
     }
 
@@ -92,7 +93,8 @@ const WAL_BYTES_MAX: u64 = 256 << 20;
 /// Default limit on open files. Blob files are small and numerous, and those that aren't read needn't stay open.
 const OPEN_FILES_MAX: u32 = 4096;
 
-/// Range deletions in a write buffer that start a flush. After each new one, the next read sorts all of them again.
+/// The number of range deletions in a write buffer that starts a flush. After each new range deletion, the next read
+/// sorts all of them again.
 const BUFFERED_RANGE_DELETIONS_MAX: u32 = 4096;
 
 /// Size at which RocksDB rotates its info log (`db/LOG`), which would otherwise grow without limit. The last four files
@@ -106,14 +108,15 @@ const ENGINE_LOG_BYTES: usize = 8 << 20;
 const BACKGROUND_BYTES_PER_SECOND_MIN: i64 = 48 << 20;
 /// The highest rate of flushes and compactions. RocksDB's limiter takes this rate, and begins at a twentieth of it.
 const BACKGROUND_BYTES_PER_SECOND_MAX: i64 = 20 * BACKGROUND_BYTES_PER_SECOND_MIN;
-/// The limiter allows bytes for so many microseconds at once. In shorter periods, the work would mostly wait for syncs,
-/// and the rate would never rise.
+/// The period in microseconds for which the rate limiter grants bytes at once. With a shorter period, the work would
+/// mostly wait for syncs, and the rate would never rise.
 const BACKGROUND_REFILL_MICROS: i64 = 10_000;
-/// A compaction gets one of so many turns although a flush waits.
+/// The rate limiter prefers flushes, but lets a compaction go first once in this many turns.
 const BACKGROUND_FAIRNESS: i32 = 10;
 
 pub(super) fn database_options(settings: &RocksOptions, cache: &Cache, direct_io: bool) -> Options {
-    // RocksDB's default for slowed writes, which it would otherwise take from the limiter. The bindings have no setter.
+    // This sets RocksDB's default rate for slowed writes, which it would otherwise take from the rate limiter. The
+    // bindings have no setter for it.
     let mut options = Options::default().get_options_from_string("delayed_write_rate=16777216").unwrap_or_default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
@@ -131,8 +134,9 @@ pub(super) fn database_options(settings: &RocksOptions, cache: &Cache, direct_io
     let manager = WriteBufferManager::new_write_buffer_manager_with_cache(buffers, false, cache.clone());
     options.set_write_buffer_manager(&manager);
     options.set_max_open_files(i32::try_from(settings.open_files).unwrap_or(i32::MAX));
-    // Flushed data is recent and already in the tail caches. Another copy in the page cache costs a third of the CPU
-    // time of publishing, and evicts pages that readers need (docs/adr/0013-direct-io.md).
+    // Flushes use direct I/O, because flushed data is recent and already in the tail caches. Another copy in the page
+    // cache costs a third of the CPU time of publishing, and evicts pages that readers need
+    // (docs/adr/0013-direct-io.md).
     options.set_use_direct_io_for_flush_and_compaction(direct_io);
     options.set_max_background_jobs(2);
     options.set_auto_tuned_ratelimiter(BACKGROUND_BYTES_PER_SECOND_MAX, BACKGROUND_REFILL_MICROS, BACKGROUND_FAIRNESS);
@@ -161,7 +165,7 @@ pub(super) fn column_families(
         blocks.set_cache_index_and_filter_blocks(true);
         blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
         if table == Table::State {
-            // Nearly all deduplication lookups are for ids that don't exist.
+            // A Bloom filter pays off here, because nearly all deduplication lookups are for ids that don't exist.
             blocks.set_bloom_filter(10.0, false);
         }
         let mut family = options_without_setters(table)?;

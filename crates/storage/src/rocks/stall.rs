@@ -30,7 +30,8 @@ pub(super) fn write(db: &DB, batch: WriteBatch, mut options: WriteOptions) -> Re
             done => return Ok(done?),
         }
         if !is_nonzero("rocksdb.is-write-stopped")? {
-            // Writes are only throttled, and retries would count against the allowed rate.
+            // Writes are only throttled, not stopped. So this write blocks in RocksDB, because retries would count
+            // against the allowed rate.
             options.set_no_slowdown(false);
             return Ok(db.write_opt(batch, &options)?);
         }

@@ -14,7 +14,7 @@ use super::reference::{Op, Reference};
 
 pub(crate) type References = BTreeMap<ReplicaId, Reference>;
 
-/// Three groups, so that their writes share commits.
+/// Replicas of three Raft groups, so that their writes share commits.
 const REPLICAS: [u64; 3] = [1, 65_536, 65_537];
 
 /// The expected state of all replicas after each write since the storage was opened.
@@ -73,7 +73,7 @@ pub(crate) struct World {
 impl World {
     pub(crate) async fn open(storage: &Storage) -> Result<World, StorageError> {
         let mut replicas = BTreeMap::new();
-        // Small, so that reads come from memory, from disk, and from both.
+        // The cache is small, so that reads come from memory, from disk, and from both.
         let cache = TailCacheLimits { bytes: 4096 };
         for replica in REPLICAS.map(ReplicaId::new) {
             let log = RaftLog::open(storage, replica, cache).await?;

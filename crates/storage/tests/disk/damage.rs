@@ -186,7 +186,7 @@ async fn a_corrupt_length_in_any_manifest_record_fails_the_open() {
     }
 }
 
-/// Covers a flush that finishes while the storage is closing.
+/// The last record comes from a flush that finishes while the storage is closing.
 #[tokio::test]
 async fn a_corrupt_length_in_a_manifest_record_written_during_close_fails_the_open() {
     let mut data_dir = DataDir::closed().await;
@@ -274,7 +274,7 @@ async fn wal_damage_is_detected_by_a_later_sync_marker() {
     }
 }
 
-/// A write that was never acknowledged may be torn anywhere.
+/// The last write is unsynced, and was never acknowledged. So the directory must open wherever that write is torn.
 #[tokio::test]
 async fn a_wal_with_a_torn_tail_opens() {
     let DataDir { dir, acked } = DataDir::killed().await;
@@ -352,7 +352,7 @@ async fn journal_damage_is_detected_by_a_later_commit_or_file() {
     }
 }
 
-/// Covers the case that RocksDB has flushed the torn commit, so that the database is ahead of the journal.
+/// In the second case RocksDB has flushed the torn commit, so that the database is ahead of the journal.
 #[tokio::test]
 async fn a_journal_with_a_torn_tail_opens_and_accepts_writes() {
     for is_flushed in [false, true] {
@@ -362,8 +362,10 @@ async fn a_journal_with_a_torn_tail_opens_and_accepts_writes() {
         let mut acked = AckedWrites::new();
         storage.admit_level(logs::JOURNAL);
         write(&storage, &mut acked, 5).await;
+
         let running = DataDir { dir, acked };
-        // The last frame may end in zeros.
+        // This offset lies in the first unsynced frame. The margin is needed because the last synced frame may end in
+        // zeros.
         let synced = used(&running.files(".journal")[0]) + 40;
         let tables = running.files(".sst");
         let unsynced = async |bytes: usize| {
@@ -378,6 +380,7 @@ async fn a_journal_with_a_torn_tail_opens_and_accepts_writes() {
         while is_flushed && (running.files(".sst") == tables || is_flushing(&storage)) {
             tokio::task::yield_now().await;
         }
+
         for tear in [truncate, flip] {
             let mut torn = running.copy();
             tear(&torn.files(".journal")[0], synced);

@@ -129,6 +129,7 @@ async fn write_forever(dir: &Path) {
     storage.admit_level(std::env::var(LEVEL).unwrap().parse().unwrap());
     let logs = logs::open_logs(&storage).await.unwrap();
     let mut rng = Rng::new();
+
     loop {
         let log = rng.choice(&logs).unwrap();
         let replica = log.replica();
@@ -142,12 +143,14 @@ async fn write_forever(dir: &Path) {
                 report("log", replica.get(), next);
             }),
         );
+
         if rng.u32(0..10) == 0 && next > 2 * KEPT {
             let last_applied = Some(id(next - 1 - KEPT));
             let checkpoint = Checkpoint { last_applied, membership: vec![1].into(), machine: vec![2; 50].into() };
             StateStore::new(&storage, replica).save_checkpoint(&checkpoint);
             log.purge(id(next - 1 - KEPT));
         }
+
         // Waiting for a vote also keeps the writer from running ahead of the disk without limit.
         if rng.u32(0..5) == 0 {
             let before = log.vote().map_or(0, |vote| u64::from_be_bytes(vote.as_ref().try_into().unwrap()));

@@ -19,7 +19,7 @@ use super::damage::copy;
 use super::logs::{JOURNAL, dir_in_memory, id, vote};
 
 const REPLICA: ReplicaId = ReplicaId::new(65_536);
-/// They fit into one journal file.
+/// The number of entries in the log. All of them fit into one journal file.
 const ENTRIES: u64 = 20;
 
 fn text(index: u64) -> String {
@@ -152,7 +152,8 @@ async fn an_uncommitted_last_entry_is_repaired_only_by_a_copy_with_its_checksum(
     storage.close().await;
 }
 
-/// The damaged frames' other entries must survive the collection of the file, although its summary can't name them.
+/// The intact entries in the damaged frames must survive the collection of the file, although the file's summary can't
+/// list them.
 #[tokio::test]
 async fn recovery_skips_damaged_commits_that_the_database_has_and_replays_the_later_ones() {
     let dir = killed_after_a_flush().await;
@@ -190,7 +191,7 @@ async fn a_quiet_node_seals_and_flushes_its_journal_so_that_the_loss_of_the_file
     storage.close().await;
     let options = RocksOptions { sweep_interval: Duration::from_millis(50), ..RocksOptions::default() };
     let storage = Storage::open_rocks(dir.path(), &options).unwrap();
-    // Prevents sweeps, which would empty the files.
+    // A nearly full disk prevents sweeps, which would empty the journal files.
     storage.set_disk_is_low(true);
     open_log(&storage, Peer(1)).await.unwrap().save_vote(vote(2)).await.unwrap();
     let began = Instant::now();

@@ -120,7 +120,7 @@ async fn cut_power(generations: Range<usize>) {
 async fn a_full_disk_fails_with_disk_full_and_keeps_acknowledged_writes() {
     for level in [logs::WAL, logs::JOURNAL] {
         let Some(disk) = Mounted::new(48) else { return };
-        // A file to delete once the disk is full, as an operator would.
+        // This file is deleted once the disk is full, as an operator would free space.
         let ballast = disk.path().join("ballast");
         std::fs::write(&ballast, vec![1; 16 << 20]).unwrap();
         let acked = fill(&disk.path(), level).await;

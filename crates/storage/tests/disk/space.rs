@@ -23,7 +23,8 @@ struct Logs {
 impl Logs {
     async fn written(replicas: u64, level: u32) -> Logs {
         let dir = dir_in_memory();
-        // Long enough for one pass to cover the purges of all logs: a pass leaves small remainders to the next one.
+        // The delay is long enough for one pass to cover the purges of all logs. Otherwise a small remainder might not
+        // justify another pass.
         let delay = Duration::from_millis(500);
         // Buffers of 1 MiB and blob files of 32 KiB.
         let options = RocksOptions { memory_bytes: 4 << 20, reclaim_delay: delay, ..RocksOptions::default() };
@@ -224,7 +225,7 @@ async fn journal_files_of_small_entries_are_deleted_without_the_reclaim_delay() 
     logs.close_after_reading([]).await;
 }
 
-/// Each read after a range deletion sorts all range deletions in the write buffer.
+/// The flush matters because each read after a range deletion sorts all range deletions in the write buffer.
 #[tokio::test]
 async fn many_purges_flush_the_write_buffer_long_before_it_is_full() {
     let dir = dir_in_memory();

@@ -54,7 +54,7 @@ async fn purged_entries_leave_every_file_although_they_are_a_small_share_of_it()
         for (upto, text) in [(2, "flushed-secret"), (5, "buffered-secret")] {
             purged.purge(id(upto));
             let began = Instant::now();
-            // Two listings, because a compaction may replace a file during one.
+            // The files are listed twice, because a compaction may replace a file during one listing.
             while let files = [files_with(dir.path(), text), files_with(dir.path(), text)].concat()
                 && !files.is_empty()
             {
@@ -68,7 +68,7 @@ async fn purged_entries_leave_every_file_although_they_are_a_small_share_of_it()
     }
 }
 
-/// An erasure begins with a tick, which a node's timer gives.
+/// Runs an erasure. It begins only when the writer gets a tick, so this calls `flush_deferred` as a node's timer does.
 async fn erase(storage: &Storage, number: u64) {
     let mut erasing = std::pin::pin!(storage.erase(number));
     loop {
@@ -118,8 +118,8 @@ async fn an_erasure_leaves_no_file_with_a_purged_entry_or_a_deleted_row() {
     storage.close().await;
 }
 
-/// The erasure's flush adds the fourth file of level 0. The table of the compaction that follows must not keep an older
-/// blob file in use.
+/// The erasure's flush adds the fourth file of level 0, which starts a compaction. That compaction's new table file
+/// must not keep an older blob file in use.
 #[tokio::test]
 async fn an_erasure_succeeds_at_once_although_its_flush_starts_a_compaction() {
     let dir = dir_in_memory();
@@ -132,7 +132,7 @@ async fn an_erasure_succeeds_at_once_although_its_flush_starts_a_compaction() {
             append(&storage, &log, 900 * file..900 * (file + 1), "kept").await;
         }
         if file == 3 {
-            // The compaction ends while this table is rewritten.
+            // These rows make the state table slow to rewrite, so that the compaction ends meanwhile.
             let key = |row: u16| [&[0; 7][..], &[9, 5], &row.to_be_bytes()].concat();
             let put = |row| RowOp::Put { table: Table::State, key: key(row), value: vec![7; 100].into() };
             storage.commit((0..50_000).map(put).collect()).await.unwrap();

@@ -53,6 +53,7 @@ async fn a_conversion_that_is_killed_at_any_step_loses_nothing() {
     let new = Fixture::new();
     copy(&old.dir(), &new.dir());
     new.open().unwrap().close().await;
+
     // Step 0 is before the commit point. Each later step has moved one more part.
     for step in 0..=PARTS.len() + 1 {
         let killed = Fixture::new();
@@ -61,6 +62,7 @@ async fn a_conversion_that_is_killed_at_any_step_loses_nothing() {
         killed.set_keys(&[&new.master]);
         copy(&old.dir(), &dir);
         copy(&new.dir(), &staging);
+
         if step == 0 {
             assert_filled(killed.open_without_key().unwrap()).await;
             assert!(!staging.exists());
@@ -72,6 +74,7 @@ async fn a_conversion_that_is_killed_at_any_step_loses_nothing() {
                 fs::rename(staging.join(part), dir.join(part)).unwrap();
             }
         }
+
         assert_eq!(quorate_storage::is_conversion_unfinished(&dir), step > 0);
         if step == 1 {
             assert!(matches!(killed.open_without_key(), Err(OpenError::Key { .. })));
@@ -96,7 +99,7 @@ async fn a_directory_with_an_unreadable_entry_stays_as_it_is() {
     assert_filled(fixture.open_without_key().unwrap()).await;
 }
 
-/// Replacing the link would leave the plaintext at its target.
+/// A conversion would replace the link, and leave the plaintext at the link's target.
 #[tokio::test]
 async fn a_directory_with_a_linked_database_or_journal_stays_unencrypted_and_usable() {
     for part in ["db", "journal"] {

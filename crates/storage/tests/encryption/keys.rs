@@ -19,7 +19,7 @@ async fn filled() -> Fixture {
 #[tokio::test]
 async fn a_wrong_or_missing_key_is_no_damage_and_changes_nothing() {
     let fixture = filled().await;
-    // Damage to one copy doesn't change the verdict.
+    // The errors are about the key even though one of the two key files is damaged.
     fs::write(fixture.dir().join("keys"), "damaged").unwrap();
     let before = files(&fixture.dir());
     let assert_refused = |error: Option<OpenError>, text: &str| {

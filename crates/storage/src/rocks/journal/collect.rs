@@ -27,12 +27,12 @@ pub(in crate::rocks) struct Usage {
     live: u64,
 }
 
-/// Which files a [`plan`] chooses.
+/// Decides which files a [`plan`] chooses for deletion.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(in crate::rocks) struct Goal {
     /// The share of the journal that may stay garbage.
     pub(in crate::rocks) garbage_share_max: f64,
-    /// Whether every file is chosen that has more than that share of garbage itself.
+    /// Whether to also choose every file that by itself has more than that share of garbage.
     pub(in crate::rocks) is_for_each_file: bool,
     /// All files are chosen if their live entries total at most this.
     pub(in crate::rocks) sweep_bytes: u64,
@@ -43,11 +43,11 @@ pub(in crate::rocks) struct Plan {
     pub(in crate::rocks) files: Vec<Usage>,
     /// The bytes that deleting them frees.
     pub(in crate::rocks) garbage: u64,
-    /// Whether no sealed file stays.
+    /// Whether the plan has all sealed files.
     pub(in crate::rocks) has_all: bool,
 }
 
-/// The pacing and the disk's state, which a journal collection gets from the thread that runs it.
+/// The thread that runs a collection of journal files. It paces the work, and knows the state of the disk.
 pub(in crate::rocks) trait Collector {
     /// Called after every small step, and may pause. Fails with [`StorageError::Closed`] when the storage closes.
     fn step(&self) -> Result<(), StorageError>;
@@ -55,7 +55,8 @@ pub(in crate::rocks) trait Collector {
     /// Whether space must be freed before more is used.
     fn disk_is_low(&self) -> bool;
 
-    /// Whether single entries may be read past the page cache, which takes longer and costs less.
+    /// Whether single entries may be read with direct I/O. That takes longer than a read through the page cache, but
+    /// reads fewer bytes.
     fn may_read_directly(&self) -> bool;
 }
 
@@ -80,7 +81,8 @@ pub(in crate::rocks) fn collect(
         if usage.live > 0 && should_stop() {
             return delete(db, files, &emptied, collector).map(|()| false);
         }
-        // Each deletion needs a flush, so several files share one, unless their space is needed first.
+        // Each deletion needs a flush, so several files are deleted together. The files emptied so far are deleted once
+        // a file's worth of entries has moved, or before the first move if the disk is nearly full.
         if usage.live > 0 && ((moved == 0 && collector.disk_is_low()) || moved + usage.live > files.file_bytes) {
             delete(db, files, &std::mem::take(&mut emptied), collector)?;
             moved = 0;
@@ -104,7 +106,7 @@ fn estimate_usage(db: &DB) -> Result<Vec<Usage>, StorageError> {
     let mut starts = HashMap::new();
     let mut usage = |(file, summary): (u64, Summary)| {
         let live = summary.extents.into_iter().map(|(replica, Extent { first, last, bytes })| {
-            // A log that can't be read counts as untrimmed.
+            // A log that can't be read counts as untrimmed, so all of its entries count as live.
             let start = *starts.entry(replica).or_insert_with(|| log_start(db, replica).unwrap_or(0));
             (bytes * (last + 1).saturating_sub(start.max(first))).div_ceil(last + 1 - first)
         });
@@ -125,13 +127,15 @@ fn entries(db: &DB, replica: ReplicaId, indices: Range<u64>) -> Result<DBIterato
     Ok(db.iterator_cf_opt(Families::of(db)?.get(Table::Log), options, IteratorMode::Start))
 }
 
-/// Chooses the files to delete, emptiest first. Up to `slack` bytes of garbage aren't worth moving entries.
+/// Chooses the files to delete, emptiest first. A journal with at most `slack` bytes of garbage is within its limit,
+/// whatever the share.
 fn choose(mut files: Vec<Usage>, goal: Goal, slack: u64) -> Vec<Usage> {
     let live_share = |usage: &Usage| usage.live as f64 / usage.bytes as f64;
     files.sort_by(|a, b| live_share(a).total_cmp(&live_share(b)));
     let mut total: u64 = files.iter().map(|usage| usage.bytes).sum();
     let mut garbage: u64 = files.iter().map(|usage| usage.bytes - usage.live).sum();
-    // A sweep of only some files would rewrite live entries, and still leave removed ones behind.
+    // A sweep takes all files or none. With only some, it would rewrite live entries and still leave removed ones
+    // behind.
     let sweeps_all = total - garbage <= goal.sweep_bytes;
     let chosen = files.into_iter().take_while(|usage| {
         let is_too_much = garbage > slack && garbage as f64 > total as f64 * goal.garbage_share_max;
@@ -143,15 +147,18 @@ fn choose(mut files: Vec<Usage>, goal: Goal, slack: u64) -> Vec<Usage> {
     chosen.collect()
 }
 
-/// Replaces every pointer into a file with the entry itself. Lists unreadable entries for repair, and then fails.
+/// Moves a file's live entries into RocksDB, by replacing each pointer into the file with the entry itself. If some
+/// entries are unreadable, lists them for repair, moves the others, and then fails.
 fn evacuate(db: &DB, files: &JournalFiles, usage: Usage, collector: &impl Collector) -> Result<(), StorageError> {
     let Usage { file, bytes, live } = usage;
     let log = Families::of(db)?.get(Table::Log);
-    // Through the page cache, the kernel would also read the garbage between the entries.
+    // A file that is mostly garbage is read directly. Through the page cache, the kernel would also read the garbage
+    // between the entries.
     let mut resolver = files.resolver().with_direct_io(live < bytes / 2 && collector.may_read_directly());
     let Some((_, summary)) = Summary::load(db, file..file + 1)?.next().transpose()? else { return Ok(()) };
     let mut unreadable = Summary { bytes: summary.bytes, ..Summary::default() };
     let mut failure = None;
+
     for (&replica, extent) in &summary.extents {
         for row in entries(db, replica, extent.first..extent.last + 1)? {
             collector.step()?;
@@ -169,6 +176,8 @@ fn evacuate(db: &DB, files: &JournalFiles, usage: Usage, collector: &impl Collec
                     continue;
                 }
             };
+
+            // The row is replaced only if it hasn't been deleted or overwritten since it was read.
             let mut batch = WriteBatch::default();
             batch.put_cf(log, &key, entry);
             let _rows = files.lock_rows();
@@ -177,6 +186,7 @@ fn evacuate(db: &DB, files: &JournalFiles, usage: Usage, collector: &impl Collec
             }
         }
     }
+
     let Some(failure) = failure else { return Ok(()) };
     if unreadable != summary {
         unreadable.store(db, file)?;
@@ -200,7 +210,7 @@ fn delete(db: &DB, files: &JournalFiles, emptied: &[Usage], collector: &impl Col
             warn!(%error, "an unused journal file is kept until the next start");
         }
         files.total_bytes.fetch_sub(usage.bytes, Ordering::Relaxed);
-        // The rest is deleted also while the storage closes.
+        // The error is ignored, so that the remaining files are deleted even while the storage closes.
         _ = collector.step();
     }
     Ok(())

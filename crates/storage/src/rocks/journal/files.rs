@@ -24,7 +24,7 @@ use crate::error::StorageError;
 const SUFFIX: &str = ".journal";
 /// Alignment of the offset, length and buffer of a direct read.
 const PAGE_BYTES: usize = 4096;
-/// The bytes of a deleted file that are freed at once. A file system that discards freed blocks delays all syncs
+/// The most bytes of a deleted file that are freed at once. A file system that discards freed blocks delays all syncs
 /// meanwhile, by about half a millisecond per MiB.
 const FREED_AT_ONCE: u64 = 2 << 20;
 
@@ -45,7 +45,7 @@ impl JournalFiles {
     /// Opens the journal directory in the data directory `dir`, and creates it if it is missing.
     pub(in crate::rocks) fn open(dir: &Path, file_bytes: u64) -> io::Result<JournalFiles> {
         let directory = dir.join("journal");
-        // Private, because it holds messages and keys.
+        // The directory is private to the node's user, because it holds messages and keys.
         DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
         File::open(dir)?.sync_all()?;
         let (total_bytes, cached_reads, reading, writing, unreadable) = Default::default();
@@ -104,7 +104,7 @@ impl JournalFiles {
         // The file is unlinked first, so that a crash leaves no truncated file. `open` keeps its space allocated.
         self.remove(file)?;
         let Ok(open) = open else { return Ok(()) };
-        // Another link belongs to a copy of the directory, which must stay whole.
+        // A file that still has a hard link isn't truncated, because that link belongs to a copy of the directory.
         let mut len = open.metadata().ok().filter(|it| it.nlink() == 0).map_or(0, |it| it.len());
         while len > FREED_AT_ONCE && open.set_len(len - FREED_AT_ONCE).is_ok() && step() {
             len -= FREED_AT_ONCE;
@@ -152,7 +152,7 @@ pub(in crate::rocks) struct Resolver<'a> {
 
 impl Resolver<'_> {
     /// Sets whether reads bypass the page cache. A direct read that fails also drops its file from the cache, so that
-    /// normal reads meet the same damage.
+    /// normal reads find the damage too, and repair it.
     pub(in crate::rocks) fn with_direct_io(self, is_direct: bool) -> Self {
         Resolver { is_direct, open: None, ..self }
     }
@@ -189,7 +189,7 @@ impl Resolver<'_> {
 
     fn failure(&self, file: u64, error: &io::Error) -> StorageError {
         if let Some((_, open)) = self.open.as_ref().filter(|(open, _)| self.is_direct && *open == file) {
-            // Advice only. If it fails, a later scrub finds the damage.
+            // The error is ignored. If the file stays cached, a later scrub finds the damage again.
             let _ = posix_fadvise(&open.file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
         }
         self.files.failure(file, error)
@@ -213,7 +213,7 @@ impl ReadOnlyFile {
         if self.is_direct {
             return self.read_pages(offset, len);
         }
-        // Zeroing the buffer first would cost about as much as copying into it.
+        // The buffer is left uninitialised, because zeroing it would cost about as much as copying into it.
         let mut value = Vec::with_capacity(len);
         while value.len() < len {
             let at = offset + value.len() as u64;

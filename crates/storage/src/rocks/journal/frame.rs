@@ -16,7 +16,8 @@ use crate::engine::{RowOp, Table};
 use crate::error::StorageError;
 
 const HEADER_BYTES: usize = 40;
-/// The smallest value that is written from its row, without a copy into the buffer.
+/// Values of at least this size are written to the file directly from their rows. Smaller ones are copied into the
+/// frame's buffer.
 const UNCOPIED_BYTES_MIN: usize = 4096;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +41,7 @@ pub(super) struct Frame<'a> {
 pub(super) enum Kind {
     Put = 0,
     Delete = 1,
-    /// The value is the end of the range.
+    /// The operation's key is the start of the range, and its value is the end.
     DeleteRange = 2,
 }
 
@@ -64,11 +65,12 @@ pub(super) struct Encoded<'a> {
 }
 
 impl<'a> Encoded<'a> {
-    /// Replaces the content of `buffer`.
+    /// Encodes a commit. Replaces the content of `buffer`.
     pub(super) fn new(header: Header, ops: &'a [RowOp], buffer: &'a mut Vec<u8>) -> Result<Self, StorageError> {
         buffer.clear();
         buffer.resize(HEADER_BYTES, 0);
-        // Each large value, and its place in the buffer.
+
+        // The values that aren't copied, each with the position in the buffer at which it belongs.
         let mut large = Vec::new();
         let mut large_bytes = 0;
         let mut operations = Vec::with_capacity(ops.len());
@@ -91,6 +93,8 @@ impl<'a> Encoded<'a> {
                 large_bytes += value.len();
             }
         }
+
+        // The header is filled in last, because it has the length and the checksum of the body.
         let len = buffer.len() + large_bytes;
         let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
         interleaved(buffer, HEADER_BYTES, &large).for_each(|part| digest.update(part));
@@ -101,6 +105,7 @@ impl<'a> Encoded<'a> {
         }
         rest.put_uint_le(digest.finalize(), 4);
         crc.put_u32_le(checksum(fields));
+
         debug_assert_eq!(
             decode_header(header.salt, buffer).map(|(decoded, body, _)| (decoded, HEADER_BYTES + body)),
             Some((header, len)),
@@ -110,7 +115,7 @@ impl<'a> Encoded<'a> {
     }
 }
 
-/// The buffer from `start` on, with each large value at its place.
+/// Yields the parts of a frame: the buffer from `start` on, with each large value inserted at its position.
 fn interleaved<'a>(buffer: &'a [u8], start: usize, large: &[(usize, &'a [u8])]) -> impl Iterator<Item = &'a [u8]> {
     let places = || large.iter().map(|(at, _)| *at);
     let between = [start].into_iter().chain(places()).zip(places());

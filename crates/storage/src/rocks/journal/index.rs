@@ -24,7 +24,8 @@ pub(super) struct Indexer {
     pub(super) progress: Progress,
     /// Summary of the open file so far.
     summary: Summary,
-    /// Rows may point into a part of the open file that `summary` doesn't describe.
+    /// Whether recovery has skipped damaged frames of the open file. Rows may point into them, although `summary`
+    /// doesn't list their entries.
     has_skipped_pointers: bool,
 }
 
@@ -101,10 +102,11 @@ impl Indexer {
         let mut batch = WriteBatch::default();
         let mut summary = std::mem::take(&mut self.summary);
         if std::mem::take(&mut self.has_skipped_pointers) {
-            // Any entry may point into the file. The garbage collector finds out which do.
+            // Any entry may point into the skipped frames, so the summary names all logs in full. The garbage collector
+            // finds out which entries really do.
             let whole_log = |replica| (replica, Extent { first: 0, last: u64::MAX - 1, bytes: 0 });
             summary.extents = self.replicas(&families)?.into_iter().map(whole_log).collect();
-            // A missing file needs a summary too.
+            // The size is at least 1, so that a summary is stored even if the whole file is missing.
             summary.bytes = summary.bytes.max(1);
         }
         if summary.bytes > 0 {

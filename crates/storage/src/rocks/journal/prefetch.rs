@@ -17,7 +17,7 @@ use super::rows::Pointer;
 use crate::engine::Table;
 use crate::rocks::Families;
 
-/// Smaller reads are usually single lookups, so nothing is prefetched for them.
+/// The smallest read for which entries are prefetched. Smaller reads are usually single lookups.
 const READ_BYTES_MIN: u64 = 128 << 10;
 /// The prefetch window covers this read, a next one of the same size, and this many more bytes.
 const EXTRA_BYTES: u64 = 1 << 20;
@@ -28,17 +28,20 @@ const INLINE_BYTES_MAX: usize = 16 << 10;
 const GAP_BYTES_MAX: u64 = 32 << 10;
 /// Longer ranges are split, because the kernel limits how much one `posix_fadvise` call loads.
 const ADVICE_BYTES_MAX: u64 = 512 << 10;
-/// After this many reads that needed no prefetch, only one of `SAMPLE` is checked, until one needs it. Checking every
+/// After this many reads in a row that needed no prefetch, only one read in [`SAMPLE`] is checked, until one needs a
+/// prefetch again. Checking every
 /// read would take about a fifth of the processor time of Kafka's fetches from the page cache.
 const CACHED_READS_MIN: u64 = 256;
 const SAMPLE: u64 = 8;
 
-/// Counts a node's reads since one needed a prefetch. Finding that out takes a fifth of the time of a cached read.
+/// Counts a node's reads since the last one that needed a prefetch. Checking whether a read needs one takes a fifth of
+/// the time of a cached read, so it is worth skipping.
 #[derive(Default)]
 pub(super) struct CachedReads(AtomicU64);
 
 impl CachedReads {
-    /// Counts a read. The sample is random, because readers that take turns could always miss a regular one.
+    /// Counts a read, and returns whether to check it. The sample is random, because with readers that take turns,
+    /// every n-th read might always belong to the same reader.
     fn needs_check(&self, random: u64) -> bool {
         self.0.fetch_add(1, Ordering::Relaxed) < CACHED_READS_MIN || random.is_multiple_of(SAMPLE)
     }

@@ -1,8 +1,8 @@
 //! Replays the commits that RocksDB hadn't flushed when the node stopped.
 //!
 //! Damage to a commit that RocksDB has flushed loses only the large entries in it, which other replicas can supply. The
-//! directory then opens, and the garbage collector lists those entries for repair. Any other synced commit may hold a
-//! vote or a confirmation, so its loss fails the open.
+//! directory then opens, and the garbage collector lists those entries for repair. A synced commit that RocksDB lacks
+//! may hold a vote, or entries that this node has confirmed to a leader. So its loss fails the open.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -39,7 +39,7 @@ pub(in crate::rocks) struct Recovery {
 }
 
 impl Recovery {
-    /// Returns `None` if the database still uses its own write-ahead log.
+    /// Replays the journal. Returns `None` if the database still uses its own write-ahead log.
     pub(in crate::rocks) fn replay(db: &Arc<DB>, files: &Arc<JournalFiles>) -> Result<Option<Self>, StorageError> {
         let found = files.list()?;
         let newest = found.keys().next_back().copied();
@@ -66,7 +66,7 @@ impl Recovery {
         Ok(Some(recovery))
     }
 
-    /// Returns the number of bytes after the last frame that was replayed.
+    /// Replays the frames of one file. Returns the number of bytes after the last frame that was replayed.
     fn replay_file(&mut self, mut bytes: &[u8]) -> Result<usize, StorageError> {
         let salt = self.indexer.progress.salt;
         while let Some((at, frame)) = Frame::find(salt, bytes)
@@ -88,7 +88,7 @@ impl Recovery {
         if next <= first || next > self.flushed.applied + 1 {
             return false;
         }
-        // Only synced commits have pointers. The others may just be torn.
+        // Rows point only into synced commits. An unsynced commit may simply have been torn, which is no damage.
         let was_synced = first <= self.flushed.synced;
         if was_synced {
             let path = self.indexer.files.path(self.indexer.progress.open_file);
@@ -168,7 +168,8 @@ fn read(files: &JournalFiles, file: u64, is_newest: bool) -> io::Result<Vec<u8>>
     let mut file = File::open(files.path(file))?;
     if is_newest {
         super::sync::sync_file(&file)?;
-        // After a failed sync the page cache may hold bytes that never reached the disk.
+        // The file is dropped from the page cache, because after a failed sync the cache may hold bytes that never
+        // reached the disk.
         posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
     }
     let mut bytes = Vec::new();

@@ -20,12 +20,12 @@ use crate::error::StorageError;
 use crate::rocks::{flush, start_flush};
 use crate::stagger::Stagger;
 
-/// Sealed files between two flushes of the database. Limits how much recovery replays.
+/// The number of files that are sealed between two flushes of the database. It limits how much a recovery replays.
 const FILES_PER_FLUSH: u32 = 8;
-/// Sealed files that stay in the page cache, for readers just behind the tail caches.
+/// The number of sealed files that stay in the page cache, for readers just behind the tail caches.
 const CACHED_FILES: usize = 8;
-/// Zeros written ahead of small commits. A sync of blocks that were written before needs no update of the file system's
-/// metadata.
+/// Zeros that are written ahead of small commits. Later syncs are then faster, because overwriting blocks needs no
+/// update of the file system's metadata.
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
 /// Average bytes per sync above which writing zeros first costs more than it saves.
 const SMALL_SYNC_BYTES: u64 = 16 << 10;
@@ -118,8 +118,9 @@ impl JournalWriter {
         Ok(())
     }
 
-    /// Replicas fill their files at the same pace. So the first flush comes early by the node's offset, and the later
-    /// ones keep that distance from the flushes of other nodes. No flush comes late, which would lengthen a recovery.
+    /// Whether enough files were sealed for a flush. Replicas fill their files at the same pace, and shouldn't all
+    /// flush at once. So the first flush comes early by the node's offset, and the later ones keep that distance from
+    /// the flushes of other nodes. No flush comes late, which would lengthen a recovery.
     fn is_flush_due(&self, stagger: Option<Stagger>) -> bool {
         let head_start = match stagger {
             Some(stagger) if !self.has_started_flush => stagger.offset_in_files(FILES_PER_FLUSH),
@@ -134,7 +135,7 @@ impl JournalWriter {
         if self.cached.len() > CACHED_FILES
             && let Some(Ok(file)) = self.cached.pop_front().map(|old| File::open(self.indexer.files.path(old)))
         {
-            // Advice only: the file may have been deleted, and a failure costs nothing but memory.
+            // Errors are ignored: the file may have been deleted, and a failure costs nothing but memory.
             let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
         }
     }

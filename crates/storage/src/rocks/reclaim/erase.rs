@@ -1,4 +1,5 @@
-//! Erasure: a sweep without a limit on size, which checks that no older file is left (ADR 0091).
+//! Erasure: rewrites every file that may hold deleted rows, whatever its size, and checks that no older file is left
+//! (ADR 0091).
 
 use std::collections::BTreeSet;
 
@@ -12,13 +13,15 @@ use crate::error::StorageError;
 use crate::rocks::journal::{self, Collector as _, Goal};
 use crate::rocks::{Families, flush};
 
-/// How often to look for running compactions, and for files that readers still have open.
+/// The most checks, [`POLL_EVERY`] apart, while an erasure waits for running compactions, or for readers to close old
+/// files.
 const CHECKS_MAX: u32 = 200;
 
 /// Replaces the files that may hold deleted rows. The open journal file has just been sealed.
 pub(super) fn run(pass: &Pass<'_>) -> Result<(), StorageError> {
     let db = pass.db;
-    // Any compaction must move the blobs. Otherwise its new table keeps an older blob file in use.
+    // During the erasure every compaction must move its blobs, also one that RocksDB starts itself. Otherwise its new
+    // table file would keep an older blob file in use.
     let families = Families::of(db)?;
     let set_moves_blobs = |moves| tables().try_for_each(|it| sweep::set_moves_blobs(db, families.get(it), moves));
     let replaced = set_moves_blobs(true).and_then(|()| replace_files(pass));
@@ -28,18 +31,22 @@ pub(super) fn run(pass: &Pass<'_>) -> Result<(), StorageError> {
 
 fn replace_files(pass: &Pass<'_>) -> Result<(), StorageError> {
     let Pass { db, files, .. } = *pass;
-    // A compaction that is running moves no blobs. If it outlasts this wait, the erasure may need another attempt.
+    // A compaction that started earlier moves no blobs, so this waits for its end. If it outlasts the wait, the erasure
+    // may need another attempt.
     for _ in 0..CHECKS_MAX {
         if db.property_int_value("rocksdb.num-running-compactions")?.unwrap_or_default() == 0 {
             break;
         }
         pass.rest(POLL_EVERY)?;
     }
+
     let journal_files =
         journal::plan(db, files, Goal { garbage_share_max: 0.0, is_for_each_file: true, sweep_bytes: u64::MAX })?.files;
     flush(db)?;
     let mut old = files_with_user_data(db)?;
-    // Tables come first. The entries that then move from the journal into blob files needn't move again.
+
+    // The tables are rewritten before the journal is collected, so that the entries that move from the journal into
+    // blob files needn't move again.
     rewrite_tables(pass, &old)?;
     for usage in journal_files.iter().filter(|_| !is_planted(Bug::ErasureSkipsJournal)) {
         if journal::is_stored(files, usage)? {
@@ -52,7 +59,8 @@ fn replace_files(pass: &Pass<'_>) -> Result<(), StorageError> {
         }
         between_slices(pass)?;
     }
-    // A file that was still being written at the beginning has a table only now.
+
+    // A second round covers the files that were still being written when the first round began.
     rewrite_tables(pass, &old)?;
     for _ in 0..CHECKS_MAX {
         let present = files_with_user_data(db)?;
@@ -78,7 +86,7 @@ fn files_with_user_data(db: &DB) -> Result<BTreeSet<String>, StorageError> {
         names.extend(file.map_err(failed)?.file_name().into_string());
     }
     let is_of = |name: &str, kind: &str| name.rsplit_once('.').is_some_and(|(_, ending)| ending == kind);
-    // The newest write-ahead log began with the flush.
+    // The newest write-ahead log is harmless, because it began with the erasure's flush.
     let open_log = names.iter().rfind(|name| is_of(name, "log")).cloned();
     let live = db.live_files()?;
     let has_user_data = |table: &str| tables().any(|it| it.name() == table);
@@ -103,7 +111,7 @@ fn rewrite_tables(pass: &Pass<'_>, old: &BTreeSet<String>) -> Result<(), Storage
     tables().try_for_each(|table| rewrite_table(pass, table, old))
 }
 
-/// Compacts the keys of one `old` file of a table after the other.
+/// Compacts each `old` file of a table, one after the other, by its range of keys.
 fn rewrite_table(pass: &Pass<'_>, table: Table, old: &BTreeSet<String>) -> Result<(), StorageError> {
     let db = pass.db;
     let family = Families::of(db)?.get(table);
@@ -111,7 +119,8 @@ fn rewrite_table(pass: &Pass<'_>, table: Table, old: &BTreeSet<String>) -> Resul
     loop {
         let mut live = db.live_files()?;
         live.retain(|file| file.column_family_name == table.name() && old.contains(file.name.trim_start_matches('/')));
-        // The deletions are in the newest files. They must meet the rows before those are copied.
+        // The lowest level comes first, because it has the newest files, with the deletions. Those must remove the
+        // deleted rows before a compaction copies them.
         let Some(file) = live.into_iter().filter(|it| !tried.contains(&it.name)).min_by_key(|it| it.level) else {
             return Ok(());
         };

@@ -30,7 +30,7 @@ const IDLE_MAX: Duration = Duration::from_secs(1);
 /// pause limits its cost to 2 % of a core.
 const PAUSE_FACTOR: u32 = 50;
 
-/// A journal collection that new files have interrupted.
+/// A collection of journal files that was interrupted because too many new files were sealed.
 #[derive(Clone, Copy)]
 pub(super) struct Unfinished {
     follows_deletion: bool,
@@ -44,7 +44,8 @@ pub(super) struct Pass<'a> {
     pub(super) shared: &'a Shared,
     task: &'a Task,
     pacer: Pacer,
-    /// Whether the garbage has grown although the last collection ran until it was interrupted.
+    /// Whether collection is falling behind: the garbage hasn't shrunk, although the last collection ran until it was
+    /// interrupted.
     is_behind: Cell<bool>,
 }
 
@@ -73,12 +74,12 @@ impl<'a> Pass<'a> {
         Pass { db, files, shared, task, pacer: shared.budget.pacer(), is_behind: Cell::new(false) }
     }
 
-    /// Waits without being charged for it. Fails at once when the storage closes.
+    /// Sleeps without using up the budget for background work. Fails at once when the storage closes.
     pub(super) fn rest(&self, time: Duration) -> Result<(), StorageError> {
         self.shared.rest(time).map(|()| self.pacer.resume())
     }
 
-    /// Returns false if too little was deleted to justify a compaction.
+    /// Runs the pass. Returns false if too little was deleted to justify a compaction.
     pub(super) fn run(&self) -> Result<bool, StorageError> {
         let Self { db, shared, task, .. } = *self;
         if task.periodic == Some(Periodic::Erase) {
@@ -93,9 +94,10 @@ impl<'a> Pass<'a> {
         if task.periodic.is_some() {
             flush(db)?;
         }
-        // On a larger node, a removed message may stay in the journal whatever happens to the tables.
+        // The tables are swept only if all journal files were. Otherwise a removed message may stay in the journal
+        // anyway.
         if is_sweep && has_all_files {
-            // The stream index holds copies of messages.
+            // The state table is swept too, because its stream index holds copies of messages.
             sweep::rewrite(db, Table::State, shared.sweep_bytes, || self.step())?;
             if sweep::rewrite(db, Table::Log, shared.sweep_bytes, || self.step())? {
                 return Ok(true);
@@ -167,7 +169,8 @@ impl<'a> Pass<'a> {
         let garbage = garbage_share();
         if garbage > GARBAGE_SHARE_MAX {
             move_payloads(db, || {
-                // RocksDB's limiter paces the move, so the wait for it isn't charged.
+                // RocksDB's rate limiter paces the move, so the wait for it doesn't use up the budget for background
+                // work.
                 self.pacer.resume();
                 // Moving may take minutes, in which the journal must not grow unchecked.
                 let has_failed = shared.is_journal_due() && self.collect_journal(0).is_err();
@@ -200,8 +203,8 @@ fn move_payloads(db: &DB, enough: impl Fn() -> bool) -> Result<(), StorageError>
         let jobs = ["rocksdb.num-running-compactions", "rocksdb.compaction-pending"];
         jobs.into_iter().any(|name| db.property_int_value_cf(log, name).ok().flatten().unwrap_or(0) > 0)
     };
-    // RocksDB schedules these compactions itself and has no call to wait for only them. It looks idle before the first
-    // and between two of them.
+    // RocksDB schedules these compactions itself, and has no call to wait for only them. It also looks idle before the
+    // first and between two of them, so the loop ends only after a longer idle time.
     let mut busy_at = Instant::now();
     while !enough() && busy_at.elapsed() < IDLE_MAX {
         if busy() {

@@ -15,23 +15,23 @@ use crate::rocks::Families;
 /// The periodic work of a reclamation pass. The open journal file is sealed before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Periodic {
-    /// Flush the database. The journal's files then hold nothing that other replicas can't supply.
+    /// Flushes the database. The journal's files then hold nothing that other replicas can't supply.
     Flush,
-    /// Also rewrite the files that may hold removed entries.
+    /// Flushes, and also rewrites the files that may hold removed entries, if they are small enough.
     Sweep,
-    /// Replace all such files, because an operator has asked for it.
+    /// Replaces all files that may hold removed entries, because an operator has asked for an erasure.
     Erase,
 }
 
 /// Decides when [`Periodic`] work is due.
 pub(super) struct Schedule {
     interval: Duration,
-    /// How long a deletion waits, so that others share its sweep.
+    /// How long a deletion waits for its sweep, so that further deletions can share that sweep.
     delay: Duration,
     flushed_at: Instant,
-    /// `None` before the first sweep since the start.
+    /// When the last sweep began; `None` before the first sweep since the node started.
     swept_at: Option<Instant>,
-    /// The first deletion since the last sweep.
+    /// The time of the first deletion since the last sweep.
     deleted_at: Option<Instant>,
 }
 
@@ -44,13 +44,13 @@ impl Schedule {
         self.deleted_at.get_or_insert(now);
     }
 
-    /// A nearly full disk has no space for the copies of a sweep.
+    /// Returns the work that is due. No sweep is due on a nearly full disk, which has no space for its copies.
     pub(super) fn due(&self, now: Instant, disk_is_low: bool) -> Option<Periodic> {
         let is_over = |since: Instant| now.duration_since(since) >= self.interval;
         let has_deletions = self.deleted_at.is_some_and(|at| now.duration_since(at) >= self.delay);
         let needs_sweep = match self.swept_at {
             Some(at) => has_deletions && is_over(at),
-            // Deletions from before the start are unknown.
+            // Deletions from before the node's start are unknown, so the first sweep doesn't wait for a new deletion.
             None => has_deletions || is_over(self.flushed_at),
         };
         if needs_sweep && !disk_is_low {
@@ -98,8 +98,9 @@ pub(super) fn rewrite(
 /// The first and the last key of a slice of a table. `None`: the table's own.
 pub(super) type Keys<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
 
-/// Reads the rows before they are compacted. Damage that a compaction meets stops the database. Left alone, it may be
-/// repaired from other replicas.
+/// Reads the rows from the key `first` to the key `last`, to find damage before they are compacted. Damage that a
+/// compaction meets stops the database. If it is left alone, it may still be repaired from other replicas. A key of
+/// `None` means no bound.
 pub(super) fn read_all(
     db: &DB,
     family: &ColumnFamily,

@@ -1,5 +1,5 @@
-//! The real journal and database on a disk that tears writes. After every crash the directory must open, and hold
-//! exactly the rows after some commit: not before the last synced one.
+//! Tests the real journal and database on a disk that tears writes. After every crash the directory must open, and hold
+//! exactly the rows as they were after some commit. That commit must be the last synced one, or a later one.
 //!
 //! The seed determines the commits, the crash points and the torn sectors, but not when RocksDB flushes.
 //! `TORN_WRITE_SEEDS` sets the number of seeds.
@@ -23,7 +23,8 @@ use crate::rocks::open::{RocksParts, open};
 use crate::storage::EngineControl as _;
 
 const SEEDS: u64 = 6;
-/// Runs of the node per seed. Each starts on what the last crash of the previous run left.
+/// The number of times that the node starts for each seed. Each run starts from the files of the previous run's last
+/// crash.
 const RUNS: usize = 6;
 const CRASHES_PER_RUN: usize = 6;
 
@@ -127,9 +128,10 @@ fn counter_key() -> Vec<u8> {
 }
 
 fn write_until_done(parts: &mut RocksParts, states: &mut Vec<Rows>, rng: &mut Rng) {
-    // A node acts on what it has recovered, so that must be durable.
+    // The recovered commits count as synced. A node acts on them, so they must be durable.
     let mut synced = states.len() - 1;
-    // The writer prepares zeros for small commits only. Entries from 4 KiB on stay in the journal.
+    // The sizes vary between runs, to cover two paths: the writer writes zeros ahead only of small commits, and only
+    // entries of 4 KiB or more stay in the journal.
     let entry_bytes_max = if rng.u8(..3) == 0 { 1_500 } else { 12_000 };
     while !torn_disk::with(|disk| disk.is_done()).unwrap() {
         let begun = states.len();
@@ -161,7 +163,7 @@ fn change(rows: &mut Rows, entry_bytes_max: usize, rng: &mut Rng) -> RowOp {
         _ => {
             let mut value = vec![0; rng.usize(1..entry_bytes_max)];
             rng.fill(&mut value);
-            // The format byte of an entry. Another value could mean a pointer.
+            // The first byte must be the format of an entry, because another value could mean a pointer.
             value[0] = 1;
             let key = keys::entry(replica, next);
             let value = Bytes::from(value);

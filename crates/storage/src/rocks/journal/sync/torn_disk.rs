@@ -32,7 +32,7 @@ pub(super) fn with<T>(action: impl FnOnce(&mut TornDisk) -> T) -> Option<T> {
     DISK.with_borrow_mut(|disk| disk.as_mut().map(action))
 }
 
-/// The commits that a crash must keep, and those that it may keep.
+/// Two commit numbers: a crash must keep all commits up to `synced`, and may keep those up to `begun`.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Commits {
     pub(super) synced: usize,
@@ -49,7 +49,7 @@ pub(super) struct Crash {
 }
 
 impl Crash {
-    /// A machine that has never run.
+    /// An empty data directory, as before the node's first run.
     pub(super) fn empty() -> Crash {
         let memory = Path::new("/dev/shm");
         let dir = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }.unwrap();
@@ -71,7 +71,8 @@ struct FileVersions {
 pub(super) struct TornDisk {
     pub(super) commits: Commits,
     dir: TempDir,
-    /// Oldest first. A deleted file has no handle, and stays until the directory is synced.
+    /// The files, the oldest first, each with an open handle. A deleted file has no handle, and stays listed until the
+    /// directory is synced.
     files: Vec<(FileVersions, Option<File>)>,
     crashes: Vec<Crash>,
     crashes_wanted: usize,
@@ -79,8 +80,8 @@ pub(super) struct TornDisk {
 }
 
 impl TornDisk {
-    /// Continues after a crash, until `crashes_wanted` more are recorded. The last one may be a kill instead of a power
-    /// loss, so that the next run starts with unsynced writes.
+    /// Creates a disk with the files of a crash. It records `crashes_wanted` further crashes. The last one may be a
+    /// kill instead of a power loss, so that the next run starts with unsynced writes.
     pub(super) fn after(Crash { dir, commits, files, .. }: Crash, crashes_wanted: usize, rng: Rng) -> TornDisk {
         let journal = dir.path().join("journal");
         let open = |file: FileVersions| {
@@ -132,7 +133,7 @@ impl TornDisk {
         } else {
             self.cut_power(&mut crash);
         }
-        // The floor file is copied in its newest state, in which it demands the most.
+        // The floor file is copied in its newest state, which is the strictest check of the recovery.
         fs::copy(self.dir.path().join("floor"), crash.dir.path().join("floor")).unwrap();
         copy_database(&self.dir.path().join("db"), &crash.dir.path().join("db"));
         self.crashes.push(crash);
@@ -154,7 +155,7 @@ impl TornDisk {
         let newest = self.files.len().saturating_sub(1);
         for (position, (file, handle)) in self.files.iter_mut().enumerate() {
             let (Some(handle), known) = (handle, file.versions.last().unwrap()) else { continue };
-            // Older files are only truncated.
+            // An older file changes only by truncation, so it is read again only if its length differs.
             if position == newest || handle.metadata().unwrap().len() != known.len() as u64 {
                 let now = content(handle);
                 if now != *known {
