@@ -127,7 +127,7 @@ impl RaftGroups {
     /// If the rows can't be moved.
     pub async fn keep_as_diverged(&self, group: GroupId, replica: ReplicaId) -> Result<(), StorageError> {
         self.retire(group, replica).await;
-        self.storage().begin_diverged_copy((group, replica), self.peers().env().wall_clock_ms(), None).await?;
+        self.storage().begin_diverged_copy(group, replica, self.peers().env().wall_clock_ms(), None).await?;
         self.storage().complete_diverged_copy(replica).await?;
         self.destroy(group, replica).await
     }

@@ -154,7 +154,7 @@ async fn begin_diverged_copy(
     group.published().blocks.clear();
     running.log.forget_entries();
     let now_ms = groups.peers().env().wall_clock_ms();
-    groups.storage().begin_diverged_copy((group.id(), group.replica()), now_ms, successor).await
+    groups.storage().begin_diverged_copy(group.id(), group.replica(), now_ms, successor).await
 }
 
 /// Like [`machine_is_gone`], but the timeout counts only while the disk works: the last apply may wait for it.

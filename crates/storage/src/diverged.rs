@@ -78,7 +78,8 @@ impl Storage {
     /// `successor` has the vote for that replica, and the log entry that a candidate must have to get its next vote.
     pub async fn begin_diverged_copy(
         &self,
-        (group, replica): (GroupId, ReplicaId),
+        group: GroupId,
+        replica: ReplicaId,
         time_ms: u64,
         successor: Option<(Bytes, EntryId)>,
     ) -> Result<(), StorageError> {
@@ -215,7 +216,7 @@ mod tests {
             let disk = SimDisk::new(|| Duration::ZERO);
             let storage = disk.open(Path::new("simulated")).unwrap();
             log(&storage, REPLICA).await.append(entries.clone(), Completion::None);
-            storage.begin_diverged_copy((GroupId::new(3), REPLICA), 5, Some(("vote".into(), required))).await.unwrap();
+            storage.begin_diverged_copy(GroupId::new(3), REPLICA, 5, Some(("vote".into(), required))).await.unwrap();
             disk.fail_after(commits);
             assert!(storage.complete_diverged_copy(REPLICA).await.is_err());
             disk.crash();

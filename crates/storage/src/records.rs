@@ -173,7 +173,7 @@ impl RecordReader {
 
             if let Some((offsets, all)) = copied {
                 let found = copies::take(&all, next, bytes_left);
-                bytes_left = bytes_left.saturating_sub(found.iter().map(|batch| batch.batch.len() as u64).sum());
+                bytes_left = bytes_left.saturating_sub(total_bytes(&found));
                 next = offsets.end;
                 batches.extend(found);
                 continue;
@@ -191,8 +191,7 @@ impl RecordReader {
                 None => {}
             }
             let found = self.read_blocks(next, &blocks, bytes_left).await?;
-            let bytes: u64 = found.iter().map(|batch| batch.batch.len() as u64).sum();
-            bytes_left = bytes_left.saturating_sub(bytes);
+            bytes_left = bytes_left.saturating_sub(total_bytes(&found));
             next = found.last().map_or(next, StoredBatch::end_offset);
             if is_planted(Bug::RecordSkippedAtBorder) && blocks.last().is_some_and(|last| next == last.end_offset) {
                 next = after(next, 1);
@@ -389,6 +388,10 @@ impl RecordReader {
         }
         ends.push_back(end);
     }
+}
+
+fn total_bytes(batches: &[StoredBatch]) -> u64 {
+    batches.iter().map(|batch| batch.batch.len() as u64).sum()
 }
 
 fn stored_batch(entry: &LogEntry, base_offset: Offset) -> Result<StoredBatch, ReadRecordsError> {

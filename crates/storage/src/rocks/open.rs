@@ -58,27 +58,7 @@ pub(crate) fn open(dir: &Path, options: &RocksOptions, keys_id: Option<u64>) -> 
     let mut floor = Floor::open(&dir.join("floor")).map_err(io)?;
     let db = Arc::new(db);
     let files = Arc::new(JournalFiles::open(dir, options.journal_file_bytes()).map_err(io)?);
-    let recovery = Recovery::replay(&db, &files).map_err(|error| to_open_error(dir, error))?;
-    let (recovered, last_synced) = match &recovery {
-        Some(journal) => (journal.recovered, journal.last_synced),
-        None => (db.latest_sequence_number(), last_synced),
-    };
-    if (recovered < floor.recorded() || recovered < last_synced) && !is_planted(Bug::FlipTakenForTornTail) {
-        // Recovery has discarded the sync markers. Persist their value so that the next open fails too.
-        floor.raise_and_sync(last_synced).map_err(io)?;
-        return Err(OpenError::LostWrites { dir: dir.to_owned(), floor: floor.recorded(), recovered });
-    }
-
-    if recovery.is_some() && !options.journal {
-        return Err(OpenError::HasJournal { dir: dir.to_owned() });
-    }
-    let has_damage = recovery.as_ref().is_some_and(|recovery| recovery.has_damage);
-    let journal = match recovery {
-        Some(recovery) => Some(recovery.finish()),
-        // No version that lacks the journal opens an encrypted directory, so it needn't wait for a feature level.
-        None => (options.journal && keys_id.is_some()).then(|| JournalWriter::start(&db, &files)),
-    };
-    let journal = journal.transpose().map_err(|error| to_open_error(dir, error))?;
+    let (journal, has_damage) = recover(dir, options, &db, &files, &mut floor, last_synced, keys_id.is_some())?;
     check_node_rows(&db).map_err(|error| to_open_error(dir, error))?;
     floor.watch(Manifest::of(&database)).map_err(io)?;
     quarantine::remove_marker(dir).map_err(io)?;
@@ -110,6 +90,44 @@ pub(crate) fn open(dir: &Path, options: &RocksOptions, keys_id: Option<u64>) -> 
         needs_tick,
     };
     Ok(RocksParts { device, control })
+}
+
+/// Replays the journal, and fails if the recovered database lacks writes that are known to be durable. `wal_synced` is
+/// the highest sync marker that was in RocksDB's write-ahead log.
+///
+/// Returns the journal's writer if the directory uses a journal, and whether log entries in its files are lost.
+fn recover(
+    dir: &Path,
+    options: &RocksOptions,
+    db: &Arc<DB>,
+    files: &Arc<JournalFiles>,
+    floor: &mut Floor,
+    wal_synced: u64,
+    is_encrypted: bool,
+) -> Result<(Option<JournalWriter>, bool), OpenError> {
+    let io = |error: std::io::Error| OpenError::Io { dir: dir.to_owned(), detail: error.to_string() };
+    let recovery = Recovery::replay(db, files).map_err(|error| to_open_error(dir, error))?;
+    let (recovered, last_synced) = match &recovery {
+        Some(journal) => (journal.recovered, journal.last_synced),
+        None => (db.latest_sequence_number(), wal_synced),
+    };
+    if (recovered < floor.recorded() || recovered < last_synced) && !is_planted(Bug::FlipTakenForTornTail) {
+        // Recovery has discarded the sync markers. Persist their value so that the next open fails too.
+        floor.raise_and_sync(last_synced).map_err(io)?;
+        return Err(OpenError::LostWrites { dir: dir.to_owned(), floor: floor.recorded(), recovered });
+    }
+
+    if recovery.is_some() && !options.journal {
+        return Err(OpenError::HasJournal { dir: dir.to_owned() });
+    }
+    let has_damage = recovery.as_ref().is_some_and(|recovery| recovery.has_damage);
+    let journal = match recovery {
+        Some(recovery) => Some(recovery.finish()),
+        // An encrypted directory starts its journal without waiting for a feature level, because every version that
+        // can open such a directory knows the journal.
+        None => (options.journal && is_encrypted).then(|| JournalWriter::start(db, files)),
+    };
+    Ok((journal.transpose().map_err(|error| to_open_error(dir, error))?, has_damage))
 }
 
 /// Tests whether the file system of `dir` supports direct I/O. Some, such as older tmpfs, don't.

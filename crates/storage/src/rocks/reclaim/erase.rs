@@ -124,9 +124,10 @@ fn rewrite_table(pass: &Pass<'_>, table: Table, old: &BTreeSet<String>) -> Resul
         let Some(file) = live.into_iter().filter(|it| !tried.contains(&it.name)).min_by_key(|it| it.level) else {
             return Ok(());
         };
-        let keys = (file.start_key.as_deref(), file.end_key.as_deref());
-        sweep::read_all(db, family, keys, || pass.step())?;
-        sweep::compact(db, family, keys);
+        let first = file.start_key.as_deref();
+        let last = file.end_key.as_deref();
+        sweep::read_all(db, family, first, last, || pass.step())?;
+        sweep::compact(db, family, first, last);
         tried.insert(file.name);
         between_slices(pass)?;
     }

@@ -81,7 +81,7 @@ pub(super) fn rewrite(
     if property("rocksdb.live-sst-files-size")? + property("rocksdb.live-blob-file-size")? > bytes_max {
         return Ok(false);
     }
-    match read_all(db, family, (None, None), step) {
+    match read_all(db, family, None, None, step) {
         Ok(()) => {}
         Err(StorageError::Closed) => return Err(StorageError::Closed),
         Err(error) => {
@@ -90,13 +90,10 @@ pub(super) fn rewrite(
         }
     }
     set_moves_blobs(db, family, true)?;
-    compact(db, family, (None, None));
+    compact(db, family, None, None);
     set_moves_blobs(db, family, false)?;
     Ok(true)
 }
-
-/// The first and the last key of a slice of a table. `None`: the table's own.
-pub(super) type Keys<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
 
 /// Reads the rows from the key `first` to the key `last`, to find damage before they are compacted. Damage that a
 /// compaction meets stops the database. If it is left alone, it may still be repaired from other replicas. A key of
@@ -104,7 +101,8 @@ pub(super) type Keys<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
 pub(super) fn read_all(
     db: &DB,
     family: &ColumnFamily,
-    (first, last): Keys<'_>,
+    first: Option<&[u8]>,
+    last: Option<&[u8]>,
     step: impl Fn() -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     let mut options = ReadOptions::default();
@@ -128,7 +126,7 @@ pub(super) fn set_moves_blobs(db: &DB, family: &ColumnFamily, moves: bool) -> Re
     Ok(db.set_options_cf(family, &options)?)
 }
 
-pub(super) fn compact(db: &DB, family: &ColumnFamily, (first, last): Keys<'_>) {
+pub(super) fn compact(db: &DB, family: &ColumnFamily, first: Option<&[u8]>, last: Option<&[u8]>) {
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
     options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
