@@ -35,7 +35,8 @@ struct SnapshotClock {
 pub(crate) fn write(
     map: &ClusterMap,
     topic: TopicId,
-    (kind, name): (Kind, &str),
+    kind: Kind,
+    name: &str,
     owner: Option<Owner>,
     bytes: Vec<u8>,
 ) -> ImportCommand {
@@ -87,7 +88,7 @@ pub(crate) async fn copy_unowned(target: &Cluster, source: &ClusterMap, topic: T
         }
     }
     for (kind, name, bytes) in copies {
-        match target.change(write(&map, topic, (kind, name), None, bytes)).await {
+        match target.change(write(&map, topic, kind, name, None, bytes)).await {
             Err(Error::Cluster(error)) if !error.retryable() => left_out.push(format!("{name}: {error}")),
             outcome => outcome?,
         }
@@ -103,7 +104,7 @@ pub(crate) async fn restart_clocks(target: &Cluster, map: &ClusterMap, topic: &T
     let snapshots = map.catalog.all(Kind::Snapshot).filter(|(_, it)| it.owner == Some(Owner::Topic(topic.id)));
     for (kind, name, document) in subscriptions.chain(snapshots.map(|(name, it)| (Kind::Snapshot, name, it))) {
         let bytes = restarted(kind, document, now_ms);
-        if let Err(error) = target.change(write(map, topic.id, (kind, name), document.owner, bytes.clone())).await {
+        if let Err(error) = target.change(write(map, topic.id, kind, name, document.owner, bytes.clone())).await {
             // A retry after a lost response finds the document changed, by its own first attempt.
             if target.map().await?.0.catalog.get(kind, name).is_none_or(|it| it.bytes != bytes) {
                 return Err(error);

@@ -71,29 +71,6 @@ fn joined(read: ExportPartitionResponse, end: ExportPartitionResponse) -> Export
     }
 }
 
-/// Whether a topic has freed acknowledged messages that the positions of a `cut` still need, and that the copy lacks.
-/// It has read the offsets before `copied`, and `now` is a later answer of the source.
-pub(crate) fn is_outrun(cut: &ExportPartitionResponse, copied: u64, now: &ExportPartitionResponse) -> bool {
-    cut.needed_offset.filter(|_| copied < cut.end_offset).is_some_and(|needed| {
-        now.generation != cut.generation || now.log_start_offset > copied.max(needed).max(now.removed_before_offset)
-    })
-}
-
-/// Like [`is_outrun`], for retention and compaction. A subscription may have moved those messages to another topic
-/// after the cut, so that the copy has them in neither.
-pub(crate) fn is_overtaken(cut: &ExportPartitionResponse, copied: u64, now: &ExportPartitionResponse) -> bool {
-    let first = cut.unsettled_offset.filter(|_| cut.needed_offset.is_none()).map(|offset| offset.max(copied));
-    first.filter(|first| *first < cut.end_offset).is_some_and(|first| {
-        now.log_start_offset > first.max(now.removed_before_offset)
-            || now.compacted_offset > first.max(cut.compacted_offset)
-    })
-}
-
-/// Whether the source may have removed both a record that the copy has, and the deleted one that had replaced it.
-pub(crate) fn may_revive(cut: &ExportPartitionResponse, now: &ExportPartitionResponse) -> bool {
-    now.compacted_offset > cut.compacted_offset && now.deletions != cut.deletions
-}
-
 pub(crate) fn replace_state(positions: &mut Positions, id: SubscriptionId, state: Option<SubscriptionState>) {
     positions.subscriptions.remove(&id);
     positions.subscriptions.extend(state.map(|state| (id, state)));

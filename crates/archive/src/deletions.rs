@@ -45,17 +45,28 @@ fn offsets_of(batch: &ExportedBatch) -> Range<Offset> {
     Offset::new(batch.base_offset)..Offset::new(Cursor::after(batch).offset)
 }
 
+/// Sorts ranges, and joins those that overlap or touch.
+fn merged(mut ranges: Vec<Range<Offset>>) -> Vec<Range<Offset>> {
+    ranges.retain(|range| !range.is_empty());
+    ranges.sort_unstable_by_key(|range| range.start);
+    ranges.dedup_by(|next, last| {
+        let touches = next.start <= last.end;
+        last.end = if touches { last.end.max(next.end) } else { last.end };
+        touches
+    });
+    ranges
+}
+
 impl Deletions {
     /// Sorts and merges the `deleted` ranges. `map` is the target's cluster map, and must have the partition's topic.
-    pub(crate) fn new(partition: PartitionId, map: &ClusterMap, mut deleted: Vec<Range<Offset>>) -> Self {
-        deleted.retain(|range| !range.is_empty());
-        deleted.sort_unstable_by_key(|range| range.start);
-        deleted.dedup_by(|next, last| {
-            let touches = next.start <= last.end;
-            last.end = if touches { last.end.max(next.end) } else { last.end };
-            touches
-        });
-        Self { partition, ranges: deleted, has_versions: partition.topic.is_keyed() && !map.is_store(partition.topic) }
+    pub(crate) fn new(partition: PartitionId, map: &ClusterMap, deleted: Vec<Range<Offset>>) -> Self {
+        let has_versions = partition.topic.is_keyed() && !map.is_store(partition.topic);
+        Self { partition, ranges: merged(deleted), has_versions }
+    }
+
+    /// Returns other deletions of the same partition.
+    pub(crate) fn with_ranges(&self, deleted: Vec<Range<Offset>>) -> Self {
+        Self { partition: self.partition, ranges: merged(deleted), has_versions: self.has_versions }
     }
 
     pub(crate) fn ranges(&self) -> &[Range<Offset>] {

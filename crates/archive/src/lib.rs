@@ -23,6 +23,7 @@ pub mod mirror;
 mod original;
 mod owners;
 mod placeholders;
+mod removals;
 mod replacement;
 pub mod restore;
 mod run;

@@ -10,6 +10,7 @@ mod pending;
 mod promotion;
 mod replacing;
 mod status;
+mod sync_plan;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -38,6 +39,7 @@ use crate::cluster::{Cluster, groups, secret_warnings};
 use crate::cut::{Cut, Failures, TransactionWait, replace_state};
 use crate::original::Original;
 use crate::owners::SentOwners;
+use crate::removals::has_missed_deletions;
 use crate::{AT_ONCE, Error, Result, Selection, catalog, each, settings};
 
 /// Unchanged positions are written again after this time, in case a slower mirror has overwritten them.
@@ -224,7 +226,7 @@ impl Mirror {
                 (link.report)(format!("{} isn't synced: {error}", original.name));
             }
         }
-        self.pending.push(PendingSync::new(time_ms, (originals, unwritten), (cut, before), group_offsets));
+        self.pending.push(PendingSync::new(time_ms, originals, unwritten, cut, before, group_offsets));
         Ok(())
     }
 
@@ -251,7 +253,7 @@ impl Mirror {
         let written = Written { positions: &self.written, freeing_rounds: &self.freeing_rounds };
         for original in ready {
             let id = original.topic.id;
-            match sync.replacements.prepare(&self.link, (&original, &target), &sync.cut, &written).await {
+            match sync.replacements.prepare(&self.link, &original, &target, &sync.cut, &written).await {
                 Ok(false) => continue,
                 Ok(true) => prepared.push(original),
                 Err(error) => (self.link.report)(format!("{} isn't synced: {error}", original.name)),
@@ -319,7 +321,7 @@ impl Mirror {
                     continue;
                 }
                 let stored = self.link.target.offsets(to).await?.source.unwrap_or_default();
-                if freeing_rounds > stored.freeing_rounds + 1 {
+                if has_missed_deletions(freeing_rounds, stored.freeing_rounds) {
                     let why = format!(
                         "the source has erased messages whose deletion the copy has missed; {}",
                         follower::COPY_AGAIN
@@ -334,8 +336,9 @@ impl Mirror {
         Ok((problems, marks))
     }
 
+    /// Gives the copies of `originals` the settings, positions and consumer groups' offsets of a sync, and records the
+    /// time of that sync. `map` is the target's cluster map.
     async fn write(&mut self, sync: &PendingSync, mut originals: Vec<Original>, map: &ClusterMap) -> Result<()> {
-        let target = &self.link.target;
         let time_ms = sync.time_ms;
         let cut = &sync.cut;
         // Another mirror may have written a newer sync.
@@ -344,40 +347,76 @@ impl Mirror {
         });
         let (problems, marks) = self.check_deletions(&originals, map, cut).await?;
         self.leave_out(&mut originals, &problems);
+
         let rewrites = self.cleared_at.elapsed() > REWRITE_AFTER;
         if rewrites {
             self.written = BTreeMap::new();
             self.sent_owners = SentOwners::default();
             self.cleared_at = Instant::now();
         }
-        let (mut map, problems) = settings::reconcile(target, &originals, settings::subscriptions).await?;
-        self.leave_out(&mut originals, &problems);
-        if self.sent_owners.sync(target, &originals, &map).await? {
-            // The owners decide which subscriptions need a pause.
-            let problems;
-            (map, problems) = settings::reconcile(target, &originals, settings::subscriptions).await?;
-            self.leave_out(&mut originals, &problems);
+
+        let map = self.write_settings(&mut originals).await?;
+        self.write_positions(&originals, &map, cut).await?;
+        let target = &self.link.target;
+        for (to, marks) in marks.into_iter().filter(|(to, _)| self.written.contains_key(to)) {
+            target.set_source_marks(to, marks).await?;
+            self.freeing_rounds.insert(to, marks.freeing_rounds);
         }
+        let importing: Vec<_> = originals.iter().filter(|it| it.importing_in(&map).is_some()).cloned().collect();
+        self.written_offsets.sync(&self.link, &sync.group_offsets, &importing, cut, rewrites).await;
+
+        let mut by_time: BTreeMap<u64, Vec<_>> = BTreeMap::new();
+        for original in &originals {
+            by_time.entry(complete_until(original, time_ms)).or_default().push(original.topic.id);
+        }
+        each(by_time.into_iter().map(|(ms, topics)| target.change(ImportCommand::Synced(topics, ms)))).await.map(drop)
+    }
+
+    /// Copies subscriptions, owners and catalog documents. Removes the topics for which that fails from `originals`,
+    /// and returns the target's new cluster map.
+    async fn write_settings(&mut self, originals: &mut Vec<Original>) -> Result<Arc<ClusterMap>> {
+        let target = &self.link.target;
+        let (mut map, problems) = settings::reconcile(target, originals, settings::subscriptions).await?;
+        self.leave_out(originals, &problems);
+
+        if self.sent_owners.sync(target, originals, &map).await? {
+            // The subscriptions are planned again, because their owners decide which of them need a pause.
+            let problems;
+            (map, problems) = settings::reconcile(target, originals, settings::subscriptions).await?;
+            self.leave_out(originals, &problems);
+        }
+
         if originals.iter().any(Original::is_retired) {
             let problems;
-            (map, problems) = settings::reconcile(target, &originals, catalog::retirement).await?;
-            self.leave_out(&mut originals, &problems);
+            (map, problems) = settings::reconcile(target, originals, catalog::retirement).await?;
+            self.leave_out(originals, &problems);
         }
+
         if let Some(any) = originals.first().filter(|_| self.link.options.topics.0.is_empty()) {
             for problem in catalog::copy_unowned(target, &any.map, any.topic.id).await? {
                 (self.link.report)(format!("not synced: {problem}"));
             }
         }
-        // The marks of redrives must not get ahead of the subscriptions that the messages were redriven to.
+        Ok(map)
+    }
+
+    /// Writes the positions of the cut that have changed since they were last written.
+    ///
+    /// A dead-letter topic marks the dead letters that were redriven. Those marks must not get ahead of the
+    /// subscriptions that got the messages back. So the marks are written last, and stay as they are if one of those
+    /// subscriptions isn't part of this sync.
+    async fn write_positions(&mut self, originals: &[Original], map: &ClusterMap, cut: &Cut) -> Result<()> {
+        let target = &self.link.target;
         let synced: BTreeSet<_> = originals.iter().map(|it| it.topic.id).collect();
         let unsynced =
             map.subscriptions.values().filter(|it| map.is_importing(it.topic) && !synced.contains(&it.topic));
         let keep_marks: BTreeSet<_> = unsynced.filter_map(|it| Some(it.dead_letter.as_ref()?.topic)).collect();
+
         let mut changed = Vec::new();
         let mut marked = Vec::new();
-        for original in &originals {
+        for original in originals {
             let marks = original.redrive_marks().and_then(|it| Some((it.id, map.subscriptions.get(&it.name)?.id)));
-            for (from, to) in pairs(original, &map) {
+            for (from, to) in pairs(original, map) {
                 let mut positions = Positions::decode(&cut[&from].positions)?;
                 if let Some((id, copy)) = marks.filter(|_| keep_marks.contains(&original.topic.id)) {
                     replace_state(&mut positions, id, target.state_of(to, copy).await?);
@@ -386,7 +425,7 @@ impl Mirror {
                 if self.link.abilities.borrow().has_blobs() {
                     named.add_pending(&positions);
                 }
-                let positions = original.translate(positions, &map);
+                let positions = original.translate(positions, map);
                 if self.written.get(&to) != Some(&positions) {
                     self.link.copy_blobs(original.name.as_str(), original.topic.id, &named).await?;
                     self.written.remove(&to);
@@ -394,20 +433,11 @@ impl Mirror {
                 }
             }
         }
+
         for changed in [changed, marked] {
             each(changed.iter().map(|(to, positions)| target.set_positions(*to, positions.clone()))).await?;
             self.written.extend(changed);
         }
-        for (to, marks) in marks.into_iter().filter(|(to, _)| self.written.contains_key(to)) {
-            target.set_source_marks(to, marks).await?;
-            self.freeing_rounds.insert(to, marks.freeing_rounds);
-        }
-        let importing: Vec<_> = originals.iter().filter(|it| it.importing_in(&map).is_some()).cloned().collect();
-        self.written_offsets.sync(&self.link, &sync.group_offsets, (&importing, cut), rewrites).await;
-        let mut by_time: BTreeMap<u64, Vec<_>> = BTreeMap::new();
-        for original in &originals {
-            by_time.entry(complete_until(original, time_ms)).or_default().push(original.topic.id);
-        }
-        each(by_time.into_iter().map(|(ms, topics)| target.change(ImportCommand::Synced(topics, ms)))).await.map(drop)
+        Ok(())
     }
 }

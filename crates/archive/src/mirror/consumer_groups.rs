@@ -22,7 +22,8 @@ impl WrittenOffsets {
         &mut self,
         link: &Link,
         read: &ByCoordinator,
-        (originals, cut): (&[Original], &Cut),
+        originals: &[Original],
+        cut: &Cut,
         rewrites: bool,
     ) {
         let partitions = originals.iter().flat_map(|it| it.topic.partition_ids());

@@ -14,9 +14,9 @@ use super::Options;
 use crate::blobs::Named;
 use crate::blocks::is_block;
 use crate::cluster::{Cluster, Cursor, Exported};
-use crate::cut::{is_outrun, is_overtaken, may_revive};
 use crate::import::Importer;
 use crate::placeholders::last_gap;
+use crate::removals::{is_outrun, is_overtaken, may_revive};
 use crate::{Error, Result, UPGRADE_TARGET};
 
 /// The range of the polling interval at the end of a log. It doubles while the partition is idle.
@@ -102,6 +102,26 @@ pub(super) struct Progress {
 }
 
 impl Progress {
+    /// Records which removals at the source are visible in a page that was read at `offset`.
+    fn note_removals(&mut self, offset: u64, page: &ExportPartitionResponse) {
+        if page.log_start_offset > offset.max(page.removed_before_offset) {
+            self.skipped_end = page.log_start_offset;
+        }
+        if page.batches.iter().any(|it| is_block(it) || it.gap_offsets > 0) {
+            self.generation = page.generation;
+            self.compacted_offset = page.compacted_offset;
+            self.deletions = page.deletions;
+        }
+    }
+
+    /// Records that the copy ends at `end` after a page, and whether an open Kafka transaction stops it there.
+    fn advance_to(&mut self, end: u64, page: &ExportPartitionResponse) {
+        let is_blocked = end >= page.end_offset && page.uncommitted_end_offset.is_some();
+        let since = self.blocked_since.filter(|_| self.end == end);
+        self.end = end;
+        self.blocked_since = is_blocked.then(|| since.unwrap_or_else(Instant::now));
+    }
+
     /// Whether the copy can't take the positions of `cut`, because the source has removed messages that the follower
     /// hadn't copied yet. `before` is the follower's progress before the cut was taken.
     pub(super) fn has_outrun(self, before: Self, cut: &ExportPartitionResponse) -> bool {
@@ -154,74 +174,33 @@ impl Link {
     /// Copies the log as it grows. Returns `Ok` only if the follower must stop, because the source has removed messages
     /// that the copy lacks, or because the copy is being promoted.
     async fn copy(&self, pair: &Pair, has_begun: &mut bool, progress: &watch::Sender<Option<Progress>>) -> Result<()> {
-        let Pair { ref label, from, to, .. } = *pair;
-        // Wait for the leaders before taking a permit, so that leaderless partitions don't block the others.
-        let source = self.source.offsets(from).await?;
-        let present = self.target.offsets(to).await?;
-        if present.finished {
-            return Ok(());
-        }
-        if last_gap(&self.target, self.target_id, to, &present).await?.is_some() {
-            (self.report)(format!(
-                "{label}: stopped, because its promotion has begun; `quorate mirror promote` ends it"
-            ));
-            return Ok(());
-        }
-        let mut cursor = Cursor { offset: present.end_offset, released_ms: present.released_ms };
-        let mut importer = Importer::new(&self.target, to, cursor.offset, None);
+        let Some((mut cursor, marks)) = self.find_start(pair).await? else { return Ok(()) };
+        let mut importer = Importer::new(&self.target, pair.to, cursor.offset, None);
         let mut pause = PAUSE_MIN;
         let mut bounds = (0, 0);
-        let mut marks = present.source.unwrap_or_default();
-        // An empty copy can't keep anything that the source has removed so far.
-        let source_marks =
-            SourceMarks { compacted_offset: source.compacted_offset, freeing_rounds: source.freeing_rounds };
-        if present.end_offset == present.log_start_offset && marks != source_marks && self.abilities.borrow().has_gaps {
-            self.target.set_source_marks(to, source_marks).await?;
-            marks = source_marks;
-        }
+
         loop {
             let permit = self.page_permits.acquire().await;
             let abilities = *self.abilities.borrow();
-            let request = ExportPartitionRequest {
-                reads_gaps: abilities.has_gaps,
-                reads_blocks: abilities.has_gaps,
-                seen_compacted_offset: marks.compacted_offset,
-                copy_id: self.source.copy_id,
-                ..cursor.request(from)
-            };
-            let page = match self.source.archive().export_partition(request).await {
-                Err(error) if error.is(Reason::CompactedPast) => {
-                    let remedy = if abilities.has_gaps { COPY_AGAIN } else { UPGRADE_TARGET };
-                    (self.report)(format!("{label}: stopped: {error}; {remedy}"));
-                    return Ok(());
-                }
-                page => page?,
-            };
-            // Recorded before the copy changes, so that it also stands after an error.
-            progress.send_modify(|progress| {
-                let progress = progress.get_or_insert_default();
-                if page.log_start_offset > cursor.offset.max(page.removed_before_offset) {
-                    progress.skipped_end = page.log_start_offset;
-                }
-                if page.batches.iter().any(|it| is_block(it) || it.gap_offsets > 0) {
-                    progress.generation = page.generation;
-                    progress.compacted_offset = page.compacted_offset;
-                    progress.deletions = page.deletions;
-                }
-            });
+            let Some(mut page) = self.read_page(pair, cursor, marks, abilities).await? else { return Ok(()) };
+            // The removals are recorded before the copy changes, so that a sync also sees them if the import fails.
+            progress.send_modify(|progress| progress.get_or_insert_default().note_removals(cursor.offset, &page));
+
             if page.log_start_offset > cursor.offset {
-                if (cursor.offset > 0 || *has_begun) && !self.accepts_loss(label, cursor.offset, &page) {
+                if (cursor.offset > 0 || *has_begun) && !self.accepts_loss(&pair.label, cursor.offset, &page) {
                     return Ok(());
                 }
-                self.target.start_at(to, page.log_start_offset).await?;
+                self.target.start_at(pair.to, page.log_start_offset).await?;
                 cursor.offset = page.log_start_offset;
                 importer.end = page.log_start_offset;
             }
             if let Some(next) = page.batches.last().map(Cursor::after) {
-                self.append(pair, &mut importer, page.batches, abilities).await?;
+                self.append(pair, &mut importer, std::mem::take(&mut page.batches), abilities).await?;
                 cursor = next;
                 pause = PAUSE_MIN;
             }
+
+            // The copy follows the source's `DeleteRecords`, and skips the offsets that the source skips after its end.
             let append_offset =
                 page.append_offset.filter(|_| cursor.offset >= page.end_offset).unwrap_or(cursor.offset);
             let pending_end = if append_offset > importer.end { append_offset } else { 0 };
@@ -229,19 +208,68 @@ impl Link {
             if abilities.has_gaps && std::mem::replace(&mut bounds, wanted) != wanted {
                 importer.set_bounds(wanted.0, wanted.1).await?;
             }
+
             drop(permit);
             *has_begun = true;
-            progress.send_modify(|progress| {
-                let progress = progress.get_or_insert_default();
-                let is_blocked = cursor.offset >= page.end_offset && page.uncommitted_end_offset.is_some();
-                let since = progress.blocked_since.filter(|_| progress.end == cursor.offset);
-                progress.end = cursor.offset;
-                progress.blocked_since = is_blocked.then(|| since.unwrap_or_else(Instant::now));
-            });
+            progress.send_modify(|progress| progress.get_or_insert_default().advance_to(cursor.offset, &page));
             if cursor.offset >= page.end_offset {
                 sleep(pause).await;
                 pause = PAUSE_MAX.min(2 * pause);
             }
+        }
+    }
+
+    /// Returns the position at which the copy continues, and the marks that say which of the source's rewrites it has
+    /// seen. Returns `None` if the copy is promoted, or being promoted.
+    async fn find_start(&self, pair: &Pair) -> Result<Option<(Cursor, SourceMarks)>> {
+        let Pair { ref label, from, to, .. } = *pair;
+        // These calls wait for the leaders without a page permit, so that leaderless partitions don't block the others.
+        let source = self.source.offsets(from).await?;
+        let present = self.target.offsets(to).await?;
+        if present.finished {
+            return Ok(None);
+        }
+        if last_gap(&self.target, self.target_id, to, &present).await?.is_some() {
+            (self.report)(format!(
+                "{label}: stopped, because its promotion has begun; `quorate mirror promote` ends it"
+            ));
+            return Ok(None);
+        }
+
+        // An empty copy has none of the records that the source has removed so far, so it takes the source's marks.
+        let mut marks = present.source.unwrap_or_default();
+        let source_marks =
+            SourceMarks { compacted_offset: source.compacted_offset, freeing_rounds: source.freeing_rounds };
+        if present.end_offset == present.log_start_offset && marks != source_marks && self.abilities.borrow().has_gaps {
+            self.target.set_source_marks(to, source_marks).await?;
+            marks = source_marks;
+        }
+        Ok(Some((Cursor { offset: present.end_offset, released_ms: present.released_ms }, marks)))
+    }
+
+    /// Reads the source's next page. If compaction has removed records that the copy needs, reports that and returns
+    /// `None`.
+    async fn read_page(
+        &self,
+        pair: &Pair,
+        cursor: Cursor,
+        marks: SourceMarks,
+        abilities: Abilities,
+    ) -> Result<Option<ExportPartitionResponse>> {
+        let request = ExportPartitionRequest {
+            reads_gaps: abilities.has_gaps,
+            reads_blocks: abilities.has_gaps,
+            seen_compacted_offset: marks.compacted_offset,
+            copy_id: self.source.copy_id,
+            ..cursor.request(pair.from)
+        };
+        match self.source.archive().export_partition(request).await {
+            Err(error) if error.is(Reason::CompactedPast) => {
+                let remedy = if abilities.has_gaps { COPY_AGAIN } else { UPGRADE_TARGET };
+                (self.report)(format!("{}: stopped: {error}; {remedy}", pair.label));
+                Ok(None)
+            }
+            page => Ok(Some(page?)),
         }
     }
 
@@ -312,5 +340,40 @@ impl Link {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The progress of a follower that was at offset 20, after it has read this page and reached offset 100.
+    fn after_reading(page: &ExportPartitionResponse) -> Progress {
+        let mut progress = Progress { end: 20, ..Progress::default() };
+        progress.note_removals(20, page);
+        progress.advance_to(100, page);
+        progress
+    }
+
+    #[test]
+    fn a_follower_is_outrun_only_by_messages_that_were_freed_after_the_cut() {
+        let cut = ExportPartitionResponse { end_offset: 100, needed_offset: Some(10), ..Default::default() };
+        let before = Progress { end: 20, ..Progress::default() };
+        let now = after_reading(&ExportPartitionResponse { log_start_offset: 30, ..Default::default() });
+
+        assert!(now.has_outrun(before, &cut));
+        assert!(!now.has_outrun(Progress { skipped_end: 30, ..before }, &cut));
+    }
+
+    #[test]
+    fn a_follower_may_revive_a_value_only_if_it_has_read_rewritten_offsets_before_the_cut() {
+        let cut = ExportPartitionResponse { end_offset: 100, ..Default::default() };
+        let before = Progress { end: 20, ..Progress::default() };
+        let mut page = ExportPartitionResponse { compacted_offset: 50, deletions: 1, ..Default::default() };
+        assert!(!after_reading(&page).has_outrun(before, &cut));
+
+        page.batches.push(ExportedBatch { base_offset: 20, gap_offsets: 5, ..Default::default() });
+        assert!(after_reading(&page).has_outrun(before, &cut));
+        assert!(!after_reading(&page).has_outrun(Progress { end: 100, ..before }, &cut));
     }
 }

@@ -57,8 +57,10 @@ fn follower_of(followers: &Followers, from: GroupId) -> Option<&Follower> {
 impl PendingSync {
     pub(super) fn new(
         time_ms: u64,
-        (originals, unwritten): (Vec<Original>, BTreeSet<TopicId>),
-        (cut, before): (Cut, BTreeMap<GroupId, Progress>),
+        originals: Vec<Original>,
+        unwritten: BTreeSet<TopicId>,
+        cut: Cut,
+        before: BTreeMap<GroupId, Progress>,
         group_offsets: ByCoordinator,
     ) -> Self {
         let decided = BTreeMap::new();

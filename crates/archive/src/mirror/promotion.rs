@@ -97,6 +97,7 @@ pub async fn promote(
     if paused {
         senders::check_can_pause(&map)?;
     }
+
     let all = Original::all(&map, None);
     topics.check("topic", all.iter().map(|it| &it.name))?;
     let mirrored = select(&cluster, topics.clone(), &all).await?;
@@ -109,6 +110,7 @@ pub async fn promote(
             "topic {topic} was never copied whole, and may lack its subscriptions; --force promotes it anyway"
         )));
     }
+
     let mut promoted = Promoted { stopped: stopped(&mirrored), ..Promoted::default() };
     for mut row in rows {
         let Some(copy) = mirrored.iter().find(|it| it.name == row.topic) else { continue };
@@ -116,7 +118,7 @@ pub async fn promote(
         let synced_ms = row.synced_ms;
         let wanted = if copy.skips(skip_offsets, &map) { skip_offsets } else { Some(0) };
         promoted.needs_upgrade |= wanted != skip_offsets;
-        let gaps = topic.partition_ids().map(|(id, it)| finish(&cluster, &map, (id, it.group), wanted, synced_ms));
+        let gaps = topic.partition_ids().map(|(id, it)| finish(&cluster, &map, id, it.group, wanted, synced_ms));
         let mut gaps = each(gaps).await?;
         gaps.sort_unstable_by_key(|it| it.partition);
         row.end_offsets = gaps.iter().map(|gap| gap.offsets.start).collect();
@@ -125,25 +127,34 @@ pub async fn promote(
         if gaps.iter().any(|gap| gap.offsets.is_empty() || gap.is_too_short) {
             promoted.reusing_ids.push(row.topic.clone());
         }
+
         let (map, promoted_ms) = cluster.map().await?;
         cluster.raise_leader_epochs(&map, topic.id, promoted_ms).await?;
         catalog::restart_clocks(&cluster, &map, topic, promoted_ms).await?;
         let record = Record { promoted_ms, synced_ms: row.synced_ms, end_offsets: row.end_offsets.clone() };
-        let bytes = serde_json::to_vec(&record).expect("it has only numbers");
-        let name = document_name(topic);
-        let owner = Some(Owner::Topic(topic.id));
-        match cluster.change(catalog::write(&map, topic.id, (Kind::Topic, &name), owner, bytes)).await {
-            Err(Error::Cluster(error)) if error.is(Reason::CatalogFull) => promoted.unrecorded.push(row.topic.clone()),
-            // A retry after a lost response finds its own document.
-            Err(Error::Cluster(error)) if error.is(Reason::EtagMismatch) => {}
-            outcome => outcome?,
+        if !store_record(&cluster, &map, topic, &record).await? {
+            promoted.unrecorded.push(row.topic.clone());
         }
+
         cluster.open(topic, paused).await?;
         let after = cluster.map_for_report(&map).await;
         opened.extend(senders::of_opened(topic.id, &map, &after, paused));
         promoted.topics.push(row);
     }
     Ok(promoted)
+}
+
+/// Stores the record of a topic's promotion in the catalog. Returns `false` if the catalog is full.
+async fn store_record(cluster: &Cluster, map: &ClusterMap, topic: &TopicState, record: &Record) -> Result<bool> {
+    let bytes = serde_json::to_vec(record).expect("it has only numbers");
+    let name = document_name(topic);
+    let owner = Some(Owner::Topic(topic.id));
+    match cluster.change(catalog::write(map, topic.id, Kind::Topic, &name, owner, bytes)).await {
+        Err(Error::Cluster(error)) if error.is(Reason::CatalogFull) => Ok(false),
+        // A retry after a lost response finds the document that its first attempt has stored.
+        Err(Error::Cluster(error)) if error.is(Reason::EtagMismatch) => Ok(true),
+        outcome => outcome.map(|()| true),
+    }
 }
 
 /// Returns the selected mirrored topics, and the mirrored topics that their routes, dead letters and check-backs go to.
@@ -187,7 +198,8 @@ struct Gap {
 async fn finish(
     cluster: &Cluster,
     map: &ClusterMap,
-    (id, group): (PartitionId, GroupId),
+    id: PartitionId,
+    group: GroupId,
     wanted: Option<u64>,
     synced_ms: Option<u64>,
 ) -> Result<Gap> {
@@ -196,7 +208,7 @@ async fn finish(
     let mut gap = last_gap(cluster, map.id, group, &log).await?;
     let copied = log.log_start_offset..gap.as_ref().map_or(log.end_offset, |gap| gap.start);
     let times = Times { copied_ms: synced_ms, known_ms: synced_ms, now_ms: log.time_ms };
-    let Skip { count, is_too_low } = skipping::decide(cluster, (group, copied), None, wanted, times).await?;
+    let Skip { count, is_too_low } = skipping::decide(cluster, group, copied, None, wanted, times).await?;
     while gap.is_none() && !log.finished && count > 0 && map.writable_level() < GAPS_LEVEL {
         // A running mirror may append before the placeholders do. The loop's next pass then finds no gap and tries
         // again, before anything is marked as deleted.

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::level::REWRITE_KINDS_LEVEL;
-use quorate_model::partition::import::Positions;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{ClusterMap, GroupId, Offset, PartitionId};
 use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, SourceMarks};
@@ -19,11 +18,13 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::follower::{COPY_AGAIN, Link, Pair};
 use super::pairs;
+use super::sync_plan::{PartitionSync, SyncPlan};
 use crate::blobs::Named;
 use crate::cluster::Cursor;
-use crate::cut::{Cut, is_outrun, is_overtaken, may_revive};
+use crate::cut::Cut;
 use crate::deletions::Deletions;
 use crate::original::Original;
+use crate::removals::{is_outrun, is_overtaken, may_revive};
 use crate::replacement::Replacement;
 use crate::{Error, Result, UPGRADE_TARGET};
 
@@ -50,7 +51,8 @@ impl Replacements {
     pub(super) async fn prepare(
         &mut self,
         link: &Arc<Link>,
-        (original, target): (&Original, &ClusterMap),
+        original: &Original,
+        target: &ClusterMap,
         cut: &Cut,
         written: &Written<'_>,
     ) -> Result<bool> {
@@ -59,7 +61,7 @@ impl Replacements {
             let Some(cut) = cut.get(&from) else { continue };
             if let Entry::Vacant(unchecked) = self.0.entry(to) {
                 let id = PartitionId::new(original.topic.id, index);
-                let deletions = needed(link, (original, target), (id, to), cut, written).await?;
+                let deletions = deletions_for_replacement(link, original, target, id, to, cut, written).await?;
                 let task = deletions.map(|deletions| {
                     let pair = Pair { label: format!("{}/{index}", original.name), topic: id.topic, from, to };
                     let link = Arc::clone(link);
@@ -78,54 +80,44 @@ impl Replacements {
     }
 }
 
-/// Returns the cut's deletions if the copy's log must be replaced.
-async fn needed(
+/// Checks whether the log of the copy `to` must be replaced before it gets the cut's positions. If so, returns the
+/// deletions that the new log must leave out. Fails if the partition can't be synced now.
+async fn deletions_for_replacement(
     link: &Link,
-    (original, target): (&Original, &ClusterMap),
-    (id, to): (PartitionId, GroupId),
+    original: &Original,
+    target: &ClusterMap,
+    id: PartitionId,
+    to: GroupId,
     cut: &ExportPartitionResponse,
     written: &Written<'_>,
 ) -> Result<Option<Deletions>> {
-    let can_replace = target.writable_level() >= REWRITE_KINDS_LEVEL;
-    let is_compacted = cut.compacted_offset > 0 || target.cleanup(id.topic).compacts;
-    // The copy of a queue keeps the jobs that its positions need, which the source may have freed.
-    let may_have_missed = can_replace
-        && cut.needed_offset.is_none()
-        && cut.freeing_rounds > written.freeing_rounds.get(&to).copied().unwrap_or(0) + 1;
-    if !(is_compacted || may_have_missed) || is_planted(Bug::MirrorKeepsOwnLog) {
+    let sync = PartitionSync {
+        cut,
+        can_replace: target.writable_level() >= REWRITE_KINDS_LEVEL,
+        copy_compacts: target.cleanup(id.topic).compacts,
+        written_positions: written.positions.get(&to),
+        written_freeing_rounds: written.freeing_rounds.get(&to).copied().unwrap_or(0),
+    };
+    let Some(deleted) = sync.deletions_to_check()? else { return Ok(None) };
+    if is_planted(Bug::MirrorKeepsOwnLog) {
         return Ok(None);
     }
-    let deleted = Positions::decode(&cut.positions)?.deleted;
-    let last = written.positions.get(&to).map(|it| Positions::decode(it)).transpose()?;
-    if !may_have_missed && (deleted.is_empty() || last.is_some_and(|it| it.deleted == deleted)) {
-        return Ok(None);
-    }
-    let wanted = Deletions::new(id, target, deleted);
+
+    let deletions = Deletions::new(id, target, deleted);
     let copy = link.target.log_with_positions(to).await?;
-    if may_have_missed && cut.freeing_rounds > copy.source.unwrap_or_default().freeing_rounds + 1 {
-        return Ok(Some(wanted));
-    }
-    let present = Deletions::new(id, target, Positions::decode(&copy.positions)?.deleted);
-    // A deletion from the log start uncovers nothing.
-    let within = wanted.ranges().iter().filter(|range| range.start.get() > copy.log_start_offset);
-    let first_new = within.flat_map(|range| present.kept(range.clone())).next().map_or(u64::MAX, |new| new.start.get());
-    if first_new < cut.verified_offset && cut.verified_offset > cut.compacted_offset {
-        return Err(Error::Source(format!("it waits for the end of a compaction in partition {}", id.index)));
-    }
-    // A record has replaced others only if a compaction has covered it. Those before the marks are the same in both.
-    let same_offset = copy.source.unwrap_or_default().compacted_offset;
-    let compacted_offset = cut.compacted_offset.max(copy.compacted_offset).max(copy.compacting_offset);
-    if first_new >= compacted_offset || (compacted_offset == same_offset && cut.compacted_offset == same_offset) {
-        return Ok(None);
-    }
-    if !can_replace {
-        return Err(Error::Source(format!(
+
+    match sync.plan(&deletions, &copy)? {
+        SyncPlan::KeepLog => Ok(None),
+        SyncPlan::ReplaceLog => Ok(Some(deletions)),
+        SyncPlan::WaitForCompaction => {
+            Err(Error::Source(format!("it waits for the end of a compaction in partition {}", id.index)))
+        }
+        SyncPlan::UpgradeTarget => Err(Error::Source(format!(
             "a deletion in partition {} may uncover an older value in the copy of {}; {COPY_AGAIN}, or \
              {UPGRADE_TARGET}",
             id.index, original.name
-        )));
+        ))),
     }
-    Ok(Some(wanted))
 }
 
 impl Link {
