@@ -64,7 +64,8 @@ pub(crate) fn count(exported: &ExportedBatch) -> u64 {
 /// time of its first batch.
 pub(crate) fn for_restore(
     exported: &ExportedBatch,
-    (from, to): (PartitionId, PartitionId),
+    from: PartitionId,
+    to: PartitionId,
     next: u64,
     is_wanted: impl Fn(u64, u64) -> bool,
 ) -> Result<Vec<ExportedBatch>, String> {

@@ -12,10 +12,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use quorate_client::Client;
-use quorate_model::{ClusterMap, TopicName};
+use quorate_model::{ClusterMap, TopicId, TopicName, TopicState};
+use quorate_proto::v1::CertificateAuthority;
 use serde::Serialize;
 
+use self::blobs::{BlobReport, FoundBlobs};
+use self::partition::Outcome;
 use self::restorer::Restorer;
+use crate::access::AccessSummary;
 use crate::backup::{self, Incomplete};
 use crate::cluster::{Cluster, groups};
 use crate::original::Original;
@@ -50,7 +54,7 @@ pub struct Options {
 }
 
 /// The result of [`restore`].
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub struct Restored {
     /// The moment that was restored, in ms since 1970.
     pub time_ms: u64,
@@ -132,117 +136,175 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     let target = &restorer.target;
     let exported = target.export(false).await?;
     let access = target.access().await?;
-    let mut map = Arc::clone(&exported.map);
     if options.paused {
-        senders::check_can_pause(&map)?;
+        senders::check_can_pause(&exported.map)?;
     }
-    let (originals, skipped) = unfinished(restorer.select(&map).await?, &map)?;
+
+    // These steps only read, so a refusal leaves the target unchanged.
+    let (originals, skipped) = unfinished(restorer.select(&exported.map).await?, &exported.map)?;
     let blobs = restorer.find_blobs(&originals, &exported).await?;
-    let mut warnings =
-        [restorer.risks(&originals, &map, access.as_ref()), Vec::from_iter(blobs.warning.clone())].concat();
-    let incomplete_partitions = restorer.incomplete_partitions(&originals);
-    if options.strict {
-        let gaps = incomplete_partitions
-            .iter()
-            .map(|it| format!("the backup lacks messages of {}/{}", it.topic, it.partition));
-        let objections: Vec<_> = warnings.iter().cloned().chain(gaps).chain(blobs.objection()).collect();
-        if !objections.is_empty() {
-            return Err(Error::Refused(format!("--strict: nothing was restored\n{}", objections.join("\n"))));
-        }
-    }
-    // A subscription without its secrets is paused, so `strict` doesn't object to it.
-    warnings.extend(restorer.missing_push_secrets(&originals));
-    let older_command_note = restorer.older_command_note().await?;
-    let mut not_restored = if options.topics.0.is_empty() { restorer.access_left_out() } else { Vec::new() };
-    if options.with_access && !run.access.as_ref().is_some_and(|it| it.is_included) {
-        return Err(Error::Refused("--with-access: that run of the backup was created without it".to_owned()));
-    }
+    let mut report = restorer.check(&originals, &exported.map, access.as_ref(), &blobs).await?;
     let ca = if options.with_ca { Some(authority::load(store, run.time_ms).await?) } else { None };
-    warnings.iter().for_each(|warning| warn(warning));
-    let mut ca_awaits_rotation = false;
+    report.warnings.iter().for_each(|warning| warn(warning));
+
+    // Access control is restored before the topics, so that the topics of a closed cluster are never open.
     if options.with_access {
-        let wanted = Arc::clone(&run.map(store).await?.access);
-        // This comes first, so that the topics of a closed cluster are never open.
-        not_restored.extend(access::restore_rules(target, &wanted).await?);
-        // A cluster that leaves the open mode without a certificate authority creates its own.
-        if let Some(ca) = ca {
-            ca_awaits_rotation = target.import_authority(ca).await?;
-        }
-        access::restore_mode(target, wanted.mode).await?;
+        restorer.restore_access(ca, &mut report).await?;
     }
-    map = copy_settings(target, &originals).await?;
-    let copies = || originals.iter().filter_map(|original| Some((original, original.importing_in(&map)?)));
+    let map = copy_settings(target, &originals).await?;
+    let copies: Vec<TopicPair<'_>> =
+        originals.iter().filter_map(|original| Some((original, original.importing_in(&map)?))).collect();
     if !options.paused
-        && let Some(warning) = risks::starting_senders(copies().map(|(_, copy)| copy.id), &map)
+        && let Some(warning) = risks::starting_senders(copies.iter().map(|(_, copy)| copy.id), &map)
     {
         warn(&warning);
     }
-    if let Some((_, copy)) = copies().next().filter(|_| options.topics.0.is_empty()) {
-        not_restored.extend(catalog::copy_unowned(target, &*run.map(store).await?, copy.id).await?);
+    if let Some((_, copy)) = copies.first().filter(|_| options.topics.0.is_empty()) {
+        report.not_restored.extend(catalog::copy_unowned(target, &*run.map(store).await?, copy.id).await?);
     }
-    let partitions = copies().flat_map(|(original, copy)| {
-        groups(&original.topic).zip(copy.partition_ids()).map(move |pair| (original, pair))
-    });
-    let outcomes = each(partitions.map(async |(original, (from, (id, to)))| {
-        Ok((original.topic.id, restorer.partition(original, from, (id, to.group), &map).await?))
-    }));
-    let outcomes = outcomes.await?;
-    let skip_too_few: BTreeSet<_> = outcomes.iter().filter(|(_, it)| it.skip.is_too_low).map(|(id, _)| *id).collect();
-    let compacted: BTreeSet<_> = outcomes.iter().filter(|(_, it)| it.is_compacted_since).map(|(id, _)| *id).collect();
-    let outcomes: Vec<_> = outcomes.into_iter().map(|(_, outcome)| outcome).collect();
-    let skipped_offsets = outcomes.iter().map(|it| it.skip.count).max().unwrap_or_default();
-    let messages = outcomes.iter().map(|it| it.messages).sum();
-    let undeleted_messages = outcomes.iter().map(|it| it.undeleted).sum();
+
+    let outcomes = restorer.restore_partitions(&copies, &map).await?;
     let blobs = restorer.import_blobs(blobs, &map).await?;
-    let mut damaged: Vec<_> = outcomes.into_iter().flat_map(|it| it.damage).chain(blobs.damaged).collect();
-    damaged.sort_by(|one, other| one.file.cmp(&other.file));
-    let closed: BTreeSet<_> = damaged.iter().filter(|_| !options.skip_damaged).map(|it| it.topic.clone()).collect();
-    let complete = || copies().filter(|(original, _)| !closed.contains(&original.name));
-    let (consumer_groups, notes) = restorer.consumer_groups(complete().collect()).await?;
-    not_restored.extend(notes);
-    let (newest, now_ms) = target.map().await?;
-    not_restored.extend(originals.iter().filter_map(|it| risks::dropped_schema(it, &newest)));
-    each(complete().map(|(_, copy)| catalog::restart_clocks(target, &newest, copy, now_ms))).await?;
-    each(complete().map(|(_, copy)| target.fence(copy))).await?;
-    each(complete().map(|(_, copy)| target.open(copy, options.paused))).await?;
-    let opened = target.map_for_report(&newest).await;
-    let unowned = Vec::from_iter(copies().flat_map(|(original, copy)| owners::lost(original, copy.id, &opened)));
-    not_restored.extend(risks::lost_owners(&unowned));
-    let senders = complete().flat_map(|(_, copy)| senders::of_opened(copy.id, &newest, &opened, options.paused));
-    let senders = Vec::from_iter(senders);
-    let names = |is_listed: &dyn Fn(&Original) -> bool| -> Vec<TopicName> {
-        complete().filter(|(it, _)| is_listed(it)).map(|(it, _)| it.name.clone()).collect()
-    };
+    let complete = restorer.report_imports(&copies, outcomes, blobs, &map, &mut report);
+    let (consumer_groups, notes) = restorer.consumer_groups(complete.clone()).await?;
+    report.not_restored.extend(notes);
+    restorer.open_topics(&originals, &copies, &complete, &mut report).await?;
+
     let time_ms = restorer.runs().map(|run| run.time_ms.min(options.until_ms.unwrap_or(u64::MAX))).max();
-    let flags = [(options.with_access, "--with-access"), (options.with_ca, "--with-ca")];
-    let flags: Vec<_> = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
     Ok(Restored {
-        blobs: blobs.imported,
-        missing_blobs: blobs.missing,
-        stopped: owners::stopped(&originals, &map),
-        senders,
-        left_out: backup::left_out(run, &flags),
         time_ms: time_ms.unwrap_or_default(),
-        topics: names(&|_| true),
         skipped,
-        incomplete: names(&|it| restorer.is_incomplete(it)),
-        subscriptions: complete().flat_map(|(it, _)| it.subscriptions()).count() as u64,
         consumer_groups,
-        messages,
-        closed: closed.iter().cloned().collect(),
-        damaged,
-        incomplete_partitions,
-        undeleted_messages,
-        compacted_since: names(&|it| compacted.contains(&it.topic.id)),
-        skipped_offsets,
-        reusing_ids: names(&|it| {
-            skip_too_few.contains(&it.topic.id) || !(it.is_renamed() || it.skips(options.skip_offsets, &map))
-        }),
-        ca_awaits_rotation,
-        not_restored,
-        warnings,
-        notes: Vec::from_iter(older_command_note),
+        stopped: owners::stopped(&originals, &map),
+        left_out: backup::left_out(run, options.with_access, options.with_ca),
+        ..report
     })
+}
+
+/// A topic of the backup, and its copy in the target.
+type TopicPair<'a> = (&'a Original, &'a Arc<TopicState>);
+
+impl Restorer<'_> {
+    /// Begins the report with the warnings and notes. Fails if the options forbid the restore, or ask for something
+    /// that the run lacks.
+    async fn check(
+        &self,
+        originals: &[Original],
+        target: &ClusterMap,
+        access: Option<&AccessSummary>,
+        blobs: &FoundBlobs<'_>,
+    ) -> Result<Restored> {
+        let mut warnings = self.risks(originals, target, access);
+        warnings.extend(blobs.warning.clone());
+        let incomplete_partitions = self.incomplete_partitions(originals);
+        if self.options.strict {
+            let gaps = incomplete_partitions
+                .iter()
+                .map(|it| format!("the backup lacks messages of {}/{}", it.topic, it.partition));
+            let objections: Vec<_> = warnings.iter().cloned().chain(gaps).chain(blobs.objection()).collect();
+            if !objections.is_empty() {
+                return Err(Error::Refused(format!("--strict: nothing was restored\n{}", objections.join("\n"))));
+            }
+        }
+
+        // A subscription without its secrets is paused, so `strict` doesn't object to it.
+        warnings.extend(self.missing_push_secrets(originals));
+        let notes = Vec::from_iter(self.older_command_note().await?);
+        let not_restored = if self.options.topics.0.is_empty() { self.access_left_out() } else { Vec::new() };
+        if self.options.with_access && !self.first_run().access.as_ref().is_some_and(|it| it.is_included) {
+            return Err(Error::Refused("--with-access: that run of the backup was created without it".to_owned()));
+        }
+        Ok(Restored { warnings, notes, not_restored, incomplete_partitions, ..Restored::default() })
+    }
+
+    /// Restores keys, grants, quotas, the certificate authority if there is one, and the access mode.
+    async fn restore_access(&self, ca: Option<CertificateAuthority>, report: &mut Restored) -> Result<()> {
+        let wanted = Arc::clone(&self.first_run().map(self.store).await?.access);
+        report.not_restored.extend(access::restore_rules(&self.target, &wanted).await?);
+        // The authority comes before the mode, because a cluster that leaves the open mode without one creates its own.
+        if let Some(ca) = ca {
+            report.ca_awaits_rotation = self.target.import_authority(ca).await?;
+        }
+        access::restore_mode(&self.target, wanted.mode).await
+    }
+
+    /// Restores the messages and positions of all partitions. Returns each outcome with the id of the original topic.
+    async fn restore_partitions(&self, copies: &[TopicPair<'_>], map: &ClusterMap) -> Result<Vec<(TopicId, Outcome)>> {
+        let partitions = copies.iter().copied().flat_map(|(original, copy)| {
+            groups(&original.topic).zip(copy.partition_ids()).map(move |pair| (original, pair))
+        });
+        let outcomes = each(partitions.map(async |(original, (from, (id, to)))| {
+            Ok((original.topic.id, self.partition(original, from, id, to.group, map).await?))
+        }));
+        outcomes.await
+    }
+
+    /// Adds the results of importing messages and blobs to the report. Returns the topics that may be opened: those
+    /// without a damaged file, or all of them with `skip_damaged`.
+    fn report_imports<'a>(
+        &self,
+        copies: &[TopicPair<'a>],
+        outcomes: Vec<(TopicId, Outcome)>,
+        blobs: BlobReport,
+        map: &ClusterMap,
+        report: &mut Restored,
+    ) -> Vec<TopicPair<'a>> {
+        let options = self.options;
+        let skip_too_few: BTreeSet<_> =
+            outcomes.iter().filter(|(_, it)| it.skip.is_too_low).map(|(id, _)| *id).collect();
+        let compacted: BTreeSet<_> =
+            outcomes.iter().filter(|(_, it)| it.is_compacted_since).map(|(id, _)| *id).collect();
+        report.skipped_offsets = outcomes.iter().map(|(_, it)| it.skip.count).max().unwrap_or_default();
+        report.messages = outcomes.iter().map(|(_, it)| it.messages).sum();
+        report.undeleted_messages = outcomes.iter().map(|(_, it)| it.undeleted).sum();
+        report.blobs = blobs.imported;
+        report.missing_blobs = blobs.missing;
+
+        report.damaged = outcomes.into_iter().flat_map(|(_, it)| it.damage).chain(blobs.damaged).collect();
+        report.damaged.sort_by(|one, other| one.file.cmp(&other.file));
+        let closed: BTreeSet<_> =
+            report.damaged.iter().filter(|_| !options.skip_damaged).map(|it| it.topic.clone()).collect();
+        let complete: Vec<_> = copies.iter().copied().filter(|(it, _)| !closed.contains(&it.name)).collect();
+        report.closed = closed.into_iter().collect();
+
+        let names = |is_listed: &dyn Fn(&Original) -> bool| -> Vec<TopicName> {
+            complete.iter().filter(|(it, _)| is_listed(it)).map(|(it, _)| it.name.clone()).collect()
+        };
+        report.topics = names(&|_| true);
+        report.incomplete = names(&|it| self.is_incomplete(it));
+        report.compacted_since = names(&|it| compacted.contains(&it.topic.id));
+        report.reusing_ids = names(&|it| {
+            skip_too_few.contains(&it.topic.id) || !(it.is_renamed() || it.skips(options.skip_offsets, map))
+        });
+        report.subscriptions = complete.iter().flat_map(|(it, _)| it.subscriptions()).count() as u64;
+        complete
+    }
+
+    /// Opens the `complete` topics among `copies` to clients. Reports their schedules and push subscriptions, and the
+    /// schemas and owners that the copies lack.
+    async fn open_topics(
+        &self,
+        originals: &[Original],
+        copies: &[TopicPair<'_>],
+        complete: &[TopicPair<'_>],
+        report: &mut Restored,
+    ) -> Result<()> {
+        let target = &self.target;
+        let paused = self.options.paused;
+        let (newest, now_ms) = target.map().await?;
+        report.not_restored.extend(originals.iter().filter_map(|it| risks::dropped_schema(it, &newest)));
+
+        each(complete.iter().map(|(_, copy)| catalog::restart_clocks(target, &newest, copy, now_ms))).await?;
+        each(complete.iter().map(|(_, copy)| target.fence(copy))).await?;
+        each(complete.iter().map(|(_, copy)| target.open(copy, paused))).await?;
+
+        let opened = target.map_for_report(&newest).await;
+        let unowned = copies.iter().flat_map(|(original, copy)| owners::lost(original, copy.id, &opened));
+        report.not_restored.extend(risks::lost_owners(&Vec::from_iter(unowned)));
+        let senders = complete.iter().flat_map(|(_, copy)| senders::of_opened(copy.id, &newest, &opened, paused));
+        report.senders = senders.collect();
+        Ok(())
+    }
 }
 
 /// Creates the topics with their subscriptions, owners and documents. Returns the target's map.

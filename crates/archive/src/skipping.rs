@@ -78,7 +78,8 @@ impl Sample {
 /// lacks. The larger sample is used.
 pub(crate) async fn decide(
     target: &Cluster,
-    (group, log): (GroupId, Range<u64>),
+    group: GroupId,
+    log: Range<u64>,
     read: Option<Sample>,
     wanted: Option<u64>,
     times: Times,

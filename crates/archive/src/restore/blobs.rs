@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use futures::StreamExt;
-use quorate_model::{ClusterMap, Offset};
+use quorate_model::{ClusterMap, GroupId, Offset};
 
 use super::{Damage, Restorer};
-use crate::blobs::Named;
+use crate::blobs::{Blob, Named};
 use crate::cluster::{Exported, groups};
 use crate::original::Original;
 use crate::run::Partition;
@@ -67,31 +67,13 @@ impl BlobReport {
 }
 
 impl Restorer<'_> {
+    /// Lists the blobs that the messages of these topics name, and checks which of them can be imported.
     pub(super) async fn find_blobs<'a>(&self, originals: &'a [Original], target: &Exported) -> Result<FoundBlobs<'a>> {
         let mut found = FoundBlobs::default();
         let refusal = target.why_no_blobs();
         let partitions = originals.iter().flat_map(|it| (0..).zip(groups(&it.topic)).map(move |at| (it, at)));
-        let lists = each(partitions.map(async |(original, (index, group))| {
-            let mut blobs: BTreeMap<_, ListedBlob> = BTreeMap::new();
-            let parts = self.parts(group);
-            for part in parts.into_iter().flatten() {
-                // A source without a store has no blobs. The state of a stale partition may be from an older run.
-                let has_list = part.is_scanned || (part.stale.is_none() && self.runs().all(|run| run.has_blobs));
-                let listed = if has_list { part.blobs(self.store).await } else { self.scan(part).await };
-                match listed {
-                    Ok(listed) => blobs.extend(listed.into_iter().map(|it| (it.blob.clone(), it))),
-                    Err(error) => return Ok((original, index, Err(error))),
-                }
-            }
-            // The deletions of the earlier run are restored, and those of the later one are undone.
-            if let Some(before) = parts[0].filter(|_| blobs.values().any(|it| matches!(it.content, Content::Deleted))) {
-                // The restore of the partition reports an unreadable file.
-                let deleted = before.positions(self.store).await.unwrap_or_default().deleted;
-                let stays_deleted = |offset| deleted.iter().any(|range| range.contains(&Offset::new(offset)));
-                blobs.retain(|_, it| !(matches!(it.content, Content::Deleted) && it.offset.is_some_and(stays_deleted)));
-            }
-            Ok((original, index, Ok(blobs)))
-        }));
+        let lists =
+            each(partitions.map(async |(original, (index, group))| Ok((original, index, self.blobs_of(group).await))));
         let mut all = Vec::new();
         for (original, index, blobs) in lists.await? {
             match blobs {
@@ -99,12 +81,14 @@ impl Restorer<'_> {
                 Err(error) => found.report.note(original, index, None, error)?,
             }
         }
+
         if let Some(why) = refusal {
             let count =
                 all.iter().filter(|(.., it)| matches!(it.content, Content::Files(_) | Content::NotCopied(_))).count();
             found.warning = (count > 0).then(|| format!("the payloads of {count} blobs aren't restored: {why}"));
             return Ok(found);
         }
+
         let checked = each(all.into_iter().map(async |(original, index, it)| {
             let available = match &it.content {
                 Content::Files(_) => Ok(()),
@@ -126,6 +110,29 @@ impl Restorer<'_> {
             }
         }
         Ok(found)
+    }
+
+    /// Lists the blobs of one partition in the runs that are restored.
+    async fn blobs_of(&self, group: GroupId) -> Result<BTreeMap<Blob, ListedBlob>> {
+        let mut blobs: BTreeMap<_, ListedBlob> = BTreeMap::new();
+        let parts = self.parts(group);
+        for part in parts.into_iter().flatten() {
+            // A partition that wasn't scanned in a run with blobs comes from a source without a blob store, and has no
+            // blobs. That doesn't hold for a stale partition, whose state may come from an older run.
+            let has_list = part.is_scanned || (part.stale.is_none() && self.runs().all(|run| run.has_blobs));
+            let listed = if has_list { part.blobs(self.store).await? } else { self.scan(part).await? };
+            blobs.extend(listed.into_iter().map(|it| (it.blob.clone(), it)));
+        }
+
+        // A message that the earlier run has as deleted stays deleted, and needs no blob. The later run's deletions are
+        // undone, so the blobs that were deleted with those messages stay in the list, and are reported as missing.
+        if let Some(before) = parts[0].filter(|_| blobs.values().any(|it| matches!(it.content, Content::Deleted))) {
+            // The restore of the partition reports an unreadable file.
+            let deleted = before.positions(self.store).await.unwrap_or_default().deleted;
+            let stays_deleted = |offset| deleted.iter().any(|range| range.contains(&Offset::new(offset)));
+            blobs.retain(|_, it| !(matches!(it.content, Content::Deleted) && it.offset.is_some_and(stays_deleted)));
+        }
+        Ok(blobs)
     }
 
     /// Finds the blobs of a partition that has no list of them, by reading its messages. Skips damaged files, because

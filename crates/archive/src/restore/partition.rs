@@ -5,7 +5,7 @@ use std::ops::Range;
 use quorate_model::level::GAPS_LEVEL;
 use quorate_model::partition::import::Positions;
 use quorate_model::{ClusterMap, GroupId, Offset, PartitionId, RecordBatch};
-use quorate_proto::v1::ExportedBatch;
+use quorate_proto::v1::{ExportPartitionResponse, ExportedBatch};
 
 use super::{Damage, Restorer};
 use crate::cluster::Cursor;
@@ -44,94 +44,194 @@ pub(super) fn segments<'a>(
     earlier.chain(after.into_iter().flat_map(|part| &part.segments))
 }
 
+/// The facts that all steps of one partition's restore share.
+pub(super) struct PartitionRestore<'a> {
+    pub(super) restorer: &'a Restorer<'a>,
+    pub(super) original: &'a Original,
+    /// The target's cluster map.
+    pub(super) map: &'a ClusterMap,
+    /// The partition's Raft group in the backup.
+    from: GroupId,
+    /// The id and the Raft group of the copy.
+    pub(super) id: PartitionId,
+    pub(super) to: GroupId,
+    /// The partition's entries in the runs before and after the wanted time.
+    pub(super) before: Option<&'a Partition>,
+    pub(super) after: Option<&'a Partition>,
+    /// The earlier of those entries, which supplies the positions and the log start.
+    pub(super) first: &'a Partition,
+    /// The offsets of the copy before this attempt.
+    pub(super) present: ExportPartitionResponse,
+}
+
+/// The result of reading and importing a partition's segments.
+struct ImportedLog {
+    /// The offset up to which the backup was read. The copy's log ends before it if it is the end of a gap.
+    read_end: u64,
+    /// The offsets of the gaps and placeholders in the backup.
+    gaps: Vec<Range<Offset>>,
+    /// A sample of the source's rate that includes the deleted messages.
+    sample: Option<Sample>,
+}
+
+/// Counts the messages of batches and blocks.
+fn count_messages(batches: &[ExportedBatch]) -> u64 {
+    let count = |it: &ExportedBatch| {
+        if blocks::is_block(it) { blocks::count(it) } else { Cursor::after(it).offset - it.base_offset }
+    };
+    batches.iter().filter(|it| is_real(it)).map(count).sum()
+}
+
 impl Restorer<'_> {
+    /// Restores the partition with the Raft group `from` in the backup into the partition `id` with the group `to`.
     pub(super) async fn partition(
         &self,
         original: &Original,
         from: GroupId,
-        (id, to): (PartitionId, GroupId),
+        id: PartitionId,
+        to: GroupId,
         map: &ClusterMap,
     ) -> Result<Outcome> {
         let [before, after] = self.parts(from);
-        // The later run lacks the values that were current at the time asked for, if it has newer ones.
+        // If the source has compacted beyond the earlier run, the later run may lack values that were current at the
+        // wanted time. Only the earlier run is restored then.
         let is_compacted_since = after.is_some_and(|it| it.compacted_offset > before.map_or(0, |it| it.end));
         let after = after.filter(|_| !is_compacted_since || before.is_none());
         let first = before.or(after).ok_or_else(|| Error::damaged("runs", &format!("group {from} is missing")))?;
+
         let present = self.target.offsets(to).await?;
         let mut outcome = Outcome { is_compacted_since, ..Outcome::default() };
-        if present.finished {
-            return Ok(outcome);
+        if !present.finished {
+            let restore =
+                PartitionRestore { restorer: self, original, map, from, id, to, before, after, first, present };
+            restore.run(&mut outcome).await?;
         }
-        let damage = |error, offsets: Option<Range<u64>>| match error {
-            Error::Damaged { file, why } => {
-                Ok(Damage { topic: original.name.clone(), partition: id.index, file, why, offsets, is_of_blob: false })
-            }
-            error => Err(error),
-        };
-        let skips_damage = self.options.skip_damaged;
-        let mut positions = match first.positions(self.store).await {
+        Ok(outcome)
+    }
+}
+
+impl PartitionRestore<'_> {
+    async fn run(&self, outcome: &mut Outcome) -> Result<()> {
+        let Self { restorer, map, id, to, before, first, .. } = *self;
+        let target = &restorer.target;
+        let positions = match first.positions(restorer.store).await {
             Ok(positions) => positions,
             Err(error) => {
-                outcome.damage.push(damage(error, None)?);
+                outcome.damage.push(self.damage(error, None)?);
                 Positions::default()
             }
         };
-        if !outcome.damage.is_empty() && !skips_damage {
-            return Ok(outcome);
+        if !outcome.damage.is_empty() && !restorer.options.skip_damaged {
+            return Ok(());
         }
-        // A subscription that started beyond the end of the log would skip new messages.
-        let starts = original.subscriptions().map(|it| it.start_of(id.index).get());
-        let needed = starts.chain(before.map(|it| it.end)).max().unwrap_or_default();
-        let is_wanted =
-            |offset, appended_ms| offset < needed || appended_ms <= self.options.until_ms.unwrap_or(u64::MAX);
-        let filler = Placeholders::new(&self.target, map, id, to);
-        let interrupted = placeholders::last_gap(&self.target, map.id, to, &present).await?;
-        let refused = |why: &str| Err(Error::Refused(format!("{}/{}: {why}", original.name, id.index)));
-        let has_messages_at = |part: &Partition, offset| {
+
+        // An interrupted attempt may have left placeholders that aren't marked as deleted yet.
+        let filler = Placeholders::new(target, map, id, to);
+        let interrupted = placeholders::last_gap(target, map.id, to, &self.present).await?;
+        self.check_gaps(interrupted.as_ref())?;
+        if let Some(gap) = interrupted.clone() {
+            filler.extend(gap, 0).await?;
+        }
+
+        target.start_at(to, first.start).await?;
+        let has_real_gaps = self.has_real_gaps();
+        let deletions = Deletions::new(id, map, before.map_or_else(Vec::new, |_| positions.deleted.clone()));
+        if has_real_gaps && let Err(error) = self.match_run(&deletions).await {
+            outcome.damage.push(self.damage(error, Some(first.start..self.present.end_offset))?);
+            return Ok(());
+        }
+
+        let resumed_at = self.present.end_offset.max(first.start);
+        let mut importer = Importer::new(target, to, resumed_at, (!has_real_gaps).then_some(&filler));
+        let takes_sample = !positions.deleted.is_empty();
+        let imported = self.import_segments(&mut importer, &deletions, takes_sample, outcome).await?;
+        let Some(ImportedLog { read_end, gaps, sample }) = imported else { return Ok(()) };
+
+        let end = importer.end;
+        let positions = self.restored_positions(positions, gaps, end, outcome);
+        let copied_end = interrupted.filter(|gap| gap.end == end).map_or(end, |gap| gap.start);
+        let next_offset = self.next_offset(read_end, copied_end, sample, outcome).await?;
+        if has_real_gaps {
+            importer.set_bounds(before.map_or(0, |it| it.removed_before), next_offset).await?;
+        } else {
+            filler.extend(copied_end..end, next_offset).await?;
+        }
+        target.set_positions(to, self.original.translate(positions, map)).await
+    }
+
+    /// Whether the target can store gaps. Otherwise placeholders fill them.
+    fn has_real_gaps(&self) -> bool {
+        self.map.writable_level() >= GAPS_LEVEL
+    }
+
+    /// The offset up to which the log is restored regardless of the wanted time: the end of the earlier run, and at
+    /// least the start of every subscription. One that started beyond the end of the log would skip new messages.
+    fn required_end(&self) -> u64 {
+        let starts = self.original.subscriptions().map(|it| it.start_of(self.id.index).get());
+        starts.chain(self.before.map(|it| it.end)).max().unwrap_or_default()
+    }
+
+    /// Turns the error about a damaged file into an entry of the report. Passes on any other error.
+    fn damage(&self, error: Error, offsets: Option<Range<u64>>) -> Result<Damage> {
+        let Error::Damaged { file, why } = error else { return Err(error) };
+        let topic = self.original.name.clone();
+        Ok(Damage { topic, partition: self.id.index, file, why, offsets, is_of_blob: false })
+    }
+
+    /// Fails if the backup has messages where an interrupted attempt has written placeholders, or has gaps that the
+    /// target can't store.
+    fn check_gaps(&self, interrupted: Option<&Range<u64>>) -> Result<()> {
+        let refused = |why: &str| Err(Error::Refused(format!("{}/{}: {why}", self.original.name, self.id.index)));
+        let has_messages_at = |part: &Partition, offset: u64| {
             offset < part.end && !part.segments.iter().flat_map(|it| &it.gaps).any(|gap| gap.contains(&offset))
         };
-        if !skips_damage && interrupted.as_ref().zip(before).is_some_and(|(gap, part)| has_messages_at(part, gap.start))
-        {
+        let hides_messages = interrupted.zip(self.before).is_some_and(|(gap, part)| has_messages_at(part, gap.start));
+        if hides_messages && !self.restorer.options.skip_damaged {
             return refused(
                 "an earlier attempt skipped offsets that the backup now has; delete the topic and restore again",
             );
         }
-        let has_gaps = before.iter().chain(&after).flat_map(|it| &it.segments).any(Segment::is_sparse);
-        if has_gaps && !skipping::is_possible(&original.topic.retention, map) {
+
+        let has_gaps = self.before.iter().chain(&self.after).flat_map(|it| &it.segments).any(Segment::is_sparse);
+        if has_gaps && !skipping::is_possible(&self.original.topic.retention, self.map) {
             return refused(&format!(
                 "below feature level 3, its skipped offsets would count towards its limit on size; {UPGRADE_TARGET}"
             ));
         }
-        if let Some(gap) = interrupted.clone() {
-            filler.extend(gap, 0).await?;
-        }
-        self.target.start_at(to, first.start).await?;
-        let has_real_gaps = map.writable_level() >= GAPS_LEVEL;
-        let deletions = Deletions::new(id, map, before.map_or_else(Vec::new, |_| positions.deleted.clone()));
-        if has_real_gaps
-            && let Err(error) = self.match_run(original, [before, after], (id, to), &present, &deletions, map).await
-        {
-            outcome.damage.push(damage(error, Some(first.start..present.end_offset))?);
-            return Ok(outcome);
-        }
-        // The offset up to which the backup was read. The copy's log ends before it if it is the end of a gap.
-        let mut next = present.end_offset.max(first.start);
-        let mut gaps = Vec::new();
-        let mut importer = Importer::new(&self.target, to, next, (!has_real_gaps).then_some(&filler));
+        Ok(())
+    }
+
+    /// Imports the messages from the end of the copy up to the wanted time. Returns `None` if a damaged file stops it.
+    async fn import_segments(
+        &self,
+        importer: &mut Importer<'_>,
+        deletions: &Deletions,
+        takes_sample: bool,
+        outcome: &mut Outcome,
+    ) -> Result<Option<ImportedLog>> {
+        let skips_damage = self.restorer.options.skip_damaged;
+        let has_real_gaps = self.has_real_gaps();
+        let required_end = self.required_end();
+        let until_ms = self.restorer.options.until_ms.unwrap_or(u64::MAX);
+        let is_wanted = |offset: u64, appended_ms: u64| offset < required_end || appended_ms <= until_ms;
+
         // A resumed restore reads imported files again if it must find their damage or their placeholders.
-        let resumed_at = next;
-        let rereads = skips_damage || after.is_some();
+        let rereads = skips_damage || self.after.is_some();
+        let resumed_at = importer.end;
+        let mut next = resumed_at;
+        let mut gaps = Vec::new();
         let mut sample = None;
-        for segment in segments(before, after) {
+
+        for segment in segments(self.before, self.after) {
             if segment.end <= next && (!rereads || next > resumed_at) {
                 continue;
             }
-            let mut batches = match self.read(segment, (first.id, id), next, is_wanted).await {
+            let mut batches = match self.read(segment, next, is_wanted).await {
                 Ok(batches) => batches,
                 Err(error) => {
-                    outcome.damage.push(damage(error, Some(segment.start.max(first.start)..segment.end))?);
+                    outcome.damage.push(self.damage(error, Some(segment.start.max(self.first.start)..segment.end))?);
                     if !skips_damage {
-                        return Ok(outcome);
+                        return Ok(None);
                     }
                     next = next.max(segment.end);
                     continue;
@@ -141,6 +241,7 @@ impl Restorer<'_> {
             if segment.end <= next {
                 continue;
             }
+
             let start = next;
             batches.retain(|it| {
                 it.base_offset >= start || (has_real_gaps && is_real(it) && Cursor::after(it).offset > start)
@@ -148,70 +249,91 @@ impl Restorer<'_> {
             let unwanted = batches.iter().position(|batch| !is_wanted(batch.base_offset, batch.appended_ms));
             next = unwanted.map_or(segment.end, |position| batches[position].base_offset);
             batches.truncate(unwanted.unwrap_or(batches.len()));
-            let real = batches.iter().filter(|it| is_real(it));
-            let count =
-                |it| if blocks::is_block(it) { blocks::count(it) } else { Cursor::after(it).offset - it.base_offset };
-            outcome.messages += real.map(count).sum::<u64>();
-            if !positions.deleted.is_empty() {
-                Sample::extend(&mut sample, &batches, first.end);
+            outcome.messages += count_messages(&batches);
+            if takes_sample {
+                Sample::extend(&mut sample, &batches, self.first.end);
             }
-            // Kafka's consumers can read the topic before it has its positions.
+
+            // Deleted messages are left out, because Kafka's consumers can read the topic before it has its positions.
             importer.append(if has_real_gaps { deletions.leave_out(batches, start)? } else { batches }).await?;
             if unwanted.is_some() {
                 break;
             }
         }
-        let end = importer.end;
-        if before.is_none() {
-            // Deletions have no time, and those of a later run may include the mistake that is being undone.
+        Ok(Some(ImportedLog { read_end: next, gaps, sample }))
+    }
+
+    /// Returns the part of the backup's positions that the copy gets, with the `gaps` marked as deleted. `end` is the
+    /// end of the copy's log.
+    fn restored_positions(
+        &self,
+        mut positions: Positions,
+        gaps: Vec<Range<Offset>>,
+        end: u64,
+        outcome: &mut Outcome,
+    ) -> Positions {
+        if self.before.is_none() {
+            // The positions are from after the wanted time. Their deletions have no time, and may include the mistake
+            // that this restore is meant to undo. So those messages become readable again.
             let count = |ranges: &[Range<Offset>]| -> u64 {
-                ranges.iter().map(|it| it.end.get().min(end).saturating_sub(it.start.get().max(first.start))).sum()
+                ranges.iter().map(|it| it.end.get().min(end).saturating_sub(it.start.get().max(self.first.start))).sum()
             };
             outcome.undeleted = count(&positions.deleted).saturating_sub(count(&gaps));
             positions = Positions::default();
-        } else if original.is_renamed() {
+        } else if self.original.is_renamed() {
             positions = Positions { deleted: positions.deleted, ..Positions::default() };
         }
         positions.deleted.extend(gaps);
-        let pending_end = before.filter(|_| !original.is_renamed()).map_or(0, Partition::used_end);
-        let needed = needed.max(next).max(pending_end);
-        let mut next_offset = needed;
-        let copied_end = interrupted.filter(|gap| gap.end == end).map_or(end, |gap| gap.start);
-        if original.skips(self.options.skip_offsets, map) {
-            let (known_end, known_ms) = self.newest_ends.get(&from).copied().unwrap_or_default();
-            let copied_ms = known_ms.map(|ms| ms.min(self.options.until_ms.unwrap_or(u64::MAX)));
-            let times = Times { copied_ms, known_ms, now_ms: present.time_ms };
-            let log = (to, first.start..copied_end);
-            outcome.skip = skipping::decide(&self.target, log, sample, self.options.skip_offsets, times).await?;
-            next_offset = known_end.max(needed) + outcome.skip.count;
-            // With `--until`, the later runs may have used any number of offsets.
-            let limit = needed.max(copied_end) + SKIP_OFFSETS_MAX;
-            if self.options.skip_offsets.is_none() && next_offset > limit {
-                next_offset = limit;
-                outcome.skip.is_too_low = true;
-            }
-        }
-        if has_real_gaps {
-            importer.set_bounds(before.map_or(0, |it| it.removed_before), next_offset).await?;
-        } else {
-            filler.extend(copied_end..end, next_offset).await?;
-        }
-        self.target.set_positions(to, original.translate(positions, map)).await?;
-        Ok(outcome)
+        positions
     }
 
-    /// Reads a segment, with checksums for the partition `to`. Cuts blocks as [`blocks::for_restore`] does.
+    /// Decides which offset a client's first new message gets, so that it doesn't repeat the id of a lost message. The
+    /// backup was read up to `read_end`, and the copy's messages end at `copied_end`.
+    async fn next_offset(
+        &self,
+        read_end: u64,
+        copied_end: u64,
+        sample: Option<Sample>,
+        outcome: &mut Outcome,
+    ) -> Result<u64> {
+        let options = self.restorer.options;
+        let pending_end = self.before.filter(|_| !self.original.is_renamed()).map_or(0, Partition::used_end);
+        let lowest = self.required_end().max(read_end).max(pending_end);
+        if !self.original.skips(options.skip_offsets, self.map) {
+            return Ok(lowest);
+        }
+
+        let (known_end, known_ms) = self.restorer.newest_ends.get(&self.from).copied().unwrap_or_default();
+        let copied_ms = known_ms.map(|ms| ms.min(options.until_ms.unwrap_or(u64::MAX)));
+        let times = Times { copied_ms, known_ms, now_ms: self.present.time_ms };
+        let log = self.first.start..copied_end;
+        outcome.skip =
+            skipping::decide(&self.restorer.target, self.to, log, sample, options.skip_offsets, times).await?;
+        let next_offset = known_end.max(lowest) + outcome.skip.count;
+
+        // With `--until`, the later runs may have used any number of offsets, so the estimate needs a limit here too.
+        let limit = lowest.max(copied_end) + SKIP_OFFSETS_MAX;
+        if options.skip_offsets.is_none() && next_offset > limit {
+            outcome.skip.is_too_low = true;
+            return Ok(limit);
+        }
+        Ok(next_offset)
+    }
+
+    /// Reads a segment, and gives its batches the checksums of the copy's partition. Drops the offsets before `next`
+    /// from blocks, and splits them as [`blocks::for_restore`] does.
     pub(super) async fn read(
         &self,
         segment: &Segment,
-        (from, to): (PartitionId, PartitionId),
         next: u64,
         is_wanted: impl Fn(u64, u64) -> bool + Copy,
     ) -> Result<Vec<ExportedBatch>> {
+        let from = self.first.id;
+        let to = self.id;
         let mut batches = Vec::new();
-        for mut it in segment.batches(self.store, from).await? {
+        for mut it in segment.batches(self.restorer.store, from).await? {
             if blocks::is_block(&it) {
-                let parts = blocks::for_restore(&it, (from, to), next, is_wanted);
+                let parts = blocks::for_restore(&it, from, to, next, is_wanted);
                 batches.extend(parts.map_err(|why| Error::damaged(&segment.file, &why))?);
                 continue;
             }
