@@ -54,27 +54,33 @@ pub(crate) async fn restore_mode(target: &Cluster, mode: AccessMode) -> Result<(
     Ok(())
 }
 
-/// Lists the changes that add `wanted` to `present`, and describes what conflicts.
+fn contains(secrets: &[ApiKey], key: &ApiKey) -> bool {
+    secrets.iter().any(|other| other.hash == key.hash)
+}
+
+/// Whether merging the two clusters' keys of this name would give a secret more grants than it has now. Grants belong
+/// to a key's name, so a secret of one cluster would gain the other cluster's grants to that name.
+fn conflicts(caller: &Caller, wanted: &Access, present: &Access) -> bool {
+    let Caller::Key(name) = caller else { return false };
+    let [theirs, ours] = [wanted, present].map(|it| it.keys.get(name).map(Vec::as_slice).unwrap_or_default());
+    let grants_more = |one: &Access, other: &Access| {
+        one.grants_of(caller).any(|grant| other.grants_of(caller).all(|known| known != grant))
+    };
+    (ours.iter().any(|key| !contains(theirs, key)) && grants_more(wanted, present))
+        || (theirs.iter().any(|key| !contains(ours, key)) && grants_more(present, wanted))
+}
+
+/// Lists the changes that add `wanted` to `present`, and describes each key, grant or quota that conflicts.
 fn plan(wanted: &Access, present: &Access) -> (Vec<AccessChange>, Vec<String>) {
     let mut changes = Vec::new();
     let mut left_out = Vec::new();
-    let contains = |secrets: &[ApiKey], key: &ApiKey| secrets.iter().any(|other| other.hash == key.hash);
-    // Grants belong to a key's name. A secret of one cluster must not gain the other cluster's grants to that name.
-    let conflicts = |caller: &Caller| {
-        let Caller::Key(name) = caller else { return false };
-        let [theirs, ours] = [wanted, present].map(|it| it.keys.get(name).map(Vec::as_slice).unwrap_or_default());
-        let grants_more = |one: &Access, other: &Access| {
-            one.grants_of(caller).any(|grant| other.grants_of(caller).all(|known| known != grant))
-        };
-        (ours.iter().any(|key| !contains(theirs, key)) && grants_more(wanted, present))
-            || (theirs.iter().any(|key| !contains(ours, key)) && grants_more(present, wanted))
-    };
     let users = wanted.users();
     let present_users = present.users();
+
     for (name, secrets) in &wanted.keys {
         let known = present.keys.get(name).map(Vec::as_slice).unwrap_or_default();
         let new: Vec<_> = secrets.iter().filter(|key| !contains(known, key)).collect();
-        if conflicts(&Caller::Key(name.clone())) {
+        if conflicts(&Caller::Key(name.clone()), wanted, present) {
             left_out.push(format!("key {name} and its grants: this cluster has that name with other grants"));
         } else if known.len() + new.len() > SECRETS_PER_KEY_MAX {
             left_out.push(format!("the secrets of key {name}: a key has at most {SECRETS_PER_KEY_MAX}"));
@@ -99,14 +105,16 @@ fn plan(wanted: &Access, present: &Access) -> (Vec<AccessChange>, Vec<String>) {
             }
         }
     }
+
     for (caller, grants) in &wanted.grants {
-        if !conflicts(caller) {
+        if !conflicts(caller, wanted, present) {
             let new = grants.iter().filter(|grant| present.grants_of(caller).all(|known| known != *grant));
             changes.extend(new.map(|grant| AccessChange::Grant { caller: caller.clone(), grant: grant.clone() }));
         } else if !wanted.is_known(caller) {
             left_out.push(format!("the grants of {caller}: this cluster has another key with that name"));
         }
     }
+
     for (scope, quota) in &wanted.quotas {
         match present.quotas.get(scope) {
             Some(other) if other != quota => left_out.push(format!("the quota of {scope}: this cluster has another")),
@@ -119,5 +127,6 @@ fn plan(wanted: &Access, present: &Access) -> (Vec<AccessChange>, Vec<String>) {
             }
         }
     }
+
     (changes, left_out)
 }

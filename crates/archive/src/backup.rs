@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_model::inventory::{self, Method, State};
-use quorate_model::{ClusterMap, GroupId, TopicName};
+use quorate_model::{ClusterMap, GroupId, TopicId, TopicName};
 use quorate_proto::v1::RecordBackupRequest;
 use serde::Serialize;
 
@@ -19,7 +19,7 @@ use self::source_cut::{CUT_ATTEMPTS, OVERTAKEN_ATTEMPTS, SourceCut};
 use self::writer::{CopiedBlobs, Writer};
 use crate::access::AccessSummary;
 use crate::cluster::{Cluster, Exported, secret_warnings};
-use crate::cut::Cut;
+use crate::cut::{Cut, Failures};
 use crate::run::blobs::Content;
 use crate::run::groups::Coordinator;
 use crate::run::{DATA, Partition, Run, Stale, marks};
@@ -156,86 +156,42 @@ async fn create_from(source: Cluster, store: &Store, options: Options) -> Result
     let present = store.list(DATA).await?;
     let reusable = last.iter().flat_map(Run::files).filter(|file| present.contains_key(*file)).collect();
     let mut writer = Writer { source, store, present: &present, reusable, blobs: None };
-    let earlier = |group: &GroupId| last.as_ref()?.partitions.get(group);
+
     let mut partitions = BTreeMap::<GroupId, Partition>::new();
-    let mut attempt = 0;
-    let (source_cut, deleted) = loop {
-        let mut taken = SourceCut::take(&writer.source, with_access, last.as_ref(), store).await?;
-        if taken.exported.has_blob_store == Some(true) {
-            writer.blobs.get_or_insert_default();
-        }
-        let (deleted, outrun) = taken.copy(&writer, last.as_ref(), &mut partitions).await?;
-        attempt += 1;
-        let is_overtaken = attempt <= OVERTAKEN_ATTEMPTS && partitions.values().any(|it| it.overtaken);
-        if (outrun.is_empty() && !is_overtaken) || attempt == CUT_ATTEMPTS {
-            let why =
-                || Error::Source(format!("it has removed messages before they were copied, {CUT_ATTEMPTS} times"));
-            taken.failures.extend(outrun.into_iter().map(|group| (group, why())));
-            break (taken, deleted);
-        }
-    };
-    let SourceCut { exported, group_offsets, cut, mut failures, originals, partial } = source_cut;
+    let (source_cut, deleted) = copy_partitions(&mut writer, last.as_ref(), with_access, &mut partitions).await?;
+    let SourceCut { exported, group_offsets, cut, failures, originals, partial } = source_cut;
     let Exported { map, time_ms, has_blob_store, hidden_secrets } = exported;
     partitions.retain(|group, _| cut.contains_key(group) && !failures.contains_key(group));
-    let held = cut.iter().filter(|(group, it)| it.needed_offset.is_some() && partitions.contains_key(group));
-    each(held.map(async |(group, _)| {
-        writer.source.release(*group).await;
-        Ok(())
-    }))
-    .await?;
+    release_holds(&writer.source, &cut, &partitions).await?;
     let access = writer.source.access().await?;
-    if partitions.is_empty()
-        && let Some((_, error)) = failures.pop_first()
-    {
-        return Err(error);
-    }
-    for (group, id, why) in
-        failures.iter().filter_map(|(group, it)| Some((*group, map.partition(*group)?.0, it.to_string())))
-    {
-        let partition = match earlier(&group).filter(|it| it.files().all(|file| writer.reusable.contains(file))) {
-            Some(earlier) => {
-                let as_of_ms = earlier.stale.as_ref().map_or(last.as_ref().map(|it| it.time_ms), |it| it.as_of_ms);
-                Partition { stale: Some(Stale { as_of_ms, why }), ..earlier.clone() }
-            }
-            None => Partition::missing(store, &map, (id, group), why).await?,
-        };
-        partitions.insert(group, partition);
-    }
+
+    add_unreadable_partitions(&writer, last.as_ref(), &map, failures, &mut partitions).await?;
     partitions.retain(|_, it| !deleted.contains(&it.id.topic));
     marks::hold_back(store, &originals, &mut partitions, last.as_ref()).await?;
+
     let time_ms = cut.values().map(|it| it.time_ms).chain(runs.last().map(|(ms, _)| ms + 1)).fold(time_ms, u64::max);
     let map_file = writer.put(&format!("{DATA}/map"), map.encode_for_export(with_access)).await?;
     let mut run = Run::new(&map, map_file, time_ms, partitions);
     run.coordinators = Coordinator::store_all(store, group_offsets, last.as_ref(), &writer.reusable).await?;
     run.access = access.map(|it| AccessSummary { is_included: with_access, ..it });
     run.has_blobs = has_blob_store.is_some();
-    // A restore recognizes the run of an older command by the absence of this field.
+    // A restore recognizes a run of a command line from before 0.4.0 by the absence of this field.
     run.hidden_push_secrets = writer.source.reads_jobs.then(|| hidden_secrets.clone());
+
     let missing_blobs = missing_blobs(store, &run, &map).await?;
     if let Some(ca) = &ca {
         authority::save(store, run.time_ms, ca).await?;
     }
     deleting::save_complete(store, &run).await?;
+
     let summary = Summary::from(&run);
-    let lacking_blobs: BTreeSet<_> =
-        missing_blobs.iter().filter(|it| !it.was_lost).map(|it| (&it.topic, it.partition)).collect();
-    let record = RecordBackupRequest {
-        time_ms: run.time_ms,
-        incomplete_partitions: summary.incomplete_partitions + lacking_blobs.len() as u64,
-        alert_after_ms: alert_after.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)),
-    };
+    let record = record_request(&summary, &missing_blobs, alert_after);
     let unrecorded = writer.source.record_backup(record).await.err().map(|error| error.to_string());
     let added = run.partitions.values().flat_map(|it| &it.segments).filter(|it| !writer.reusable.contains(&it.file));
-    let missed = run
-        .partitions
-        .iter()
-        .filter_map(|(group, now)| now.start.checked_sub(earlier(group)?.used_end().max(now.removed_before)));
-    let flags = [(with_access, "--with-access"), (with_ca, "--with-ca")];
-    let flags: Vec<_> = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
     Ok(Created {
         run: summary,
         copied_bytes: added.map(|it| it.bytes).chain(writer.blobs.iter().map(CopiedBlobs::bytes)).sum(),
-        missed_messages: missed.sum(),
+        missed_messages: missed_messages(&run, last.as_ref()),
         hidden_secrets: secret_warnings(&hidden_secrets).collect(),
         skipped: partial.into_iter().map(|it| it.name).collect(),
         incomplete: run.incomplete(&map),
@@ -244,15 +200,106 @@ async fn create_from(source: Cluster, store: &Store, options: Options) -> Result
         unrecorded,
         missing_blobs,
         open_transactions: open_transactions(&cut, &map),
-        left_out: left_out(&run, &flags),
+        left_out: left_out(&run, with_access, with_ca),
     })
 }
 
-/// Lists the kinds of state that a restore of the run leaves out.
-pub(crate) fn left_out(run: &Run, flags: &[&str]) -> Vec<&'static str> {
+/// Takes a cut and copies the partitions up to it, into `partitions`. Repeats that while the source removes messages
+/// before they are copied. Returns the last cut, and the topics that were deleted while it was copied.
+async fn copy_partitions(
+    writer: &mut Writer<'_>,
+    last: Option<&Run>,
+    with_access: bool,
+    partitions: &mut BTreeMap<GroupId, Partition>,
+) -> Result<(SourceCut, BTreeSet<TopicId>)> {
+    let mut attempt = 0;
+    loop {
+        let mut taken = SourceCut::take(&writer.source, with_access, last, writer.store).await?;
+        if taken.exported.has_blob_store == Some(true) {
+            writer.blobs.get_or_insert_default();
+        }
+        let (deleted, outrun) = taken.copy(writer, last, partitions).await?;
+
+        attempt += 1;
+        let is_overtaken = attempt <= OVERTAKEN_ATTEMPTS && partitions.values().any(|it| it.overtaken);
+        if (outrun.is_empty() && !is_overtaken) || attempt == CUT_ATTEMPTS {
+            let why =
+                || Error::Source(format!("it has removed messages before they were copied, {CUT_ATTEMPTS} times"));
+            taken.failures.extend(outrun.into_iter().map(|group| (group, why())));
+            return Ok((taken, deleted));
+        }
+    }
+}
+
+/// Lets the queues among the `copied` partitions free the messages that they have held for this backup.
+async fn release_holds(source: &Cluster, cut: &Cut, copied: &BTreeMap<GroupId, Partition>) -> Result<()> {
+    let held = cut.iter().filter(|(group, it)| it.needed_offset.is_some() && copied.contains_key(group));
+    let releases = held.map(async |(group, _)| {
+        source.release(*group).await;
+        Ok(())
+    });
+    each(releases).await.map(drop)
+}
+
+/// Adds an entry for each partition that couldn't be read: its state in the `last` run if all of those files still
+/// exist, and otherwise an empty log. Fails if no partition at all could be read.
+async fn add_unreadable_partitions(
+    writer: &Writer<'_>,
+    last: Option<&Run>,
+    map: &ClusterMap,
+    mut failures: Failures,
+    partitions: &mut BTreeMap<GroupId, Partition>,
+) -> Result<()> {
+    if partitions.is_empty()
+        && let Some((_, error)) = failures.pop_first()
+    {
+        return Err(error);
+    }
+
+    for (group, error) in failures {
+        let Some((id, _)) = map.partition(group) else { continue };
+        let why = error.to_string();
+        let earlier = last.and_then(|run| run.partitions.get(&group));
+        let partition = match earlier.filter(|it| it.files().all(|file| writer.reusable.contains(file))) {
+            Some(earlier) => {
+                let as_of_ms = earlier.stale.as_ref().map_or(last.map(|it| it.time_ms), |it| it.as_of_ms);
+                Partition { stale: Some(Stale { as_of_ms, why }), ..earlier.clone() }
+            }
+            None => Partition::missing(writer.store, map, id, group, why).await?,
+        };
+        partitions.insert(group, partition);
+    }
+    Ok(())
+}
+
+/// Builds the report of a run for the cluster's metrics. A partition also counts as incomplete if the run lacks a blob
+/// of it that the source may have.
+fn record_request(run: &Summary, missing_blobs: &[MissingBlob], alert_after: Option<Duration>) -> RecordBackupRequest {
+    let lacking_blobs: BTreeSet<_> =
+        missing_blobs.iter().filter(|it| !it.was_lost).map(|it| (&it.topic, it.partition)).collect();
+    RecordBackupRequest {
+        time_ms: run.time_ms,
+        incomplete_partitions: run.incomplete_partitions + lacking_blobs.len() as u64,
+        alert_after_ms: alert_after.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)),
+    }
+}
+
+/// Counts the messages that retention removed between the end of the `last` run and the start of this one.
+fn missed_messages(run: &Run, last: Option<&Run>) -> u64 {
+    let missed = run.partitions.iter().filter_map(|(group, now)| {
+        let earlier = last?.partitions.get(group)?;
+        now.start.checked_sub(earlier.used_end().max(now.removed_before))
+    });
+    missed.sum()
+}
+
+/// Lists the kinds of state that a restore of the run leaves out, given the flags `--with-access` and `--with-ca`.
+pub(crate) fn left_out(run: &Run, with_access: bool, with_ca: bool) -> Vec<&'static str> {
+    let flags = [(with_access, "--with-access"), (with_ca, "--with-ca")];
+    let flags: Vec<_> = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
     let lacking = [(run.owners.is_none(), State::Owners), (!run.has_blobs, State::Blobs)];
     let lacking = lacking.into_iter().filter_map(|(is_lacking, state)| is_lacking.then_some(state.name()));
-    lacking.chain(inventory::left_out(Method::Backup, flags)).collect()
+    lacking.chain(inventory::left_out(Method::Backup, &flags)).collect()
 }
 
 fn open_transactions(cut: &Cut, map: &ClusterMap) -> Vec<OpenTransaction> {

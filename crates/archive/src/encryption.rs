@@ -124,6 +124,7 @@ impl Keys {
         if let Some(stem) = self.outdated.keys().find(|stem| !self.data_keys.contains_key(*stem)) {
             return Err(Error::damaged(stem, "all copies of this data key are damaged; back up to a new location"));
         }
+
         // A new master key gets a new data key, so that the old master key and an old copy of `keys/` can't decrypt new
         // files.
         if self.data_keys.values().next_back().is_none_or(|newest| newest.copies == 0) {
@@ -134,6 +135,7 @@ impl Keys {
             let key = DataKey { id: KeyId::of(&secret), secret, copies: 0 };
             self.data_keys.insert(format!("{KEYS}/{:015}-{}", now_ms.max(after_newest), key.id), key);
         }
+
         store.create_private_directory(KEYS)?;
         // The newest key is written first, so that the new data key is stored even if the rotation is interrupted.
         for (stem, key) in self.data_keys.iter_mut().rev() {
@@ -148,6 +150,7 @@ impl Keys {
                 key.copies += 1;
             }
         }
+
         for file in self.outdated.values().flatten() {
             store.delete(file).await?;
         }

@@ -333,7 +333,8 @@ impl Partition {
     pub(crate) async fn missing(
         store: &Store,
         map: &ClusterMap,
-        (id, group): (PartitionId, GroupId),
+        id: PartitionId,
+        group: GroupId,
         why: String,
     ) -> Result<Self> {
         let start = map.subscriptions_of(id.topic).iter().map(|it| it.start_of(id.index).get()).max().unwrap_or(0);

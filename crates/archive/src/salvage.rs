@@ -118,7 +118,7 @@ pub async fn create<L: Log>(
         for ((id, _), group) in original.topic.partition_ids().zip(groups(&original.topic)) {
             let partition = match open(id, group).await {
                 Ok(log) => {
-                    let (partition, committed_end, open) = copy(store, (id, group), log, &mut time_ms).await?;
+                    let (partition, committed_end, open) = copy(store, id, group, log, &mut time_ms).await?;
                     let listed = |offsets| Uncertain { topic: original.name.clone(), partition: id.index, offsets };
                     open_transactions.extend(open.into_iter().map(listed));
                     let offsets = committed_end.max(partition.start)..partition.end;
@@ -127,7 +127,7 @@ pub async fn create<L: Log>(
                     }
                     partition
                 }
-                Err(why) => Partition::missing(store, &map, (id, group), why).await?,
+                Err(why) => Partition::missing(store, &map, id, group, why).await?,
             };
             partitions.insert(group, partition);
         }
@@ -172,7 +172,8 @@ async fn coordinators<L: Log>(
 /// which its messages are known to be committed, and the offsets of its open Kafka transactions.
 async fn copy(
     store: &Store,
-    (id, group): (PartitionId, GroupId),
+    id: PartitionId,
+    group: GroupId,
     mut log: impl Log,
     time_ms: &mut u64,
 ) -> Result<(Partition, u64, Vec<Range<u64>>)> {

@@ -251,6 +251,7 @@ fn controls(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange
     Ok(changes)
 }
 
+/// Plans the creation or update of one subscription or route. Returns `None` if its copy is equal already.
 fn subscription(wanted: &SubscriptionInfo, source: &ClusterMap, target: &ClusterMap) -> Result<Option<ImportChange>> {
     let mut route = source.routes.get(&wanted.id).cloned();
     let mut wanted = wanted.clone();
@@ -258,6 +259,7 @@ fn subscription(wanted: &SubscriptionInfo, source: &ClusterMap, target: &Cluster
     for id in routed.chain(wanted.dead_letter.as_mut().map(|policy| &mut policy.topic)) {
         *id = destination(*id, source, target)?;
     }
+
     let present = target.subscriptions.get(&wanted.name).filter(|it| it.topic == wanted.topic);
     if present.is_some_and(|it| {
         **it == SubscriptionInfo { id: it.id, etag: it.etag, ..wanted.clone() }
@@ -265,53 +267,42 @@ fn subscription(wanted: &SubscriptionInfo, source: &ClusterMap, target: &Cluster
     }) {
         return Ok(None);
     }
-    let SubscriptionInfo {
-        name,
-        topic,
-        start,
-        ack_deadline_ms,
-        retry,
-        dead_letter,
-        ordered,
-        filter,
-        labels,
-        created_ms: time_ms,
-        ..
-    } = wanted;
-    let request_id = String::new();
-    if present.is_none() {
-        let subscription = NewSubscription {
-            time_ms,
-            request_id,
-            name,
-            topic,
-            start,
-            ack_deadline_ms,
-            retry,
-            dead_letter,
-            ordered,
-            filter,
-            labels,
-        };
-        return Ok(Some(match route {
-            Some(route) => ImportChange::Route(RouteCommand::Create { subscription, route }),
-            None => ImportChange::Resource(ResourceChange::CreateSubscription(subscription)),
-        }));
-    }
-    let change = SubscriptionChange {
-        request_id,
-        name,
-        etag: None,
-        ack_deadline_ms: Some(ack_deadline_ms),
-        retry: Some(retry),
-        dead_letter: Some(dead_letter),
-        filter: Some(filter),
-        labels: Some(labels),
-    };
-    Ok(Some(match route {
-        Some(route) => ImportChange::Route(RouteCommand::Update { change, route }),
-        None => ImportChange::Resource(ResourceChange::UpdateSubscription(change)),
+
+    Ok(Some(match (present, route) {
+        (None, Some(route)) => ImportChange::Route(RouteCommand::Create { subscription: creation_of(wanted), route }),
+        (None, None) => ImportChange::Resource(ResourceChange::CreateSubscription(creation_of(wanted))),
+        (Some(_), Some(route)) => ImportChange::Route(RouteCommand::Update { change: change_to(wanted), route }),
+        (Some(_), None) => ImportChange::Resource(ResourceChange::UpdateSubscription(change_to(wanted))),
     }))
+}
+
+fn creation_of(wanted: SubscriptionInfo) -> NewSubscription {
+    NewSubscription {
+        time_ms: wanted.created_ms,
+        request_id: String::new(),
+        name: wanted.name,
+        topic: wanted.topic,
+        start: wanted.start,
+        ack_deadline_ms: wanted.ack_deadline_ms,
+        retry: wanted.retry,
+        dead_letter: wanted.dead_letter,
+        ordered: wanted.ordered,
+        filter: wanted.filter,
+        labels: wanted.labels,
+    }
+}
+
+fn change_to(wanted: SubscriptionInfo) -> SubscriptionChange {
+    SubscriptionChange {
+        request_id: String::new(),
+        name: wanted.name,
+        etag: None,
+        ack_deadline_ms: Some(wanted.ack_deadline_ms),
+        retry: Some(wanted.retry),
+        dead_letter: Some(wanted.dead_letter),
+        filter: Some(wanted.filter),
+        labels: Some(wanted.labels),
+    }
 }
 
 /// Translates the id of a route's or dead letter's destination from the source to the target, where the topic has the

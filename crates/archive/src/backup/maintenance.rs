@@ -58,14 +58,11 @@ pub struct Verified {
 /// # Errors
 /// If there is no run, or the store fails.
 pub async fn verify(store: &Store) -> Result<Verified> {
-    let finding = |read: Result<()>| match read {
-        Err(Error::Damaged { file, why }) => Ok(Some((file, why))),
-        other => other.map(|()| None),
-    };
     let runs = Run::list_some(store).await?;
     let mut seen = BTreeSet::new();
     let mut findings = Vec::new();
     let mut summaries = Vec::new();
+
     for (_, file) in &runs {
         let run = match Run::load(store, file).await {
             Ok(run) => run,
@@ -74,6 +71,7 @@ pub async fn verify(store: &Store) -> Result<Verified> {
                 continue;
             }
         };
+
         if !seen.contains(&run.map) {
             findings.push(finding(run.map(store).await.map(drop))?);
         }
@@ -84,6 +82,7 @@ pub async fn verify(store: &Store) -> Result<Verified> {
         findings.extend(each(segments.map(async |(id, it)| finding(it.batches(store, id).await.map(drop)))).await?);
         let offsets = run.coordinators.values().filter(|it| it.file.as_ref().is_some_and(|file| !seen.contains(file)));
         findings.extend(each(offsets.map(async |it| finding(it.offsets(store).await.map(drop)))).await?);
+
         for list in run.partitions.values().filter_map(|it| it.blobs.as_ref()) {
             if !seen.insert(list.clone()) {
                 continue;
@@ -96,9 +95,11 @@ pub async fn verify(store: &Store) -> Result<Verified> {
                 Err(error) => findings.push(finding(Err(error))?),
             }
         }
+
         seen.extend(run.files().cloned());
         summaries.push(Summary::from(&run));
     }
+
     for file in store.list(crate::encryption::KEYS).await?.into_keys() {
         findings.push(finding(store.get_raw(&file).await.map(drop))?);
         seen.insert(file);
@@ -107,8 +108,17 @@ pub async fn verify(store: &Store) -> Result<Verified> {
         findings.push(finding(store.get(&file).await.map(drop))?);
         seen.insert(file);
     }
+
     let read = Tally { runs: runs.len() as u64, files: seen.len() as u64 };
     Ok(Verified { read, damaged: findings.into_iter().flatten().collect(), runs: summaries })
+}
+
+/// Turns the error about a damaged file into the file's name and its problem. Passes on any other error.
+fn finding(read: Result<()>) -> Result<Option<(String, String)>> {
+    match read {
+        Err(Error::Damaged { file, why }) => Ok(Some((file, why))),
+        other => other.map(|()| None),
+    }
 }
 
 /// Deletes old runs and their files. Every moment from `keep` before the newest run on can still be restored.

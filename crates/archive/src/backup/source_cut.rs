@@ -81,7 +81,7 @@ impl SourceCut {
             self.cut.iter().filter_map(|(group, cut)| Some((*group, self.exported.map.partition(*group)?.0, cut)));
         let copied = each(listed.map(async |(group, id, cut)| {
             let earlier = copies.get(&group).or_else(|| last?.partitions.get(&group));
-            let copy = writer.partition((group, id), cut, (earlier, copies.contains_key(&group))).await;
+            let copy = writer.partition(group, id, cut, earlier, copies.contains_key(&group)).await;
             match writer.source.isolate(copy).await {
                 Err(Error::Cluster(error)) if error.is(Reason::TopicNotFound) => Ok((group, id, None)),
                 copied => Ok((group, id, Some(copied?))),

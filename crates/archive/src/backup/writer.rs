@@ -1,6 +1,7 @@
 //! [`Writer`]: copies what the last run lacks of a partition: messages, positions and blobs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::OnceLock;
 use std::time::SystemTime;
 
@@ -13,7 +14,7 @@ use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse};
 
 use crate::blobs::{Blob, Named};
 use crate::cluster::{Cluster, Cursor};
-use crate::cut::{is_outrun, is_overtaken, may_revive};
+use crate::removals::{is_outrun, is_overtaken, may_revive};
 use crate::run::blobs::{Content, ListedBlob};
 use crate::run::{DATA, Partition, Segment, split_positions};
 use crate::segments::SegmentWriter;
@@ -50,6 +51,16 @@ impl CopiedBlobs {
     }
 }
 
+/// The messages of one partition, after they were copied.
+struct CopiedLog {
+    offsets: Range<u64>,
+    segments: Vec<Segment>,
+    /// The highest offset up to which the source had compacted the copied pages.
+    compacted_offset: u64,
+    /// Whether the cut was [overtaken](is_overtaken) while the messages were copied.
+    overtaken: bool,
+}
+
 impl Writer<'_> {
     pub(super) async fn put(&self, stem: &str, content: Bytes) -> Result<String> {
         let name = self.store.name_for(stem, content.clone())?;
@@ -61,11 +72,53 @@ impl Writer<'_> {
     /// cut is needed, because this one is [outrun](is_outrun) or the copy [may revive](may_revive) a value.
     pub(super) async fn partition(
         &self,
-        (group, id): (GroupId, PartitionId),
+        group: GroupId,
+        id: PartitionId,
         cut: &ExportPartitionResponse,
-        (earlier, is_of_this_run): (Option<&Partition>, bool),
+        earlier: Option<&Partition>,
+        is_of_this_run: bool,
     ) -> Result<Option<Partition>> {
-        // The older files have records that were removed, and may lack the tombstones and deletions for them.
+        let reused = self.reused_segments(cut, earlier, is_of_this_run);
+        let (known, mut named) = self.known_blobs(earlier, &reused).await?;
+        if is_outrun(cut, 0, cut) {
+            return Ok(None);
+        }
+
+        let writer = SegmentWriter::new(self.store, group, id, reused, cut.log_start_offset);
+        let Some(log) = self.copy_log(writer, group, cut, &mut named).await? else { return Ok(None) };
+        let CopiedLog { offsets, segments, compacted_offset, overtaken } = log;
+
+        let (positions, jobs, schedule_details) = split_positions(Positions::decode(&cut.positions)?);
+        let positions = self.put(&format!("{DATA}/{group}/positions"), positions).await?;
+        named.0.retain(|_, offset| *offset >= Some(offsets.start));
+        Ok(Some(Partition {
+            jobs,
+            schedule_details,
+            append_offset: cut.append_offset.unwrap_or_default(),
+            removed_before: cut.removed_before_offset,
+            open_from: cut.open_transactions.iter().map(|it| it.start_offset).min(),
+            generation: cut.generation,
+            compacted_offset,
+            first_compacted_offset: Some(cut.compacted_offset).filter(|first| *first < compacted_offset),
+            keeps_replaced: cut.erasure_left_values,
+            freeing_rounds: cut.freeing_rounds,
+            erasure: cut.erasure,
+            overtaken,
+            is_scanned: self.blobs.is_some(),
+            blobs: self.list_blobs(group, named, known, &cut.positions).await?,
+            ..Partition::new(id, offsets, positions, segments)
+        }))
+    }
+
+    /// Chooses the segments of `earlier` that this run keeps, so that their messages needn't be copied again.
+    fn reused_segments(
+        &self,
+        cut: &ExportPartitionResponse,
+        earlier: Option<&Partition>,
+        is_of_this_run: bool,
+    ) -> Vec<Segment> {
+        // The files of an older generation have records that the source has removed since. The source may also have
+        // dropped the tombstones and deletions for those records, so a restore would bring them back.
         let current = earlier.filter(|it| it.generation == cut.generation);
         let retained =
             current.iter().flat_map(|it| it.segments.iter().take_while(|segment| !it.is_provisional(segment)));
@@ -73,17 +126,25 @@ impl Writer<'_> {
         let mut segments: Vec<Segment> =
             retained.take_while(|it| is_of_this_run || self.reusable.contains(&it.file)).cloned().collect();
         segments.pop_if(|last| last.bytes < SMALL_BYTES && last.end < cut.end_offset);
-        let (known, mut named) = self.known_blobs(earlier, &segments).await?;
+        segments
+    }
+
+    /// Copies the messages from the writer's position up to the cut, and adds their blobs to `named`. Returns `None` if
+    /// another cut is needed.
+    async fn copy_log(
+        &self,
+        mut writer: SegmentWriter<'_>,
+        group: GroupId,
+        cut: &ExportPartitionResponse,
+        named: &mut Named,
+    ) -> Result<Option<CopiedLog>> {
         let open: BTreeMap<_, _> = cut.open_transactions.iter().map(|it| (it.start_offset, it.end_offset)).collect();
-        if is_outrun(cut, 0, cut) {
-            return Ok(None);
-        }
-        let mut start = cut.log_start_offset;
         let copy_id = self.source.copy_id;
-        let mut overtaken = is_overtaken(cut, 0, cut);
-        let mut writer = SegmentWriter::new(self.store, group, id, segments, start);
+        let mut start = cut.log_start_offset;
         let mut end = cut.end_offset;
+        let mut overtaken = is_overtaken(cut, 0, cut);
         let mut compacted_offset = cut.compacted_offset;
+
         while writer.cursor.offset < end {
             let uncommitted = !open.is_empty();
             let seen_compacted_offset = cut.compacted_offset;
@@ -94,7 +155,9 @@ impl Writer<'_> {
                 return Ok(None);
             }
             overtaken |= is_overtaken(cut, writer.cursor.offset, &page);
-            // After a compaction during the run, a key's only record may be newer than the cut.
+
+            // After a compaction during the run, a key's only record may be newer than the cut. So the copy continues
+            // up to the end of that compaction.
             if page.batches.iter().any(blocks::is_block) {
                 compacted_offset = compacted_offset.max(page.compacted_offset);
                 end = end.max(compacted_offset);
@@ -106,6 +169,7 @@ impl Writer<'_> {
             } else if page.batches.is_empty() && page.uncommitted_end_offset.is_some() && !open.is_empty() {
                 return Err(Error::Source(format!("a Kafka transaction is still open at offset {}", page.end_offset)));
             }
+
             for batch in page.batches.iter().take_while(|batch| batch.base_offset < end) {
                 let is_open =
                     open.range(..=batch.base_offset).next_back().is_some_and(|(_, end)| batch.base_offset < *end);
@@ -119,28 +183,9 @@ impl Writer<'_> {
                 }
             }
         }
-        let end = writer.cursor.offset;
-        let segments = writer.finish().await?;
-        let (positions, jobs, schedule_details) = split_positions(Positions::decode(&cut.positions)?);
-        let positions = self.put(&format!("{DATA}/{group}/positions"), positions).await?;
-        named.0.retain(|_, offset| *offset >= Some(start));
-        Ok(Some(Partition {
-            jobs,
-            schedule_details,
-            append_offset: cut.append_offset.unwrap_or_default(),
-            removed_before: cut.removed_before_offset,
-            open_from: open.keys().next().copied(),
-            generation: cut.generation,
-            compacted_offset,
-            first_compacted_offset: Some(cut.compacted_offset).filter(|first| *first < compacted_offset),
-            keeps_replaced: cut.erasure_left_values,
-            freeing_rounds: cut.freeing_rounds,
-            erasure: cut.erasure,
-            overtaken,
-            is_scanned: self.blobs.is_some(),
-            blobs: self.list_blobs(group, named, known, &cut.positions).await?,
-            ..Partition::new(id, start..end, positions, segments)
-        }))
+
+        let offsets = start..writer.cursor.offset;
+        Ok(Some(CopiedLog { offsets, segments: writer.finish().await?, compacted_offset, overtaken }))
     }
 
     /// Returns the blobs of `earlier` that needn't be read again, and the blobs that the messages in the reused

@@ -98,7 +98,7 @@ impl Checkpoint {
     /// Fails unless `path` proves that this tree has only added leaves to `old`.
     pub(super) fn check_extends(&self, old: &Self, path: &[Hash]) -> Result<()> {
         self.check_follows(old)?;
-        if super::merkle::is_consistent((old.size, old.root), (self.size, self.root), path) {
+        if super::merkle::is_consistent(old.size, old.root, self.size, self.root, path) {
             return Ok(());
         }
         Err(refused(format!("the tree of {} doesn't extend the earlier checkpoint: its history differs", self.origin)))

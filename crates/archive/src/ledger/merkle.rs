@@ -61,7 +61,7 @@ pub(super) fn inclusion_ranges(index: u64, size: u64) -> Vec<Range<u64>> {
     descend(size, index, |subtree| subtree.end - subtree.start == 1).1
 }
 
-pub(super) fn is_included(leaf: Hash, index: u64, (size, root): (u64, Hash), path: &[Hash]) -> bool {
+pub(super) fn is_included(leaf: Hash, index: u64, size: u64, root: Hash, path: &[Hash]) -> bool {
     if index >= size {
         return false;
     }
@@ -86,7 +86,7 @@ pub(super) fn consistency_ranges(old: u64, size: u64) -> Vec<Range<u64>> {
     ranges
 }
 
-pub(super) fn is_consistent((old, old_root): (u64, Hash), (size, root): (u64, Hash), path: &[Hash]) -> bool {
+pub(super) fn is_consistent(old: u64, old_root: Hash, size: u64, root: Hash, path: &[Hash]) -> bool {
     if old == 0 || old > size {
         return old == 0 && path.is_empty();
     }

@@ -129,8 +129,8 @@ impl Proof {
         }
         let leaf = leaf_hash(&self.message.entry(self.offset, &hash(&self.salt)?));
         let path = hashes(&self.inclusion)?;
-        let tree = (checkpoint.size, checkpoint.root);
-        if !self.offset.checked_sub(origin.first_offset).is_some_and(|index| is_included(leaf, index, tree, &path)) {
+        let is_in_tree = |index: u64| is_included(leaf, index, checkpoint.size, checkpoint.root, &path);
+        if !self.offset.checked_sub(origin.first_offset).is_some_and(is_in_tree) {
             return Err(refused("the message is not in the signed tree: it or the proof was changed"));
         }
         let Some(old) = since else { return Ok(checkpoint) };
