@@ -28,7 +28,7 @@ pub(crate) struct Blob {
 /// The blobs that some messages name, each with the offset of the newest of those messages. The offset is `None` if
 /// only a pending transaction names the blob.
 #[derive(Default)]
-pub(crate) struct Named(pub(crate) BTreeMap<Blob, Option<u64>>);
+pub(crate) struct NamedBlobs(pub(crate) BTreeMap<Blob, Option<u64>>);
 
 /// A blob that a copy lacks.
 #[derive(Debug, Serialize)]
@@ -52,7 +52,7 @@ impl std::fmt::Display for MissingBlob {
     }
 }
 
-impl Named {
+impl NamedBlobs {
     pub(crate) fn add_batch(&mut self, batch: &ExportedBatch) {
         if crate::blocks::is_block(batch) {
             return crate::blocks::batches(batch).for_each(|batch| self.add_batch(&batch));

@@ -32,9 +32,9 @@ use self::consumer_groups::WrittenOffsets;
 use self::follower::{Abilities, Follower, Link, Pair};
 use self::pending::{Followers, PendingSync};
 pub use self::promotion::{Promoted, PromotionOptions, promote, promotions};
-use self::replacing::Written;
+use self::replacing::LastWritten;
 pub use self::status::{Status, copies, status};
-use crate::blobs::Named;
+use crate::blobs::NamedBlobs;
 use crate::cluster::{Cluster, groups, secret_warnings};
 use crate::cut::{Cut, Failures, TransactionWait, replace_state};
 use crate::original::Original;
@@ -250,7 +250,7 @@ impl Mirror {
         }
         let target = self.link.target.map().await?.0;
         let mut prepared = Vec::new();
-        let written = Written { positions: &self.written, freeing_rounds: &self.freeing_rounds };
+        let written = LastWritten { positions: &self.written, freeing_rounds: &self.freeing_rounds };
         for original in ready {
             let id = original.topic.id;
             match sync.replacements.prepare(&self.link, &original, &target, &sync.cut, &written).await {
@@ -421,7 +421,7 @@ impl Mirror {
                 if let Some((id, copy)) = marks.filter(|_| keep_marks.contains(&original.topic.id)) {
                     replace_state(&mut positions, id, target.state_of(to, copy).await?);
                 }
-                let mut named = Named::default();
+                let mut named = NamedBlobs::default();
                 if self.link.abilities.borrow().has_blobs() {
                     named.add_pending(&positions);
                 }

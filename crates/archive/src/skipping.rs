@@ -38,7 +38,7 @@ pub(crate) struct Skip {
 
 /// The times that an estimate needs, in ms since 1970.
 #[derive(Clone, Copy)]
-pub(crate) struct Times {
+pub(crate) struct EstimateTimes {
     /// The copy has all messages up to this time; `None`: it is incomplete.
     pub(crate) copied_ms: Option<u64>,
     /// The source's end offset is known for this time.
@@ -82,7 +82,7 @@ pub(crate) async fn decide(
     log: Range<u64>,
     read: Option<Sample>,
     wanted: Option<u64>,
-    times: Times,
+    times: EstimateTimes,
 ) -> Result<Skip> {
     if let Some(count) = wanted {
         return Ok(Skip { count, is_too_low: false });

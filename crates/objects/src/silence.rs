@@ -35,17 +35,17 @@ pub(crate) struct SilenceLimit(pub(crate) Duration);
 
 impl HttpConnector for SilenceLimit {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(Limited { client: ReqwestConnector::default().connect(options)?, limit: self.0 }))
+        Ok(HttpClient::new(LimitedClient { client: ReqwestConnector::default().connect(options)?, limit: self.0 }))
     }
 }
 
 #[derive(Debug)]
-struct Limited {
+struct LimitedClient {
     client: HttpClient,
     limit: Duration,
 }
 
-impl HttpService for Limited {
+impl HttpService for LimitedClient {
     fn call<'own: 'call, 'call>(&'own self, request: HttpRequest) -> BoxFuture<'call, Result<HttpResponse, HttpError>>
     where
         Self: 'call,
@@ -177,14 +177,14 @@ mod tests {
 
     /// Whether a request succeeds, and after how many seconds it ends.
     async fn outcome(bytes: usize, upload_seconds: u64, pauses: Option<Vec<u64>>) -> (bool, u64) {
-        let client = Limited { client: HttpClient::new(SlowStore { upload_seconds, pauses }), limit: LIMIT };
+        let client = LimitedClient { client: HttpClient::new(SlowStore { upload_seconds, pauses }), limit: LIMIT };
         let began = Instant::now();
         let received = async { client.call(HttpRequest::new(vec![0; bytes].into())).await?.into_body().bytes().await };
         (received.await.is_ok(), began.elapsed().as_secs())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_transfer_may_take_any_time_but_silence_ends_it() {
+    async fn a_slow_request_succeeds_but_one_to_a_silent_store_times_out() {
         assert_eq!(outcome(16 << 20, 1_000, Some(vec![29; 10])).await, (true, 1_290));
         assert_eq!(outcome(0, 0, Some(vec![1, 31])).await, (false, 31));
         assert_eq!(outcome(0, 0, None).await, (false, 30));

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_has_the_documented_bytes() {
+    fn an_aborted_range_row_matches_golden_bytes() {
         let range = AbortedRange { offsets: Offset::new(5)..Offset::new(258), is_placeholder: true };
         let key = keys::aborted(ReplicaId::new(7), range.offsets.end);
         let value = value_of(&range);

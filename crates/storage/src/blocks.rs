@@ -34,9 +34,9 @@ pub struct BlockIndex {
 
 /// Blocks in the order of their offsets.
 #[derive(Default)]
-struct Blocks(Vec<Located>);
+struct Blocks(Vec<LocatedBlock>);
 
-struct Located {
+struct LocatedBlock {
     offsets: Range<Offset>,
     index: u64,
     max_timestamp_ms: u64,
@@ -73,11 +73,11 @@ impl Blocks {
         let offsets = summary.offsets.clone();
         let max_timestamp_ms = summary.max_timestamp_ms;
         // The bitmap is cloned to drop its spare capacity.
-        self.0.push(Located { offsets, index, max_timestamp_ms, records: records.clone(), total });
+        self.0.push(LocatedBlock { offsets, index, max_timestamp_ms, records: records.clone(), total });
     }
 
     /// The blocks that end after `offset`.
-    fn from(&self, offset: Offset) -> &[Located] {
+    fn from(&self, offset: Offset) -> &[LocatedBlock] {
         &self.0[self.0.partition_point(|block| block.offsets.end <= offset)..]
     }
 
@@ -232,7 +232,7 @@ impl BlockIndex {
     /// out, because the offset index lists them itself.
     pub fn index_blocks(&self, offset: Offset) -> impl Iterator<Item = IndexBlock> {
         let copies = self.blocks.from(offset).iter().take_while(|block| block.offsets.start < self.generation.end);
-        copies.map(|Located { offsets, index, max_timestamp_ms, .. }| IndexBlock {
+        copies.map(|LocatedBlock { offsets, index, max_timestamp_ms, .. }| IndexBlock {
             end_offset: offsets.end,
             max_timestamp_ms: *max_timestamp_ms,
             ..IndexBlock::empty(*index, offsets.start)
@@ -270,7 +270,9 @@ mod tests {
     proptest! {
         /// A rewrite covers 0 to 40, and imported blocks cover 50 to 70. The other offsets have their records.
         #[test]
-        fn the_index_answers_like_a_set(records in prop::collection::btree_set(0_u64..70, 0..50), from in 0_u64..80, length in 0_u64..80) {
+        fn the_block_index_finds_the_same_present_offsets_as_a_plain_set(
+            records in prop::collection::btree_set(0_u64..70, 0..50), from in 0_u64..80, length in 0_u64..80,
+        ) {
             let mut index = BlockIndex::default();
             index.add(IMPORTED, 1, &summary(0..40, &(0..40).collect()));
             [0..15, 15..16, 16..40].into_iter().for_each(|offsets| index.add(5, 6, &summary(offsets, &records)));

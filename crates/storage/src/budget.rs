@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn workers_beside_publishes_share_a_fifth_of_the_time() {
+    async fn background_workers_together_get_a_fifth_of_the_time_while_the_node_publishes() {
         assert_eq!(shares(&BackgroundBudget::default(), true, &[0.0]).await, [20]);
         assert_eq!(shares(&BackgroundBudget::default(), true, &[f64::NAN]).await, [20]);
         let three = shares(&BackgroundBudget::default(), true, &[0.0; 3]).await;
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_time_that_a_worker_waits_is_not_charged() {
+    async fn an_uncharged_wait_does_not_lengthen_the_workers_pause() {
         let budget = BackgroundBudget::default();
         budget.record_publish();
         let pacer = budget.pacer();

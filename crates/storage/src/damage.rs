@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_beyond_the_limit_of_the_list_are_listed_as_others_are_repaired() {
+    fn unreadable_entries_beyond_the_limit_are_listed_once_earlier_ones_are_repaired() {
         let tracker = DamageTracker::default();
         let replica = ReplicaId::new(1);
         let mut damaged: BTreeSet<u64> = (0..3_000).map(|number| number * 2).collect();

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_copy_gets_the_whole_log_wherever_a_crash_interrupts_it() {
+    async fn a_diverged_copy_gets_the_whole_log_wherever_a_crash_interrupts_the_move() {
         let entry = |index| LogEntry { id: EntryId { term: 1, index }, kind: EntryKind::Command, body: "entry".into() };
         let entries = Vec::from_iter((0..2_500).map(entry));
         let required = EntryId { term: 2, index: 9 };

@@ -93,7 +93,7 @@ enum Message {
 
 #[derive(Default)]
 struct Shared {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<HeldWrites>,
     queued_bytes: AtomicU64,
     commits: AtomicU64,
     syncs: AtomicU64,
@@ -105,7 +105,7 @@ struct Shared {
 /// Deferred and corked writes that aren't in the queue yet. The lock is held while they are enqueued, so that no later
 /// write overtakes them.
 #[derive(Default)]
-struct Waiting {
+struct HeldWrites {
     deferred: Deferred,
     is_corked: bool,
     corked: Vec<Write>,
@@ -181,7 +181,7 @@ impl LogWriter {
     }
 
     /// Sends the corked writes to the writer loop, or fails them if the loop has stopped.
-    fn enqueue(&self, mut waiting: MutexGuard<'_, Waiting>) {
+    fn enqueue(&self, mut waiting: MutexGuard<'_, HeldWrites>) {
         if waiting.corked.is_empty() {
             return;
         }
@@ -195,7 +195,7 @@ impl LogWriter {
         }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+    fn waiting(&self) -> MutexGuard<'_, HeldWrites> {
         self.shared.waiting.lock()
     }
 

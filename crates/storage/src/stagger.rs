@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn any_three_consecutive_nodes_have_different_offsets_in_eight_files() {
+    fn three_consecutive_node_ids_have_different_offsets_in_a_cycle_of_eight_files() {
         for first in 1..=NodeId::MAX.get() - 2 {
             let offsets: BTreeSet<u32> = (first..first + 3).map(|node| stagger(node).offset_in_files(8)).collect();
             assert_eq!(offsets.len(), 3, "from node {first}");

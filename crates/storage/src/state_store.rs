@@ -17,7 +17,7 @@ use crate::lanes::LaneWrites;
 use crate::log_writer::Completion;
 use crate::raft_log::{PurgeOutcome, RaftLog};
 use crate::storage::Storage;
-use crate::streams::Unwritten;
+use crate::streams::UnwrittenEvents;
 
 /// Checkpoints and offset index of one replica. Cloning gives another handle to the same rows.
 ///
@@ -31,7 +31,7 @@ pub struct StateStore {
     lane_writes: Arc<LaneWrites>,
     /// Number of deduplication rows in the writer's queue.
     unwritten_ids: Arc<AtomicUsize>,
-    unwritten_events: Arc<Unwritten>,
+    unwritten_events: Arc<UnwrittenEvents>,
 }
 
 /// A cache of the newest index blocks. They are read most often, and the latest may not be on disk yet.
@@ -85,7 +85,7 @@ impl StateStore {
         &self.unwritten_ids
     }
 
-    pub(crate) fn unwritten_events(&self) -> &Arc<Unwritten> {
+    pub(crate) fn unwritten_events(&self) -> &Arc<UnwrittenEvents> {
         &self.unwritten_events
     }
 

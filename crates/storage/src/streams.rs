@@ -55,9 +55,9 @@ pub struct LastEvents {
 
 /// Rows in the writer's queue. Lookups find them here instead of waiting for the fsync that is ahead of them.
 #[derive(Default)]
-pub(crate) struct Unwritten(Mutex<BTreeMap<(StreamKey, Offset), StreamRow>>);
+pub(crate) struct UnwrittenEvents(Mutex<BTreeMap<(StreamKey, Offset), StreamRow>>);
 
-impl Unwritten {
+impl UnwrittenEvents {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(StreamKey, Offset), StreamRow>> {
         self.0.lock()
     }

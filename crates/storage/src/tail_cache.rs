@@ -134,7 +134,7 @@ impl SharedTail {
 /// Followers, the state machine and consumers read each entry soon after it is appended. Until the writer has committed
 /// an entry, it is readable only here.
 pub(crate) struct TailCache {
-    entries: VecDeque<Cached>,
+    entries: VecDeque<CachedEntry>,
     bytes: u64,
     limits: TailCacheLimits,
     budget: Arc<TailBudget>,
@@ -146,7 +146,7 @@ pub(crate) struct TailCache {
     appends_durable: u64,
 }
 
-struct Cached {
+struct CachedEntry {
     append: u64,
     entry: LogEntry,
 }
@@ -167,7 +167,7 @@ impl TailCache {
             }
             self.bytes += entry.weight();
             self.budget.used.fetch_add(entry.weight(), Ordering::Relaxed);
-            self.entries.push_back(Cached { append: self.appends, entry });
+            self.entries.push_back(CachedEntry { append: self.appends, entry });
         }
         self.evict();
         self.appends
@@ -248,7 +248,7 @@ impl TailCache {
         self.release(removed);
     }
 
-    fn release(&mut self, removed: Option<Cached>) {
+    fn release(&mut self, removed: Option<CachedEntry>) {
         let weight = removed.map_or(0, |cached| cached.entry.weight());
         self.bytes -= weight;
         self.budget.used.fetch_sub(weight, Ordering::Relaxed);

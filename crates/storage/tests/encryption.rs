@@ -208,7 +208,7 @@ async fn a_damaged_entry_is_repaired_by_a_copy_with_its_checksum() {
 }
 
 #[tokio::test]
-async fn two_swapped_rows_are_refused() {
+async fn encrypted_values_swapped_between_two_rows_fail_authentication() {
     let fixture = Fixture::new();
     fill(fixture.open().unwrap()).await;
     let mut options = rocksdb::Options::default();

@@ -12,7 +12,7 @@ use quorate_model::partition::import::Positions;
 use quorate_model::{GroupId, Offset, PartitionId};
 use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse};
 
-use crate::blobs::{Blob, Named};
+use crate::blobs::{Blob, NamedBlobs};
 use crate::cluster::{Cluster, Cursor};
 use crate::removals::{is_outrun, is_overtaken, may_revive};
 use crate::run::blobs::{Content, ListedBlob};
@@ -136,7 +136,7 @@ impl Writer<'_> {
         mut writer: SegmentWriter<'_>,
         group: GroupId,
         cut: &ExportPartitionResponse,
-        named: &mut Named,
+        named: &mut NamedBlobs,
     ) -> Result<Option<CopiedLog>> {
         let open: BTreeMap<_, _> = cut.open_transactions.iter().map(|it| (it.start_offset, it.end_offset)).collect();
         let copy_id = self.source.copy_id;
@@ -194,9 +194,9 @@ impl Writer<'_> {
         &self,
         earlier: Option<&Partition>,
         segments: &[Segment],
-    ) -> Result<(BTreeMap<Blob, Content>, Named)> {
+    ) -> Result<(BTreeMap<Blob, Content>, NamedBlobs)> {
         let mut known = BTreeMap::new();
-        let mut named = Named::default();
+        let mut named = NamedBlobs::default();
         let Some(earlier) = earlier.filter(|_| self.blobs.is_some()) else { return Ok((known, named)) };
         let listed = match earlier.blobs(self.store).await {
             Err(Error::Damaged { .. }) => None,
@@ -230,7 +230,7 @@ impl Writer<'_> {
     async fn list_blobs(
         &self,
         group: GroupId,
-        mut named: Named,
+        mut named: NamedBlobs,
         mut known: BTreeMap<Blob, Content>,
         positions: &[u8],
     ) -> Result<Option<String>> {

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Options;
-use crate::blobs::Named;
+use crate::blobs::NamedBlobs;
 use crate::blocks::is_block;
 use crate::cluster::{Cluster, Cursor, Exported};
 use crate::import::Importer;
@@ -286,7 +286,7 @@ impl Link {
         let mut batches = batches.into_iter().peekable();
         let mut step = Vec::new();
         while let Some(batch) = batches.next() {
-            let mut named = Named::default();
+            let mut named = NamedBlobs::default();
             let end = Cursor::after(&batch).offset;
             if abilities.has_blobs() {
                 named.add_batch(&batch);
@@ -324,7 +324,7 @@ impl Link {
     }
 
     /// Copies the blobs that the target lacks. Reports those that can't be copied.
-    pub(super) async fn copy_blobs(&self, label: &str, topic: TopicId, named: &Named) -> Result<()> {
+    pub(super) async fn copy_blobs(&self, label: &str, topic: TopicId, named: &NamedBlobs) -> Result<()> {
         let Abilities { source_blobs, blob_refusal, .. } = *self.abilities.borrow();
         for blob in named.0.keys() {
             if let Some(why) = blob_refusal {

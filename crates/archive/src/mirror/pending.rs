@@ -29,7 +29,7 @@ pub(super) struct PendingSync {
     /// The progress of the followers before the cut, by source group.
     before: BTreeMap<GroupId, Progress>,
     /// The source's Raft groups that are ready or have failed. Their readiness is final, and isn't computed again.
-    decided: BTreeMap<GroupId, State>,
+    decided: BTreeMap<GroupId, Readiness>,
     /// The offsets of consumer groups, read before the ends of the logs.
     pub(super) group_offsets: ByCoordinator,
     pub(super) replacements: Replacements,
@@ -38,7 +38,7 @@ pub(super) struct PendingSync {
 /// Whether a copy has every message that the cut's positions need. The variants are ordered from best to worst, so
 /// `max` gives the readiness of several partitions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum State {
+enum Readiness {
     Ready,
     Waiting,
     /// The copy can't take the positions of this cut, and gets those of a later one.
@@ -82,44 +82,45 @@ impl PendingSync {
     pub(super) fn ready(&mut self, followers: &Followers, link: &Link) -> Vec<Original> {
         let mut states = BTreeMap::new();
         for original in &self.originals {
-            let mut worst = State::Ready;
+            let mut worst = Readiness::Ready;
             for group in groups(&original.topic) {
                 let known = self.decided.get(&group).copied();
                 let state = known.unwrap_or_else(|| self.state_of(original, group, followers, link));
-                self.decided.extend((state != State::Waiting).then_some((group, state)));
+                self.decided.extend((state != Readiness::Waiting).then_some((group, state)));
                 worst = worst.max(state);
             }
             states.insert(original.topic.id, worst);
         }
         self.follow_destinations(&mut states);
-        self.unwritten.retain(|id| states.get(id).is_some_and(|state| *state != State::Failed));
-        let is_ready = |it: &&Original| self.unwritten.contains(&it.topic.id) && states[&it.topic.id] == State::Ready;
+        self.unwritten.retain(|id| states.get(id).is_some_and(|state| *state != Readiness::Failed));
+        let is_ready =
+            |it: &&Original| self.unwritten.contains(&it.topic.id) && states[&it.topic.id] == Readiness::Ready;
         self.originals.iter().filter(is_ready).cloned().collect()
     }
 
-    fn state_of(&self, original: &Original, group: GroupId, followers: &Followers, link: &Link) -> State {
+    fn state_of(&self, original: &Original, group: GroupId, followers: &Followers, link: &Link) -> Readiness {
         let progress = follower_of(followers, group).and_then(Follower::progress);
-        let Some((cut, progress)) = self.cut.get(&group).zip(progress) else { return State::Failed };
+        let Some((cut, progress)) = self.cut.get(&group).zip(progress) else { return Readiness::Failed };
         let has_passed = progress.end >= cut.end_offset;
         let why = if has_passed && progress.has_outrun(self.before.get(&group).copied().unwrap_or_default(), cut) {
             "the source has removed messages before they were copied; the next sync tries again".to_owned()
         } else if has_passed {
-            return State::Ready;
+            return Readiness::Ready;
         } else if progress.blocked_since.is_some_and(|since| since.elapsed() >= TRANSACTION_WAIT) {
             format!("a Kafka transaction is still open at offset {}", progress.end)
         } else {
-            return State::Waiting;
+            return Readiness::Waiting;
         };
         if self.unwritten.contains(&original.topic.id) {
             (link.report)(format!("{} isn't synced: {why}", original.name));
         }
-        State::Failed
+        Readiness::Failed
     }
 
     /// Gives each topic the worst readiness among the topics to which its messages move. A topic's positions must not
     /// count a message as moved while the copy of the destination lacks it.
-    fn follow_destinations(&self, states: &mut BTreeMap<TopicId, State>) {
-        let is_any_waiting = states.values().any(|state| *state == State::Waiting);
+    fn follow_destinations(&self, states: &mut BTreeMap<TopicId, Readiness>) {
+        let is_any_waiting = states.values().any(|state| *state == Readiness::Waiting);
         let with_offsets: BTreeSet<TopicId> =
             self.group_offsets.values().flatten().flat_map(GroupOffsets::topics).collect();
         let mut sources: BTreeMap<TopicId, Vec<TopicId>> = BTreeMap::new();
@@ -134,7 +135,7 @@ impl PendingSync {
             // long as any other topic does.
             let has_workers = original.subscriptions().any(|it| !original.map.routes.contains_key(&it.id));
             if is_any_waiting && (has_workers || with_offsets.contains(&id)) {
-                states.entry(id).and_modify(|state| *state = State::Waiting.max(*state));
+                states.entry(id).and_modify(|state| *state = Readiness::Waiting.max(*state));
             }
         }
         let mut changed = Vec::from_iter(states.keys().copied());

@@ -15,7 +15,7 @@ use crate::cluster::{Cluster, groups};
 use crate::original::Original;
 use crate::owners::owners_in;
 use crate::placeholders::{Placeholders, last_gap};
-use crate::skipping::{self, Skip, Times};
+use crate::skipping::{self, EstimateTimes, Skip};
 use crate::{Error, Result, Selection, Sender, catalog, each, senders};
 
 /// How topics are promoted.
@@ -207,7 +207,7 @@ async fn finish(
     let mut log = cluster.offsets(group).await?;
     let mut gap = last_gap(cluster, map.id, group, &log).await?;
     let copied = log.log_start_offset..gap.as_ref().map_or(log.end_offset, |gap| gap.start);
-    let times = Times { copied_ms: synced_ms, known_ms: synced_ms, now_ms: log.time_ms };
+    let times = EstimateTimes { copied_ms: synced_ms, known_ms: synced_ms, now_ms: log.time_ms };
     let Skip { count, is_too_low } = skipping::decide(cluster, group, copied, None, wanted, times).await?;
     while gap.is_none() && !log.finished && count > 0 && map.writable_level() < GAPS_LEVEL {
         // A running mirror may append before the placeholders do. The loop's next pass then finds no gap and tries

@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::follower::{COPY_AGAIN, Link, Pair};
 use super::pairs;
 use super::sync_plan::{PartitionSync, SyncPlan};
-use crate::blobs::Named;
+use crate::blobs::NamedBlobs;
 use crate::cluster::Cursor;
 use crate::cut::Cut;
 use crate::deletions::Deletions;
@@ -41,7 +41,7 @@ pub(super) struct Replacements(BTreeMap<GroupId, Option<AbortOnDropHandle<Result
 
 /// The positions, and the source's count of freeing rounds, that this process last wrote to each partition of the
 /// target.
-pub(super) struct Written<'a> {
+pub(super) struct LastWritten<'a> {
     pub(super) positions: &'a BTreeMap<GroupId, Bytes>,
     pub(super) freeing_rounds: &'a BTreeMap<GroupId, u64>,
 }
@@ -54,7 +54,7 @@ impl Replacements {
         original: &Original,
         target: &ClusterMap,
         cut: &Cut,
-        written: &Written<'_>,
+        written: &LastWritten<'_>,
     ) -> Result<bool> {
         let mut is_prepared = true;
         for (index, (from, to)) in (0..).zip(pairs(original, target)) {
@@ -89,7 +89,7 @@ async fn deletions_for_replacement(
     id: PartitionId,
     to: GroupId,
     cut: &ExportPartitionResponse,
-    written: &Written<'_>,
+    written: &LastWritten<'_>,
 ) -> Result<Option<Deletions>> {
     let sync = PartitionSync {
         cut,
@@ -157,7 +157,7 @@ impl Link {
             compacted_offset = compacted_offset.max(page.compacted_offset);
             if self.abilities.borrow().has_blobs() {
                 // The target may have deleted the blob of a record that its own compaction had removed.
-                let mut named = Named::default();
+                let mut named = NamedBlobs::default();
                 page.batches.iter().for_each(|batch| named.add_batch(batch));
                 named.0.retain(|_, at| at.is_none_or(|at| !into.is_deleted(Offset::new(at))));
                 self.copy_blobs(&pair.label, pair.topic, &named).await?;

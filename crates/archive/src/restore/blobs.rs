@@ -7,7 +7,7 @@ use futures::StreamExt;
 use quorate_model::{ClusterMap, GroupId, Offset};
 
 use super::{Damage, Restorer};
-use crate::blobs::{Blob, Named};
+use crate::blobs::{Blob, NamedBlobs};
 use crate::cluster::{Exported, groups};
 use crate::original::Original;
 use crate::run::Partition;
@@ -138,7 +138,7 @@ impl Restorer<'_> {
     /// Finds the blobs of a partition that has no list of them, by reading its messages. Skips damaged files, because
     /// the restore of the messages reports them.
     async fn scan(&self, part: &Partition) -> Result<Vec<ListedBlob>> {
-        let mut named = Named::default();
+        let mut named = NamedBlobs::default();
         for segment in part.segments.chunks(1) {
             match part.scan(self.store, segment, &mut named).await {
                 Err(Error::Damaged { .. }) => {}

@@ -14,7 +14,7 @@ use crate::import::Importer;
 use crate::original::Original;
 use crate::placeholders::{self, Placeholders, SKIP_OFFSETS_MAX};
 use crate::run::{Partition, Segment};
-use crate::skipping::{self, Sample, Skip, Times};
+use crate::skipping::{self, EstimateTimes, Sample, Skip};
 use crate::{Error, Result, UPGRADE_TARGET, blocks};
 
 /// The result of restoring one partition.
@@ -305,7 +305,7 @@ impl PartitionRestore<'_> {
 
         let (known_end, known_ms) = self.restorer.newest_ends.get(&self.from).copied().unwrap_or_default();
         let copied_ms = known_ms.map(|ms| ms.min(options.until_ms.unwrap_or(u64::MAX)));
-        let times = Times { copied_ms, known_ms, now_ms: self.present.time_ms };
+        let times = EstimateTimes { copied_ms, known_ms, now_ms: self.present.time_ms };
         let log = self.first.start..copied_end;
         outcome.skip =
             skipping::decide(&self.restorer.target, self.to, log, sample, options.skip_offsets, times).await?;

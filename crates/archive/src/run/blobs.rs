@@ -7,7 +7,7 @@ use futures::{Stream, StreamExt, stream};
 use serde::{Deserialize, Serialize};
 
 use super::{Partition, Run, Segment};
-use crate::blobs::{Blob, Named};
+use crate::blobs::{Blob, NamedBlobs};
 use crate::{Error, Result, Store, each};
 
 /// An entry in a partition's list of blobs.
@@ -57,7 +57,7 @@ impl Partition {
     }
 
     /// Finds the blobs that the messages in these files name.
-    pub(crate) async fn scan(&self, store: &Store, segments: &[Segment], named: &mut Named) -> Result<()> {
+    pub(crate) async fn scan(&self, store: &Store, segments: &[Segment], named: &mut NamedBlobs) -> Result<()> {
         for segment in segments {
             segment.batches(store, self.id).await?.iter().for_each(|batch| named.add_batch(batch));
         }

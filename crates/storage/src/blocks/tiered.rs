@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn absent_ranges_behave_as_a_set_of_offsets() {
+    fn absent_ranges_in_the_tier_are_listed_and_counted_like_a_plain_set_of_offsets() {
         let mut rng = fastrand::Rng::with_seed(75);
         for _ in 0..200 {
             let mut tiered = Tiered::default();

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_data_key_is_not_used_until_both_copies_have_it() {
+    fn a_data_key_is_not_used_until_both_key_files_have_it() {
         let dir = directory();
         let mut rotation = restart(dir.path());
         let copy = dir.path().join(KEYS_FILES[1]);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unusable_key_file_is_reported_and_stops_no_data_key_rotation() {
+    fn an_unusable_master_key_file_is_reported_and_data_keys_still_rotate() {
         let dir = directory();
         let mut rotation = restart(dir.path());
         let master = rotation.status().master_key;

@@ -47,7 +47,7 @@ pub(super) struct Reclaimer {
 pub(super) struct Trims(Arc<Shared>);
 
 /// The channel through which the caller of an erasure gets its outcome.
-type Erased = oneshot::Sender<Result<(), StorageError>>;
+type ErasureReply = oneshot::Sender<Result<(), StorageError>>;
 
 /// The deleted key range of each replica.
 type Trimmed = BTreeMap<ReplicaId, Range<Vec<u8>>>;
@@ -89,12 +89,12 @@ struct State {
     /// Journal files sealed since garbage was last estimated.
     sealed_files: u32,
     /// The last collection of journal files, if it was interrupted.
-    unfinished: Option<pass::Unfinished>,
+    unfinished: Option<pass::UnfinishedCollection>,
     periodic: Option<Periodic>,
     /// The caller of an erasure that can't begin yet, because the writer must first seal the open journal file.
-    asked_erasure: Option<Erased>,
+    asked_erasure: Option<ErasureReply>,
     /// The caller of the erasure that the next pass runs.
-    erasure: Option<Erased>,
+    erasure: Option<ErasureReply>,
     /// Whether the next pass starts without delay.
     is_urgent: bool,
     disk_is_low: bool,
@@ -369,14 +369,14 @@ mod tests {
     }
 
     #[test]
-    fn nodes_collect_at_different_times_within_the_delay() {
+    fn nodes_start_reclaiming_space_at_different_times_within_the_delay() {
         let [first, second, third] = delays(&State::default());
         assert!((second - first).min(third - second) > DELAY_MAX / 5, "{first:?}, {second:?}, {third:?}");
         assert!(third <= DELAY_MAX, "{third:?}");
     }
 
     #[test]
-    fn urgent_work_and_a_growing_journal_wait_for_no_turn() {
+    fn reclaiming_starts_at_once_if_it_is_urgent_or_many_journal_files_are_sealed() {
         assert_eq!(delays(&State { is_urgent: true, ..State::default() }), [Duration::ZERO; 3]);
         assert_eq!(delays(&State { sealed_files: SEALED_FILES_MAX, ..State::default() }), [Duration::ZERO; 3]);
     }

@@ -22,7 +22,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn an_existing_directory_keeps_its_rows_and_its_history_but_no_plaintext() {
+async fn encrypting_a_directory_keeps_its_rows_and_history_and_leaves_no_plaintext() {
     for journal in [true, false] {
         let fixture = unencrypted(journal).await;
         // Without a journal, table files may hold the hashes compressed.
@@ -85,7 +85,7 @@ async fn a_conversion_that_is_killed_at_any_step_loses_nothing() {
 }
 
 #[tokio::test]
-async fn a_directory_with_an_unreadable_entry_stays_as_it_is() {
+async fn a_directory_with_an_unreadable_entry_stays_unencrypted_and_usable() {
     let fixture = unencrypted(true).await;
     fixture.open_without_key().unwrap().close().await;
     let (path, intact) = files(&fixture.dir().join("journal")).into_iter().max_by_key(|(_, it)| it.len()).unwrap();

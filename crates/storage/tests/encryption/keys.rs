@@ -17,7 +17,7 @@ async fn filled() -> Fixture {
 }
 
 #[tokio::test]
-async fn a_wrong_or_missing_key_is_no_damage_and_changes_nothing() {
+async fn a_wrong_or_missing_master_key_is_a_key_error_and_changes_no_file() {
     let fixture = filled().await;
     // The errors are about the key even though one of the two key files is damaged.
     fs::write(fixture.dir().join("keys"), "damaged").unwrap();
@@ -42,7 +42,7 @@ async fn a_wrong_or_missing_key_is_no_damage_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn one_copy_of_the_keys_restores_the_other_and_the_loss_of_both_is_damage() {
+async fn a_lost_key_file_is_rewritten_from_the_other_and_losing_both_is_corruption() {
     let fixture = filled().await;
     let [first, second] = COPIES.map(|name| fixture.dir().join(name));
     fs::write(&first, "damaged").unwrap();
@@ -69,7 +69,7 @@ async fn one_copy_of_the_keys_restores_the_other_and_the_loss_of_both_is_damage(
 }
 
 #[tokio::test]
-async fn a_quarantined_database_takes_its_keys_along() {
+async fn quarantine_moves_the_key_files_together_with_the_database() {
     let fixture = filled().await;
     let aside = quarantine_database(&fixture.dir()).unwrap();
     let new = fixture.open().unwrap();
@@ -80,7 +80,7 @@ async fn a_quarantined_database_takes_its_keys_along() {
 }
 
 #[tokio::test]
-async fn a_running_node_follows_its_key_file() {
+async fn a_running_node_switches_to_a_new_master_key_in_its_key_file() {
     let fixture = filled().await;
     let new = MasterKey::generate();
     let storage = fixture.open().unwrap();
@@ -128,7 +128,7 @@ async fn a_rotation_that_is_killed_at_any_step_loses_nothing() {
 }
 
 #[tokio::test]
-async fn an_unreadable_copy_of_the_keys_is_no_damage_even_if_the_other_is_damaged() {
+async fn an_unreadable_key_file_is_an_io_error_even_if_the_other_is_damaged() {
     let fixture = filled().await;
     let [first, second] = COPIES.map(|name| fixture.dir().join(name));
     let intact = fs::read(&second).unwrap();

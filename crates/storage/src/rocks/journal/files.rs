@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_loses_its_name_first_and_its_space_in_steps() {
+    fn a_journal_file_is_unlinked_first_and_then_truncated_in_steps() {
         let directory = tempfile::tempdir().expect("a directory");
         let files = with_file(directory.path());
         let watched = File::open(files.path(1)).expect("it exists");

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_with_uncopied_values_decodes_to_the_operations_that_the_writer_indexes() {
+    fn a_frame_with_large_values_decodes_to_the_operations_that_were_encoded() {
         let put = |len: usize| RowOp::Put {
             table: Table::Log,
             key: b"k".into(),

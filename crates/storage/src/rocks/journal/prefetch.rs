@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_reads_are_sampled_until_one_needs_a_prefetch() {
+    fn after_many_cached_reads_only_a_sample_is_checked_until_a_read_needs_a_prefetch() {
         let reads = CachedReads::default();
         let checked = || (0..256).filter(|number| reads.needs_check(*number)).count();
         assert_eq!([checked(), checked()], [256, 32]);
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_is_limited_for_any_read_and_any_rows() {
+    fn the_prefetch_window_is_limited_for_huge_reads_and_for_inline_rows() {
         let rows = |read_bytes, row: &[u8]| {
             let mut window = Window::new(read_bytes);
             1 + (0..10_000).take_while(|_| window.add(row)).count()

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_flush_after_different_files_and_at_least_once_in_eight() {
+    fn nodes_flush_at_different_journal_files_and_at_least_after_every_eighth() {
         assert_eq!([1, 2, 3].map(files_that_start_a_flush), [[4, 12], [7, 15], [2, 10]]);
     }
 }

@@ -32,7 +32,7 @@ const PAUSE_FACTOR: u32 = 50;
 
 /// A collection of journal files that was interrupted because too many new files were sealed.
 #[derive(Clone, Copy)]
-pub(super) struct Unfinished {
+pub(super) struct UnfinishedCollection {
     follows_deletion: bool,
     /// The bytes that it had planned to free.
     garbage: u64,
@@ -126,7 +126,7 @@ impl<'a> Pass<'a> {
         let plan = plan?;
         self.is_behind.set(unfinished.is_some_and(|it| plan.garbage >= it.garbage));
         let is_done = journal::collect(db, files, plan.files, || shared.is_closing() || shared.is_journal_due(), self)?;
-        let unfinished = Unfinished { follows_deletion, garbage: plan.garbage };
+        let unfinished = UnfinishedCollection { follows_deletion, garbage: plan.garbage };
         let mut state = shared.lock();
         (state.unfinished, state.pause) = if is_done { (None, pause) } else { (Some(unfinished), Duration::ZERO) };
         Ok(plan.has_all)
