@@ -1,4 +1,4 @@
-//! The commands that need the feature `server`.
+//! The commands that need a node's code. They are compiled only with the Cargo feature `server`.
 
 mod gateway;
 mod node;
@@ -8,6 +8,7 @@ use futures::future::LocalBoxFuture;
 use quorate_commands::{Connect, Failure, Gateway, Output, Salvage, Server, ServerSide, Settings, notice};
 use quorate_server::MissingInstructions;
 
+/// Implements [`ServerSide`] with the crate `quorate-server`.
 pub(crate) struct WithServer;
 
 impl ServerSide for WithServer {
@@ -36,7 +37,8 @@ impl ServerSide for WithServer {
     }
 }
 
-/// Refuses a processor on which the database would crash. Call it before anything opens a data directory.
+/// Refuses a processor that lacks instructions which RocksDB was compiled to use, because the database would crash.
+/// Call this before anything opens a data directory.
 fn check_processor() -> Result<(), Failure> {
     let Some(missing) = MissingInstructions::of_this_processor() else { return Ok(()) };
     if !missing.may_be_hidden {

@@ -46,13 +46,14 @@ pub struct Connect {
     timeout: Option<Duration>,
 }
 
-/// Timeout of a request.
+/// The default timeout of a request, including its retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Timeout of a published message. It is longer, so that publishing a file survives a busy cluster.
+/// The default timeout of a published message. It is longer than a request's, so that publishing a file survives a busy
+/// cluster.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a replica may move without progress.
+/// The shortest time that a command waits for a replica move that makes no progress.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Connect {
@@ -75,7 +76,8 @@ impl Connect {
         RetrySettings { total: self.message_timeout(), attempt: self.message_timeout() / 2, ..RetrySettings::default() }
     }
 
-    /// A proxy for requests of others, without this user's credentials.
+    /// Builds the proxy through which the gateway forwards its callers' requests. It gets neither this user's API key
+    /// nor certificate, so that no caller acts with this user's rights.
     pub fn proxy(&self) -> Result<quorate_client::Proxy, Failure> {
         let target = context::target(&self.server)?;
         let builder = Client::builder().servers(target.servers);
@@ -99,7 +101,8 @@ impl Connect {
         )
     }
 
-    /// Merges the TLS options with the context's settings. Options take precedence.
+    /// Merges the TLS options of the command line with the context's settings, which they override. Returns `None` if
+    /// neither asks for TLS.
     pub(crate) fn tls(&self, context: Option<Tls>) -> Result<Option<Tls>, Failure> {
         let ca_file = self.ca_file.clone().filter(|path| !path.as_os_str().is_empty());
         let server_name = self.server_name.clone().filter(|name| !name.is_empty());

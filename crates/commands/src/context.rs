@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 /// The default client address of a local node.
 const DEFAULT_SERVER: &str = "127.0.0.1:50051";
 
-/// The contexts of this user.
+/// The contexts of this user, as stored in the configuration directory.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Contexts {
@@ -22,10 +22,12 @@ pub(crate) struct Contexts {
     pub(crate) current: Option<String>,
     #[serde(default)]
     pub(crate) contexts: BTreeMap<String, Context>,
-    /// TLS settings by context. Stored in a separate file, because commit 46d3ce5 rejects unknown fields in contexts.
+    /// The TLS settings of each context, by its name. They are stored in a separate file, because the release at commit
+    /// 46d3ce5 rejects unknown fields in the file of contexts.
     #[serde(skip)]
     pub(crate) tls: BTreeMap<String, Tls>,
-    /// API key files by context. Stored in a separate file for the same reason as `tls`.
+    /// The path of each context's API key, by the context's name. These are stored in a separate file for the same
+    /// reason as `tls`.
     #[serde(skip)]
     pub(crate) keys: BTreeMap<String, PathBuf>,
 }
@@ -42,13 +44,13 @@ pub(crate) struct Context {
 #[derive(Clone, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Tls {
-    /// The certificate authorities to trust, in PEM format. Without it: those of the system.
+    /// The PEM file with the certificate authorities to trust. If it is `None`, those of the system are trusted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) ca_file: Option<PathBuf>,
-    /// The name that certificates must have. Without it: the host that is connected to.
+    /// The name that the nodes' certificates must have. If it is `None`, they must name the host that is connected to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) server_name: Option<String>,
-    /// The user's own certificate, in PEM format. Without it: none.
+    /// The PEM file with the user's own certificate, if the user presents one to the nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cert_file: Option<PathBuf>,
     /// The private key of `cert_file`.
@@ -130,7 +132,7 @@ impl Contexts {
             .advise(format!("`quorate context set {name} HOST:PORT` creates it")))
     }
 
-    /// Removes a context. If it was selected, selects `instead`, provided that this exists.
+    /// Removes a context. If it was the selected one, the context named `instead` is selected, provided that it exists.
     pub(crate) fn remove(&mut self, name: &str, instead: Option<&str>) {
         self.contexts.remove(name);
         self.tls.remove(name);
@@ -152,9 +154,9 @@ impl Contexts {
 
 /// Which cluster to connect to, and how.
 pub(crate) struct Target {
-    /// Addresses to try.
+    /// The client addresses of the nodes to try.
     pub(crate) servers: Vec<String>,
-    /// TLS settings; `None`: plaintext.
+    /// The TLS settings, or `None` to connect without TLS.
     pub(crate) tls: Option<Tls>,
     /// The file with the API key.
     pub(crate) key_file: Option<PathBuf>,
@@ -171,7 +173,8 @@ pub(crate) fn target(given: &[String]) -> Result<Target, Failure> {
     Ok(target)
 }
 
-/// Resolves a context name, or addresses separated by commas.
+/// Returns the target for an option such as `mirror run --from`, whose value is either the name of a context or
+/// addresses separated by commas.
 pub(crate) fn named(cluster: &str) -> Result<Target, Failure> {
     if cluster.contains(':') {
         return target(&cluster.split(',').map(str::to_owned).collect::<Vec<_>>());

@@ -47,6 +47,7 @@ pub(crate) fn replace_file(path: &Path, text: &str) -> Result<(), Failure> {
     }
 }
 
+/// Returns Quorate's directory below the one that the environment `variable` names, or else below `$HOME/below_home`.
 fn directory(variable: &str, below_home: &str) -> Result<PathBuf, Failure> {
     let set = |name: &str| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let root = set(variable).or_else(|| set("HOME").map(|home| home.join(below_home)));

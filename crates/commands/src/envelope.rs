@@ -1,4 +1,5 @@
-//! The options with which commands seal and open messages.
+//! The options of end-to-end encryption. Publishers *seal* messages, that is encrypt or sign them, and consumers *open*
+//! them, that is verify and decrypt them.
 
 use crate::failure::Failure;
 use crate::terminal::notice;
@@ -9,7 +10,8 @@ use std::path::PathBuf;
 
 const HEADING: &str = "End-to-end encryption";
 
-/// The most messages whose errors are printed; the others are only counted.
+/// Errors are printed for this many messages that can't be opened. After that, only the count is printed, whenever it
+/// reaches a power of two.
 const SHOWN_MAX: u64 = 100;
 
 #[derive(Debug, Args)]

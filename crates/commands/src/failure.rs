@@ -15,7 +15,7 @@ pub struct Failure {
     advice: Option<String>,
 }
 
-/// Determines the exit code.
+/// The kind of a failure, which determines the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     /// Standard output was closed, as in `quorate read … | head`. Prints nothing, and exits with 0.
@@ -46,12 +46,13 @@ impl Failure {
         Failure { kind: Kind::Unhealthy, ..Failure::new(what) }
     }
 
-    /// The command needs the feature `server`.
+    /// Creates the error for a command that needs the Cargo feature `server`, in a build without it.
     pub(crate) fn client_only() -> Failure {
         Failure::usage("this build of quorate has only the client commands")
             .advise("install it without --no-default-features")
     }
 
+    /// Sets the advice, which is printed after the message as `next: …`. It replaces any earlier advice.
     pub fn advise(self, advice: impl Into<String>) -> Failure {
         Failure { advice: Some(advice.into()), ..self }
     }
@@ -111,7 +112,7 @@ impl From<ClientError> for Failure {
             Cause::Deadline | Cause::ConnectionLost => Some("see `quorate cluster health`, then try again".to_owned()),
             _ => None,
         };
-        // Warn of an unknown outcome, unless the broker's advice covers it.
+        // Warn if the request may have been executed. The advice for the broker's own error reasons says so already.
         let advice = match (advice, error.executed()) {
             (Some(advice), Executed::Maybe) if !matches!(error.cause(), Cause::Known(_)) => {
                 Some(format!("{advice}; the request may have been carried out, so look before repeating it"))

@@ -6,7 +6,8 @@ use quorate_client::Forecast;
 use serde::{Serialize, Serializer};
 use serde_json::json;
 
-/// A forecast that may be unknown. In JSON it is then `null`, as are the `seconds` of an event that isn't expected.
+/// Formats a forecast that may be unknown. In JSON, an unknown forecast is `null`. A known one has `seconds: null` if
+/// the event, such as a full disk, isn't expected at all.
 #[derive(Clone, Copy)]
 pub(crate) struct Shown(pub(crate) Option<Forecast>);
 

@@ -75,14 +75,15 @@ pub fn main(server_side: Option<&dyn ServerSide>) -> ExitCode {
     run(&arguments, server_side).map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS)
 }
 
-/// Prints an error or the help of the argument parser, which quotes arguments and environment variables.
+/// Prints the argument parser's error or help. These texts quote arguments and environment variables, so secrets are
+/// hidden and control characters are escaped.
 fn print_usage(error: &clap::Error) -> std::io::Result<()> {
     let text = error.render().to_string();
     let redacted = terminal::redact(&text);
     let is_safe = |text: &str| terminal::escape(text) == text;
     let has_safe_arguments = std::env::args_os().all(|argument| is_safe(&argument.to_string_lossy()));
     if redacted == text && has_safe_arguments && text.lines().all(is_safe) {
-        // Only the parser's own printing has colours.
+        // The text needs no change, so let the parser print it: only its own printing has colours.
         return error.print();
     }
     if error.use_stderr() {
@@ -105,7 +106,8 @@ fn run(arguments: &Arguments, server_side: Option<&dyn ServerSide>) -> Result<()
         )
         .advise("choose -o text or -o json"));
     }
-    // A node writes such notices to its log.
+    // The object stores report a location whose files stay where versions before 0.4.0 have put them. Print that note
+    // on standard error; a node writes it to its log instead.
     if !matches!(arguments.command, Command::Server(_)) {
         quorate_archive::notify_with(|text| terminal::notice!("note: {text}"));
     }

@@ -18,7 +18,8 @@ pub(crate) struct Line {
 pub(crate) struct Lines<R> {
     source: BufReader<R>,
     number: u64,
-    /// Whether the first line ended with CRLF. If not, carriage returns are part of the data.
+    /// Whether the first line ended with CRLF. Only then is a carriage return removed from the end of each line;
+    /// otherwise it is part of the data.
     is_crlf: bool,
 }
 

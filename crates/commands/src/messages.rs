@@ -27,12 +27,12 @@ struct Row<'a> {
     deliver_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expire_at: Option<String>,
-    /// Set only for messages that a subscription delivered.
+    /// The number of the delivery attempt. Only messages that a subscription delivered have one.
     #[serde(skip_serializing_if = "Option::is_none")]
     delivery_attempt: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     publisher_id: Option<&'a str>,
-    /// Set only for messages that a keyring opened.
+    /// The key and signer of a message that was opened with `--keyring`.
     #[serde(skip_serializing_if = "Option::is_none")]
     envelope: Option<EnvelopeRow<'a>>,
     #[serde(flatten)]
@@ -98,7 +98,8 @@ pub(crate) fn write_details(out: &mut impl Write, details: &MessageDetails, form
     write_with(out, &details.message, Extras { attempt: None, publisher_id, envelope }, format)
 }
 
-/// Like [`write_details`], with the name of the message's state in a subscription. JSON has the fields of `status`.
+/// Like [`write_details`], for a message with its state in a subscription. Text begins with the name in `state`, and
+/// JSON has the fields of `status` beside the message's own.
 pub(crate) fn write_with_status(
     out: &mut impl Write,
     details: &MessageDetails,

@@ -93,7 +93,8 @@ pub fn print_document(text: &str) -> Result<(), Failure> {
     Ok(writeln!(out)?)
 }
 
-/// Splits a [`table`] or this program's own text for [`Output::lines`]. Not for users' text, which could forge a line.
+/// Splits a [`table`] or this program's own text into lines for [`Output::lines`]. Never pass it users' text: a newline
+/// in that text would start a line that looks like this program's output.
 pub(crate) fn split_lines(text: &str) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }

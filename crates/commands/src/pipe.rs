@@ -8,7 +8,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Number of polls without a pause: most readers read at once.
+/// The number of polls before the first pause. Most readers read at once, so that a pause would only slow the output.
 const BUSY_POLLS: u32 = 50;
 
 /// Longest pause between two polls.

@@ -14,7 +14,8 @@ use crate::failure::Failure;
 use crate::terminal::notice;
 use crate::values::counted;
 
-/// A list of groups names at most this many topics of each.
+/// The list of consumer groups names at most this many topics for each group. A group with so many may also read
+/// others.
 const LISTED_TOPICS: usize = 100;
 
 #[derive(Debug, Args)]
@@ -30,34 +31,37 @@ pub(crate) enum Removal<'a> {
     Topic(&'a str),
     /// A subscription or a route, with its backlog.
     Subscription(&'a str),
-    /// A topic's messages before a position, in these partitions or else in all.
+    /// A topic's messages before a position, in the listed partitions. An empty list means all partitions.
     Before(&'a str, Start, &'a [u32]),
-    /// A topic's messages beyond a new retention.
+    /// The messages of a topic that exceed its new retention limits.
     Beyond(&'a str, Retention),
 }
 
-/// The removed offsets of each partition.
+/// The offsets that a command would remove, by partition.
 type Removed = BTreeMap<u32, Range<u64>>;
 
 impl Confirmation {
+    /// Whether the user must be asked: `--yes` is absent, and a person has typed the command at a terminal.
     pub(crate) fn is_needed(&self) -> bool {
-        // An interactive shell gives each command a process group. A script stays in the foreground with its commands.
+        // An interactive shell puts each command into a new foreground process group. A script shares that group with
+        // its commands, so a command whose parent is in the foreground group was started by a script.
         let is_in_script = || {
             tcgetpgrp(io::stdin()).is_ok_and(|group| getpgid(Some(getppid())) == Ok(group) && getppid().as_raw() > 0)
         };
-        // `ssh -t` and `docker run -t` give a command a session and a terminal of its own. A typed one is in its
-        // shell's.
+        // `ssh -t` and `docker run -t` give a command a terminal even in a script, but also make it the leader of a new
+        // session. A typed command belongs to its shell's session.
         let leads_session = getsid(None) == Ok(getpid());
         !self.yes && io::stdin().is_terminal() && io::stderr().is_terminal() && !leads_session && !is_in_script()
     }
 
-    /// Fails unless nothing unread is removed, or the user agrees.
+    /// Lists the unread messages that would be removed, and fails unless the user agrees. Asks nothing if there are
+    /// none, or if no confirmation is needed.
     pub(crate) async fn ask(&self, client: &Client, removals: &[Removal<'_>]) -> Result<(), Failure> {
         let mut lines = Vec::new();
         for removal in removals.iter().filter(|_| self.is_needed()) {
             match removal.unread(client).await {
                 Ok(unread) => lines.extend(unread),
-                // The command itself reports that.
+                // The command reports a missing topic or subscription itself, when it tries the removal.
                 Err(error) if error.is(Reason::TopicNotFound) || error.is(Reason::SubscriptionNotFound) => {}
                 Err(error) => lines.push(format!("an unknown number of messages ({error})")),
             }
@@ -80,7 +84,7 @@ impl Confirmation {
 }
 
 impl Removal<'_> {
-    /// One line for each subscription or group that would miss messages.
+    /// Returns a line for each subscription or consumer group that would lose unread messages.
     async fn unread(&self, client: &Client) -> Result<Vec<String>, ClientError> {
         let name = match *self {
             Self::Subscription(name) => {
@@ -90,6 +94,7 @@ impl Removal<'_> {
         };
         let topic = client.topics().get(name).await?;
         let Some(removed) = self.offsets(client, &topic).await? else { return Ok(Vec::new()) };
+
         let mut readers = Vec::new();
         let groups = client.consumer_groups();
         for subscription in client.subscriptions().list_of(name).await? {
@@ -99,6 +104,7 @@ impl Removal<'_> {
                 readers.push(scheduled_by(&details));
             }
         }
+
         let listed = groups.list().await?;
         let may_read = |topics: &[String]| topics.len() >= LISTED_TOPICS || topics.iter().any(|topic| topic == name);
         for group in listed.groups.iter().filter(|it| may_read(&it.topics)) {
@@ -108,7 +114,9 @@ impl Removal<'_> {
             let count = Some(lags.sum::<u64>()).filter(|count| *count > 0);
             readers.push(count.map(|it| format!("{} of consumer group {}", counted(it, "unread message"), group.name)));
         }
-        // Readers keep their positions themselves.
+
+        // Plain readers keep their positions themselves, so the cluster doesn't know what they have read. If the topic
+        // has no subscription and no consumer group, every removed message counts.
         let kept = topic.partition_status.iter().filter_map(|it| {
             let held = count_from(&(it.log_start_offset..it.end_offset), 0).saturating_sub(it.deleted_messages);
             Some(count_from(removed.get(&it.partition)?, 0).min(held))
@@ -116,13 +124,15 @@ impl Removal<'_> {
         let count = Some(kept.sum::<u64>()).filter(|count| *count > 0 && readers.is_empty());
         readers
             .push(count.map(|it| format!("{} of topic {name}, which no subscription reads", counted(it, "message"))));
+
         if !listed.warnings.is_empty() || topic.partition_status.iter().any(|it| it.unavailable) {
             readers.push(Some(format!("an unknown number of messages of topic {name}: some nodes don't answer")));
         }
         Ok(readers.into_iter().flatten().collect())
     }
 
-    /// `None` if no limit of the retention is lowered.
+    /// Computes the offsets that would be removed from each partition; for a limit on bytes they are an estimate.
+    /// Returns `None` for a new retention that lowers no limit.
     async fn offsets(&self, client: &Client, topic: &Topic) -> Result<Option<Removed>, ClientError> {
         let (start, partitions, bytes, messages) = match *self {
             Self::Before(_, start, partitions) => (start, partitions, None, None),
@@ -138,11 +148,14 @@ impl Removal<'_> {
             }
             Self::Topic(_) | Self::Subscription(_) => (Start::Latest, &[][..], None, None),
         };
+
+        // For a removal by time, look up the first offset that each partition keeps.
         let mut by_time = BTreeMap::new();
         for log in topic.partition_status.iter().filter(|it| matches!(start, Start::Time(_)) && !it.unavailable) {
             let mut reader = client.reader(&topic.name).partition(log.partition, start).stop_at_end().build().await?;
             by_time.extend(reader.try_next().await?.map(|first| (log.partition, first.offset)));
         }
+
         let chosen =
             topic.partition_status.iter().filter(|it| partitions.is_empty() || partitions.contains(&it.partition));
         let removed = chosen.map(|log| {
@@ -160,15 +173,18 @@ impl Removal<'_> {
     }
 }
 
+/// Returns the new limit if it is lower than the old one. `None` stands for no limit.
 fn lowered<T: Copy + Ord>(old: Option<T>, new: Option<T>) -> Option<T> {
     new.filter(|new| old.is_none_or(|old| *new < old))
 }
 
+/// Counts the offsets of the range that aren't below `first`.
 fn count_from(offsets: &Range<u64>, first: u64) -> u64 {
     offsets.end.saturating_sub(offsets.start.max(first))
 }
 
-/// Describes the part of a backlog that lies in the removed offsets; without those, all of it.
+/// Describes the part of a subscription's backlog that lies in the `removed` offsets, or the whole backlog if `removed`
+/// is `None`. Returns `None` if no unread message would be lost.
 fn unread_by(details: &SubscriptionDetails, removed: Option<&Removed>) -> Option<String> {
     let mut count = 0;
     let mut accuracy = details.accuracy();
@@ -179,7 +195,8 @@ fn unread_by(details: &SubscriptionDetails, removed: Option<&Removed>) -> Option
             continue;
         };
         let Some(removed) = removed.get(&status.partition) else { continue };
-        // Otherwise, messages with a priority or a delay may lie anywhere before the position.
+        // If the backlog is exactly the offsets from the position to the end, the count is exact. Otherwise, unread
+        // messages with a priority or a delay may lie anywhere before the position.
         let is_contiguous = backlog == progress.end_offset.saturating_sub(progress.position_offset);
         count += backlog.min(count_from(removed, if is_contiguous { progress.position_offset } else { 0 }));
         accuracy = accuracy

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use crate::failure::Failure;
 
-/// A file that is deleted on drop unless the secret was written.
+/// A file that is created before its secret exists, so that no secret is issued that can't be saved. It is deleted on
+/// drop unless the secret was written.
 pub(crate) struct SecretFile {
     path: PathBuf,
     file: File,

@@ -1,4 +1,5 @@
-//! Requests to stop: Ctrl-C, the SIGTERM of supervisors, and the SIGHUP of a terminal that closes. Each is reported.
+//! Handles the signals that ask a command to stop: Ctrl-C, the SIGTERM of supervisors, and the SIGHUP of a terminal
+//! that closes. Each signal is reported on standard error.
 
 use std::io;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -41,18 +42,20 @@ pub fn requested_despite_hangup() -> io::Result<impl Future<Output = ()>> {
     })
 }
 
-/// `None` under `nohup`: a handler would replace its choice.
+/// Listens for SIGHUP. It holds `None` if the process ignores that signal, as under `nohup`, because installing a
+/// handler would end the ignoring.
 struct Hangup(Option<Signal>);
 
 impl Hangup {
     fn unless_ignored() -> io::Result<Self> {
-        // Without that file, the signal keeps whatever effect it has.
+        // If this file can't be read, no handler is installed, and SIGHUP keeps whatever effect it has.
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
         let is_ignored = mask.is_none_or(|mask| mask >> (signal_hook::consts::SIGHUP - 1) & 1 == 1);
         Ok(Self((!is_ignored).then(|| signal(SignalKind::hangup())).transpose()?))
     }
 
+    /// Waits for SIGHUP, and reports it on standard error. Never completes if the signal is ignored.
     async fn reported(&mut self) {
         match &mut self.0 {
             Some(hangup) => _ = hangup.recv().await,

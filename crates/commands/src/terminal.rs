@@ -7,7 +7,8 @@ use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
 use std::sync::LazyLock;
 
-/// Shortest text after a prefix that counts as a secret. Below the 32 characters of a key: errors may quote a part.
+/// The shortest text after a prefix such as `qk_` that is hidden as a secret. It is below the 32 characters of a key,
+/// because an error may quote only a part of one.
 const SECRET_CHARACTERS_MIN: usize = 16;
 
 /// Prints one line on standard error, escaped and without secrets. Takes the arguments of `format!`.

@@ -46,8 +46,8 @@ pub(crate) fn decode(mut source: impl Read + Send + 'static) -> io::Result<Box<d
     })
 }
 
-/// Detects the encoding and the length of its byte-order mark; `None` if more input is needed. `complete`: there is no
-/// more.
+/// Detects the encoding from the `start` of the input, and returns it with the length of its byte-order mark. Returns
+/// `None` if more input is needed, which never happens if `complete` says that no more will be read.
 fn recognise(start: &[u8], complete: bool) -> Option<(Encoding, usize)> {
     const BYTES: Option<(Encoding, usize)> = Some((Encoding::Bytes, 0));
     let (unit, mark): (Unit, usize) = match start {

@@ -1,10 +1,11 @@
-//! Reads a whole text file in the forms in which people save it.
+//! Reads a whole text file, which may have a byte-order mark, be in UTF-16, or have the line ends of Windows.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// Reads a file, or standard input for `-`, as UTF-8. Reads at most one byte more than `bytes_max`.
+/// Reads a file, or standard input for `-`, and converts UTF-16 to UTF-8. Reads at most one byte more than `bytes_max`,
+/// so that the caller can tell that the file is too large.
 pub(crate) fn read_bytes(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let source: Box<dyn Read + Send> =
         if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
@@ -13,7 +14,7 @@ pub(crate) fn read_bytes(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads a text, and ends its lines with `\n`.
+/// Reads a text file of at most `bytes_max` bytes, and converts all its line ends to `\n`.
 pub(crate) fn read(path: &Path, bytes_max: u64) -> Result<String, String> {
     let bytes = read_bytes(path, bytes_max).map_err(|error| error.to_string())?;
     if bytes.len() as u64 > bytes_max {

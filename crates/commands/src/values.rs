@@ -25,13 +25,13 @@ impl<T> Limit<T> {
     }
 }
 
-/// Bytes, with or without a unit: `4096`, `64KiB`, `10GB`.
+/// Parses a number of bytes, with or without a unit: `4096`, `64KiB`, `10GB`.
 pub(crate) fn size(text: &str) -> Result<u64, String> {
     let size: Result<ByteSize, _> = text.trim().parse();
     size.map(|size| size.as_u64()).map_err(|_| "write a size such as 4096, 64KiB or 10GB".to_owned())
 }
 
-/// A size from 1 to `maximum`.
+/// Returns a parser for a size from 1 to `maximum` bytes.
 pub(crate) fn size_up_to<T: TryFrom<u64>>(maximum: u64) -> impl Fn(&str) -> Result<T, String> + Clone {
     move |text| {
         let bytes = size(text)?;
@@ -42,21 +42,23 @@ pub(crate) fn size_up_to<T: TryFrom<u64>>(maximum: u64) -> impl Fn(&str) -> Resu
     }
 }
 
-/// A duration such as `7d`, or `forever`.
+/// Parses a retention limit on age: a duration such as `7d`, or `forever`.
 pub(crate) fn age_limit(text: &str) -> Result<Limit<Duration>, String> {
     bound(text, |text| humantime::parse_duration(text).map_err(|error| format!("{error}; write 7d, 12h or `forever`")))
 }
 
-/// A size, or `forever`.
+/// Parses a retention limit on bytes: a size, or `forever`.
 pub(crate) fn size_limit(text: &str) -> Result<Limit<u64>, String> {
     bound(text, |text| size(text).map_err(|error| format!("{error}, or `forever`")))
 }
 
-/// A number, or `forever`.
+/// Parses a retention limit on messages: a number, or `forever`.
 pub(crate) fn count_limit(text: &str) -> Result<Limit<u64>, String> {
     bound(text, |text| text.parse().map_err(|_| "write a whole number such as 1000000, or `forever`".to_owned()))
 }
 
+/// Parses `forever`, or else a limit with the given parser. Refuses zero, which could mean both "keep nothing" and "no
+/// limit".
 fn bound<T: Default + PartialEq>(text: &str, limit: impl Fn(&str) -> Result<T, String>) -> Result<Limit<T>, String> {
     match text {
         "forever" | "unlimited" => Ok(Limit::Unlimited),
@@ -73,7 +75,8 @@ pub(crate) fn pairs(map: &BTreeMap<String, String>) -> String {
     map.iter().map(|(key, value)| format!("{key}={value:?}")).collect::<Vec<_>>().join(" ")
 }
 
-/// A point in time: RFC 3339, local time where neither an offset nor a zone is given, or `2h ago`.
+/// Parses a point in time: RFC 3339, or a relative time such as `2h ago`. A time with neither an offset nor a zone is
+/// local.
 pub(crate) fn time(text: &str) -> Result<SystemTime, String> {
     time_in(&TimeZone::system(), text)
 }
@@ -88,7 +91,8 @@ fn time_in(zone: &TimeZone, text: &str) -> Result<SystemTime, String> {
     let joined = text.rsplit_once(' ').filter(|(time, offset)| time.contains(':') && offset.starts_with(['+', '-']));
     let text = &joined.map_or_else(|| text.to_owned(), |(time, offset)| format!("{time}{offset}"));
     let local = |text: &str| zone.to_timestamp(text.parse::<DateTime>()?);
-    // As in 2026-01-31T12:00[America/New_York]. Parsed as a local time, the zone would be ignored.
+    // A time may name its zone, as in 2026-01-31T12:00[America/New_York]. Parsing that as a local time would ignore the
+    // zone.
     let zoned = |text: &str| text.parse::<ZonedDateTime>().map(|time| time.timestamp());
     let time = text.parse::<Timestamp>().or_else(|_| if text.contains('[') { zoned(text) } else { local(text) });
     time.and_then(SystemTime::try_from)
@@ -123,7 +127,7 @@ pub(crate) fn position(text: &str) -> Result<Start, String> {
     }
 }
 
-/// A time in milliseconds since 1970.
+/// Parses a time as [`time`] does, and returns it in milliseconds since 1970.
 pub(crate) fn time_ms(text: &str) -> Result<u64, String> {
     time(text).map(milliseconds)
 }

@@ -1,4 +1,4 @@
-//! `--wait` of the commands that start a rewrite.
+//! The option `--wait` of `topic compact` and `cluster erase`, which start work that the nodes do in the background.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two reports of progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A report names at most this many pending parts.
+/// A report of progress names at most this many of the partitions or nodes that aren't done.
 const REPORTED_PARTS: usize = 5;
 
 #[derive(Debug, Args)]
@@ -28,7 +28,7 @@ pub(crate) struct Wait {
 
 /// The result of one poll.
 pub(crate) struct Progress<T> {
-    /// Describes each part that isn't done.
+    /// A description of each partition or node that isn't done. The work is finished when this is empty.
     pub(crate) pending: Vec<String>,
     pub(crate) result: T,
 }
@@ -38,7 +38,8 @@ impl Wait {
         self.wait
     }
 
-    /// Polls until nothing is pending, and returns the last result; `None` without `--wait`.
+    /// Polls until nothing is pending, and returns the last poll's result. Without `--wait`, returns `None` at once.
+    /// `work` names the work in the error after a timeout.
     pub(crate) async fn until_done<T>(
         &self,
         work: &str,

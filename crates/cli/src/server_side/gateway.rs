@@ -1,4 +1,4 @@
-//! Runs the gateway.
+//! Runs `quorate gateway`, which serves clients at one address and forwards their requests to the nodes.
 
 use parking_lot::Mutex;
 use quorate_client::{ClientError, Reason};
@@ -15,10 +15,12 @@ pub(super) async fn run(command: &Gateway, connect: &Connect, output: Output) ->
     if let Some(other) = command.set.iter().find(|it| !it.starts_with("http.") && !it.starts_with("limits.")) {
         return Err(Failure::usage(format!("--set {other}: a gateway has only the sections http and limits")));
     }
-    // `Config::load` requires these; the gateway never reads them.
+    // `Config::load` requires these settings of a node, although the gateway never reads them.
     let unused = ["node.id=1", "node.data_dir=unused", "cluster.voters=1=127.0.0.1:50052"].map(String::from);
     let config = Config::load(None, [], &[&unused, &command.set[..]].concat())
         .map_err(|error| Failure::usage(error.to_string()))?;
+
+    // Each request takes the current proxy, which SIGHUP replaces.
     let current = Arc::new(Mutex::new(connect.proxy()?));
     let proxies = Arc::clone(&current);
     let upstream: Upstream = Arc::new(move |request, is_stream| {
@@ -31,6 +33,7 @@ pub(super) async fn run(command: &Gateway, connect: &Connect, output: Output) ->
             response.map_err(failed)
         })
     });
+
     let socket = TcpListener::bind(&command.listen).await.and_then(accepting);
     let socket = socket.map_err(|error| Failure::new(format!("--listen {}: {error}", command.listen)))?;
     let stopped = stop_requested_despite_hangup()?;
@@ -38,10 +41,11 @@ pub(super) async fn run(command: &Gateway, connect: &Connect, output: Output) ->
     let mut hangup = signal(SignalKind::hangup())?;
     let address = &socket.local_address;
     output.result(&json!({ "address": address }), || format!("listening at http://{address}/"))?;
+
     let stopping = async {
         let reloading = async {
             while hangup.recv().await.is_some() {
-                // Requests in flight keep the earlier connections.
+                // The new proxy reads the certificates again. Requests in flight keep the old proxy's connections.
                 match connect.proxy().map(|proxy| *current.lock() = proxy) {
                     Ok(()) => notice!("SIGHUP: reloaded the certificates for the nodes"),
                     Err(failure) => notice!("SIGHUP: the earlier certificates stay in use: {failure}"),

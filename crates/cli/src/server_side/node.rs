@@ -1,4 +1,4 @@
-//! Runs and checks a node.
+//! Runs `quorate server`, and checks a node's settings for `server check` and `diagnose start`.
 
 use super::check_processor;
 use quorate_commands::{Failure, Server, ServerCommand, Settings, print_document};
@@ -19,7 +19,7 @@ pub(super) fn run(command: &Server) -> Result<(), Failure> {
                 }
                 .report();
             }
-            // An instrumented build writes its counters only at a normal exit.
+            // A build that measures coverage writes its counters only at a normal exit.
             if ended.is_ok() && env::var_os("LLVM_PROFILE_FILE").is_some() {
                 return Ok(());
             }
@@ -49,6 +49,7 @@ pub(super) fn obstacles(settings: &Settings) -> Vec<(String, String)> {
     all.map(|(cause, remedy)| (cause, remedy.to_owned())).collect()
 }
 
+/// Reads a node's configuration from its file, the environment and the options of the command line.
 fn load(settings: &Settings) -> Result<Config, Failure> {
     // Variables that aren't UTF-8 can't be settings.
     let environment =

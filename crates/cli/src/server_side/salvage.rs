@@ -1,4 +1,4 @@
-//! `quorate backup salvage`.
+//! `quorate backup salvage`: makes a backup from the data directories of stopped nodes.
 
 use quorate_archive::salvage::{self, Log, LogState, Uncertain};
 use quorate_commands::{Failure, Output, Salvage, counted, describe_incomplete, exact_time, notice, report_left_out};
@@ -9,6 +9,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+/// A partition's log in a stopped node's data directory, behind the trait through which the backup reads it.
 struct SurvivingLog(Replay);
 
 impl Log for SurvivingLog {
@@ -104,7 +105,8 @@ pub(super) async fn run(command: &Salvage, output: Output) -> Result<(), Failure
     let mut unknown = (unknown > 0).then(|| {
         format!("{} left out: their topics are newer than the saved cluster map", counted(unknown, "partition"))
     });
-    // A diverged map lacks the topics that the cluster has created since.
+    // The cluster map of a diverged copy lacks the topics that the cluster has created since. So with `--diverged`,
+    // unknown partitions are expected, and don't make the result partial.
     if let Some(left_out) = unknown.take_if(|_| diverged.is_some()) {
         notice!("{left_out}");
     }

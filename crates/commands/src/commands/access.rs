@@ -294,8 +294,10 @@ impl KeyCommand {
                     [&row.name, &row.fingerprint, &row.created].into_iter().chain(&row.scram_user).cloned().collect()
                 })
             }
+
             KeyCommand::Revoke { name, fingerprint } => {
-                // Only used in messages: a caller without the right to list keys gets shorter ones.
+                // The list of keys only adds details to the output, so a caller who may not list keys can still revoke
+                // them.
                 let keys = access.get().await.map(|settings| settings.keys).unwrap_or_default();
                 let of_name: Vec<&str> =
                     keys.iter().filter(|key| key.name == *name).map(|key| key.fingerprint.as_str()).collect();
@@ -358,7 +360,7 @@ impl Create {
 /// Prints a note if a caller names an API key that doesn't exist: the name may be misspelt.
 pub(crate) async fn note_unknown_key(access: &Access, caller: &str) {
     let Some(name) = caller.strip_prefix("key:") else { return };
-    // Without the right to list keys there is no note.
+    // A caller who may not list the keys gets no note.
     if access.get().await.is_ok_and(|settings| settings.keys.iter().all(|key| key.name != name)) {
         notice!("note: there is no key {name} yet; `quorate access key create {name}` makes it");
     }
@@ -380,8 +382,8 @@ async fn authority(access: &Access, time_limit: Duration) -> Result<String, Fail
     }
 }
 
-/// Warns of what closing doesn't fix: anybody could create an administrator while the cluster was open, and peer
-/// listeners stay open until all nodes have certificates.
+/// Warns of two risks that remain after closing the cluster: anybody could create an administrator while it was open,
+/// and the peer listeners accept everybody until all nodes have certificates.
 async fn warn_of_remaining_risks(access: &Access) -> Result<(), Failure> {
     let settings = access.get().await?;
     let administrators = settings.grants.iter().filter(|grant| grant.role == "admin" && grant.pattern == "*");

@@ -24,7 +24,8 @@ use crate::output::{Output, print_line};
 use crate::removal::Confirmation;
 use crate::values::counted;
 
-/// How often the changes are planned when another program changes the same resources.
+/// The most times that the changes are planned. A new plan is needed when another program has changed the same
+/// resources since the last one.
 const ATTEMPTS: u32 = 10;
 
 /// Create and update the schemas, topics, subscriptions, routes and schedules of a TOML file

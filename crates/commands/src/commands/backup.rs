@@ -1,4 +1,5 @@
-//! `quorate backup`.
+//! `quorate backup`: creates, lists, verifies and prunes backups. A *run* is the state that one `create` has added to a
+//! backup.
 
 use crate::connect::Connect;
 use crate::failure::Failure;
@@ -18,7 +19,7 @@ use std::time::Duration;
 /// How long a store may stay silent before the command reports that it waits.
 const NOTICE_AFTER: Duration = Duration::from_secs(10);
 
-/// Missing blobs that the text names. The JSON output has all.
+/// The most missing blobs that the text output names. The JSON output lists all.
 const BLOBS_NAMED_MAX: usize = 10;
 
 #[derive(Debug, Subcommand)]
@@ -240,7 +241,8 @@ impl BackupCommand {
     }
 }
 
-/// Says which erasure the runs include. Nothing if none has any.
+/// Says which erasure (see `quorate cluster erase`) had finished before each run, with one line for consecutive runs
+/// that agree. Returns no lines if no run follows an erasure.
 fn describe_erasures(runs: &[Summary]) -> Vec<String> {
     let has_any = runs.iter().any(|run| run.erasure > 0);
     let state = |run: &Summary| (run.erasure, run.uncompacted_partitions);
@@ -258,7 +260,7 @@ fn describe_erasures(runs: &[Summary]) -> Vec<String> {
     groups.map(describe).collect()
 }
 
-/// Describes a partition that a run lacks in part.
+/// Describes a partition that a run lacks, or has only as of an earlier time.
 pub fn describe(Incomplete { topic, partition, as_of_ms, why }: &Incomplete) -> String {
     match as_of_ms {
         Some(ms) => format!("{topic}/{partition} is only as of {}: {why}", exact_time(*ms)),
@@ -266,12 +268,13 @@ pub fn describe(Incomplete { topic, partition, as_of_ms, why }: &Incomplete) -> 
     }
 }
 
-/// Names the kinds of state that a copy doesn't have.
+/// Prints the kinds of state that a backup, restore or mirror doesn't copy.
 pub fn report_left_out(kinds: &[&str]) {
     notice!("not copied: {}", kinds.join("; "));
 }
 
-/// Warns of the blobs that the original cluster didn't have either. Describes the other missing ones.
+/// Prints a warning for each missing blob that the original cluster had lost too. Returns lines about the other missing
+/// blobs, which make the result partial.
 pub(super) fn report_lost_blobs(missing: &[MissingBlob]) -> Vec<String> {
     let described = |was_lost: bool| {
         let mut blobs = missing.iter().filter(|it| it.was_lost == was_lost);

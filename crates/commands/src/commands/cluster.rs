@@ -95,7 +95,8 @@ struct HealthRow {
     nodes: usize,
     nodes_ready: usize,
     problems: Vec<String>,
-    /// They leave the cluster healthy: this client may reach it without that certificate.
+    /// The problems of the nodes' certificates for clients. They don't make the cluster unhealthy, because clients may
+    /// reach it without those certificates.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     certificate_problems: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -187,6 +188,7 @@ impl HealthRow {
         if !view.metadata_leader.is_some_and(|leader| ready(leader.get())) {
             problems.push("the metadata group has no ready leader: topics can't be created or changed".to_owned());
         }
+
         let is_down = |id: u64| {
             nodes.iter().any(|node| node.node_id == id && matches!(node.status, HealthStatus::Unreachable(_)))
         };
@@ -210,7 +212,9 @@ impl HealthRow {
                 problems.push(format!("topic {name}: no leader of partition {}", leaderless.join(", ")));
             }
         }
-        // A node that isn't ready is listed already.
+
+        // Only ready nodes are checked for incomplete replicas, because every other node is listed as a problem
+        // already.
         for id in nodes.iter().map(|node| node.node_id).filter(|id| ready(*id)) {
             let count = conditions.iter().filter(|it| it.lagging.iter().any(|node| node.get() == id)).count() as u64;
             if count > 0 {
@@ -218,6 +222,7 @@ impl HealthRow {
                 problems.push(format!("node {id} has {replicas}: behind, damaged, or on a nearly full disk"));
             }
         }
+
         let nodes_ready = nodes.iter().filter(|node| matches!(node.status, HealthStatus::Ready)).count();
         HealthRow {
             healthy: problems.is_empty(),
@@ -249,7 +254,8 @@ impl HealthRow {
     }
 }
 
-/// Fails with the missing nodes if the cluster hasn't bootstrapped yet, instead of showing an empty list.
+/// Fails if the cluster hasn't bootstrapped yet, so that a command doesn't show an empty list of nodes. Listing the
+/// topics fails then too, with an error that names the missing nodes.
 pub(super) async fn check_bootstrapped(client: &Client, view: &ClusterView) -> Result<(), Failure> {
     if view.nodes.is_empty() {
         client.topics().list().await?;
@@ -277,6 +283,7 @@ impl StatusRow {
             Some(HealthStatus::NotReady) => "not ready",
             Some(HealthStatus::Unreachable(_)) | None => "unreachable",
         };
+
         let node = |(id, node): (&_, &quorate_client::NodeView)| {
             let id: u64 = quorate_client::NodeId::get(*id);
             let reported = status.nodes.iter().find(|node| node.node_id.get() == id);
@@ -294,6 +301,7 @@ impl StatusRow {
                 disk_full_in: Shown(reported.and_then(|it| report.disk_full_in.get(&it.node_id)).copied()),
             }
         };
+
         let topic = |(name, topic): (&String, &quorate_client::TopicView)| TopicRow {
             name: name.clone(),
             topic_id: topic.id.get(),
@@ -348,7 +356,7 @@ mod tests {
     use quorate_client::{Leadership, NodeId, NodeView, TopicId, TopicView};
     use std::collections::BTreeMap;
 
-    /// Two nodes; node 1 leads the metadata group, `leader` the only partition.
+    /// A view of two nodes, in which node 1 leads the metadata group and `leader` leads the only partition.
     fn view(leader: Option<u64>) -> ClusterView {
         let node =
             |id| (NodeId::new(id), NodeView { address: format!("n{id}:1"), reachable: true, metadata_voter: true });

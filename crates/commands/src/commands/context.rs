@@ -49,6 +49,7 @@ struct Row<'a> {
 impl ContextCommand {
     pub(crate) fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
         let mut contexts = Contexts::load()?;
+
         match self {
             ContextCommand::Ls => {
                 let rows: Vec<Row> = contexts.contexts.keys().map(|name| Row::of(&contexts, name)).collect();
@@ -66,7 +67,7 @@ impl ContextCommand {
             ContextCommand::Set { name, servers, no_tls } => {
                 servers.iter().try_for_each(|server| check_address(server))?;
                 let before = contexts.contexts.insert(name.clone(), Context { servers: servers.clone() });
-                // Don't send this cluster's key to another cluster.
+                // Other servers may be another cluster, which must not get this cluster's API key.
                 let has_moved = before.is_some_and(|before| before.servers != *servers);
                 let forgotten = if has_moved { contexts.keys.remove(name) } else { None };
                 if let Some(key_file) = forgotten.filter(|_| connect.key_file().is_none()) {
@@ -75,6 +76,7 @@ impl ContextCommand {
                         "note: {name} has other servers now and forgot its key; add --key-file {key_file} if it is still the right one"
                     );
                 }
+
                 let earlier = contexts.tls.remove(name);
                 let tls = if *no_tls { None } else { connect.tls(earlier)? };
                 if let Some(tls) = tls.map(found).transpose()? {
@@ -83,6 +85,7 @@ impl ContextCommand {
                 if let Some(key_file) = connect.key_file() {
                     contexts.keys.insert(name.clone(), whole("--key-file", &key_file)?);
                 }
+
                 contexts.save()?;
                 report(&contexts, name, output, "set")
             }

@@ -213,7 +213,8 @@ impl Start {
                 return Err(Failure::new("a development cluster is running already")
                     .advise("use it (`quorate dev status`), or stop it with `quorate dev stop`"));
             }
-            // Left behind by a cluster whose processes all ended without `stop`.
+            // The state file is left from a cluster whose processes all ended without `quorate dev stop`, so clean up
+            // after it.
             cluster.stop_demo()?;
             cluster.remove_ephemeral_directory()?;
             cluster.forget()?;
@@ -235,12 +236,13 @@ impl Start {
             return Ok(tempfile::Builder::new().prefix("quorate-dev-").tempdir()?.keep());
         }
         let directory = self.data.clone().map_or_else(directories::dev_data, Ok)?;
-        // Later commands may run in other directories.
+        // The path is made absolute, because later commands may run in other directories.
         Ok(std::path::absolute(directory)?)
     }
 }
 
-/// Starts every process, waits until all serve, and selects the context.
+/// Starts all nodes and waits until they serve. Then closes the cluster if `close` is set, creates the `resources`, and
+/// selects the context `dev`.
 async fn serve(cluster: &mut DevCluster, close: bool, resources: Option<&Resources>) -> Result<(), Failure> {
     let ids = |cluster: &DevCluster| cluster.nodes.iter().map(|node| node.id).collect::<Vec<u64>>();
     for id in ids(cluster) {
@@ -329,7 +331,8 @@ impl Choice {
     async fn signal(&self, signal: Signal, done: &'static str, output: Output) -> Result<(), Failure> {
         let cluster = DevCluster::running()?;
         let mut chosen = self.nodes(&cluster).await?;
-        // `all` skips stopped nodes, unless all are stopped.
+        // `all` skips the stopped nodes. If every node is stopped, they stay chosen, so that signalling reports the
+        // error.
         let is_there = |id: &u64| cluster.node(*id).is_ok_and(|node| node.state() != ProcessState::Gone);
         if chosen.iter().any(is_there) {
             chosen.retain(is_there);

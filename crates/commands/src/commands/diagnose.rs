@@ -1,7 +1,8 @@
 //! `quorate diagnose`: collects status and metrics from every node, and reports causes and remedies. Read-only.
 //!
-//! The nodes gather the facts about the present state, as they do for the console. This command applies only the rules
-//! that count events, to the period of `--watch`. It applies the others only to what the nodes couldn't report.
+//! The nodes gather the facts about the present state and apply the rules to them, as they do for the console. This
+//! command itself applies the rules that count events, because it knows the period of `--watch`. It applies the other
+//! rules only to subjects about which the nodes couldn't report.
 
 mod observation;
 mod owners;
@@ -75,6 +76,7 @@ struct Finding {
 }
 
 impl Symptom {
+    /// Returns the findings for this symptom: first those of this command's own rules, then those of the nodes.
     fn look(self, seen: &Observation) -> Vec<Finding> {
         let symptom = match self {
             Self::Start => return Vec::new(),
@@ -92,7 +94,8 @@ impl Symptom {
             it.rule.info().severity != Severity::Notice && (it.rule.counts_events() || seen.is_unreported(it))
         });
         let counts_events = |kind: &str| Rule::ALL.iter().any(|it| it.counts_events() && it.info().kind == kind);
-        // The nodes list an open Kafka transaction once, under the backlog.
+        // The nodes list an open Kafka transaction only under the symptom `backlog`, although it also explains
+        // `transactions`.
         let is_about = |it: &&quorate_client::Finding| {
             it.symptom == symptom.name()
                 || (self == Self::Transactions && it.kind == Rule::KafkaTransactionOpen.info().kind)
@@ -123,6 +126,7 @@ impl Diagnose {
         } else {
             let client = connect.client()?;
             let mut seen = Observation::collect(&client, self.watch, self.stuck_after).await?;
+
             let is_asked = self.symptom.is_none_or(|symptom| symptom == Symptom::Backlog);
             if let Some((largest, bytes)) =
                 seen.facts.uncompacted_bytes.iter().max_by_key(|it| it.1).filter(|_| is_asked)
@@ -133,11 +137,13 @@ impl Diagnose {
                      `quorate topic compact {largest}` starts its compaction"
                 );
             }
+
             let stopped = if is_asked { owners::stopped(&client, seen.of_nodes.as_ref()).await } else { Vec::new() };
             let is_shown = |name: &str| self.symptom.is_none() || Symptom::from_str(name, false).ok() == self.symptom;
             for found in seen.of_nodes.iter().flat_map(|it| &it.notices).filter(|it| is_shown(&it.symptom)) {
                 notice!("note: {}; {}", found.cause, found.remedy);
             }
+
             let is_reported = |it: &diagnosis::Finding| {
                 seen.of_nodes.iter().flat_map(|all| &all.findings).any(|found| found.cause == it.cause)
             };
@@ -146,6 +152,7 @@ impl Diagnose {
             findings.extend(self.look(&mut seen));
             (findings, seen.bundle(), seen.unknown)
         };
+
         for finding @ Finding { symptom, cause, remedy, .. } in &findings {
             let cause = marked_lines(&format!("{symptom:?}: {cause}"));
             output.lines(finding, || [cause, vec![format!("  remedy: {remedy}")]].concat())?;
@@ -155,6 +162,7 @@ impl Diagnose {
             bundle["findings"] = serde_json::json!(findings);
             save(file, &bundle)?;
         }
+
         match findings.len() as u64 {
             0 if !unknown.is_empty() => Err(Failure::new("no cause found in what could be read")
                 .advise("see the warnings above, and `quorate cluster status`")),
@@ -164,6 +172,8 @@ impl Diagnose {
         }
     }
 
+    /// Returns the findings for the chosen symptom, or for all. If a chosen symptom doesn't show during `--watch`,
+    /// looks at the whole time since the nodes started.
     fn look(&self, seen: &mut Observation) -> Vec<Finding> {
         let Some(symptom) = self.symptom else {
             return Symptom::value_variants().iter().flat_map(|symptom| symptom.look(seen)).collect();

@@ -54,14 +54,15 @@ struct Row {
     subscription: String,
     topic: String,
     dead_letter_topic: String,
-    /// Dead letters that this subscription ever produced; the next field counts those not yet published.
+    /// The number of dead letters that this subscription has ever produced.
     dead_lettered_total: u64,
+    /// The number of its dead letters that aren't in the dead-letter topic yet.
     dead_letters_waiting: u64,
     /// Messages now in the dead-letter topic, from all subscriptions.
     dead_letters: u64,
     /// Messages in the dead-letter topic that weren't redriven, from all subscriptions.
     not_redriven: u64,
-    /// Partitions whose leaders didn't respond, and which the counts omit.
+    /// The number of partitions that the counts omit, because their leaders didn't respond.
     unavailable_partitions: usize,
 }
 

@@ -31,7 +31,8 @@ struct Row {
     advice: &'static str,
 }
 
-/// Errors that the client generates: code, whether the request was executed, meaning and advice.
+/// The errors that the client generates itself. Each has its code, whether the request was executed, its meaning, and
+/// the advice.
 const OF_CLIENT: [(&str, &str, &str, &str); 7] = [
     (
         "CONNECTION_LOST",

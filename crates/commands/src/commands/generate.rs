@@ -4,7 +4,7 @@ use crate::failure::Failure;
 use crate::output::print_document;
 use clap::Subcommand;
 
-/// Embedded unchanged from `cluster-configs`.
+/// These three files are embedded unchanged from the directory `cluster-configs`.
 const PROMETHEUS: &str = include_str!("../../../../cluster-configs/prometheus/prometheus.yml");
 const ALERTS: &str = include_str!("../../../../cluster-configs/prometheus/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../../cluster-configs/grafana/quorate.json");

@@ -14,7 +14,7 @@ use quorate_model::period::duration_text;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Topics or subscriptions that a row of the list names.
+/// The most topics or subscriptions that a row of `group ls` names.
 const NAMES_SHOWN: usize = 3;
 
 #[derive(Debug, Subcommand)]
@@ -87,7 +87,8 @@ async fn get(connect: &Connect, name: &str, share_groups: bool, output: Output) 
         Err(error) => return Err(error.into()),
     };
 
-    // A program that reads the JSON expects the fields of a consumer group.
+    // A program that reads the JSON expects the fields of a consumer group, so it gets a share group only if it asks
+    // for one.
     if output.is_json() && !share_groups {
         return Err(Failure::from(refusal).advise("add --share-groups to show it"));
     }
@@ -125,7 +126,7 @@ fn details(group: &ConsumerGroup) -> Value {
     object
 }
 
-/// The lag, with `+` if it lacks partitions.
+/// Formats a group's lag. A `+` follows if partitions whose leaders didn't answer are missing from the sum.
 fn lag(group: &ConsumerGroup) -> String {
     format!("{}{}", group.lag, if group.unreachable_partitions > 0 { "+" } else { "" })
 }
@@ -164,6 +165,7 @@ fn describe(group: &ConsumerGroup) -> Vec<String> {
     ];
     let facts = facts.iter().filter(|(_, value)| !value.is_empty());
     let mut lines: Vec<String> = facts.map(|(name, value)| format!("{name:<13}{value}")).collect();
+
     if !group.members.is_empty() {
         let rows = group.members.iter().map(|it| {
             let owned = group.partitions.iter().filter(|own| own.member_id.as_ref() == Some(&it.member_id)).count();
@@ -173,6 +175,7 @@ fn describe(group: &ConsumerGroup) -> Vec<String> {
         lines.push(String::new());
         lines.extend(split_lines(&table(&["member", "instance", "client", "host", "partitions"], rows)));
     }
+
     if !group.partitions.is_empty() {
         let rows = group.partitions.iter().map(|it| {
             let [offset, end, lag] = [it.committed_offset, it.end_offset, it.lag].map(or_dash);

@@ -13,7 +13,8 @@ use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
-/// Parses one address of the list. A node would refuse a wrong one too, but a restart would have stopped it by then.
+/// Parses one address of `--advertise`. A node would refuse an invalid address too, but `quorate dev restart` would
+/// have stopped the running node by then.
 pub(crate) fn parse_address(text: &str) -> Result<String, String> {
     if text.len() > ADDRESS_BYTES_MAX {
         return Err(format!("the address has {} bytes; the limit is {ADDRESS_BYTES_MAX}", text.len()));
@@ -47,7 +48,8 @@ pub(crate) fn check_list(addresses: &[String], nodes: usize) -> Result<(), Failu
     }
 }
 
-/// Checks a list against the nodes that the cluster has. Only those in `restarted` can get another address.
+/// Checks the addresses of `--advertise` against the cluster's present nodes. Only the nodes in `restarted` can get
+/// another address, and the proxy can't have an address on which a node listens.
 pub(crate) fn check_change(addresses: &[String], nodes: &[DevNode], restarted: &[u64]) -> Result<(), Failure> {
     for (position, node) in nodes.iter().enumerate() {
         let own = addresses.get(position);
@@ -68,7 +70,8 @@ pub(crate) fn check_change(addresses: &[String], nodes: &[DevNode], restarted: &
     Ok(())
 }
 
-/// The ports that the proxy needs on this machine. It may start after the nodes, so they must leave these ports free.
+/// Returns the ports that the proxy needs on this machine. The proxy may start after the nodes, so the nodes must leave
+/// these ports free.
 pub(crate) fn local_ports(addresses: &[String]) -> Vec<u16> {
     let local_port = |address: &String| match address.parse::<SocketAddr>() {
         Ok(address) => address.ip().is_loopback().then_some(address.port()),
@@ -77,8 +80,8 @@ pub(crate) fn local_ports(addresses: &[String]) -> Vec<u16> {
     addresses.iter().filter_map(local_port).collect()
 }
 
-/// Connects to the nodes' own listeners in place of their advertised addresses, so that `quorate dev` controls its
-/// nodes while the proxy is cut. Returns `None` if no node advertises another address.
+/// Returns a connector that connects to the nodes' own listeners in place of their advertised addresses, so that
+/// `quorate dev` controls its nodes even while the proxy is down. Returns `None` if no node advertises another address.
 pub(crate) fn direct_connector(nodes: &[DevNode]) -> Option<Connector> {
     if nodes.iter().all(|node| node.advertised.is_none()) {
         return None;
@@ -90,7 +93,8 @@ pub(crate) fn direct_connector(nodes: &[DevNode]) -> Option<Connector> {
         listeners.insert(node.public_address().to_owned(), node.client.clone());
     }
 
-    // A client with its own connector sends its key over every connection, so this one reaches only the nodes.
+    // A client with a custom connector sends its API key over every connection, even without TLS. So this connector
+    // refuses every address that isn't a node's.
     let connect = tcp_connector();
     let connector: Connector = Arc::new(move |address: String| match listeners.get(&address) {
         Some(listener) => connect(listener.clone()),

@@ -29,7 +29,7 @@ pub(crate) struct DevCluster {
     /// The previously selected context, which is selected again when the cluster stops.
     pub(crate) previous_context: Option<String>,
     pub(crate) nodes: Vec<DevNode>,
-    /// The process of a detached demo.
+    /// The process that runs the demo shop, if the cluster was started with `--detach --demo`.
     pub(crate) demo: Option<ProcessIdentity>,
 }
 
@@ -162,7 +162,8 @@ impl DevCluster {
         Ok(())
     }
 
-    /// Drops nodes that exited because they were removed from the cluster. Returns whether there were any.
+    /// Forgets the nodes that exited because they were removed from the cluster, and marks their directories so that
+    /// they aren't started again. Returns whether there were any.
     pub(crate) fn retire_removed(&mut self) -> Result<bool, Failure> {
         let (removed, left): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.nodes).into_iter().partition(DevNode::was_removed);
@@ -290,7 +291,7 @@ impl DevNode {
             // `QUORATE_*` variables are meant for the command line or for one node, and must not reach all nodes.
             let ours =
                 env::vars_os().map(|(name, _)| name).filter(|name| name.to_string_lossy().starts_with("QUORATE_"));
-            // Only `QUORATE_SABOTAGE` must, because it selects the planted bug of a test build.
+            // Only `QUORATE_SABOTAGE` is passed on to the nodes, because it selects the planted bug of a test build.
             ours.filter(|name| name != "QUORATE_SABOTAGE").for_each(|name| _ = command.env_remove(name));
             command.env("NO_COLOR", "1");
             // A separate process group: Ctrl-C reaches only the foreground command, which then stops the nodes cleanly.

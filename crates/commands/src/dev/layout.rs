@@ -36,7 +36,7 @@ const FIRST_CLIENT_PORT: u16 = 50_051;
 const BLOBS: &str = "blobs";
 /// Name of the directory that all nodes use as their `tier.store`.
 const TIER: &str = "tier";
-/// Name of their `tier.key_file`.
+/// Name of the file that all nodes of an encrypted cluster use as their `tier.key_file`.
 const TIER_KEY: &str = "tier.key";
 
 /// Name of the marker file of a removed node.
@@ -45,7 +45,7 @@ const REMOVED: &str = "removed";
 /// Name of the key file of an encrypted cluster.
 const MASTER_KEY: &str = "master.key";
 
-/// A node before its process is started.
+/// The id, directory and addresses that are chosen for a node before its process is started.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeLayout {
     pub(crate) id: u64,
@@ -55,7 +55,8 @@ pub(crate) struct NodeLayout {
     pub(crate) metrics: String,
 }
 
-/// Assigns ports and writes the configurations for `nodes` nodes, or for those already in `directory`.
+/// Assigns ports and writes the configuration files: for the nodes that `directory` already holds, or else for `nodes`
+/// new ones.
 pub(crate) fn lay_out(
     directory: &Path,
     nodes: Option<u64>,
@@ -89,7 +90,8 @@ pub(crate) fn lay_out(
     Ok(layouts)
 }
 
-/// Configures an additional node that joins the others, with an invitation if the cluster needs one.
+/// Configures an additional node, which joins the cluster through the peer addresses in `others`. A closed cluster
+/// needs an `invitation`.
 pub(crate) fn add(
     directory: &Path,
     others: &[String],
@@ -173,7 +175,8 @@ fn initial_voters(all: &[NodeLayout]) -> String {
     format!("voters = {}", toml::Value::from(voters.collect::<Vec<_>>()))
 }
 
-/// Formats a node's configuration file.
+/// Formats a node's configuration file. `others` holds the lines of the section `cluster` by which the node finds the
+/// other nodes: either `voters` or `join`.
 fn configuration(node: &NodeLayout, others: &str) -> String {
     let mut text = String::from("# Made by `quorate dev`; rewritten at its next start.\n");
     let quoted = |value: &str| toml::Value::from(value).to_string();
@@ -200,8 +203,8 @@ fn configuration(node: &NodeLayout, others: &str) -> String {
     text
 }
 
-/// Chooses three ports for each node: from `first_port` upwards, else those of the last start, else random ones.
-/// None of them is among `reserved`.
+/// Chooses three ports for each node, none of which is in `reserved`. They are the free ports from `first_port` upwards
+/// if that is given, else the ports of the last start if all are free, else random ports.
 fn choose_ports(directory: &Path, ids: &[u64], first_port: Option<u16>, reserved: &[u16]) -> Result<Vec<u16>, Failure> {
     let count = ids.len() * 3;
     if let Some(first) = first_port {
@@ -233,7 +236,8 @@ fn configured_ports(directory: &Path, id: u64) -> Option<Vec<u16>> {
     ["client", "peer", "metrics"].into_iter().map(port).collect()
 }
 
-/// Chooses the ports that follow those of the last node. A killed node's ports are free, but it needs them again.
+/// Chooses a joining node's ports: the free ones that follow the last node's. It skips all ports in the nodes'
+/// configurations, because a killed node's ports are free, but the node needs them again when it restarts.
 fn joining_ports(directory: &Path, reserved: &[u16]) -> io::Result<Vec<u16>> {
     let ids = (1..=NODES_MAX).filter(|id| !node_directory(directory, *id).join(REMOVED).exists());
     let configured: Vec<u16> = ids.filter_map(|id| configured_ports(directory, id)).flatten().collect();
@@ -247,7 +251,8 @@ fn free_ports(count: usize, first: Option<u16>, reserved: &[u16]) -> io::Result<
     first_free(count, first.into_iter().chain(start..PORTS.end).chain(PORTS.start..start), reserved)
 }
 
-/// Returns the first `count` free ports among `candidates`. All stay bound until the last is found.
+/// Returns the first `count` free ports among `candidates`. Each stays bound until the last is found, so that no port
+/// is returned twice.
 fn first_free(count: usize, candidates: impl Iterator<Item = u16>, reserved: &[u16]) -> io::Result<Vec<u16>> {
     let candidates = candidates.filter(|port| !reserved.contains(port));
     let listeners: Vec<TcpListener> =
@@ -293,7 +298,7 @@ mod tests {
     #[test]
     fn a_joining_node_gets_the_next_ports_although_the_others_are_stopped() {
         let directory = tempfile::tempdir().expect("a directory");
-        // Below the range of random ports.
+        // The first port lies below the range of random ports, so the test can tell that no random port was chosen.
         lay_out(directory.path(), Some(2), false, Some(15_000), &[]).expect("laid out");
         for id in 3..=4 {
             add(directory.path(), &[], None, &[]).expect("one more");

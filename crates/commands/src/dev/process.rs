@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep};
 /// Poll interval while waiting for a process to exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A pid with its start time and boot id. Pids are reused, so a signal is sent only if all three match.
+/// Identifies a process by its pid, its start time and the kernel's boot id. Pids are reused, so a signal is sent only
+/// if all three match.
 #[derive(Clone, Debug, Deserialize, Serialize, PartialEq, Eq)]
 pub(crate) struct ProcessIdentity {
     pub(crate) pid: i32,
@@ -95,6 +96,7 @@ fn state_and_start(stat: &str) -> Option<(char, u64)> {
     Some((if state == 'Z' && threads > 1 { 'R' } else { state }, started))
 }
 
+/// Reads the kernel's boot id, which changes at every start of the machine.
 fn boot() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }

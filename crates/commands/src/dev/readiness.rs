@@ -22,7 +22,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// What must be true of a node before it counts as ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ready {
-    /// The node responds. Nothing more is possible without a majority.
+    /// The node responds to a request. Without a majority of running nodes, it can't become any readier than that.
     Answers,
     /// The node's health service reports it as ready.
     Serves,
@@ -57,7 +57,8 @@ async fn is_ready(cluster: &DevCluster, node: &DevNode, ready: Ready) -> Result<
     let client = client_of(cluster).servers([&node.client]).retry(once).build()?;
     let view = match timeout(REQUEST_TIMEOUT, client.cluster().get()).await {
         Ok(Ok(view)) => view,
-        // An authentication error shows that the node serves; a closed cluster reveals no more without a key.
+        // A refusal for lack of a key shows that the node serves. A closed cluster reveals no more than that without a
+        // key, so the node counts as ready.
         Ok(Err(error)) => return Ok(matches!(error.cause(), Cause::Known(Reason::Unauthenticated))),
         Err(_) => return Ok(false),
     };
@@ -71,8 +72,8 @@ async fn is_ready(cluster: &DevCluster, node: &DevNode, ready: Ready) -> Result<
         })
 }
 
-/// Prepares a client with the key in the cluster's directory, or else the one in `QUORATE_KEY_FILE`. It connects to the
-/// nodes directly, even if they advertise a proxy.
+/// Prepares a client with the administrator's key in the cluster's directory, or else with the key file that
+/// `QUORATE_KEY_FILE` names. The client connects to the nodes directly, even if they advertise a proxy.
 pub(crate) fn client_of(cluster: &DevCluster) -> ClientBuilder {
     let mut builder = Client::builder().servers(cluster.client_addresses());
     if let Some(connector) = advertise::direct_connector(&cluster.nodes) {
@@ -86,6 +87,7 @@ pub(crate) fn client_of(cluster: &DevCluster) -> ClientBuilder {
     }
 }
 
+/// Whether the node's health service reports it as ready, at the address that the node advertises now.
 async fn serves(client: &Client, node: &DevNode) -> bool {
     let nodes = client.cluster().health(REQUEST_TIMEOUT).await.unwrap_or_default();
     nodes.iter().any(|health| {
@@ -95,10 +97,12 @@ async fn serves(client: &Client, node: &DevNode) -> bool {
     })
 }
 
+/// Whether the node that sent `view` can reach `node`, and knows its current address.
 fn sees(view: &ClusterView, node: &DevNode) -> bool {
     view.nodes.iter().any(|(id, seen)| id.get() == node.id && seen.reachable && seen.address == node.public_address())
 }
 
+/// Builds the failure of a node's start, with the end of its log, which usually names the cause.
 fn explained(node: &DevNode, what: &str) -> Failure {
     Failure::new(format!("node {} {what}; the end of its log:\n{}", node.id, node.log_tail()))
         .advise(format!("read {}", node.log().display()))

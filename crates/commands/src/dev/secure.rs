@@ -19,17 +19,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Validity of the invitation for a joining node.
 const INVITATION_TIME: Duration = Duration::from_secs(600);
 
-/// The administrator's key, if the cluster in this directory has one.
+/// Returns the path of the administrator's key, if the cluster in this directory has one.
 pub(crate) fn key_file(directory: &Path) -> Option<PathBuf> {
     Some(directory.join("admin.key")).filter(|file| file.exists())
 }
 
-/// Creates an administrator, waits until all nodes have certificates, and closes the cluster. Idempotent.
+/// Creates an administrator, waits until all nodes have certificates, and sets the access mode to `closed`. It changes
+/// nothing in a cluster that is closed already.
 pub(crate) async fn close(cluster: &DevCluster) -> Result<(), Failure> {
     let client = || {
         let retry = RetrySettings { total: TIMEOUT, ..RetrySettings::default() };
         client_of(cluster).retry(retry).build()
     };
+
     if key_file(&cluster.directory).is_none() {
         let access = client()?.access();
         let key = access.create_key("admin").await?;
@@ -37,10 +39,14 @@ pub(crate) async fn close(cluster: &DevCluster) -> Result<(), Failure> {
         access.grant(Grant { caller: grant("key:admin"), role: grant("admin"), pattern: grant("*") }).await?;
         directories::replace_file(&cluster.directory.join("admin.key"), &format!("{}\n", key.secret))?;
     }
+
+    // The first client was built before the key file existed, so build one that sends the key.
     let access = client()?.access();
     if access.who_am_i().await?.mode == Some(AccessMode::Closed) {
         return Ok(());
     }
+
+    // The nodes get their certificates only once the mode has been `observed`.
     access.set_mode(AccessMode::Observed).await?;
     let deadline = Instant::now() + TIMEOUT;
     let authority = loop {
@@ -56,6 +62,7 @@ pub(crate) async fn close(cluster: &DevCluster) -> Result<(), Failure> {
             None => sleep(POLL_INTERVAL).await,
         }
     };
+
     directories::replace_file(&ca_file(&cluster.directory), &authority)?;
     Ok(access.set_mode(AccessMode::Closed).await?)
 }
@@ -83,7 +90,7 @@ pub(crate) async fn invitation(cluster: &DevCluster) -> Result<Option<String>, F
     }
 }
 
-/// The certificate that clients of a closed cluster trust.
+/// Returns the path of the CA certificate that clients of a closed cluster trust.
 pub(crate) fn ca_file(directory: &Path) -> PathBuf {
     directory.join("ca.pem")
 }

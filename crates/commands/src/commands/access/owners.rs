@@ -1,4 +1,5 @@
-//! The resources that closing a cluster doesn't restrict, because they have no owner.
+//! Names the resources without an owner when a cluster is closed. The broker acts for a subscription or route with its
+//! owner's permissions, so no grant or revocation restricts one that has no owner.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use quorate_model::diagnosis::Rule;
 
 use crate::terminal::notice;
 
-/// The request needs an age from which a backlog is stuck. It has no effect on the notices about owners.
+/// The age from which a backlog counts as stuck. The request for a diagnosis needs one, but it has no effect on the
+/// notices about owners.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
 /// Prints the nodes' notices about missing owners. The cluster is closed already, so a failure is only a warning.
@@ -18,7 +20,7 @@ pub(super) async fn note_missing_owners(client: &Client) {
                 notice!("note: {}; {}", found.cause, found.remedy);
             }
         }
-        // Nodes of 0.1.0 have no findings.
+        // Nodes of 0.1.0 lack the RPC `Diagnose`.
         Err(error) if matches!(error.cause(), Cause::Unrecognised { .. }) => {}
         Err(error) => notice!("warning: couldn't look for missing owners, so run `quorate diagnose`: {error}"),
     }

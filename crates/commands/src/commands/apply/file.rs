@@ -13,10 +13,10 @@ use super::subscriptions::DeclaredSubscription;
 use super::topics::DeclaredTopic;
 use crate::failure::Failure;
 
-/// Maximum size of the file, in UTF-8.
+/// Maximum size of the file, after its conversion to UTF-8.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// The resources of a file, in its order.
+/// The resources that a file declares. Each list has the order of the file.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Resources {
@@ -68,7 +68,8 @@ impl Resources {
         Ok(resources)
     }
 
-    /// Routes and subscriptions share one set of names.
+    /// Returns the names of the subscriptions and routes. A route is a kind of subscription, so they share one set of
+    /// names.
     pub(super) fn subscription_names(&self) -> impl Iterator<Item = &str> {
         self.subscriptions.iter().map(|it| it.name.as_str()).chain(self.routes.iter().map(|it| it.name.as_str()))
     }

@@ -20,25 +20,28 @@ use crate::failure::Failure;
 use crate::removal::Removal;
 use crate::terminal::notice;
 
-/// The most requests about schedules that are in flight together. Each change waits for the disks of a quorum.
+/// The most requests about schedules that are in flight together. Each change waits for the disks of a quorum, so
+/// sending many schedules one by one would be slow.
 const SCHEDULES_AT_ONCE: usize = 32;
 
 /// The changeable settings of a resource, as text, under their keys in the file.
 pub(super) type Settings = Vec<(&'static str, String)>;
 
-/// The resources that the caller can see, by name.
+/// The resources in the cluster that the caller can see, by name, and the cluster's verdict on the declared schemas and
+/// schedules.
 pub(super) struct Existing {
     topics: BTreeMap<String, TopicDetails>,
-    /// Includes the subscription of every route.
+    /// The subscriptions, including the one behind each route.
     subscriptions: BTreeMap<String, Subscription>,
     controls: BTreeMap<String, DeliveryControls>,
     routes: BTreeMap<String, RouteDetails>,
-    /// Empty unless the file uses schemas, which older nodes lack.
+    /// The schemas. They are listed only if the file uses any, because older nodes have no schemas.
     schemas: BTreeMap<String, Schema>,
-    /// For each declared schema: what putting it would do, or why it is refused.
+    /// For each declared schema, in the file's order: what putting it would do, or why the cluster refuses it.
     definitions: Vec<Result<quorate_client::PutSchema, String>>,
     schedules: BTreeMap<String, ScheduleSpec>,
-    /// For each declared schedule: its definition, or why that is refused.
+    /// For each declared schedule, in the file's order: the definition that it should have, or why the cluster refuses
+    /// it.
     wanted_schedules: Vec<Result<ScheduleSpec, String>>,
 }
 
@@ -61,6 +64,7 @@ struct Change {
     to: String,
 }
 
+/// The request that carries out a step.
 pub(super) enum Operation {
     CreateTopic {
         spec: TopicSpec,
@@ -79,7 +83,7 @@ pub(super) enum Operation {
     },
     CreateRoute(Route, Option<Start>, Option<SkipUnhealthy>),
     UpdateRoute(Route, Option<SkipUnhealthy>),
-    /// Deletes a route too.
+    /// Deletes a subscription, or a route, which is a kind of subscription.
     DeleteSubscription,
     PutSchedule {
         spec: ScheduleSpec,
@@ -95,6 +99,7 @@ impl Existing {
         let routes = client.routes();
         let topics = topics.describe_all().await?.into_iter().map(|it| (it.topic.name.clone(), it)).collect();
         let subscriptions = subscriptions.describe_all().await?;
+
         let uses_schemas = !declared.schemas.is_empty() || declared.topics.iter().any(|it| it.schema.is_some());
         let schemas = if uses_schemas { client.schemas().list().await? } else { Vec::new() };
         let mut definitions = Vec::new();
@@ -102,6 +107,7 @@ impl Existing {
             let checked = schema.check(client).await;
             definitions.push(checked.map_err(|error| Failure::from(error).during(format!("schema {}", schema.name)))?);
         }
+
         let schedules = match client.schedules().list(None).await {
             // Nodes before 0.4.0 have no schedules.
             Err(error) if error.is(Reason::NotYetSupported) => match declared.schedules.first() {
@@ -117,6 +123,7 @@ impl Existing {
                 wanted_schedules.push(checked?);
             }
         }
+
         Ok(Self {
             schedules,
             wanted_schedules,
@@ -140,7 +147,8 @@ impl Existing {
     }
 }
 
-/// Returns the steps in an order in which every topic exists while it is used.
+/// Returns the steps that make the cluster match the file. They are ordered so that a topic is created before anything
+/// uses it, and is deleted only after its users.
 ///
 /// # Errors
 /// Lists every declaration that can't be carried out.
@@ -162,7 +170,7 @@ pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pat
         add("topic", &topic.name, old.map_or_else(|| topic.create().map(Some), |old| topic.update(old)));
         add("topic", &topic.name, topic.set_schema(old.and_then(|it| it.schema.as_ref()), &schemas));
     }
-    // The topics that stay in use, each with one subscription or route that uses it.
+    // The topics that stay in use, each with one subscription, route or schedule that uses it.
     let mut used = BTreeMap::new();
     for subscription in &declared.subscriptions {
         let name = &subscription.name;
@@ -207,7 +215,7 @@ pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pat
     if problems.is_empty() { Ok(steps) } else { Err(Failure::new(problems.join("\n")).advise("nothing was changed")) }
 }
 
-/// Cuts the steps into batches, whose steps may be in flight together.
+/// Cuts the steps into batches. The steps of one batch may be sent concurrently.
 ///
 /// Only schedules are independent of each other. A topic's placement depends on the topics before it, and the older
 /// subscriptions of a queue decide which jobs a new one gets.
@@ -222,6 +230,8 @@ pub(super) fn batches(steps: &[Step]) -> Vec<&[Step]> {
     runs.flat_map(|run| run.chunks(SCHEDULES_AT_ONCE)).collect()
 }
 
+/// Returns the steps of `--prune`: they delete the resources that match `pattern` and aren't in the file. `used` maps
+/// each topic that the file's resources use to one such user. Fails if a topic would be deleted while it is in use.
 fn deletions<'a>(
     declared: &Resources,
     existing: &'a Existing,
@@ -234,13 +244,15 @@ fn deletions<'a>(
     if topics.is_empty() && subscriptions.is_empty() && schedules.is_empty() {
         return Err("--prune is refused with a file that declares nothing".to_owned());
     }
-    // The names of the broker and of Kafka's tools begin with an underscore. `*` doesn't select them.
+
+    // The resources of the broker and of Kafka's tools have names that begin with an underscore. The pattern `*`
+    // doesn't select them.
     let is_selected = |name: &str| pattern.matches(name) && (!name.starts_with('_') || pattern.as_str() != "*");
     let mut steps = Vec::new();
     for (name, subscription) in existing.subscriptions.iter().filter(|(name, _)| !subscriptions.contains(name.as_str()))
     {
         if is_managed_subscription(name, &subscription.topic) {
-            // It is deleted only with its topic.
+            // Quorate has created this subscription for redrives or sagas. It is deleted only together with its topic.
             continue;
         }
         if is_selected(name) {
@@ -250,6 +262,7 @@ fn deletions<'a>(
             used.extend(existing.topics_of(subscription).map(|topic| (topic.clone(), name)));
         }
     }
+
     for (name, schedule) in existing.schedules.iter().filter(|(name, _)| !schedules.contains(name)) {
         if is_selected(name) {
             steps.push(Step::new("delete", "schedule", name, Operation::DeleteSchedule));
@@ -257,7 +270,9 @@ fn deletions<'a>(
             used.insert(schedule.topic.clone(), name);
         }
     }
-    // The topic of sagas is keyed.
+
+    // The topics that the product manages are never pruned. A topic of sagas is always keyed, so one that isn't keyed
+    // is a user's topic with a similar name.
     let is_own = |name: &str| {
         is_managed_topic(name) && (!name.ends_with(SAGAS_SUFFIX) || existing.topics[name].topic.is_keyed())
     };
@@ -270,8 +285,8 @@ fn deletions<'a>(
     Ok(steps)
 }
 
-/// Stores a declared value in `setting`, and returns it if it differs. Only changed settings are sent, because some
-/// need further permissions.
+/// If the declared value differs from `setting`, stores it there and returns it. An update sends only the changed
+/// settings, because sending some settings needs further permissions.
 pub(super) fn changed<T: Clone + PartialEq>(setting: &mut T, declared: Option<T>) -> Option<T> {
     declared.filter(|value| value != setting).inspect(|value| setting.clone_from(value))
 }
@@ -290,7 +305,7 @@ impl Step {
         Self::new("create", kind, name, operation)
     }
 
-    /// Returns `None` if no setting differs.
+    /// Creates the step that changes a resource's settings from `old` to `new`. Returns `None` if no setting differs.
     pub(super) fn update(
         kind: &'static str,
         name: &str,
@@ -303,6 +318,7 @@ impl Step {
         (!changes.is_empty()).then(|| Self { changes, ..Self::new("update", kind, name, operation) })
     }
 
+    /// The messages that this step may remove, about which the user is asked first.
     pub(super) fn removal(&self) -> Option<Removal<'_>> {
         match &self.operation {
             Operation::DeleteTopic => Some(Removal::Topic(&self.name)),
@@ -327,6 +343,7 @@ impl Step {
         let subscriptions = client.subscriptions();
         let name = &self.name;
         let is_gone = |error: ClientError, reason| if error.is(reason) { Ok(()) } else { Err(error) };
+
         match &self.operation {
             Operation::CreateTopic { spec, keyed, options } => {
                 let topics = topics.with_options(options.clone());

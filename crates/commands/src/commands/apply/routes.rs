@@ -1,4 +1,4 @@
-//! Declared routes.
+//! The `[[route]]` tables in the file of `quorate apply`, and the steps that create or update their routes.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ pub(super) struct DeclaredRoute {
     pub(super) name: String,
     from: String,
     to: Vec<Destination>,
-    /// Used only at creation.
+    /// The position at which a new route starts. It is ignored for an existing route.
     start: Option<Position>,
     when: Option<String>,
     by: Option<Strategy>,
@@ -30,7 +30,7 @@ pub(super) struct DeclaredRoute {
 }
 
 impl DeclaredRoute {
-    /// The topics that it will use, given the existing route.
+    /// Returns the topics that the route will read or publish to, once the file's keys are applied to the `old` route.
     pub(super) fn topics(&self, old: Option<&Route>) -> Vec<String> {
         let route = self.over(old.unwrap_or(&Route::default()));
         let destinations = route.to.into_iter().map(|(topic, _)| topic);
@@ -52,6 +52,7 @@ impl DeclaredRoute {
         Ok(Step::update("route", &self.name, before, after, Operation::UpdateRoute(new, skip)))
     }
 
+    /// Applies the file's keys about skipping unhealthy topics to the route's `old` setting.
     fn skip_over(&self, old: Option<SkipUnhealthy>) -> Result<Option<SkipUnhealthy>, String> {
         match (self.skip_unhealthy, self.max_backlog_age.as_ref().map(|age| age.0)) {
             (Some(false), Some(_)) => Err("skip_unhealthy = false can't be combined with max_backlog_age".to_owned()),
@@ -60,6 +61,7 @@ impl DeclaredRoute {
         }
     }
 
+    /// Applies the file's keys to the `old` route. A key that is left out keeps its value.
     fn over(&self, old: &Route) -> Route {
         Route {
             name: self.name.clone(),
@@ -80,7 +82,7 @@ impl DeclaredRoute {
 fn settings(route: &Route, skip: Option<SkipUnhealthy>) -> Settings {
     let weighted =
         |(topic, weight): &(String, u32)| if *weight == 1 { topic.clone() } else { format!("{topic}={weight}") };
-    // The order of removals has no meaning.
+    // The order of the removed attributes has no meaning, so another order must not count as a change.
     let mut removed = route.remove_attributes.clone();
     removed.sort();
     removed.dedup();

@@ -1,4 +1,4 @@
-//! Declared schedules.
+//! The `[[schedule]]` tables in the file of `quorate apply`, and the steps that create or update their schedules.
 
 use std::collections::BTreeMap;
 
@@ -41,6 +41,7 @@ fn shown(spec: &ScheduleSpec) -> Shown {
 }
 
 impl DeclaredSchedule {
+    /// Applies the file's keys to the `old` schedule, or to a new one if there is none.
     fn wanted(&self, old: Option<&ScheduleSpec>) -> Result<ScheduleSpec, String> {
         let settings = Settings {
             cron: self.cron.clone(),
@@ -67,7 +68,8 @@ impl DeclaredSchedule {
         Ok(spec)
     }
 
-    /// Has the cluster check a changed definition, and returns it. The inner error says why it would be refused.
+    /// Returns the definition that the schedule should have. If it differs from `old`, the cluster checks it first. The
+    /// inner error says why it would be refused, and the outer one that the request has failed.
     pub(super) async fn check(
         &self,
         client: &Client,
@@ -76,7 +78,8 @@ impl DeclaredSchedule {
         let wanted = self.wanted(old);
         let Some(spec) = wanted.as_ref().ok().filter(|spec| Some(*spec) != old) else { return Ok(wanted) };
         match client.schedules().preview(spec).await {
-            // The file may create the topic, or change its schema, first.
+            // These errors may be gone when the schedule is put, because the same file may create the topic or change
+            // its schema.
             Err(error) if error.is(Reason::TopicNotFound) || error.is(Reason::SchemaViolation) => Ok(wanted),
             Err(error) if !error.retryable() => Ok(Err(error.message().to_owned())),
             previewed => previewed.map(|_| wanted),
@@ -94,6 +97,8 @@ pub(super) fn step(old: Option<&ScheduleSpec>, new: ScheduleSpec) -> Option<Step
     }
 }
 
+/// Stores a schedule, and pauses or resumes an existing one. It pauses first and resumes last, so that only the
+/// definition that is meant to run can publish.
 pub(super) async fn put(client: &Client, spec: &ScheduleSpec, was_paused: Option<bool>) -> Result<(), ClientError> {
     let schedules = client.schedules();
     if was_paused == Some(false) && spec.paused {

@@ -1,4 +1,4 @@
-//! Declared schemas.
+//! The `[[schema]]` tables in the file of `quorate apply`, and the steps that store their definitions.
 
 use std::path::{Path, PathBuf};
 
@@ -23,13 +23,14 @@ pub(super) struct DeclaredSchema {
     compatibility: Option<Compatibility>,
     #[serde(default)]
     force: bool,
-    /// Set by [`DeclaredSchema::read`].
+    /// The encoded Protobuf files that the definition needs. [`DeclaredSchema::read`] sets them.
     #[serde(skip)]
     descriptor_set: Vec<u8>,
 }
 
 impl DeclaredSchema {
-    /// Reads the definition. A relative path begins at the `directory` of the resources' file.
+    /// Reads the definition with the files that it imports. Relative paths begin at `directory`, in which the file of
+    /// `quorate apply` lies.
     pub(super) fn read(&mut self, directory: &Path) -> Result<(), String> {
         let import_dirs = Vec::from_iter(self.import_dirs.iter().map(|it| directory.join(it)));
         let read = match (&self.file, self.language, self.definition.as_str()) {
@@ -67,7 +68,7 @@ impl DeclaredSchema {
         }
     }
 
-    /// The step that stores a new definition.
+    /// Returns the step that stores the definition, or `None` if `preview` says that nothing would change.
     pub(super) fn step(&self, old: Option<&Schema>, preview: &PutSchema) -> Option<Step> {
         let put = preview.changed.then(|| Operation::PutSchema(self.clone()))?;
         let Some(old) = old else { return Some(Step::create("schema", &self.name, put)) };

@@ -1,4 +1,5 @@
-//! Declared subscriptions.
+//! The `[[subscription]]` tables in the file of `quorate apply`, and the steps that create or update their
+//! subscriptions.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -20,7 +21,7 @@ use crate::commands::subscription::{dead_letters, retry};
 pub(super) struct DeclaredSubscription {
     pub(super) name: String,
     topic: String,
-    /// Used only at creation.
+    /// The position at which a new subscription starts. It is ignored for an existing subscription.
     from: Option<Position>,
     ordered: Option<bool>,
     ack_deadline: Option<Period>,
@@ -35,9 +36,9 @@ pub(super) struct DeclaredSubscription {
     breaker_window: Option<u32>,
     breaker_min_failures: Option<u32>,
     breaker_probe_interval: Option<Period>,
-    /// 0: no limit.
+    /// The limit on the rate of deliveries. 0 removes the limit.
     max_deliveries_per_second: Option<u32>,
-    /// Empty: no push.
+    /// The URL to which messages are pushed. An empty text ends pushing.
     push: Option<String>,
     push_format: Option<Format>,
     push_concurrency: Option<u32>,
@@ -45,7 +46,8 @@ pub(super) struct DeclaredSubscription {
 }
 
 impl DeclaredSubscription {
-    /// The topics that it will use, given the existing subscription.
+    /// Returns the subscription's topic, and the dead-letter topic that it will have once the file's keys are applied
+    /// to the `old` subscription.
     pub(super) fn topics(&self, old: Option<&Subscription>) -> Vec<String> {
         let policy = self.dead_letters_over(old.and_then(|old| old.dead_letter_policy.as_ref())).ok().flatten();
         [self.topic.clone()].into_iter().chain(policy.map(|policy| policy.topic)).collect()
@@ -113,7 +115,7 @@ impl DeclaredSubscription {
 
     fn retry_over(&self, old: Option<&RetryPolicy>) -> Option<RetryPolicy> {
         let mut new = self.retry.as_ref().map(|retry| &retry.0).or(old).cloned();
-        // The broker fills in a jitter that was left out.
+        // The broker fills in a jitter that was left out. Keep that value, or every run would see a change.
         if let Some(RetryPolicy::Exponential { jitter_percent: jitter @ None, .. }) = &mut new
             && let Some(RetryPolicy::Exponential { jitter_percent, .. }) = old
         {
@@ -125,7 +127,7 @@ impl DeclaredSubscription {
     fn dead_letters_over(&self, old: Option<&DeadLetterPolicy>) -> Result<Option<DeadLetterPolicy>, String> {
         let policy =
             dead_letters::merged(self.dead_letter_topic.as_deref(), self.max_attempts.map(NonZeroU32::get), old);
-        // An empty name removes the policy.
+        // An empty `dead_letter_topic` removes the policy.
         match policy.filter(|policy| !policy.topic.is_empty()) {
             None if self.max_attempts.is_some() => Err("max_attempts needs a dead_letter_topic".to_owned()),
             policy => Ok(policy),

@@ -1,4 +1,4 @@
-//! Declared topics.
+//! The `[[topic]]` tables in the file of `quorate apply`, and the steps that create or update their topics.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -37,7 +37,7 @@ pub(super) struct DeclaredTopic {
     max_compaction_lag: Option<AgeLimit>,
     #[serde(default)]
     kafka_settings: BTreeMap<String, String>,
-    /// Empty: none.
+    /// The name of the schema that the topic enforces. An empty text detaches the present schema.
     pub(super) schema: Option<String>,
     schema_encoding: Option<Encoding>,
     schema_registry_header: Option<bool>,
@@ -83,7 +83,8 @@ impl DeclaredTopic {
         Ok(Step::update("topic", &self.name, texts(old), texts(&new), Operation::UpdateTopic(update, options)))
     }
 
-    /// The step that changes the topic's schema from `old`. `schemas` are those that will exist.
+    /// Returns the step that changes the topic's schema from `old`, if one is needed. `schemas` has the type of each
+    /// schema that will exist when the step runs.
     pub(super) fn set_schema(
         &self,
         old: Option<&TopicSchema>,

@@ -23,7 +23,8 @@ use tokio::task::JoinSet;
 /// How long one `Pull` waits for a message.
 const PULL_WAIT: Duration = Duration::from_millis(500);
 
-/// Payloads are random slices of one buffer, which has this many extra bytes.
+/// Payloads are slices at random offsets of one buffer, so that creating them costs nothing. The buffer is this many
+/// bytes longer than a payload.
 const TEXT_MARGIN: usize = 4 << 20;
 
 /// Measure single calls: one Publish for each message, without batching or retries
@@ -172,7 +173,8 @@ impl Run {
         }
     }
 
-    /// Makes the calls for one message. Returns whether it counts.
+    /// Publishes one message, and with `--pull` also pulls and acknowledges one. Returns false if the run has ended
+    /// before a message arrived, or if this acknowledgement didn't settle the message.
     async fn message(&self, unary: &Unary) -> Result<bool, ClientError> {
         let offset = fastrand::usize(..TEXT_MARGIN);
         unary.publish(&self.topic, self.text.slice(offset..offset + self.size)).await?;

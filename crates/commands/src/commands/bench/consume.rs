@@ -25,8 +25,9 @@ pub(super) struct Consumer {
     settled: Arc<AckedOffsets>,
 }
 
-/// The offsets of acknowledged messages, by partition, so that each counts once. `Settled::Already` doesn't decide
-/// that: it answers both a retry after a lost response and a second subscriber's acknowledgement.
+/// The offsets of the acknowledged messages, by partition, so that each message counts once. The broker's answer can't
+/// decide that: it is `Settled::Already` both for a retry after a lost response, which counts, and for a second
+/// subscriber's acknowledgement, which doesn't.
 #[derive(Default)]
 struct AckedOffsets(Mutex<BTreeMap<u32, RoaringTreemap>>);
 
@@ -44,7 +45,7 @@ pub(super) trait DeliveryRecorder: Send + 'static {
     fn delivered(&self, message: &ReceivedMessage, now: Instant);
     /// An acknowledgement was confirmed.
     fn settled(&self, bytes: u64, now: Instant);
-    /// An acknowledgement failed or didn't count.
+    /// An acknowledgement has failed, or was for a message that had been counted already.
     fn lost(&self);
 }
 

@@ -31,7 +31,7 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between checks whether all messages have arrived.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The origin of the timestamps in payloads.
+/// The instant from which the send times in payloads are counted.
 static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// A random id that distinguishes this run's messages from others in the topic.
@@ -65,9 +65,9 @@ struct Summary {
     topic: TopicRow,
     #[serde(flatten)]
     load: LoadRow,
-    /// 0 if there are subscribers.
+    /// The number of readers, which is 0 if the run uses subscribers.
     readers: u32,
-    /// Subscribers of one shared subscription.
+    /// The number of subscribers, which share one subscription.
     subscribers: u32,
     #[serde(flatten)]
     published: PublishedRow,

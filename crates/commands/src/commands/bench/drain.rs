@@ -26,7 +26,7 @@ use tokio::time::sleep;
 /// Interval between checks whether all messages are acknowledged.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Maximum number of ready messages that are counted together.
+/// A reader adds up to this many messages that have arrived to the tally at once, so that it takes the lock less often.
 const CHUNK: usize = 1024;
 
 /// Measure the throughput of reading a topic, or of consuming and acknowledging its messages
@@ -75,9 +75,9 @@ struct Summary {
     bench: &'static str,
     #[serde(flatten)]
     topic: TopicRow,
-    /// 0 if there are subscribers.
+    /// The number of readers, which is 0 if the run uses subscribers.
     readers: u32,
-    /// Subscribers of one shared subscription.
+    /// The number of subscribers, which share one subscription.
     subscribers: u32,
     /// Messages read by all readers together, or acknowledged by the subscribers.
     read: u64,
@@ -115,6 +115,7 @@ impl SubBench {
         if self.target.topic.is_none() {
             fill(connect, topic, load, &stop).await?;
         }
+
         let tally = SharedTally::new();
         let cpu = cpu_seconds();
         let from = Instant::now();
@@ -124,6 +125,7 @@ impl SubBench {
             Some(count) => consume_all(connect, topic, &tally, &stop, count).await?,
         };
         let seconds = observer.end().await?;
+
         let tally = tally.lock();
         let readers = if self.subscribers.is_some() { 0 } else { self.readers };
         let summary = Summary {
@@ -138,6 +140,7 @@ impl SubBench {
             first_message_ms: first.map_or(0.0, |first| first.saturating_duration_since(from).as_secs_f64() * 1000.0),
             client_cpu_seconds: cpu_seconds() - cpu,
         };
+
         report::write_files(files, &seconds, &tally.latency)?;
         output.lines(&summary, || {
             let what = if self.subscribers.is_some() { "acknowledged" } else { "read" };
@@ -154,7 +157,7 @@ impl SubBench {
         check_any_succeeded(&tally)
     }
 
-    /// Runs the readers to the end of the topic. Returns when the first message arrived.
+    /// Runs the readers to the end of the topic. Returns the time at which the first message arrived.
     async fn read_all(
         &self,
         connect: &Connect,
@@ -231,6 +234,7 @@ impl DeliveryRecorder for AckCounter {
     }
 }
 
+/// Publishes the messages that the benchmark then reads.
 async fn fill(connect: &Connect, topic: &Topic, load: &Load, stop: &Arc<AtomicBool>) -> Result<(), Failure> {
     let tally = SharedTally::new();
     let running = load::start(connect, &topic.name, load, &tally, stop, None).await?;

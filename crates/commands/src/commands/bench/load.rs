@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// Payloads are random slices of one buffer, so that creating them costs nothing. The buffer has this many extra bytes,
-/// so that slices in a batch rarely overlap, which would help compression.
+/// so that the slices in a batch rarely overlap. Overlaps would make the batch compress unrealistically well.
 const TEXT_MARGIN: usize = 4 << 20;
 
 /// The running publishers.
@@ -49,7 +49,7 @@ struct Shared {
     /// The time at which sending ends.
     end: Option<Instant>,
     text: Bytes,
-    /// Writes the scheduled send time into each payload.
+    /// The function that writes the scheduled send time into each payload, for `bench e2e`.
     stamp: Option<Stamp>,
 }
 
@@ -113,13 +113,17 @@ impl Running {
 
 /// One publisher of the run.
 struct PublishLoop {
+    /// The publisher's position among all publishers, from 0.
     index: u64,
+    /// The number of messages that this publisher has sent.
     number: u64,
     publisher: Publisher,
+    /// Tells how many of this publisher's messages are due. It is `None` without `--rate`.
     due: Option<watch::Receiver<Due>>,
     shared: Arc<Shared>,
 }
 
+/// A sent message, the time at which its outcome arrived, and that outcome.
 type Outcome = (Sent, Instant, Result<Published, PublishError>);
 
 impl PublishLoop {
@@ -233,5 +237,6 @@ impl Shared {
     }
 }
 
-/// Time after the end in which overdue messages are still sent. The rest are reported as unsent.
+/// The time after the end of the run in which overdue messages are still sent. Those that are left then are reported as
+/// unsent.
 const OVERTIME: Duration = Duration::from_secs(5);

@@ -143,7 +143,7 @@ impl Load {
         self.size.iter().copied().max().unwrap_or(0)
     }
 
-    /// The duration of the measurement; `None`: until `--messages` are sent.
+    /// The duration of the measurement, or `None` if it lasts until `--messages` are sent.
     pub(super) fn measured_for(&self) -> Option<Duration> {
         self.duration.or_else(|| self.messages.is_none().then_some(DURATION))
     }
@@ -160,7 +160,8 @@ impl Load {
     }
 
     pub(super) async fn publisher(&self, client: &Client, topic: &str) -> Result<Publisher, ClientError> {
-        // Only `--in-flight` may limit sending: a full buffer would block the task that follows the schedule.
+        // The buffer must hold all messages in flight, so that only `--in-flight` limits sending. A full buffer would
+        // block the task that follows the schedule.
         let in_flight_bytes = u64::from(self.in_flight) * (u64::from(self.size_max()) + MESSAGE_MARGIN_BYTES);
         let buffer = u32::try_from(in_flight_bytes.max(BUFFER_BYTES)).unwrap_or(u32::MAX);
         let mut builder = self.compression.choose(client.publisher(topic)).buffer_bytes(buffer);

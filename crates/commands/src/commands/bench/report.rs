@@ -19,7 +19,8 @@ use tokio::time::{MissedTickBehavior, interval_at};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Percentiles in the `--hdr` file for each halving of the distance to 100 %.
+/// The number of lines in the `--hdr` file for each halving of the distance to 100 %: from 0 to 50 %, from there to 75
+/// %, and so on.
 const TICKS_PER_HALF: u32 = 5;
 
 /// Latencies in milliseconds, to a microsecond.
@@ -50,7 +51,7 @@ pub(super) struct ErrorRow {
     messages: u64,
 }
 
-/// One second of the run; the last may be shorter.
+/// The counts of one second of the run. The run's last row may cover less than a second.
 pub(super) struct SecondRow {
     began_ms: u128,
     lasted_ms: u128,
@@ -145,7 +146,7 @@ impl Observer {
 
     /// Stops the task, and returns its rows.
     pub(super) async fn end(self) -> Result<Vec<SecondRow>, Failure> {
-        // Fails only if the task has ended, which the next line reports.
+        // Sending fails only if the task has panicked, and awaiting the task reports that.
         _ = self.stop.send(());
         self.task.await.map_err(|error| Failure::new(error.to_string()))
     }

@@ -66,6 +66,7 @@ impl RequestBench {
         let request = client.request(name, Payload::Hex.text(self.size)).timeout(timeout);
         // Fail early if no replier has this name.
         request.clone().await?;
+
         let tally = SharedTally::new();
         let from = Instant::now() + self.warm_up;
         let repeat = async |_| {
@@ -82,6 +83,7 @@ impl RequestBench {
             }
         };
         join_all((0..self.in_flight).map(repeat)).await;
+
         let tally = tally.lock();
         let row = Row {
             replies: tally.messages,

@@ -21,7 +21,7 @@ const TICK_MAX: Duration = Duration::from_millis(100);
 pub(super) struct Schedule {
     rate: u64,
     publishers: u64,
-    /// Number of messages of all publishers, including the warm-up.
+    /// The number of messages that all publishers send together, including the warm-up.
     total: u64,
 }
 
@@ -33,7 +33,8 @@ pub(super) struct Due {
     pub(super) last: bool,
 }
 
-/// A thread that notifies publishers of due messages. Tokio's timers would add a millisecond to every latency.
+/// A thread that notifies publishers of due messages. Tokio's timers aren't used, because their resolution would add a
+/// millisecond to every latency.
 pub(super) struct Clock {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -53,7 +54,7 @@ impl Schedule {
         Some(Schedule { rate, publishers: u64::from(load.publishers), total })
     }
 
-    /// When message `number` of a publisher is due, after the start.
+    /// The time after the start at which a publisher's message with this `number` is due.
     pub(super) fn due_at(&self, publisher: u64, number: u64) -> Duration {
         let turn = u128::from(number) * u128::from(self.publishers) + u128::from(publisher);
         let nanos = turn * 1_000_000_000 / u128::from(self.rate);
@@ -77,7 +78,7 @@ impl Schedule {
 }
 
 impl Clock {
-    /// Starts the thread. One receiver per publisher; `stop` ends the schedule early.
+    /// Starts the thread, and returns one receiver for each publisher. Setting `stop` ends the schedule early.
     pub(super) fn start(
         schedule: Schedule,
         start: Instant,

@@ -25,7 +25,9 @@ pub(super) struct Tally {
     pub(super) bytes: u64,
     pub(super) warm_up: u64,
     pub(super) duplicates: u64,
+    /// The number of messages that certainly weren't stored, by error reason.
     pub(super) failed: BTreeMap<String, u64>,
+    /// The number of messages that may or may not have been stored, by error reason.
     pub(super) unknown: BTreeMap<String, u64>,
     /// When the last message was counted.
     pub(super) last: Option<Instant>,
@@ -44,10 +46,10 @@ pub(super) struct Second {
 /// The start time and size of a message in flight.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sent {
-    /// The scheduled send time; without a rate, the actual one.
+    /// The time from which the latency counts: the scheduled send time, or without `--rate` the actual one.
     pub(super) since: Instant,
     pub(super) bytes: u64,
-    /// False during the warm-up.
+    /// Whether the message counts in the results. Those of the warm-up don't.
     pub(super) measured: bool,
 }
 
@@ -159,8 +161,8 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Simulates one publisher with one message in flight at 100/s. The cluster answers in 1 ms, but stalls for the
-    /// third second.
+    /// Simulates one publisher that sends 100 messages a second, with one in flight. The cluster answers in 1 ms, but
+    /// stalls for the third second. `since` chooses whether latency counts from a message's due time or its send time.
     fn with_a_stall(since: impl Fn(Duration, Duration) -> Duration) -> Tally {
         let load = Load { rate: Some(100), ..Load::filling(1000, 100, Payload::Hex, Codec::None) };
         let schedule = Schedule::of(&load).expect("there is a rate");

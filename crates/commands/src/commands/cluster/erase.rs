@@ -34,7 +34,7 @@ pub(crate) struct Erase {
     strict: bool,
 }
 
-/// Parses an interval. `never` is zero.
+/// Parses the interval of `--every`. `never` becomes zero, which ends the repetition.
 fn interval(text: &str) -> Result<Duration, String> {
     match if text == "never" { Ok(Limit::Unlimited) } else { age_limit(text) } {
         Ok(limit) => Ok(limit.limit().unwrap_or_default()),
@@ -45,9 +45,11 @@ fn interval(text: &str) -> Result<Duration, String> {
 impl Erase {
     pub(super) async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
         let cluster = client.cluster();
-        // The level is read first: it never decreases, so every node then has it during the whole erasure.
+        // The feature level is read before the erasure begins. It never decreases, so every node then has at least this
+        // level during the whole erasure.
         let report = if self.wait.is_asked() { Some(cluster.report().await?) } else { None };
         let may_leave_resources = report.map(|report| report.feature_level < Some(RESOURCES_LEVEL));
+
         let number = cluster.erase(self.every).await?;
         let progress = async || {
             let erasure = cluster.erasure().await?;
@@ -56,11 +58,13 @@ impl Erase {
             Ok(Progress { pending: unfinished.map(|node| node_text(node, number)).collect(), result: erasure })
         };
         let done = self.wait.until_done(&format!("erasure {number}"), progress).await?;
+
         if may_leave_resources == Some(true) {
             notice!("warning: {RESOURCES_LEFT}");
         }
         let left = done.as_ref().map(left_by).unwrap_or_default();
         left.iter().filter(|_| !self.strict).for_each(|what| notice!("warning: {what}"));
+
         let object = json!({
             "number": number,
             "done": done.is_some(),
@@ -79,7 +83,7 @@ impl Erase {
     }
 }
 
-/// Describes what an erasure had to leave.
+/// Describes the data that an erasure couldn't remove: replaced values that await compaction, and unused blobs.
 fn left_by(erasure: &Erasure) -> Vec<String> {
     let partitions = Vec::from_iter(uncompacted(erasure)).join(", ");
     let blobs = unused_blobs(erasure);

@@ -1,4 +1,4 @@
-//! `quorate cluster verify`.
+//! `quorate cluster verify`: has the nodes compare the replicas of each partition, and prints the differences.
 
 use crate::commands::partition::{label, listed};
 use crate::failure::Failure;
@@ -23,7 +23,7 @@ pub(crate) struct Verify {
 
 #[derive(Serialize)]
 struct VerifyRow {
-    /// The partitions whose replicas are all equal. The metadata counts as one.
+    /// The number of partitions whose replicas are all equal. The metadata counts as one partition.
     equal: u64,
     problems: Vec<ProblemRow>,
 }

@@ -1,4 +1,4 @@
-//! `quorate cluster zones`.
+//! `quorate cluster zones`: shows what each zone holds, and sets the zones in which leaders and Kafka's readers stay.
 
 use std::collections::BTreeMap;
 

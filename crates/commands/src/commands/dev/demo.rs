@@ -54,7 +54,7 @@ const STOCK_DEFINITION: &str =
 const ORDER_INTERVAL: Duration = Duration::from_millis(500);
 const SAGA_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The subscription `analytics` takes a break at the start of each cycle.
+/// The consumer of `analytics` pauses for the first part of each cycle, so that its backlog rises and falls.
 const ANALYTICS_CYCLE_SECONDS: u64 = 60;
 const ANALYTICS_BREAK_SECONDS: u64 = 25;
 
@@ -113,7 +113,7 @@ pub(super) async fn run(cluster: &DevCluster) -> Result<(), Failure> {
     std::future::pending().await
 }
 
-/// Keeps resources that exist from an earlier run.
+/// Creates the shop's topics, subscriptions and route. Those that exist from an earlier run stay as they are.
 async fn create_resources(client: &Client) -> Result<(), ClientError> {
     for (name, partitions) in TOPICS {
         client.topics().create_if_missing(TopicSpec { partitions: Some(partitions), ..TopicSpec::named(name) }).await?;
@@ -140,7 +140,8 @@ async fn create_resources(client: &Client) -> Result<(), ClientError> {
     }
 }
 
-/// Creates a store with a schema and a value for each product. Keeps the user's changes since an earlier run.
+/// Creates a key-value store with a schema, and a value for each product. If the schema exists from an earlier run,
+/// nothing is changed, so that the user's own changes stay.
 async fn create_stock(client: &Client) -> Result<(), ClientError> {
     let schemas = client.schemas();
     match schemas.get(STOCK_SCHEMA).await {

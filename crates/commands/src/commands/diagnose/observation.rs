@@ -25,12 +25,13 @@ const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The highest `stuck_after` that nodes accept.
 const STUCK_AFTER_MAX: Duration = Duration::from_hours(7 * 24);
 
-/// The end offsets of partitions, by topic id. `None`: the partition didn't respond.
+/// The end offset of each partition, by topic id. An offset is `None` if the partition's leader didn't respond.
 type Ends = BTreeMap<u64, Vec<Option<u64>>>;
 
 pub(super) struct Observation {
     pub(super) facts: Facts,
-    /// The findings that the nodes report; `None` if they can't.
+    /// The findings that the nodes report. It is `None` if the nodes are too old for that, or if the request has
+    /// failed.
     pub(super) of_nodes: Option<Diagnosis>,
     status: ClusterStatus,
     settings: BTreeMap<NodeId, BTreeMap<String, String>>,
@@ -71,7 +72,8 @@ impl Observation {
         let later = ask("metrics", metrics(), &mut unknown).await;
         let topics = ask("a topic", partitioned(), &mut unknown).await;
         let of_nodes = of_nodes(client, stuck_after).await.inspect_err(|why| unknown.push(format!("findings: {why}")));
-        // Only a node of 0.1.0 is asked for its metadata. A later one would record a backup in the audit log.
+        // Only nodes of 0.1.0, which report no findings, are asked for their mirrors. The request exports the metadata,
+        // and a later node would record that in the audit log as a backup.
         let copies = if matches!(of_nodes, Ok(None)) { copies(client).await } else { Ok(BTreeMap::new()) };
         let copies = copies.inspect_err(|why| unknown.push(format!("mirrors: {why}"))).unwrap_or_default();
         let of_nodes = of_nodes.unwrap_or_default();
@@ -111,18 +113,19 @@ impl Observation {
         Ok(Self { facts, of_nodes, status, settings, topics, unknown })
     }
 
-    /// Whether the nodes' findings may lack one that this command has found in its own facts.
+    /// Whether a finding that this command has derived from its own facts may be missing from the nodes' findings, and
+    /// so must be printed in addition to them.
     pub(super) fn is_unreported(&self, finding: &diagnosis::Finding) -> bool {
         let Some(of_nodes) = &self.of_nodes else { return true };
         let same_kind = || of_nodes.findings.iter().filter(|it| it.kind == finding.rule.info().kind);
         match &finding.subject {
-            // Only unreported subscriptions are in the facts.
+            // The facts contain only subscriptions about which the nodes have reported nothing.
             Subject::Subscription(_) => true,
             Subject::Node(node) if of_nodes.missing_nodes.contains(node) => {
                 finding.rule != Rule::UnbalancedLeaders
                     && !same_kind().any(|it| it.subject == FindingSubject::Node(*node))
             }
-            // Nodes of 0.2.0 lack this rule.
+            // Nodes of 0.2.0 lack the rule about topics with two replicas.
             _ => finding.rule == Rule::TwoReplicas && same_kind().next().is_none(),
         }
     }
@@ -176,8 +179,8 @@ async fn of_nodes(client: &Client, stuck_after: Duration) -> Result<Option<Diagn
     }
 }
 
-/// The subscriptions whose findings the nodes may have left out: they lack `Diagnose`, have reached its limit, or
-/// didn't all report in time.
+/// Describes the subscriptions whose findings the nodes may have left out. That happens if the nodes lack the RPC
+/// `Diagnose`, if its answer has reached the limit on findings, or if not all nodes reported in time.
 async fn unreported_subscriptions(
     client: &Client,
     of_nodes: Option<&Diagnosis>,
@@ -196,8 +199,9 @@ async fn unreported_subscriptions(
     ask("a subscription", listed.iter().map(|it| subscriptions.describe(&it.name)), unknown).await
 }
 
-/// Lists mirrored and restored topics. That needs the role `reader` and a cluster that knows imports, which the other
-/// findings don't: without them the list is empty.
+/// Lists the topics that are being mirrored or restored, each with the time since its last sync. The request needs the
+/// role `reader` and a cluster that supports imports. The other findings need neither, so the list is simply empty if
+/// one is lacking.
 async fn copies(client: &Client) -> Result<BTreeMap<String, Option<Duration>>, String> {
     let listed = tokio::time::timeout(MIRROR_LIST_TIMEOUT, quorate_archive::mirror::copies(client)).await;
     match listed.map_err(|_| format!("no answer within {MIRROR_LIST_TIMEOUT:?}"))? {

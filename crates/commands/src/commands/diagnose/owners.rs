@@ -4,10 +4,10 @@ use crate::terminal::notice;
 use quorate_client::{AccessMode, Client, Diagnosis, FindingSubject};
 use quorate_model::diagnosis::{self, Finding, Rule};
 
-/// Lists the subscriptions that are stopped. Those without an owner work, so they are only mentioned, unless a notice
-/// in `of_nodes` names them. Nodes before 0.5.0 have no such notices.
+/// Returns a finding for each subscription that is stopped. Subscriptions without an owner still work, so they only get
+/// a note on standard error, and only if no notice in `of_nodes` names them. Nodes before 0.5.0 send no such notices.
 pub(super) async fn stopped(client: &Client, of_nodes: Option<&Diagnosis>) -> Vec<Finding> {
-    // The other findings report a cluster that doesn't respond.
+    // An error is ignored, because other findings report a cluster that doesn't respond.
     let all = client.subscriptions().ownerships().await.unwrap_or_default();
     let is_reported = |name: &str| {
         let mut notices = of_nodes.iter().flat_map(|it| &it.notices).filter(|it| it.kind == Rule::NoOwner.info().kind);

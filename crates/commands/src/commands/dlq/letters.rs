@@ -46,11 +46,13 @@ impl Peek {
             }
             reader.patience(time_limit).stop_at_end().build().await?.with_details().try_collect().await?
         };
+
         letters.sort_by_key(|letter| (dead_lettered_ms(letter), letter.partition, letter.offset));
         if !self.oldest {
             letters.reverse();
         }
         letters.truncate(usize::try_from(self.count).unwrap_or(usize::MAX));
+
         let mut out = io::stdout();
         for letter in &letters {
             if output.format == Format::Text {
@@ -78,7 +80,9 @@ pub(super) fn original(letter: &ReceivedMessage) -> ReceivedMessage {
 
 fn without_provenance(attributes: &Attributes) -> Vec<(String, String)> {
     use quorate_model::provenance::{SHARE_GROUP_PREFIX, is_provenance};
-    // The message may have had such headers already, which then name another place.
+    // The broker adds Kafka's headers `__dlq.errors.*` to the dead letters of a share group. But the original message
+    // may have had such headers itself. They are the broker's only if they name the same topic, partition and offset as
+    // the attributes `quorate.source_*`.
     let names_source = |part: &str| {
         let header = attributes.iter().find(|(name, _)| name.strip_prefix(SHARE_GROUP_PREFIX) == Some(part));
         header.is_some_and(|(_, value)| provenance(attributes, &format!("source_{part}")) == Some(value))

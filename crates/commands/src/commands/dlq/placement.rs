@@ -7,7 +7,8 @@ use quorate_model::meta::kafka_settings::{KEEP_SOURCE_PARTITION, RECORD_LIMITS};
 
 use super::letters::provenance;
 
-/// `None`: the publisher chooses.
+/// Returns the partition of the topic `to` that a dead letter must be published to, or `None` if the publisher may
+/// choose it as for any message.
 pub(super) fn partition(letter: &ReceivedMessage, to: &TopicDetails) -> Option<u32> {
     let id = TopicId::new(to.topic.topic_id);
     let count = to.topic.partitions;
@@ -19,8 +20,9 @@ pub(super) fn partition(letter: &ReceivedMessage, to: &TopicDetails) -> Option<u
         return partition_for_record(id, &Record::new(0, key.to_vec(), letter.attributes.clone(), ""), count)
             .or(source);
     }
-    // A Kafka producer has its own hash, so only the source partition says where its key belongs. A native publisher's
-    // key has moved if the topic has got more partitions since.
+    // A Kafka producer places keys with its own hash, so only the partition that the message came from says where its
+    // key belongs. A key from a native publisher goes back to that partition too, unless the topic has got more
+    // partitions since, and the key has moved to another one.
     let is_set = |name: &str, value: &str| to.kafka_settings.get(name).is_some_and(|it| it == value);
     let has_kafka_key = letter.attribute("quorate.key_form").is_some();
     let has_moved = |source: u32| {

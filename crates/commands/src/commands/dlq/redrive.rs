@@ -27,7 +27,7 @@ const OUTSTANDING: usize = 1_000;
 /// Time without a delivery after which the remaining backlog is checked.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Longest stall that the rate limiter makes up for with a burst.
+/// After a stall, the rate limiter sends a burst to catch up, but only the messages that were due in this much time.
 const CATCH_UP: Duration = Duration::from_millis(100);
 
 /// Timeout for outstanding acknowledgements at the end.
@@ -74,7 +74,8 @@ pub(super) fn subscription(topic: &str) -> String {
 impl Redrive {
     pub(super) async fn run(&self, client: &Client, time_limit: Duration, output: Output) -> Result<(), Failure> {
         let source = client.topics().get(&self.topic).await?;
-        // Check before creating the subscription: without leaders it is unknown whether it may be deleted again.
+        // Check for leaders before creating the subscription that stores the progress. Without them, the command
+        // couldn't tell at its end whether that subscription is unused and may be deleted again.
         check_leaders(&source, source.partition_status.iter().any(|status| status.unavailable))?;
         let is_new = self.remember(client).await?;
         let ended = self.redrive(client, &source, time_limit, output).await;
@@ -95,6 +96,7 @@ impl Redrive {
             let other = &progress.topic;
             return Err(Failure::new(format!("subscription {name} belongs to topic {other}, not to {}", self.topic)));
         }
+
         let work = Work::of(source, &progress)?;
         let mut run = Run {
             redrive: self,
@@ -105,6 +107,7 @@ impl Redrive {
             done: BTreeMap::new(),
             newer: Vec::new(),
         };
+
         let left = work.backlog.min(self.count.unwrap_or(u64::MAX));
         if left > 0 {
             let builder = client.subscriber(subscription(&self.topic)).patience(time_limit);
@@ -116,6 +119,7 @@ impl Redrive {
             ended
                 .map_err(|failure| failure.during(format!("after {}", counted(run.redriven(), "redriven message"))))?;
         }
+
         let redriven = run.redriven();
         let summary = Summary { topic: &self.topic, redriven, by_topic: &run.done };
         output.result(&summary, || {
@@ -125,11 +129,11 @@ impl Redrive {
         })
     }
 
-    /// Creates the subscription; false if there is one already.
+    /// Creates the subscription that stores the progress. Returns false if it exists already.
     async fn remember(&self, client: &Client) -> Result<bool, Failure> {
         let spec = SubscriptionSpec {
             start: Some(Start::Earliest),
-            // Short, so that a run can soon continue the work of one that was killed.
+            // The deadline is short, so that a new run soon gets the dead letters that a killed run had fetched.
             ack_deadline: Some(Duration::from_secs(10)),
             retry_policy: Some(RetryPolicy::Immediate),
             ordered: true,
@@ -142,7 +146,7 @@ impl Redrive {
     }
 }
 
-/// Deletes the subscription if no dead letter was redriven.
+/// Deletes the subscription that stores the progress, if it has never acknowledged a dead letter.
 async fn delete_if_unused(client: &Client, topic: &str) -> Result<(), Failure> {
     let subscriptions = client.subscriptions();
     let name = subscription(topic);
@@ -209,19 +213,21 @@ impl Run<'_> {
         self.done.values().sum()
     }
 
-    /// Redrives until the initial backlog or `count` messages are done, or until an error or a stop request. Always
-    /// waits for publishes in flight, which the next run would otherwise repeat.
+    /// Redrives until the initial backlog or `count` messages are done, or until an error or a signal to stop. It
+    /// always waits for the publishes in flight, which the next run would otherwise repeat.
     async fn all(&mut self, subscriber: &mut Subscriber, work: &Work, count: u64) -> Result<(), Failure> {
         let mut in_flight = FuturesUnordered::new();
         let mut taken = 0;
         let mut ended = None;
         let mut stopped = Box::pin(stop::requested()?);
+
         while ended.is_none() || !in_flight.is_empty() {
             let more = ended.is_none() && in_flight.len() < IN_FLIGHT;
             if more && taken == count {
                 ended = Some(Ok(()));
                 continue;
             }
+
             let turn = self.limiter.turn(Instant::now());
             let next = async {
                 sleep_until(turn).await;
@@ -238,7 +244,8 @@ impl Run<'_> {
                 next = next, if more => match next {
                     Ok(Some(Ok(delivery))) if work.is_newer(&delivery) => {
                         self.newer.push(delivery);
-                        // The prefetch limit is reached, so the rest is left for the next run.
+                        // Once the newer dead letters fill the prefetch limit, no more can arrive. The rest is then
+                        // left for the next run.
                         ended = (self.newer.len() >= OUTSTANDING).then_some(Ok(()));
                     }
                     Ok(Some(Ok(delivery))) => match self.publish(delivery).await {
@@ -264,7 +271,8 @@ impl Run<'_> {
     /// Checks whether the backlog is done: a concurrent run may have redriven the rest.
     async fn nothing_left(&self, work: &Work) -> Result<bool, Failure> {
         let topic = &self.redrive.topic;
-        // In this order, a dead letter that arrives between the two requests counts as remaining, and is checked again.
+        // The topic is read before the subscription. A dead letter that arrives between the two requests then counts as
+        // remaining, and the check is repeated later. The other order could end the run too early.
         let source = self.client.topics().get(topic).await?;
         let progress = self.client.subscriptions().get(subscription(topic)).await?;
         Ok(work.left(&source, &progress) == Some(0))
@@ -310,7 +318,7 @@ impl Run<'_> {
 async fn finish(receipt: Receipt, delivery: Delivery, topic: String, place: String) -> Result<String, Failure> {
     match receipt.await {
         Ok(_) => {
-            // After `LeaseLost` the message may be redriven again.
+            // If the outcome is `LeaseLost`, the dead letter may be redriven again, which "at least once" allows.
             let _: Settled = delivery.ack().await?;
             Ok(topic)
         }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::commands::kafka::tool_output;
 
-/// The column that is read.
+/// The column of the table from which the groups' positions are taken.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Column {
     Offset,
@@ -18,7 +18,7 @@ pub(super) struct Row {
     pub(super) group: Option<String>,
     pub(super) topic: String,
     pub(super) partition: u32,
-    /// `None`: the group has committed no offset.
+    /// The committed offset or the lag, depending on the [`Column`]. It is `None` if the group has committed no offset.
     pub(super) value: Option<u64>,
 }
 
@@ -55,7 +55,8 @@ fn parse(text: &str, column: Column) -> Result<Vec<Row>, String> {
 
 const SEPARATORS: [char; 3] = [',', ';', '\t'];
 
-/// The layout of a table. Releases of Kafka differ in the columns around these.
+/// The layout of a table, taken from its header. The columns vary between Kafka's releases, so their positions are
+/// counted from the column TOPIC.
 struct Header {
     has_group: bool,
     /// The number of characters before TOPIC, and before PARTITION.
@@ -68,7 +69,8 @@ struct Header {
 
 impl Header {
     fn of(text: &str, cells: &[&str], column: Column) -> Result<Self, String> {
-        // The table has a column LAG too, but a seek would create consumer groups with the ids of its share groups.
+        // The table of share groups has a column LAG too, so it would parse. But a seek would then create consumer
+        // groups with the ids of those share groups.
         if cells.contains(&"START-OFFSET") {
             return Err(
                 "this is a table of share groups; move those with `kafka-share-groups.sh --reset-offsets`".to_owned()
@@ -85,7 +87,7 @@ impl Header {
         Ok(Self { has_group, indents, columns: rest.len(), distance })
     }
 
-    /// `None`: the row of a member without partitions.
+    /// Parses a row of the table. Returns `None` for the row of a member that has no partitions.
     fn row(&self, text: &str, cells: &[&str], column: Column) -> Result<Option<Row>, String> {
         let at = self.topic_position(text, cells)?;
         if cells[at + 1] == "-" {
@@ -113,13 +115,16 @@ impl Header {
     /// Finds the topic among a row's cells. The names of the group and of the client may have blanks.
     fn topic_position(&self, text: &str, cells: &[&str]) -> Result<usize, String> {
         let is_number = |cell: &&str| *cell == "-" || cell.parse::<i64>().is_ok();
-        // Only the client's name may be empty, so a shorter row was cut.
+        // Only the last cell, the client's name, may be empty. So a row that lacks more cells was truncated.
         let cells_min = self.columns - usize::from(self.columns > self.distance + 2);
         let fits = |at: &usize| {
             let row = &cells[*at..];
             row.len() >= cells_min && row[1..=self.distance].iter().all(is_number) && (row[0] == "-") == (row[1] == "-")
         };
         let possible = Vec::from_iter(if self.has_group { 1..cells.len() } else { 0..1 }.filter(fits));
+
+        // Several positions may fit. The alignment with the header, a tab after the group, or the number of cells can
+        // decide between them.
         let [topic, partition] = self.indents.map(|indent| cell_at(text, indent));
         let aligned = topic.filter(|at| partition == Some(at + 1) && text.contains("  "));
         let after_tab = text.split_once('\t').map(|(group, _)| group.split_whitespace().count());

@@ -1,4 +1,4 @@
-//! `quorate group seek`.
+//! `quorate group seek`: sets the committed offsets of consumer groups, from options or from a file.
 
 use super::offsets_file::{self, Column, Row};
 use super::share;
@@ -54,6 +54,7 @@ struct NewOffset {
     offset: u64,
 }
 
+/// The positions to seek to, by the name of the consumer group.
 type Positions = BTreeMap<String, Vec<GroupPosition>>;
 
 impl Seek {
@@ -63,10 +64,13 @@ impl Seek {
             None => self.positions_of_options(connect).await?,
         };
         let groups = connect.client()?.consumer_groups();
-        // A mistake in the file must not leave some of its groups moved.
+
+        // Test the seeks of all groups first, because a mistake in the file must not leave only some of its groups
+        // moved.
         for (group, positions) in wanted.iter().filter(|_| wanted.len() > 1 && !self.dry_run) {
             groups.test_seek(group, positions).await.map_err(|error| self.failed(group, error))?;
         }
+
         let mut moved = Vec::new();
         let mut outcome = Ok(());
         for (group, positions) in &wanted {
@@ -88,6 +92,7 @@ impl Seek {
                 }
             }
         }
+
         if !moved.is_empty() {
             output.list(&["group", "topic", "partition", "offset"], &moved, |it| {
                 vec![it.group.clone(), it.topic.clone(), it.partition.to_string(), it.offset.to_string()]
@@ -126,7 +131,9 @@ impl Seek {
         let column = if self.by_lag { Column::Lag } else { Column::Offset };
         let invalid = |why: String| Failure::new(format!("{}: {why}", file.display()));
         let rows = offsets_file::read(file, column).map_err(invalid)?;
-        // The offsets of a file's only group may go to a group of another name.
+
+        // If the file has only one group, its offsets are used for the group on the command line, even under another
+        // name.
         let has_one_group = rows.iter().all(|row| row.group == rows[0].group);
         let mut wanted = Positions::new();
         let mut uncommitted = 0_u64;
@@ -149,6 +156,7 @@ impl Seek {
                 None => uncommitted += 1,
             }
         }
+
         if uncommitted > 0 {
             notice!("note: skipped {} without a committed offset", counted(uncommitted, "partition"));
         }

@@ -1,4 +1,5 @@
-//! Share groups in `quorate group`. It only shows them, because `quorate subscription` changes their state.
+//! Kafka's share groups in `quorate group`. That command only shows them: a share group's state is kept in
+//! subscriptions, which `quorate subscription` changes.
 
 use super::{abridged, or_dash};
 use crate::failure::Failure;
