@@ -25,7 +25,7 @@ use crate::values::counted;
 const INTERNAL: [&str; 4] =
     ["__consumer_offsets", "__transaction_state", "__share_group_state", "__remote_log_metadata"];
 
-/// Topics that are created at once.
+/// The most topics that are created or updated concurrently.
 const AT_ONCE: usize = 8;
 
 #[derive(Debug, Subcommand)]
@@ -112,6 +112,7 @@ impl Import {
     async fn run(&self, client: &Client, topics: &[SourceTopic], output: Output) -> Result<(), Failure> {
         let existing = existing(client).await?;
         let mut failed = 0_u64;
+
         let import = async |topic: &SourceTopic| {
             (topic.name.clone(), self.import(client, topic, existing.get(&topic.name)).await)
         };
@@ -133,6 +134,7 @@ impl Import {
                 }
             }
         }
+
         if failed > 0 {
             return Err(Failure::new(format!("{} failed", counted(failed, "topic")))
                 .advise("mend the cause, and run this again"));
@@ -143,7 +145,8 @@ impl Import {
         if self.dry_run { Ok(()) } else { compare(client, topics, self.finish, output).await }
     }
 
-    /// Returns the action, if the topic needs one.
+    /// Creates the topic, or with `--finish` gives the `present` one its remaining settings. Returns "create" or
+    /// "update", or `None` if nothing had to be done.
     async fn import(
         &self,
         client: &Client,
@@ -169,12 +172,14 @@ impl Import {
             }
             return Ok(Some("update"));
         }
+
         topic.notes.iter().for_each(|note| notice!("note: topic {}: {note}", topic.name));
         if topic.name.starts_with("__") || topic.name == "heartbeats" {
             notice!("warning: topic {} will stay empty: MirrorMaker doesn't copy it under this name", topic.name);
         } else if self.finish {
             notice!("warning: topic {} is new and has no records; run MirrorMaker for it", topic.name);
         }
+
         let (mut spec, mut options) = topic.creation(self.finish);
         spec.replication_factor = self.replication_factor.or(spec.replication_factor);
         options.partitioner = self.partitioner;

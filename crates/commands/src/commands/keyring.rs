@@ -98,6 +98,7 @@ impl KeyringCommand {
                 create(file, &keyring)?;
                 list(&keyring, output)
             }
+
             Self::Rotate { file, signer, activate: is_current } => {
                 let id = change(file, |keyring| {
                     let id = match signer {
@@ -114,6 +115,7 @@ impl KeyringCommand {
                     ),
                 })
             }
+
             Self::Activate { file, id } => {
                 change(file, |keyring| activate(keyring, id))?;
                 output.result(&json!({ "id": id, "current": true }), || format!("{id} is current"))
@@ -123,6 +125,7 @@ impl KeyringCommand {
                 change(file, |keyring| remove(keyring, id))?;
                 output.result(&json!({ "removed": id }), || format!("removed {id}"))
             }
+
             Self::Export { file, to, public } => {
                 let mut keyring = KeyringFile::read(file)?.for_readers();
                 if *public {
@@ -196,7 +199,7 @@ fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Writes a durable file beside `path`, which only its owner can read.
+/// Writes the JSON to a temporary file in the directory of `path`, and syncs it. Only its owner can read that file.
 fn stage(path: &Path, json: &str) -> io::Result<NamedTempFile> {
     let mut staged = NamedTempFile::new_in(directory_of(path))?;
     staged.write_all(json.as_bytes())?;
@@ -221,7 +224,8 @@ fn change<T>(path: &Path, edit: impl FnOnce(&mut KeyringFile) -> Result<T, Failu
     let failed = |error: io::Error| Failure::from(error).during(path.display());
     // Replace the target of a link, not the link.
     let target = fs::canonicalize(path).map_err(failed)?;
-    // Without the lock, two commands at once would lose a key. The file's own lock would not survive the rename.
+    // Without a lock, two concurrent commands could lose a key. The directory is locked, because the rename replaces
+    // the file, and a lock on the old file wouldn't protect the new one.
     let directory = File::open(directory_of(&target)).map_err(failed)?;
     directory.lock().map_err(failed)?;
     let mut keyring = KeyringFile::read(path)?;

@@ -130,7 +130,8 @@ impl KvCommand {
                     ..Settings::default()
                 };
                 Create::of_store(store.clone(), if_missing, settings).run(client.topics(), output).await?;
-                // An existing topic of that name may be no store.
+                // With `--if-missing`, a topic of that name may exist that is no store. Reading any key then fails, and
+                // says so.
                 Ok(client.store(store).get("-").await.map(drop)?)
             }
             Self::Get { key: Key { ref store, ref key } } => {

@@ -18,7 +18,8 @@ use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// The largest file that is read: a proof of the largest message, with a margin.
+/// The limit on the key files, checkpoints and proofs that are read. It fits a proof of the largest message, with a
+/// margin.
 const FILE_BYTES_MAX: u64 = 32 << 20;
 
 #[derive(Debug, Subcommand)]
@@ -170,6 +171,7 @@ fn report(audits: &[Audit], output: Output) -> Result<(), Failure> {
         ];
         row.iter().map(u64::to_string).collect()
     })?;
+
     let contradictions: Vec<_> = audits.iter().filter_map(Audit::contradiction).collect();
     let gaps: Vec<_> = audits.iter().filter_map(Audit::gaps).collect();
     if !contradictions.is_empty() {

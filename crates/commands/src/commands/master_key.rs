@@ -38,7 +38,7 @@ pub(crate) struct Target {
 #[derive(Serialize)]
 struct KeyRow {
     master_key_id: String,
-    /// Whether the key encrypts. The others only decrypt.
+    /// Whether this key encrypts new data. Only the file's first key does; the others only decrypt old data.
     current: bool,
 }
 

@@ -129,6 +129,7 @@ impl MessageCommand {
                 delivery.cancel(&client, *even_if_running, output).await
             }
             MessageCommand::Ls(list) => list.run(&client, output).await,
+
             MessageCommand::Delete { message_ids } => {
                 let done = client.delete(message_ids).await?;
                 let done = Deleted { deleted: done.deleted, absent: done.absent };
@@ -136,6 +137,7 @@ impl MessageCommand {
                     format!("{} deleted, {} not found", counted(done.deleted, "message"), done.absent)
                 })
             }
+
             MessageCommand::Purge(purge) => {
                 purge
                     .confirmation
@@ -163,6 +165,7 @@ impl List {
             without_data: false,
         };
         let mut out = BufWriter::new(io::stdout());
+
         if let Some(subscription) = &self.subscription {
             let states = Vec::from_iter(self.state.iter().map(|state| (*state).into()));
             let found = if self.newest_first {
@@ -180,6 +183,7 @@ impl List {
             }
             return Ok(out.flush()?);
         }
+
         let found = if self.newest_first {
             client.describe_newest(&query, self.count).await?
         } else {

@@ -129,6 +129,7 @@ fn period(text: &str) -> Result<Duration, String> {
     if (1..=3_600).contains(&period.as_secs()) { Ok(period) } else { Err("expected 1s to 1h".to_owned()) }
 }
 
+/// Returns a function that prints the mirror's warnings, each text at most once in [`REPEAT_AFTER`].
 fn warner() -> impl Fn(String) {
     let recent = Mutex::new((Instant::now(), BTreeSet::new()));
     move |warning| {

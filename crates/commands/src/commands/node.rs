@@ -166,8 +166,8 @@ fn done(node: NodeId, done: &'static str, output: Output) -> Result<(), Failure>
     output.result(&ActionRow { node_id: node.get(), done }, || format!("node {node} is {done}"))
 }
 
-/// Waits until a node holds no replica, or until none has made progress for `time_limit`. Ctrl-C ends the wait, not the
-/// drain.
+/// Waits until a node holds no replica. Fails if the drain is cancelled, or if no move has made progress for
+/// `time_limit`. Ctrl-C ends only the wait, and the drain goes on.
 async fn wait_until_empty(client: &Client, node: NodeId, time_limit: Duration) -> Result<(), Failure> {
     let of_node = |status: &ClusterStatus| {
         let found = status.nodes.iter().find(|it| it.node_id == node);

@@ -16,8 +16,8 @@ use tokio::time::{Instant, sleep};
 /// Poll interval during a replica move.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long the status may contradict a move or drain before it counts as cancelled. The responding node may learn late
-/// that it has begun or ended.
+/// How long the cluster's status may show no trace of a move or drain before the command takes it for cancelled. The
+/// node that answers may learn only after a delay that the move or drain has begun or ended.
 pub(super) const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Subcommand)]
@@ -68,7 +68,7 @@ pub(super) struct PartitionRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     leader_node_id: Option<u64>,
     replica_node_ids: Vec<u64>,
-    /// Descriptions of its problems and moves.
+    /// Descriptions of the partition's problems, and of its replica that is being moved.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     conditions: Vec<String>,
 }
@@ -99,8 +99,8 @@ async fn ls(client: &Client, topic: Option<&str>, time_limit: Duration, output: 
     let mut view = client.cluster().get().await?;
     check_bootstrapped(client, &view).await?;
     if let Some(topic) = topic.filter(|topic| view.topic(topic).is_none()) {
-        // Fails if the topic doesn't exist or the metadata is unavailable. Otherwise the topic is new: wait for the
-        // map.
+        // This request fails if the topic doesn't exist or the metadata is unavailable. If it succeeds, the topic is
+        // new, so wait until the cluster map has it.
         client.topics().get(topic).await?;
         view = client.cluster().wait_for(time_limit, |view| view.topic(topic).is_some()).await?;
     }
@@ -243,8 +243,8 @@ impl<T: PartialEq> StallDetector<T> {
     }
 }
 
-/// Waits until no replica of the partition moves, and returns whether one did. Fails if it makes no progress for
-/// `time_limit`. Ctrl-C ends the wait, not the move.
+/// Waits until no replica of the partition is being moved, and returns whether it has seen a move. Fails if the move
+/// makes no progress for `time_limit`. Ctrl-C ends only the wait, and the move goes on.
 pub(super) async fn wait(
     client: &Client,
     topic: Option<&str>,

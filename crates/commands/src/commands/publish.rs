@@ -268,7 +268,7 @@ impl Publish {
         message
     }
 
-    /// The file to read; `None`: standard input.
+    /// The file to read, or `None` for standard input.
     fn path(&self) -> Option<&Path> {
         self.file.as_deref().filter(|path| *path != Path::new("-"))
     }

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 /// Pause before retrying a move that other moves block.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// Maximum number of times that the same plan is retried.
+/// The most times that an unchanged plan is executed again after one of its steps was refused.
 const ATTEMPTS_MAX: u32 = 20;
 
 /// Distribute replicas and leaderships evenly over the nodes
@@ -122,7 +122,8 @@ impl StepState {
     }
 }
 
-/// Requests a planned move. Repeats the request while other moves block it and make progress.
+/// Requests a planned move. While other moves block it, the request is repeated, until those have made no progress for
+/// `time_limit`.
 async fn take(client: &Client, step: &PlannedMove, time_limit: Duration) -> Result<StepState, Failure> {
     if step.leadership_only {
         // The metadata group balances its own leadership.

@@ -85,6 +85,7 @@ impl SendRequest {
                 data
             }
         };
+
         if connect.timeout() > TIMEOUT_MAX {
             notice!("warning: --timeout is shortened to {TIMEOUT_MAX:?}, the limit for a request");
         }
@@ -94,12 +95,14 @@ impl SendRequest {
             let request = if self.retry_elsewhere { request.retry_elsewhere() } else { request };
             return print(request.await?, output);
         }
+
         let gathered = request.gather(self.replies).await?;
         let count = gathered.replies.len();
         let failed = gathered.errors.len();
         let silent = gathered.unanswered;
         gathered.replies.into_iter().try_for_each(|reply| print(reply, output))?;
         gathered.errors.iter().for_each(|error| notice!("warning: {error}"));
+
         let asked = count + failed + silent as usize;
         let wanted = self.replies.map_or(asked, |wanted| wanted as usize);
         if count < wanted {
@@ -145,8 +148,8 @@ impl AnswerRequests {
     }
 }
 
-/// Runs the command and returns its output, or why it failed. Kills it when the sender of the request has stopped
-/// waiting.
+/// Runs the command, and returns its output or why it failed. The command is killed once the request's timeout has
+/// passed, because its sender no longer waits.
 async fn answer(command: Arc<str>, request: Request) -> Result<Vec<u8>, String> {
     let time = request.timeout;
     let answered = tokio::time::timeout(time, execute(command, request)).await;
@@ -174,10 +177,11 @@ async fn communicate(child: &mut Child, input: &[u8]) -> std::io::Result<Vec<u8>
     else {
         return Err(std::io::Error::other("the command has no pipes"));
     };
+
     let mut output = Vec::new();
     let mut errors = Vec::new();
     let writing = async move {
-        // A command needn't read its input.
+        // An error is ignored, because a command may exit without reading its input.
         let _ = stdin.write_all(input).await;
         Ok(())
     };
@@ -194,6 +198,7 @@ async fn communicate(child: &mut Child, input: &[u8]) -> std::io::Result<Vec<u8>
         tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await
     };
     tokio::try_join!(writing, reading, reading_errors)?;
+
     let status = child.wait().await?;
     if status.success() {
         return Ok(output);
@@ -208,7 +213,7 @@ struct ProcessGroup(Child);
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(leader) = self.0.id().and_then(|id| i32::try_from(id).ok()) {
-            // Fails only if all processes have exited.
+            // An error is ignored: it only means that all processes of the group have exited.
             let _ = killpg(Pid::from_raw(leader), Signal::SIGKILL);
         }
     }

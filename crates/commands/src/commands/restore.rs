@@ -1,4 +1,4 @@
-//! `quorate restore`.
+//! `quorate restore`: restores topics from a backup, and tells the operator what differs from the original.
 
 use super::backup::{Location, describe, report_left_out, report_lost_blobs};
 use crate::connect::Connect;
@@ -123,7 +123,8 @@ impl Restore {
     }
 }
 
-/// Names the schedules and push subscriptions of a copy, each with the command that its operator may need next.
+/// Prints a note for each restored or promoted schedule and push subscription, with the command that the operator may
+/// need next. These send messages by themselves, and would send twice if the original cluster still runs them.
 pub(super) fn report_senders(senders: &[Sender]) {
     for Sender { kind, name, state } in senders {
         let noun = kind.noun();
@@ -136,7 +137,7 @@ pub(super) fn report_senders(senders: &[Sender]) {
             SenderState::Paused => {
                 notice!("note: {noun} {name} is paused; `quorate {command} resume {name}` starts it");
             }
-            // The stopped subscriptions of all kinds have notes of their own.
+            // The callers print a note for every stopped subscription, which includes the push subscriptions.
             SenderState::Stopped if kind.is_subscription() => {}
             SenderState::Stopped => {
                 notice!("note: {noun} {name} is paused or stopped; `quorate {command} get {name}` says which");
@@ -145,7 +146,8 @@ pub(super) fn report_senders(senders: &[Sender]) {
     }
 }
 
-/// Reports the estimated count of skipped offsets, and the topics whose ids may repeat.
+/// Reports how many offsets each partition has left unused, if that number was estimated, and warns of the topics whose
+/// message ids may repeat. `wanted` is the value of `--skip-offsets`.
 pub(super) fn report_skipping(skipped: u64, reusing_ids: &[TopicName], wanted: Option<u64>) {
     const WARNING: &str = "new messages may get the ids and offsets of any that the original had beyond this copy; \
                            consumers that drop repeats by id or offset must forget those";

@@ -51,7 +51,8 @@ impl Roll {
             let node = current.node_id;
             let command = substitute(&self.run, current.node_id, &current.address)?;
             transfer_leaderships(client, node).await?;
-            // Read just before the command: a node may have restarted by itself since the roll began.
+            // The process's start time is read just before the command runs, because a node may have restarted by
+            // itself since the roll began.
             let started = self.process_start(client, node).await?;
 
             let running =
@@ -85,25 +86,30 @@ impl Roll {
         let node = restarted.node_id;
         let deadline = Instant::now() + self.patience;
         let mut was_down = false;
+
         loop {
             // The status requests fail if they go to the node that is restarting.
             let started = client.cluster().process_starts().await.ok().and_then(|started| started.get(&node).copied());
             if started.is_some() && started != before {
                 return Ok(());
             }
+
             let nodes = client.cluster().status().await.map(|status| status.nodes).unwrap_or_default();
             // A node that restarts on an empty disk may replace itself, and then has a new, higher id.
             if nodes.iter().any(|it| it.node_id > node && it.address == restarted.address && it.answers) {
                 return Ok(());
             }
+
             if before.is_none() {
-                // Commit 46d3ce5 doesn't report its start time, so the node must be seen down and then up.
+                // A node of the release at commit 46d3ce5 doesn't report its start time, so it must be seen down and
+                // then up.
                 match nodes.iter().find(|it| it.node_id == node) {
                     Some(found) if !found.answers => was_down = true,
                     Some(_) if was_down => return Ok(()),
                     _ => {}
                 }
             }
+
             if Instant::now() >= deadline {
                 let why = format!(
                     "node {node} wasn't restarted: after {:?} it still runs in the same process",
@@ -134,7 +140,8 @@ impl Roll {
         Ok(())
     }
 
-    /// Returns the start time of a node's process; `None` for commit 46d3ce5, which doesn't report it.
+    /// Returns the start time of a node's process, or `None` for the release at commit 46d3ce5, which doesn't report
+    /// it.
     async fn process_start(&self, client: &Client, node: NodeId) -> Result<Option<SystemTime>, Failure> {
         if let Some(started) = client.cluster().process_starts().await?.get(&node) {
             return Ok(Some(*started));
@@ -156,7 +163,8 @@ fn substitute(command: &str, node: NodeId, address: &str) -> Result<String, Fail
     Ok(command.replace("{node}", &node.to_string()).replace("{host}", host))
 }
 
-/// Names the first reason why the cluster can't spare a node.
+/// Returns the first reason why no node may be stopped now, or `None` if all nodes are ready and all replicas are
+/// complete.
 async fn incomplete(client: &Client) -> Result<Option<String>, ClientError> {
     let health = client.cluster().health(HEALTH_TIMEOUT).await?;
     if let Some(node) = health.iter().find(|node| !matches!(node.status, HealthStatus::Ready)) {

@@ -126,7 +126,8 @@ impl Intervention {
     async fn run(&self, client: &Client, skips: bool, time_limit: Duration) -> Result<SagaState, Failure> {
         let sagas = Sagas::of(client, &self.saga.bus);
         let id = &self.saga.id;
-        // Read the saga first, so that an unreachable cluster isn't reported as a running attempt.
+        // Read the saga first. Otherwise an unreachable cluster would cause the timeout below, whose error blames a
+        // running attempt.
         sagas.get(id).await?;
         let change =
             async { if skips { sagas.skip(id, &self.reason).await } else { sagas.retry(id, &self.reason).await } };
@@ -141,7 +142,7 @@ impl Intervention {
 }
 
 impl Selection {
-    /// Calls `each` with the last state of every selected saga, and its time.
+    /// Calls `each` with the last state of every selected saga, and with the time of its last change in ms since 1970.
     async fn visit(
         &self,
         client: &Client,

@@ -103,7 +103,8 @@ impl ScheduleCommand {
                 }
             }
             Self::Update { name, settings } if settings.is_empty() => {
-                // Unlike a put, this fails instead of undoing a change that somebody else has made meanwhile.
+                // Creating a schedule again with its present definition makes the caller its owner. Unlike a put, it
+                // fails if somebody else has changed the schedule meanwhile, instead of undoing that change.
                 let schedule = with_warnings_shown(schedules.create(&schedules.get(name).await?.spec).await?);
                 match &schedule.owner {
                     Some(owner) => notice!("note: schedule {name} belongs to {owner}"),
@@ -157,7 +158,7 @@ fn state(schedule: &Schedule) -> &'static str {
         _ if schedule.spec.paused => "paused",
         None => "unknown",
         Some(status) if status.problem.is_some() => "failing",
-        // Only the schedule of a mirror has no next time otherwise.
+        // A schedule that isn't paused lacks a next time only if its topic is a mirror's copy, where it doesn't run.
         Some(_) if schedule.next_times.is_empty() => "standby",
         Some(_) => "active",
     }
@@ -183,6 +184,7 @@ fn lines(schedule: &Schedule, is_preview: bool) -> Vec<String> {
     let count = |count: Option<u64>, why: &str| {
         count.filter(|count| *count > 0).map(|count| format!("{count}, {why}")).unwrap_or_default()
     };
+
     let mut fields = vec![
         ("name", spec.name.clone()),
         ("topic", format!("{}, partition {}", spec.topic, schedule.partition)),
@@ -200,6 +202,7 @@ fn lines(schedule: &Schedule, is_preview: bool) -> Vec<String> {
         ("skipped", count(status.map(|it| it.clock_skipped), "because the clocks were put forward")),
         ("last", last.map(|(time, id)| format!("{}, message {id}", shown(time))).unwrap_or_default()),
     ];
+
     fields.extend(
         schedule.next_times.iter().enumerate().map(|(nth, it)| (if nth == 0 { "next" } else { "" }, shown(*it))),
     );
@@ -227,6 +230,7 @@ fn object(schedule: &Schedule) -> Value {
         "problem": status.and_then(|it| it.problem.as_ref()),
         "warnings": schedule.warnings,
     });
+
     let mut set = |key: &str, value: Value| object[key] = value;
     if let Timing::Cron { expression, time_zone } = &spec.timing {
         set("cron", json!(expression));
@@ -240,6 +244,7 @@ fn object(schedule: &Schedule) -> Value {
     if let Missed::All(limit) = spec.missed {
         set("missed_limit", json!(limit));
     }
+
     if !schedule.is_message_hidden {
         set("attributes", json!(spec.attributes));
         set("ordering_key", json!(spec.ordering_key));

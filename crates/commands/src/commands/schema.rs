@@ -162,6 +162,7 @@ impl SchemaCommand {
                 let found = found.ok_or_else(|| missing.advise(format!("`quorate schema ls {name}` lists them")))?;
                 print_revision(&schema, found, output)
             }
+
             Self::Ls { name: None } => list(&client, output).await,
             Self::Ls { name: Some(name) } => {
                 let rows = schemas.get(name).await?.revisions.into_iter().map(|it| RevisionRow {
@@ -172,11 +173,13 @@ impl SchemaCommand {
                     vec![it.revision.clone(), it.create_time.clone()]
                 })
             }
+
             Self::Delete { name, revision, force } => {
                 schemas.with_force(*force).delete(name, revision.as_deref()).await?;
                 let part = revision.as_ref().map(|id| format!("revision {id} of ")).unwrap_or_default();
                 output.result(&json!({"name": name, "revision": revision}), || format!("{part}schema {name} deleted"))
             }
+
             Self::Attach { name, topic, encoding, registry_header } => {
                 let mut schema = TopicSchema::named(name);
                 schema.encoding = encoding.map(Into::into).unwrap_or_default();
@@ -218,7 +221,7 @@ impl Put {
     }
 }
 
-/// The schemas of a client, with the options of a put.
+/// Returns the client's handle for schemas, set up with the options that `put` and `check` then send.
 pub(crate) fn with_options(
     client: &Client,
     descriptor_set: &[u8],

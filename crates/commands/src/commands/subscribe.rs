@@ -25,8 +25,8 @@ const FLUSH_AFTER: Duration = Duration::from_millis(5);
 const FLUSH_MESSAGES: usize = 100;
 const FLUSH_BYTES: usize = 64 << 10;
 
-/// Number of messages that are written to a pipe one by one, each after the previous one was read. `head` may exit
-/// early, and messages that it didn't read must not be acknowledged.
+/// The first messages, up to this many, are written to a pipe one by one, each after the previous one was read. A
+/// reader such as `head` may exit early, and messages that it didn't read must not be acknowledged.
 const ONE_BY_ONE: u64 = 1_000;
 
 /// Idle time after which `--exit` ends the command.
@@ -71,20 +71,22 @@ pub(crate) struct Subscribe {
 /// Messages that were received and aren't acked or nacked yet.
 #[derive(Default)]
 struct Pending {
-    /// Buffered output. Its messages, in `printed`, are acknowledged once it is written.
+    /// The output that hasn't been written yet.
     text: Vec<u8>,
+    /// The messages in `text`. They are acknowledged or nacked once it is written.
     printed: Vec<Delivery>,
     /// The reason of `--nack`.
     nack: Option<String>,
     dead_letter: bool,
-    /// Messages printed with `--no-ack`, which are released at the end.
+    /// The messages that are neither acknowledged nor nacked, as with `--no-ack`. They are released at the end.
     kept: Vec<Delivery>,
-    /// Whether the output is a pipe, and how many messages were read from it.
+    /// Whether standard output is a pipe.
     is_pipe: bool,
+    /// The number of messages that the pipe's reader has read.
     read: u64,
     has_acknowledged: bool,
     rejections: Rejections,
-    /// The messages that `--exit` has nacked because they can't be opened.
+    /// With `--exit`: the messages that couldn't be opened, so that their redeliveries are recognised.
     rejected: BTreeSet<MessageId>,
 }
 
@@ -106,6 +108,7 @@ impl Subscribe {
             }
             built => built?,
         };
+
         let stopped = stop::requested()?;
         let quiet = IdleCheck { client, subscription: &self.subscription, time_limit: connect.timeout() };
         let mut taken = Pending { is_pipe: pipe::is_output(), nack: self.nack.clone(), ..Pending::default() };
@@ -114,6 +117,7 @@ impl Subscribe {
             ended = self.print(&mut subscriber, &mut taken, &quiet, opener, output.format) => ended,
             () = stopped => Ok(()),
         };
+
         taken.printed.into_iter().chain(taken.kept).for_each(Delivery::release);
         let closed = subscriber.try_close(CLOSE_TIMEOUT.min(connect.timeout())).await;
         ended?;
@@ -158,6 +162,7 @@ impl Subscribe {
                 }
             };
             left -= 1;
+
             let opened = match &opener {
                 Some(opener) => opener.open_delivery(delivery).await,
                 None => Ok(delivery),
@@ -169,6 +174,7 @@ impl Subscribe {
                     continue;
                 }
             };
+
             messages::write_delivery(&mut taken.text, &delivery, format)?;
             if self.no_ack {
                 taken.kept.push(delivery)
@@ -187,7 +193,8 @@ impl Subscribe {
     async fn reject(&self, unopened: Unopened, taken: &mut Pending) -> Result<(), Failure> {
         let error = unopened.error().clone();
         let delivery = unopened.into_delivery();
-        // Keep a message that comes again, or its redeliveries would prevent the exit.
+        // With `--exit`, a message that is redelivered is held and not nacked again, because its endless redeliveries
+        // would prevent the exit.
         let is_repeated = self.exit && !taken.rejected.insert(delivery.message.message_id);
         if !is_repeated {
             taken.rejections.report(&delivery.message, &error);
@@ -224,7 +231,8 @@ impl IdleCheck<'_> {
             let unserved: Vec<String> =
                 partitions.iter().filter(|it| !is_delivering(it)).map(|it| it.partition.to_string()).collect();
             is_served = unserved.is_empty();
-            // If messages are ready, wait another round: a newly elected leader delivers in a moment.
+            // If every partition has a leader but messages are ready, wait for one more round before ending, because a
+            // newly elected leader needs a moment until it delivers.
             if is_served && (was_served || !partitions.iter().any(has_ready)) {
                 return Ok(timeout(FLUSH_AFTER, subscriber.next()).await.unwrap_or_default());
             }

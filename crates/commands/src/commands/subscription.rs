@@ -208,7 +208,8 @@ impl SubscriptionCommand {
             }
             SubscriptionCommand::Update(update) => {
                 update.check()?;
-                // A dead-letter policy is replaced as a whole, so a change of one part needs the other.
+                // An update replaces the dead-letter policy as a whole. To change only its topic or only its attempts,
+                // the present policy is needed.
                 let present = if update.settings.names_dead_letters() {
                     subscriptions.get(&update.name).await?.dead_letter_policy
                 } else {
@@ -249,7 +250,8 @@ impl Create {
             match client.topics().describe(&self.topic).await {
                 Ok(topic) => spec.start = topic.queue.then_some(Start::Earliest),
                 Err(error) if error.retryable() => return Err(error.into()),
-                // The creation reports a wrong topic, and needs no permission to look it up.
+                // The look-up only finds out whether the topic is a queue. The creation reports a missing topic itself,
+                // and may be allowed to a caller who can't look the topic up.
                 Err(_) => {}
             }
         }
@@ -303,7 +305,8 @@ impl Update {
         self.no_breaker || self.no_push || self.controls != ControlOptions::default()
     }
 
-    /// Makes the update change the circuit breaker and the push destination. Each is replaced as a whole.
+    /// Returns `subscriptions` set up so that its update also changes the circuit breaker, the rate limit and the push
+    /// destination. Each is replaced as a whole, so the options are merged into the present values.
     async fn with_controls(&self, subscriptions: Subscriptions) -> Result<Subscriptions, Failure> {
         if (self.no_breaker && self.controls.names_breaker()) || (self.no_push && self.controls.names_push()) {
             return Err(Failure::usage(

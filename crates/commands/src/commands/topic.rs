@@ -118,9 +118,11 @@ impl TopicCommand {
                 output.lines(&TopicRow::detailed(&details), || describe(&details, readers))
             }
             TopicCommand::Update(update) => update.run(&client, output).await,
+
             TopicCommand::Delete { name, confirmation } => {
                 confirmation.ask(&client, &[Removal::Topic(name)]).await?;
-                // An older node has no schedules.
+                // The schedules are listed first, to name those that are deleted with the topic. An error is ignored,
+                // because older nodes have no schedules.
                 let schedules = client.schedules().list(Some(name)).await.unwrap_or_default();
                 let schedules = schedules.into_iter().map(|it| it.spec.name).collect();
                 let deleted = topics.delete_and_list(name).await?;
@@ -140,7 +142,7 @@ impl TopicCommand {
 }
 
 impl Create {
-    /// The creation of a key-value store.
+    /// Returns the command that creates a key-value store, which is a keyed and compacted topic.
     pub(super) fn of_store(name: String, if_missing: bool, settings: Settings) -> Self {
         let settings = Settings { compact: Some(true), ..settings };
         Self { name, if_missing, keyed: true, partitioner: Partitioner::default(), settings }
@@ -168,6 +170,7 @@ impl Create {
         report(&created.topic, "created", output)
     }
 
+    /// Handles `--if-missing` for a topic that exists, and warns if it is of another kind than was asked for.
     async fn existing(&self, topics: &Topics, spec: TopicSpec, output: Output) -> Result<(), Failure> {
         let topic =
             if self.keyed { topics.create_keyed_if_missing(spec).await } else { topics.create_if_missing(spec).await };
@@ -197,13 +200,14 @@ impl Update {
         let removal = update.retention.map(|retention| Removal::Beyond(&self.name, retention));
         self.confirmation.ask(client, removal.as_slice()).await?;
         let update = TopicUpdate { etag: self.etag.clone(), ..update };
+
         let changes_details = options.queue.is_some()
             || options.acknowledged_retention.is_some()
             || options.unhandled.is_some()
             || options.compaction.is_some()
             || options.local_retention.is_some()
             || !options.kafka_settings.is_empty();
-        // An update without any field would mean all fields.
+        // The broker would take an update without any field for an update of all fields, so none is sent.
         let is_empty = update == TopicUpdate { etag: self.etag.clone(), ..TopicUpdate::default() }
             && options == TopicOptions::default();
         let topic = if is_empty {
@@ -211,6 +215,7 @@ impl Update {
         } else {
             topics.clone().with_options(options).update(&self.name, update).await?
         };
+
         if self.settings.replication_factor == Some(2) {
             notice!("warning: {}", quorate_model::diagnosis::TWO_REPLICAS_WARNING);
         }
@@ -222,6 +227,7 @@ impl Update {
         if self.settings.compact == Some(true) {
             super::subscription::dead_letters::warn_of_compacted_topic(client, &self.name).await;
         }
+
         report(&topic, "changed", output)?;
         let mut new = if changes_details { topics.describe(&self.name).await? } else { old.clone() };
         new.topic = topic;
@@ -250,12 +256,12 @@ struct TopicRow {
     labels: BTreeMap<String, String>,
     etag: String,
     keyed: bool,
-    /// Absent for the default.
+    /// The hash that places ordering keys. It is left out if it is the default one.
     #[serde(skip_serializing_if = "Option::is_none")]
     partitioner: Option<Partitioner>,
     #[serde(flatten)]
     cleanup: CleanupRow,
-    /// Only in `topic get`.
+    /// The topic's Kafka settings. This field and the following ones are filled only by `topic get`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     kafka_settings: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -425,6 +431,7 @@ fn describe(details: &TopicDetails, readers: Vec<String>) -> Vec<String> {
         format!("created      {}", row.create_time.as_deref().unwrap_or("unknown")),
         format!("updated      {}", row.update_time.as_deref().unwrap_or("unknown")),
     ];
+
     let kafka = row.kafka_settings.iter().map(|(name, value)| format!("kafka        {name}={value}"));
     let notes = row.ineffective_kafka_settings.iter().map(|(name, why)| format!("note         {name} {why}"));
     let schema = row.schema.as_ref().map(|it| format!("schema       {}", it.text()));
@@ -436,6 +443,7 @@ fn describe(details: &TopicDetails, readers: Vec<String>) -> Vec<String> {
         .chain(kafka)
         .chain(notes)
         .collect();
+
     let header = ["partition", "leader", "replicas", "start", "end", "bytes", "deleted"];
     let partitions = table(&header, row.partition_status.iter().map(PartitionRow::cells));
     [

@@ -30,7 +30,7 @@ pub(crate) struct TraceMessage {
     follow: u16,
 }
 
-/// The traces of the copies that were followed.
+/// The traces of the messages that routes, transactions and dead letters have made of the traced one, by message id.
 type Followed = BTreeMap<MessageId, Trace>;
 
 impl TraceMessage {
@@ -80,7 +80,7 @@ fn copy_ids(trace: &Trace) -> impl Iterator<Item = MessageId> {
     trace.subscriptions.iter().flat_map(|it| &it.copies).filter_map(|copy| copy.message_id)
 }
 
-/// Takes the trace of a copy, so that it is printed once.
+/// Removes the trace of a copy from `followed` and returns it, so that no trace is printed twice.
 fn take(followed: &mut Followed, copy: &TraceCopy) -> Option<Trace> {
     followed.remove(&copy.message_id?)
 }
@@ -91,6 +91,7 @@ fn object(trace: &Trace, followed: &mut Followed) -> Value {
         json!({ "kind": it.kind, "time": time, "detail": it.detail })
     };
     let events = |all: &[TraceEvent]| Value::from_iter(all.iter().map(event));
+
     let mut copy = |it: &TraceCopy| {
         json!({
             "kind": it.kind,
@@ -100,6 +101,7 @@ fn object(trace: &Trace, followed: &mut Followed) -> Value {
             "trace": take(followed, it).map(|trace| object(&trace, followed)),
         })
     };
+
     let subscription = |it: &SubscriptionTrace| {
         json!({
             "subscription": it.subscription,

@@ -63,7 +63,7 @@ struct Summary {
     /// The message ids, if there was a single transaction.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     message_ids: Vec<Option<String>>,
-    /// Whether that single transaction had been committed before.
+    /// Whether there was a single transaction, and it had been committed before under the same `--id`.
     duplicate: bool,
 }
 

@@ -22,11 +22,13 @@ pub(super) struct SourceTopic {
     retention: Retention,
     max_message_bytes: u64,
     is_compacted: bool,
-    /// The limits of retention, if they apply only after the policy has got `delete`.
+    /// The retention limits of a topic whose cleanup policy lacks `delete`. They have no effect now, but are stored
+    /// with the copy, and apply if its policy gets `delete` later.
     remembered: BTreeMap<String, String>,
-    /// The other settings that have an effect.
+    /// The other Kafka settings that have an effect in Quorate. The copy gets them at its creation.
     settings: BTreeMap<String, String>,
-    /// The settings of timestamps. They would replace or refuse those of copied records.
+    /// The settings about timestamps. The copy gets them only with `--finish`, because they would replace or refuse the
+    /// timestamps of the records that MirrorMaker copies.
     pub(super) deferred: BTreeMap<String, String>,
     /// A note for each setting that is left out.
     pub(super) notes: Vec<String>,
@@ -65,16 +67,19 @@ impl SourceTopic {
         if !(1..=PARTITIONS_MAX).contains(&partitions) {
             return Err(format!("it has {partitions} partitions; expected 1 to {PARTITIONS_MAX}"));
         }
+
         let value = |name: &str| description.settings.get(name).map(|it| Setting::named(name)?.parse(it)).transpose();
         let required = |name: &str| {
             let command = "kafka-configs.sh --describe --all --entity-type topics";
             value(name)?.ok_or_else(|| format!("its {name} is unknown; add the whole output of `{command}`"))
         };
-        // A negative value is no limit. The broker's lowest limit is 1.
+        // In Kafka, a negative value means no limit. Quorate's lowest limit is 1, so 0 is raised to that.
         let limit = |name| required(name).map(|text| text.parse::<u64>().ok().map(|it| it.max(1)));
+
         let policy = KafkaSettings([(CLEANUP_POLICY.to_owned(), required(CLEANUP_POLICY)?)].into());
         let age = limit(RETENTION_MS)?.filter(|ms| *ms < FOREVER_MS).map(Duration::from_millis);
         let retention = Retention { age, bytes: limit(RETENTION_BYTES)?, messages: None };
+
         let mut settings = BTreeMap::from([(RECORD_LIMITS.to_owned(), "kafka".to_owned())]);
         for name in OF_COMPACTION.into_iter().filter(|_| policy.is_compacted()) {
             settings.extend(value(name)?.map(|value| (name.to_owned(), value)));
@@ -88,6 +93,7 @@ impl SourceTopic {
             let value = value(name)?.filter(|value| *value != effective(&BTreeMap::new(), name));
             deferred.extend(value.map(|value| (name.to_owned(), value)));
         }
+
         let is_copied = |name: &str| {
             OWN_FIELDS.contains(&name) || settings.contains_key(name) || timestamp_settings().any(|it| it == name)
         };
@@ -95,6 +101,7 @@ impl SourceTopic {
         let notes = left_out
             .map(|name| format!("{name}={} is left out: it has no effect", description.settings[name]))
             .collect();
+
         Ok(Self {
             name: name.to_owned(),
             partitions,
@@ -109,7 +116,8 @@ impl SourceTopic {
         })
     }
 
-    /// The copy's limit in the end. Until then it has the highest, since old records may exceed today's limit.
+    /// The copy's maximum message size after `--finish`. Until then the copy has the highest possible limit, because
+    /// old records may exceed the limit that the Kafka topic has today.
     pub(super) fn final_message_bytes(&self) -> u64 {
         self.max_message_bytes.min(MESSAGE_BYTES_CAP)
     }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-/// All settings of a topic take about 5 KiB.
+/// The limit is generous, because the settings of one topic take about 5 KiB, and a cluster may have very many topics.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// The first words of lines that the tools print besides their results.
@@ -12,7 +12,8 @@ pub(in crate::commands) fn read(file: &Path) -> Result<String, String> {
     crate::text_file::read(file, FILE_BYTES_MAX)
 }
 
-/// Calls `parse` with each line that isn't blank. A line that it refuses must be a remark or a log line.
+/// Calls `parse` with each line that isn't blank. If `parse` refuses a line, that is an error, unless the line is one
+/// of the tools' remarks or log lines.
 pub(in crate::commands) fn each_line(
     text: &str,
     mut parse: impl FnMut(&str) -> Result<(), String>,

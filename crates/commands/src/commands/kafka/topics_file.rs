@@ -17,7 +17,7 @@ pub(super) struct Description {
     pub(super) overridden: BTreeSet<String>,
 }
 
-/// Adds the topics of one file.
+/// Parses one file, and merges what it says about each topic into `topics`.
 pub(super) fn parse(text: &str, topics: &mut BTreeMap<String, Description>) -> Result<(), String> {
     let mut section = None;
     let mut is_empty = true;

@@ -39,7 +39,7 @@ pub(crate) struct Run {
     metrics_file: Option<PathBuf>,
 }
 
-/// The series of `--metrics-file`, by topic and partition.
+/// The gauges that are written to `--metrics-file`, each with the labels `topic` and `partition`.
 struct Metrics {
     registry: Registry,
     lag: IntGaugeVec,

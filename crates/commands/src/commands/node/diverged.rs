@@ -1,4 +1,4 @@
-//! `quorate node diverged`.
+//! `quorate node diverged`: lists or deletes the old data that nodes keep of replicas which differed from the others.
 
 use crate::failure::Failure;
 use crate::output::Output;

@@ -13,10 +13,10 @@ const CONCURRENT_REQUESTS: usize = 32;
 #[derive(Default, Serialize)]
 struct KeysRow {
     node_id: u64,
-    /// `None`: the node didn't answer.
+    /// Whether the node encrypts its data directory. It is `None` if the node didn't answer.
     encrypted: Option<bool>,
     master_key_id: Option<String>,
-    /// The oldest first. The last one encrypts new data.
+    /// The creation time of each of the node's data keys, the oldest first. The last key encrypts new data.
     data_keys_created_ms: Vec<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     problem: Option<String>,

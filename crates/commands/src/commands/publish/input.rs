@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 /// No topic accepts longer messages.
 const MESSAGE_BYTES_MAX: u64 = 16 << 20;
 
-/// Messages read ahead of the publisher.
+/// The most messages that are read from the input before the publisher takes them.
 const READ_AHEAD: usize = 1024;
 
 /// Maximum number of lines of one pretty-printed JSON message.
@@ -95,8 +95,8 @@ struct Printed {
 }
 
 impl Input {
-    /// Reads `source` on a separate thread, until its end or an error. A task won't do: a read of standard input can't
-    /// be cancelled, and must not delay the exit.
+    /// Reads `source` on a separate thread, until its end or an error. A tokio task isn't used, because a read of
+    /// standard input can't be cancelled, and would delay the exit.
     pub(crate) fn read(self, source: impl Read + Send + 'static) -> mpsc::Receiver<Result<Found, String>> {
         let (sender, receiver) = mpsc::channel(READ_AHEAD);
         thread::spawn(move || {

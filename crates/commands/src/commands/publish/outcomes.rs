@@ -30,7 +30,7 @@ pub(super) struct Summary {
     published: u64,
     /// The ids of the first [`IDS_MAX`] messages.
     message_ids: Vec<String>,
-    /// Messages that the broker recognised as duplicates.
+    /// The number of messages that the broker recognised as duplicates, and didn't store again.
     duplicates_recognised: u64,
     failed: u64,
     unknown: u64,
@@ -97,7 +97,7 @@ pub(super) fn count(
                 Ok(published) => tally.acknowledged(&published, is_empty),
                 Err(error) => {
                     if FATAL.iter().any(|reason| error.error().is(*reason)) {
-                        // The first one is enough.
+                        // The channel may be full, but the first fatal error is enough to end the command.
                         _ = fatal.try_send(error.error().clone());
                     }
                     if tally.problem(&error, Instant::now()) {

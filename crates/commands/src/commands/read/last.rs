@@ -1,5 +1,6 @@
-//! Finds the last messages of partitions that have deleted ones. With older nodes, the SDK's [`Start::Last`] counts
-//! offsets, and a restored partition ends in many deleted ones.
+//! Finds where the last messages of a partition start, if it has deleted messages. With older nodes, the SDK's
+//! [`Start::Last`] counts offsets and not messages. It then finds too few, above all in a restored partition, whose log
+//! ends with many offsets that count as deleted.
 
 use crate::failure::Failure;
 use futures::TryStreamExt;
@@ -7,23 +8,25 @@ use quorate_client::{Client, Start};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The factor by which the searched part of a log grows.
+/// The search reads the end of a log. If that holds too few messages, it reads a part that is longer by this factor.
 const GROWTH: u64 = 8;
 
-/// The start of the last `count` messages in each of `partitions`, or in all if that is empty. The result is empty if
-/// [`Start::Last`] is right for all of them.
+/// Returns the start of the last `count` messages in each of `partitions`, or in every partition if that list is empty.
+/// The result is empty if no partition has deleted messages, because [`Start::Last`] is right then.
 pub(in crate::commands) async fn starts(
     client: &Client,
     (topic, partitions): (&str, &[u32]),
     count: u64,
     timeout: Duration,
 ) -> Result<Vec<(u32, Start)>, Failure> {
-    // The read reports an unknown topic, a missing permission or a cluster that is down.
+    // An error is ignored here, because the caller's read then reports the unknown topic, the missing permission or the
+    // cluster that is down.
     let mut statuses = client.topics().get(topic).await.map(|it| it.partition_status).unwrap_or_default();
     statuses.retain(|it| partitions.is_empty() || partitions.contains(&it.partition));
     if count == 0 || statuses.iter().all(|it| it.deleted_messages == 0) {
         return Ok(Vec::new());
     }
+
     let mut starts = Vec::new();
     for status in statuses {
         let mut window = count;
@@ -33,6 +36,7 @@ pub(in crate::commands) async fn starts(
             starts.push((status.partition, start));
             continue;
         }
+
         loop {
             let reader = client.reader(topic).partition(status.partition, Start::Last(window));
             let mut reader = reader.patience(timeout).stop_at_end().build().await?;

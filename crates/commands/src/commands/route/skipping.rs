@@ -18,7 +18,8 @@ pub(crate) struct Skipping {
 }
 
 impl Skipping {
-    /// Merges the options into the present setting.
+    /// Applies the options to a route's `present` setting. The result is `None` if the route doesn't skip unhealthy
+    /// topics.
     pub(crate) fn over(&self, present: Option<SkipUnhealthy>) -> Option<SkipUnhealthy> {
         match self.max_backlog_age {
             Some(age) => Some(SkipUnhealthy::new(Some(age).filter(|age| !age.is_zero()))),

@@ -23,9 +23,9 @@ pub(super) struct Stats {
     mean_ms: Option<u64>,
     #[serde(skip)]
     total_ms: u64,
-    /// Failed sagas, by the action that failed.
+    /// The number of sagas that have failed, by the action that failed.
     failures: BTreeMap<String, u64>,
-    /// Failed attempts, by `do:ACTION` or `undo:COMPENSATION`.
+    /// The number of failed attempts, by their step: `do:ACTION` or `undo:COMPENSATION`.
     failed_attempts: BTreeMap<String, u64>,
 }
 

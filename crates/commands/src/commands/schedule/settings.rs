@@ -14,7 +14,7 @@ const TASK: &str = "task";
 
 const DAY_SECONDS: u64 = 86_400;
 
-/// The start of an interval. `None` removes it.
+/// The value of `--start`: the first occurrence of an interval, or `None` to remove a start that was set before.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Start(Option<SystemTime>);
 
@@ -114,7 +114,8 @@ impl Settings {
             spec.attributes.insert(TASK.to_owned(), task.clone());
         }
         if spec.topic.ends_with(".tasks") && spec.attributes.contains_key(TASK) {
-            // A node of 0.4.0 would publish the empty data, which a worker can't read.
+            // A task without data gets the JSON `null`. A node of 0.4.0 would publish the empty data, which a worker
+            // can't parse.
             spec.data = if spec.data.is_empty() { "null".into() } else { spec.data };
             let parsed = serde_json::from_slice::<serde::de::IgnoredAny>(&spec.data);
             parsed.map_err(|why| format!("the data of a task must be JSON: {why}"))?;
@@ -155,7 +156,7 @@ impl Settings {
     }
 }
 
-/// Parses a time, or an empty text.
+/// Parses the value of `--start`: a time, or an empty text, which removes the start.
 pub(crate) fn start(text: &str) -> Result<Start, String> {
     if text.is_empty() { Ok(Start(None)) } else { time(text).map(|time| Start(Some(time))) }
 }

@@ -30,7 +30,7 @@ pub(super) fn bundle(
     file: Option<&Path>,
     import_dirs: &[PathBuf],
 ) -> Result<Bundle, String> {
-    // The cluster explains a definition that can't be parsed.
+    // A definition that can't be parsed is sent as it is, and the cluster's error explains what is wrong.
     let Ok(root) = serde_json::from_str::<Value>(text.trim_start_matches('\u{feff}')) else {
         return Ok(Bundle { text, notes: Vec::new() });
     };

@@ -14,7 +14,7 @@ use super::bundle::{Bundle, bundle};
 use super::pruning::prune;
 use crate::terminal::notice;
 
-/// The cluster refuses smaller definitions too, and names its limit.
+/// The largest definition file that is read. The cluster has a lower limit, and names it in its error.
 pub(super) const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The largest descriptor set. Most of it may be comments, which aren't sent.
@@ -22,7 +22,8 @@ const SET_BYTES_MAX: u64 = 16 << 20;
 
 const SET_ENDINGS: [&str; 4] = ["binpb", "desc", "pb", "protoset"];
 
-/// The parser is recursive. A file with this many opening brackets, all nested, fits [`PARSER_STACK_BYTES`].
+/// The most opening brackets in a Protobuf file. The parser is recursive, and [`PARSER_STACK_BYTES`] of stack suffice
+/// even if this many are all nested.
 const BRACKETS_MAX: usize = 5_000;
 const PARSER_STACK_BYTES: usize = 256 << 20;
 
@@ -33,7 +34,7 @@ pub(crate) struct Definition {
     /// Empty for a descriptor set.
     pub(crate) text: String,
     pub(crate) descriptor_set: Vec<u8>,
-    /// Tell the user how the definition differs from its file.
+    /// Notes for the user on how the definition differs from its file, because it was bundled or pruned.
     notes: Vec<String>,
 }
 
@@ -49,7 +50,8 @@ impl Definition {
     ) -> Result<Self, String> {
         let ending = file.extension().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
         let in_file = |why: String| format!("{}: {why}", file.display());
-        // Earlier versions took any file with `--type` for text.
+        // Earlier versions read every file as text if `--type` was given. So with that option, a file that only has the
+        // ending of a descriptor set is still read as text.
         if SET_ENDINGS.contains(&ending.as_str()) {
             match read_set(file) {
                 Ok(set) => return Ok(Self::of_set(set, message.unwrap_or_default())),
@@ -74,7 +76,8 @@ impl Definition {
         Self::with_imports(language, text, Some(file).filter(|file| *file != Path::new("-")), import_dirs)
     }
 
-    /// A definition whose imports are looked for in `import_dirs`. Those that are in none are left to the cluster.
+    /// Creates a definition from a text that has no file. Its imports are looked for in `import_dirs`, and those that
+    /// aren't found are left for the cluster to resolve or refuse.
     pub(crate) fn of_text(language: Language, text: String, import_dirs: &[PathBuf]) -> Result<Self, String> {
         Self::with_imports(language, text, None, import_dirs)
     }
@@ -139,9 +142,9 @@ fn is_well_known(name: &str) -> bool {
     name.starts_with("google/protobuf/")
 }
 
-/// The descriptor set of what a definition imports, directly or through other files.
+/// Returns the encoded descriptor set of the files that a definition imports, directly or through other files.
 fn imports(definition: &str, directories: &[PathBuf]) -> Result<Vec<u8>, String> {
-    // The cluster explains a definition that can't be parsed.
+    // A definition that can't be parsed is sent without imports, and the cluster's error explains what is wrong.
     let mut pending = parse("", definition).map(|file| file.dependency).unwrap_or_default();
     let mut seen = BTreeSet::new();
     let mut files = Vec::new();

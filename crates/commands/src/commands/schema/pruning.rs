@@ -9,7 +9,8 @@ use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorProto, Fi
 /// The cluster's limit for a definition.
 const DEFINITION_BYTES_MAX: usize = 300_000;
 
-/// The message that is checked, or the top-level message around it.
+/// The Protobuf message type against which the topic's messages are checked. For a nested type, this is the top-level
+/// message around it.
 struct Checked {
     file: String,
     /// The full name with a leading dot, as fields refer to it.

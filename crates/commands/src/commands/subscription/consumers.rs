@@ -1,4 +1,4 @@
-//! The consumers of a subscription, with their figures in all partitions.
+//! The consumers in `quorate subscription get`. Each partition reports its own, so their figures are summed here.
 
 use std::collections::BTreeMap;
 

@@ -10,7 +10,8 @@ use quorate_client::{CircuitBreaker, DeliveryControls, Push, PushFormat, Subscri
 use quorate_model::controls::{BreakerPolicy, PUSH_CONCURRENCY_DEFAULT, SigningKey};
 use quorate_model::period::duration_text;
 
-/// Bytes that are read of a file with a secret. The broker rejects far fewer.
+/// The most bytes that are read of a file with a push secret. The broker's limit on a secret is far lower, so it
+/// refuses a secret that was cut here.
 const SECRET_FILE_BYTES: u64 = 4_096;
 
 const FORMATS: [(&str, PushFormat); 4] = [
@@ -114,7 +115,8 @@ impl ControlOptions {
     }
 }
 
-/// Makes creations and updates set the controls that differ. Setting a push destination needs further permissions.
+/// Returns `subscriptions` set up so that a creation or update sends only the controls that differ between `old` and
+/// `new`. Sending a push destination needs further permissions, even if it is unchanged.
 pub(crate) fn changing(
     mut subscriptions: Subscriptions,
     old: &DeliveryControls,

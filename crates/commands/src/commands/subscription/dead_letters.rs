@@ -1,7 +1,8 @@
 //! Changes parts of a dead-letter policy, for `create`, `update` and `quorate apply`, and warns of risky policies.
 //!
-//! A warning follows a change that has succeeded, so a failed look-up only omits it. The look-ups are lists, because a
-//! closed cluster leaves out of them what the caller may not see, instead of recording a refusal.
+//! The warnings follow a change that has succeeded, so a failed look-up only omits a warning. The look-ups list all
+//! topics or subscriptions instead of getting one: a closed cluster silently leaves out of a list what the caller may
+//! not see, but would record a refused `get`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,8 @@ use quorate_model::diagnosis::dead_letter_paths::last_before;
 
 use crate::terminal::notice;
 
-/// Merges the given parts into the present policy. `None` if neither has a topic.
+/// Merges a new dead-letter topic and a new number of attempts, if given, into the `present` policy. Returns `None` if
+/// there is neither a new topic nor a present policy.
 pub(crate) fn merged(
     topic: Option<&str>,
     max_attempts: Option<u32>,
@@ -22,7 +24,8 @@ pub(crate) fn merged(
     })
 }
 
-/// Warns if a subscription's dead letters go to a compacted topic, or can return to its own.
+/// Warns if a subscription's dead letters go to a compacted topic, or if other dead-letter policies can lead them back
+/// to the subscription's own topic.
 pub(super) async fn warn_of_policy(client: &Client, subscription: &Subscription) {
     let Some(policy) = &subscription.dead_letter_policy else { return };
     let topics = client.topics().describe_all().await.unwrap_or_default();

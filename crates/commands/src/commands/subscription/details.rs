@@ -25,7 +25,7 @@ pub(super) struct Details {
     create_time: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     update_time: Option<String>,
-    /// The different consumers of all partitions.
+    /// The consumers of all partitions, each listed once.
     consumers: Vec<ConsumerRow>,
     #[serde(skip_serializing_if = "Option::is_none")]
     last_error: Option<String>,
@@ -52,7 +52,8 @@ impl Details {
     pub(super) fn of(details: &SubscriptionDetails) -> Self {
         let SubscriptionDetails { controls, progress, .. } = details;
         let open = progress.iter().filter(|(_, it)| it.breaker_open_since.is_some());
-        // The error of an open breaker's partition explains most.
+        // Prefer the last error of a partition whose circuit breaker is open, because it explains why deliveries have
+        // stopped.
         let mut errors = open.clone().map(|(_, it)| it).chain(progress.values()).map(|it| &it.last_error);
         Self {
             paused: controls.paused,

@@ -1,4 +1,5 @@
-//! `quorate subscription redrive`.
+//! `quorate subscription redrive`: has the broker deliver a subscription's dead letters again, to that subscription
+//! only.
 
 use std::time::Duration;
 
@@ -43,7 +44,7 @@ pub(crate) struct Redrive {
 struct Summary<'a> {
     subscription: &'a str,
     redriven: u64,
-    /// Dead letters whose messages are gone.
+    /// The number of dead letters that weren't redriven, mostly because the original message is no longer in its topic.
     unavailable: u64,
 }
 
@@ -55,6 +56,7 @@ impl Redrive {
         let count = self.count.unwrap_or(u64::MAX);
         let mut next_at = Instant::now();
         let mut has_waited = false;
+
         while summary.redriven < count {
             sleep_until(next_at).await;
             let most = (count - summary.redriven).min(REDRIVE_MESSAGES_MAX as u64);
@@ -64,6 +66,8 @@ impl Redrive {
                 0 => Failure::from(error),
                 done => Failure::from(error).during(format!("after {}", counted(done, "redriven message"))),
             })?;
+
+            // With `--rate`, the next request waits for as long as the messages of this one take at that rate.
             let step = Duration::from_secs(totals.redriven - summary.redriven);
             next_at = begun + self.rate.map_or(Duration::ZERO, |rate| step / rate);
             summary.redriven = totals.redriven;
@@ -77,6 +81,7 @@ impl Redrive {
         }
         output
             .result(&summary, || format!("{} redriven to {}", counted(summary.redriven, "dead letter"), self.name))?;
+
         if summary.unavailable == 0 {
             return Ok(());
         }

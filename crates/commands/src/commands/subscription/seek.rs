@@ -1,4 +1,4 @@
-//! `quorate subscription seek`.
+//! `quorate subscription seek`: moves a subscription to a position, or restores a snapshot of its acknowledgements.
 
 use super::snapshot;
 use crate::failure::Failure;

@@ -15,7 +15,8 @@ pub(super) fn first_message(text: &str) -> Result<FirstMessage, String> {
     if text == "unhandled" { Ok(FirstMessage::Unhandled) } else { position(text).map(FirstMessage::At) }
 }
 
-/// Fails unless a topic records which of its jobs are handled. The subscription would otherwise skip all waiting jobs.
+/// Fails unless the topic is a queue that records which of its jobs are handled. In any other topic, a subscription
+/// with `--from unhandled` would skip all waiting jobs.
 pub(super) async fn check_unhandled(client: &Client, name: &str) -> Result<(), Failure> {
     let topic = client.topics().describe(name).await?;
     if !topic.queue {

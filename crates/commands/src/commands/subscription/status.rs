@@ -125,7 +125,8 @@ pub(super) async fn look(
     Ok((second.clone(), Some(acknowledged_between(&first.subscription, &second.subscription) / took)))
 }
 
-/// Counts acknowledgements between two samples. Skips partitions missing from either, whose whole total would count.
+/// Counts the acknowledgements between two samples. A partition that is missing from either sample is skipped, because
+/// its whole total would otherwise count as new.
 #[allow(clippy::cast_precision_loss)]
 fn acknowledged_between(first: &Subscription, second: &Subscription) -> f64 {
     let totals = |subscription: &Subscription| -> BTreeMap<u32, u64> {
@@ -145,7 +146,7 @@ pub(super) async fn list(
 ) -> Result<(), Failure> {
     let asked = stream::iter(listed).map(|subscription| async {
         match subscriptions.describe(&subscription.name).await {
-            // Deleted since it was listed.
+            // The subscription was deleted after it was listed.
             Err(error) if error.is(Reason::SubscriptionNotFound) => Ok(None),
             other => other.map(Some),
         }
@@ -213,6 +214,7 @@ impl Status {
             format!("{} with {most}", counted(*count, "message"))
         };
         let attempts: Vec<String> = attempts.iter().map(with).collect();
+
         let mut lines =
             vec![format!("acknowledged  {acknowledged_total}{rate}"), format!("subscribers   {subscribers}")];
         lines.push(format!("caught up     {}", self.caught_up_in));
@@ -222,6 +224,7 @@ impl Status {
             let partition = row.partition;
             Some(format!("limit reached {name}, in partition {partition}; see `quorate diagnose backlog`"))
         }));
+
         let Numbers { filtered_total, expired_total, cancelled_total, .. } = self.numbers;
         let skipped = [("filtered out", filtered_total), ("expired", expired_total), ("cancelled", cancelled_total)];
         lines.extend(skipped.iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("{name:14}{count}")));
@@ -233,6 +236,7 @@ impl Status {
         if *dead_letters_waiting > 0 {
             lines.push(format!("dead letters not yet published: {dead_letters_waiting}"));
         }
+
         let header = [&["partition"], &COLUMNS[..], &["position"]].concat();
         let position = |row: &PartitionRow| row.position_offset.map_or_else(|| "–".to_owned(), |it| it.to_string());
         let known =
@@ -271,7 +275,8 @@ impl Numbers {
         }
     }
 
-    /// `mark` stands before the counts other than the backlog.
+    /// Formats the cells under [`COLUMNS`]. `mark` is put before each count except the backlog, which has the sign of
+    /// its own accuracy.
     fn cells(&self, mark: &str) -> Vec<String> {
         let age = |seconds: f64| {
             let whole = Duration::try_from_secs_f64(seconds).unwrap_or_default().as_secs();

@@ -213,6 +213,7 @@ fn status_text(status: &CleanupStatus) -> String {
         activity @ ("waiting" | "failed") => clauses.push(format!("rewrite {activity}")),
         activity => clauses.push(format!("rewrite {activity}, {} %", status.percent)),
     }
+
     if !status.why.is_empty() {
         let name = if status.blocker.is_empty() { String::new() } else { format!("{}, ", status.blocker) };
         let time = duration_text(Duration::from_secs(status.blocked_for.as_secs()));
@@ -223,6 +224,7 @@ fn status_text(status: &CleanupStatus) -> String {
         (status.oldest_attempts > 0)
             .then(|| format!("that message has had {}", counted(u64::from(status.oldest_attempts), "failed attempt"))),
     );
+
     if let Some(UnhandledStatus { messages, removal_time, removed_messages, .. }) = status.unhandled {
         let until = removal_time.map(|time| format!(", kept until {}", time_text(time))).unwrap_or_default();
         clauses.extend((messages > 0).then(|| format!("{}{until}", counted(messages, "unhandled message"))));

@@ -5,7 +5,8 @@ use std::time::Duration;
 use quorate_client::Client;
 use tokio::time::timeout;
 
-/// The command also serves during an outage, so it doesn't wait long for these lists.
+/// The timeout for listing subscriptions and consumer groups. It is short, because `topic get` is also used during an
+/// outage, when these lists may never come.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The most names in a line.

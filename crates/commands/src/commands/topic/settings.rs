@@ -99,7 +99,8 @@ impl Settings {
         keyed: bool,
         partitioner: Partitioner,
     ) -> Result<(TopicSpec, TopicOptions), String> {
-        // Older nodes don't fill in single limits, so their default age is repeated here.
+        // Older nodes use their default retention only if no limit at all is given. So the default age is repeated
+        // here, for a topic that gets only another limit.
         let has_age = !keyed && self.queue != Some(true) && self.compact != Some(true);
         let default = Retention { age: has_age.then_some(Duration::from_hours(7 * 24)), ..Retention::default() };
         let (given, mut options) = self.changes(default, None, false)?;
@@ -133,6 +134,7 @@ impl Settings {
         (after != present).then_some(after)
     }
 
+    /// Converts the given settings to an update of a topic that now has this `retention` and `compaction`.
     fn changes(
         &self,
         retention: Retention,
@@ -159,9 +161,11 @@ impl Settings {
             max_compaction_lag: _,
             kafka_settings,
         } = self.clone();
+
         if queue.unwrap_or(is_queue) && retention_acknowledged == Some(Limit::Unlimited) {
             return Err("a queue frees acknowledged messages, so their retention can't be `forever`".to_owned());
         }
+
         let retention = self.retention_over(retention);
         let labels = labels.map(FromIterator::from_iter);
         let mut options = TopicOptions::default();
@@ -173,8 +177,10 @@ impl Settings {
             options.kafka_settings.insert(name, value);
         }
         options.acknowledged_retention = retention_acknowledged.map(Limit::limit);
+
         let compaction_after = self.compaction_over(compaction)?;
-        // A compacted topic gets its first limit only together with its compaction.
+        // The broker accepts the first retention limit of a compacted topic only in an update that also sets its
+        // compaction. So `--compact` with a limit sends the compaction even if that is unchanged.
         let is_meant = compaction_after != compaction || (self.compact == Some(true) && retention.is_some());
         options.compaction = is_meant.then_some(compaction_after);
         let update = TopicUpdate { partitions, replication_factor, retention, max_message_bytes, labels, etag: None };

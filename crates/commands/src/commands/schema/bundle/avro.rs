@@ -15,7 +15,7 @@ pub(super) const DEPTH_MAX: usize = 128;
 
 struct Bundler<'a> {
     files: &'a mut Files,
-    /// The text of each definition so far, by the type's full name.
+    /// The JSON text of each type that the bundle has defined so far, by the type's full name.
     defined: BTreeMap<String, String>,
 }
 

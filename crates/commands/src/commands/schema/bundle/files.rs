@@ -14,7 +14,8 @@ pub(super) const ENTRIES_MAX: usize = 10_000;
 /// The most files that a definition may refer to, directly or through others.
 pub(super) const FILES_MAX: usize = 200;
 
-/// The most bytes that are copied into a bundle. The cluster refuses smaller bundles too, and names its limit.
+/// The most bytes that are copied into a bundle. This only protects the command's memory: the cluster has a lower
+/// limit, and names it in its error.
 const COPIED_BYTES_MAX: usize = 4 << 20;
 
 /// Returns the schemas that a file declares, each by the name with which other files refer to it.
@@ -29,10 +30,10 @@ pub(super) struct Found {
 /// Searches directories level by level, so that a file beside the definition wins over one in a subdirectory.
 pub(super) struct Files {
     declarations: Declarations,
-    /// The directories of the next level.
+    /// The directories that haven't been listed yet. All lie at the same depth, which is searched next.
     unsearched: Vec<PathBuf>,
     searched_entries: usize,
-    /// The files that declare each name, at the first level that has any.
+    /// The files that declare each name. Only those at the smallest depth that has any are kept.
     by_name: BTreeMap<String, Vec<PathBuf>>,
     /// A reason why the search may have missed a name. The user hears it only if a name is missing.
     gap: Option<String>,
@@ -126,7 +127,7 @@ impl Files {
         self.has_missing_name = true;
     }
 
-    /// Counts a file that the definition refers to.
+    /// Records a file that the definition refers to. Fails if there are more than [`FILES_MAX`].
     pub(super) fn count_file(&mut self, path: &Path) -> Result<(), String> {
         self.bundled.insert(path.to_owned());
         if self.bundled.len() > FILES_MAX {
@@ -135,7 +136,7 @@ impl Files {
         Ok(())
     }
 
-    /// Counts a schema that is copied into the bundle.
+    /// Adds the size of a schema that is copied into the bundle. Fails if the total exceeds [`COPIED_BYTES_MAX`].
     pub(super) fn count_copy(&mut self, schema: &Value) -> Result<(), String> {
         self.copied_bytes += schema.to_string().len();
         if self.copied_bytes > COPIED_BYTES_MAX {

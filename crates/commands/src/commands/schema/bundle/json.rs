@@ -40,9 +40,10 @@ const DEFAULT_DRAFT: &str = "json-schema.org/draft/2020-12/schema";
 /// The index of the definition itself in [`Bundler::documents`].
 const ROOT: usize = 0;
 
-/// The definition, or a file that it refers to.
+/// The definition that is being bundled, or a file that it refers to.
 struct Document {
-    /// `None` for a definition from standard input or from a file of resources.
+    /// The document's file. It is `None` for a definition from standard input, or one that is written in the file of
+    /// `quorate apply`.
     path: Option<PathBuf>,
     /// The path without links and `..`, by which a file is recognised when another path leads to it.
     real_path: Option<PathBuf>,
@@ -62,7 +63,7 @@ struct Bundler<'a> {
     documents: Vec<Document>,
     /// The targets whose own references are still to be followed.
     pending: Vec<Target>,
-    /// The pointers into the definition itself that references have named.
+    /// The JSON pointers into the root definition that references have named, so that each is followed only once.
     local_pointers: BTreeSet<String>,
     /// The name in `definitions` of each target in another file.
     names: BTreeMap<Target, String>,
@@ -107,7 +108,8 @@ pub(super) fn bundle(
     Ok(bundled)
 }
 
-/// A file's schema by its id, if it has one.
+/// Returns the file's schema under its `$id`, by which other files may refer to it. A file without an id declares
+/// nothing.
 pub(super) fn declarations(file: Value) -> BTreeMap<String, Value> {
     id_of(&file).map(|id| (id, file)).into_iter().collect()
 }
@@ -236,7 +238,8 @@ impl Bundler<'_> {
         };
 
         if let Some(keywords) = copy.as_object_mut() {
-            // Those of its definitions that a reference names get their own copies.
+            // The schema's own definitions are dropped. Each one that a reference names gets a copy of its own in the
+            // bundle.
             keywords.retain(|keyword, _| !matches!(keyword.as_str(), "$defs" | "definitions"));
             if target.pointer.is_empty() {
                 keywords.retain(|keyword, _| !matches!(keyword.as_str(), "$id" | "id" | "$schema"));
