@@ -44,22 +44,29 @@ pub(crate) fn size_up_to<T: TryFrom<u64>>(maximum: u64) -> impl Fn(&str) -> Resu
 
 /// Parses a retention limit on age: a duration such as `7d`, or `forever`.
 pub(crate) fn age_limit(text: &str) -> Result<Limit<Duration>, String> {
-    bound(text, |text| humantime::parse_duration(text).map_err(|error| format!("{error}; write 7d, 12h or `forever`")))
+    limit_or_forever(text, |text| {
+        humantime::parse_duration(text).map_err(|error| format!("{error}; write 7d, 12h or `forever`"))
+    })
 }
 
 /// Parses a retention limit on bytes: a size, or `forever`.
 pub(crate) fn size_limit(text: &str) -> Result<Limit<u64>, String> {
-    bound(text, |text| size(text).map_err(|error| format!("{error}, or `forever`")))
+    limit_or_forever(text, |text| size(text).map_err(|error| format!("{error}, or `forever`")))
 }
 
 /// Parses a retention limit on messages: a number, or `forever`.
 pub(crate) fn count_limit(text: &str) -> Result<Limit<u64>, String> {
-    bound(text, |text| text.parse().map_err(|_| "write a whole number such as 1000000, or `forever`".to_owned()))
+    limit_or_forever(text, |text| {
+        text.parse().map_err(|_| "write a whole number such as 1000000, or `forever`".to_owned())
+    })
 }
 
 /// Parses `forever`, or else a limit with the given parser. Refuses zero, which could mean both "keep nothing" and "no
 /// limit".
-fn bound<T: Default + PartialEq>(text: &str, limit: impl Fn(&str) -> Result<T, String>) -> Result<Limit<T>, String> {
+fn limit_or_forever<T: Default + PartialEq>(
+    text: &str,
+    limit: impl Fn(&str) -> Result<T, String>,
+) -> Result<Limit<T>, String> {
     match text {
         "forever" | "unlimited" => Ok(Limit::Unlimited),
         _ => Some(limit(text)?).filter(|limit| *limit != T::default()).map(Limit::AtMost).ok_or_else(|| {

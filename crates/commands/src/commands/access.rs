@@ -188,7 +188,7 @@ impl AccessCommand {
         let access = client.access();
         match self {
             AccessCommand::Mode { mode: None } => {
-                let row = ModeRow { mode: named(access.who_am_i().await?.mode) };
+                let row = ModeRow { mode: mode_name(access.who_am_i().await?.mode) };
                 output.result(&row, || row.mode.clone())
             }
             AccessCommand::Mode { mode: Some(mode) } => {
@@ -220,7 +220,7 @@ impl AccessCommand {
             AccessCommand::Whoami => {
                 let identity = access.who_am_i().await?;
                 let grants = identity.grants.into_iter().map(GrantRow::from).collect();
-                let row = IdentityRow { caller: identity.caller, mode: named(identity.mode), grants };
+                let row = IdentityRow { caller: identity.caller, mode: mode_name(identity.mode), grants };
                 output.lines(&row, || row.text())
             }
             AccessCommand::Test { caller, permission, name } => {
@@ -347,7 +347,7 @@ impl Create {
         let mut others = keys.filter(|other| other.name == self.name && other.fingerprint != fingerprint);
         if let Some(other) = others.next() {
             let name = &self.name;
-            let created = second(other.created);
+            let created = time_to_the_second(other.created);
             notice!(
                 "note: {name} also has a key from {created}; once nobody uses it: quorate access key revoke {name} {}",
                 other.fingerprint
@@ -401,11 +401,11 @@ async fn warn_of_remaining_risks(access: &Access) -> Result<(), Failure> {
 
 const GRANT_COLUMNS: [&str; 3] = ["caller", "role", "on"];
 
-fn named(mode: Option<AccessMode>) -> String {
+fn mode_name(mode: Option<AccessMode>) -> String {
     mode.map_or_else(|| "unknown".to_owned(), |mode| mode.to_string())
 }
 
-fn second(time: SystemTime) -> String {
+fn time_to_the_second(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(time).to_string()
 }
 
@@ -414,7 +414,7 @@ impl From<KeyInfo> for KeyRow {
         KeyRow {
             name: key.name,
             fingerprint: key.fingerprint,
-            created: second(key.created),
+            created: time_to_the_second(key.created),
             secret: None,
             scram_user: None,
         }
@@ -447,7 +447,7 @@ impl IdentityRow {
 impl From<Refusal> for RefusalRow {
     fn from(refusal: Refusal) -> RefusalRow {
         let Refusal { caller, permission, name, address, count, last } = refusal;
-        RefusalRow { caller, permission, name, address, count, last: second(last) }
+        RefusalRow { caller, permission, name, address, count, last: time_to_the_second(last) }
     }
 }
 

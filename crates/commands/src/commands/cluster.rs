@@ -12,7 +12,7 @@ use super::rebalance::Rebalance;
 use super::roll::Roll;
 use crate::connect::Connect;
 use crate::failure::Failure;
-use crate::forecast::Shown;
+use crate::forecast::ShownForecast;
 use crate::output::{Output, split_lines, table};
 use crate::values::counted;
 use clap::{Args, Subcommand};
@@ -79,7 +79,7 @@ struct NodeRow {
     leads: usize,
     disk_bytes: u64,
     disk_free_bytes: u64,
-    disk_full_in: Shown,
+    disk_full_in: ShownForecast,
 }
 
 #[derive(Serialize)]
@@ -298,7 +298,7 @@ impl StatusRow {
                 leads: reported.map_or(0, |reported| reported.leads as usize),
                 disk_bytes: reported.map_or(0, |reported| reported.disk_bytes),
                 disk_free_bytes: reported.map_or(0, |reported| reported.disk_free_bytes),
-                disk_full_in: Shown(reported.and_then(|it| report.disk_full_in.get(&it.node_id)).copied()),
+                disk_full_in: ShownForecast(reported.and_then(|it| report.disk_full_in.get(&it.node_id)).copied()),
             }
         };
 

@@ -79,11 +79,11 @@ impl ContextCommand {
 
                 let earlier = contexts.tls.remove(name);
                 let tls = if *no_tls { None } else { connect.tls(earlier)? };
-                if let Some(tls) = tls.map(found).transpose()? {
+                if let Some(tls) = tls.map(with_absolute_paths).transpose()? {
                     contexts.tls.insert(name.clone(), tls);
                 }
                 if let Some(key_file) = connect.key_file() {
-                    contexts.keys.insert(name.clone(), whole("--key-file", &key_file)?);
+                    contexts.keys.insert(name.clone(), absolute("--key-file", &key_file)?);
                 }
 
                 contexts.save()?;
@@ -100,18 +100,18 @@ impl ContextCommand {
 }
 
 /// Makes the paths in TLS settings absolute.
-fn found(tls: Tls) -> Result<Tls, Failure> {
-    let whole = |option: &str, file: Option<PathBuf>| file.map(|path| whole(option, &path)).transpose();
+fn with_absolute_paths(tls: Tls) -> Result<Tls, Failure> {
+    let absolute = |option: &str, file: Option<PathBuf>| file.map(|path| absolute(option, &path)).transpose();
     Ok(Tls {
-        ca_file: whole("--ca-file", tls.ca_file)?,
-        cert_file: whole("--cert-file", tls.cert_file)?,
-        cert_key_file: whole("--cert-key-file", tls.cert_key_file)?,
+        ca_file: absolute("--ca-file", tls.ca_file)?,
+        cert_file: absolute("--cert-file", tls.cert_file)?,
+        cert_key_file: absolute("--cert-key-file", tls.cert_key_file)?,
         server_name: tls.server_name,
     })
 }
 
 /// Makes a path absolute, because later commands may run in other directories.
-fn whole(option: &str, path: &Path) -> Result<PathBuf, Failure> {
+fn absolute(option: &str, path: &Path) -> Result<PathBuf, Failure> {
     let unreadable = |error| Failure::new(format!("{option} {}: {error}", path.display()));
     path.canonicalize().map_err(unreadable)
 }

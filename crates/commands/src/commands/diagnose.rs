@@ -77,7 +77,7 @@ struct Finding {
 
 impl Symptom {
     /// Returns the findings for this symptom: first those of this command's own rules, then those of the nodes.
-    fn look(self, seen: &Observation) -> Vec<Finding> {
+    fn findings(self, observation: &Observation) -> Vec<Finding> {
         let symptom = match self {
             Self::Start => return Vec::new(),
             Self::Publishing => diagnosis::Symptom::Publishing,
@@ -89,9 +89,9 @@ impl Symptom {
             Self::Hardware => diagnosis::Symptom::Hardware,
             Self::Backup => diagnosis::Symptom::Backup,
         };
-        let mut own = symptom.causes(&seen.facts);
+        let mut own = symptom.causes(&observation.facts);
         own.retain(|it| {
-            it.rule.info().severity != Severity::Notice && (it.rule.counts_events() || seen.is_unreported(it))
+            it.rule.info().severity != Severity::Notice && (it.rule.counts_events() || observation.is_unreported(it))
         });
         let counts_events = |kind: &str| Rule::ALL.iter().any(|it| it.counts_events() && it.info().kind == kind);
         // The nodes list an open Kafka transaction only under the symptom `backlog`, although it also explains
@@ -100,7 +100,7 @@ impl Symptom {
             it.symptom == symptom.name()
                 || (self == Self::Transactions && it.kind == Rule::KafkaTransactionOpen.info().kind)
         };
-        let of_nodes = seen.of_nodes.iter().flat_map(|it| &it.findings).filter(is_about);
+        let of_nodes = observation.of_nodes.iter().flat_map(|it| &it.findings).filter(is_about);
         let of_nodes = of_nodes.filter(|it| !counts_events(&it.kind)).cloned();
         let of_nodes =
             of_nodes.map(|it| Finding { symptom: self, kind: Some(it.kind), cause: it.cause, remedy: it.remedy });
@@ -125,32 +125,33 @@ impl Diagnose {
             (obstacles.into_iter().map(finding).collect(), serde_json::json!({}), Vec::new())
         } else {
             let client = connect.client()?;
-            let mut seen = Observation::collect(&client, self.watch, self.stuck_after).await?;
+            let mut observation = Observation::collect(&client, self.watch, self.stuck_after).await?;
 
             let is_asked = self.symptom.is_none_or(|symptom| symptom == Symptom::Backlog);
             if let Some((largest, bytes)) =
-                seen.facts.uncompacted_bytes.iter().max_by_key(|it| it.1).filter(|_| is_asked)
+                observation.facts.uncompacted_bytes.iter().max_by_key(|it| it.1).filter(|_| is_asked)
             {
-                let topics = counted(seen.facts.uncompacted_bytes.len() as u64, "topic");
+                let topics = counted(observation.facts.uncompacted_bytes.len() as u64, "topic");
                 notice!(
                     "note: cleanup.policy=compact keeps every record, in {topics}; {largest} has {bytes} bytes. \
                      `quorate topic compact {largest}` starts its compaction"
                 );
             }
 
-            let stopped = if is_asked { owners::stopped(&client, seen.of_nodes.as_ref()).await } else { Vec::new() };
+            let stopped =
+                if is_asked { owners::stopped(&client, observation.of_nodes.as_ref()).await } else { Vec::new() };
             let is_shown = |name: &str| self.symptom.is_none() || Symptom::from_str(name, false).ok() == self.symptom;
-            for found in seen.of_nodes.iter().flat_map(|it| &it.notices).filter(|it| is_shown(&it.symptom)) {
+            for found in observation.of_nodes.iter().flat_map(|it| &it.notices).filter(|it| is_shown(&it.symptom)) {
                 notice!("note: {}; {}", found.cause, found.remedy);
             }
 
             let is_reported = |it: &diagnosis::Finding| {
-                seen.of_nodes.iter().flat_map(|all| &all.findings).any(|found| found.cause == it.cause)
+                observation.of_nodes.iter().flat_map(|all| &all.findings).any(|found| found.cause == it.cause)
             };
             let stopped = stopped.into_iter().filter(|it| !is_reported(it));
             let mut findings: Vec<_> = stopped.map(|it| Symptom::Backlog.finding(it)).collect();
-            findings.extend(self.look(&mut seen));
-            (findings, seen.bundle(), seen.unknown)
+            findings.extend(self.findings(&mut observation));
+            (findings, observation.bundle(), observation.unknown)
         };
 
         for finding @ Finding { symptom, cause, remedy, .. } in &findings {
@@ -174,16 +175,16 @@ impl Diagnose {
 
     /// Returns the findings for the chosen symptom, or for all. If a chosen symptom doesn't show during `--watch`,
     /// looks at the whole time since the nodes started.
-    fn look(&self, seen: &mut Observation) -> Vec<Finding> {
+    fn findings(&self, observation: &mut Observation) -> Vec<Finding> {
         let Some(symptom) = self.symptom else {
-            return Symptom::value_variants().iter().flat_map(|symptom| symptom.look(seen)).collect();
+            return Symptom::value_variants().iter().flat_map(|symptom| symptom.findings(observation)).collect();
         };
-        let present = symptom.look(seen);
+        let present = symptom.findings(observation);
         if !present.is_empty() {
             return present;
         }
-        seen.count_from_start();
-        let earlier = symptom.look(seen).into_iter();
+        observation.count_from_start();
+        let earlier = symptom.findings(observation).into_iter();
         earlier.map(|it| Finding { cause: format!("earlier, {}", it.cause), ..it }).collect()
     }
 }

@@ -85,7 +85,7 @@ async fn list(client: &Client, output: Output) -> Result<(), Failure> {
     });
     let counts: BTreeMap<String, DeadLetterCounts> = counts.buffered(CONCURRENT_REQUESTS).try_collect().await?;
     let senders = listed.iter().filter(|it| it.dead_letter_policy.is_some());
-    let rows = stream::iter(senders).map(|sender| present(client, sender)).buffered(CONCURRENT_REQUESTS);
+    let rows = stream::iter(senders).map(|sender| with_statistics(client, sender)).buffered(CONCURRENT_REQUESTS);
     let rows: Vec<Option<Subscription>> = rows.try_collect().await?;
     let rows: Vec<Row> = rows.iter().flatten().filter_map(|it| Row::of(it, &counts)).collect();
     print_rows(&rows, &counts, output)
@@ -136,7 +136,7 @@ async fn purge(client: &Client, topic: &str, confirmation: &Confirmation, output
 }
 
 /// Fetches a subscription's statistics; `None` if it was deleted since it was listed.
-async fn present(client: &Client, listed: &Subscription) -> Result<Option<Subscription>, ClientError> {
+async fn with_statistics(client: &Client, listed: &Subscription) -> Result<Option<Subscription>, ClientError> {
     missing_is_none(client.subscriptions().get(&listed.name).await, Reason::SubscriptionNotFound)
 }
 

@@ -6,7 +6,7 @@ mod share;
 
 use crate::connect::Connect;
 use crate::failure::Failure;
-use crate::forecast::Shown;
+use crate::forecast::ShownForecast;
 use crate::output::{Output, split_lines, table};
 use clap::Subcommand;
 use quorate_client::ConsumerGroup;
@@ -102,8 +102,8 @@ fn summary(group: &ConsumerGroup) -> Value {
         "assignor": group.assignor, "generation": group.generation, "coordinator": group.coordinator.get(),
         "member_count": group.member_count, "lag": group.lag, "unreachable_partitions": group.unreachable_partitions,
         "topics": group.topics, "oldest_seconds": group.oldest_age.map(|age| age.as_secs_f64()),
-        "lost_offsets": group.lost_offsets, "caught_up_in": Shown(group.forecast.caught_up_in),
-        "loses_messages_in": Shown(group.forecast.loses_messages_in),
+        "lost_offsets": group.lost_offsets, "caught_up_in": ShownForecast(group.forecast.caught_up_in),
+        "loses_messages_in": ShownForecast(group.forecast.loses_messages_in),
     })
 }
 
@@ -160,8 +160,8 @@ fn describe(group: &ConsumerGroup) -> Vec<String> {
         ("lag", lag(group)),
         ("oldest", group.oldest_age.map(|age| duration_text(Duration::from_secs(age.as_secs()))).unwrap_or_default()),
         ("lost", if group.lost_offsets > 0 { group.lost_offsets.to_string() } else { String::new() }),
-        ("caught up", Shown(group.forecast.caught_up_in).to_string()),
-        ("message loss", Shown(group.forecast.loses_messages_in).to_string()),
+        ("caught up", ShownForecast(group.forecast.caught_up_in).to_string()),
+        ("message loss", ShownForecast(group.forecast.loses_messages_in).to_string()),
     ];
     let facts = facts.iter().filter(|(_, value)| !value.is_empty());
     let mut lines: Vec<String> = facts.map(|(name, value)| format!("{name:<13}{value}")).collect();

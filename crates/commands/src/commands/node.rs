@@ -186,10 +186,10 @@ async fn wait_until_empty(client: &Client, node: NodeId, time_limit: Duration) -
         let status = client.cluster().status().await?;
         let draining;
         (left, draining) = of_node(&status);
-        if left > 0 && drain.lasts(draining) && !draining {
+        if left > 0 && drain.has_stalled(draining) && !draining {
             return Err(Failure::new(format!("the drain of node {node} was cancelled, and it holds {left} replicas")));
         }
-        if left > 0 && stall.lasts(status.conditions) {
+        if left > 0 && stall.has_stalled(status.conditions) {
             return Err(Failure::new(format!(
                 "node {node} still holds {left} replicas, and none has moved for {time_limit:?}"
             ))

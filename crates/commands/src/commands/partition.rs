@@ -234,7 +234,7 @@ impl<T: PartialEq> StallDetector<T> {
     }
 
     /// Returns true if the value hasn't changed for `time_limit`.
-    pub(super) fn lasts(&mut self, now: T) -> bool {
+    pub(super) fn has_stalled(&mut self, now: T) -> bool {
         if self.last.as_ref() != Some(&now) {
             self.last = Some(now);
             self.since = Instant::now();
@@ -262,7 +262,7 @@ pub(super) async fn wait(
         has_moved = true;
         let words = conditions(&condition, &report).join("; ");
         bar.set_message(format!("{}: {words}", label(topic, partition)));
-        if stall.lasts(condition) {
+        if stall.has_stalled(condition) {
             let name = topic.unwrap_or("the metadata group");
             return Err(Failure::new(format!("{name}/{partition}: {words}, without progress for {time_limit:?}"))
                 .advise("the move goes on once its nodes are up; `quorate partition move --cancel` reverts it"));
@@ -283,12 +283,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stall_is_detected_only_after_the_timeout_without_a_change() {
         let mut stall = StallDetector::new(Duration::from_secs(60));
-        assert!(!stall.lasts("first"));
+        assert!(!stall.has_stalled("first"));
         sleep(Duration::from_secs(59)).await;
-        assert!(!stall.lasts("first") && !stall.lasts("second"));
+        assert!(!stall.has_stalled("first") && !stall.has_stalled("second"));
         sleep(Duration::from_secs(59)).await;
-        assert!(!stall.lasts("second"));
+        assert!(!stall.has_stalled("second"));
         sleep(Duration::from_secs(1)).await;
-        assert!(stall.lasts("second"));
+        assert!(stall.has_stalled("second"));
     }
 }

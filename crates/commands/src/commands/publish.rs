@@ -3,7 +3,7 @@
 pub(crate) mod input;
 mod outcomes;
 
-use self::input::{Entry, Format, Found, Input};
+use self::input::{Entry, Format, Input, LocatedEntry};
 use self::outcomes::{Sent, send};
 use crate::connect::Connect;
 use crate::envelope::SealOptions;
@@ -117,7 +117,7 @@ impl Codec {
 
 /// Where messages come from.
 enum Source {
-    Arguments(Vec<Found>),
+    Arguments(Vec<LocatedEntry>),
     Stream(Box<dyn Read + Send>),
 }
 
@@ -194,7 +194,7 @@ impl Publish {
             let found = |data: &String| {
                 let place = shortened(data);
                 match input.entry(data.clone().into_bytes()) {
-                    Ok(entry) => Ok(Found { place, entry }),
+                    Ok(entry) => Ok(LocatedEntry { place, entry }),
                     Err(error) => Err(Failure::usage(error).during(place)),
                 }
             };
@@ -214,7 +214,7 @@ impl Publish {
         publisher: &Publisher,
         receipts: &mpsc::Sender<Sent>,
     ) -> Result<(), Failure> {
-        let enqueue = async |Found { place, entry }: Found| {
+        let enqueue = async |LocatedEntry { place, entry }: LocatedEntry| {
             let is_empty = entry.data.is_empty();
             send(publisher, receipts, self.message(entry), place, is_empty).await;
         };

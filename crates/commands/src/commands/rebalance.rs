@@ -73,7 +73,7 @@ async fn execute_plan(
     loop {
         let mut refused = None;
         for step in &plan {
-            match take(client, step, time_limit).await? {
+            match request_step(client, step, time_limit).await? {
                 StepState::Outdated(error) => refused = Some(Failure::from(error)),
                 StepState::Done => {}
                 StepState::Moving => {
@@ -124,7 +124,7 @@ impl StepState {
 
 /// Requests a planned move. While other moves block it, the request is repeated, until those have made no progress for
 /// `time_limit`.
-async fn take(client: &Client, step: &PlannedMove, time_limit: Duration) -> Result<StepState, Failure> {
+async fn request_step(client: &Client, step: &PlannedMove, time_limit: Duration) -> Result<StepState, Failure> {
     if step.leadership_only {
         // The metadata group balances its own leadership.
         let Some(topic) = &step.topic else { return Ok(StepState::Done) };
@@ -145,7 +145,7 @@ async fn take(client: &Client, step: &PlannedMove, time_limit: Duration) -> Resu
         };
         let mut others = client.cluster().status().await?.conditions;
         others.retain(is_blocking);
-        if stall.lasts(others) {
+        if stall.has_stalled(others) {
             let name = step.topic.as_deref().unwrap_or("the metadata group");
             let waited = format!("{name}/{}: other moves have made no progress for {time_limit:?}", step.partition);
             return Err(Failure::from(error).during(waited));

@@ -126,7 +126,7 @@ impl Roll {
     async fn wait_until_complete(&self, client: &Client) -> Result<(), Failure> {
         let deadline = Instant::now() + self.patience;
         let mut next_report = Instant::now() + REPORT_EVERY;
-        while let Some(why) = incomplete(client).await? {
+        while let Some(why) = why_no_node_may_stop(client).await? {
             if Instant::now() >= deadline {
                 return Err(Failure::unhealthy(format!("{why} after {:?}", self.patience))
                     .advise("see `quorate cluster status`"));
@@ -165,7 +165,7 @@ fn substitute(command: &str, node: NodeId, address: &str) -> Result<String, Fail
 
 /// Returns the first reason why no node may be stopped now, or `None` if all nodes are ready and all replicas are
 /// complete.
-async fn incomplete(client: &Client) -> Result<Option<String>, ClientError> {
+async fn why_no_node_may_stop(client: &Client) -> Result<Option<String>, ClientError> {
     let health = client.cluster().health(HEALTH_TIMEOUT).await?;
     if let Some(node) = health.iter().find(|node| !matches!(node.status, HealthStatus::Ready)) {
         return Ok(Some(format!("node {} isn't ready", node.node_id)));

@@ -160,7 +160,7 @@ struct Destination {
 
 /// A route with its owners, as JSON.
 #[derive(Serialize)]
-struct Shown {
+struct RowWithOwners {
     #[serde(flatten)]
     row: Row,
     #[serde(flatten)]
@@ -194,7 +194,7 @@ impl RouteCommand {
             Self::Get { name } => {
                 let details = routes.describe(name).await?;
                 let row = Row::of(details.route, details.skip_unhealthy);
-                let shown = Shown { row, owners: Owners::of(&client.subscriptions(), name).await? };
+                let shown = RowWithOwners { row, owners: Owners::of(&client.subscriptions(), name).await? };
                 output.lines(&shown, || [shown.row.described(), shown.owners.lines(14)].concat())
             }
             Self::Update(Update {

@@ -70,7 +70,7 @@ pub(crate) struct Subscribe {
 
 /// Messages that were received and aren't acked or nacked yet.
 #[derive(Default)]
-struct Pending {
+struct UnsettledMessages {
     /// The output that hasn't been written yet.
     text: Vec<u8>,
     /// The messages in `text`. They are acknowledged or nacked once it is written.
@@ -111,7 +111,8 @@ impl Subscribe {
 
         let stopped = stop::requested()?;
         let quiet = IdleCheck { client, subscription: &self.subscription, time_limit: connect.timeout() };
-        let mut taken = Pending { is_pipe: pipe::is_output(), nack: self.nack.clone(), ..Pending::default() };
+        let mut taken =
+            UnsettledMessages { is_pipe: pipe::is_output(), nack: self.nack.clone(), ..UnsettledMessages::default() };
         taken.dead_letter = self.dead_letter;
         let ended = tokio::select! {
             ended = self.print(&mut subscriber, &mut taken, &quiet, opener, output.format) => ended,
@@ -138,7 +139,7 @@ impl Subscribe {
     async fn print(
         &self,
         subscriber: &mut Subscriber,
-        taken: &mut Pending,
+        taken: &mut UnsettledMessages,
         quiet: &IdleCheck<'_>,
         opener: Option<Opener>,
         format: Format,
@@ -190,7 +191,7 @@ impl Subscribe {
     }
 
     /// Reports a message that can't be opened, and nacks it.
-    async fn reject(&self, unopened: Unopened, taken: &mut Pending) -> Result<(), Failure> {
+    async fn reject(&self, unopened: Unopened, taken: &mut UnsettledMessages) -> Result<(), Failure> {
         let error = unopened.error().clone();
         let delivery = unopened.into_delivery();
         // With `--exit`, a message that is redelivered is held and not nacked again, because its endless redeliveries
@@ -257,7 +258,7 @@ fn has_ready(partition: &SubscriptionPartitionStatus) -> bool {
     partition.numbers.as_ref().is_some_and(|numbers| numbers.backlog_messages > taken(numbers))
 }
 
-impl Pending {
+impl UnsettledMessages {
     /// Writes the output, then acks or nacks its messages.
     async fn flush(&mut self) -> Result<(), Failure> {
         let text = std::mem::take(&mut self.text);

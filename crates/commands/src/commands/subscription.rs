@@ -193,8 +193,8 @@ impl SubscriptionCommand {
                 output.list(&["name", "topic", "ack deadline", "retry", "dead letters", "filter"], &rows, Row::cells)
             }
             SubscriptionCommand::Get { name, rate } => {
-                let (details, rate) = status::look(&subscriptions, name, *rate).await?;
-                let shown = Shown {
+                let (details, rate) = status::fetch(&subscriptions, name, *rate).await?;
+                let shown = RowWithStatus {
                     row: Row::of(&details.subscription),
                     details: details::Details::of(&details),
                     owners: owners::Owners::of(&subscriptions, name).await?,
@@ -358,7 +358,7 @@ impl Settings {
 
 /// A subscription with its statistics, as JSON.
 #[derive(Serialize)]
-struct Shown {
+struct RowWithStatus {
     #[serde(flatten)]
     row: Row,
     #[serde(flatten)]

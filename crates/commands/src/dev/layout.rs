@@ -64,7 +64,7 @@ pub(crate) fn lay_out(
     first_port: Option<u16>,
     advertised: &[String],
 ) -> Result<Vec<NodeLayout>, Failure> {
-    let ids = numbers(directory, nodes)?;
+    let ids = node_ids(directory, nodes)?;
     advertise::check_list(advertised, ids.len())?;
     let ports = choose_ports(directory, &ids, first_port, &advertise::local_ports(advertised))?;
     if encrypted && !directory.join(MASTER_KEY).exists() {
@@ -134,7 +134,7 @@ pub(crate) fn retire(node: &Path) -> Result<(), Failure> {
 }
 
 /// Returns the ids of the existing nodes, or of the requested number of new ones.
-fn numbers(directory: &Path, asked: Option<u64>) -> Result<Vec<u64>, Failure> {
+fn node_ids(directory: &Path, asked: Option<u64>) -> Result<Vec<u64>, Failure> {
     let is_present = |id: &u64| {
         let node = node_directory(directory, *id);
         node.is_dir() && !node.join(REMOVED).exists()
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_joining_node_gets_the_next_ports_although_the_others_are_stopped() {
+    fn a_joining_node_gets_the_ports_after_those_of_the_stopped_nodes() {
         let directory = tempfile::tempdir().expect("a directory");
         // The first port lies below the range of random ports, so the test can tell that no random port was chosen.
         lay_out(directory.path(), Some(2), false, Some(15_000), &[]).expect("laid out");
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_leave_the_ports_of_a_proxy_free_that_starts_later() {
+    fn nodes_do_not_take_the_advertised_ports_of_a_proxy_that_starts_later() {
         let directory = tempfile::tempdir().expect("a directory");
         let first = lay_out(directory.path(), Some(1), false, None, &[]).expect("laid out").remove(0);
 
@@ -355,10 +355,10 @@ mod tests {
     fn dev_refuses_a_directory_with_another_cluster_size_or_unrelated_files() {
         let directory = tempfile::tempdir().expect("a directory");
         lay_out(directory.path(), Some(5), false, None, &[]).expect("laid out");
-        assert_eq!(numbers(directory.path(), None).expect("known"), [1, 2, 3, 4, 5]);
-        assert!(numbers(directory.path(), Some(3)).is_err());
+        assert_eq!(node_ids(directory.path(), None).expect("known"), [1, 2, 3, 4, 5]);
+        assert!(node_ids(directory.path(), Some(3)).is_err());
         retire(&node_directory(directory.path(), 4)).expect("noted");
-        assert_eq!(numbers(directory.path(), None).expect("known"), [1, 2, 3, 5]);
+        assert_eq!(node_ids(directory.path(), None).expect("known"), [1, 2, 3, 5]);
         assert_eq!(add(directory.path(), &[], None, &[]).expect("one more").id, 6, "numbers aren't used again");
 
         let foreign = tempfile::tempdir().expect("a directory");

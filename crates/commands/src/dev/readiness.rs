@@ -39,11 +39,11 @@ pub(crate) async fn wait(cluster: &DevCluster, nodes: &[u64], ready: Ready) -> R
             for id in nodes {
                 let other = cluster.node(*id)?;
                 if other.state() == ProcessState::Gone {
-                    return Err(explained(other, "stopped before it was ready"));
+                    return Err(failure_with_log(other, "stopped before it was ready"));
                 }
             }
             if Instant::now() >= deadline {
-                return Err(explained(node, &format!("is not ready after {} s", TIMEOUT.as_secs())));
+                return Err(failure_with_log(node, &format!("is not ready after {} s", TIMEOUT.as_secs())));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -103,7 +103,7 @@ fn sees(view: &ClusterView, node: &DevNode) -> bool {
 }
 
 /// Builds the failure of a node's start, with the end of its log, which usually names the cause.
-fn explained(node: &DevNode, what: &str) -> Failure {
+fn failure_with_log(node: &DevNode, what: &str) -> Failure {
     Failure::new(format!("node {} {what}; the end of its log:\n{}", node.id, node.log_tail()))
         .advise(format!("read {}", node.log().display()))
 }

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mistake_is_reported_with_its_line_and_cause() {
+    fn an_invalid_resource_file_is_reported_with_its_line_and_cause() {
         let cases: [(&[u8], &str); 10] = [
             (b"[[topic]]\nname = 'a'\npartition = 2", "line 3, `partition = 2`: unknown field `partition`, expected"),
             (b"[[topic]]\nname = 'a'\nretention = 7", "line 3, `retention = 7`: time unit needed"),

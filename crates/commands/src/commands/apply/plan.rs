@@ -394,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_schedules_are_changed_together() {
+    fn only_steps_for_schedules_share_a_batch_of_concurrent_requests() {
         let schedules = (0..=SCHEDULES_AT_ONCE).map(|_| Operation::DeleteSchedule);
         let operations = schedules.chain([Operation::DeleteTopic, Operation::DeleteTopic]);
         let steps = Vec::from_iter(operations.map(|operation| Step::new("delete", "any", "name", operation)));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_client::{Client, ClientError, Reason, ScheduleSpec};
 use serde::Deserialize;
 
-use super::plan::{Operation, Settings as Shown, Step, unchangeable};
+use super::plan::{Operation, Settings as SettingTexts, Step, unchangeable};
 use super::values::{IntervalStart, Period, pairs};
 use crate::commands::schedule::settings::{Policy, Settings, missed_text, timing_text};
 use crate::commands::schedule::with_warnings_shown;
@@ -29,7 +29,7 @@ pub(super) struct DeclaredSchedule {
     paused: Option<bool>,
 }
 
-fn shown(spec: &ScheduleSpec) -> Shown {
+fn setting_texts(spec: &ScheduleSpec) -> SettingTexts {
     vec![
         ("timing", timing_text(&spec.timing)),
         ("data", String::from_utf8_lossy(&spec.data).into_owned()),
@@ -89,10 +89,10 @@ impl DeclaredSchedule {
 
 pub(super) fn step(old: Option<&ScheduleSpec>, new: ScheduleSpec) -> Option<Step> {
     let name = new.name.clone();
-    let after = shown(&new);
+    let after = setting_texts(&new);
     let put = Operation::PutSchedule { was_paused: old.map(|old| old.paused), spec: new };
     match old {
-        Some(old) => Step::update("schedule", &name, shown(old), after, put),
+        Some(old) => Step::update("schedule", &name, setting_texts(old), after, put),
         None => Some(Step::create("schedule", &name, put)),
     }
 }

@@ -21,8 +21,8 @@ use tokio::task::JoinSet;
 const TEXT_MARGIN: usize = 4 << 20;
 
 /// The running publishers.
-pub(super) struct Running {
-    publishers: JoinSet<Result<Ended, Failure>>,
+pub(super) struct RunningPublishers {
+    publishers: JoinSet<Result<PublisherTotals, Failure>>,
     /// The end of the warm-up.
     pub(super) measured_from: Instant,
     clock: Option<Clock>,
@@ -30,7 +30,7 @@ pub(super) struct Running {
 
 /// Totals of the publishers at the end of the run.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Ended {
+pub(super) struct PublisherTotals {
     /// Scheduled messages that were never sent, because the in-flight limit was reached for too long.
     pub(super) unsent: u64,
     /// Batches that the SDK sent again.
@@ -64,7 +64,7 @@ pub(super) async fn start(
     tally: &SharedTally,
     stop: &Arc<AtomicBool>,
     stamp: Option<Stamp>,
-) -> Result<Running, Failure> {
+) -> Result<RunningPublishers, Failure> {
     // Connect before the clock starts, so that connecting isn't measured.
     let mut publishers = Vec::new();
     for _ in 0..load.publishers {
@@ -94,13 +94,13 @@ pub(super) async fn start(
     for ((index, publisher), due) in (0..).zip(publishers).zip(dues) {
         running.spawn(PublishLoop { index, number: 0, publisher, due, shared: Arc::clone(&shared) }.run());
     }
-    Ok(Running { publishers: running, measured_from: start + load.warm_up, clock })
+    Ok(RunningPublishers { publishers: running, measured_from: start + load.warm_up, clock })
 }
 
-impl Running {
+impl RunningPublishers {
     /// Waits until every message has its outcome.
-    pub(super) async fn end(mut self) -> Result<Ended, Failure> {
-        let mut total = Ended::default();
+    pub(super) async fn end(mut self) -> Result<PublisherTotals, Failure> {
+        let mut total = PublisherTotals::default();
         while let Some(ended) = self.publishers.join_next().await {
             let ended = ended.map_err(|error| Failure::new(error.to_string()))??;
             total.unsent += ended.unsent;
@@ -127,7 +127,7 @@ struct PublishLoop {
 type Outcome = (Sent, Instant, Result<Published, PublishError>);
 
 impl PublishLoop {
-    async fn run(mut self) -> Result<Ended, Failure> {
+    async fn run(mut self) -> Result<PublisherTotals, Failure> {
         let mut in_flight: FuturesUnordered<BoxFuture<'static, Outcome>> = FuturesUnordered::new();
         let in_flight_max = self.shared.load.in_flight as usize;
         let mut open = true;
@@ -148,7 +148,7 @@ impl PublishLoop {
         }
         let unsent = self.unsent();
         let totals = self.publisher.close().await;
-        Ok(Ended { unsent, repeated_batches: totals.repeated_batches })
+        Ok(PublisherTotals { unsent, repeated_batches: totals.repeated_batches })
     }
 
     /// Waits until the next message is due; `None` after the last one. Cancellation-safe.

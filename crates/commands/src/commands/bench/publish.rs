@@ -1,6 +1,6 @@
 //! `quorate bench pub`: publish throughput and acknowledgement latency.
 
-use super::load::{self, Ended};
+use super::load::{self, PublisherTotals};
 use super::options::{Files, Load, LoadRow, Target};
 use super::report::{self, ErrorRow, LatencyRow, Observer, ThroughputRow, cpu_seconds};
 use super::tally::{SharedTally, Tally};
@@ -110,7 +110,7 @@ impl PubBench {
 }
 
 impl PublishedRow {
-    pub(super) fn of(tally: &Tally, ended: Ended, from: Instant) -> PublishedRow {
+    pub(super) fn of(tally: &Tally, ended: PublisherTotals, from: Instant) -> PublishedRow {
         PublishedRow {
             published: tally.messages,
             warm_up_published: tally.warm_up,

@@ -77,7 +77,7 @@ impl Redrive {
         // Check for leaders before creating the subscription that stores the progress. Without them, the command
         // couldn't tell at its end whether that subscription is unused and may be deleted again.
         check_leaders(&source, source.partition_status.iter().any(|status| status.unavailable))?;
-        let is_new = self.remember(client).await?;
+        let is_new = self.create_subscription(client).await?;
         let ended = self.redrive(client, &source, time_limit, output).await;
         let forgotten = if is_new { delete_if_unused(client, &self.topic).await } else { Ok(()) };
         ended.and(forgotten)
@@ -97,7 +97,7 @@ impl Redrive {
             return Err(Failure::new(format!("subscription {name} belongs to topic {other}, not to {}", self.topic)));
         }
 
-        let work = Work::of(source, &progress)?;
+        let work = InitialBacklog::of(source, &progress)?;
         let mut run = Run {
             redrive: self,
             client,
@@ -113,7 +113,7 @@ impl Redrive {
             let builder = client.subscriber(subscription(&self.topic)).patience(time_limit);
             let outstanding = u32::try_from(OUTSTANDING).unwrap_or(u32::MAX);
             let mut subscriber = builder.outstanding_messages(outstanding).build().await?;
-            let ended = run.all(&mut subscriber, &work, left).await;
+            let ended = run.redrive_backlog(&mut subscriber, &work, left).await;
             run.newer.drain(..).for_each(Delivery::release);
             subscriber.close(CLOSE_TIMEOUT).await;
             ended
@@ -130,7 +130,7 @@ impl Redrive {
     }
 
     /// Creates the subscription that stores the progress. Returns false if it exists already.
-    async fn remember(&self, client: &Client) -> Result<bool, Failure> {
+    async fn create_subscription(&self, client: &Client) -> Result<bool, Failure> {
         let spec = SubscriptionSpec {
             start: Some(Start::Earliest),
             // The deadline is short, so that a new run soon gets the dead letters that a killed run had fetched.
@@ -167,12 +167,12 @@ fn check_leaders(source: &Topic, is_one_missing: bool) -> Result<(), Failure> {
 }
 
 /// The end offsets and backlog when the command started. Later dead letters aren't redriven.
-struct Work {
+struct InitialBacklog {
     ends: BTreeMap<u32, u64>,
     backlog: u64,
 }
 
-impl Work {
+impl InitialBacklog {
     fn of(source: &Topic, progress: &Subscription) -> Result<Self, Failure> {
         check_leaders(source, progress.partition_status.iter().any(|status| status.numbers.is_none()))?;
         let ends = source.partition_status.iter().map(|status| (status.partition, status.end_offset)).collect();
@@ -215,7 +215,12 @@ impl Run<'_> {
 
     /// Redrives until the initial backlog or `count` messages are done, or until an error or a signal to stop. It
     /// always waits for the publishes in flight, which the next run would otherwise repeat.
-    async fn all(&mut self, subscriber: &mut Subscriber, work: &Work, count: u64) -> Result<(), Failure> {
+    async fn redrive_backlog(
+        &mut self,
+        subscriber: &mut Subscriber,
+        work: &InitialBacklog,
+        count: u64,
+    ) -> Result<(), Failure> {
         let mut in_flight = FuturesUnordered::new();
         let mut taken = 0;
         let mut ended = None;
@@ -269,7 +274,7 @@ impl Run<'_> {
     }
 
     /// Checks whether the backlog is done: a concurrent run may have redriven the rest.
-    async fn nothing_left(&self, work: &Work) -> Result<bool, Failure> {
+    async fn nothing_left(&self, work: &InitialBacklog) -> Result<bool, Failure> {
         let topic = &self.redrive.topic;
         // The topic is read before the subscription. A dead letter that arrives between the two requests then counts as
         // remaining, and the check is repeated later. The other order could end the run too early.
@@ -404,11 +409,11 @@ mod tests {
 
     #[test]
     fn dead_letters_that_arrive_during_a_redrive_are_left_for_the_next_run() {
-        let work = Work::of(&topic(&[5, 7]), &progress(&[Some(2), Some(0)])).expect("all answer");
+        let work = InitialBacklog::of(&topic(&[5, 7]), &progress(&[Some(2), Some(0)])).expect("all answer");
         assert_eq!(work.backlog, 2);
         assert_eq!(work.left(&topic(&[5, 7]), &progress(&[Some(1), Some(0)])), Some(1));
         assert_eq!(work.left(&topic(&[6, 9]), &progress(&[Some(1), Some(2)])), Some(0));
         assert_eq!(work.left(&topic(&[5, 7]), &progress(&[Some(1), None])), None, "unknown is not nothing");
-        assert!(Work::of(&topic(&[5]), &progress(&[None])).is_err());
+        assert!(InitialBacklog::of(&topic(&[5]), &progress(&[None])).is_err());
     }
 }

@@ -193,7 +193,7 @@ night job  -      -          -             -               -               -    
     }
 
     #[test]
-    fn the_table_of_describe_yields_offsets_or_lags() {
+    fn the_table_of_kafkas_describe_command_yields_offsets_or_lags() {
         let offsets = ["billing orders/0 Some(7)", "billing orders/1 None", "night job 2026/5 Some(12)"];
         assert_eq!(shown(TABLE, Column::Offset).expect("valid"), offsets);
         let lags = ["billing orders/0 Some(3)", "billing orders/1 None", "night job 2026/5 Some(0)"];
@@ -220,20 +220,20 @@ night job  -      -          -             -               -               -    
     }
 
     #[test]
-    fn csv_may_name_the_group() {
+    fn csv_rows_parse_with_and_without_a_quoted_group_column() {
         let rows = shown("orders,0,7\n\"a,\"\"b\"\"\",\"orders\", 1 ,8 \n", Column::Offset).expect("valid");
         assert_eq!(rows, [" orders/0 Some(7)", "a,\"b\" orders/1 Some(8)"]);
     }
 
     #[test]
-    fn other_separators_and_repeated_blanks_change_no_name() {
+    fn a_group_name_keeps_its_repeated_blanks_with_any_column_separator() {
         for text in ["a  b;t;0;7;", "a  b\tt\t0\t7", "GROUP TOPIC PARTITION CURRENT-OFFSET\na  b  t     0         7"] {
             assert_eq!(shown(text, Column::Offset).expect(text), ["a  b t/0 Some(7)"]);
         }
     }
 
     #[test]
-    fn an_error_names_the_line_and_the_cause() {
+    fn an_invalid_offsets_file_is_reported_with_its_line_and_cause() {
         for (text, column, expected) in [
             ("orders,0,7\norders,0,-2", Column::Offset, "line 2: the offset is \"-2\""),
             ("orders 0 7", Column::Offset, "line 1: expected TOPIC,PARTITION,OFFSET"),

@@ -60,7 +60,7 @@ pub(crate) struct Entry {
 
 /// An input entry and its location, for error messages.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Found {
+pub(crate) struct LocatedEntry {
     pub(crate) place: String,
     pub(crate) entry: Entry,
 }
@@ -97,7 +97,7 @@ struct Printed {
 impl Input {
     /// Reads `source` on a separate thread, until its end or an error. A tokio task isn't used, because a read of
     /// standard input can't be cancelled, and would delay the exit.
-    pub(crate) fn read(self, source: impl Read + Send + 'static) -> mpsc::Receiver<Result<Found, String>> {
+    pub(crate) fn read(self, source: impl Read + Send + 'static) -> mpsc::Receiver<Result<LocatedEntry, String>> {
         let (sender, receiver) = mpsc::channel(READ_AHEAD);
         thread::spawn(move || {
             let take = |found| sender.blocking_send(Ok(found)).is_ok();
@@ -109,14 +109,18 @@ impl Input {
     }
 
     /// Calls `take` for each message of `source`, until it returns false.
-    fn each(&self, source: impl Read + Send + 'static, mut take: impl FnMut(Found) -> bool) -> Result<(), String> {
+    fn each(
+        &self,
+        source: impl Read + Send + 'static,
+        mut take: impl FnMut(LocatedEntry) -> bool,
+    ) -> Result<(), String> {
         if self.format == Format::Whole {
             let mut data = Vec::new();
             source.take(MESSAGE_BYTES_MAX + 1).read_to_end(&mut data).map_err(|error| error.to_string())?;
             if data.len() as u64 > MESSAGE_BYTES_MAX {
                 return Err(format!("longer than {} MiB, the maximum message size", MESSAGE_BYTES_MAX >> 20));
             }
-            take(Found { place: "the input".to_owned(), entry: Entry { data, ..Entry::default() } });
+            take(LocatedEntry { place: "the input".to_owned(), entry: Entry { data, ..Entry::default() } });
             return Ok(());
         }
         let mut lines = lines::of(source).map_err(|error| error.to_string())?;
@@ -131,7 +135,7 @@ impl Input {
                 Format::Lines | Format::Whole => self.entry(bytes),
             };
             let entry = entry.map_err(|error| format!("{place}: {error}"))?;
-            if !take(Found { place, entry }) {
+            if !take(LocatedEntry { place, entry }) {
                 break;
             }
         }
@@ -252,7 +256,7 @@ mod tests {
     use super::*;
     use std::io::Cursor;
 
-    fn read(input: &Input, text: &str) -> Result<Vec<Found>, String> {
+    fn read(input: &Input, text: &str) -> Result<Vec<LocatedEntry>, String> {
         let mut found = Vec::new();
         input.each(Cursor::new(text.as_bytes().to_vec()), |next| {
             found.push(next);

@@ -11,7 +11,7 @@ const DEFINITION_BYTES_MAX: usize = 300_000;
 
 /// The Protobuf message type against which the topic's messages are checked. For a nested type, this is the top-level
 /// message around it.
-struct Checked {
+struct CheckedMessage {
     file: String,
     /// The full name with a leading dot, as fields refer to it.
     full_name: String,
@@ -46,9 +46,9 @@ pub(super) fn prune(set: &mut FileDescriptorSet, message: &str) -> Option<String
 
 /// Finds the checked message as a node does. For an unknown name it takes the last file, which lets the cluster answer
 /// with that file's messages.
-fn checked_message(files: &[FileDescriptorProto], message: &str) -> Option<Checked> {
+fn checked_message(files: &[FileDescriptorProto], message: &str) -> Option<CheckedMessage> {
     let name = message.trim_start_matches('.');
-    let checked = |file: &FileDescriptorProto, message: &DescriptorProto| Checked {
+    let checked = |file: &FileDescriptorProto, message: &DescriptorProto| CheckedMessage {
         file: file.name().to_owned(),
         full_name: format!("{}{}", prefix_of(file), message.name()),
     };
@@ -128,7 +128,7 @@ fn declares_option(field: &FieldDescriptorProto) -> bool {
 }
 
 /// Removes the services and the unused types of a file.
-fn keep_types(file: &mut FileDescriptorProto, used: &BTreeSet<String>, checked: &Checked) {
+fn keep_types(file: &mut FileDescriptorProto, used: &BTreeSet<String>, checked: &CheckedMessage) {
     let prefix = prefix_of(file);
     let full_name = |name: &str| format!("{prefix}{name}");
     file.service.clear();
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_set_that_is_too_large_loses_the_files_that_its_message_does_not_import() {
+    fn only_a_descriptor_set_that_is_too_large_loses_the_files_that_its_message_does_not_import() {
         let item = file("item.proto", "import 'order.proto'; message Item {}");
         let order = file("order.proto", "import 'item.proto'; message Order { message Line {} }");
         let mut small = FileDescriptorSet { file: vec![item.clone(), order.clone(), file("other.proto", "")] };
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_file_keeps_the_used_types_and_the_position_of_the_checked_message() {
+    fn pruning_a_large_file_keeps_the_used_types_and_the_position_of_the_checked_message() {
         let types = "message Unused {} message Box { message Item { optional .shop.Size size = 1; } } message Note {}
             enum Size { SMALL = 0; } enum Colour { RED = 0; }";
         let order = format!(

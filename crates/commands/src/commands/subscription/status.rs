@@ -1,7 +1,7 @@
 //! Statistics of subscriptions, as text and JSON.
 
 use crate::failure::Failure;
-use crate::forecast::Shown;
+use crate::forecast::ShownForecast;
 use crate::output::{Output, table};
 use crate::values::counted;
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -30,8 +30,8 @@ pub(super) struct Status {
     numbers: Numbers,
     #[serde(skip_serializing_if = "Option::is_none")]
     acknowledged_per_second: Option<f64>,
-    caught_up_in: Shown,
-    loses_messages_in: Shown,
+    caught_up_in: ShownForecast,
+    loses_messages_in: ShownForecast,
     /// Partitions whose leaders didn't answer: their numbers are missing.
     unavailable_partitions: Vec<u32>,
     partitions: Vec<PartitionRow>,
@@ -92,7 +92,7 @@ struct PriorityRow {
 
 /// The status of one subscription in a list, as JSON.
 #[derive(Serialize)]
-struct Listed {
+struct ListRow {
     name: String,
     topic: String,
     #[serde(flatten)]
@@ -109,7 +109,7 @@ fn accuracy_name<S: Serializer>(accuracy: &Accuracy, serializer: S) -> Result<S:
 }
 
 /// Fetches a subscription; with `rate`, also measures its acknowledgements per second.
-pub(super) async fn look(
+pub(super) async fn fetch(
     subscriptions: &Subscriptions,
     name: &str,
     rate: bool,
@@ -152,12 +152,12 @@ pub(super) async fn list(
         }
     });
     let all: Vec<Option<SubscriptionDetails>> = asked.buffered(CONCURRENT_REQUESTS).try_collect().await?;
-    let rows: Vec<Listed> = all.iter().flatten().map(Listed::of).collect();
+    let rows: Vec<ListRow> = all.iter().flatten().map(ListRow::of).collect();
     let header = [&["name", "topic"], &COLUMNS[..]].concat();
-    output.list(&header, &rows, Listed::cells)
+    output.list(&header, &rows, ListRow::cells)
 }
 
-impl Listed {
+impl ListRow {
     fn of(details: &SubscriptionDetails) -> Self {
         let subscription = &details.subscription;
         let status = Status::of(details, None);
@@ -196,8 +196,8 @@ impl Status {
         });
         Self {
             numbers: Numbers::of(&subscription.numbers(), details.skipped_totals(), details.accuracy()),
-            caught_up_in: Shown(details.forecast().caught_up_in),
-            loses_messages_in: Shown(details.forecast().loses_messages_in),
+            caught_up_in: ShownForecast(details.forecast().caught_up_in),
+            loses_messages_in: ShownForecast(details.forecast().loses_messages_in),
             acknowledged_per_second: rate,
             unavailable_partitions: unknown.into_iter().map(|status| status.partition).collect(),
             partitions: partitions.collect(),
@@ -339,6 +339,6 @@ mod tests {
         let text = status.text();
         assert!(text.contains("acknowledged  5, 2.0 a second"), "{text}");
         assert!(text.lines().last().is_some_and(|line| line.starts_with('1') && line.contains("no answer")), "{text}");
-        assert_eq!(Listed::of(&details).cells()[6], "≥5");
+        assert_eq!(ListRow::of(&details).cells()[6], "≥5");
     }
 }

@@ -22,7 +22,7 @@ const COPIED_BYTES_MAX: usize = 4 << 20;
 pub(super) type Declarations = fn(Value) -> BTreeMap<String, Value>;
 
 /// A schema that was found by its name.
-pub(super) struct Found {
+pub(super) struct FoundSchema {
     pub(super) path: PathBuf,
     pub(super) schema: Value,
 }
@@ -57,12 +57,12 @@ impl Files {
     }
 
     /// Finds the schema with this name. Fails if two equally near files declare it in different ways.
-    pub(super) fn find(&mut self, name: &str) -> Result<Option<Found>, String> {
+    pub(super) fn find(&mut self, name: &str) -> Result<Option<FoundSchema>, String> {
         while !self.by_name.contains_key(name) && !self.unsearched.is_empty() {
             self.search_next_level();
         }
 
-        let mut found: Option<Found> = None;
+        let mut found: Option<FoundSchema> = None;
         for path in self.by_name.get(name).into_iter().flatten() {
             let Some(schema) = (self.declarations)(read(path)?).remove(name) else { continue };
             if let Some(first) = found.as_ref().filter(|first| first.schema != schema) {
@@ -73,7 +73,7 @@ impl Files {
                     path.display()
                 ));
             }
-            found = found.or(Some(Found { path: path.clone(), schema }));
+            found = found.or(Some(FoundSchema { path: path.clone(), schema }));
         }
         Ok(found)
     }

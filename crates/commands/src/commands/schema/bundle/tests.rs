@@ -98,7 +98,7 @@ fn an_avro_type_that_two_files_contain_is_defined_once_if_they_agree() {
 }
 
 #[test]
-fn the_nearest_declaration_wins_and_equally_near_ones_must_agree() {
+fn a_type_is_taken_from_the_shallowest_directory_and_files_at_one_depth_must_agree() {
     let project = Project::new();
     let near = record("Item", &[json!("long")]);
     let far = record("Item", &[json!("int")]);
@@ -113,7 +113,7 @@ fn the_nearest_declaration_wins_and_equally_near_ones_must_agree() {
 }
 
 #[test]
-fn a_missing_name_gets_a_note_if_the_search_was_incomplete() {
+fn an_unresolved_type_name_gets_a_note_if_the_search_for_files_was_incomplete() {
     let project = Project::new();
     project.save("order.avsc", &record("Order", &[json!("Item")]));
     project.save_text("parts/item.avsc", "{ broken");
