@@ -106,11 +106,17 @@ fn run(arguments: &Arguments, server_side: Option<&dyn ServerSide>) -> Result<()
         )
         .advise("choose -o text or -o json"));
     }
+
     // The object stores report a location whose files stay where versions before 0.4.0 have put them. Print that note
     // on standard error; a node writes it to its log instead.
     if !matches!(arguments.command, Command::Server(_)) {
         quorate_archive::notify_with(|text| terminal::notice!("note: {text}"));
     }
+    dispatch(arguments, output, server_side)
+}
+
+/// Runs the command. Those that connect to a cluster get a tokio runtime.
+fn dispatch(arguments: &Arguments, output: Output, server_side: Option<&dyn ServerSide>) -> Result<(), Failure> {
     match &arguments.command {
         // A node creates its own runtimes.
         Command::Server(server) => server_side.ok_or_else(Failure::client_only)?.server(server),
@@ -120,6 +126,7 @@ fn run(arguments: &Arguments, server_side: Option<&dyn ServerSide>) -> Result<()
         Command::Context(context) => context.run(&arguments.connect, output),
         Command::Completion(completion) => completion.run(),
         Command::Version => output::print_line(Arguments::command().render_version().trim_end()),
+
         Command::Dev(_) if server_side.is_none() => Err(Failure::client_only()),
         Command::Dev(dev) => block_on(dev.run(output)),
         Command::Topic(topic) => block_on(topic.run(&arguments.connect, output)),

@@ -103,7 +103,8 @@ pub(crate) fn write_details(out: &mut impl Write, details: &MessageDetails, form
 pub(crate) fn write_with_status(
     out: &mut impl Write,
     details: &MessageDetails,
-    (state, status): (&str, impl Serialize),
+    state: &str,
+    status: impl Serialize,
     format: Format,
 ) -> Result<(), Failure> {
     #[derive(Serialize)]

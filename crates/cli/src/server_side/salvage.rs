@@ -1,6 +1,6 @@
 //! `quorate backup salvage`: makes a backup from the data directories of stopped nodes.
 
-use quorate_archive::salvage::{self, Log, LogState, Uncertain};
+use quorate_archive::salvage::{self, Log, LogState, Salvaged, Uncertain};
 use quorate_commands::{Failure, Output, Salvage, counted, describe_incomplete, exact_time, notice, report_left_out};
 use quorate_model::coordinator::Groups;
 use quorate_model::partition::import::LogPart;
@@ -59,12 +59,14 @@ pub(super) async fn run(command: &Salvage, output: Output) -> Result<(), Failure
     if !command.to.location.contains("://") {
         check_outside(command, "the location", Path::new(&command.to.location))?;
     }
+
     let tier = command.tier_store.as_ref().map(|store| SurvivingTier::open(store, command.tier_key_file.as_deref()));
     let tier = tier.transpose().map_err(Failure::new)?;
     let store = command.to.create().await?;
     if !command.from_key_file.is_empty() && command.to.master_key_file.is_none() {
         notice!("warning: without --master-key-file, the backup is not encrypted");
     }
+
     let scratch = tempfile::Builder::new()
         .prefix("quorate-salvage")
         .permissions(Permissions::from_mode(0o700))
@@ -79,11 +81,19 @@ pub(super) async fn run(command: &Salvage, output: Output) -> Result<(), Failure
     let unknown = survivors.unknown_groups() as u64;
     survivors.close().await;
     let salvaged = salvaged?;
-    output.result(&salvaged, || {
+
+    report(&salvaged, output)?;
+    check_complete(&salvaged, unknown, diverged.is_some())
+}
+
+/// Prints the result, and the offsets whose outcome the data directories don't show.
+fn report(salvaged: &Salvaged, output: Output) -> Result<(), Failure> {
+    output.result(salvaged, || {
         let messages = counted(salvaged.run.messages, "message");
         let topics = counted(salvaged.run.topics, "topic");
         format!("salvaged {messages} of {topics} as of {}", exact_time(salvaged.run.time_ms))
     })?;
+
     for Uncertain { topic, partition, offsets } in &salvaged.uncertain {
         let first = offsets.start;
         let last = offsets.end - 1;
@@ -100,20 +110,29 @@ pub(super) async fn run(command: &Salvage, output: Output) -> Result<(), Failure
              which may have been committed"
         );
     }
+
     report_left_out(&salvaged.left_out);
     notice!("warning: the lost nodes may have acknowledged messages and changes that never reached these directories");
+    Ok(())
+}
+
+/// Fails if the backup lacks all or part of a partition. `unknown` is the number of partitions in the data directories
+/// whose topics aren't in the saved cluster map.
+fn check_complete(salvaged: &Salvaged, unknown: u64, is_diverged: bool) -> Result<(), Failure> {
     let mut unknown = (unknown > 0).then(|| {
         format!("{} left out: their topics are newer than the saved cluster map", counted(unknown, "partition"))
     });
     // The cluster map of a diverged copy lacks the topics that the cluster has created since. So with `--diverged`,
     // unknown partitions are expected, and don't make the result partial.
-    if let Some(left_out) = unknown.take_if(|_| diverged.is_some()) {
+    if let Some(left_out) = unknown.take_if(|_| is_diverged) {
         notice!("{left_out}");
     }
+
     let lines: Vec<_> = salvaged.incomplete.iter().map(describe_incomplete).chain(unknown).collect();
     if lines.is_empty() {
         return Ok(());
     }
+
     let lacks_tier = lines.iter().any(|line| line.contains("are in the tier"));
     let remedy =
         if lacks_tier { "check --tier-store and --tier-key-file" } else { "add the directories of other nodes" };

@@ -92,7 +92,8 @@ async fn save(reader: &mut BlobReader, path: &Path) -> Result<u64, Failure> {
 pub(super) async fn publish(
     connect: &Connect,
     output: Output,
-    (topic, message): (&str, Message),
+    topic: &str,
+    message: Message,
     path: &Path,
 ) -> Result<(), Failure> {
     let blobs = connect.client()?.blobs();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::{Args, Subcommand};
 use futures::{StreamExt as _, TryStreamExt as _};
-use quorate_client::{Change, Entry, Expected, Watch};
+use quorate_client::{Change, Entry, Expected, Store, Watch};
 use serde_json::{Value, json};
 
 use super::subscription::details::time_text;
@@ -134,6 +134,7 @@ impl KvCommand {
                 // says so.
                 Ok(client.store(store).get("-").await.map(drop)?)
             }
+
             Self::Get { key: Key { ref store, ref key } } => {
                 let missing = || Failure::new(format!("key {key:?} of store {store} has no value"));
                 let entry = client.store(store).get(key).await?.ok_or_else(missing)?;
@@ -144,6 +145,7 @@ impl KvCommand {
                 }
                 output.result(&object(&entry, true), || value_text(&entry))
             }
+
             Self::Put { key: Key { ref store, ref key }, ref value, expect } => {
                 let value = value.clone().map_or_else(read_value, |value| Ok(value.into_vec()))?;
                 let revision = client.store(store).put_if(key, value, expect).await?.to_string();
@@ -153,20 +155,9 @@ impl KvCommand {
                 client.store(store).delete_if(key, expect).await?;
                 output.result(&json!({ "key": key, "deleted": true }), || format!("key {key:?} deleted"))
             }
+
             Self::Ls { keys: Keys { ref store, ref prefix }, keys_only, by_revision } => {
-                let store = client.store(store);
-                let mut entries = if by_revision {
-                    store.list_by_revision(prefix).boxed()
-                } else if keys_only {
-                    store.list_keys(prefix).boxed()
-                } else {
-                    store.list(prefix).boxed()
-                };
-                while let Some(entry) = entries.try_next().await? {
-                    let text = || if keys_only { entry.key.clone() } else { entry_text(&entry) };
-                    output.result(&object(&entry, !keys_only), text)?;
-                }
-                Ok(())
+                list(&client.store(store), prefix, keys_only, by_revision, output).await
             }
             Self::Watch { keys: Keys { ref store, ref prefix }, only_new, count } => {
                 let store = client.store(store);
@@ -174,6 +165,21 @@ impl KvCommand {
             }
         }
     }
+}
+
+async fn list(store: &Store, prefix: &str, keys_only: bool, by_revision: bool, output: Output) -> Result<(), Failure> {
+    let mut entries = if by_revision {
+        store.list_by_revision(prefix).boxed()
+    } else if keys_only {
+        store.list_keys(prefix).boxed()
+    } else {
+        store.list(prefix).boxed()
+    };
+    while let Some(entry) = entries.try_next().await? {
+        let text = || if keys_only { entry.key.clone() } else { entry_text(&entry) };
+        output.result(&object(&entry, !keys_only), text)?;
+    }
+    Ok(())
 }
 
 async fn print_changes(mut watch: Watch, count: Option<u64>, output: Output) -> Result<(), Failure> {

@@ -177,7 +177,8 @@ impl List {
                 messages::write_with_status(
                     &mut out,
                     &message,
-                    (&status::name(&status), Row::of(&status)),
+                    &status::name(&status),
+                    Row::of(&status),
                     output.format,
                 )?;
             }

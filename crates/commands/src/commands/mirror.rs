@@ -9,7 +9,7 @@ use crate::stop;
 use crate::terminal::notice;
 use crate::values::exact_time;
 use clap::{Subcommand, value_parser};
-use quorate_archive::mirror::{self, Options, PromotionOptions, Status};
+use quorate_archive::mirror::{self, Options, Promoted, PromotionOptions, Status};
 use quorate_archive::{SKIP_OFFSETS_MAX, Selection};
 use quorate_model::inventory::{Method, left_out};
 use std::collections::BTreeSet;
@@ -84,44 +84,51 @@ impl MirrorCommand {
             Self::Status { promoted: true, .. } => {
                 show(&mirror::promotions(&connect.client()?).await?, "promoted", output)
             }
-            Self::Status { from, .. } => {
-                let source = from.as_ref().map(|from| connect.other_client(from)).transpose()?;
-                let target = connect.client()?;
-                let all = Selection::default();
-                match mirror::status(source.as_ref(), &target, &all).await {
-                    Err(error) if source.is_some() => {
-                        show(&mirror::status(None, &target, &all).await?, "topic", output)?;
-                        Err(Failure::from(error)
-                            .during("counting the missing messages")
-                            .advise("without --from, no source is needed"))
-                    }
-                    rows => show(&rows?, "topic", output),
-                }
-            }
+            Self::Status { from, .. } => status(connect, from.as_deref(), output).await,
             Self::Promote { topics, force, skip_offsets, paused } => {
                 let options = PromotionOptions { force: *force, skip_offsets: *skip_offsets, paused: *paused };
                 let mut senders = Vec::new();
                 let done = mirror::promote(&connect.client()?, &Selection(topics.clone()), options, &mut senders).await;
                 report_senders(&senders);
-                let done = done?;
-                show(&done.topics, "promoted", output)?;
-                for topic in &done.unrecorded {
-                    notice!("warning: the catalog is full; note the end offsets of {topic}, which a failback needs");
-                }
-                if done.needs_upgrade {
-                    notice!("warning: below feature level 3, topics with a limit on size skip no offsets");
-                }
-                for name in &done.stopped {
-                    notice!(
-                        "note: subscription {name} is paused or stopped; `quorate subscription get {name}` says why"
-                    );
-                }
-                report_left_out(&left_out(Method::Mirror, &[]));
-                report_skipping(done.skipped_offsets, &done.reusing_ids, *skip_offsets);
-                Ok(())
+                report_promoted(&done?, *skip_offsets, output)
             }
         }
     }
+}
+
+/// Prints how far each copy is behind. If the source in `from` can't be asked, still prints what this cluster knows.
+async fn status(connect: &Connect, from: Option<&str>, output: Output) -> Result<(), Failure> {
+    let source = from.map(|from| connect.other_client(from)).transpose()?;
+    let target = connect.client()?;
+    let all = Selection::default();
+    match mirror::status(source.as_ref(), &target, &all).await {
+        Err(error) if source.is_some() => {
+            show(&mirror::status(None, &target, &all).await?, "topic", output)?;
+            Err(Failure::from(error)
+                .during("counting the missing messages")
+                .advise("without --from, no source is needed"))
+        }
+        rows => show(&rows?, "topic", output),
+    }
+}
+
+/// Prints the promoted topics, and what the operator must know about them.
+fn report_promoted(done: &Promoted, skip_offsets: Option<u64>, output: Output) -> Result<(), Failure> {
+    show(&done.topics, "promoted", output)?;
+
+    for topic in &done.unrecorded {
+        notice!("warning: the catalog is full; note the end offsets of {topic}, which a failback needs");
+    }
+    if done.needs_upgrade {
+        notice!("warning: below feature level 3, topics with a limit on size skip no offsets");
+    }
+    for name in &done.stopped {
+        notice!("note: subscription {name} is paused or stopped; `quorate subscription get {name}` says why");
+    }
+
+    report_left_out(&left_out(Method::Mirror, &[]));
+    report_skipping(done.skipped_offsets, &done.reusing_ids, skip_offsets);
+    Ok(())
 }
 
 fn period(text: &str) -> Result<Duration, String> {

@@ -130,7 +130,7 @@ impl Publish {
                 _ => return Err(Failure::usage("--blob is for one message: give at most one argument as its data")),
             };
             let message = self.message(Entry { data, ..Entry::default() });
-            return super::blob::publish(connect, output, (&self.topic, message), path).await;
+            return super::blob::publish(connect, output, &self.topic, message, path).await;
         }
         // Report wrong usage and missing files before connecting.
         let input = self.input()?;

@@ -62,7 +62,7 @@ impl Read {
         let mut builder = client.reader(&self.topic).from(start).patience(connect.timeout()).filter(&self.filter);
         let mut starts: BTreeMap<_, _> = self.partition.iter().map(|partition| (*partition, start)).collect();
         if let Some(count) = self.last.filter(|_| !self.from_follower) {
-            starts.extend(last::starts(&client, (&self.topic, &self.partition), count, connect.timeout()).await?);
+            starts.extend(last::starts(&client, &self.topic, &self.partition, count, connect.timeout()).await?);
         }
         for (partition, start) in starts {
             builder = builder.partition(partition, start);

@@ -65,6 +65,7 @@ impl Restore {
             strict: self.strict,
             paused: self.paused,
         };
+
         let began = Instant::now();
         let store = self.from.open(Store::open).await?;
         let warn = |warning: &str| notice!("warning: {warning}");
@@ -79,6 +80,7 @@ impl Restore {
                     .advise("delete these topics first, or restore beside them with --as"),
             });
         }
+
         output.result(&done, || {
             let [topics, subscriptions, messages] =
                 [(done.topics.len() as u64, "topic"), (done.subscriptions, "subscription"), (done.messages, "message")]
@@ -89,38 +91,43 @@ impl Restore {
                 began.elapsed()
             )
         })?;
-        if done.consumer_groups > 0 {
-            notice!("note: restored the offsets of {}", counted(done.consumer_groups, "consumer group"));
-        }
-        if done.blobs > 0 {
-            notice!("note: restored {}", counted(done.blobs, "blob"));
-        }
-        done.stopped.iter().for_each(|what| notice!("note: subscription {what}"));
-        report_senders(&done.senders);
-        for topic in &done.incomplete {
-            notice!(
-                "warning: topic {topic} may lack messages of that time: it was deleted or trimmed before the next run"
-            );
-        }
-        for topic in &done.compacted_since {
-            notice!("warning: topic {topic} may lack messages of that time: it was compacted before the next run");
-        }
-        if done.undeleted_messages > 0 {
-            let messages = counted(done.undeleted_messages, "deleted message");
-            notice!("warning: {messages} came back: the backup doesn't show whether the deletion was before that time");
-        }
-        report_skipping(done.skipped_offsets, &done.reusing_ids, self.skip_offsets);
-        if done.ca_awaits_rotation {
-            notice!(
-                "note: this cluster still uses its own certificate authority. Give the restored one to every client \
-                 that lacks it (`quorate access ca` prints both), then run `quorate access ca rotate --finish`"
-            );
-        }
-        done.notes.iter().for_each(|note| notice!("note: {note}"));
-        done.not_restored.iter().for_each(|what| notice!("not restored: {what}"));
-        report_left_out(&done.left_out);
+        report_details(&done, self.skip_offsets);
         missing(&done).map_or(Ok(()), |(what, advice)| Err(Failure::partial(what).advise(advice)))
     }
+}
+
+/// Prints what else was restored, and how the restored topics may differ from the original ones.
+fn report_details(done: &Restored, skip_offsets: Option<u64>) {
+    if done.consumer_groups > 0 {
+        notice!("note: restored the offsets of {}", counted(done.consumer_groups, "consumer group"));
+    }
+    if done.blobs > 0 {
+        notice!("note: restored {}", counted(done.blobs, "blob"));
+    }
+    done.stopped.iter().for_each(|what| notice!("note: subscription {what}"));
+    report_senders(&done.senders);
+
+    for topic in &done.incomplete {
+        notice!("warning: topic {topic} may lack messages of that time: it was deleted or trimmed before the next run");
+    }
+    for topic in &done.compacted_since {
+        notice!("warning: topic {topic} may lack messages of that time: it was compacted before the next run");
+    }
+    if done.undeleted_messages > 0 {
+        let messages = counted(done.undeleted_messages, "deleted message");
+        notice!("warning: {messages} came back: the backup doesn't show whether the deletion was before that time");
+    }
+    report_skipping(done.skipped_offsets, &done.reusing_ids, skip_offsets);
+
+    if done.ca_awaits_rotation {
+        notice!(
+            "note: this cluster still uses its own certificate authority. Give the restored one to every client \
+             that lacks it (`quorate access ca` prints both), then run `quorate access ca rotate --finish`"
+        );
+    }
+    done.notes.iter().for_each(|note| notice!("note: {note}"));
+    done.not_restored.iter().for_each(|what| notice!("not restored: {what}"));
+    report_left_out(&done.left_out);
 }
 
 /// Prints a note for each restored or promoted schedule and push subscription, with the command that the operator may

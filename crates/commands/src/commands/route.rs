@@ -13,7 +13,7 @@ use crate::output::{Output, print_line};
 use crate::removal::{Confirmation, Removal};
 use crate::values::{pair, position};
 use clap::{Args, Subcommand, ValueEnum};
-use quorate_client::{Route, RouteStrategy, SkipUnhealthy, Start};
+use quorate_client::{Route, RouteStrategy, Routes, SkipUnhealthy, Start};
 use serde::Serialize;
 
 #[derive(Debug, Subcommand)]
@@ -182,6 +182,7 @@ impl RouteCommand {
                 output
                     .result(&row, || format!("route {} from {} to {} created", row.name, row.from, row.destinations()))
             }
+
             Self::Test(test) => test.run(&routes, output).await,
             Self::Ls => {
                 let rows: Vec<Row> =
@@ -197,31 +198,8 @@ impl RouteCommand {
                 let shown = RowWithOwners { row, owners: Owners::of(&client.subscriptions(), name).await? };
                 output.lines(&shown, || [shown.row.described(), shown.owners.lines(14)].concat())
             }
-            Self::Update(Update {
-                name,
-                settings,
-                skipping,
-                always,
-                unchanged,
-                no_dead_letters,
-                no_skip_unhealthy,
-            }) => {
-                let details = routes.describe(name).await?;
-                let skip = skipping.over(details.skip_unhealthy).filter(|_| !no_skip_unhealthy);
-                let mut present = details.route;
-                if *unchanged {
-                    let Route { name, source, filter, to, strategy, dead_letter_topic, etag, .. } = present;
-                    present = Route { name, source, filter, to, strategy, dead_letter_topic, etag, ..Route::default() };
-                }
-                if *no_dead_letters {
-                    present.dead_letter_topic = None;
-                }
-                if *always {
-                    present.filter.clear();
-                }
-                let row = Row::of(routes.with_skip_unhealthy(skip).update(settings.over(present)).await?, skip);
-                output.result(&row, || format!("route {} changed", row.name))
-            }
+
+            Self::Update(update) => update.run(routes, output).await,
             Self::Delete { name, confirmation } => {
                 routes.get(name).await?;
                 confirmation.ask(&client, &[Removal::Subscription(name)]).await?;
@@ -229,6 +207,29 @@ impl RouteCommand {
                 if output.is_json() { Ok(()) } else { print_line(&format!("route {name} deleted")) }
             }
         }
+    }
+}
+
+impl Update {
+    async fn run(&self, routes: Routes, output: Output) -> Result<(), Failure> {
+        let Self { name, settings, skipping, always, unchanged, no_dead_letters, no_skip_unhealthy } = self;
+        let details = routes.describe(name).await?;
+        let skip = skipping.over(details.skip_unhealthy).filter(|_| !no_skip_unhealthy);
+
+        let mut present = details.route;
+        if *unchanged {
+            let Route { name, source, filter, to, strategy, dead_letter_topic, etag, .. } = present;
+            present = Route { name, source, filter, to, strategy, dead_letter_topic, etag, ..Route::default() };
+        }
+        if *no_dead_letters {
+            present.dead_letter_topic = None;
+        }
+        if *always {
+            present.filter.clear();
+        }
+
+        let row = Row::of(routes.with_skip_unhealthy(skip).update(settings.over(present)).await?, skip);
+        output.result(&row, || format!("route {} changed", row.name))
     }
 }
 

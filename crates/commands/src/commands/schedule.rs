@@ -91,6 +91,7 @@ impl ScheduleCommand {
         };
         let is_preview = matches!(self, Self::Create { .. });
         let described = |schedule: Schedule| output.lines(&object(&schedule), || lines(&schedule, is_preview));
+
         match self {
             Self::Create { name, topic, key, settings, paused, dry_run } => {
                 let mut spec = settings.new_schedule(name, topic).map_err(Failure::usage)?;
@@ -117,14 +118,7 @@ impl ScheduleCommand {
                 done(with_warnings_shown(schedules.put(&spec).await?), "updated")
             }
             Self::Get { name } => described(with_warnings_shown(schedules.get(name).await?)),
-            Self::Ls { topic } => {
-                let all = schedules.list(topic.as_deref()).await?;
-                if output.is_json() {
-                    return all.iter().try_for_each(|schedule| output.object(&object(schedule)));
-                }
-                let header = ["name", "topic", "state", "published", "missed", "next", "timing"];
-                output.list(&header, &Vec::from_iter(all.iter().map(row)), Clone::clone)
-            }
+            Self::Ls { topic } => print_list(&schedules.list(topic.as_deref()).await?, output),
             Self::Pause { name } => done(schedules.pause(name).await?, "paused"),
             Self::Resume { name } => done(schedules.resume(name).await?, "resumed"),
             Self::Run { name } => {
@@ -137,6 +131,14 @@ impl ScheduleCommand {
             }
         }
     }
+}
+
+fn print_list(all: &[Schedule], output: Output) -> Result<(), Failure> {
+    if output.is_json() {
+        return all.iter().try_for_each(|schedule| output.object(&object(schedule)));
+    }
+    let header = ["name", "topic", "state", "published", "missed", "next", "timing"];
+    output.list(&header, &Vec::from_iter(all.iter().map(row)), Clone::clone)
 }
 
 /// Prints the node's warnings about a schedule's timing to standard error.

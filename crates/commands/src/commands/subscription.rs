@@ -7,6 +7,7 @@ pub(super) mod details;
 pub(super) mod owners;
 mod redrive;
 pub(super) mod retry;
+mod row;
 mod seek;
 mod snapshot;
 mod start;
@@ -23,9 +24,10 @@ use crate::values::pair;
 use clap::{Args, Subcommand};
 use controls::ControlOptions;
 use quorate_client::{
-    Client, DeadLetterPolicy, DeliveryControls, Reason, RetryPolicy, Start, Subscription, SubscriptionSpec,
-    SubscriptionUpdate, Subscriptions,
+    Client, DeadLetterPolicy, DeliveryControls, Reason, RetryPolicy, Start, SubscriptionSpec, SubscriptionUpdate,
+    Subscriptions,
 };
+use row::{Row, describe, report};
 use serde::Serialize;
 use start::{FirstMessage, check_unhandled, first_message};
 use std::collections::BTreeMap;
@@ -192,36 +194,8 @@ impl SubscriptionCommand {
                 let rows: Vec<Row> = listed.iter().map(Row::of).collect();
                 output.list(&["name", "topic", "ack deadline", "retry", "dead letters", "filter"], &rows, Row::cells)
             }
-            SubscriptionCommand::Get { name, rate } => {
-                let (details, rate) = status::fetch(&subscriptions, name, *rate).await?;
-                let shown = RowWithStatus {
-                    row: Row::of(&details.subscription),
-                    details: details::Details::of(&details),
-                    owners: owners::Owners::of(&subscriptions, name).await?,
-                    status: status::Status::of(&details, rate),
-                };
-                output.lines(&shown, || {
-                    let settings =
-                        [describe(&details.subscription), shown.owners.lines(14), shown.details.lines(&details)];
-                    [settings.concat(), split_lines(&shown.status.text())].concat()
-                })
-            }
-            SubscriptionCommand::Update(update) => {
-                update.check()?;
-                // An update replaces the dead-letter policy as a whole. To change only its topic or only its attempts,
-                // the present policy is needed.
-                let present = if update.settings.names_dead_letters() {
-                    subscriptions.get(&update.name).await?.dead_letter_policy
-                } else {
-                    None
-                };
-                let subscriptions = update.with_controls(subscriptions).await?;
-                let changed = subscriptions.update(&update.name, update.change(present.as_ref())?).await?;
-                if update.settings.dead_letter_topic.is_some() {
-                    dead_letters::warn_of_policy(&client, &changed).await;
-                }
-                report(&changed, "changed", output)
-            }
+            SubscriptionCommand::Get { name, rate } => get(&subscriptions, name, *rate, output).await,
+            SubscriptionCommand::Update(update) => update.run(&client, output).await,
             SubscriptionCommand::Adopt { name } => owners::adopt(&subscriptions, name, output).await,
             SubscriptionCommand::Pause { name } => report(&subscriptions.pause(name).await?, "paused", output),
             SubscriptionCommand::Resume { name } => report(&subscriptions.resume(name).await?, "resumed", output),
@@ -236,6 +210,20 @@ impl SubscriptionCommand {
             }
         }
     }
+}
+
+async fn get(subscriptions: &Subscriptions, name: &str, rate: bool, output: Output) -> Result<(), Failure> {
+    let (details, rate) = status::fetch(subscriptions, name, rate).await?;
+    let shown = RowWithStatus {
+        row: Row::of(&details.subscription),
+        details: details::Details::of(&details),
+        owners: owners::Owners::of(subscriptions, name).await?,
+        status: status::Status::of(&details, rate),
+    };
+    output.lines(&shown, || {
+        let settings = [describe(&details.subscription), shown.owners.lines(14), shown.details.lines(&details)];
+        [settings.concat(), split_lines(&shown.status.text())].concat()
+    })
 }
 
 impl Create {
@@ -284,6 +272,26 @@ impl Create {
 }
 
 impl Update {
+    async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
+        self.check()?;
+        let subscriptions = client.subscriptions();
+
+        // An update replaces the dead-letter policy as a whole. To change only its topic or only its attempts,
+        // the present policy is needed.
+        let present = if self.settings.names_dead_letters() {
+            subscriptions.get(&self.name).await?.dead_letter_policy
+        } else {
+            None
+        };
+        let subscriptions = self.with_controls(subscriptions).await?;
+        let changed = subscriptions.update(&self.name, self.change(present.as_ref())?).await?;
+
+        if self.settings.dead_letter_topic.is_some() {
+            dead_letters::warn_of_policy(client, &changed).await;
+        }
+        report(&changed, "changed", output)
+    }
+
     /// Fails if no option changes anything.
     fn check(&self) -> Result<(), Failure> {
         let chosen = &self.settings;
@@ -367,92 +375,6 @@ struct RowWithStatus {
     owners: owners::Owners,
     #[serde(flatten)]
     status: status::Status,
-}
-
-/// A subscription as JSON.
-#[derive(Serialize)]
-struct Row {
-    name: String,
-    subscription_id: u64,
-    topic: String,
-    ack_deadline: String,
-    /// The policy in the syntax of `--retry`; absent if this version doesn't know it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    retry: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    dead_letter_topic: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    max_attempts: Option<u32>,
-    ordered: bool,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    filter: String,
-    labels: BTreeMap<String, String>,
-    etag: String,
-}
-
-impl Row {
-    fn of(subscription: &Subscription) -> Row {
-        let dead_letters = subscription.dead_letter_policy.as_ref();
-        Row {
-            name: subscription.name.clone(),
-            subscription_id: subscription.subscription_id,
-            topic: subscription.topic.clone(),
-            ack_deadline: retry::written(subscription.ack_deadline),
-            retry: subscription.retry_policy.as_ref().map(retry::text),
-            dead_letter_topic: dead_letters.map(|policy| policy.topic.clone()),
-            max_attempts: dead_letters.and_then(|policy| policy.max_delivery_attempts),
-            ordered: subscription.ordered,
-            filter: subscription.filter.clone(),
-            labels: subscription.labels.clone(),
-            etag: subscription.etag.clone(),
-        }
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            self.topic.clone(),
-            self.ack_deadline.clone(),
-            self.retry_text().to_owned(),
-            self.dead_letter_topic.clone().unwrap_or_else(|| "–".to_owned()),
-            if self.filter.is_empty() { "–".to_owned() } else { self.filter.clone() },
-        ]
-    }
-
-    fn retry_text(&self) -> &str {
-        self.retry.as_deref().unwrap_or("unknown to this version")
-    }
-
-    fn dead_letter_text(&self) -> String {
-        match (&self.dead_letter_topic, self.max_attempts) {
-            (Some(topic), Some(attempts)) => format!("to {topic} after {attempts} attempts"),
-            (Some(topic), None) => format!("to {topic}"),
-            (None, _) => "none: messages are redelivered until they are acknowledged".to_owned(),
-        }
-    }
-}
-
-fn report(subscription: &Subscription, done: &str, output: Output) -> Result<(), Failure> {
-    output.result(&Row::of(subscription), || {
-        format!("subscription {} of topic {} {done}", subscription.name, subscription.topic)
-    })
-}
-
-fn describe(subscription: &Subscription) -> Vec<String> {
-    let row = Row::of(subscription);
-    let labels: Vec<String> = row.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let facts = [
-        format!("subscription  {} (id {})", row.name, row.subscription_id),
-        format!("topic         {}", row.topic),
-        format!("ack deadline  {}", row.ack_deadline),
-        format!("retry         {}", row.retry_text()),
-        format!("dead letters  {}", row.dead_letter_text()),
-        format!("order         {}", if row.ordered { "by ordering key" } else { "none" }),
-        format!("filter        {}", if row.filter.is_empty() { "none" } else { row.filter.as_str() }),
-        format!("labels        {}", if labels.is_empty() { "none".to_owned() } else { labels.join(" ") }),
-        format!("etag          {}", row.etag),
-    ];
-    facts.into()
 }
 
 #[cfg(test)]

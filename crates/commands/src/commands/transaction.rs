@@ -114,6 +114,7 @@ impl Commit {
             return Err(Failure::usage("--id names one transaction, but with --to each line of the input is one")
                 .advise("use --message, or JSON objects without --to"));
         }
+
         let mut summary = Summary::default();
         let mut found = Input::default().read(input.open()?);
         let mut in_flight = FuturesUnordered::new();
@@ -146,27 +147,33 @@ impl Commit {
                 },
             }
         }
+
         failed.sort_by_key(|(line, _)| *line);
         let Some((line, first)) = failed.first() else {
             let Some(error) = unreadable else { return Ok(summary) };
             return Err(input.error(&error).advise(format!("{} before it committed", counted(begun, "message"))));
         };
-        let text = format!("line {line}: {first}");
-        let lines = |executed: &dyn Fn(Executed) -> bool| {
-            let lines = failed.iter().filter(|(_, error)| executed(error.executed()));
-            lines.map(|(line, _)| line.to_string()).collect::<Vec<_>>().join(", ")
-        };
-        let without = lines(&|executed| executed == Executed::No);
-        let unknown = lines(&|executed| executed != Executed::No);
-        let mut rest = format!("continue after line {begun}");
-        if !without.is_empty() {
-            rest += &format!(", and commit again what was not committed: line {without}");
-        }
-        if !unknown.is_empty() {
-            rest += &format!(", and check whether these were committed before you repeat them: line {unknown}");
-        }
-        Err(Failure::new(text).advise(rest))
+        Err(Failure::new(format!("line {line}: {first}")).advise(how_to_continue(&failed, begun)))
     }
+}
+
+/// Advises how to go on after the transactions of the `failed` lines, when `begun` lines have been read.
+fn how_to_continue(failed: &[(u64, ClientError)], begun: u64) -> String {
+    let lines = |executed: &dyn Fn(Executed) -> bool| {
+        let lines = failed.iter().filter(|(_, error)| executed(error.executed()));
+        lines.map(|(line, _)| line.to_string()).collect::<Vec<_>>().join(", ")
+    };
+    let without = lines(&|executed| executed == Executed::No);
+    let unknown = lines(&|executed| executed != Executed::No);
+
+    let mut rest = format!("continue after line {begun}");
+    if !without.is_empty() {
+        rest += &format!(", and commit again what was not committed: line {without}");
+    }
+    if !unknown.is_empty() {
+        rest += &format!(", and check whether these were committed before you repeat them: line {unknown}");
+    }
+    rest
 }
 
 fn begin(client: &Client, id: Option<&str>) -> Transaction {

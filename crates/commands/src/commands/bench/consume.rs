@@ -33,7 +33,7 @@ struct AckedOffsets(Mutex<BTreeMap<u32, RoaringTreemap>>);
 
 impl AckedOffsets {
     /// Records an acknowledged message; returns false if it was recorded before.
-    fn is_first(&self, (partition, offset): (u32, u64)) -> bool {
+    fn is_first(&self, partition: u32, offset: u64) -> bool {
         let mut partitions = self.0.lock();
         partitions.entry(partition).or_default().insert(offset)
     }
@@ -85,12 +85,15 @@ pub(super) async fn consume(consumer: Consumer, recorder: impl DeliveryRecorder)
             delivery = subscriber.next() => {
                 let Some(delivery) = delivery.transpose()? else { return Ok(()) };
                 recorder.delivered(&delivery.message, Instant::now());
-                let place = (delivery.message.partition, delivery.message.offset);
+                let partition = delivery.message.partition;
+                let offset = delivery.message.offset;
                 let bytes = delivery.message.data.len() as u64;
-                acknowledgements.push(async move { (place, bytes, delivery.ack().await) });
+                acknowledgements.push(async move { (partition, offset, bytes, delivery.ack().await) });
             }
-            Some((place, bytes, outcome)) = acknowledgements.next() => match outcome {
-                Ok(Settled::Done | Settled::Already) if settled.is_first(place) => recorder.settled(bytes, Instant::now()),
+            Some((partition, offset, bytes, outcome)) = acknowledgements.next() => match outcome {
+                Ok(Settled::Done | Settled::Already) if settled.is_first(partition, offset) => {
+                    recorder.settled(bytes, Instant::now());
+                }
                 // The message was counted already, or will be redelivered.
                 _ => recorder.lost(),
             },

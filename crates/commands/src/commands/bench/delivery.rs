@@ -1,11 +1,11 @@
 //! `quorate bench e2e`: the latency from publishing a message to receiving it.
 
-use super::consume::{Consumers, DeliveryRecorder, consume};
+use super::consume::{Consumer, Consumers, DeliveryRecorder, consume};
 use super::load;
 use super::options::{Files, Load, LoadRow, Target};
 use super::publish::{PublishedRow, TopicRow, check_any_succeeded, stop_on_ctrl_c};
 use super::report::{self, LatencyRow, Observer, cpu_seconds};
-use super::tally::{Sent, SharedTally};
+use super::tally::{Sent, SharedTally, Tally};
 use super::topic::BenchTopic;
 use crate::connect::Connect;
 use crate::failure::Failure;
@@ -106,10 +106,8 @@ impl E2eBench {
     ) -> Result<(), Failure> {
         LazyLock::force(&EPOCH);
         let acknowledged = SharedTally::new();
-        let delivered = SharedTally::new();
-        let mut reading = JoinSet::new();
         let cpu = cpu_seconds();
-        let mut readers = Vec::new();
+
         let mut subscribers = Vec::new();
         let mut subscription = None;
         if let Some(count) = self.subscribers {
@@ -117,59 +115,29 @@ impl E2eBench {
             subscription = Some(consumers.name());
             subscribers = consumers.subscribers;
         }
-        for _ in 0..self.readers() {
-            let builder = connect.client()?.reader(&topic.name).patience(connect.timeout());
-            let builder =
-                starts.iter().fold(builder, |builder, (partition, start)| builder.partition(*partition, *start));
-            readers.push(builder.build().await?);
-        }
+        let readers = self.open_readers(connect, topic, starts).await?;
+
         let stop = stop_on_ctrl_c();
         let running = load::start(connect, &topic.name, &self.load, &acknowledged, &stop, Some(stamped)).await?;
         let from = running.measured_from;
-        for reader in readers {
-            reading.spawn(receive(reader, delivered.clone(), from));
-        }
-        let settled = Arc::new(AtomicU64::new(0));
-        for subscriber in subscribers {
-            let recorder =
-                LatencyRecorder { tally: delivered.clone(), settled: Arc::clone(&settled), measured_from: from };
-            reading.spawn(consume(subscriber, recorder));
-        }
-        let observer = Observer::start(&delivered, from, "publishing and reading")?;
+        let mut receivers = Receivers::start(readers, subscribers, from);
+        let observer = Observer::start(&receivers.delivered, from, "publishing and reading")?;
         let ended = running.end().await?;
         let expected = {
             let tally = acknowledged.lock();
             (tally.messages + tally.warm_up) * u64::from(self.readers().max(1))
         };
-        let arrived = || match subscription {
-            Some(_) => settled.load(Ordering::Relaxed),
-            None => {
-                let tally = delivered.lock();
-                tally.messages + tally.warm_up
-            }
-        };
-        let all = async {
-            while arrived() < expected && !reading.is_empty() {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        // A timeout is reported below, as missing messages.
-        _ = timeout(ARRIVAL_TIMEOUT, all).await;
+
+        receivers.wait_for(expected).await;
         let seconds = observer.end().await?;
-        reading.abort_all();
-        while let Some(reader) = reading.join_next().await {
-            // Aborted readers are expected; a reader's own error fails the run.
-            if let Ok(Err(error)) = reader {
-                return Err(Failure::from(error).during(format!("reading {}", topic.name)));
-            }
-        }
-        let missing = expected.saturating_sub(arrived());
+        receivers.stop(&topic.name).await?;
+        let missing = expected.saturating_sub(receivers.arrived());
         if let Some(subscription) = subscription {
             Consumers::remove(subscription, &connect.client()?).await?;
         }
 
         let acknowledged = acknowledged.lock();
-        let delivered = delivered.lock();
+        let delivered = receivers.delivered.lock();
         let summary = Summary {
             bench: "e2e",
             topic: TopicRow::of(topic),
@@ -183,28 +151,108 @@ impl E2eBench {
             client_cpu_seconds: cpu_seconds() - cpu,
         };
         report::write_files(&self.files, &seconds, &delivered.latency)?;
-        output.lines(&summary, || {
-            let good = [("published", &*acknowledged, from), ("read", &*delivered, from)];
-            let table = report::outcomes(&good, summary.published.errors());
-            let who = match self.subscribers {
-                Some(count) => format!("{count} subscribers"),
-                None => format!("{} readers", self.readers),
-            };
-            let head = format!("{}\n{}, {who}", summary.topic.text(), summary.load.text());
-            split_lines(&format!("{head}\n\n{table}\n\n{}", summary.published.remarks(summary.client_cpu_seconds)))
-        })?;
-        if missing > 0 {
-            let time_limit = ARRIVAL_TIMEOUT.as_secs();
-            return Err(Failure::new(format!("{missing} acknowledged messages were not read within {time_limit} s"))
-                .advise("see `quorate cluster health`"));
-        }
+        output.lines(&summary, || self.lines(&summary, &acknowledged, &delivered, from))?;
+        check_none_missing(missing)?;
         check_any_succeeded(&delivered)
+    }
+
+    /// Opens the readers at the offsets in `starts`, each with its own connections.
+    async fn open_readers(
+        &self,
+        connect: &Connect,
+        topic: &Topic,
+        starts: &BTreeMap<u32, Start>,
+    ) -> Result<Vec<Reader>, Failure> {
+        let mut readers = Vec::new();
+        for _ in 0..self.readers() {
+            let builder = connect.client()?.reader(&topic.name).patience(connect.timeout());
+            let builder =
+                starts.iter().fold(builder, |builder, (partition, start)| builder.partition(*partition, *start));
+            readers.push(builder.build().await?);
+        }
+        Ok(readers)
+    }
+
+    fn lines(&self, summary: &Summary, acknowledged: &Tally, delivered: &Tally, from: Instant) -> Vec<String> {
+        let good = [("published", acknowledged, from), ("read", delivered, from)];
+        let table = report::outcomes(&good, summary.published.errors());
+        let who = match self.subscribers {
+            Some(count) => format!("{count} subscribers"),
+            None => format!("{} readers", self.readers),
+        };
+        let head = format!("{}\n{}, {who}", summary.topic.text(), summary.load.text());
+        split_lines(&format!("{head}\n\n{table}\n\n{}", summary.published.remarks(summary.client_cpu_seconds)))
+    }
+
+    fn readers(&self) -> u32 {
+        if self.subscribers.is_some() { 0 } else { self.readers }
     }
 }
 
-impl E2eBench {
-    fn readers(&self) -> u32 {
-        if self.subscribers.is_some() { 0 } else { self.readers }
+fn check_none_missing(missing: u64) -> Result<(), Failure> {
+    if missing == 0 {
+        return Ok(());
+    }
+    let time_limit = ARRIVAL_TIMEOUT.as_secs();
+    Err(Failure::new(format!("{missing} acknowledged messages were not read within {time_limit} s"))
+        .advise("see `quorate cluster health`"))
+}
+
+/// The tasks of the readers or of the subscribers, and what they have received.
+struct Receivers {
+    tasks: JoinSet<Result<(), ClientError>>,
+    delivered: SharedTally,
+    /// The number of messages that the subscribers have acknowledged.
+    settled: Arc<AtomicU64>,
+    has_subscribers: bool,
+}
+
+impl Receivers {
+    fn start(readers: Vec<Reader>, subscribers: Vec<Consumer>, measured_from: Instant) -> Self {
+        let mut tasks = JoinSet::new();
+        let delivered = SharedTally::new();
+        let settled = Arc::new(AtomicU64::new(0));
+        let has_subscribers = !subscribers.is_empty();
+
+        for reader in readers {
+            tasks.spawn(receive(reader, delivered.clone(), measured_from));
+        }
+        for subscriber in subscribers {
+            let recorder = LatencyRecorder { tally: delivered.clone(), settled: Arc::clone(&settled), measured_from };
+            tasks.spawn(consume(subscriber, recorder));
+        }
+        Self { tasks, delivered, settled, has_subscribers }
+    }
+
+    /// The number of messages that the subscribers have acknowledged, or that all readers together have read.
+    fn arrived(&self) -> u64 {
+        if self.has_subscribers {
+            return self.settled.load(Ordering::Relaxed);
+        }
+        let tally = self.delivered.lock();
+        tally.messages + tally.warm_up
+    }
+
+    /// Waits until `expected` messages have arrived, for at most [`ARRIVAL_TIMEOUT`].
+    async fn wait_for(&self, expected: u64) {
+        let all = async {
+            while self.arrived() < expected && !self.tasks.is_empty() {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        // The caller reports a timeout as missing messages.
+        _ = timeout(ARRIVAL_TIMEOUT, all).await;
+    }
+
+    /// Aborts the tasks. Fails if one of them had ended with an error of its own before.
+    async fn stop(&mut self, topic: &str) -> Result<(), Failure> {
+        self.tasks.abort_all();
+        while let Some(ended) = self.tasks.join_next().await {
+            if let Ok(Err(error)) = ended {
+                return Err(Failure::from(error).during(format!("reading {topic}")));
+            }
+        }
+        Ok(())
     }
 }
 

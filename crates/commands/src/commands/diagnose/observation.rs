@@ -3,8 +3,8 @@
 use crate::failure::Failure;
 use futures::{StreamExt, stream};
 use quorate_client::{
-    Cause, Client, ClientError, ClusterStatus, Diagnosis, FindingSubject, NodeId, NodeMetrics, Reason,
-    SubscriptionDetails, Topic,
+    Cause, Client, ClientError, ClusterStatus, Diagnosis, FindingSubject, NodeId, NodeMetrics, NodeStatus,
+    PendingTransaction, Reason, SubscriptionDetails, Topic, TopicDetails,
 };
 use quorate_model::diagnosis::{self, Facts, MetricsSample, NodeFacts, PendingFacts, Rule, Subject, SubscriptionFacts};
 use quorate_model::meta::kafka_settings::KafkaSettings;
@@ -45,32 +45,27 @@ impl Observation {
     pub(super) async fn collect(client: &Client, watch: Duration, stuck_after: Duration) -> Result<Self, Failure> {
         let cluster = client.cluster();
         let topics = client.topics();
-        let status = cluster.status().await.map_err(|error| match error.cause() {
-            Cause::Unreachable => Failure::from(error)
-                .advise("check the address; if no node runs, `quorate diagnose start` on its machine says why"),
-            _ => error.into(),
-        })?;
+        let status = cluster.status().await.map_err(status_failure)?;
         let mut unknown = Vec::new();
         let ids: Vec<NodeId> = status.nodes.iter().filter(|node| node.answers).map(|node| node.node_id).collect();
         unknown.extend(status.nodes.iter().filter(|node| !node.answers).map(|node| format!("node {}", node.node_id)));
+
         let metrics = || ids.iter().map(async |id| Ok((*id, cluster.metrics(*id).await?)));
         let listed = ask("topics", [topics.describe_all()], &mut unknown).await.concat();
         let partitioned = || listed.iter().filter(|it| it.topic.partitions > 1).map(|it| topics.get(&it.topic.name));
-        let uncompacted = listed.iter().filter(|it| {
-            it.compaction.map_or_else(|| KafkaSettings(it.kafka_settings.clone()).keeps_everything(), |it| !it.started)
-        });
+        let uncompacted = listed.iter().filter(|it| is_never_compacted(it));
         let uncompacted = ask("a topic", uncompacted.map(|it| topics.get(&it.topic.name)), &mut unknown).await;
-        let two_replicas =
-            listed.iter().filter(|it| it.topic.replication_factor == 2 && !it.topic.name.starts_with("_quorate."));
-        let two_replicas = two_replicas.map(|it| it.topic.name.clone()).collect();
+        let two_replicas = listed.iter().filter(|it| has_two_replicas(&it.topic));
         let size = |topic: &Topic| (topic.name.clone(), topic.partition_status.iter().map(|it| it.bytes).sum::<u64>());
 
+        // Take two samples, `watch` apart. The rules that count events use the difference between them.
         let earlier: BTreeMap<_, _> = ask("metrics", metrics(), &mut unknown).await.into_iter().collect();
         let earlier_ends: Ends =
             ask("a topic", partitioned(), &mut unknown).await.iter().map(|it| (it.topic_id, ends(it))).collect();
         tokio::time::sleep(watch).await;
         let later = ask("metrics", metrics(), &mut unknown).await;
         let topics = ask("a topic", partitioned(), &mut unknown).await;
+
         let of_nodes = of_nodes(client, stuck_after).await.inspect_err(|why| unknown.push(format!("findings: {why}")));
         // Only nodes of 0.1.0, which report no findings, are asked for their mirrors. The request exports the metadata,
         // and a later node would record that in the audit log as a backup.
@@ -81,30 +76,20 @@ impl Observation {
         let pending = of_nodes.is_none().then(|| client.pending_transactions(None));
         let pending = ask("transactions", pending, &mut unknown).await.into_iter().flat_map(|it| it.transactions);
         unknown.dedup();
-        let nodes = status.nodes.iter().map(|it| NodeFacts {
-            id: it.node_id,
-            address: it.address.clone(),
-            answers: it.answers,
-            draining: it.draining,
-            leads: it.leads,
-            disk_bytes: it.disk_bytes,
-            disk_free_bytes: it.disk_free_bytes,
-        });
+
         let compared = later.iter().map(|(id, now)| {
             (*id, diagnosis::NodeMetrics::new(earlier.get(id).map(sample), sample(now), now.processors))
         });
         let leaderless = status.conditions.iter().filter(|it| it.leader.is_none());
         let facts = Facts {
-            nodes: nodes.collect(),
+            nodes: status.nodes.iter().map(node_facts).collect(),
             metrics: compared.collect(),
             leaderless: leaderless.map(|it| (it.topic.clone(), it.partition)).collect(),
             growth: growth(&topics, &earlier_ends),
             subscriptions: subscriptions.iter().map(subscription_facts).collect(),
-            pending: pending
-                .map(|it| PendingFacts { handle: it.handle, to: it.to, messages: it.messages, age: it.age })
-                .collect(),
+            pending: pending.map(pending_facts).collect(),
             copies,
-            two_replicas,
+            two_replicas: two_replicas.map(|it| it.topic.name.clone()).collect(),
             uncompacted_bytes: uncompacted.iter().map(size).collect(),
             stuck_after,
             ..Facts::default()
@@ -154,6 +139,25 @@ impl Observation {
             "nodes": Value::from_iter(nodes), "impaired_partitions": Value::from_iter(impaired),
         })
     }
+}
+
+/// The failure of the first request. If no node answers, its advice names the command that works without one.
+fn status_failure(error: ClientError) -> Failure {
+    match error.cause() {
+        Cause::Unreachable => Failure::from(error)
+            .advise("check the address; if no node runs, `quorate diagnose start` on its machine says why"),
+        _ => error.into(),
+    }
+}
+
+/// Whether a topic has Kafka's `cleanup.policy=compact`, but its compaction hasn't been started.
+fn is_never_compacted(topic: &TopicDetails) -> bool {
+    topic.compaction.map_or_else(|| KafkaSettings(topic.kafka_settings.clone()).keeps_everything(), |it| !it.started)
+}
+
+/// Whether a user's topic has two replicas, which tolerate no more failures than a single replica.
+fn has_two_replicas(topic: &Topic) -> bool {
+    topic.replication_factor == 2 && !topic.name.starts_with("_quorate.")
 }
 
 /// Runs requests concurrently and returns the responses. Failures go to `unknown`, so that the diagnosis continues.
@@ -232,6 +236,22 @@ fn growth(topics: &[Topic], earlier: &Ends) -> BTreeMap<String, Vec<u64>> {
 
 fn sample(metrics: &NodeMetrics) -> MetricsSample<'_> {
     MetricsSample { text: &metrics.text, uptime: metrics.uptime }
+}
+
+fn node_facts(node: &NodeStatus) -> NodeFacts {
+    NodeFacts {
+        id: node.node_id,
+        address: node.address.clone(),
+        answers: node.answers,
+        draining: node.draining,
+        leads: node.leads,
+        disk_bytes: node.disk_bytes,
+        disk_free_bytes: node.disk_free_bytes,
+    }
+}
+
+fn pending_facts(pending: PendingTransaction) -> PendingFacts {
+    PendingFacts { handle: pending.handle, to: pending.to, messages: pending.messages, age: pending.age }
 }
 
 fn subscription_facts(details: &SubscriptionDetails) -> SubscriptionFacts {

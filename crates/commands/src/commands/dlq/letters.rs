@@ -41,7 +41,7 @@ impl Peek {
             letters
         } else {
             let mut reader = client.reader(&self.topic).from(Start::Last(self.count));
-            for (partition, start) in last::starts(client, (&self.topic, &[]), self.count, time_limit).await? {
+            for (partition, start) in last::starts(client, &self.topic, &[], self.count, time_limit).await? {
                 reader = reader.partition(partition, start);
             }
             reader.patience(time_limit).stop_at_end().build().await?.with_details().try_collect().await?

@@ -15,7 +15,8 @@ const GROWTH: u64 = 8;
 /// The result is empty if no partition has deleted messages, because [`Start::Last`] is right then.
 pub(in crate::commands) async fn starts(
     client: &Client,
-    (topic, partitions): (&str, &[u32]),
+    topic: &str,
+    partitions: &[u32],
     count: u64,
     timeout: Duration,
 ) -> Result<Vec<(u32, Start)>, Failure> {

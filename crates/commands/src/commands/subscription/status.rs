@@ -253,6 +253,8 @@ impl Status {
 impl Numbers {
     fn of(numbers: &SubscriptionNumbers, skipped: SkippedTotals, accuracy: Accuracy) -> Self {
         let bound = |bound: u32| if bound == u32::MAX { "more".to_owned() } else { bound.to_string() };
+        let depths = numbers.depths.iter().rev();
+        let priorities = depths.map(|(&priority, &(ready, waiting))| PriorityRow { priority, ready, waiting });
         Self {
             backlog_messages: numbers.backlog_messages,
             accuracy,
@@ -270,7 +272,7 @@ impl Numbers {
             dead_letters_waiting: numbers.dead_letters_waiting,
             subscribers: numbers.subscribers,
             attempts: numbers.attempts.iter().map(|(most, count)| (bound(*most), *count)).collect(),
-            priorities: numbers.depths.iter().rev().map(PriorityRow::of).collect(),
+            priorities: priorities.collect(),
             priorities_partial: numbers.depths_partial,
         }
     }
@@ -300,10 +302,6 @@ impl Numbers {
 }
 
 impl PriorityRow {
-    fn of((priority, (ready, waiting)): (&u32, &(u64, u64))) -> Self {
-        Self { priority: *priority, ready: *ready, waiting: *waiting }
-    }
-
     fn text(&self) -> String {
         let waiting = if self.waiting > 0 { format!(" and {} scheduled", self.waiting) } else { String::new() };
         format!("{} with priority {}{waiting}", self.ready, self.priority)
