@@ -1,7 +1,9 @@
 //! `quorate access`: API keys, grants, quotas and the access mode.
 
+mod authority;
 mod owners;
 mod password;
+mod report;
 mod roles;
 
 use crate::arguments::one_of;
@@ -12,15 +14,11 @@ use crate::output::{Output, print_line, split_lines, table};
 use crate::secret_file::SecretFile;
 use crate::terminal::notice;
 use clap::{Args, Subcommand};
-use quorate_client::{Access, AccessMode, Grant, KeyInfo, Reason, Refusal};
+use quorate_client::{Access, AccessMode, Client, Grant, KeyInfo, Reason};
 use quorate_model::access::{Permission, Role};
 use serde::Serialize;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
-use tokio::time::{Instant, sleep};
-
-/// Interval between polls for the cluster's CA certificate.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+use std::time::SystemTime;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AccessCommand {
@@ -155,50 +153,23 @@ struct ModeRow {
 }
 
 #[derive(Serialize)]
-struct CertificateRow {
-    certificate: String,
-}
-
-#[derive(Serialize)]
 struct IdentityRow {
     caller: String,
     mode: String,
     grants: Vec<GrantRow>,
 }
 
-#[derive(Serialize)]
-struct RefusalRow {
-    caller: String,
-    permission: String,
-    name: String,
-    address: String,
-    count: u64,
-    last: String,
-}
-
-/// The last line of a report that lacks the refusals of some nodes.
-#[derive(Serialize)]
-struct UnavailableRow {
-    unavailable_node_ids: Vec<u64>,
-}
-
 impl AccessCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
         let client = connect.client()?;
         let access = client.access();
+
         match self {
             AccessCommand::Mode { mode: None } => {
                 let row = ModeRow { mode: mode_name(access.who_am_i().await?.mode) };
                 output.result(&row, || row.mode.clone())
             }
-            AccessCommand::Mode { mode: Some(mode) } => {
-                access.set_mode(*mode).await?;
-                if *mode == AccessMode::Closed {
-                    warn_of_remaining_risks(&access).await?;
-                    owners::note_missing_owners(&client).await;
-                }
-                output.result(&ModeRow { mode: mode.to_string() }, || format!("the cluster is {mode}"))
-            }
+            AccessCommand::Mode { mode: Some(mode) } => set_mode(&client, &access, *mode, output).await,
             AccessCommand::Key(command) => command.run(&access, output).await,
             AccessCommand::Password(command) => command.run(&access, output).await,
             AccessCommand::Quota(command) => command.run(&access, output).await,
@@ -224,22 +195,7 @@ impl AccessCommand {
                 output.lines(&row, || row.text())
             }
             AccessCommand::Test { caller, permission, name } => {
-                let what =
-                    format!("{permission}{}", if name.is_empty() { String::new() } else { format!(" on {name}") });
-                match access.test(caller, permission, name).await? {
-                    Some(grant) => output.result(&GrantRow::from(grant.clone()), || {
-                        format!("{caller} may {what}: it is {} on {}", grant.role, grant.pattern)
-                    }),
-                    None => {
-                        let lacking = Failure::new(format!("{caller} lacks {what}"));
-                        let has_groups = caller.starts_with("jwt:");
-                        Err(if has_groups {
-                            lacking.advise("its groups may have it: test them as `group:NAME`")
-                        } else {
-                            lacking
-                        })
-                    }
-                }
+                test_permission(&access, caller, permission, name, output).await
             }
             AccessCommand::RestrictPushSecrets => {
                 access.restrict_push_secrets().await?;
@@ -247,36 +203,40 @@ impl AccessCommand {
                 output.lines(&serde_json::json!({ "push_secrets_restricted": true }), || vec![text.to_owned()])
             }
             AccessCommand::Ca { command: Some(CaCommand::Rotate { finish }) } => {
-                let certificate = access.rotate_authority(*finish).await?;
-                notice!(
-                    "note: {}",
-                    if *finish {
-                        "once nodes have new certificates, in seconds, give clients what `quorate access ca` prints: they still trust the former authority"
-                    } else {
-                        "give these certificates to all clients (--ca-file), then run `quorate access ca rotate --finish`"
-                    }
-                );
-                output
-                    .lines(&CertificateRow { certificate: certificate.clone() }, || split_lines(certificate.trim_end()))
+                authority::rotate(&access, *finish, output).await
             }
-            AccessCommand::Ca { command: None } => {
-                let certificate = authority(&access, connect.timeout()).await?;
-                output
-                    .lines(&CertificateRow { certificate: certificate.clone() }, || split_lines(certificate.trim_end()))
-            }
-            AccessCommand::Report => {
-                let report = access.refusal_report().await?;
-                let rows: Vec<RefusalRow> = report.refusals.into_iter().map(RefusalRow::from).collect();
-                output.list(&["caller", "lacks", "on", "address", "times", "last"], &rows, RefusalRow::cells)?;
-                if report.unavailable_nodes.is_empty() {
-                    return Ok(());
-                }
-                let unavailable_node_ids: Vec<u64> = report.unavailable_nodes.iter().map(|node| node.get()).collect();
-                output.lines(&UnavailableRow { unavailable_node_ids }, || {
-                    let nodes: Vec<String> = report.unavailable_nodes.iter().map(ToString::to_string).collect();
-                    vec![String::new(), format!("The report is incomplete: no answer from node {}", nodes.join(", "))]
-                })
-            }
+            AccessCommand::Ca { command: None } => authority::show(&access, connect.timeout(), output).await,
+            AccessCommand::Report => report::show(&access, output).await,
+        }
+    }
+}
+
+async fn set_mode(client: &Client, access: &Access, mode: AccessMode, output: Output) -> Result<(), Failure> {
+    access.set_mode(mode).await?;
+    if mode == AccessMode::Closed {
+        warn_of_remaining_risks(access).await?;
+        owners::note_missing_owners(client).await;
+    }
+    output.result(&ModeRow { mode: mode.to_string() }, || format!("the cluster is {mode}"))
+}
+
+/// Prints the grant that gives `caller` a permission on the resource `name`, and fails if there is none.
+async fn test_permission(
+    access: &Access,
+    caller: &str,
+    permission: &str,
+    name: &str,
+    output: Output,
+) -> Result<(), Failure> {
+    let what = format!("{permission}{}", if name.is_empty() { String::new() } else { format!(" on {name}") });
+    match access.test(caller, permission, name).await? {
+        Some(grant) => output.result(&GrantRow::from(grant.clone()), || {
+            format!("{caller} may {what}: it is {} on {}", grant.role, grant.pattern)
+        }),
+        None => {
+            let lacking = Failure::new(format!("{caller} lacks {what}"));
+            let has_groups = caller.starts_with("jwt:");
+            Err(if has_groups { lacking.advise("its groups may have it: test them as `group:NAME`") } else { lacking })
         }
     }
 }
@@ -366,22 +326,6 @@ pub(crate) async fn note_unknown_key(access: &Access, caller: &str) {
     }
 }
 
-/// Waits for the cluster's CA certificate, which is created shortly after the mode first becomes `observed`.
-async fn authority(access: &Access, time_limit: Duration) -> Result<String, Failure> {
-    let deadline = Instant::now() + time_limit;
-    loop {
-        let settings = access.get().await?;
-        if let Some(certificate) = settings.authority {
-            return Ok(certificate);
-        }
-        if settings.mode == Some(AccessMode::Open) || Instant::now() >= deadline {
-            return Err(Failure::new("the cluster has no certificates of its own yet")
-                .advise("it gets them within seconds after `quorate access mode observed`"));
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
 /// Warns of two risks that remain after closing the cluster: anybody could create an administrator while it was open,
 /// and the peer listeners accept everybody until all nodes have certificates.
 async fn warn_of_remaining_risks(access: &Access) -> Result<(), Failure> {
@@ -441,26 +385,5 @@ impl IdentityRow {
             grants => table(&GRANT_COLUMNS, grants.iter().map(GrantRow::cells)),
         };
         [vec![format!("you are {caller}; the cluster is {}", self.mode), String::new()], split_lines(&grants)].concat()
-    }
-}
-
-impl From<Refusal> for RefusalRow {
-    fn from(refusal: Refusal) -> RefusalRow {
-        let Refusal { caller, permission, name, address, count, last } = refusal;
-        RefusalRow { caller, permission, name, address, count, last: time_to_the_second(last) }
-    }
-}
-
-impl RefusalRow {
-    fn cells(&self) -> Vec<String> {
-        let or = |text: &str, missing: &str| if text.is_empty() { missing.to_owned() } else { text.to_owned() };
-        vec![
-            or(&self.caller, "no key"),
-            or(&self.permission, "a key"),
-            or(&self.name, "–"),
-            or(&self.address, "–"),
-            self.count.to_string(),
-            self.last.clone(),
-        ]
     }
 }

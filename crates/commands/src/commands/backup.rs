@@ -9,7 +9,7 @@ use crate::terminal::notice;
 use crate::values::{counted, exact_time};
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
-use quorate_archive::backup::{self, Incomplete, OpenTransaction, Options, Summary, Verified};
+use quorate_archive::backup::{self, Created, Incomplete, OpenTransaction, Options, Summary, Verified};
 use quorate_archive::{MissingBlob, Store};
 use serde_json::json;
 use std::path::PathBuf;
@@ -142,94 +142,12 @@ impl BackupCommand {
                 let options = Options { with_access: *with_access, with_ca: *with_ca, alert_after: *alert_after };
                 let client = connect.client_for_copies()?;
                 let created = backup::create(&client, &at.create().await?, options).await?;
-                if let Some(why) = &created.unrecorded {
-                    notice!("warning: the cluster's metrics don't show this backup: {why}");
-                }
-                created.damaged_runs.iter().for_each(|file| notice!("warning: {file} is damaged; delete it"));
-                created
-                    .skipped
-                    .iter()
-                    .for_each(|topic| notice!("warning: topic {topic} is left out: it is still being imported"));
-                created.hidden_secrets.iter().for_each(|warning| notice!("warning: {warning}"));
-                if created.missed_messages > 0 {
-                    notice!(
-                        "warning: retention removed {} between two runs; back up more often",
-                        counted(created.missed_messages, "message")
-                    );
-                }
-                for partition in &created.overtaken_partitions {
-                    notice!(
-                        "warning: {partition}: retention or compaction kept removing unsettled messages during the \
-                         run; those that were moved to another topic meanwhile may be missing"
-                    );
-                }
-                let messages = counted(created.run.messages, "message");
-                let topics = counted(created.run.topics, "topic");
-                output.result(&created, || {
-                    format!(
-                        "backed up {messages} of {topics} as of {}; copied {}",
-                        exact_time(created.run.time_ms),
-                        ByteSize(created.copied_bytes)
-                    )
-                })?;
-                for OpenTransaction { topic, partition, offset } in &created.open_transactions {
-                    notice!(
-                        "left out: {topic}/{partition}: the records of open Kafka transactions, from offset {offset}"
-                    );
-                }
-                report_left_out(&created.left_out);
-                let uncopied = report_lost_blobs(&created.missing_blobs);
-                let lines: Vec<_> = created.incomplete.iter().map(describe).chain(uncopied).collect();
-                if lines.is_empty() {
-                    return Ok(());
-                }
-                Err(Failure::partial(lines.join("\n"))
-                    .advise("the other partitions are backed up; see `quorate diagnose`, then back up again"))
+                warn_of_gaps(&created);
+                report_created(&created, output)
             }
-            Self::Ls(at) => {
-                let (runs, unreadable) = backup::list(&at.open(Store::open).await?).await?;
-                output.list(&["time", "topics", "messages", "size", "incomplete partitions"], &runs, |run| {
-                    vec![
-                        exact_time(run.time_ms),
-                        run.topics.to_string(),
-                        run.messages.to_string(),
-                        ByteSize(run.bytes).to_string(),
-                        run.incomplete_partitions.to_string(),
-                    ]
-                })?;
-                unreadable.map_or(Ok(()), |error| Err(error.into()))
-            }
-            Self::Verify(at) => {
-                let Verified { read, damaged, runs } = backup::verify(&at.open(Store::open).await?).await?;
-                let erasures =
-                    Vec::from_iter(runs.iter().map(|it| json!({ "time_ms": it.time_ms, "erasure": it.erasure, "uncompacted_partitions": it.uncompacted_partitions })));
-                let object =
-                    json!({ "runs": read.runs, "files": read.files, "damaged": damaged, "erasures": erasures });
-                output.lines(&object, || {
-                    let files = counted(read.files, "file");
-                    let read_runs = counted(read.runs, "run");
-                    let summary = format!("read {files} of {read_runs}: {} damaged", damaged.len());
-                    [summary].into_iter().chain(describe_erasures(&runs)).collect()
-                })?;
-                if damaged.is_empty() {
-                    return Ok(());
-                }
-                let findings: Vec<_> = damaged.iter().map(|(file, why)| format!("{file}: {why}")).collect();
-                Err(Failure::new(findings.join("\n"))
-                    .advise("delete these files; the next `quorate backup create` copies what the cluster still has"))
-            }
-            Self::Rekey(at) => {
-                let mut store = at.open(Store::open).await?;
-                // Fails if the location has no backup.
-                backup::list(&store).await?;
-                let id = store.update_keys().await?.ok_or_else(|| {
-                    Failure::new(format!("{} is not encrypted", at.location))
-                        .advise("back up to a new location with --master-key-file")
-                })?;
-                output.result(&json!({ "master_key_id": id.to_string() }), || {
-                    format!("{} needs only master key {id} now", at.location)
-                })
-            }
+            Self::Ls(at) => list(at, output).await,
+            Self::Verify(at) => verify(at, output).await,
+            Self::Rekey(at) => rekey(at, output).await,
             Self::Salvage(salvage) => server_side.ok_or_else(Failure::client_only)?.salvage(salvage, output).await,
             Self::Prune { at, keep } => {
                 let pruned = backup::prune(&at.open(Store::open).await?, *keep).await?;
@@ -239,6 +157,103 @@ impl BackupCommand {
             }
         }
     }
+}
+
+/// Prints a warning for each thing that went wrong in a run without making it partial.
+fn warn_of_gaps(created: &Created) {
+    if let Some(why) = &created.unrecorded {
+        notice!("warning: the cluster's metrics don't show this backup: {why}");
+    }
+    created.damaged_runs.iter().for_each(|file| notice!("warning: {file} is damaged; delete it"));
+    created.skipped.iter().for_each(|topic| notice!("warning: topic {topic} is left out: it is still being imported"));
+    created.hidden_secrets.iter().for_each(|warning| notice!("warning: {warning}"));
+    if created.missed_messages > 0 {
+        notice!(
+            "warning: retention removed {} between two runs; back up more often",
+            counted(created.missed_messages, "message")
+        );
+    }
+    for partition in &created.overtaken_partitions {
+        notice!(
+            "warning: {partition}: retention or compaction kept removing unsettled messages during the \
+             run; those that were moved to another topic meanwhile may be missing"
+        );
+    }
+}
+
+/// Prints the result of a run and what it has left out. Fails if a partition or a blob is missing.
+fn report_created(created: &Created, output: Output) -> Result<(), Failure> {
+    let messages = counted(created.run.messages, "message");
+    let topics = counted(created.run.topics, "topic");
+    output.result(created, || {
+        format!(
+            "backed up {messages} of {topics} as of {}; copied {}",
+            exact_time(created.run.time_ms),
+            ByteSize(created.copied_bytes)
+        )
+    })?;
+
+    for OpenTransaction { topic, partition, offset } in &created.open_transactions {
+        notice!("left out: {topic}/{partition}: the records of open Kafka transactions, from offset {offset}");
+    }
+    report_left_out(&created.left_out);
+
+    let uncopied = report_lost_blobs(&created.missing_blobs);
+    let lines: Vec<_> = created.incomplete.iter().map(describe).chain(uncopied).collect();
+    if lines.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::partial(lines.join("\n"))
+        .advise("the other partitions are backed up; see `quorate diagnose`, then back up again"))
+}
+
+async fn list(at: &Location, output: Output) -> Result<(), Failure> {
+    let (runs, unreadable) = backup::list(&at.open(Store::open).await?).await?;
+    output.list(&["time", "topics", "messages", "size", "incomplete partitions"], &runs, |run| {
+        vec![
+            exact_time(run.time_ms),
+            run.topics.to_string(),
+            run.messages.to_string(),
+            ByteSize(run.bytes).to_string(),
+            run.incomplete_partitions.to_string(),
+        ]
+    })?;
+    unreadable.map_or(Ok(()), |error| Err(error.into()))
+}
+
+async fn verify(at: &Location, output: Output) -> Result<(), Failure> {
+    let Verified { read, damaged, runs } = backup::verify(&at.open(Store::open).await?).await?;
+
+    let erasures = Vec::from_iter(runs.iter().map(|it| {
+        json!({ "time_ms": it.time_ms, "erasure": it.erasure, "uncompacted_partitions": it.uncompacted_partitions })
+    }));
+    let object = json!({ "runs": read.runs, "files": read.files, "damaged": damaged, "erasures": erasures });
+    output.lines(&object, || {
+        let files = counted(read.files, "file");
+        let read_runs = counted(read.runs, "run");
+        let summary = format!("read {files} of {read_runs}: {} damaged", damaged.len());
+        [summary].into_iter().chain(describe_erasures(&runs)).collect()
+    })?;
+
+    if damaged.is_empty() {
+        return Ok(());
+    }
+    let findings: Vec<_> = damaged.iter().map(|(file, why)| format!("{file}: {why}")).collect();
+    Err(Failure::new(findings.join("\n"))
+        .advise("delete these files; the next `quorate backup create` copies what the cluster still has"))
+}
+
+async fn rekey(at: &Location, output: Output) -> Result<(), Failure> {
+    let mut store = at.open(Store::open).await?;
+    // Fails if the location has no backup.
+    backup::list(&store).await?;
+    let id = store.update_keys().await?.ok_or_else(|| {
+        Failure::new(format!("{} is not encrypted", at.location))
+            .advise("back up to a new location with --master-key-file")
+    })?;
+    output.result(&json!({ "master_key_id": id.to_string() }), || {
+        format!("{} needs only master key {id} now", at.location)
+    })
 }
 
 /// Says which erasure (see `quorate cluster erase`) had finished before each run, with one line for consecutive runs

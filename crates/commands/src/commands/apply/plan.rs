@@ -153,59 +153,14 @@ impl Existing {
 /// # Errors
 /// Lists every declaration that can't be carried out.
 pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pattern>) -> Result<Vec<Step>, Failure> {
-    let mut steps = Vec::new();
-    let mut problems = Vec::new();
-    let mut add = |kind: &str, name: &str, step: Result<Option<Step>, String>| match step {
-        Ok(step) => steps.extend(step),
-        Err(why) => problems.push(format!("{kind} {name}: {why}")),
-    };
-    let mut schemas = BTreeMap::from_iter(existing.schemas.iter().map(|(name, it)| (name, it.kind)));
-    for (schema, checked) in declared.schemas.iter().zip(&existing.definitions) {
-        let step = |preview| schema.step(existing.schemas.get(&schema.name), &preview);
-        add("schema", &schema.name, checked.clone().map(step));
-        schemas.insert(&schema.name, schema.kind());
-    }
-    for topic in &declared.topics {
-        let old = existing.topics.get(&topic.name);
-        add("topic", &topic.name, old.map_or_else(|| topic.create().map(Some), |old| topic.update(old)));
-        add("topic", &topic.name, topic.set_schema(old.and_then(|it| it.schema.as_ref()), &schemas));
-    }
-    // The topics that stay in use, each with one subscription, route or schedule that uses it.
-    let mut used = BTreeMap::new();
-    for subscription in &declared.subscriptions {
-        let name = &subscription.name;
-        let old = existing.subscriptions.get(&subscription.name);
-        used.extend(subscription.topics(old).into_iter().map(|topic| (topic, name)));
-        let step = match old {
-            Some(_) if existing.routes.contains_key(name) => Err("a route has this name".to_owned()),
-            Some(old) => subscription.update(old, existing.controls.get(name).cloned().unwrap_or_default()),
-            None => subscription.create().map(Some),
-        };
-        add("subscription", name, step);
-    }
-    for route in &declared.routes {
-        let name = &route.name;
-        let old = existing.routes.get(&route.name);
-        used.extend(route.topics(old.map(|old| &old.route)).into_iter().map(|topic| (topic, name)));
-        let step = match old {
-            Some(old) => route.update(old),
-            None if existing.subscriptions.contains_key(name) => Err("a subscription has this name".to_owned()),
-            None => route.create().map(Some),
-        };
-        add("route", name, step);
-    }
-    for (schedule, wanted) in declared.schedules.iter().zip(&existing.wanted_schedules) {
-        used.insert(schedule.topic.clone(), &schedule.name);
-        let step = |wanted| schedules::step(existing.schedules.get(&schedule.name), wanted);
-        add("schedule", &schedule.name, wanted.clone().map(step));
-    }
-    let topics: BTreeSet<_> = declared.topics.iter().map(|topic| &topic.name).collect();
-    for (topic, user) in &used {
-        if !topics.contains(topic) && !existing.topics.contains_key(topic) {
-            problems
-                .push(format!("{user} uses topic {topic}, which isn't in the file, and isn't listed by the cluster"));
-        }
-    }
+    let mut draft = Draft::default();
+    draft.add_schemas_and_topics(declared, existing);
+    draft.add_subscriptions(declared, existing);
+    draft.add_routes(declared, existing);
+    draft.add_schedules(declared, existing);
+    draft.check_used_topics(declared, existing);
+
+    let Draft { mut steps, mut problems, used } = draft;
     if let Some(pattern) = prune {
         match deletions(declared, existing, pattern, used) {
             Ok(deletions) => steps.extend(deletions),
@@ -213,6 +168,88 @@ pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pat
         }
     }
     if problems.is_empty() { Ok(steps) } else { Err(Failure::new(problems.join("\n")).advise("nothing was changed")) }
+}
+
+/// A plan while it is being made.
+#[derive(Default)]
+struct Draft<'a> {
+    steps: Vec<Step>,
+    /// A line for each declaration that can't be carried out.
+    problems: Vec<String>,
+    /// The topics that stay in use, each with one subscription, route or schedule that uses it.
+    used: BTreeMap<String, &'a String>,
+}
+
+impl<'a> Draft<'a> {
+    fn add(&mut self, kind: &str, name: &str, step: Result<Option<Step>, String>) {
+        match step {
+            Ok(step) => self.steps.extend(step),
+            Err(why) => self.problems.push(format!("{kind} {name}: {why}")),
+        }
+    }
+
+    fn add_schemas_and_topics(&mut self, declared: &Resources, existing: &Existing) {
+        let mut schemas = BTreeMap::from_iter(existing.schemas.iter().map(|(name, it)| (name, it.kind)));
+        for (schema, checked) in declared.schemas.iter().zip(&existing.definitions) {
+            let step = |preview| schema.step(existing.schemas.get(&schema.name), &preview);
+            self.add("schema", &schema.name, checked.clone().map(step));
+            schemas.insert(&schema.name, schema.kind());
+        }
+
+        for topic in &declared.topics {
+            let old = existing.topics.get(&topic.name);
+            self.add("topic", &topic.name, old.map_or_else(|| topic.create().map(Some), |old| topic.update(old)));
+            self.add("topic", &topic.name, topic.set_schema(old.and_then(|it| it.schema.as_ref()), &schemas));
+        }
+    }
+
+    fn add_subscriptions(&mut self, declared: &'a Resources, existing: &Existing) {
+        for subscription in &declared.subscriptions {
+            let name = &subscription.name;
+            let old = existing.subscriptions.get(&subscription.name);
+            self.used.extend(subscription.topics(old).into_iter().map(|topic| (topic, name)));
+            let step = match old {
+                Some(_) if existing.routes.contains_key(name) => Err("a route has this name".to_owned()),
+                Some(old) => subscription.update(old, existing.controls.get(name).cloned().unwrap_or_default()),
+                None => subscription.create().map(Some),
+            };
+            self.add("subscription", name, step);
+        }
+    }
+
+    fn add_routes(&mut self, declared: &'a Resources, existing: &Existing) {
+        for route in &declared.routes {
+            let name = &route.name;
+            let old = existing.routes.get(&route.name);
+            self.used.extend(route.topics(old.map(|old| &old.route)).into_iter().map(|topic| (topic, name)));
+            let step = match old {
+                Some(old) => route.update(old),
+                None if existing.subscriptions.contains_key(name) => Err("a subscription has this name".to_owned()),
+                None => route.create().map(Some),
+            };
+            self.add("route", name, step);
+        }
+    }
+
+    fn add_schedules(&mut self, declared: &'a Resources, existing: &Existing) {
+        for (schedule, wanted) in declared.schedules.iter().zip(&existing.wanted_schedules) {
+            self.used.insert(schedule.topic.clone(), &schedule.name);
+            let step = |wanted| schedules::step(existing.schedules.get(&schedule.name), wanted);
+            self.add("schedule", &schedule.name, wanted.clone().map(step));
+        }
+    }
+
+    /// Adds a problem for each topic that is used, but is neither in the file nor in the cluster.
+    fn check_used_topics(&mut self, declared: &Resources, existing: &Existing) {
+        let topics: BTreeSet<_> = declared.topics.iter().map(|topic| &topic.name).collect();
+        for (topic, user) in &self.used {
+            if !topics.contains(topic) && !existing.topics.contains_key(topic) {
+                let why =
+                    format!("{user} uses topic {topic}, which isn't in the file, and isn't listed by the cluster");
+                self.problems.push(why);
+            }
+        }
+    }
 }
 
 /// Cuts the steps into batches. The steps of one batch may be sent concurrently.
