@@ -138,7 +138,7 @@ fn dead_letters_are_listed_shown_and_published_again() {
 
     let peek = |flags: &[&str]| cluster.run(&[&["dlq", "peek", "dregs"], flags].concat()).ok();
     let text = peek(&[]).text();
-    assert!(text.contains("# tea 0@2, given up by waiters after 1 attempts: no cup"), "{text}");
+    assert!(text.contains("# tea 0@2, given up by waiters after 1 attempt: no cup"), "{text}");
     assert_eq!(data(&peek(&["--count", "2", "-o", "json"]).objects()), ["three", "two"]);
     assert_eq!(data(&peek(&["--count", "2", "--oldest", "-o", "json"]).objects()), ["one", "two"]);
     assert_eq!(row(), dead, "nothing was changed");

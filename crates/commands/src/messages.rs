@@ -3,6 +3,7 @@
 use crate::failure::Failure;
 use crate::output::Format;
 use crate::terminal::{escape, escape_json, write_raw};
+use crate::values::counted;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_client::{Delivery, Envelope, MessageDetails, ReceivedMessage};
@@ -151,7 +152,7 @@ fn write_with(
                 write!(out, "[{}] ", escape(&String::from_utf8_lossy(&message.ordering_key)))?;
             }
             if let Some(blob) = message.blob() {
-                write!(out, "(blob of {} bytes, message {}) ", blob.size, message.message_id)?;
+                write!(out, "(blob of {}, message {}) ", counted(blob.size, "byte"), message.message_id)?;
             }
             if let Some(attempt) = extras.attempt.filter(|attempt| *attempt > 1) {
                 write!(out, "(attempt {attempt}) ")?;

@@ -155,6 +155,11 @@ pub fn counted(count: impl Into<u64> + Display + Copy, noun: &str) -> String {
     format!("{count} {noun}{}", if count.into() == 1 { "" } else { "s" })
 }
 
+/// Formats a count with one of two texts, where the plural changes more than the end of a noun.
+pub(crate) fn counted_as(count: u64, singular: &str, plural: &str) -> String {
+    format!("{count} {}", if count == 1 { singular } else { plural })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -214,6 +219,12 @@ mod tests {
         // Refused where the system doesn't know the zones.
         assert!(new_york.is_err() || new_york == time("2026-01-31T17:00:00Z"), "{new_york:?}");
         assert!(time_in(&india, "2026-01-31T12:00[Mars/Olympus_Mons]").is_err());
+    }
+
+    #[test]
+    fn only_a_count_of_one_gets_the_singular() {
+        assert_eq!([0_u64, 1, 2].map(|count| counted(count, "node")), ["0 nodes", "1 node", "2 nodes"]);
+        assert_eq!([0, 1, 2].map(|count| counted_as(count, "entry", "entries")), ["0 entries", "1 entry", "2 entries"]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use crate::failure::Failure;
 use crate::output::Output;
 use crate::server_side::ServerSide;
 use crate::terminal::notice;
-use crate::values::{counted, exact_time};
+use crate::values::{counted, counted_as, exact_time};
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use quorate_archive::backup::{self, Created, Incomplete, OpenTransaction, Options, Summary, Verified};
@@ -294,7 +294,8 @@ pub(super) fn report_lost_blobs(missing: &[MissingBlob]) -> Vec<String> {
     let described = |was_lost: bool| {
         let mut blobs = missing.iter().filter(|it| it.was_lost == was_lost);
         let mut lines: Vec<_> = blobs.by_ref().take(BLOBS_NAMED_MAX).map(ToString::to_string).collect();
-        lines.extend(Some(blobs.count()).filter(|more| *more > 0).map(|more| format!("{more} more blobs are missing")));
+        let more = blobs.count() as u64;
+        lines.extend((more > 0).then(|| counted_as(more, "more blob is missing", "more blobs are missing")));
         lines
     };
     described(true).iter().for_each(|line| notice!("warning: {line}"));

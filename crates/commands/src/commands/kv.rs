@@ -18,7 +18,7 @@ use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Format, Output};
 use crate::terminal::{notice, write_raw};
-use crate::values::size_up_to;
+use crate::values::{counted_as, size_up_to};
 
 /// The largest value that a put accepts.
 const VALUE_BYTES_MAX: u64 = 4 << 20;
@@ -225,7 +225,11 @@ fn object(entry: &Entry, with_value: bool) -> Value {
 }
 
 fn value_text(entry: &Entry) -> String {
-    let binary = |_| format!("({} bytes that aren't text; `--output raw` prints them)", entry.value.len());
+    let binary = |_| {
+        let singular = "byte that isn't text; `--output raw` prints it";
+        let plural = "bytes that aren't text; `--output raw` prints them";
+        format!("({})", counted_as(entry.value.len() as u64, singular, plural))
+    };
     str::from_utf8(&entry.value).map_or_else(binary, str::to_owned)
 }
 

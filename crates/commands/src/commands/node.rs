@@ -9,6 +9,7 @@ use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, print_line, shows_progress};
 use crate::secret_file::SecretFile;
+use crate::values::counted;
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_client::{Client, ClusterStatus, NodeId, NodeStatus};
@@ -186,12 +187,13 @@ async fn wait_until_empty(client: &Client, node: NodeId, time_limit: Duration) -
         let status = client.cluster().status().await?;
         let draining;
         (left, draining) = of_node(&status);
+        let replicas = counted(left, "replica");
         if left > 0 && drain.has_stalled(draining) && !draining {
-            return Err(Failure::new(format!("the drain of node {node} was cancelled, and it holds {left} replicas")));
+            return Err(Failure::new(format!("the drain of node {node} was cancelled, and it holds {replicas}")));
         }
         if left > 0 && stall.has_stalled(status.conditions) {
             return Err(Failure::new(format!(
-                "node {node} still holds {left} replicas, and none has moved for {time_limit:?}"
+                "node {node} still holds {replicas}, and none has moved for {time_limit:?}"
             ))
             .advise("see `quorate cluster status`; the drain goes on, and `quorate node drain --cancel` ends it"));
         }

@@ -4,6 +4,7 @@ use super::cluster::check_bootstrapped;
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, shows_progress};
+use crate::values::counted_as;
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use quorate_client::{
@@ -133,7 +134,8 @@ fn conditions(condition: &PartitionCondition, report: &ClusterReport) -> Vec<Str
         let from = moving.from.map_or_else(String::new, |node| format!(" from node {node}"));
         let to = moving.to.map_or_else(String::new, |node| format!(" to node {node}"));
         let behind = Some(moving.entries_behind).filter(|entries| *entries > 0);
-        let behind = behind.map_or_else(String::new, |entries| format!(", {entries} entries behind"));
+        let behind =
+            behind.map_or_else(String::new, |entries| format!(", {} behind", counted_as(entries, "entry", "entries")));
         let verb = if moving.turned_back { "move undone" } else { "moving" };
         words.push(format!("{verb}{from}{to}{behind}"));
     }

@@ -370,8 +370,8 @@ fn age_as_json<S: Serializer>(age: &Option<Duration>, serializer: S) -> Result<S
 impl RetentionRow {
     fn text(&self) -> String {
         let age = self.age.map(duration_text);
-        let bytes = self.bytes.map(|bytes| format!("{bytes} bytes"));
-        let messages = self.messages.map(|messages| format!("{messages} messages"));
+        let bytes = self.bytes.map(|bytes| counted(bytes, "byte"));
+        let messages = self.messages.map(|messages| counted(messages, "message"));
         let bounds: Vec<String> = [age, bytes, messages].into_iter().flatten().collect();
         if bounds.is_empty() { "forever".to_owned() } else { bounds.join(", ") }
     }
@@ -424,7 +424,7 @@ fn describe(details: &TopicDetails, readers: Vec<String>) -> Vec<String> {
     let facts = [
         format!("topic        {} (id {}){}", row.name, row.topic_id, if row.keyed { ", keyed" } else { "" }),
         format!("retention    {}", row.cleanup.summary(row.retention.text())),
-        format!("max message  {} bytes", row.max_message_bytes),
+        format!("max message  {}", counted(row.max_message_bytes, "byte")),
         format!("deduplicate  within {}", row.deduplication_window.as_deref().unwrap_or_default()),
         format!("labels       {}", if labels.is_empty() { "none".to_owned() } else { labels.join(" ") }),
         format!("etag         {}", row.etag),

@@ -4,7 +4,7 @@ use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::terminal::notice;
-use crate::values::counted;
+use crate::values::{counted, counted_as};
 use clap::Args;
 use jiff::ZonedDateTime;
 use quorate_client::{Client, MessageId, SubscriptionTrace, Trace, TraceCopy, TraceEvent};
@@ -144,9 +144,8 @@ fn text(trace: &Trace, followed: &mut Followed) -> Vec<String> {
         }
     }
     if *unsearched_entries > 0 {
-        lines.push(format!(
-            "events may be missing: {unsearched_entries} log entries weren't searched; try --search 25s"
-        ));
+        let entries = counted_as(*unsearched_entries, "log entry wasn't", "log entries weren't");
+        lines.push(format!("events may be missing: {entries} searched; try --search 25s"));
     }
     lines
 }

@@ -15,6 +15,7 @@ use super::advertise;
 use crate::commands::master_key;
 use crate::directories;
 use crate::failure::Failure;
+use crate::values::counted;
 use std::fmt::Write as _;
 use std::fs;
 use std::io;
@@ -144,7 +145,8 @@ fn node_ids(directory: &Path, asked: Option<u64>) -> Result<Vec<u64>, Failure> {
     if count > 0 {
         return match asked {
             Some(asked) if asked != count => {
-                Err(Failure::new(format!("{} holds a cluster of {count} nodes, not {asked}", directory.display()))
+                let nodes = counted(count, "node");
+                Err(Failure::new(format!("{} holds a cluster of {nodes}, not {asked}", directory.display()))
                     .advise("omit --nodes, or choose another directory with --data"))
             }
             _ => Ok(present),

@@ -10,6 +10,7 @@ use super::topic::BenchTopic;
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, split_lines};
+use crate::values::{counted, counted_as};
 use bytes::{BufMut, Bytes, BytesMut};
 use clap::Args;
 use futures::StreamExt;
@@ -177,8 +178,8 @@ impl E2eBench {
         let good = [("published", acknowledged, from), ("read", delivered, from)];
         let table = report::outcomes(&good, summary.published.errors());
         let who = match self.subscribers {
-            Some(count) => format!("{count} subscribers"),
-            None => format!("{} readers", self.readers),
+            Some(count) => counted(count, "subscriber"),
+            None => counted(self.readers, "reader"),
         };
         let head = format!("{}\n{}, {who}", summary.topic.text(), summary.load.text());
         split_lines(&format!("{head}\n\n{table}\n\n{}", summary.published.remarks(summary.client_cpu_seconds)))
@@ -194,8 +195,8 @@ fn check_none_missing(missing: u64) -> Result<(), Failure> {
         return Ok(());
     }
     let time_limit = ARRIVAL_TIMEOUT.as_secs();
-    Err(Failure::new(format!("{missing} acknowledged messages were not read within {time_limit} s"))
-        .advise("see `quorate cluster health`"))
+    let messages = counted_as(missing, "acknowledged message was", "acknowledged messages were");
+    Err(Failure::new(format!("{messages} not read within {time_limit} s")).advise("see `quorate cluster health`"))
 }
 
 /// The tasks of the readers or of the subscribers, and what they have received.

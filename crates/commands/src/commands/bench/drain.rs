@@ -12,7 +12,7 @@ use crate::commands::publish::Codec;
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, split_lines};
-use crate::values::size_up_to;
+use crate::values::{counted, counted_as, size_up_to};
 use clap::Args;
 use futures::StreamExt;
 use quorate_client::{ClientError, Reader, ReceivedMessage, Start, Topic};
@@ -147,10 +147,7 @@ impl SubBench {
             let table = report::outcomes(&[(what, &tally, from)], &[]);
             let first = summary.first_message_ms;
             let cpu = summary.client_cpu_seconds;
-            let who = match self.subscribers {
-                None => format!("{readers} readers, each reading all messages"),
-                Some(count) => format!("{count} subscribers of one subscription, {lost} acknowledgements lost"),
-            };
+            let who = describe_consumers(readers, self.subscribers, lost);
             let remarks = format!("{who}; first message after {first:.1} ms; client CPU {cpu:.2} s");
             split_lines(&format!("{}\n\n{table}\n\n{remarks}", summary.topic.text()))
         })?;
@@ -177,6 +174,16 @@ impl SubBench {
             first = [first, begun].into_iter().flatten().min();
         }
         Ok(first)
+    }
+}
+
+/// Describes the readers, or the subscribers and their `lost` acknowledgements.
+fn describe_consumers(readers: u32, subscribers: Option<u32>, lost: u64) -> String {
+    match subscribers {
+        None => counted_as(readers.into(), "reader, reading all messages", "readers, each reading all messages"),
+        Some(count) => {
+            format!("{} of one subscription, {} lost", counted(count, "subscriber"), counted(lost, "acknowledgement"))
+        }
     }
 }
 
@@ -270,4 +277,15 @@ async fn drain(reader: Reader, tally: SharedTally, stop: Arc<AtomicBool>) -> Res
         }
     }
     Ok(first)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_single_reader_or_subscriber_is_described_in_the_singular() {
+        assert_eq!(describe_consumers(1, None, 0), "1 reader, reading all messages");
+        assert_eq!(describe_consumers(0, Some(1), 1), "1 subscriber of one subscription, 1 acknowledgement lost");
+    }
 }

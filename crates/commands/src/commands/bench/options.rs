@@ -3,7 +3,7 @@
 use super::payload::Payload;
 use crate::commands::publish::Codec;
 use crate::failure::Failure;
-use crate::values::{size, size_up_to};
+use crate::values::{counted, size, size_up_to};
 use clap::Args;
 use quorate_client::{Client, ClientError, Publisher};
 use quorate_model::period::duration_text;
@@ -195,8 +195,8 @@ impl Load {
             return "none".to_owned();
         }
         let chosen = [
-            self.batch_records.map(|records| format!("{records} messages")),
-            self.batch_bytes.map(|bytes| format!("{bytes} bytes")),
+            self.batch_records.map(|records| counted(records as u64, "message")),
+            self.batch_bytes.map(|bytes| counted(bytes, "byte")),
             self.linger.map(|linger| format!("linger {}", duration_text(linger))),
         ];
         let chosen: Vec<String> = chosen.into_iter().flatten().collect();

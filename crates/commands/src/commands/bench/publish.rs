@@ -8,6 +8,7 @@ use super::topic::BenchTopic;
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, split_lines};
+use crate::values::{counted, counted_as};
 use clap::Args;
 use quorate_client::Topic;
 use serde::Serialize;
@@ -130,14 +131,16 @@ impl PublishedRow {
     }
 
     pub(super) fn remarks(&self, cpu: f64) -> String {
-        let mut lines = vec![format!(
-            "{} published in the warm-up; {} batches sent again, {} messages recognised as repeats; client CPU {cpu:.2} s",
-            self.warm_up_published, self.repeated_batches, self.duplicates_recognised
-        )];
+        let warm_up = self.warm_up_published;
+        let batches = counted_as(self.repeated_batches, "batch", "batches");
+        let repeats =
+            counted_as(self.duplicates_recognised, "message recognised as a repeat", "messages recognised as repeats");
+        let mut lines =
+            vec![format!("{warm_up} published in the warm-up; {batches} sent again, {repeats}; client CPU {cpu:.2} s")];
         if self.unsent > 0 {
+            let unsent = counted_as(self.unsent, "due message was", "due messages were");
             lines.push(format!(
-                "the cluster did not keep up with --rate: {} due messages were never sent, so latencies are lower bounds",
-                self.unsent
+                "the cluster did not keep up with --rate: {unsent} never sent, so latencies are lower bounds"
             ));
         }
         lines.join("\n")
@@ -154,7 +157,9 @@ impl TopicRow {
     }
 
     pub(super) fn text(&self) -> String {
-        format!("{}: {} partitions, {} replicas each", self.topic, self.partitions, self.replication_factor)
+        let partitions = counted(self.partitions, "partition");
+        let replicas = counted(self.replication_factor, "replica");
+        format!("{}: {partitions}, {replicas} each", self.topic)
     }
 }
 

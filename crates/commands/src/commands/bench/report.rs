@@ -5,6 +5,7 @@ use super::tally::{Second, SharedTally, Tally};
 use crate::directories::replace_file;
 use crate::failure::Failure;
 use crate::output::{shows_progress, table};
+use crate::values::counted;
 use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 use nix::sys::resource::{UsageWho, getrusage};
@@ -198,7 +199,7 @@ fn line(doing: &str, elapsed: Duration, lasted: Duration, second: &Second) -> St
     }
     let errors = second.failed + second.unknown;
     if errors > 0 {
-        let _ = write!(text, ", {errors} errors");
+        let _ = write!(text, ", {}", counted(errors, "error"));
     }
     text
 }

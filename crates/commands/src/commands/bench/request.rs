@@ -7,7 +7,7 @@ use super::topic::unique_name;
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, split_lines};
-use crate::values::size_up_to;
+use crate::values::{counted, size_up_to};
 use clap::Args;
 use futures::future::join_all;
 use quorate_client::{Client, Request};
@@ -94,7 +94,7 @@ impl RequestBench {
         output.lines(&row, || split_lines(&outcomes(&[("answered", &tally, from)], &row.errors)))?;
         match tally.problems() {
             0 => Ok(()),
-            count => Err(Failure::new(format!("{count} requests got no reply"))),
+            count => Err(Failure::new(format!("{} got no reply", counted(count, "request")))),
         }
     }
 }

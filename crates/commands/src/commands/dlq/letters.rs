@@ -105,8 +105,9 @@ fn describe_origin(attributes: &Attributes) -> String {
     let place = format!("{topic} {}@{}", of("source_partition").unwrap_or("?"), of("source_offset").unwrap_or("?"));
     let subscription = of("subscription").unwrap_or("?");
     let attempts = of("attempts").unwrap_or("?");
+    let noun = if attempts == "1" { "attempt" } else { "attempts" };
     let error = of("last_error").filter(|error| !error.is_empty()).map(|error| format!(": {error}"));
-    format!("# {place}, given up by {subscription} after {attempts} attempts{}", error.unwrap_or_default())
+    format!("# {place}, given up by {subscription} after {attempts} {noun}{}", error.unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::retry;
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::values::counted;
 
 /// A subscription as JSON.
 #[derive(Serialize)]
@@ -65,7 +66,7 @@ impl Row {
 
     fn dead_letter_text(&self) -> String {
         match (&self.dead_letter_topic, self.max_attempts) {
-            (Some(topic), Some(attempts)) => format!("to {topic} after {attempts} attempts"),
+            (Some(topic), Some(attempts)) => format!("to {topic} after {}", counted(attempts, "attempt")),
             (Some(topic), None) => format!("to {topic}"),
             (None, _) => "none: messages are redelivered until they are acknowledged".to_owned(),
         }
@@ -93,4 +94,19 @@ pub(super) fn describe(subscription: &Subscription) -> Vec<String> {
         format!("etag          {}", row.etag),
     ];
     facts.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_client::DeadLetterPolicy;
+
+    #[test]
+    fn a_dead_letter_policy_with_one_attempt_is_described_in_the_singular() {
+        for (attempts, expected) in [(1, "to dead after 1 attempt"), (2, "to dead after 2 attempts")] {
+            let policy = DeadLetterPolicy { topic: "dead".to_owned(), max_delivery_attempts: Some(attempts) };
+            let subscription = Subscription { dead_letter_policy: Some(policy), ..Subscription::default() };
+            assert_eq!(Row::of(&subscription).dead_letter_text(), expected);
+        }
+    }
 }

@@ -22,8 +22,7 @@ impl LocalRetentionRow {
     }
 
     pub(super) fn line(&self) -> String {
-        let limits =
-            Vec::from_iter(self.age.clone().into_iter().chain(self.bytes.map(|bytes| format!("{bytes} bytes"))));
+        let limits = Vec::from_iter(self.age.clone().into_iter().chain(self.bytes.map(|bytes| counted(bytes, "byte"))));
         format!("local        {}, then in the tier", limits.join(" or "))
     }
 }

@@ -13,7 +13,7 @@ use super::messages::Messages;
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::terminal::notice;
-use crate::values::counted;
+use crate::values::{counted, counted_as};
 
 /// Store a half message, and print its handle: nobody sees the messages until it is published
 ///
@@ -105,7 +105,7 @@ impl List {
         let rows: Vec<Row> = listed.transactions.into_iter().map(Row::of).collect();
         output.list(&["state", "handle", "id", "home", "to", "messages", "age", "waits for"], &rows, Row::cells)?;
         if listed.omitted > 0 {
-            notice!("{} newer ones aren't shown", listed.omitted);
+            notice!("{} shown", counted_as(listed.omitted, "newer one isn't", "newer ones aren't"));
         }
         if listed.unavailable_partitions == 0 {
             return Ok(());
