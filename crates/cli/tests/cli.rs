@@ -112,8 +112,10 @@ fn contexts_are_set_selected_and_used() {
     assert_eq!(user.run(&["context", "ls", "-o", "json"]).ok().text(), "");
     user.run(&["context", "use", "far"]).fails(1, &["far", "context set"]);
     user.run(&["context", "set", "far", "localhost"]).fails(2, &["HOST:PORT"]);
-    user.run(&["context", "set", "far", "127.0.0.1:1,127.0.0.1:2"]).ok();
+    let set = || user.run(&["context", "set", "far", "127.0.0.1:1,127.0.0.1:2"]).ok().err;
+    assert_eq!(set(), "note: context far isn't selected; `quorate context use far` selects it\n");
     user.run(&["context", "use", "far"]).ok();
+    assert_eq!(set(), "");
     let row = user.run(&["context", "ls", "-o", "json"]).ok().object();
     assert_eq!((row["name"].as_str(), row["selected"].as_bool()), (Some("far"), Some(true)));
 

@@ -87,7 +87,11 @@ impl ContextCommand {
                 }
 
                 contexts.save()?;
-                report(&contexts, name, output, "set")
+                report(&contexts, name, output, "set")?;
+                if contexts.current.as_ref() != Some(name) {
+                    notice!("note: context {name} isn't selected; `quorate context use {name}` selects it");
+                }
+                Ok(())
             }
             ContextCommand::Rm { name } => {
                 contexts.known(name)?;
