@@ -177,10 +177,12 @@ async fn wait_until_empty(client: &Client, node: NodeId, time_limit: Duration) -
     let (mut left, _) = of_node(&client.cluster().status().await?);
     let mut stall = StallDetector::new(time_limit);
     let mut drain = StallDetector::new(ARRIVAL_TIMEOUT);
+
     let style = ProgressStyle::with_template("{msg} {wide_bar} {pos}/{len} replicas, {eta} left")
         .unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = if shows_progress() { ProgressBar::new(left.into()) } else { ProgressBar::hidden() };
     let bar = bar.with_style(style).with_message(format!("draining node {node}"));
+
     let all = left;
     while left > 0 {
         sleep(POLL_INTERVAL).await;
