@@ -6,7 +6,7 @@ use quorate_broker::{AckResult, ApiError};
 use quorate_model::Reason;
 use quorate_proto::v1;
 
-/// Applies the limit on ack ids in one request to the deliveries in ranges.
+/// Checks that the ranges together name at least one delivery, and no more than a request with single ack ids may.
 pub(super) fn check_count(ranges: &[v1::AckRange]) -> Result<(), ApiError> {
     let count: u64 = ranges.iter().map(|range| 1 + u64::from(range.following)).sum();
     if count == 0 || count > ACK_IDS_MAX as u64 {

@@ -33,14 +33,15 @@ fn shared_fields(record: &Record) -> SharedFields {
 #[derive(Default)]
 struct Ranges {
     ranges: Vec<v1::DeliveryRange>,
-    /// The last ack id and the shared fields of the last range, if messages may be added to it.
+    /// The last range's last ack id, and the fields that its messages share. `None` if no message may join that range.
     open: Option<(AckId, SharedFields)>,
-    /// Encoded size of that range.
+    /// An upper limit for the encoded size of the last range, while messages may join it.
     bytes: usize,
 }
 
 impl Ranges {
-    /// Starts a range. With `open`, the ack id and shared fields of `first`, later messages may follow it.
+    /// Starts a range with the delivery `first`. If later messages may join the range, `open` holds the ack id and the
+    /// shared fields of `first`.
     fn begin(&mut self, first: v1::Delivery, open: Option<(AckId, SharedFields)>) {
         self.bytes = open.as_ref().map_or(0, |_| encoded_bytes(&first));
         self.open = open;
@@ -66,7 +67,7 @@ impl Ranges {
         range.following.push(v1::FollowingMessage {
             data,
             attributes: attributes.into_iter().collect(),
-            // Publishing accepts only UTF-8 keys.
+            // Nothing is lost in this conversion, because publishing accepts only UTF-8 keys.
             ordering_key: String::from_utf8_lossy(&ordering_key).into_owned(),
             publish_time_ms: timestamp_ms,
         });
@@ -74,7 +75,7 @@ impl Ranges {
     }
 }
 
-/// An upper bound for the encoded size of a following message, with its tags and lengths.
+/// An upper limit for the encoded size of a record as a `FollowingMessage`, with Protobuf's tags and lengths.
 fn following_bytes_max(record: &Record) -> usize {
     let attributes: usize = record.attributes.iter().map(|(key, value)| key.len() + value.len() + 9).sum();
     record.data.len() + record.ordering_key.len() + attributes + 32

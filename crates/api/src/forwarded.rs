@@ -1,4 +1,4 @@
-//! The RPCs that are one operation of [`Session`] with the same name.
+//! The RPCs that only call the method of [`Session`] with the same name.
 
 use quorate_broker::grpc::{self, Responses};
 use quorate_broker::{Session, service};
@@ -24,7 +24,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::Api;
 
-/// Implements a service. Each line has the method, the RPC's name in metrics, and its messages.
+/// Implements a gRPC service. Each line has the method, the RPC's name in metrics, and its request and response types.
+/// `streaming` lists the RPCs whose response is a stream, and `others` holds methods that are written by hand.
 macro_rules! forward {
     ($service:ident { $($method:ident $rpc:literal ($request:ident) -> $response:ident;)* }
      $(streaming { $($stream:ident $opener:ident $name:literal ($opening:ident) -> $item:ident;)* })?

@@ -54,6 +54,7 @@ struct Api {
 /// Adds the services to a listener's routes, and returns their names.
 pub fn add_services(broker: &Arc<Broker>, routes: &mut RoutesBuilder) -> Vec<&'static str> {
     let api = Arc::new(Api { broker: Arc::clone(broker) });
+
     macro_rules! add {
         ($($server:ident: $request_bytes:expr,)*) => {
             vec![$({
@@ -63,6 +64,7 @@ pub fn add_services(broker: &Arc<Broker>, routes: &mut RoutesBuilder) -> Vec<&'s
             }),*]
         };
     }
+
     add! {
         AccessServiceServer: ADMIN_MESSAGE_BYTES,
         ArchiveServiceServer: PUBLISH_MESSAGE_BYTES,
@@ -94,7 +96,7 @@ mod tests {
     fn every_rpc_is_counted_under_its_name_in_the_proto() {
         let sources =
             [include_str!("forwarded.rs"), include_str!("publisher.rs"), include_str!("subscriber.rs")].concat();
-        // The crate `pubsub`, which has the schemas, serves DecodeMessages.
+        // DecodeMessages is served by the crate `pubsub`, because that crate has the code for schemas.
         for method in client_methods().into_iter().filter(|method| method.name() != "DecodeMessages") {
             assert_eq!(sources.matches(&format!("{:?}", method.name())).count(), 1, "{}", method.name());
         }

@@ -8,10 +8,11 @@ use quorate_broker::limits::TRACKED_DELIVERIES_MAX;
 use quorate_model::{AckId, PartitionId, Reason};
 use rustc_hash::FxHashSet;
 
-/// An ack may arrive before the report that its delivery was taken, so the two are tracked separately.
+/// The deliveries of one stream that the client may still hold. An ack may arrive before the client reports that the
+/// application has taken that delivery, so taking and settling are tracked separately.
 #[derive(Default)]
 pub(super) struct Prefetched {
-    /// Deliveries that aren't reported as taken, in the order of the stream.
+    /// The deliveries that the client hasn't yet reported as taken by the application, in the order of the stream.
     untaken: VecDeque<AckId>,
     /// Number of deliveries that the application has taken.
     taken: u64,
@@ -50,8 +51,8 @@ impl Prefetched {
         Err(error.with("limit_name", &"deliveries of a stream").with("limit", &TRACKED_DELIVERIES_MAX))
     }
 
-    /// Notes that the application has taken `total` deliveries. Returns the last one of each partition among those that
-    /// are new.
+    /// Records that the application has taken `total` deliveries since the stream began. Of the deliveries that are
+    /// newly taken, returns the last one of each partition.
     pub(super) fn take(&mut self, total: u64) -> Result<Vec<AckId>, ApiError> {
         let more = total.checked_sub(self.taken).and_then(|more| usize::try_from(more).ok());
         let Some(more) = more.filter(|more| *more <= self.untaken.len()) else {
@@ -66,7 +67,7 @@ impl Prefetched {
         Ok(last.into_values().collect())
     }
 
-    /// The memory that tracking takes.
+    /// The bytes of memory that the two collections have allocated.
     pub(super) fn bytes(&self) -> usize {
         self.untaken.capacity() * size_of::<AckId>() + self.unsettled.capacity() * size_of::<Lease>()
     }
@@ -82,9 +83,9 @@ impl Prefetched {
         own.count() == following as usize
     }
 
-    /// The delivery that an idle application may have taken just before it died. `None` if it was busy with an earlier
-    /// one.
-    pub(super) fn first(&self) -> Option<AckId> {
+    /// The first prefetched delivery, which an idle application may have taken just before it died without reporting
+    /// it. `None` if there is none, or if the application was still busy with a taken delivery that it hadn't settled.
+    pub(super) fn possibly_taken(&self) -> Option<AckId> {
         self.waiting().next().filter(|_| self.waiting().count() == self.unsettled.len())
     }
 
@@ -120,9 +121,9 @@ mod tests {
     fn an_ack_of_a_delivery_still_tracked_as_prefetched_leaks_no_state() {
         let mut prefetched = with_three();
         prefetched.settle(&id(0));
-        assert_eq!(prefetched.first(), Some(id(1)));
+        assert_eq!(prefetched.possibly_taken(), Some(id(1)));
         assert_eq!(prefetched.take(1).ok(), Some(vec![id(0)]));
-        assert_eq!((prefetched.first(), prefetched.unsettled.len()), (Some(id(1)), 2));
+        assert_eq!((prefetched.possibly_taken(), prefetched.unsettled.len()), (Some(id(1)), 2));
     }
 
     #[test]
@@ -151,8 +152,8 @@ mod tests {
         let mut prefetched = with_three();
         assert_eq!(prefetched.take(2).ok(), Some(vec![id(1)]));
         prefetched.settle(&id(1));
-        assert_eq!(prefetched.first(), None);
+        assert_eq!(prefetched.possibly_taken(), None);
         prefetched.settle(&id(0));
-        assert_eq!(prefetched.first(), Some(id(2)));
+        assert_eq!(prefetched.possibly_taken(), Some(id(2)));
     }
 }

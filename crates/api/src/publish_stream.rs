@@ -27,7 +27,7 @@ pub(crate) fn serve(
     requests: Responses<v1::PublishStreamRequest>,
 ) -> Responses<v1::PublishStreamResponse> {
     let (responses, outbound) = mpsc::channel(STREAM_RESPONSES);
-    // A separate task releases the memory of completed batches, even if the client reads slowly.
+    // The stream runs in its own task, so that completed batches release their memory even if the client reads slowly.
     tokio::spawn(run(session, requests, responses));
     ReceiverStream::new(outbound).boxed()
 }
@@ -44,12 +44,14 @@ async fn run(
     let mut stalls_at = Instant::now() + STREAM_STALL;
     // The final status, set when reading stops. The stream ends with it after all responses are sent.
     let mut ending: Option<Result<(), ApiError>> = None;
-    // The request that waits for its publisher's turn.
+    // A request that has been read, and waits until its publisher has little enough in flight not to delay other
+    // publishers. No further request is read meanwhile.
     let mut waiting = pin!(Fuse::terminated());
+
     loop {
         let is_waiting = !waiting.is_terminated();
         let reading = ending.is_none() && !is_waiting && in_flight.len() + unread.len() < STREAM_WINDOW;
-        // Responses come first, because they free the window.
+        // Responses come first, because each one that is sent makes room for another request within `STREAM_WINDOW`.
         tokio::select! {
             biased;
             Some(response) = in_flight.next() => {
@@ -80,6 +82,7 @@ async fn run(
             else => break,
         }
     }
+
     if let Some(Err(error)) = ending {
         // This fails only if the client is gone.
         let _ = responses.send_timeout(Err(error), STREAM_STALL).await;

@@ -51,7 +51,8 @@ async fn publish(session: Session, request: v1::PublishRequest) -> Result<v1::Pu
     Ok(v1::PublishResponse { results: results.into_iter().map(result).collect() })
 }
 
-/// The RPC succeeds even if messages fail. Metrics record the code of the first failed message.
+/// The status code that metrics record for a publish: that of the first failed message. The RPC itself succeeds even if
+/// messages fail.
 fn first_failure(response: &v1::PublishResponse) -> Code {
     let code = |result: &v1::PublishResult| match &result.outcome {
         Some(Outcome::Error(error)) => Some(Code::from_i32(error.code)),

@@ -76,7 +76,7 @@ impl Stream {
                     Ok(events) => match self.send_events(events).await {
                         Ok(None) => {}
                         Ok(Some(error)) => break Some(error),
-                        Err(Gone) => return self.charge_first(),
+                        Err(Gone) => return self.count_attempt_of_lost_client(),
                     },
                     Err(error) => break Some(error),
                 },
@@ -85,13 +85,15 @@ impl Stream {
                         break Some(error);
                     },
                     Some(Err(error)) => {
-                        self.charge_first();
+                        self.count_attempt_of_lost_client();
                         break Some(error);
                     }
-                    // The client has closed the stream. Its forwarded acks are still answered.
+                    // The client has closed its side of the stream. Acks that were forwarded to other nodes still get
+                    // their results.
                     None => reading = false,
                 },
             }
+
             if let Err(error) =
                 self.prefetched.check_size().and_then(|()| self.consumer.set_tracking_bytes(self.prefetched.bytes()))
             {
@@ -101,14 +103,15 @@ impl Stream {
                 break None;
             }
         };
+
         if let Some(error) = ending {
             // This fails only if the client is gone.
             let _ = self.responses.send_timeout((Err(error), Vec::new()), STREAM_STALL).await;
         }
     }
 
-    /// Sends events, the results before the deliveries, and recalls after them. Returns the error that ends the stream,
-    /// if there is one.
+    /// Sends the consumer's events to the client: first the results of acks, then deliveries, then recalls, and last
+    /// the partitions that have ended. Returns the error that ends the stream, if there is one.
     async fn send_events(&mut self, events: Vec<ConsumerEvent>) -> Result<Option<ApiError>, Gone> {
         let mut deliveries = Vec::new();
         let mut results = Vec::new();
@@ -127,7 +130,8 @@ impl Stream {
             }
         }
 
-        // A cancel can end a lease before its delivery is sent. A client would ignore that result for an unknown id.
+        // Cancelling a message can end its lease before its delivery is sent. That result must follow the delivery,
+        // because a client ignores a result for an ack id that it doesn't know.
         let is_unsent = |result: &mut AckResult| {
             result.outcome == AckOutcome::LeaseLost && deliveries.iter().any(|it| it.ack_id == result.delivery)
         };
@@ -213,9 +217,10 @@ impl Stream {
         Ok(())
     }
 
-    /// Handles a lost client: at most one of its prefetched messages counts as a delivery attempt.
-    fn charge_first(&self) {
-        if let Some(first) = self.prefetched.first() {
+    /// Called when the client is lost. Counts a delivery attempt for the one prefetched message that the application
+    /// may have taken without reporting it. The other prefetched messages lose no attempt.
+    fn count_attempt_of_lost_client(&self) {
+        if let Some(first) = self.prefetched.possibly_taken() {
             self.consumer.note_taken(first);
         }
     }
@@ -249,6 +254,7 @@ impl Stream {
                 return Err(ApiError::invalid(Reason::InvalidArgument, "request", "", expected));
             }
         };
+
         let (action, ack_ids) = ack_request.check()?;
         check_count(&ack_ids)?;
         self.settle(&action, ack_ids.into_iter().map(|ack_id| v1::AckRange { ack_id, following: 0 })).await;
@@ -283,7 +289,8 @@ impl Stream {
                 let settlements = invalid.into_iter().filter_map(|range| range.first).collect();
                 Content::Settlements(v1::Settlements { settlements })
             };
-            // If the client has stopped reading, sending the next event detects it.
+            // A failure can be ignored here: if the client has stopped reading, sending the next event fails too, and
+            // ends the stream.
             let _ = self.send(content).await;
         }
         self.consumer.settle(action, deliveries).await;

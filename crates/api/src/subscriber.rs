@@ -77,7 +77,7 @@ async fn pull(session: Session, request: v1::PullRequest) -> Result<v1::PullResp
     Ok(v1::PullResponse { deliveries: deliveries.into_iter().map(|delivery| to_wire(&topic, delivery)).collect() })
 }
 
-/// Applies an action to deliveries, and returns the results in the order of the request.
+/// Acks, nacks or extends the deliveries that a request names, and returns the results in the order of the request.
 async fn settle(session: &Session, subscription: &str, request: AckRequest) -> Result<Vec<v1::Settlement>, ApiError> {
     let subscription = session.consumable(subscription).await;
     // An invalid request is reported before a missing subscription, but after a missing permission.

@@ -58,7 +58,7 @@ pub(crate) const FUNCTIONS: &[&str] = &[
     "getMilliseconds",
 ];
 
-/// The attributes that an expression names, and whether it uses `json`.
+/// The parts of a message that an expression refers to: the attributes that it names, `json` and `publisher_id`.
 pub(crate) struct References {
     pub(crate) attributes: Vec<String>,
     pub(crate) reads_json: bool,
@@ -70,7 +70,8 @@ pub(crate) fn expression(root: &Expression, source: &SourceInfo) -> Result<Refer
     let mut attributes = Vec::new();
     let mut reads_json = false;
     let mut reads_publisher = false;
-    // Not recursive: the parser doesn't limit the depth of a chain such as 1 + 1 + 1.
+    // The walk uses its own stack instead of recursion, because the parser doesn't limit the depth of a chain such as
+    // `1 + 1 + 1`, which could overflow the thread's stack.
     let mut rest = vec![(root, 1, Vec::new())];
     while let Some((node, depth, in_scope)) = rest.pop() {
         let problem =
@@ -123,7 +124,8 @@ fn problem_of(expr: &Expr, in_scope: &[&str]) -> Option<Problem> {
     }
 }
 
-/// The direct subexpressions, a call's receiver first. Empty for loops, which are extracted, and for structs.
+/// The direct subexpressions, with a call's receiver first. Empty for a loop, whose parts `loops::extract` compiles
+/// separately, and for a struct, which no expression may construct.
 pub(crate) fn children(expr: &Expr) -> Vec<&Expression> {
     match expr {
         Expr::Call(call) => call.target.as_deref().into_iter().chain(&call.args).collect(),
@@ -141,7 +143,7 @@ pub(crate) fn children(expr: &Expr) -> Vec<&Expression> {
     }
 }
 
-/// Like [`children`], for changing them.
+/// The direct subexpressions as in [`children`], but mutable.
 pub(crate) fn children_mut(expr: &mut Expr) -> Vec<&mut Expression> {
     match expr {
         Expr::Call(call) => call.target.as_deref_mut().into_iter().chain(&mut call.args).collect(),

@@ -25,8 +25,8 @@ use crate::FILTER_JSON_BYTES_MAX;
 /// Highest cost of a filter, or of all expressions of a route together, for one message.
 pub(crate) const MESSAGE_COST_MAX: usize = 1_500_000;
 
-/// Highest cost that a new expression may have for the worst possible message. It is above [`MESSAGE_COST_MAX`]
-/// because ordinary expressions never meet that message: they expect a number where it has a list of 32,000 items.
+/// Highest cost that a new expression may have for the worst possible message. It is above [`MESSAGE_COST_MAX`] because
+/// the estimate is far too high for ordinary expressions: it assumes a list of 32,000 items where they expect a number.
 pub(crate) const ESTIMATE_MAX: usize = 16_000_000;
 
 /// Cost of parsing one byte of JSON.
@@ -120,7 +120,7 @@ impl Cost {
         cost
     }
 
-    /// Analyses a template: like a filter, but its result is also serialized.
+    /// Analyses a template. Its cost is that of a filter, plus the cost of serializing its result.
     pub(crate) fn of_template(expression: &Expression) -> Self {
         let mut cost = Self::default();
         let result = cost.visit(expression);
@@ -151,8 +151,9 @@ impl Cost {
         self.constant + self.attributes.of(sizes.fold(Size::SCALAR, Size::add))
     }
 
-    /// The costs that depend on the JSON data or on a loop's item, one per path. Measuring a path takes no more work
-    /// than its cost, so a caller that stops at the limit has done limited work.
+    /// The costs that depend on the value `root` of a variable, which is `json` or a loop's item: one cost for each
+    /// path that the expression reads in it. Measuring a path takes no more work than its cost, so a caller that stops
+    /// at the limit has done limited work.
     pub(crate) fn for_variable(&self, variable: &str, root: &dyn Val) -> impl Iterator<Item = usize> {
         self.json.iter().filter_map(move |(path, rate)| {
             let (_, steps) =
@@ -210,7 +211,8 @@ impl Cost {
         }
     }
 
-    /// Charges a call for its operands, the first of which is the receiver if it has one. Returns its result.
+    /// Charges a call for its operands, the first of which is the receiver if it has one. Returns an upper limit for
+    /// the size of the call's result.
     fn call(&mut self, call: &CallExpr, mut operands: Vec<Operand>) -> Operand {
         let name = call.func_name.as_str();
         let rate = match (name, operands.as_mut_slice()) {
@@ -234,7 +236,7 @@ impl Cost {
             (operators::LOGICAL_AND | operators::LOGICAL_OR | operators::LOGICAL_NOT | operators::NEGATE, _) => {
                 return Size::SCALAR.into();
             }
-            // A comparison ends with the shorter operand.
+            // A comparison reads no further than the end of the shorter operand, so only the scalar is charged.
             (_, [scalar, _] | [_, scalar]) if is_comparison(name) && scalar.is_scalar() => {
                 self.charge(scalar, SCAN);
                 return Size::SCALAR.into();
@@ -248,6 +250,7 @@ impl Cost {
             _ if name.starts_with(char::is_alphabetic) => PARSE_TEXT,
             _ => COPY,
         };
+
         let all = operands.into_iter().fold(Operand::default(), Operand::add);
         self.charge(&all, rate);
         match name {
@@ -272,7 +275,8 @@ impl Operand {
         self.origin == Origin::Input && self.inputs == [Input::Attributes]
     }
 
-    /// An element of this operand. `step` is `None` if the key is computed.
+    /// The size limit for one element of this list or map. `step` is the element's key, or `None` if the key is
+    /// computed.
     fn select(mut self, step: Option<Step>) -> Self {
         match (self.origin, self.inputs.first_mut(), step) {
             (Origin::Input, Some(Input::Attributes), _) => return Size::text(ATTRIBUTE_VALUE_BYTES_MAX).into(),

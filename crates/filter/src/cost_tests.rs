@@ -72,7 +72,7 @@ fn copies_of_the_attributes_are_charged_by_their_size() {
 }
 
 #[test]
-fn ordinary_filters_are_not_charged_for_data_that_they_skip() {
+fn ordinary_filters_are_not_charged_for_json_values_that_they_do_not_read() {
     let data = format!(r#"{{"state":"paid","total":7,"tags":["a"],"lines":[{{"sku":"tea"}}],"rest":{}}}"#, zeros());
     for text in [
         repeated("json.state == 'new'", " || ", 40) + " || json.total * 2 > 10",
@@ -109,7 +109,7 @@ fn the_templates_of_a_route_share_one_limit_per_message() {
 }
 
 #[test]
-fn mutated_expressions_never_panic_and_their_output_is_covered_by_their_cost() {
+fn mutated_expressions_never_panic_and_cost_at_least_one_unit_for_each_byte_of_output() {
     let valid = select(vec![
         "{'a': json.list + json.list, 'b': [json, attributes, json.text + topic]}",
         "json.list[0] > 1 ? [json.text, string(json.list[1])] : json.map['k']",

@@ -12,7 +12,8 @@ use super::loops::NESTED_LOOPS_MAX;
 use super::message::{JSON, VARIABLES};
 use crate::{FILTER_JSON_BYTES_MAX, FILTER_NESTING_MAX};
 
-/// Longest error text. The library's errors may quote a message's attributes or data.
+/// Most characters of an error text from the `cel` crate. It is cut off there, because it may quote a message's
+/// attributes or data.
 const TEXT_CHARS_MAX: usize = 200;
 
 /// Why an expression was rejected at compile time.
@@ -82,7 +83,8 @@ pub enum FilterFailure {
 }
 
 impl FilterFailure {
-    /// The text for the node's log. The errors of the evaluator quote values from the message.
+    /// The error's text for the node's log. It leaves out the evaluator's own text, which may quote values from the
+    /// message.
     pub fn without_data(&self) -> String {
         match self {
             Self::Execution(_) => {
@@ -96,7 +98,8 @@ impl FilterFailure {
 impl FilterError {
     /// Converts the parser's first error. Its errors are ordered by position.
     pub(crate) fn syntax(errors: &ParseErrors) -> Self {
-        // The parser wraps this error in another one, and reports its position in a different unit.
+        // The error about the recursion limit is reported without a position, because the parser wraps it in another
+        // error and gives its position in a different unit.
         if errors.errors.iter().any(|error| error.msg.contains("Recursion limit")) {
             return Problem::TooDeep.into();
         }

@@ -10,7 +10,7 @@ fn record(data: &str) -> Record {
     Record::new(0, "key", [("region".to_owned(), "eu".to_owned())], data.to_owned())
 }
 
-/// The result of a template as data, or its error.
+/// Evaluates the template `text` for a message with this data. Returns the output, or the text of the failure.
 fn render(text: &str, data: &str) -> String {
     let template = Template::compile_new(text).unwrap_or_else(|error| panic!("{text}: {error}"));
     match template.apply(&Message::sample(&record(data))) {
@@ -72,7 +72,7 @@ fn division_is_floating_point_only_with_an_operand_from_json() {
 }
 
 #[test]
-fn ids_of_64_bits_stay_exact() {
+fn integers_of_64_bits_in_json_lose_no_precision() {
     assert_rendered(
         r#"{"id": 9007199254740993, "large": 18446744073709551615}"#,
         &[
@@ -126,7 +126,7 @@ fn exists_and_all_test_the_items_of_a_list() {
             ("[json.none.exists(x, true), json.none.all(x, false)]", "[false,true]"),
             ("json.lines.exists(line, line.tags.exists(tag, tag == line.sku))", "true"),
             ("attributes.exists(name, attributes[name] == 'eu')", "true"),
-            // An item that decides hides the failure of another.
+            // If one item decides the loop's result, it doesn't matter that the predicate fails for another item.
             ("json.lines.exists(line, line.n == 2)", "true"),
             ("json.lines.all(line, line.n == 3)", "false"),
             ("json.lines.all(line, line.n == 2)", "No such key: n"),
@@ -150,7 +150,7 @@ fn exists_and_all_test_the_items_of_a_list() {
 }
 
 #[test]
-fn loops_end_at_the_cost_limit() {
+fn a_loop_fails_when_its_iterations_exceed_the_cost_limit() {
     let zeros = |count: usize| format!("[{}]", vec!["0"; count].join(","));
     let too_costly = format!("its cost for this message is above the limit of {MESSAGE_COST_MAX}");
     assert_eq!(render("json.all(x, x == 0)", &zeros(10_000)), "true");

@@ -43,8 +43,8 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Compiles a stored filter. Rejects syntax and type errors, but no cost: earlier versions stored filters of any
-    /// cost, and these must load. They fail for each message that exceeds the cost limit.
+    /// Compiles a stored filter. Rejects syntax and type errors, but not a high cost: earlier versions stored filters
+    /// of any cost, and these must load. Such a filter fails for each message for which it exceeds the cost limit.
     pub fn compile(text: &str) -> Result<Self, FilterError> {
         let (program, check::References { attributes, reads_json, .. }) = Program::parse(text, Cost::of_filter)?;
         let filter = Self { program, reads_json };

@@ -16,7 +16,7 @@ use super::program::{Program, to_bool};
 /// The variable that stands for an extracted loop is this prefix and the loop's index.
 pub(crate) const LOOP_PREFIX: &str = "@loop";
 
-/// The most loops inside each other. Each takes more stack than another level of nesting.
+/// The deepest nesting of loops. It is lower than the limit for other nesting, because a loop takes more stack.
 pub(crate) const NESTED_LOOPS_MAX: usize = 8;
 
 /// One `exists` or `all`.
@@ -36,7 +36,8 @@ pub(crate) struct Scope<'a> {
     outer: Option<&'a Scope<'a>>,
 }
 
-/// Recognises the expansion of `exists` or `all`. Returns the predicate, and its result that decides the loop.
+/// Recognises the comprehension into which the parser expands `exists` or `all`. Returns the predicate, and the value
+/// of the predicate that decides the loop: true for `exists`, false for `all`.
 pub(crate) fn predicate_of(expansion: &ComprehensionExpr) -> Option<(&Expression, bool)> {
     let Expr::Call(step) = &expansion.loop_step.expr else { return None };
     match (step.func_name.as_str(), step.args.as_slice()) {
@@ -68,7 +69,8 @@ impl Loop {
         self.items.estimate() + ITERATION_COST + self.predicate.estimate()
     }
 
-    /// Runs the loop. As with `||` and `&&`, an item that decides the result hides the failures of others.
+    /// Runs the loop. As with `||` and `&&`, if one item decides the result, failures of the predicate for other items
+    /// are ignored.
     pub(crate) fn evaluate(&self, message: &Message<'_>, outer: Option<&Scope<'_>>) -> Result<bool, FilterFailure> {
         self.items.run(message, outer, |items| {
             let unexpected = || ExecutionError::UnexpectedType {
@@ -102,7 +104,8 @@ impl Loop {
 }
 
 impl<'a> Scope<'a> {
-    /// The innermost loop variable with this name: how many loops lie between, and its value.
+    /// Finds the innermost loop variable with this name. Returns how many loops further out it is declared (0 for this
+    /// loop), and its value.
     pub(crate) fn find(&self, name: &str) -> Option<(usize, &'a dyn Val)> {
         let scopes = std::iter::successors(Some(self), |scope| scope.outer);
         scopes.enumerate().find(|(_, scope)| scope.name == name).map(|(distance, scope)| (distance, scope.value))

@@ -22,19 +22,20 @@ pub(crate) const PUBLISHER: &str = "publisher_id";
 pub(crate) const VARIABLES: &[&str] =
     &[ATTRIBUTES, "ordering_key", "topic", "partition", "offset", "publish_time", PUBLISHER, "priority", "size", JSON];
 
-/// The input of expressions. All expressions evaluated on one instance share one cost limit.
+/// A message as the input of expressions. All expressions that are evaluated on one instance share one cost limit.
 pub struct Message<'a> {
     topic: &'a str,
     partition: PartitionId,
     offset: Offset,
     record: &'a Record,
-    /// Built on first use.
+    /// The value of the variable `attributes`. It is built on first use.
     attributes: OnceLock<CelMap<'a>>,
-    /// Built on first use, and only for an expression that names one of the added attributes.
+    /// The attributes, plus those that Pub/Sub adds to a dead letter. The map is built on first use, and only for an
+    /// expression that names one of the added attributes.
     attributes_with_pubsub_source: OnceLock<CelMap<'a>>,
-    /// Parsed on first use. `None` if the data isn't JSON or is too long.
+    /// The value of the variable `json`, parsed on first use. `None` if the data isn't JSON or is too long.
     json: OnceLock<Option<Box<dyn Val>>>,
-    /// Atomic only because the evaluator requires `Sync`. One thread uses it at a time.
+    /// The cost charged so far. It is atomic only because the evaluator requires `Sync`; one thread uses it at a time.
     cost: AtomicUsize,
 }
 
@@ -81,7 +82,7 @@ impl<'a> Message<'a> {
     fn json(&self) -> Option<&dyn Val> {
         let parse = || {
             let data = &self.record.data;
-            // Parsing has its own limit, so it is charged but never refused.
+            // The size of the data already limits the work of parsing, so parsing is charged but never refused.
             if data.len() <= FILTER_JSON_BYTES_MAX {
                 self.charge(data.len() * JSON_BYTE_COST);
             }
@@ -94,7 +95,7 @@ impl<'a> Message<'a> {
         self.attributes.get_or_init(|| self.attribute_map().into())
     }
 
-    /// The attributes, and those with which Google's clients see a dead letter.
+    /// The message's attributes, plus the `CloudPubSubDeadLetterSource*` attributes if it is a dead letter.
     pub(crate) fn attributes_with_pubsub_source(&self) -> &CelMap<'a> {
         self.attributes_with_pubsub_source.get_or_init(|| {
             let mut entries = self.attribute_map();
@@ -119,7 +120,7 @@ impl VariableResolver for Message<'_> {
     fn resolve<'b>(&'b self, variable: &str) -> Option<CowVal<'b, 'b>> {
         Some(match variable {
             ATTRIBUTES => CowVal::Borrowed(self.attributes()),
-            // Publishing accepts only UTF-8 keys.
+            // The default is never used, because publishing accepts only UTF-8 keys.
             "ordering_key" => text(std::str::from_utf8(&self.record.ordering_key).unwrap_or_default()),
             "topic" => text(self.topic),
             "partition" => number(self.partition.index),

@@ -17,7 +17,8 @@ use super::check::children_mut;
 const TIMESTAMP: &str = "timestamp";
 const IN_UTC: &str = "@utc";
 
-/// Each operator, with the name and code of its replacement. That takes both operands, and whether one is from JSON.
+/// Each arithmetic operator, with the name and the code of the function that replaces it. The function takes both
+/// operands, and a flag that tells whether either comes from JSON.
 const ARITHMETIC: [(&str, &str, Function); 5] = [
     (operators::ADD, "@add", |arguments| Operator::Add.call(&arguments)),
     (operators::SUBSTRACT, "@sub", |arguments| Operator::Subtract.call(&arguments)),
@@ -123,7 +124,8 @@ impl Operator {
     fn of_numbers(self, left: Number, right: Number, has_json: bool) -> Result<Number, ExecutionError> {
         let are_doubles = matches!((left, right), (Number::Double(_), Number::Double(_)));
         match self {
-            // CEL divides its own doubles by zero, which gives infinity.
+            // Only the division of two doubles that don't come from JSON may have a zero divisor: CEL defines the
+            // result as infinity.
             Self::Divide if right.double() == 0.0 && (has_json || !are_doubles) => {
                 return Err(ExecutionError::DivisionByZero(left.value()));
             }
@@ -141,7 +143,8 @@ impl Operator {
         let int = exact.and_then(|exact| i64::try_from(exact).ok()).map(Number::Int);
         let uint = exact.and_then(|exact| u64::try_from(exact).ok()).map(Number::UInt);
         let result = match (left, right) {
-            // `10000000000` must not overflow where `1e10` doesn't.
+            // The spelling of a JSON number must not matter: `10000000000` must not overflow where `1e10` doesn't. So
+            // the result falls back to a double.
             _ if has_json => int.or(uint).or_else(|| Some(inexact())),
             (Number::Int(_), Number::Int(_)) => int,
             (Number::UInt(_), Number::UInt(_)) => uint,
@@ -219,7 +222,8 @@ impl Number {
     }
 }
 
-/// Drops a timestamp's offset. The `cel` crate would use it for `getHours` and the other fields.
+/// Converts a timestamp to UTC. The `cel` crate would otherwise apply the timestamp's own offset in `getHours` and the
+/// other accessors.
 #[allow(clippy::needless_pass_by_value, reason = "the evaluator sets the signature")]
 fn in_utc<'b, 'v>(arguments: Vec<CowVal<'b, 'v>>) -> Result<CowVal<'b, 'v>, ExecutionError> {
     let time = arguments.first().and_then(|time| time.as_ref().downcast_ref::<CelTimestamp>());

@@ -22,7 +22,8 @@ use super::message::{ATTRIBUTES, JSON, Message};
 use super::numbers;
 use crate::FILTER_NESTING_MAX;
 
-/// CEL's standard functions, and those of [`numbers`]. [`check`] rejects calls of those that it doesn't list.
+/// CEL's standard functions, and the functions of [`numbers`]. Not all are available to users: [`check`] rejects a call
+/// of any function that isn't in its own list.
 static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut env = Env::stdlib().with_optional_support(false);
     numbers::declare(&mut env).expect("the standard functions have other names or types");
@@ -51,9 +52,11 @@ struct Variables<'a, 'm> {
     message: &'a Message<'m>,
     program: &'a Program,
     scope: Option<&'a Scope<'a>>,
-    /// A bit for each variable whose cost is charged.
+    /// A bit for each variable whose cost has been charged already: bit 0 for `json`, and the higher bits for the
+    /// variables of the enclosing loops, from the inside out.
     charged: AtomicU64,
-    /// Why loops failed, by their variable. The evaluator only learns that the variable has no value.
+    /// The failures of loops, keyed by the variable that stands for each loop. They are kept here because a resolver
+    /// can only tell the evaluator that a variable has no value, but not why.
     failures: Mutex<BTreeMap<String, FilterFailure>>,
 }
 
@@ -111,7 +114,8 @@ impl Program {
         convert: impl FnOnce(&dyn Val) -> Result<T, FilterFailure>,
     ) -> Result<T, FilterFailure> {
         let result = catch_unwind(AssertUnwindSafe(|| self.run(message, None, convert)));
-        // Checked separately, because `||`, `&&` and loops can hide the error of an operand.
+        // The cost limit is checked again here, because `||`, `&&` and loops can hide the error of an operand that
+        // exceeded it.
         if !message.is_within_limit() {
             return Err(FilterFailure::TooCostly);
         }

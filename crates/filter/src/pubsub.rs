@@ -1,4 +1,4 @@
-//! The attributes with which Google's clients see a dead letter. They aren't stored, but derived from the `quorate.*`
+//! The attributes that Google's clients expect on a dead letter. They aren't stored, but derived from the `quorate.*`
 //! attributes, so a filter has to derive them, too.
 
 use quorate_model::{Record, pubsub_names};
@@ -12,7 +12,7 @@ pub(crate) fn source_attributes(topic: &str, record: &Record) -> Option<impl Ite
     let source = get("quorate.subscription")?;
     let attempts = get("quorate.attempts")?;
     let _ = get("quorate.last_returned_ms")?;
-    // In the default project, a dot is part of the id.
+    // In the default project, a dot in the subscription's name is part of its id, and doesn't separate a project.
     let (project, id) = match pubsub_names::split(topic) {
         (project, _) if project == pubsub_names::DEFAULT_PROJECT => (project, pubsub_names::unescape_id(source)),
         _ => pubsub_names::split(source),

@@ -18,7 +18,8 @@ impl Template {
         self.0.level()
     }
 
-    /// Compiles a stored template, whatever its cost. It fails for each message that exceeds the cost limit.
+    /// Compiles a stored template, whatever its cost. A costly template fails for each message for which it exceeds the
+    /// cost limit.
     pub fn compile(text: &str) -> Result<Self, FilterError> {
         Program::parse(text, Cost::of_template).map(|(program, _)| Self(program))
     }

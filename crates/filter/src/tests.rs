@@ -163,6 +163,7 @@ fn an_invalid_filter_is_rejected_with_line_and_column() {
         ("size.startsWith('5')", "filter: found no matching overload for 'startsWith' applied to 'int.(string)'"),
         ("topic + 1 == 'a1'", "filter: Unsupported binary operator"),
     ];
+
     let mismatches = refused.map(|(text, why)| (text, why, refusal(text)));
     let mismatches: Vec<_> = mismatches.iter().filter(|(_, why, refusal)| !refusal.starts_with(why)).collect();
     assert!(mismatches.is_empty(), "{mismatches:#?}");
@@ -176,7 +177,7 @@ fn length_and_nesting_are_limited() {
     assert_eq!(refusal(&long(FILTER_BYTES_MAX + 1)), "filter: it has 1025 bytes, the limit is 1024");
 
     let deepest = usize::from(FILTER_NESTING_MAX);
-    // The comparison and its operands are two levels, and n additions are n.
+    // The comparison and its operands take two levels of nesting, and each addition takes one more.
     let chain = |levels: usize| format!("5{} == 5", " + 0".repeat(levels - 2));
     assert_eq!(verdict(&chain(deepest)), "true");
     let refused = refusal(&chain(deepest + 1));
@@ -190,7 +191,8 @@ fn length_and_nesting_are_limited() {
 
 #[test]
 fn every_listed_variable_and_function_exists() {
-    // `json` alone may be true or false.
+    // A variable alone is refused as a filter because of its type, which shows that it exists. `json` is left out,
+    // because its value may be a boolean.
     for variable in VARIABLES.iter().filter(|it| **it != "json") {
         let refused = refusal(variable);
         assert!(refused.starts_with("filter: it returns "), "{variable}: {refused}");
@@ -209,7 +211,7 @@ pub(crate) fn on_a_small_stack(work: impl FnOnce() + Send + 'static) {
     thread.join().expect("neither a panic nor an overflow");
 }
 
-/// The longest allowed text of the form `open` n times, `middle`, `close` n times.
+/// The longest text within a filter's length limit that consists of `open` n times, `middle`, and `close` n times.
 fn filled(open: &str, middle: &str, close: &str) -> String {
     let times = (FILTER_BYTES_MAX - middle.len()) / (open.len() + close.len());
     format!("{}{middle}{}", open.repeat(times), close.repeat(times))
@@ -251,6 +253,7 @@ fn deeply_nested_text_does_not_overflow_the_stack() {
         ("\n", "", ""),
         ("\u{10ffff}", "", ""),
     ];
+
     on_a_small_stack(move || {
         for (open, middle, close) in shapes {
             compile_and_evaluate(&filled(open, middle, close));

@@ -46,7 +46,8 @@ where
         publish.transcode_to().map_err(|error| Failure::new(Reason::Internal, error.to_string()))?;
     let size = parts.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     let first = v1::PublishBlobRequest { topic, partition, message: messages.pop(), size, ..Default::default() };
-    // The hash comes last, so the upload isn't skipped: many clients read no response while they send.
+    // The hash is sent last, so that the broker never skips the upload of a blob that it already has. Many HTTP clients
+    // read no response while they are still sending.
     let last = v1::PublishBlobRequest { sha256, finish: true, ..Default::default() };
 
     let request = request::grpc(route, parts, request::new_frame(0)).map(|_| requests(&first, body, &last));
@@ -107,7 +108,8 @@ where
         return Err(failure.with("size", &size.to_string()).about_range());
     }
 
-    // An error breaks the response off before its length, which clients report.
+    // An error in the middle ends the body before its `Content-Length` is reached, which HTTP clients report as a
+    // failure.
     let rest = stream::try_unfold(replies, |mut replies| async move {
         let next = replies.next_chunk().await.map_err(|failure| Status::aborted(failure.json().to_string()))?;
         Ok::<_, Status>(next.map(|reply| (Frame::data(reply.chunk), replies)))

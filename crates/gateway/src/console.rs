@@ -130,7 +130,7 @@ pub(crate) fn file(method: &Method, path: &str) -> Option<Response<Body>> {
     let mut response = Response::new(Body::new(Full::new(Bytes::from_static(content.as_bytes()))));
     let headers = [
         (CONTENT_TYPE, media_type(name)),
-        // Another node may run another version.
+        // The browser must not reuse a file unchecked, because the next node that it reaches may run another version.
         (CACHE_CONTROL, "no-cache"),
         (CONTENT_SECURITY_POLICY, POLICY),
         (REFERRER_POLICY, "no-referrer"),
@@ -147,7 +147,7 @@ mod tests {
     use std::path::{Path, PathBuf};
 
     #[test]
-    fn every_file_for_the_browser_is_served() {
+    fn every_script_style_image_and_license_in_the_console_directory_is_served() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
         let mut paths: Vec<PathBuf> = vec![root.clone()];
         while let Some(path) = paths.pop() {
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn other_paths_and_methods_are_left_to_the_api() {
+    fn the_console_answers_only_get_requests_for_its_own_files() {
         for path in ["/console/", "/console/../Cargo.toml", "/console/vendor/refresh.sh", "/app.js", "/v1/topics"] {
             assert!(file(&Method::GET, path).is_none(), "{path}");
         }

@@ -39,7 +39,7 @@ struct Encoder<'a> {
     items: usize,
     depth: usize,
     trace: Option<&'a TraceContext>,
-    /// The messages that were offered `trace`.
+    /// The number of messages that were considered for the trace context so far. [`TRACED_MESSAGES_MAX`] limits it.
     traced: usize,
 }
 
@@ -91,7 +91,8 @@ impl Encoder<'_> {
         members: &BTreeMap<String, Sources<'_>>,
         path: &FieldPath<'_>,
     ) -> Result<(), Failure> {
-        // A field has several spellings. The last in alphabetical order wins, which is the one that paths use.
+        // A request may name a field in several spellings, such as `ackDeadline` and `ack_deadline`. The last in
+        // alphabetical order wins. That is the spelling of the URL's path, so the body can't override the path.
         let mut fields = BTreeMap::new();
         for (name, sources) in members {
             // An empty object in the URL replaces the body's value.
@@ -157,6 +158,7 @@ impl Encoder<'_> {
         let number = field.number();
         let kind = field.kind();
         let mut both = [sources.body, sources.url].into_iter().flatten();
+
         if let Some(entry) = kind.as_message().filter(|_| field.is_map()) {
             let key_kind = entry.map_entry_key_field().kind();
             let value_kind = entry.map_entry_value_field().kind();
@@ -170,9 +172,11 @@ impl Encoder<'_> {
                 })
             });
         }
+
         if !field.is_list() {
             return self.value(number, &kind, sources, path);
         }
+
         let mut index = 0;
         for list in both {
             let mut rest = list.0.strip_prefix('[').ok_or_else(|| list.invalid(path, "a list"))?;
@@ -242,7 +246,7 @@ impl Encoder<'_> {
             (Value::String(value), _) => encoding::string::encode(number, &value, output),
             (Value::Bytes(value), _) => encoding::bytes::encode(number, &value, output),
             (Value::Message(value), _) => encoding::bytes::encode(number, &value.encode_to_vec(), output),
-            // `parse_scalar` returns neither.
+            // These can't occur, because `json::parse_scalar` returns neither a list nor a map.
             (Value::List(_) | Value::Map(_), _) => {}
         }
     }
@@ -310,7 +314,8 @@ impl<'a> Raw<'a> {
         Ok(())
     }
 
-    /// `None` for a list, an object, a number out of range, or a string with half a surrogate pair.
+    /// Parses the value as a scalar. `None` for a list, an object, a number out of range, or a string with half a
+    /// surrogate pair.
     fn parse_scalar(self) -> Option<Json> {
         if self.0.starts_with(['[', '{']) { None } else { serde_json::from_str(self.0).ok() }
     }

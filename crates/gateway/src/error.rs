@@ -113,7 +113,7 @@ impl Failure {
 
     /// The response, for Google's REST API if `is_pubsub`.
     pub(crate) fn into_response(mut self, is_pubsub: bool) -> Response<Body> {
-        // Google's clients know this error only by its gRPC code.
+        // Google's clients recognise a request that is too large only by the status 400, which matches its gRPC code.
         if is_pubsub && self.http == StatusCode::PAYLOAD_TOO_LARGE {
             self.http = StatusCode::BAD_REQUEST;
         }
@@ -152,7 +152,8 @@ impl From<&Status> for Failure {
         let delay = status.get_details_retry_info().and_then(|info| info.retry_delay);
         let retry = delay.map(|delay: Duration| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
         let mut failure = Self::of_message(status.code().into(), &reason, status.message(), metadata, retry);
-        // tonic uses this code only for a message beyond the size limit of its service.
+        // Without a domain, the status comes from tonic, which uses `OutOfRange` only for a message that exceeds the
+        // size limit of its service.
         if domain.is_none() && status.code() == Code::OutOfRange {
             failure.http = StatusCode::PAYLOAD_TOO_LARGE;
         }
@@ -173,7 +174,7 @@ fn code_name(code: Code) -> String {
     name
 }
 
-/// The mapping of google/rpc/code.proto.
+/// The HTTP status for a gRPC code, as `google/rpc/code.proto` maps them.
 fn status_of(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,

@@ -47,7 +47,7 @@ impl Guard {
         let host = request.uri().authority().map(|host| host.as_str().into()).or_else(|| text(&HOST));
         let origin = text(&ORIGIN);
         let is_listed = origin.as_ref().is_some_and(|origin| self.origins.iter().any(|allowed| allowed == origin));
-        // A page can't rebind its name over TLS: the broker has no certificate for that name.
+        // DNS rebinding doesn't work over TLS, because the broker has no certificate for the other site's name.
         let is_tls =
             request.uri().scheme_str() == Some("https") || origin.as_ref().is_some_and(|it| it.starts_with("https://"));
         let sender = if (self.is_local)(request.extensions()) {
@@ -60,7 +60,7 @@ impl Guard {
             return Err(Failure::new(Reason::ForeignOrigin, text).with("host", host));
         }
         let Some(origin) = origin else {
-            // Requests for links and images carry no `Origin`.
+            // A browser sends no `Origin` when it follows a link or loads an image, so `Sec-Fetch-Site` decides.
             return match text(&SEC_FETCH_SITE).as_deref() {
                 Some("cross-site" | "same-site") => Err(foreign("a page of another site")),
                 _ => Ok(Cors { origin: None }),
@@ -72,7 +72,7 @@ impl Guard {
         if is_listed { Ok(Cors { origin: request.headers().get(ORIGIN).cloned() }) } else { Err(foreign(&origin)) }
     }
 
-    /// Whether a `host` or `host:port` is allowed. An empty one is: a browser always sends a name.
+    /// Whether a `host` or `host:port` is allowed. An empty host is allowed, because a browser always sends a name.
     fn is_allowed_host(&self, host: &str) -> bool {
         let without_port = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
         let name = without_port.map_or(host, |(name, _)| name).trim_matches(['[', ']']);
@@ -90,7 +90,7 @@ impl Guard {
 /// `User-Agent`. But browsers also add `Accept-Language`. So does `fetch` in Node.js, which is recognised by sending
 /// `Sec-Fetch-Mode` without `Sec-Fetch-Site`: a page can't set either.
 fn is_browser(headers: &HeaderMap) -> bool {
-    // Every browser engine names Gecko. `Mozilla` would also match PowerShell.
+    // The `User-Agent` of every browser contains `Gecko`. Looking for `Mozilla` would also match PowerShell.
     let names_engine = |agent: &HeaderValue| agent.as_bytes().windows(5).any(|word| word == b"Gecko");
     headers.contains_key(ORIGIN)
         || headers.contains_key(SEC_FETCH_SITE)

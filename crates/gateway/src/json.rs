@@ -100,6 +100,7 @@ pub(crate) fn parse_scalar(kind: &Kind, json: Json, path: &FieldPath<'_>) -> Res
         Json::String(text) => Ok(text),
         other => Err(invalid(path, &other, expected)),
     };
+
     Ok(match kind {
         Kind::Bool => Value::Bool(json.as_bool().ok_or_else(|| invalid(path, &json, "true or false"))?),
         Kind::String => Value::String(text(json, "text")?),
@@ -115,7 +116,7 @@ pub(crate) fn parse_scalar(kind: &Kind, json: Json, path: &FieldPath<'_>) -> Res
         }
         Kind::Enum(kind) => {
             let named = json.as_str().and_then(|name| kind.get_value_by_name(name));
-            // A query has its numbers as text.
+            // In a URL's query, the number of an enum value arrives as text.
             let number = || json.as_i64().or_else(|| json.as_str()?.parse().ok());
             let numbered = || kind.get_value(number()?.try_into().ok()?);
             let value = named.or_else(numbered).ok_or_else(|| {
@@ -168,14 +169,15 @@ fn parse_well_known(
     if json.as_str().is_some_and(|text| text.len() > WELL_KNOWN_BYTES_MAX) {
         return Err(invalid(path, json, &format!("at most {WELL_KNOWN_BYTES_MAX} bytes")));
     }
-    // Protobuf's JSON form has only camel case. The names of `proto/` are accepted too.
+    // Protobuf's JSON form allows only camel case in a field mask. The snake case of `proto/` is accepted too.
     if let Some(names) = json.as_str().filter(|_| descriptor.name() == "FieldMask") {
         let names = names.split(',').map(str::trim).filter(|name| !name.is_empty());
         let mut mask = DynamicMessage::new(descriptor.clone());
         mask.set_field_by_name("paths", Value::List(names.map(|name| Value::String(snake_case(name))).collect()));
         return Ok(mask);
     }
-    // Protobuf's JSON form has only seconds. The units of the command line and the configuration are accepted too.
+    // Protobuf's JSON form gives a duration only in seconds. The units of the command line and the configuration, such
+    // as `7d`, are accepted too.
     let with_units = json.as_str().filter(|_| descriptor.name() == "Duration").and_then(parse_duration);
     let standard = match with_units {
         Some(duration) => Json::String(format!("{}.{:09}s", duration.as_secs(), duration.subsec_nanos())),

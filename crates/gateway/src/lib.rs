@@ -66,7 +66,7 @@ pub struct Gateway(Arc<Shared>);
 struct Shared {
     guard: Guard,
     pubsub_descriptors: &'static [u8],
-    /// The routes of Google's REST API. Built on its first request.
+    /// The routes of Google's REST API. They are built when the first request for that API arrives.
     pubsub_routes: OnceLock<Routes>,
 }
 
@@ -221,6 +221,7 @@ impl Shared {
         if let Some(file) = console::file(request.method(), request.uri().path()) {
             return file;
         }
+
         let is_pubsub = is_pubsub(request.uri().path());
         let cors = match self.guard.admit(&request) {
             Ok(cors) => cors,
@@ -229,6 +230,7 @@ impl Shared {
         if request.method() == Method::OPTIONS {
             return cors.preflight(request.headers());
         }
+
         let headers = request.headers();
         let timeout = response_timeout(headers);
         let challenge = challenge(headers);
@@ -241,6 +243,7 @@ impl Shared {
                 Err(Failure::new(Reason::DeadlineExceeded, text))
             }),
         };
+
         let mut response = match result {
             Ok(response) => response,
             Err(failure) if reconnects && failure.is_temporary() => stream::only_error(&failure),
@@ -311,9 +314,9 @@ mod tests {
         assert_eq!([of("5"), of("x"), of(""), response_timeout(&HeaderMap::new())], [None; 4]);
     }
 
-    /// Generators leave out an operation that breaks one of these rules.
+    /// Generators of API clients leave out an operation that breaks one of the rules that this test checks.
     #[test]
-    fn openapi_paths_parameters_and_bodies_suit_generators() {
+    fn openapi_paths_are_distinct_and_declare_their_parameters_and_body_schemas() {
         let document: serde_json::Value = serde_json::from_str(openapi()).unwrap();
         let mut shapes = std::collections::BTreeSet::new();
         for (path, operations) in document["paths"].as_object().unwrap() {

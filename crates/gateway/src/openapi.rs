@@ -42,8 +42,8 @@ pub(crate) fn document(routes: &Routes) -> Json {
     })
 }
 
-/// A route's path, with `{name}` in place of `{topic.name}`. Generators refuse a dot there, and OpenAPI forbids paths
-/// that differ only in the name of a parameter.
+/// A route's path, with `{name}` in place of `{topic.name}`. Generators of API clients refuse a dot there, and OpenAPI
+/// forbids paths that differ only in the name of a parameter.
 fn path(route: &Route) -> String {
     let shorten = |path: String, name: &str| path.replace(&format!("{{{name}}}"), &format!("{{{}}}", last_name(name)));
     route.template.names().fold(route.template.to_string(), shorten)
@@ -61,7 +61,7 @@ fn operation(route: &Route) -> Json {
     let in_path: BTreeSet<&str> = route.template.names().collect();
     let is_in_query = |field: &FieldDescriptor| match &route.body {
         _ if in_path.contains(field.name()) => false,
-        // The gateway sets these.
+        // The gateway decides these two fields of a read, so they aren't parameters.
         _ if route.form == Form::Read && ["as_batches", "report_start"].contains(&field.name()) => false,
         RequestBody::None => true,
         RequestBody::Request => false,
@@ -158,7 +158,8 @@ fn in_query(field: &FieldDescriptor, prefix: &str, depth: usize, parameters: &mu
     let schema = match inner {
         None => value(field),
         Some(_) if is_flag(field) => json!({ "type": "boolean" }),
-        // Generators don't agree on how an object is written in a query.
+        // A map is passed as JSON text, because generators of API clients don't agree on how to write an object in a
+        // query.
         Some(_) if field.is_map() => {
             about += " A JSON object.";
             json!({ "type": "string", "contentMediaType": "application/json" })
@@ -176,7 +177,7 @@ fn in_query(field: &FieldDescriptor, prefix: &str, depth: usize, parameters: &mu
     parameters.push(json!({ "name": name, "in": "query", "description": about, "schema": schema }));
 }
 
-/// Adds a message and every message type that it refers to.
+/// Adds a message type to `all`, together with every message type that it refers to.
 fn collect(message: &MessageDescriptor, all: &mut BTreeMap<String, MessageDescriptor>) {
     if is_well_known(message) || (!message.is_map_entry() && all.insert(name(message), message.clone()).is_some()) {
         return;

@@ -36,8 +36,8 @@ pub(crate) fn is_ignored_field(message: &MessageDescriptor, name: &str) -> bool 
     ignored.is_some_and(|(_, fields)| fields.contains(&snake_case(name).as_str()))
 }
 
-/// Whether a field is declared as `bytes` in place of an unsupported message, which the service refuses unless it is
-/// empty.
+/// Whether `proto/google` declares a field as `bytes` where Google has a message type that Quorate doesn't support. The
+/// service refuses such a field unless it is empty.
 pub(crate) fn stands_for_message(field: &FieldDescriptor) -> bool {
     let parent = field.parent_message();
     is_google(parent) && matches!(parent.name(), "Topic" | "Subscription" | "Binding") && field.kind() == Kind::Bytes
@@ -46,7 +46,8 @@ pub(crate) fn stands_for_message(field: &FieldDescriptor) -> bool {
 /// Whether a query parameter is one that every API of Google takes. Fails if it asks for a format other than JSON.
 pub(crate) fn is_system_parameter(name: &str, value: &str) -> Result<bool, Failure> {
     match name.strip_prefix('$').unwrap_or(name) {
-        // Clients that ask for `json;enum-encoding=int` also read the names of enum values.
+        // The option in `json;enum-encoding=int` can be ignored: clients that ask for it also accept the names of enum
+        // values.
         "alt" if value.split(';').next() == Some("json") => Ok(true),
         "alt" => Err(Failure::invalid(name, value, "json")),
         other => Ok(IGNORED_PARAMETERS.contains(&other)),

@@ -39,13 +39,13 @@ const FORWARDED_HEADERS: [HeaderName; 5] = [
     HeaderName::from_static("quorate-cluster-id"),
 ];
 
-/// Marks a message as an event in the binary mode of CloudEvents.
+/// The header that marks a request as an event in the binary mode of CloudEvents.
 const CLOUD_EVENT: &str = "ce-specversion";
 
 /// The CloudEvents header for the partition key. It becomes the ordering key.
 const CLOUD_EVENT_KEY: &str = "ce-partitionkey";
 
-/// Marks a read with `next_offsets`, in the extensions of the gRPC request.
+/// A marker in the extensions of a gRPC request: the request is a read that resumes from `next_offsets`.
 #[derive(Clone, Copy)]
 pub(crate) struct Resumed;
 
@@ -59,6 +59,7 @@ pub(crate) async fn transcode(
     check_utf8("path", uri.path())?;
     check_utf8("query", uri.query().unwrap_or_default())?;
     let query = parse_query(uri.query().unwrap_or_default().as_bytes());
+
     let frame = match route.form {
         Form::Json | Form::Read | Form::Upload | Form::Download => {
             let body =
@@ -84,6 +85,7 @@ pub(crate) async fn transcode(
             frame
         }
     };
+
     Ok(grpc(route, parts, frame))
 }
 
@@ -145,6 +147,7 @@ fn from_json<'a>(
         (RequestBody::Field(field), body) => (body, Some(field.as_str())),
         (_, body) => (body.map(Raw::require_object).transpose()?, None),
     };
+
     let mut request = Map::new();
     let input = route.rpc.input();
     for (name, text) in fields {
@@ -155,18 +158,21 @@ fn from_json<'a>(
             continue;
         }
         check_path_is_kept(&input, fields, &name, &text)?;
-        // `start.latest=false` selects nothing.
+        // A flag such as `start.latest` is a message without fields. With the value `false`, it stays unset.
         if text != "false" || !resolve(&input, &name).and_then(|mut path| path.pop()).is_some_and(|it| is_flag(&it)) {
             set(&input, &mut request, &name, &text, &name)?;
         }
     }
+
     if route.form == Form::Read {
         request.insert("report_start".to_owned(), true.into());
-        // The id is newer than the URL, which `EventSource` repeats unchanged.
+        // `Last-Event-ID` overrides the URL's `next_offsets`. The header is more recent, because `EventSource` repeats
+        // the URL unchanged when it reconnects.
         if let Some(id) = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) {
             request.insert("next_offsets".to_owned(), parse_event_id(&String::from_utf8_lossy(id.as_bytes()))?);
         }
     }
+
     let url = Json::Object(request).to_string();
     let mut frame = new_frame(body_bytes + url.len());
     let sources = Sources { body, url: Some(Raw::new(url.as_bytes())?) };
@@ -247,6 +253,7 @@ fn set(
         }
         return Err(Failure::invalid(full_name, text, &json::expected_fields(descriptor)));
     };
+
     let kind = field.kind();
     if let Some(rest) = rest {
         let inner = kind.as_message().filter(|inner| !field.is_list() && !json::is_well_known(inner));
@@ -259,10 +266,11 @@ fn set(
         }
         return set(inner, value, rest, text, full_name);
     }
+
     let value = match (&kind, text) {
         (Kind::Bool, "true") => true.into(),
         (Kind::Bool, "false") => false.into(),
-        // Selects a message without fields, such as `start.earliest`.
+        // An empty value or `true` sets a message without fields, such as `start.earliest`.
         (Kind::Message(inner), "" | "true") if !json::is_well_known(inner) => Json::Object(Map::new()),
         (Kind::Message(_), _) if field.is_map() => {
             let invalid = |_| Failure::invalid(full_name, text, &format!("a JSON object, or {full_name}.KEY=VALUE"));
@@ -277,6 +285,7 @@ fn set(
         (Kind::Message(inner), _) if is_partition(inner) => serde_json::json!({ "partition": text }),
         _ => text.into(),
     };
+
     if field.is_list() {
         match object.entry(first).or_insert_with(|| Json::Array(Vec::new())) {
             Json::Array(items) => items.push(value),
@@ -288,7 +297,7 @@ fn set(
     Ok(())
 }
 
-/// Whether a query gives a message as the number of its partition.
+/// Whether a message type is `PartitionPosition`, which a query writes as just the number of the partition.
 pub(crate) fn is_partition(message: &MessageDescriptor) -> bool {
     message.full_name() == "quorate.v1.PartitionPosition"
 }

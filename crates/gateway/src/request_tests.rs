@@ -146,13 +146,16 @@ fn mutated_requests_never_panic_and_encode_to_valid_protobuf() {
         ("GET", "/v1/topics/t:read?partitions=1&next_offsets=%7B%221%22:2%7D&next_offsets.0=3&start.latest=false", ""),
         ("GET", "/v1/topics/t:read?start.time=2030-01-31T08:00:00Z&filter=size%3E1", ""),
     ];
+
     for (method, uri, body) in &valid {
         let request = Request::builder().method(*method).uri(*uri).body(body.as_bytes().to_vec());
         assert_eq!(transcode(request.unwrap()).err(), None, "{uri}");
     }
+
     let requests = select(valid).prop_flat_map(|(method, uri, body)| (Just(method), mutated(uri), mutated(body)));
     let headers = (mutated("[::1]:50051"), mutated("http://b:1"), mutated("300m"), mutated("a%20b"));
     let guard = Guard { origins: Vec::new(), hosts: Vec::new(), is_local: |_| false };
+
     proptest!(config(), |((method, uri, body) in requests, (host, origin, timeout, key) in headers)| {
         let input_bytes = uri.len() + body.len();
         if let Ok(mut request) = Request::builder().method(method).uri(uri).header("ce-specversion", "1").body(body) {

@@ -145,9 +145,9 @@ fn text(message: &DynamicMessage, field: &str) -> String {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Template {
     text: String,
-    /// `*` matches any segment that isn't empty.
+    /// The segments of the path, without the verb. `*` matches any segment that isn't empty.
     segments: Vec<String>,
-    /// The fields of the request, and the segments that each consists of.
+    /// The request's fields that the path sets, each with the range of `segments` that makes up its value.
     fields: Vec<(String, Range<usize>)>,
     verb: String,
 }
@@ -158,7 +158,7 @@ impl Template {
         let split = |part: &str| part.split('/').filter(|it| !it.is_empty()).map(str::to_owned).collect::<Vec<_>>();
         let mut segments = Vec::new();
         let mut fields = Vec::new();
-        // Every other part is inside braces.
+        // After the split, the parts at odd positions are those that were inside braces.
         for (index, part) in path.split(['{', '}']).enumerate() {
             if index.is_multiple_of(2) {
                 segments.extend(split(part));

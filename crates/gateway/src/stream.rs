@@ -23,7 +23,8 @@ use crate::route::{Form, Route};
 /// The header in which `EventSource` returns the last event id when it reconnects.
 pub(crate) const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-/// Silence after which an event stream sends a comment. Proxies commonly close a connection that is idle for a minute.
+/// How long an event stream may be silent before it sends a comment line. Proxies commonly close a connection that is
+/// idle for a minute.
 const HEARTBEAT: Duration = Duration::from_secs(15);
 
 /// The size at which a chunk of the response is complete. Event ids can make the text of a gRPC response a thousand
@@ -59,7 +60,7 @@ impl Format {
         let headers = [
             (CONTENT_TYPE, if self == Self::Lines { "application/x-ndjson" } else { "text/event-stream" }),
             (CACHE_CONTROL, "no-store"),
-            // nginx would hold back lines until its buffer is full.
+            // Without this header, nginx would hold back lines until its buffer is full.
             (HeaderName::from_static("x-accel-buffering"), "no"),
         ];
         response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
@@ -77,15 +78,17 @@ pub(crate) fn parse_event_id(id: &str) -> Result<Json, Failure> {
     offsets.map(Json::Object).ok_or_else(|| Failure::invalid("Last-Event-ID", id, "an event's id, such as 0:12,1:7"))
 }
 
-/// An event stream that has only an error. `EventSource` reconnects after it, but gives up after an error status.
+/// An event stream whose only event is an error. It replaces an HTTP error status, because `EventSource` reconnects
+/// after a stream has ended, but gives up after an error status.
 pub(crate) fn only_error(failure: &Failure) -> Response<Body> {
     let event = Format::Events.line(&failure.json(), Some("error"));
     Format::Events.response(Body::new(Full::new(Bytes::from(event))))
 }
 
-/// The HTTP response for the body of a gRPC stream. `is_resumed`: the request is a read with `next_offsets`.
+/// The HTTP response for the body of a gRPC stream. `is_resumed` tells whether the request is a read with
+/// `next_offsets`.
 pub(crate) fn response(route: &Route, body: Body, format: Format, is_resumed: bool) -> Response<Body> {
-    let objects = Objects {
+    let objects = JsonChunks {
         body,
         frames: Frames::default(),
         output: route.rpc.output(),
@@ -109,8 +112,8 @@ pub(crate) fn response(route: &Route, body: Body, format: Format, is_resumed: bo
     format.response(Body::new(StreamBody::new(chunks)))
 }
 
-/// The objects of a stream, as text.
-struct Objects {
+/// Turns the messages of a gRPC response stream into chunks of JSON text.
+struct JsonChunks {
     body: Body,
     frames: Frames,
     output: MessageDescriptor,
@@ -120,13 +123,13 @@ struct Objects {
     /// Whether the node has reported where each partition starts. Only then can a read resume from `next_offsets`.
     has_started: bool,
     is_resumed: bool,
-    /// Messages of the last gRPC response that are in no chunk yet.
+    /// The messages from the last gRPC response of a read that haven't been written to a chunk yet.
     unsent: std::vec::IntoIter<Json>,
     is_finished: bool,
 }
 
-impl Objects {
-    /// The next chunk. Nothing is lost if the future is dropped.
+impl JsonChunks {
+    /// The next chunk of text. Nothing is lost if the future is dropped, which happens at each heartbeat.
     async fn next(&mut self) -> Option<String> {
         while !self.is_finished {
             if self.unsent.len() > 0 {
@@ -155,7 +158,8 @@ impl Objects {
         None
     }
 
-    /// Takes a gRPC response. Returns its text, except for the messages of a read, which go to `unsent`.
+    /// Converts one gRPC response to text. The messages of a read aren't returned but put into `unsent`, to be written
+    /// in chunks.
     fn receive(&mut self, response: &DynamicMessage) -> Result<String, Failure> {
         let mut object = json::print(response);
         if self.next_offsets.is_none() {
@@ -197,7 +201,8 @@ impl Objects {
 
     fn advance(&mut self, partition: Option<u64>, next: Option<u64>) {
         if let (Some(offsets), Some(partition), Some(next)) = (&mut self.next_offsets, partition, next) {
-            // A lagging replica may end before the offset that the read resumed from.
+            // The offset never moves back, although a lagging replica may report an end before the offset that the read
+            // resumed from.
             offsets.entry(partition).and_modify(|known| *known = next.max(*known)).or_insert(next);
         }
     }
@@ -238,7 +243,7 @@ mod tests {
 
     use super::*;
 
-    /// The body for a read that gets these responses, and then waits.
+    /// The HTTP body of a read whose gRPC stream sends these responses, and then stays open in silence.
     fn read(responses: Vec<Content>, format: Format, is_resumed: bool) -> Body {
         let frames = responses.into_iter().map(|content| {
             let message = v1::ReadResponse { content: Some(content) }.encode_to_vec();
@@ -291,7 +296,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_ignores_next_offsets_is_reported() {
+    async fn a_resumed_read_fails_if_the_node_does_not_report_its_start_offsets() {
         assert!(chunk(&mut read(vec![messages(1)], Format::Lines, true)).await.contains("too old to resume"));
         assert!(chunk(&mut read(vec![messages(1)], Format::Events, false)).await.starts_with("data: "));
     }

@@ -22,7 +22,8 @@ const TRACED_TYPES: [&str; 3] =
 pub(crate) struct TraceContext(Vec<(&'static str, String)>);
 
 impl TraceContext {
-    /// `None` without exactly one valid `traceparent`. The specification has an invalid one ignored.
+    /// Reads the trace context from a request's headers. `None` unless there is exactly one valid `traceparent`: the
+    /// specification says to ignore an invalid one.
     pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
         let mut parents = headers.get_all(PARENT).iter();
         let parent = parents.next().filter(|_| parents.next().is_none())?.to_str().ok()?;
@@ -35,8 +36,8 @@ impl TraceContext {
         Some(Self(attributes))
     }
 
-    /// The attributes to add to a message that has `count` already. There are none if it has a context of its own, or
-    /// would exceed the limit.
+    /// The attributes to add to a message that has `count` attributes already. There are none if the message has a
+    /// trace context of its own, or would exceed [`ATTRIBUTES_MAX`].
     pub(crate) fn attributes(&self, count: usize, has_context: bool) -> &[(&'static str, String)] {
         if has_context || count + self.0.len() > ATTRIBUTES_MAX { &[] } else { &self.0 }
     }
