@@ -12,8 +12,8 @@ use std::{env, fs};
 use definition::{Message, Versions};
 
 /// The APIs that a node offers, with their lowest and highest versions. Clients choose their code paths from this list,
-/// so it has only what is built, or is refused with an error that clients print.
-/// Produce starts at 0 because librdkafka doesn't compress otherwise (KAFKA-18659).
+/// so it has only APIs that the node implements, or refuses with an error that clients print. Produce starts at version
+/// 0 because librdkafka doesn't compress otherwise (KAFKA-18659).
 const OFFERED: &[(&str, i16, i16)] = &[
     ("Produce", 0, 12),
     ("Fetch", 4, 16),

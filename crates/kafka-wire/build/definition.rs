@@ -7,7 +7,8 @@ use std::num::ParseIntError;
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The fields of offered versions that Kafka 4.0 has removed: the message, the field before, and the definition.
+/// Fields that Kafka 4.0 has removed from its definitions, but that old versions which a node offers still have. Each
+/// entry holds the message's name, the name of the preceding field, and the removed field's definition.
 const REMOVED_FIELDS: [(&str, &str, &str); 4] = [
     ("ListOffsetsRequest", "Timestamp", r#"{"name":"MaxNumOffsets","type":"int32","versions":"0","default":"1"}"#),
     ("ListOffsetsResponse", "ErrorCode", r#"{"name":"OldStyleOffsets","type":"[]int64","versions":"0"}"#),
@@ -70,7 +71,7 @@ impl Message {
     }
 }
 
-/// The list that has the field with this name, at any depth, and the field's position.
+/// Finds the field with this name at any depth. Returns the list of fields that contains it, and its index there.
 fn find<'a>(fields: &'a mut Vec<Field>, name: &str) -> Option<(&'a mut Vec<Field>, usize)> {
     match fields.iter().position(|field| field.name == name) {
         Some(at) => Some((fields, at)),

@@ -12,7 +12,7 @@ pub(crate) struct Api {
     pub(crate) response: Message,
 }
 
-/// The rows of the macro `apis!`.
+/// The source of a call of the macro `apis!`, with one row for each API.
 pub(crate) fn table(apis: &[Api]) -> String {
     let row = |Api { name, offered: Versions { first, last }, request, .. }: &Api| {
         let key = request.api_key;
@@ -22,7 +22,7 @@ pub(crate) fn table(apis: &[Api]) -> String {
     format!("apis! {{\n{}}}\n", apis.iter().map(row).collect::<String>())
 }
 
-/// One module for each message, with all of its structs.
+/// The source of all requests and responses: one module for each message, with all of its structs.
 pub(crate) fn messages(apis: &[Api]) -> Result<String, String> {
     let mut out = String::new();
     for api in apis {
@@ -42,16 +42,16 @@ pub(crate) fn messages(apis: &[Api]) -> Result<String, String> {
     Ok(out)
 }
 
-/// The structs of one message, by name.
+/// The module that is being generated for one message. `structs` holds the source of each struct by the struct's name.
 struct Module<'a> {
     message: &'a Message,
     offered: Versions,
     structs: BTreeMap<String, String>,
 }
 
-/// The source of one struct, part by part.
+/// The pieces of one struct's source. Each field appends its lines to the pieces that concern it.
 #[derive(Default)]
-struct Parts {
+struct StructSource {
     fields: String,
     defaults: String,
     reads: String,
@@ -63,12 +63,12 @@ struct Parts {
 
 impl Module<'_> {
     fn add_struct(&mut self, name: &str, fields: &[Field]) -> Result<(), String> {
-        let mut parts = Parts::default();
+        let mut parts = StructSource::default();
         let offered = self.offered;
         for field in fields.iter().filter(|field| !field.versions.within(offered).is_empty()) {
             self.add_field(field, &mut parts)?;
         }
-        let Parts { fields, defaults, reads, writes, tagged_reads, tagged_writes, errors } = parts;
+        let StructSource { fields, defaults, reads, writes, tagged_reads, tagged_writes, errors } = parts;
         let (read_tagged, write_tagged) = if tagged_reads.is_empty() {
             ("from.skip_tagged()?;".to_owned(), "to.no_tagged();".to_owned())
         } else {
@@ -93,14 +93,16 @@ impl Module<'_> {
         Ok(())
     }
 
-    fn add_field(&mut self, field: &Field, parts: &mut Parts) -> Result<(), String> {
+    fn add_field(&mut self, field: &Field, parts: &mut StructSource) -> Result<(), String> {
         let name = field_name(&field.name);
         let present = field.versions.within(self.offered);
         let nullable = field.nullable_versions.unwrap_or(Versions::NONE).within(present);
         let kind = self.type_of(field)?;
+
         if nullable.is_empty() && (kind == "ErrorCode" || kind.starts_with("Vec<")) {
             parts.errors += &format!("let code = self.{name}.first_error(); if code.is_error() {{ return code; }}\n");
         }
+
         let value = match field.default_text().as_deref() {
             None | Some("" | "null") => "Default::default()".to_owned(),
             Some(text) if kind == "String" => format!("{text:?}.to_owned()"),
@@ -117,8 +119,10 @@ impl Module<'_> {
             let write = format!("to.nullable(self.{name}.as_ref(), {})", self.condition("to", nullable));
             (format!("Option<{kind}>"), default, read, write)
         };
+
         parts.fields += &format!("    pub {name}: {kind}, // versions {}-{}\n", present.first, present.last);
         parts.defaults += &format!("{name}: {default}, ");
+
         let is_read = self.condition("from", present);
         let is_written = self.condition("to", present);
         if let Some(tag) = field.tag {
@@ -167,7 +171,7 @@ impl Module<'_> {
     }
 }
 
-/// The Rust name of a field. One of Kafka's names is a keyword.
+/// The Rust name of a field. Kafka's name `Match` would become a keyword, so it is escaped.
 fn field_name(name: &str) -> String {
     if name == "Match" { "r#match".to_owned() } else { snake_case(name) }
 }

@@ -10,9 +10,9 @@ use super::{DecodeError, Field, messages};
 
 /// The request of an API.
 pub trait Request: Field + Debug + Send + Sync + 'static {
-    /// The API.
+    /// The API that this request calls.
     const API: Api;
-    /// Its response.
+    /// The type of the response to this request.
     type Response: Response;
 }
 
@@ -31,7 +31,7 @@ macro_rules! apis {
         }
 
         impl Api {
-            /// All offered APIs, by key.
+            /// All offered APIs, in the order of their keys.
             pub const ALL: &[Api] = &[$(Api::$name,)*];
 
             /// The API with this number on the wire, if it is offered.

@@ -16,7 +16,7 @@ pub struct Client<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
-    /// Uses a connected stream.
+    /// Creates a client on a stream that is already connected.
     pub fn new(stream: S) -> Self {
         Self { stream, client_id: "quorate".to_owned(), last_correlation_id: 0 }
     }
@@ -27,7 +27,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         Self { client_id: client_id.to_owned(), ..self }
     }
 
-    /// The stream, for bytes that aren't a request.
+    /// The underlying stream, so that a test can send or read raw bytes.
     pub fn stream(&mut self) -> &mut S {
         &mut self.stream
     }

@@ -4,7 +4,8 @@ use bytes::Bytes;
 
 use super::{DecodeError, ErrorCode, Reader, Writer};
 
-/// Arrays get at most this capacity in advance. Longer ones grow as their elements turn out to be present.
+/// The most elements for which an array allocates in advance. A longer array grows as its elements are read, so that a
+/// false length can't make the node allocate much memory.
 const PREALLOCATED_MAX: usize = 1024;
 
 /// A value of the wire format.
@@ -31,7 +32,7 @@ pub(super) trait Nullable: Field + Default {
     fn write_nullable(value: Option<&Self>, to: &mut Writer);
 }
 
-/// A generated struct.
+/// Marks the structs that the build script generates from Kafka's definitions.
 pub(super) trait Struct: Field + Default {}
 
 /// The id of a topic.
@@ -39,7 +40,7 @@ pub(super) trait Struct: Field + Default {}
 pub struct Uuid(pub [u8; 16]);
 
 impl Uuid {
-    /// No id.
+    /// The value with which Kafka's protocol says that no topic id is given.
     pub const ZERO: Self = Self([0; 16]);
 }
 
@@ -48,7 +49,7 @@ impl Uuid {
 pub struct Records(pub Vec<Bytes>);
 
 impl Records {
-    /// The bytes of all chunks.
+    /// The total length of all chunks, in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.iter().map(Bytes::len).sum()
@@ -204,7 +205,7 @@ impl<T: Field> Nullable for Vec<T> {
     }
 }
 
-/// A nullable struct follows one byte, which is negative for null.
+/// A nullable struct is preceded by one byte, which is negative if the struct is null.
 impl<T: Struct> Nullable for T {
     fn read_nullable(from: &mut Reader) -> Result<Option<Self>, DecodeError> {
         if i8::read(from)? < 0 { Ok(None) } else { T::read(from).map(Some) }

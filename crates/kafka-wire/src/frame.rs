@@ -14,7 +14,7 @@ pub struct RequestHeader {
     pub api_key: i16,
     /// The version of the API.
     pub version: i16,
-    /// The number that the response repeats.
+    /// The request's number. The response repeats it, so that the client can match the two.
     pub correlation_id: i32,
     /// The client's name for itself. Empty if it is null; bytes that aren't UTF-8 are replaced.
     pub client_id: String,
@@ -90,7 +90,8 @@ pub fn decode_response<R: Request>(version: i16, frame: Bytes) -> Result<(i32, R
     Ok((correlation_id, Field::read(&mut from)?))
 }
 
-/// A client must be able to read the header of ApiVersions before it knows which versions the node has.
+/// Whether a response's header may have tagged fields. That of ApiVersions never has, because a client must be able to
+/// read it before it knows which versions the node offers.
 fn has_flexible_response_header(api: Api) -> bool {
     api != Api::ApiVersions
 }

@@ -44,7 +44,7 @@ pub struct Reader {
     elements_left: usize,
 }
 
-/// Reads the tagged field with a tag. The reader has only that field's bytes.
+/// A callback that is given a tag and reads that tagged field. The reader that it gets holds only that field's bytes.
 type ReadTagged<'a> = &'a mut dyn FnMut(u32, &mut Reader) -> Result<(), DecodeError>;
 
 impl Reader {
@@ -89,7 +89,7 @@ impl Reader {
         Err(DecodeError::Varint)
     }
 
-    /// The length of bytes or of an array. `None` is null.
+    /// Reads the length of a byte string or of an array. Returns `None` if the value is null.
     pub(super) fn length(&mut self) -> Result<Option<usize>, DecodeError> {
         if self.is_flexible {
             return Ok((self.varint()? as usize).checked_sub(1));
@@ -97,7 +97,7 @@ impl Reader {
         Ok(usize::try_from(i32::from_be_bytes(self.fixed()?)).ok())
     }
 
-    /// The bytes of a string. `None` is null.
+    /// Reads the bytes of a string, without checking that they are UTF-8. Returns `None` if the string is null.
     pub(super) fn string_bytes(&mut self) -> Result<Option<Bytes>, DecodeError> {
         let length =
             if self.is_flexible { self.length()? } else { usize::try_from(i16::from_be_bytes(self.fixed()?)).ok() };
@@ -107,14 +107,16 @@ impl Reader {
         }
     }
 
-    /// Checks a count before anything is allocated for it. Every element takes at least one byte.
+    /// Checks the number of an array's elements against the bytes that are left and against the request's limit, before
+    /// anything is allocated for them. Every element takes at least one byte.
     pub(super) fn admit_elements(&mut self, count: usize) -> Result<(), DecodeError> {
         self.require(count)?;
         self.elements_left = self.elements_left.checked_sub(count).ok_or(DecodeError::TooManyElements)?;
         Ok(())
     }
 
-    /// Reads a field that is nullable in some versions. `may_be_null`: this version is one of them.
+    /// Reads a field that is nullable in some versions. `may_be_null` tells whether the message's version is among
+    /// them.
     pub(super) fn nullable<T: Nullable>(&mut self, may_be_null: bool) -> Result<Option<T>, DecodeError> {
         if may_be_null { T::read_nullable(self) } else { T::read(self).map(Some) }
     }

@@ -31,7 +31,7 @@ fn requests_have_the_layout_of_the_protocol_guide() {
 }
 
 #[test]
-fn null_is_allowed_only_in_the_versions_that_have_it() {
+fn a_null_array_is_decoded_only_in_versions_in_which_the_field_is_nullable() {
     let all_topics = MetadataRequest { topics: None, ..Default::default() };
     let null = body_of(encode_request(1, 0, "", &all_topics));
     assert_eq!(decode_request::<MetadataRequest>(1, null.clone()), Ok(all_topics.clone()));
@@ -47,7 +47,7 @@ fn the_response_to_api_versions_never_has_a_flexible_header() {
 }
 
 #[test]
-fn tagged_fields_survive_and_large_batches_are_not_copied() {
+fn a_fetch_response_round_trips_with_tagged_fields_and_without_copying_large_batches() {
     let batch = Bytes::from(vec![7; 100_000]);
     let partition = PartitionData {
         current_leader: LeaderIdAndEpoch { leader_id: 2, leader_epoch: 9 },
@@ -63,7 +63,7 @@ fn tagged_fields_survive_and_large_batches_are_not_copied() {
 }
 
 #[test]
-fn a_count_is_checked_before_anything_is_allocated() {
+fn an_array_length_beyond_the_remaining_bytes_or_the_element_limit_is_refused() {
     let decoded = decode_request::<DeleteGroupsRequest>(0, Bytes::from_static(b"\x7f\xff\xff\xff\0\0"));
     assert_eq!(decoded, Err(DecodeError::Truncated { need: (1 << 31) - 1, left: 2 }));
     for (count, is_accepted) in [(ELEMENTS_MAX, true), (ELEMENTS_MAX + 1, false)] {
@@ -84,12 +84,13 @@ fn a_string_that_is_too_long_is_cut_between_characters() {
 
 /// The fuzz target `request_decode` checks the same property, with coverage guidance.
 #[test]
-fn random_requests_are_refused_or_encode_to_a_fixed_point() {
+fn a_random_request_is_refused_or_stays_the_same_when_reencoded_twice() {
     let mut random = fastrand::Rng::with_seed(58);
     for &api in Api::ALL {
         for version in api.versions() {
             let header = RequestHeader { api_key: api.key(), version, correlation_id: 0, client_id: String::new() };
-            // Small bytes make short strings and arrays, so that many bodies are valid.
+            // Most random bytes are small, because they then read as lengths of short strings and arrays, and many
+            // bodies are valid.
             let likely = u8::from(api.is_flexible(version));
             let mut accepted = 0;
             for _ in 0..1000 {

@@ -6,14 +6,14 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::field::Nullable;
 
-/// Shorter byte strings are copied, which costs less than another slice in a vectored write.
+/// Byte strings up to this length are copied into the buffer, which costs less than another slice in a vectored write.
 const COPIED_BYTES_MAX: usize = 2048;
 
 /// One message while it is encoded.
 #[derive(Debug)]
 pub struct Writer {
     buffer: BytesMut,
-    /// Byte strings that aren't copied, each with its position in `buffer`.
+    /// The large byte strings, which aren't copied, each with the position in `buffer` at which it is to be inserted.
     shared: Vec<(usize, Bytes)>,
     version: i16,
     is_flexible: bool,
@@ -48,7 +48,7 @@ impl Writer {
         self.buffer.put_u8(value.to_le_bytes()[0]);
     }
 
-    /// Writes the length of bytes or of an array. `None` is null.
+    /// Writes the length of a byte string or of an array, or the marker for null if it is `None`.
     pub(super) fn length(&mut self, length: Option<usize>) {
         if self.is_flexible {
             self.varint(length.map_or(0, |length| length + 1));
@@ -75,7 +75,8 @@ impl Writer {
         self.put(text.unwrap_or_default().as_bytes());
     }
 
-    /// Writes a field that is nullable in some versions. In the others, `None` becomes the empty value.
+    /// Writes a field that is nullable in some versions. In a version in which it isn't, `None` is written as the empty
+    /// value.
     pub(super) fn nullable<T: Nullable>(&mut self, value: Option<&T>, may_be_null: bool) {
         match value {
             value if may_be_null => T::write_nullable(value, self),

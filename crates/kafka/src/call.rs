@@ -19,15 +19,15 @@ pub enum Listener {
     Kafka,
 }
 
-/// Memory reservations and permits that last until a response is written.
+/// Memory reservations and permits that are held until a response is written.
 pub(crate) type Guards = Vec<Box<dyn Send>>;
 
-/// The share sessions that a connection has opened. They end with it.
+/// The share sessions that a connection has opened. They end when the connection closes.
 pub(crate) type ShareSessions = Arc<Mutex<Vec<ShareSessionOwner>>>;
 
 /// One request of a connection.
 pub(crate) struct Call {
-    /// A session of this request alone. Its deadline is [`REQUEST_TIME_MAX`] away.
+    /// The broker session for this request alone. Its deadline is [`REQUEST_TIME_MAX`] after the request began.
     pub(crate) session: Session,
     /// The version of the request and of its response.
     pub(crate) version: i16,
@@ -36,15 +36,15 @@ pub(crate) struct Call {
     /// The client's address, if known.
     pub(crate) client_address: Option<IpAddr>,
     pub(crate) listener: Listener,
-    /// Counts the requests of the connection.
+    /// The number of this request on its connection, counted from 1.
     pub(crate) number: usize,
-    /// `kafka.auto_create_topics`.
+    /// The setting `kafka.auto_create_topics`.
     pub(crate) auto_create_topics: bool,
-    /// `kafka.default_partitions`.
+    /// The setting `kafka.default_partitions`.
     pub(crate) default_partitions: u32,
-    /// `kafka.initial_rebalance_delay_ms`.
+    /// The setting `kafka.initial_rebalance_delay_ms`.
     pub(crate) initial_rebalance_delay_ms: u32,
-    /// `kafka.consumer_session_timeout_ms`.
+    /// The setting `kafka.consumer_session_timeout_ms`.
     pub(crate) consumer_session_timeout_ms: u32,
     /// Cancelled when the client has closed the connection, or the node drains.
     pub(crate) interruption: CancellationToken,
@@ -58,13 +58,14 @@ impl Call {
         self.client_address.map(|address| format!("/{address}")).unwrap_or_default()
     }
 
-    /// The session of a request that may wait for `wait` before its work begins, such as Fetch or JoinGroup.
+    /// The session with a deadline that is extended by `wait`, for a request that may wait that long before its work
+    /// begins, such as Fetch or JoinGroup.
     pub(crate) fn session_waiting(&self, wait: Duration) -> Session {
         self.session.with_deadline(Deadline::after(wait.saturating_add(REQUEST_TIME_MAX)))
     }
 
-    /// Resolves when the client has closed the connection, or the node drains. A waiting handler should then answer.
-    /// One that doesn't is dropped a few seconds later.
+    /// Resolves when the client has closed the connection, or the node drains. A waiting handler should then answer. A
+    /// handler that doesn't is dropped a few seconds later.
     pub(crate) async fn interrupted(&self) {
         self.interruption.cancelled().await;
     }

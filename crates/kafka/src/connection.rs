@@ -34,7 +34,7 @@ use crate::call::Listener;
 /// The most Produce requests of one connection that wait for a response.
 const PIPELINE: u32 = 16;
 
-/// How long a client of a closed cluster has to authenticate, from its first byte on.
+/// How long a client has to authenticate, from its first byte on, if the cluster enforces access control.
 const LOGIN_TIME: Duration = Duration::from_secs(30);
 
 /// How long a new connection waits for the cluster to be ready for Kafka clients.
@@ -53,19 +53,20 @@ pub fn begins_frame(first: u8) -> bool {
 
 /// The node's settings that concern Kafka clients.
 pub struct Options {
-    /// `kafka.auto_create_topics`.
+    /// The setting `kafka.auto_create_topics`.
     pub auto_create_topics: bool,
-    /// `kafka.default_partitions`.
+    /// The setting `kafka.default_partitions`.
     pub default_partitions: u32,
-    /// `kafka.initial_rebalance_delay_ms`.
+    /// The setting `kafka.initial_rebalance_delay_ms`.
     pub initial_rebalance_delay_ms: u32,
-    /// `kafka.consumer_session_timeout_ms`.
+    /// The setting `kafka.consumer_session_timeout_ms`.
     pub consumer_session_timeout_ms: u32,
     /// The address that this node advertises for `listen.kafka`, if it has that listener.
     pub advertised_address: Option<String>,
-    /// `limits.receive_bytes`.
+    /// The setting `limits.receive_bytes`.
     pub receive_bytes: usize,
-    /// The bytes of all protocols that count against `limits.receive_bytes`.
+    /// The node's counter of the bytes that count against `limits.receive_bytes`. Kafka's requests share it with gRPC
+    /// and HTTP.
     pub receiving: Arc<AtomicUsize>,
 }
 
@@ -106,7 +107,7 @@ impl Shared {
     async fn serve(&self, mut client: Unguarded, listener: Listener) -> Closing {
         let (reader, mut writer) = tokio::io::split(&mut client.io);
         let mut frames = Frames::new(reader, client.peeked);
-        // `PIPELINE` limits the length of this queue.
+        // The channel needs no limit of its own, because `PIPELINE` limits the requests that await a response.
         let (replies, queue) = mpsc::unbounded_channel();
         let mut ended = Closing::Client;
         let reading = async {
@@ -147,8 +148,8 @@ impl Shared {
         }
     }
 
-    /// Waits until Metadata would be right: all nodes speak the protocol, topics have their final UUIDs, and the map
-    /// has this node's address.
+    /// Waits until the node can answer a Metadata request correctly: all nodes speak Kafka's protocol, the cluster has
+    /// the id from which topics' UUIDs are derived, and the cluster map has this node's address.
     async fn await_ready(&self, principal: &Principal, listener: Listener) -> Result<(), Closing> {
         let session = principal.session(false);
         let node = session.node_id();

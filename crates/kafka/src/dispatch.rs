@@ -17,7 +17,7 @@ use crate::handlers;
 pub(crate) struct Answer {
     /// The first error in the response.
     pub(crate) error: ErrorCode,
-    /// Takes the correlation id and the throttle time.
+    /// Encodes the response, given the request's correlation id and the throttle time in milliseconds.
     encoder: Box<dyn FnOnce(i32, i32) -> Frame + Send>,
 }
 

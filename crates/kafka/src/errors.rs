@@ -14,6 +14,7 @@ const MESSAGE_BYTES_MAX: usize = 1_024;
 /// The code for Produce and for the administration of topics.
 pub(crate) fn code(error: &ApiError) -> ErrorCode {
     log(error);
+
     match error.reason() {
         R::NotLeader | R::NoLeader | R::NoReplica | R::Unreachable | R::Draining => ErrorCode::NOT_LEADER_OR_FOLLOWER,
         // The request may have been executed, so the code must not mean "not written".
@@ -22,7 +23,8 @@ pub(crate) fn code(error: &ApiError) -> ErrorCode {
             ErrorCode::NOT_ENOUGH_REPLICAS
         }
         R::DiskFull | R::CorruptLog | R::BlobStoreUnavailable | R::TierUnavailable => ErrorCode::KAFKA_STORAGE_ERROR,
-        // Clients report DUPLICATE_SEQUENCE_NUMBER as success.
+        // A repeated sequence number must not become DUPLICATE_SEQUENCE_NUMBER, because clients report that code as
+        // success.
         R::SequenceGap | R::SequenceTooOld | R::SequenceConflict => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,
         R::ProducerFenced => ErrorCode::INVALID_PRODUCER_EPOCH,
         R::UnknownProducer => ErrorCode::UNKNOWN_PRODUCER_ID,
@@ -59,12 +61,12 @@ pub(crate) fn read_code(error: &ApiError) -> ErrorCode {
     if is_transient { ErrorCode::NOT_LEADER_OR_FOLLOWER } else { code }
 }
 
-/// The code of a group's coordinator.
+/// The code for a request to the coordinator of a consumer group or share group.
 pub(crate) fn group_code(error: &ApiError) -> ErrorCode {
     coordinator_code(error, ErrorCode::GROUP_AUTHORIZATION_FAILED)
 }
 
-/// The code of a transaction's coordinator.
+/// The code for a request to the coordinator of a transaction.
 pub(crate) fn transaction_code(error: &ApiError) -> ErrorCode {
     coordinator_code(error, ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
 }
@@ -74,7 +76,7 @@ fn coordinator_code(error: &ApiError, denied: ErrorCode) -> ErrorCode {
     match error.reason() {
         R::NotLeader | R::NoLeader | R::NoReplica | R::Unreachable | R::Draining => ErrorCode::NOT_COORDINATOR,
         R::CommitUnknown | R::DeadlineExceeded | R::DiskFull => ErrorCode::COORDINATOR_NOT_AVAILABLE,
-        // Clients back off, and keep their connection.
+        // On this code, clients retry after a pause, and keep their connection to the coordinator.
         R::Overloaded | R::RateLimited => ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
         R::PermissionDenied | R::Unauthenticated => denied,
         _ => code,
@@ -91,7 +93,7 @@ pub(crate) fn message(error: &ApiError) -> String {
     text
 }
 
-/// Many responses have no field for a message, so the log keeps it.
+/// Logs an error's message, because many responses have a field only for the code.
 fn log(failure: &ApiError) {
     let reason = failure.reason();
     let message = failure.message();

@@ -1,4 +1,4 @@
-//! One function for each API, named like it.
+//! The handlers of requests: one function for each API, with the API's name in snake case.
 
 mod api_versions;
 mod describe_cluster;

@@ -12,7 +12,7 @@ use crate::call::{Call, Listener};
 pub(crate) struct Topics<'a> {
     session: &'a Session,
     map: Arc<ClusterMap>,
-    /// Whether the refresh has succeeded; `None` before it.
+    /// Whether the refresh of the cluster map has succeeded. `None` if none was tried yet.
     is_newest: Option<bool>,
 }
 
@@ -118,8 +118,8 @@ fn host_and_port(address: &str) -> Option<(&str, u16)> {
     Some((host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?))
 }
 
-/// A partition's leader and its epoch: the Raft term, plus a base in a copied topic. `None` if no leader is known, or
-/// it is unreachable.
+/// A partition's leader and its leader epoch. The epoch is the Raft term; a topic that was copied from another cluster
+/// adds a base, so that its epochs exceed the original's. `None` if no leader is known, or it is unreachable.
 pub(crate) fn leader(call: &Call, topic: TopicId, partition: &PartitionState) -> Option<(NodeId, i32)> {
     let (node, term) = call.session.known_leader(partition.group)?;
     Some((node, call.session.metadata().leader_epoch(topic, term)))

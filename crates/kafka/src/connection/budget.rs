@@ -15,11 +15,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The part of `limits.receive_bytes` that Kafka's requests may take.
 pub(super) struct Budget {
-    /// Three quarters of the limit, so that waiting requests leave memory for clients that would be refused. It serves
-    /// requests in the order of their arrival.
+    /// One permit for each byte that Kafka's requests may take: three quarters of the limit. The rest stays free for
+    /// gRPC and HTTP clients, which are refused instead of waiting. The semaphore serves requests in the order of their
+    /// arrival.
     kafka_bytes: Semaphore,
     limit: usize,
-    /// The bytes of all protocols.
+    /// The bytes that the requests of all protocols have reserved, Kafka's included.
     used: Arc<AtomicUsize>,
 }
 
@@ -37,13 +38,14 @@ impl Budget {
         Self { kafka_bytes: Semaphore::new((limit - limit / 4).max(FRAME_BYTES_MAX)), limit, used }
     }
 
-    /// Waits until a frame of at most [`FRAME_BYTES_MAX`] fits. A caller that has its share waits outside the queue.
+    /// Waits until a frame of at most [`FRAME_BYTES_MAX`] fits. A caller that has reached its own limit waits before it
+    /// enters the semaphore's queue, so that it doesn't delay other callers.
     pub(super) async fn reserve(&self, bytes: usize, caller: &CallerLimit) -> Reservation<'_> {
         let mut claim = caller.claim("the Kafka requests of limits.receive_bytes");
         while !claim.resize(bytes, self.kafka_bytes.available_permits()) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        // The semaphore is never closed.
+        // Acquiring can't fail, because the semaphore is never closed.
         let permit = self.kafka_bytes.acquire_many(u32::try_from(bytes).unwrap_or(u32::MAX)).await.ok();
         let add = |used: usize| Some(used + bytes).filter(|total| *total <= self.limit);
         while self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
@@ -68,7 +70,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_waits_for_its_share_and_for_the_memory_of_other_protocols() {
+    async fn a_request_waits_while_kafka_uses_three_quarters_of_the_memory_or_all_protocols_use_all() {
         let used = Arc::new(AtomicUsize::new(0));
         let anybody = CallerLimit::default();
         let budget = Budget::new(40 * MIB, Arc::clone(&used));

@@ -18,13 +18,13 @@ pub(super) const BUFFER_BYTES: usize = 16 << 10;
 /// The reading side of a connection.
 pub(super) struct Frames<R> {
     io: R,
-    /// Bytes that are read, and not part of a returned frame yet.
+    /// Bytes that have been read from the connection, but aren't part of a returned frame yet.
     buffer: BytesMut,
     has_ended: bool,
 }
 
 impl<R: AsyncRead + Unpin> Frames<R> {
-    /// `peeked` is the first byte of the stream, if it was read already.
+    /// Creates the reader. `peeked` is the first byte of the stream, if it was read already to detect the protocol.
     pub(super) fn new(io: R, peeked: Option<u8>) -> Self {
         let mut buffer = BytesMut::with_capacity(BUFFER_BYTES);
         buffer.extend(peeked);
@@ -51,7 +51,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         self.buffer.advance(buffered);
         let begun = Instant::now();
         while frame.len() < length {
-            // A client that sends a byte now and then must not keep its reservation.
+            // The deadline grows only with the bytes received, so that a client that sends a byte now and then can't
+            // keep its memory reservation for ever.
             let earned = Duration::from_secs((frame.len() / REQUEST_RATE_MIN) as u64);
             let deadline = (begun + REQUEST_TIME_MAX + earned).min(Instant::now() + REQUEST_STALL);
             let missing = length - frame.len();
@@ -64,8 +65,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         Ok(frame.into())
     }
 
-    /// Resolves when the client has closed the connection, unless a full buffer of requests comes before that. The
-    /// requests stay in the buffer. Cancel-safe.
+    /// Resolves when the client has closed the connection. To notice that, it reads further requests into the buffer,
+    /// where they stay; if they fill the buffer, it never resolves. The future may be dropped without losing bytes.
     pub(super) async fn ended(&mut self) {
         if self.fill(BUFFER_BYTES).await.is_ok() {
             std::future::pending::<()>().await;
@@ -99,7 +100,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn frames_survive_any_split_and_the_end_of_the_connection() {
+    async fn frames_are_read_whole_from_pieces_of_any_size_and_after_the_client_has_closed() {
         let mut random = fastrand::Rng::with_seed(1);
         let lengths = [0, 1, BUFFER_BYTES - 4, BUFFER_BYTES, 3 * BUFFER_BYTES + 1, 10];
         let sent = lengths.map(|length| std::iter::repeat_with(|| random.u8(..)).take(length).collect::<Vec<_>>());

@@ -15,13 +15,13 @@ use tokio::time::{Instant, timeout_at};
 use super::closing::Closing;
 use crate::call::Guards;
 
-/// The outcome of a request that has begun.
+/// A future that resolves to the reply to a request that is being executed.
 pub(super) type PendingReply = BoxFuture<'static, Reply>;
 
 /// The outcome of a request.
 pub(super) struct Reply {
     pub(super) content: Content,
-    /// Dropped when the content is written.
+    /// The request's memory reservations and permits, which are released once the content is written.
     pub(super) guards: Guards,
 }
 
@@ -30,12 +30,12 @@ pub(super) enum Content {
     Response(Frame),
     /// The server's message in a SASL exchange outside of Kafka's requests.
     Token(Bytes),
-    /// For `acks=0`.
+    /// No response is sent, because the request is a Produce with `acks=0`.
     Nothing,
     Close(Closing),
 }
 
-/// Writes replies until the queue is closed and empty. Those that are ready together share a write.
+/// Writes replies until the queue is closed and empty. Responses that are ready at the same time are sent in one write.
 pub(super) async fn write<W: AsyncWrite + Unpin>(
     io: &mut W,
     mut queue: UnboundedReceiver<PendingReply>,
@@ -51,6 +51,8 @@ pub(super) async fn write<W: AsyncWrite + Unpin>(
             Some(reply) = pending.next() => Some(reply),
             else => return Ok(()),
         };
+
+        // Join all responses that are ready, up to a reply that is a SASL token or closes the connection.
         let mut frames = None::<Frame>;
         let mut held = Vec::new();
         let mut last = Content::Nothing;
@@ -67,6 +69,7 @@ pub(super) async fn write<W: AsyncWrite + Unpin>(
             }
             next = pending.next().now_or_never().flatten();
         }
+
         if let Some(frames) = frames {
             send(io, frames).await?;
         }
@@ -82,7 +85,8 @@ pub(super) async fn write<W: AsyncWrite + Unpin>(
 }
 
 async fn send<W: AsyncWrite + Unpin>(io: &mut W, mut bytes: impl Buf) -> Result<(), Closing> {
-    // A client that reads a byte now and then must not keep the response's memory.
+    // The whole response has a deadline, so that a client that reads a byte now and then can't hold its memory for
+    // ever.
     let done_by = Instant::now() + STREAM_STALL + Duration::from_secs((bytes.remaining() / REQUEST_RATE_MIN) as u64);
     let deadline = || done_by.min(Instant::now() + STREAM_STALL);
     while bytes.has_remaining() {
@@ -114,7 +118,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn responses_keep_the_order_of_their_requests_up_to_one_that_closes() {
+    async fn responses_are_written_in_request_order_until_a_reply_closes_the_connection() {
         let (near, mut far) = tokio::io::duplex(1 << 10);
         let (replies, queue) = unbounded_channel();
         let failed = Content::Close(Closing::ProduceFailed);

@@ -31,13 +31,15 @@ use crate::call::{Call, Guards, Listener, ShareSessions};
 use crate::dispatch::{self, Answer};
 use crate::handlers::{self, ProduceState};
 
-/// How long a connection may be without a request. Kafka has the same limit, and Java closes after nine minutes.
+/// How long a connection may be without a request. Kafka's brokers have the same limit, and Java's client closes an
+/// idle connection itself after nine minutes.
 const IDLE_TIME: Duration = Duration::from_secs(600);
 
 /// How long a request may go on after its client has closed the connection, or the node has begun to drain.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// The largest request of a caller that a closed cluster doesn't know. A token with many groups fits.
+/// The largest request of a caller that hasn't authenticated, in a cluster that enforces access control. A SASL request
+/// whose token lists many groups still fits.
 const UNKNOWN_FRAME_BYTES_MAX: usize = 64 << 10;
 
 /// The reading half of a connection.
@@ -46,10 +48,11 @@ pub(super) struct Requests<'a, R> {
     frames: &'a mut Frames<R>,
     principal: Principal,
     listener: Listener,
-    /// When a caller that a closed cluster has never known loses the connection.
+    /// The time at which the connection is closed unless the caller has authenticated. `None` once the caller is known.
     login_by: Option<Instant>,
     replies: UnboundedSender<PendingReply>,
-    /// A Produce request takes one permit until its response is written. Any other request takes all.
+    /// The permits for open requests. A Produce request holds one until its response is written. Any other request
+    /// takes all of them, and so runs alone.
     pipeline: Arc<Semaphore>,
     interruption: CancellationToken,
     sasl: Sasl,
@@ -59,7 +62,7 @@ pub(super) struct Requests<'a, R> {
 }
 
 /// A request's data for the metrics and the access log.
-struct Record {
+struct RequestMetrics {
     metrics: Arc<Metrics>,
     api: Api,
     begun: Instant,
@@ -148,7 +151,8 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
             _ => {
                 let call = self.call(api, header).await?;
                 let answering = dispatch::start(api, &call, body).ok_or(Closing::Unsupported { key, version })??;
-                // JoinGroup and SyncGroup wait for the requests of other members, which may need the memory.
+                // JoinGroup and SyncGroup release their memory reservation early: they wait for the requests of other
+                // members, which may need that memory.
                 let _reservation = reservation.filter(|_| !matches!(api, Api::JoinGroup | Api::SyncGroup));
                 let answer = self.watch(answering).await?;
                 // The caller's key may have been revoked while the request waited.
@@ -176,7 +180,8 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         }
         let is_unknown = self.principal.is_unknown();
         let length = self.frames.length(if is_unknown { UNKNOWN_FRAME_BYTES_MAX } else { FRAME_BYTES_MAX }).await?;
-        // Heartbeats must not wait behind large requests, and unknown callers must not take the memory of known ones.
+        // Only a large request of a known caller reserves memory. Heartbeats must not wait behind large requests, and
+        // unknown callers must not take the memory of known callers.
         let shared = self.shared;
         let limit = (!is_unknown && length > BUFFER_BYTES).then(|| self.principal.session(false).caller_limit());
         let reservation = match limit {
@@ -202,7 +207,7 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         header: RequestHeader,
         body: Bytes,
         permit: OwnedSemaphorePermit,
-        record: Record,
+        record: RequestMetrics,
     ) -> Result<(), Closing> {
         if header.version < handlers::FIRST_PRODUCE_VERSION {
             refusals::report(&self.principal, &header, ClientRefusal::TooOld);
@@ -234,7 +239,8 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
     /// Checks that the caller may be served, and begins its call.
     async fn call(&mut self, api: Api, header: RequestHeader) -> Result<Call, Closing> {
         if let Err(error) = self.principal.admit().await {
-            // A caller whose credential has expired or was revoked reconnects, and then gets an error from SASL.
+            // Only a caller that never authenticated is reported to the operator. A caller whose credential has expired
+            // or was revoked reconnects, and then gets an error from SASL.
             if self.login_by.is_some() {
                 refusals::report(&self.principal, &header, ClientRefusal::NoCredential);
             }
@@ -243,7 +249,7 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
 
         let session = self.principal.session(dispatch::is_for_leader(api));
         if dispatch::is_for_share_groups(api) && !session.offers_share_groups() {
-            // The handler answers with the error.
+            // The refusal is only reported to the operator here. The handler sends the error to the client.
             refusals::report(&self.principal, &header, ClientRefusal::UpgradeUnfinished);
         }
 
@@ -280,15 +286,15 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         }
     }
 
-    fn record(&self, api: Api, correlation_id: i32) -> Record {
+    fn record(&self, api: Api, correlation_id: i32) -> RequestMetrics {
         let address = self.principal.address();
         let user = self.principal.logged_name();
         let metrics = Arc::clone(&self.shared.context.metrics);
-        Record { metrics, api, begun: Instant::now(), address, user, correlation_id }
+        RequestMetrics { metrics, api, begun: Instant::now(), address, user, correlation_id }
     }
 
     fn reply(&self, content: Content, guards: Guards) {
-        // The connection ends with its writer.
+        // Sending fails only if the writer has ended, and then the connection is closing anyway.
         let _ = self.replies.send(std::future::ready(Reply { content, guards }).boxed());
     }
 }
@@ -297,8 +303,8 @@ async fn take(pipeline: &Arc<Semaphore>, permits: u32) -> Result<OwnedSemaphoreP
     Arc::clone(pipeline).acquire_many_owned(permits).await.map_err(|_| Closing::Shutdown)
 }
 
-impl Record {
-    /// Counts the request, and encodes its response.
+impl RequestMetrics {
+    /// Counts the request in the metrics and the access log, and encodes its response.
     fn finish(self, answer: Answer, throttle: Duration) -> Content {
         let metrics = &self.metrics.kafka;
         let user = self.user.as_deref().unwrap_or_default();

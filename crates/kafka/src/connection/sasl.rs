@@ -1,5 +1,5 @@
-//! SASL. PLAIN (RFC 4616) and OAUTHBEARER (RFC 7628) are one message, which holds an API key or a token. SCRAM is two.
-//! A client may authenticate again on the same connection (KIP-368).
+//! Authentication with SASL. In PLAIN (RFC 4616) and OAUTHBEARER (RFC 7628) the client sends one message, which holds
+//! an API key or a token. In SCRAM it sends two. A client may authenticate again on the same connection (KIP-368).
 
 use std::time::Duration;
 
@@ -27,9 +27,9 @@ enum Mechanism {
 /// The state of a connection's SASL exchange.
 #[derive(Default)]
 pub(super) struct Sasl {
-    /// Chosen by a handshake, until the client's message.
+    /// The mechanism that the last handshake chose. The client's first SASL message takes it.
     mechanism: Option<Mechanism>,
-    /// Set between the two messages of SCRAM.
+    /// The state of a SCRAM exchange between the client's two messages.
     exchange: Option<Box<scram::Exchange>>,
     /// Whether the next frame is the client's message without a header, as after version 0 of the handshake.
     pub(super) expects_raw: bool,
@@ -74,7 +74,8 @@ impl Sasl {
         (Some(response), outcome.map(drop))
     }
 
-    /// Returns the server's message, and the time until the caller's token expires.
+    /// Processes one SASL message of the client. Returns the server's message, and the time until the caller's token
+    /// expires.
     async fn step(
         &mut self,
         principal: &mut Principal,
@@ -96,7 +97,8 @@ impl Sasl {
     }
 }
 
-/// The API key or token in a message of PLAIN. The user name doesn't count: the secret names its caller.
+/// The API key or token in a message of PLAIN. The user name is ignored, because the secret alone identifies the
+/// caller.
 fn plain_secret(message: &str) -> Result<&str, ApiError> {
     match message.splitn(4, '\0').collect::<Vec<_>>()[..] {
         [_, _, password] => Ok(password),

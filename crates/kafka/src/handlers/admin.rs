@@ -52,8 +52,8 @@ const CHANGES_AT_ONCE: usize = 16;
 /// How long a request waits for the newest cluster map, before it uses this node's.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs `change` for each distinct key of a request, and returns the outcomes in order. As in Kafka, a key that occurs
-/// twice is refused, and has one outcome.
+/// Runs `change` for each distinct key among a request's items, and returns the outcomes in order. As in Kafka, a key
+/// that occurs twice is refused, and gets a single outcome.
 async fn for_each_distinct<'a, Item: Sync, Key: Ord + Send, T: Send + 'a>(
     call: &Call,
     items: &'a [Item],
@@ -76,7 +76,8 @@ async fn for_each_distinct<'a, Item: Sync, Key: Ord + Send, T: Send + 'a>(
             Ok(change(item))
         };
         changes.push(Box::pin(async move {
-            // A validation computes without waiting for anything.
+            // Let other tasks run: with `validate_only`, a change never waits for anything, so many of them would block
+            // the thread.
             tokio::task::consume_budget().await;
             let outcome = match change {
                 Ok(_) if deadline.remaining().is_zero() => {
@@ -97,7 +98,8 @@ async fn refresh(call: &Call) -> bool {
     call.session.newest_metadata(call.session.deadline().within(REFRESH_TIMEOUT)).await.is_ok()
 }
 
-/// Finds a topic in this node's map, after [`refresh`] has returned `is_newest`.
+/// Finds a topic that the caller may see in this node's cluster map. `is_newest` is the result of [`refresh`]; without
+/// the newest map, a missing topic gets an error on which the client retries.
 fn find(call: &Call, name: &str, is_newest: bool) -> Result<Arc<TopicState>, Refusal> {
     let session = &call.session;
     let name = TopicName::parse_existing(name)?;
@@ -116,7 +118,8 @@ fn no_change(topic: &TopicState) -> TopicChange {
     TopicChange::new(topic.name.clone())
 }
 
-/// Checks a client's placement of new partitions: each has the same number of distinct nodes of the cluster.
+/// Checks the nodes that a client has assigned to new partitions: each partition must have the same number of distinct
+/// nodes, all of which belong to the cluster.
 fn assignment<'a>(call: &Call, partitions: impl Iterator<Item = &'a [i32]>) -> Result<Assignment, Refusal> {
     let map = call.session.metadata();
     let mut assignment = Assignment::new();

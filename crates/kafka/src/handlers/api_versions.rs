@@ -7,14 +7,15 @@ use quorate_model::level::{KAFKA_LEVEL, SHARE_GROUPS_LEVEL};
 
 use crate::dispatch::is_for_share_groups;
 
-/// KIP-848's consumer groups, and KIP-890's transactions.
+/// The names and levels of the features that are always offered: KIP-848's consumer groups, and KIP-890's transactions.
 const FEATURES: [(&str, i16); 2] = [("group.version", 1), ("transaction.version", 2)];
 
-/// Share groups with dead-letter topics.
+/// The feature of share groups, at the level that includes dead-letter topics.
 const SHARE_FEATURE: (&str, i16) = ("share.version", 2);
 
-/// Returns the response, and the version in which to encode it. A client that asks in a newer version gets the range
-/// of this API in version 0, which it can always read, and asks again.
+/// Returns the response, and the version in which to encode it. A client that asks in a newer version than the node
+/// offers gets an error and the offered versions of ApiVersions. That response is encoded in version 0, which every
+/// client can read, and the client asks again.
 pub(crate) fn api_versions(version: i16, offers_share_groups: bool) -> (i16, ApiVersionsResponse) {
     let range = |api: &Api| ApiVersion {
         api_key: api.key(),
@@ -26,7 +27,9 @@ pub(crate) fn api_versions(version: i16, offers_share_groups: bool) -> (i16, Api
         let api_keys = vec![range(&Api::ApiVersions)];
         return (0, ApiVersionsResponse { error_code, api_keys, ..Default::default() });
     }
-    // A feature has one level only. Clients of version 3 would reject a range from 0 (KAFKA-17011).
+
+    // Each feature is supported at exactly one level. Clients that ask in version 3 would reject a range of levels that
+    // starts at 0 (KAFKA-17011).
     let supported = |(name, level): (&str, i16)| SupportedFeatureKey {
         name: name.to_owned(),
         min_version: level,
@@ -38,8 +41,10 @@ pub(crate) fn api_versions(version: i16, offers_share_groups: bool) -> (i16, Api
         max_version_level: level,
     };
     let features = || FEATURES.into_iter().chain(offers_share_groups.then_some(SHARE_FEATURE));
-    // The heartbeat is offered even while the cluster refuses it. Otherwise librdkafka's share consumer would send
-    // nothing and wait in silence, and neither it nor the operator would learn of the unfinished upgrade.
+
+    // ShareGroupHeartbeat is offered even while the cluster's feature level refuses share groups. Otherwise
+    // librdkafka's share consumer would send nothing and wait in silence, and neither it nor the operator would learn
+    // of the unfinished upgrade.
     let is_offered =
         |api: &&Api| offers_share_groups || !is_for_share_groups(**api) || **api == Api::ShareGroupHeartbeat;
     let response = ApiVersionsResponse {

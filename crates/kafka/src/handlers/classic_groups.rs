@@ -46,6 +46,7 @@ pub(crate) async fn join_group(call: &Call, request: JoinGroupRequest) -> JoinGr
         can_skip_assignment: call.version >= JOIN_WITH_SKIP,
         initial_delay_ms: call.initial_rebalance_delay_ms,
     };
+
     let failed =
         |error_code, member_id| JoinGroupResponse { error_code, member_id, protocol_name: None, ..Default::default() };
     match unless_interrupted(call, call.session.join_group(&request.group_id, join)).await {

@@ -20,13 +20,15 @@ use crate::call::Call;
 use crate::errors;
 use crate::topics::{topic_id, uuid};
 
-/// The time between the heartbeats of a member that has its partitions. A rebalance may wait this long for it.
+/// The time between the heartbeats of a member that has all its assigned partitions. A rebalance may wait this long
+/// until such a member learns of it.
 const HEARTBEAT_MS: u32 = 3_000;
 
 /// The time between the heartbeats of a member that has yet to give up or to receive partitions.
 const RECONCILING_HEARTBEAT_MS: u32 = 500;
 
-/// The size of groups from which one response describes no more of them. The client asks for the others again.
+/// Once the consumer groups in a response have this size, its remaining groups get an error on which the client asks
+/// again.
 const DESCRIBED_BYTES_MAX: usize = 8 << 20;
 
 /// `MemberType` of a member that uses this protocol.
@@ -45,6 +47,7 @@ pub(crate) async fn consumer_group_heartbeat(
     if assignor == Some(None) {
         return failed(ErrorCode::UNSUPPORTED_ASSIGNOR, "the assignors are `uniform` and `range`".to_owned());
     }
+
     let map = call.session.metadata();
     let owned = request.topic_partitions.map(|topics| {
         let known = topics.into_iter().filter_map(|it| Some((topic_id(&map, it.topic_id)?, it.partitions)));
@@ -69,11 +72,13 @@ pub(crate) async fn consumer_group_heartbeat(
         assignor: assignor.flatten(),
         owned,
     };
+
     let progress = match call.session.consumer_heartbeat(&request.group_id, &mut beat).await {
         Ok(progress) => progress,
         Err(HeartbeatError::Api(error)) => return failed(errors::group_code(&error), errors::message(&error)),
         Err(error) => return failed(code(&error), error.to_string()),
     };
+
     let interval_ms = if progress.is_reconciling { RECONCILING_HEARTBEAT_MS } else { HEARTBEAT_MS };
     let assignment = progress.assigned.map(|assigned| {
         let topic = |(topic, partitions)| answered::TopicPartitions { topic_id: uuid(&map, topic), partitions };
@@ -98,7 +103,8 @@ fn code(error: &HeartbeatError) -> ErrorCode {
         HeartbeatError::Refused(HeartbeatRefused::TooManyMembers | HeartbeatRefused::TooLarge(_)) => {
             ErrorCode::GROUP_MAX_SIZE_REACHED
         }
-        // As Kafka does when it may not convert a classic group.
+        // The id belongs to a group of another protocol. Kafka answers with this code when it may not convert a classic
+        // group.
         HeartbeatError::Rejected(GroupRejected::OtherProtocol) => ErrorCode::GROUP_ID_NOT_FOUND,
         HeartbeatError::Rejected(_) => ErrorCode::COORDINATOR_NOT_AVAILABLE,
         HeartbeatError::TopicDenied(_) => ErrorCode::TOPIC_AUTHORIZATION_FAILED,
@@ -133,7 +139,7 @@ pub(crate) async fn consumer_group_describe(
                 }
                 described
             }
-            // Tools then ask with DescribeGroups.
+            // On this code, tools ask again with DescribeGroups, which describes classic groups.
             Ok(None) => failed(ErrorCode::GROUP_ID_NOT_FOUND, Some("no such group uses this protocol".to_owned())),
             Err(error) => failed(errors::group_code(&error), Some(errors::message(&error))),
         });
@@ -158,7 +164,7 @@ fn describe(id: &str, group: &ConsumerGroup, map: &ClusterMap) -> described::Des
         client_host: member.client_host.clone(),
         subscribed_topic_names: member.subscription.names.iter().cloned().collect(),
         subscribed_topic_regex: Some(member.subscription.regex.clone()).filter(|regex| !regex.is_empty()),
-        // A static member that has stopped gets its target back when it returns.
+        // A static member that has stopped is shown with its target assignment, which it gets back when it returns.
         assignment: assignment(if member.epoch == RESTART_EPOCH { &member.target } else { &member.assigned }),
         target_assignment: assignment(&member.target),
         member_type: CONSUMER_MEMBER,

@@ -10,7 +10,7 @@ use crate::call::Call;
 use crate::errors;
 use crate::topics::{self, Endpoint};
 
-/// The `endpoint_type` of brokers. The other one is that of Kafka's controllers.
+/// The `endpoint_type` that asks for brokers. Kafka's other type asks for controllers, which Quorate doesn't have.
 const BROKERS: i8 = 1;
 
 /// Kafka's ACL operations, by their bit in a set of authorized operations.
@@ -56,13 +56,15 @@ pub(crate) async fn describe_cluster(call: &Call, request: DescribeClusterReques
     response
 }
 
-/// The nodes that answer. Like Kafka, this omits the others, so that clients don't try them.
+/// The endpoints of the nodes that are reachable. Like Kafka, this omits nodes that are down, so that clients don't try
+/// them.
 pub(super) fn brokers(call: &Call, map: &ClusterMap) -> impl Iterator<Item = Endpoint> {
     let reachable = map.nodes.keys().filter(|node| call.session.is_reachable(**node));
     reachable.filter_map(|node| topics::endpoint(call, map, *node))
 }
 
-/// The node to which clients send administrative requests. Any node takes them, so there always is one.
+/// The broker id to which clients send administrative requests: the leader of the metadata group, or this node if no
+/// leader is known. Any node accepts these requests.
 pub(super) fn controller(call: &Call) -> i32 {
     let leader = call.session.known_leader(GroupId::METADATA);
     topics::broker_id(leader.map_or_else(|| call.session.node_id(), |(node, _)| node))
@@ -77,11 +79,11 @@ pub(super) fn cluster_operations(call: &Call) -> i32 {
         (Operation::AlterConfigs, Permission::ClusterOperate),
         (Operation::DescribeConfigs, Permission::ClusterGet),
     ];
-    // Only the pattern `*` matches the empty name.
+    // The empty name stands for the whole cluster, because only a grant with the pattern `*` matches it.
     operations(call, "", &needs) | Operation::Describe.bit() | Operation::IdempotentWrite.bit()
 }
 
-/// The set of those operations whose permission the caller has on a name.
+/// The bit set of the operations in `needs` for which the caller has the needed permission on `name`.
 pub(super) fn operations(call: &Call, name: &str, needs: &[(Operation, Permission)]) -> i32 {
     let allowed = needs.iter().filter(|(_, permission)| call.session.may(*permission, name));
     allowed.fold(0, |set, (operation, _)| set | operation.bit())

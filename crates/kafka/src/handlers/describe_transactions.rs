@@ -21,7 +21,7 @@ use crate::topics::{Topics, is_hidden};
 /// The most producers in one response to DescribeProducers. Further partitions fail, and the client asks again.
 const PRODUCERS_MAX: usize = 200_000;
 
-/// An id that the request repeats is described once.
+/// Describes the transactions with the given transactional ids. An id that the request repeats is described once.
 pub(crate) async fn describe_transactions(
     call: &Call,
     request: DescribeTransactionsRequest,
@@ -60,7 +60,7 @@ fn described(call: &Call, map: &ClusterMap, state: &TransactionalId) -> Transact
     }
 }
 
-/// Lists the ids of this node's coordinators. Clients ask every node.
+/// Lists the transactional ids whose coordinator is on this node. Clients ask every node, and merge the results.
 pub(crate) async fn list_transactions(call: &Call, request: ListTransactionsRequest) -> ListTransactionsResponse {
     let listed = match call.session.list_kafka_transactions().await {
         Ok(listed) => listed,
@@ -92,7 +92,8 @@ pub(crate) async fn list_transactions(call: &Call, request: ListTransactionsRequ
     ListTransactionsResponse { transaction_states, unknown_state_filters, ..Default::default() }
 }
 
-/// Describes transactional producers. A partition knows the others only by a hash of their id and their caller.
+/// Describes the transactional producers of partitions. Producers that are only idempotent are left out, because a
+/// partition knows them only by a hash of their id and their caller.
 pub(crate) async fn describe_producers(call: &Call, request: DescribeProducersRequest) -> DescribeProducersResponse {
     let mut lookup = Topics::new(call);
     let mut topics = Vec::new();

@@ -21,7 +21,8 @@ const ZSTD_VERSION: i16 = 10;
 const TOPIC_IDS_VERSION: i16 = 13;
 
 pub(crate) async fn fetch(call: &Call, request: FetchRequest) -> FetchResponse {
-    // An epoch above 0 continues a session, and lists only what has changed.
+    // An epoch above 0 continues a fetch session, and lists only the partitions that have changed. The node keeps no
+    // such sessions, so the client must send a full request.
     if request.session_epoch > 0 {
         return FetchResponse { error_code: ErrorCode::FETCH_SESSION_ID_NOT_FOUND, ..Default::default() };
     }
@@ -90,7 +91,8 @@ fn limits(call: &Call, request: &FetchRequest) -> FetchLimits {
         bytes_max: size(request.max_bytes),
         wait: Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(REQUEST_TIME_MAX),
         takes_zstd: call.version >= ZSTD_VERSION,
-        // The request counter is scrambled, because a client may alternate between fetches and other requests.
+        // `rotation` selects the partition that is read first. The request counter is scrambled for it, because a
+        // client that alternates between fetches and other requests would otherwise never start at some partitions.
         rotation: call.number.wrapping_mul(0x9E37_79B1) >> 8,
     }
 }

@@ -14,7 +14,8 @@ use crate::{errors, topics};
 /// The first version that asks for several keys.
 const BATCHED: i16 = 4;
 
-/// How long a request waits for the system topic and its leaders. Some clients time out after five seconds.
+/// How long a request waits for the coordinators' system topic to be created and to have leaders. Some clients time out
+/// after five seconds.
 const WAIT: Duration = Duration::from_secs(4);
 
 pub(crate) async fn find_coordinator(call: &Call, request: FindCoordinatorRequest) -> FindCoordinatorResponse {
@@ -40,6 +41,7 @@ async fn find(call: &Call, session: &Session, key_type: i8, key: String) -> Coor
         error_code,
         error_message: Some(message),
     };
+
     let (kind, id, denied) = match key_type {
         0 => (
             CoordinatorKind::Group,
@@ -52,7 +54,9 @@ async fn find(call: &Call, session: &Session, key_type: i8, key: String) -> Coor
             return failed(key, ErrorCode::INVALID_REQUEST, message);
         }
     };
-    // Each refusal waits for a refresh of the grants, so the deadline also limits a request with many keys.
+
+    // Each key that the caller may not use waits for a refresh of the grants. The deadline covers that wait too, so
+    // that a request with many such keys ends in time.
     let Ok(found) = session.deadline().limit(session.find_coordinator(kind, id)).await else {
         return failed(key, ErrorCode::COORDINATOR_NOT_AVAILABLE, "no coordinator was found in time".to_owned());
     };

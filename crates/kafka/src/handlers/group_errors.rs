@@ -30,7 +30,8 @@ pub(crate) fn group_code(error: &GroupError) -> ErrorCode {
     }
 }
 
-/// The code for an offset that wasn't committed. `knows_missing_group`: the request's version has a code for that.
+/// The code for an offset that wasn't committed. `knows_missing_group` tells whether the request's version has a code
+/// for a consumer group that doesn't exist.
 pub(crate) fn commit_code(error: &GroupError, knows_missing_group: bool) -> ErrorCode {
     match error {
         GroupError::Rejected(GroupRejected::NotFound) if !knows_missing_group => ErrorCode::ILLEGAL_GENERATION,

@@ -33,11 +33,12 @@ const FETCH_BATCHED: i16 = 8;
 /// The size that a partition counts for in a response, apart from its metadata.
 const PARTITION_BYTES: usize = 64;
 
-/// A topic's name is cut to this length before it is copied for each partition. No topic has such a name.
+/// A topic's name from a request is cut to this length before it is copied for each partition, which limits memory. No
+/// valid name is this long, so a cut name matches no topic.
 const NAME_BYTES_MAX: usize = 256;
 
-/// The group that holds the offsets for an id. Java's consumers before 2.2 send an empty id if they have no group.
-/// Grants, backups and `quorate group` need a name.
+/// The consumer group that holds the offsets for a request's group id. Java's consumers before 2.2 send an empty id if
+/// they have no group. It is replaced, because grants, backups and `quorate group` need a name.
 pub(super) fn group_or_default(id: &str) -> &str {
     if id.is_empty() { "kafka-no-group" } else { id }
 }

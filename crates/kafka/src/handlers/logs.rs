@@ -13,7 +13,7 @@ use crate::topics::{self, Endpoint};
 /// The result of looking up a request's topic.
 pub(super) type FoundTopic = Result<Arc<TopicState>, ErrorCode>;
 
-/// A partition of a topic, if both exist.
+/// The partition with this index of a topic that was looked up, or the error code if either doesn't exist.
 pub(super) fn named_log(topic: &FoundTopic, index: i32) -> Result<NamedLog, ErrorCode> {
     let topic = topic.as_ref().map_err(|code| *code)?;
     let index = u32::try_from(index).ok().filter(|index| *index < topic.partition_count());
@@ -25,7 +25,7 @@ pub(super) fn isolation(level: i8) -> Isolation {
     if level == 0 { Isolation::Uncommitted } else { Isolation::Committed }
 }
 
-/// Reads an offset. A negative one lies outside of every log.
+/// Converts an offset of a request. A negative offset becomes the largest one, which lies outside of every log.
 pub(super) fn read_offset(offset: i64) -> Offset {
     Offset::new(u64::try_from(offset).unwrap_or(u64::MAX))
 }
@@ -42,7 +42,8 @@ pub(super) struct LeaderHints {
 }
 
 impl LeaderHints {
-    /// The broker id and epoch of the partition's leader, if `code` calls for it and another node leads.
+    /// The broker id and epoch of the partition's leader, if `code` is `NOT_LEADER_OR_FOLLOWER` and another node leads.
+    /// Also remembers that node's address for [`LeaderHints::endpoints`].
     pub(super) fn leader(&mut self, call: &Call, log: &NamedLog, code: ErrorCode) -> Option<(i32, i32)> {
         if code != ErrorCode::NOT_LEADER_OR_FOLLOWER {
             return None;

@@ -23,7 +23,7 @@ use crate::topics::{self, Endpoint, Topics};
 /// How many missing topics a request creates at once.
 const CREATED_AT_ONCE: usize = 8;
 
-/// How long a request goes on creating topics. The client asks again for the others.
+/// How long a request goes on creating topics. The topics that remain get an error on which the client asks again.
 const CREATION_TIME: Duration = Duration::from_secs(3);
 
 /// A request waits this long for the leaders of topics that are younger than [`NEW_TOPIC_MS`].
@@ -31,7 +31,8 @@ const FIRST_ELECTION_TIME: Duration = Duration::from_secs(2);
 const NEW_TOPIC_MS: u64 = 5_000;
 const LEADER_POLL: Duration = Duration::from_millis(5);
 
-/// Kafka's own topics. Tools ask for them, and must not create ordinary topics by that.
+/// The names of Kafka's internal topics. They are never created automatically, because tools ask for them, and would
+/// thereby create ordinary topics.
 const KAFKA_TOPICS: [&str; 3] = ["__consumer_offsets", "__transaction_state", "__share_group_state"];
 
 /// The permission that each of Kafka's operations on a topic needs.
@@ -54,9 +55,11 @@ struct Lookup {
 }
 
 pub(crate) async fn metadata(call: &Call, request: MetadataRequest) -> MetadataResponse {
-    // The connection closes without a response if the caller has become unknown.
+    // This fails if the caller's credential is no longer valid. The empty response is never sent, because the
+    // connection is then closed.
     let Ok(map) = call.session.discover().await else { return MetadataResponse::default() };
-    // Version 0 has no null, and asks for all topics with an empty list.
+
+    // A null list asks for all topics. Version 0 has no null, and uses an empty list for that.
     let mut lookups = match request.topics.filter(|topics| call.version > 0 || !topics.is_empty()) {
         Some(asked) => {
             let mut lookups = look_up(call, asked).await;
@@ -70,11 +73,13 @@ pub(crate) async fn metadata(call: &Call, request: MetadataRequest) -> MetadataR
             seen.map(|topic| Lookup { name: None, id: Uuid::ZERO, found: Ok(Arc::clone(topic)) }).collect()
         }
     };
+
     await_first_leaders(call, &lookups).await;
     let map = call.session.metadata();
     // A list of all topics leaves out those that were deleted meanwhile.
     let is_named = |lookup: &Lookup| lookup.name.is_some() || lookup.id != Uuid::ZERO;
     lookups.retain(|it| is_named(it) || !it.found.as_ref().is_ok_and(|topic| map.topic_by_id(topic.id).is_none()));
+
     let broker = |Endpoint { node_id, host, port, rack }| MetadataResponseBroker { node_id, host, port, rack };
     let brokers: Vec<_> = brokers(call, &map).map(broker).collect();
     let listed = brokers.iter().map(|broker| broker.node_id).collect();
@@ -92,7 +97,8 @@ pub(crate) async fn metadata(call: &Call, request: MetadataRequest) -> MetadataR
     response
 }
 
-/// Waits for the first elections of new topics. Kafka never lists one without leaders, and some clients fail on that.
+/// Waits until the partitions of new topics have elected their first leaders. Kafka never lists a new topic without
+/// leaders, and some clients fail if they see one.
 async fn await_first_leaders(call: &Call, lookups: &[Lookup]) {
     let now_ms = call.session.now_ms();
     let deadline = Deadline::after(FIRST_ELECTION_TIME);
@@ -192,7 +198,8 @@ fn describe(
     described
 }
 
-/// The replicas on the listed `brokers` are the in-sync ones. A leader must be listed, or clients can't connect to it.
+/// Describes one partition. Its replicas on the reachable nodes in `brokers` are reported as in sync. A leader outside
+/// of `brokers` is reported as missing, because clients get no address for it.
 fn partition(
     call: &Call,
     brokers: &BTreeSet<i32>,

@@ -17,19 +17,21 @@ use crate::call::Call;
 use crate::errors;
 use crate::topics::Topics;
 
-/// The first version of ListOffsets that can ask for the greatest timestamp.
+/// The first version of ListOffsets that can ask for the record with the greatest timestamp.
 const NEWEST_TIME_VERSION: i16 = 7;
-/// The first versions that can ask for the oldest local offset, and for the newest in the tier.
+/// The first versions of ListOffsets that can ask for the oldest offset on the node's disk, and for the newest offset
+/// in the tier.
 const LOCAL_START_VERSION: i16 = 8;
 const NEWEST_TIERED_VERSION: i16 = 9;
 
-/// The partitions of a request, in its order. Only those that exist are passed to the broker.
-struct Asked<Q> {
+/// The queries for the partitions of a request, in its order. `refusals` has an entry for every partition, and
+/// `queries` only for the partitions that aren't refused, which are passed to the broker.
+struct PartitionQueries<Q> {
     queries: Vec<(NamedLog, Q)>,
     refusals: Vec<Option<ErrorCode>>,
 }
 
-impl<Q> Asked<Q> {
+impl<Q> PartitionQueries<Q> {
     fn new() -> Self {
         Self { queries: Vec::new(), refusals: Vec::new() }
     }
@@ -40,7 +42,8 @@ impl<Q> Asked<Q> {
         self.queries.extend(checked);
     }
 
-    /// Merges the broker's results with the refusals. Each call of the returned function yields the next partition's.
+    /// Merges the broker's results with the refusals. Each call of the returned function yields the result of the
+    /// request's next partition.
     fn answers<T>(
         self,
         results: Vec<Result<T, ApiError>>,
@@ -57,7 +60,7 @@ impl<Q> Asked<Q> {
 
 pub(crate) async fn list_offsets(call: &Call, request: ListOffsetsRequest) -> ListOffsetsResponse {
     let mut topics = Topics::new(call);
-    let mut asked = Asked::new();
+    let mut asked = PartitionQueries::new();
     for named in &request.topics {
         let topic = topics.by_name(&named.name).await;
         for partition in &named.partitions {
@@ -75,7 +78,7 @@ pub(crate) async fn list_offsets(call: &Call, request: ListOffsetsRequest) -> Li
                 Ok(Some(FoundOffset { offset, time_ms })) => {
                     let offset = signed(offset.get());
                     let timestamp = time_ms.map_or(-1, signed);
-                    // Only version 0 has this list.
+                    // Only responses of version 0 carry the offset in a list.
                     let old_style_offsets = Vec::from_iter((partition.max_num_offsets > 0).then_some(offset));
                     ListOffsetsPartitionResponse { offset, timestamp, old_style_offsets, ..none }
                 }
@@ -95,18 +98,19 @@ fn offset_query(timestamp: i64, version: i16) -> Result<OffsetQuery, ErrorCode> 
         -3 if version >= NEWEST_TIME_VERSION => Ok(OffsetQuery::NewestTime),
         -4 if version >= LOCAL_START_VERSION => Ok(OffsetQuery::LocalStart),
         -5 if version >= NEWEST_TIERED_VERSION => Ok(OffsetQuery::NewestTiered),
-        // Other negative values belong to later versions.
+        // Any other value is a time. Other negative values have a meaning only in later versions, and are refused.
         time_ms => time_ms.try_into().map(OffsetQuery::Time).map_err(|_| ErrorCode::UNSUPPORTED_VERSION),
     }
 }
 
-/// Every epoch ends at the end of the log, or of its pending gap, so no consumer rewinds.
+/// Answers for any leader epoch with the highest offset at which a consumer may wait. A consumer therefore never
+/// concludes that the log was truncated, and never rewinds.
 pub(crate) async fn offset_for_leader_epoch(
     call: &Call,
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
     let mut topics = Topics::new(call);
-    let mut asked = Asked::new();
+    let mut asked = PartitionQueries::new();
     for named in &request.topics {
         let topic = topics.by_name(&named.topic).await;
         named.partitions.iter().for_each(|it| asked.push(named_log(&topic, it.partition), Ok(OffsetQuery::WaitLimit)));
@@ -120,7 +124,7 @@ pub(crate) async fn offset_for_leader_epoch(
             match next_answer() {
                 Ok(found) => {
                     let end_offset = found.map_or(-1, |found| signed(found.offset.get()));
-                    // Consumers reset their position if the epoch is -1.
+                    // The epoch is never -1 in the response, because consumers would then reset their position.
                     EpochEndOffset { end_offset, leader_epoch: partition.leader_epoch.max(0), ..none }
                 }
                 Err(error_code) => EpochEndOffset { error_code, ..none },
@@ -131,10 +135,10 @@ pub(crate) async fn offset_for_leader_epoch(
     response
 }
 
-/// The offset -1 stands for the end of the log.
+/// Deletes the records before the given offset of each partition. The offset -1 stands for the end of the log.
 pub(crate) async fn delete_records(call: &Call, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
     let mut topics = Topics::new(call);
-    let mut asked = Asked::new();
+    let mut asked = PartitionQueries::new();
     for named in &request.topics {
         let topic = topics.by_name(&named.name).await;
         for partition in &named.partitions {

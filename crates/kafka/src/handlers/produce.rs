@@ -28,8 +28,8 @@ use crate::call::Call;
 use crate::errors;
 use crate::topics::{Endpoint, Topics};
 
-/// Earlier versions carry the message formats 0 and 1. They are offered only because librdkafka stops compressing
-/// otherwise.
+/// The first version of Produce that is served. Earlier versions carry the message formats 0 and 1, and are refused.
+/// They are offered only because librdkafka stops compressing otherwise.
 pub(crate) const FIRST_VERSION: i16 = 3;
 /// The first version that may carry zstd.
 const ZSTD_VERSION: i16 = 7;
@@ -47,10 +47,10 @@ pub(crate) struct ProduceState {
 #[derive(Clone)]
 struct Failure {
     code: ErrorCode,
-    /// The outcome in the metrics.
+    /// The reason under which the metrics count the failure.
     reason: Reason,
     message: String,
-    /// The records that have caused it, if they are known.
+    /// The records of the batch that caused the failure, if they are known.
     records: Vec<BatchIndexAndErrorMessage>,
 }
 
@@ -59,11 +59,11 @@ type Outcome = BoxFuture<'static, Result<Produced, Failure>>;
 
 /// One batch of a request.
 struct Entry {
-    /// The positions of its topic and its partition in the response.
+    /// The position of the batch's topic in the response, and that of its partition within the topic.
     place: (usize, usize),
     index: i32,
     log: Option<NamedLog>,
-    /// `None` if the bytes are no batch.
+    /// The batch's header. `None` if the bytes don't begin with a valid header.
     header: Option<KafkaHeader>,
 }
 
@@ -100,7 +100,7 @@ impl Failure {
         Self { code, reason: error.reason(), message: errors::message(error), records }
     }
 
-    /// The topic or the partition wasn't found.
+    /// The failure for a batch whose topic or partition wasn't found, given the code of the lookup.
     fn of_lookup(code: ErrorCode) -> Self {
         match code {
             ErrorCode::TOPIC_AUTHORIZATION_FAILED => {
@@ -112,8 +112,8 @@ impl Failure {
     }
 }
 
-/// Returns once every batch has its place in its partition's order, or is refused. The result resolves when all are
-/// on disk on a quorum, or have failed.
+/// Returns once every batch is submitted to its partition in order, or is refused. The returned future resolves to the
+/// response when all batches are on disk on a quorum, or have failed.
 pub(crate) async fn produce(
     call: &Call,
     state: &mut ProduceState,
@@ -132,6 +132,7 @@ pub(crate) async fn produce(
         hints: LeaderHints::default(),
         outcomes: Vec::new(),
     };
+
     let mut topics = Topics::new(call);
     let mut transactional = Vec::new();
     for (nth_topic, data) in topic_data.into_iter().enumerate() {
@@ -140,6 +141,7 @@ pub(crate) async fn produce(
         let failed = |index| PartitionProduceResponse { index, error_code, base_offset: -1, ..Default::default() };
         let partition_responses = data.partition_data.iter().map(|partition| failed(partition.index)).collect();
         submission.response.responses.push(TopicProduceResponse { name: data.name, partition_responses });
+
         for (nth, partition) in data.partition_data.into_iter().enumerate() {
             let index = partition.index;
             let records = partition.records.map(Records::into_bytes).unwrap_or_default();
@@ -156,6 +158,7 @@ pub(crate) async fn produce(
             }
         }
     }
+
     submission.submit_transactional(transactional).await;
     submission.finish()
 }
@@ -186,6 +189,7 @@ impl Submission<'_> {
             let message = format!("acks is {}; expected -1, 0 or 1", self.acks);
             return Err(Failure::invalid(ErrorCode::INVALID_REQUIRED_ACKS, &message));
         }
+
         let log = named_log(topic, entry.index).map_err(Failure::of_lookup)?;
         if *version < ZSTD_VERSION && entry.header.as_ref().is_some_and(KafkaHeader::is_zstd) {
             return Err(Failure::invalid(ErrorCode::UNSUPPORTED_COMPRESSION_TYPE, "zstd needs Produce version 7"));
@@ -194,6 +198,9 @@ impl Submission<'_> {
             let message = "the batch is transactional, but the request has no transactional id";
             return Err(Failure::invalid(ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, message));
         }
+
+        // A later batch must not overtake its producer's first batch. It is refused for that only after the other
+        // checks.
         let mut may_follow = true;
         if let Some(header) = &entry.header
             && let Some(producer) = header.producer
@@ -202,6 +209,7 @@ impl Submission<'_> {
             may_follow =
                 self.state.first_batches.admits(log.topic.name.as_str(), entry.index, producer, is_known).await;
         }
+
         let checked = session.check_produced(&log, records).await.map_err(|error| Failure::of(&error))?;
         if !entry.is_transactional() && entry.producer().is_some_and(|it| session.has_open_transaction(&log, it)) {
             let message = "the batch isn't transactional, but its producer has a transaction open in the partition";
@@ -255,7 +263,8 @@ impl Submission<'_> {
     }
 
     fn refuse(&mut self, entry: &Entry, failure: Failure) {
-        // The count is the client's claim.
+        // The number of records comes from the batch's header, which may not have been checked. An implausible number
+        // counts as one record in the metrics.
         let count = entry.header.as_ref().and_then(|header| u16::try_from(header.count).ok()).unwrap_or(1);
         self.call.session.count_refused(count.into(), &ApiError::new(failure.reason, ""));
         let hint = entry.log.as_ref().and_then(|log| self.hints.leader(self.call, log, failure.code));

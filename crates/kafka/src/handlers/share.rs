@@ -18,7 +18,8 @@ fn failure(error: &ShareError) -> (ErrorCode, Option<String>) {
     let code = match error {
         ShareError::Api(error) => {
             let code = match errors::group_code(error) {
-                // Clients give up on a code that they don't expect, and print its message only for this one.
+                // Clients give up on a code that they don't expect, and print the error's message only for
+                // INVALID_REQUEST.
                 ErrorCode::POLICY_VIOLATION
                 | ErrorCode::INVALID_PARTITIONS
                 | ErrorCode::INVALID_TOPIC_EXCEPTION

@@ -1,5 +1,6 @@
-//! Kafka's codes for the errors of transactions. Clients accept other codes from a partition's leader, from the
-//! transaction's coordinator and from the group's, and treat an unexpected one as fatal.
+//! Kafka's codes for the errors of transactions. Clients expect a different set of codes from a partition's leader,
+//! from the transaction's coordinator and from the consumer group's coordinator. They treat an unexpected code as
+//! fatal.
 
 use quorate_broker::groups::GroupError;
 use quorate_broker::kafka_transactions::TransactionError;
@@ -12,7 +13,8 @@ use tracing::debug;
 use super::group_errors::{commit_code, group_code};
 use crate::errors;
 
-/// The code of the transaction's coordinator. Versions before `PRODUCER_FENCED` have `INVALID_PRODUCER_EPOCH`.
+/// The code for a request to the transaction's coordinator. `knows_fenced` tells whether the request's version has
+/// `PRODUCER_FENCED`; older versions get `INVALID_PRODUCER_EPOCH` instead.
 pub(super) fn coordinator_code(error: &TransactionError, knows_fenced: bool) -> ErrorCode {
     debug!(why = %error, "request for a Kafka transaction refused");
     match error {
@@ -29,9 +31,9 @@ pub(super) fn coordinator_code(error: &TransactionError, knows_fenced: bool) -> 
             Refusal::Concurrent => ErrorCode::CONCURRENT_TRANSACTIONS,
             Refusal::InvalidState => ErrorCode::INVALID_TXN_STATE,
             Refusal::Full | Refusal::Partition(_) => ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
-            // Clients know this code as a reason to abort, and then rejoin the group.
+            // On ILLEGAL_GENERATION, clients abort the transaction, and then rejoin the consumer group.
             Refusal::Group(GroupRejected::StaleMemberEpoch) => ErrorCode::ILLEGAL_GENERATION,
-            // The id is that of a share group.
+            // The group id belongs to a share group, which has no committed offsets.
             Refusal::Group(GroupRejected::OtherProtocol) => ErrorCode::GROUP_ID_NOT_FOUND,
             Refusal::Group(rejected) => commit_code(&GroupError::Rejected(*rejected), false),
         },
@@ -46,7 +48,7 @@ pub(super) fn offsets_code(error: &TransactionError) -> ErrorCode {
     }
 }
 
-/// The code for Produce. Nothing was appended.
+/// The code for a batch of Produce whose partition couldn't join the transaction. Nothing was appended.
 pub(super) fn produce_code(error: &TransactionError) -> ErrorCode {
     match error {
         TransactionError::Api(error)

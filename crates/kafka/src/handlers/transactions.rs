@@ -48,7 +48,7 @@ pub(crate) async fn init_transactional_id(call: &Call, request: InitProducerIdRe
     }
 }
 
-/// Adds all partitions or none.
+/// Adds the request's partitions to a transaction. If any partition is refused, none is added.
 pub(crate) async fn add_partitions_to_txn(
     call: &Call,
     request: AddPartitionsToTxnRequest,
@@ -63,6 +63,7 @@ pub(crate) async fn add_partitions_to_txn(
         checked
             .extend(topic.partitions.iter().map(|index| partition_of(found.as_ref().map_err(|code| *code)?, *index)));
     }
+
     let shared = match checked.iter().copied().collect::<Result<Vec<_>, _>>() {
         Ok(partitions) if partitions.is_empty() => ErrorCode::NONE,
         Ok(partitions) => {
@@ -72,8 +73,10 @@ pub(crate) async fn add_partitions_to_txn(
         }
         Err(_) => ErrorCode::OPERATION_NOT_ATTEMPTED,
     };
+
     let mut codes = checked.into_iter().map(|checked| match checked {
-        // This node can't determine whether the topic exists.
+        // The node's cluster map may be outdated, so it can't tell whether the topic exists. Clients retry on this
+        // code.
         Err(ErrorCode::NOT_LEADER_OR_FOLLOWER) => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
         checked => checked.err().unwrap_or(shared),
     });
@@ -151,7 +154,7 @@ pub(crate) async fn txn_offset_commit(call: &Call, request: TxnOffsetCommitReque
     TxnOffsetCommitResponse { topics: topics.collect(), ..Default::default() }
 }
 
-/// A negative id becomes one that no producer has.
+/// The producer that a request names. A negative id becomes a very large one, which no producer has.
 fn producer(id: i64, epoch: i16) -> Producer {
     Producer { id: id.cast_unsigned(), epoch }
 }

@@ -67,7 +67,8 @@ async fn alter_all<'a>(
     for_each_distinct(call, asked, key, |it| Box::pin(alter(call, it, is_newest, validate_only))).await
 }
 
-/// Reads the topic's settings, changes them and writes them back. Starts over if another request was faster.
+/// Changes the settings of a group or a topic. A topic's settings are read, changed and written back; that starts over
+/// if another request has changed the topic in between.
 async fn alter(call: &Call, asked: &Alteration<'_>, mut is_newest: bool, validate_only: bool) -> Result<(), Refusal> {
     if asked.resource_type == GROUP {
         return group_settings::alter(call, asked.name, &asked.changes, asked.replaces, validate_only).await;
@@ -91,7 +92,8 @@ async fn alter(call: &Call, asked: &Alteration<'_>, mut is_newest: bool, validat
     }
 }
 
-/// The update of a topic. The map that is read here is at least as new as `topic`, whose etag guards both.
+/// Computes the update that applies a request's changes to a topic. The Kafka settings are read from a cluster map that
+/// is at least as new as `topic`, so the etag of `topic` detects a concurrent change of either.
 fn plan(call: &Call, topic: &TopicState, asked: &Alteration<'_>) -> Result<(TopicChange, TopicOptions), Refusal> {
     let mut values = Values::of(&call.session, topic, call.session.metadata().kafka_settings(topic.id));
     if asked.replaces {
@@ -105,7 +107,7 @@ fn plan(call: &Call, topic: &TopicState, asked: &Alteration<'_>) -> Result<(Topi
     let mut retention = values.retention();
     let stored = values.stored();
     if !stored.keeps_everything() {
-        // Kafka has no setting for this limit.
+        // Kafka has no setting for the limit on the number of messages, so the topic keeps its present limit.
         retention.messages = topic.retention.messages;
     }
     let change = TopicChange {

@@ -93,7 +93,7 @@ async fn create(
     created.map(|topic| (topic, settings)).map_err(|error| Refusal::of(&error, ErrorCode::INVALID_CONFIG))
 }
 
-/// The number of partitions, and that of replicas unless it is the default.
+/// The number of partitions of a new topic, and its replication factor, which is `None` if the default applies.
 fn counts(call: &Call, asked: &CreatableTopic) -> Result<(u32, Option<u32>), Refusal> {
     let mut partitions = asked.num_partitions;
     let mut replicas = i32::from(asked.replication_factor);
@@ -118,7 +118,8 @@ fn counts(call: &Call, asked: &CreatableTopic) -> Result<(u32, Option<u32>), Ref
     let partitions = checked("the number of partitions", partitions, PARTITIONS_MAX, ErrorCode::INVALID_PARTITIONS)?;
     let replicas =
         checked("the replication factor", replicas, REPLICATION_FACTOR_MAX, ErrorCode::INVALID_REPLICATION_FACTOR)?;
-    // Kafka's users choose 2 to survive one failure. With a majority, that takes 3.
+    // Kafka's users choose 2 replicas to survive one failure. Raft needs a majority, so that takes 3 replicas here, if
+    // the cluster has enough nodes.
     let map = call.session.metadata();
     let replicas =
         replicas.map(|count| if count == 2 && map.nodes.len() >= map.draining.len() + 3 { 3 } else { count });

@@ -16,7 +16,8 @@ use crate::topics::{is_hidden, topic_id, uuid};
 /// The result of one attempt to delete a topic, unless it is refused for good.
 enum Attempt {
     Deleted(Arc<TopicState>),
-    /// Another topic sends dead letters or other messages to this one. That ends if the request deletes it too.
+    /// Another topic sends dead letters or other messages to this topic. A later attempt can succeed if the same
+    /// request deletes that other topic.
     InUse(Refusal),
 }
 
@@ -28,7 +29,8 @@ pub(crate) async fn delete_topics(call: &Call, request: DeleteTopicsRequest) -> 
         for_each_distinct(call, &asked, |it| (&it.name, it.topic_id.0), |it| Box::pin(delete(call, it, is_newest)))
             .await;
 
-    // Each deletion can free other topics of the request. The rounds end with the first one that deletes nothing.
+    // Deleting one topic can end the use of another topic of the request, so topics that were in use are tried again,
+    // until a round deletes nothing.
     let mut has_deleted = attempts.iter().any(|(_, attempt)| matches!(attempt, Ok(Attempt::Deleted(_))));
     while has_deleted {
         let mut in_use: Vec<(usize, DeleteTopicState)> = Vec::new();
@@ -77,7 +79,8 @@ async fn delete(call: &Call, asked: &DeleteTopicState, is_newest: bool) -> Resul
 
 fn find_by_id(call: &Call, id: Uuid, is_newest: bool) -> Result<Arc<TopicState>, Refusal> {
     let map = call.session.metadata();
-    // The deletion goes by name. In an outdated map, that name may belong to a topic that has since been replaced.
+    // A topic is deleted by its name, so the cluster map must be the newest. In an outdated map, the id could lead to a
+    // name that now belongs to another topic.
     let topic = topic_id(&map, id).and_then(|id| map.topic_by_id(id)).filter(|topic| is_newest && !is_hidden(topic));
     match topic {
         Some(topic) if call.session.sees(topic) => Ok(Arc::clone(topic)),

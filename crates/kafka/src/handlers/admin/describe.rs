@@ -54,7 +54,8 @@ pub(crate) async fn describe_configs(call: &Call, request: DescribeConfigsReques
     DescribeConfigsResponse { results, ..Default::default() }
 }
 
-/// Keeps what the request asks for, and reserves memory for it. As in Kafka, an empty list of keys selects all.
+/// Keeps only the settings, synonyms and documentation that the request asks for, and reserves memory for them. As in
+/// Kafka, an empty list of keys selects all settings.
 fn select(
     call: &Call,
     mut entries: Vec<Entry>,
@@ -103,10 +104,10 @@ fn topic(call: &Call, name: &str, is_newest: bool) -> Result<Vec<Entry>, Refusal
     Ok(described.collect())
 }
 
-/// A node's identity, and the defaults of topics as this node applies them.
+/// The settings of a broker: the node's identity, and the defaults of topics as this node applies them.
 fn broker(call: &Call, name: &str) -> Result<Vec<Entry>, Refusal> {
     if name.is_empty() {
-        // The empty name stands for the dynamic defaults of all brokers. There are none.
+        // In Kafka, the empty name asks for the dynamic defaults of all brokers. Quorate has no such settings.
         return Ok(Vec::new());
     }
     let map = call.session.metadata();
@@ -136,7 +137,8 @@ fn broker(call: &Call, name: &str) -> Result<Vec<Entry>, Refusal> {
     Ok(entries)
 }
 
-/// A read-only setting that is its own only synonym.
+/// The entry of a read-only setting. Its list of synonyms, which is Kafka's list of a value's sources, has only the
+/// setting itself.
 pub(super) fn entry(name: &str, kind: Kind, value: String, source: i8) -> Entry {
     Entry {
         name: name.to_owned(),

@@ -15,7 +15,8 @@ use super::{CHANGES_AT_ONCE, find, refresh};
 use crate::call::Call;
 use crate::topics::is_hidden;
 
-/// The type of an election that makes the preferred replica lead. The other one, an unclean election, may lose records.
+/// The `election_type` that makes the preferred replica lead. Kafka's other type is the unclean election, which may
+/// lose records.
 const PREFERRED: i8 = 0;
 
 pub(crate) async fn elect_leaders(call: &Call, request: ElectLeadersRequest) -> ElectLeadersResponse {
@@ -23,6 +24,7 @@ pub(crate) async fn elect_leaders(call: &Call, request: ElectLeadersRequest) -> 
     let is_of_all = request.topic_partitions.is_none();
     let is_newest = refresh(call).await;
     let is_preferred = request.election_type == PREFERRED;
+
     let asked: BTreeSet<(String, i32)> = match request.topic_partitions {
         Some(topics) => {
             topics.iter().flat_map(|it| it.partitions.iter().map(|index| (it.topic.clone(), *index))).collect()
@@ -36,6 +38,7 @@ pub(crate) async fn elect_leaders(call: &Call, request: ElectLeadersRequest) -> 
             .collect()
         }
     };
+
     let elect = |(name, index): (String, i32)| async move {
         tokio::task::consume_budget().await;
         let outcome = match may_operate {
@@ -52,6 +55,7 @@ pub(crate) async fn elect_leaders(call: &Call, request: ElectLeadersRequest) -> 
             topics.entry(name).or_default().push(PartitionResult { partition_id, error_code, error_message });
         }
     }
+
     let results = topics.into_iter().map(|(topic, partition_result)| ReplicaElectionResult { topic, partition_result });
     let error_code = if may_operate { ErrorCode::NONE } else { ErrorCode::CLUSTER_AUTHORIZATION_FAILED };
     ElectLeadersResponse { error_code, replica_election_results: results.collect(), ..Default::default() }

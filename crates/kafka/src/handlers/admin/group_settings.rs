@@ -12,7 +12,7 @@ use super::refusal::{Refusal, quoted};
 use super::values::{Change, DELETE, SET, SOURCE_DEFAULT};
 use crate::call::Call;
 
-/// The source of a setting that is set for the group.
+/// The `config_source` of a value that was set on the group.
 const SOURCE_GROUP: i8 = 8;
 
 pub(super) async fn describe(call: &Call, group: &str) -> Result<Vec<Entry>, Refusal> {
@@ -25,7 +25,7 @@ pub(super) async fn describe(call: &Call, group: &str) -> Result<Vec<Entry>, Ref
     Ok(described.collect())
 }
 
-/// With `replaces`, the settings that aren't named return to their defaults.
+/// Changes the settings of a share group. With `replaces`, the settings that aren't named return to their defaults.
 pub(super) async fn alter(
     call: &Call,
     group: &str,

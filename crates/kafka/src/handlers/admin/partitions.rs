@@ -39,7 +39,8 @@ async fn grow(call: &Call, asked: &CreatePartitionsTopic, is_newest: bool, valid
     if let Some(assignments) = asked.assignments.as_ref().filter(|assignments| !assignments.is_empty()) {
         let added = count - present;
         let factor = topic.replication_factor;
-        // A topic that was created with two replicas has got three.
+        // A topic that was created with two replicas was given three, so its client may still assign two nodes to each
+        // partition.
         let fits = |replicas: usize| replicas == factor as usize || (replicas, factor) == (2, 3);
         if assignments.len() != added as usize || !assignments.iter().all(|it| fits(it.broker_ids.len())) {
             let text = format!("expected an assignment of {added} new partitions with {factor} replicas each");

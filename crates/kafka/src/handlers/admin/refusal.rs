@@ -31,7 +31,8 @@ impl Refusal {
     pub(super) fn of(error: &ApiError, invalid: ErrorCode) -> Self {
         let code = match errors::code(error) {
             _ if error.reason() == Reason::InvalidArgument => invalid,
-            // Nothing was changed. This is the code on which admin clients look for a node, and retry.
+            // These errors mean that nothing was changed. On NOT_CONTROLLER, admin clients look for another node, and
+            // retry.
             ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::NOT_ENOUGH_REPLICAS => ErrorCode::NOT_CONTROLLER,
             code => code,
         };

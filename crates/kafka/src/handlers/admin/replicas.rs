@@ -1,4 +1,5 @@
-//! `DescribeLogDirs`, `ListPartitionReassignments` and `DescribeAcls`, which tools call beside their main request.
+//! `DescribeLogDirs`, `ListPartitionReassignments` and `DescribeAcls`. Kafka's tools send them as a side step of other
+//! tasks, so they need an answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +20,7 @@ use super::refusal::Refusal;
 use crate::call::Call;
 use crate::topics::{broker_id, is_hidden};
 
-/// The partitions that a request names; `None`: all.
+/// The partition indexes that a request names, by topic. `None` selects all partitions of all topics.
 struct Selection<'a>(Option<BTreeMap<&'a str, BTreeSet<i32>>>);
 
 impl<'a> Selection<'a> {
@@ -101,7 +102,8 @@ fn reassignment(partition_index: i32, state: &PartitionState) -> OngoingPartitio
     OngoingPartitionReassignment { partition_index, replicas, adding_replicas, removing_replicas }
 }
 
-/// Grants aren't ACLs. With this error, tools such as `MirrorMaker` skip ACLs and go on.
+/// Always answers `SECURITY_DISABLED`, because Quorate's grants can't be expressed as Kafka's ACLs. On this error,
+/// tools such as `MirrorMaker` skip ACLs and go on.
 pub(crate) fn describe_acls(_: &Call, _: DescribeAclsRequest) -> impl Future<Output = DescribeAclsResponse> + use<> {
     let error_message = Some(super::unsupported::NO_ACLS.to_owned());
     let error_code = ErrorCode::SECURITY_DISABLED;
@@ -115,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_move_lists_the_old_and_the_new_replicas() {
+    fn a_replica_move_is_listed_with_its_added_and_removed_nodes() {
         let replica = |node| Replica { id: ReplicaId::new(node), node: NodeId::new(node) };
         let mut state = PartitionState::new(GroupId::new(1), vec![replica(1), replica(2)]);
         state.moving = Some(Move { joining: Some(replica(3)), leaving: Some(replica(2)), turned_back: false });

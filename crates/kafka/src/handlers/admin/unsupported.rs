@@ -1,7 +1,9 @@
-//! Requests that are only refused. Some clients send them although a node doesn't offer them, and would then see only
-//! a closed connection. The code is the one that Java's client reports for an API that isn't offered.
+//! Requests that are always refused. Their APIs are offered all the same, because some clients send them regardless,
+//! and would otherwise see only a closed connection. The error code is the one that Java's client reports for an API
+//! that isn't offered.
 //!
-//! A response has a result for each item of its request. Java's client reports a missing result instead of the error.
+//! Each response has a result for every item of its request, because Java's client would otherwise report the missing
+//! result instead of the error.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -69,7 +71,7 @@ pub(crate) fn alter_partition_reassignments(
     })
 }
 
-/// The response has no field for a message.
+/// Refuses the request with only a code, because its response has no field for a message.
 pub(crate) fn alter_replica_log_dirs(
     _: &Call,
     request: AlterReplicaLogDirsRequest,

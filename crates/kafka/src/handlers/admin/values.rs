@@ -20,7 +20,7 @@ pub(super) const SOURCE_NODE: i8 = 4;
 /// The `config_source` of a default.
 pub(super) const SOURCE_DEFAULT: i8 = 5;
 
-/// The operations of `IncrementalAlterConfigs`.
+/// The operation of `IncrementalAlterConfigs` that sets a value. The next three constants are its other operations.
 pub(super) const SET: i8 = 0;
 /// The operation that returns a setting to its default.
 pub(super) const DELETE: i8 = 1;
@@ -44,7 +44,8 @@ impl Values {
         Self { set: KafkaSettings::default(), default_retention, replication_factor }
     }
 
-    /// The settings of a topic. Its own fields take precedence over `stored`, because native clients change only those.
+    /// The settings of a topic. The topic's native fields, such as its retention, take precedence over the Kafka
+    /// settings in `stored`, because Quorate's own clients change only those fields.
     pub(super) fn of(session: &Session, topic: &TopicState, stored: &KafkaSettings) -> Self {
         let mut values = Self::new(session.default_retention(topic.id.is_keyed()), topic.replication_factor);
         values.set = stored.clone();
@@ -66,7 +67,7 @@ impl Values {
         }
     }
 
-    /// Returns all settings to their defaults. The partitioner stays.
+    /// Returns all settings to their defaults, except the partitioner, which is fixed when a topic is created.
     pub(super) fn clear(&mut self) {
         self.set.0.retain(|name, _| name == PARTITIONER);
     }
@@ -85,6 +86,7 @@ impl Values {
             if !seen.insert(name) {
                 return invalid(ErrorCode::INVALID_REQUEST, "occurs more than once");
             }
+
             let parse = |text: &str| setting.parse(text).map_err(invalid_config);
             let value = match (operation, operand) {
                 (DELETE, _) => {
@@ -110,6 +112,7 @@ impl Values {
                 }
                 _ => return invalid(ErrorCode::INVALID_REQUEST, &format!("has the unknown operation {operation}")),
             };
+
             self.set.0.insert(name.to_owned(), value);
         }
         Ok(())
@@ -120,7 +123,8 @@ impl Values {
         if self.set.keeps_everything() {
             return Retention::UNLIMITED;
         }
-        // A negative value is no limit. The broker's lowest limit is 1.
+        // A negative value means that there is no limit. 0 becomes 1, which is the lowest limit that the broker
+        // accepts.
         let limit = |name: &str| self.set.0.get(name).map(|text| text.parse::<u64>().ok().map(|it| it.max(1)));
         let age_ms = limit(RETENTION_MS).map(|ms| ms.filter(|ms| *ms < FOREVER_MS));
         Retention {
@@ -130,7 +134,8 @@ impl Values {
         }
     }
 
-    /// A larger value is capped. After a refusal, MirrorMaker's producer would create the topic with the defaults.
+    /// The size limit for a message. A value above the broker's maximum is capped instead of refused, because after a
+    /// refusal MirrorMaker's producer would create the topic with the default settings.
     pub(super) fn max_message_bytes(&self) -> u64 {
         self.set
             .0
@@ -144,7 +149,7 @@ impl Values {
         self.set.0.get(PARTITIONER).and_then(|text| text.parse().ok()).unwrap_or_default()
     }
 
-    /// The settings for the cluster map. The partitioner is part of the topic's id instead.
+    /// The settings to store in the cluster map. The partitioner is left out, because it is part of the topic's id.
     pub(super) fn stored(&self) -> KafkaSettings {
         let mut stored = self.set.clone();
         stored.0.remove(PARTITIONER);
@@ -166,14 +171,14 @@ impl Values {
             RETENTION_MS => Some(limit_text(self.default_retention.age_ms)),
             RETENTION_BYTES => Some(limit_text(self.default_retention.bytes)),
             MAX_MESSAGE_BYTES => Some(MESSAGE_BYTES_DEFAULT.to_string()),
-            // Every write waits for a majority.
+            // The value is a majority of the replicas, because every write waits for a majority.
             MIN_INSYNC_REPLICAS => Some((self.replication_factor / 2 + 1).to_string()),
             _ => setting.default.map(str::to_owned),
         }
     }
 }
 
-/// A limit as a Java `long`.
+/// A limit as the text of a Java `long`, in which -1 means that there is no limit.
 fn limit_text(limit: Option<u64>) -> String {
     limit.map_or(-1, |limit| i64::try_from(limit).unwrap_or(i64::MAX)).to_string()
 }

@@ -16,11 +16,12 @@ use super::Outcome;
 
 /// Maximum number of first batches that a connection tracks.
 const TRACKED_MAX: usize = 4_096;
-/// A producer may give up its first batch. Its later ones are refused for at least this time, and at least as often as
-/// an idempotent producer may have batches in flight.
+/// If a producer's first batch has failed, its later batches are refused for at least `REFUSED_FOR`, and at least
+/// `REFUSALS_MIN` times, which is how many batches an idempotent producer may have in flight. After that they are
+/// admitted, because the producer may have given up the first batch.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
 const REFUSALS_MIN: u32 = 5;
-/// Longer topic names don't exist.
+/// The longest name of a topic. A batch for a longer name isn't tracked, because no such topic exists.
 const NAME_BYTES_MAX: usize = 255;
 
 /// The batches with sequence number 0 that no other batch has followed yet, by producer id, partition and topic.
@@ -55,7 +56,7 @@ impl FirstBatches {
     }
 
     /// Whether a batch may be submitted. Waits while its producer's first batch is in flight. `is_known` returns
-    /// whether the partition knows the producer, and so refuses a gap itself.
+    /// whether the partition knows the producer; such a partition refuses a gap in sequence numbers itself.
     pub(super) async fn admits(
         &mut self,
         topic: &str,
@@ -102,7 +103,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_later_batch_waits_for_the_first() {
+    async fn a_later_batch_waits_for_the_outcome_of_its_producers_first_batch() {
         let mut batches = FirstBatches::default();
         let (answer, answered) = oneshot::channel::<()>();
         drop(batches.track("orders", 0, at(0), answered.map(|_| Ok(APPENDED)).boxed()));
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_ends_when_another_leader_has_appended_the_first_batch() {
+    async fn a_later_batch_is_admitted_after_a_failed_first_batch_if_the_partition_knows_the_producer() {
         let mut batches = FirstBatches::default();
         drop(batches.track("orders", 0, at(0), refused()));
         assert!(batches.admits("orders", 0, at(9), || true).await);

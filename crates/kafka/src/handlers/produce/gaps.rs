@@ -1,4 +1,5 @@
-//! Reports a gap in sequence numbers as transient if this connection has caused it.
+//! Reports a gap in sequence numbers as a transient error if an earlier transient failure on this connection caused the
+//! gap.
 //!
 //! After a transient failure, the pipelined batches of the same producer arrive out of order. librdkafka answers
 //! `OUT_OF_ORDER_SEQUENCE_NUMBER` with a new epoch, and then duplicates the batches whose outcome is unknown.
@@ -13,7 +14,8 @@ use quorate_model::batch::kafka::KafkaProducer;
 
 use super::Failure;
 
-/// Gaps that one failure explains. A producer that has given up the failed batch must learn of the gap.
+/// How many sequence gaps are reported as transient after one transient failure. Further gaps get the real error,
+/// because a producer that has given up the failed batch must learn of the gap.
 const GAPS_MAX: u32 = 5;
 /// Maximum number of failures that a connection remembers.
 const FAILURES_MAX: usize = 4_096;
@@ -25,15 +27,17 @@ const TRANSIENT: [ErrorCode; 4] = [
     ErrorCode::KAFKA_STORAGE_ERROR,
 ];
 
-/// A producer's id and epoch, and a partition's index. Topics aren't distinguished: a mistake costs only a retry.
+/// A producer's id and epoch, and a partition's index. The topic is left out: mistaking one topic for another only
+/// costs the client a retry.
 type Key = (i64, i16, i32);
 
-/// How many more gaps each recent failure explains. Clones share the state.
+/// For each recent transient failure, how many more sequence gaps are reported as transient. Clones share the state.
 #[derive(Clone, Default)]
 pub(super) struct Gaps(Arc<Mutex<BTreeMap<Key, u32>>>);
 
 impl Gaps {
-    /// Notes a batch's failure, and returns the failure to report.
+    /// Returns the failure to report for a batch. A transient failure is remembered, and a sequence gap that follows
+    /// one gets a code on which the client retries.
     pub(super) fn explain(&self, producer: Option<KafkaProducer>, partition: i32, failure: Failure) -> Failure {
         let Some(producer) = producer else { return failure };
         let key = (producer.id, producer.epoch, partition);

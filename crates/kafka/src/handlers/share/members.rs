@@ -16,7 +16,8 @@ use crate::call::Call;
 use crate::handlers::group_admin::{RESPONSE_BYTES, authorized_operations, distinct};
 use crate::topics::uuid;
 
-/// The time between the heartbeats of a member that waits for the subscription of a topic.
+/// The time between the heartbeats of a member whose assignment is incomplete, because the subscription behind one of
+/// its topics doesn't exist yet.
 const INCOMPLETE_HEARTBEAT: Duration = Duration::from_secs(1);
 
 /// The size that a member, and each of its topics, counts for in a response.
@@ -79,8 +80,8 @@ pub(crate) async fn share_group_describe(
     ShareGroupDescribeResponse { groups, ..Default::default() }
 }
 
-/// Describes a group's members, and adds their size to `bytes`. Every member has all partitions, so those beyond the
-/// size of a response are listed without their topics.
+/// Describes a share group's members, and adds their size to `bytes`. Every member is assigned all partitions, so the
+/// description can be large. Once `bytes` has reached the limit of a response, members are listed without their topics.
 fn fill(call: &Call, group: &mut described::DescribedGroup, members: ShareMembers, bytes: &mut usize) {
     let map = call.session.metadata();
     members.state_name().clone_into(&mut group.group_state);

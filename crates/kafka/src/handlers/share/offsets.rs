@@ -27,7 +27,8 @@ use crate::errors;
 use crate::handlers::logs::{FoundTopic, named_log, signed};
 use crate::topics::{self, Topics, uuid};
 
-/// The number of partitions after which a response describes no further group. The client asks for those again.
+/// Once a response describes this many partitions, its remaining share groups get an error on which the client asks
+/// again.
 const DESCRIBED_PARTITIONS_MAX: usize = 200_000;
 
 pub(crate) async fn describe_share_group_offsets(
@@ -59,12 +60,14 @@ async fn describe(call: &Call, topics: &mut Topics<'_>, asked: AskedGroup) -> Re
     for topic in asked.topics.into_iter().flatten() {
         named.push((topics.by_name(&topic.topic_name).await, topic.topic_name, topic.partitions));
     }
+
     let ids: BTreeSet<_> = named.iter().filter_map(|(topic, ..)| Some(topic.as_ref().ok()?.id)).collect();
     let positions = call.session.share_positions(&asked.group_id, &|id| is_of_all || ids.contains(&id)).await?;
     let map = call.session.metadata();
     for topic in positions.keys().filter(|_| is_of_all).filter_map(|id| map.topic_by_id(*id)) {
         named.push((Ok(topic.clone()), topic.name.to_string(), (0..topic.partition_count().cast_signed()).collect()));
     }
+
     let described = named.into_iter().map(|(topic, topic_name, indexes)| {
         let partition = |partition_index| {
             // As in Kafka, a partition that the group doesn't consume has no offset, and that is no error.
@@ -131,6 +134,7 @@ pub(crate) async fn alter_share_group_offsets(
         }
         responses.push(AlteredTopic { topic_id: id_of(call, &topic), topic_name: asked.topic_name, partitions });
     }
+
     let (names, moves): (Vec<String>, Vec<_>) = moves.into_iter().unzip();
     let outcomes: BTreeMap<_, _> = match call.session.move_share_group(&request.group_id, moves).await {
         Ok(outcomes) => names.into_iter().zip(outcomes).collect(),
@@ -139,10 +143,12 @@ pub(crate) async fn alter_share_group_offsets(
             return AlterShareGroupOffsetsResponse { error_code, error_message, ..Default::default() };
         }
     };
+
     for topic in &mut responses {
         let Some(Err(error)) = outcomes.get(&topic.topic_name) else { continue };
         let (code, mut message) = fields(error);
-        // One message for each topic keeps the response as small as the request.
+        // Only the first partition of a topic gets the error's message, so that the response stays about as small as
+        // the request.
         for partition in topic.partitions.iter_mut().filter(|it| it.error_code == ErrorCode::NONE) {
             partition.error_code = code;
             partition.error_message = message.take();

@@ -28,7 +28,7 @@ use crate::topics::{Endpoint, topic_id, uuid};
 /// The types of acknowledgements, by their numbers.
 const ACK_TYPES: [AckType; 5] = [AckType::Gap, AckType::Accept, AckType::Release, AckType::Reject, AckType::Renew];
 
-/// The partitions of a response that get an error's message. The others get only its code.
+/// How many failed partitions of one response get an error message. Further partitions get only the error code.
 const MESSAGES_MAX: usize = 100;
 
 /// A batch of acknowledgements as both requests have it: the first and last offset, and the types.
@@ -73,7 +73,7 @@ pub(crate) async fn share_fetch(call: &Call, request: ShareFetchRequest) -> Shar
         Ok(share) => share,
         Err(error) => {
             if matches!(error, ShareError::TooManySessions(_)) {
-                // Clients try again at once.
+                // Wait before answering, because clients retry at once after this error.
                 let _ = tokio::time::timeout(limits.wait, call.interrupted()).await;
             }
             let (error_code, error_message) = failure(&error);
@@ -82,7 +82,7 @@ pub(crate) async fn share_fetch(call: &Call, request: ShareFetchRequest) -> Shar
     };
     let session = call.session_waiting(limits.wait);
     let acknowledging = session.acknowledge_shared(&share, std::mem::take(&mut partitions.acknowledgements));
-    // Java asks for no records when it only acknowledges or renews.
+    // Java's client asks for no records when it only acknowledges records or renews their locks.
     let wants_records = limits.records_max > 0 && !request.is_renew_ack && epoch != CLOSE_EPOCH;
     let fetching = async {
         if wants_records {
@@ -113,8 +113,10 @@ pub(crate) async fn share_acknowledge(call: &Call, request: ShareAcknowledgeRequ
     let member = request.member_id.unwrap_or_default();
     let mut partitions = Partitions::new(call);
     let epoch = request.share_session_epoch;
+
     let entered = match call.session.continue_share_session(&group, &member, epoch).await {
-        // Only a fetch can open a session.
+        // A missing session with the opening epoch is a wrong epoch here, because only ShareFetch can open a share
+        // session.
         Err(ShareError::SessionNotFound) if epoch == OPEN_EPOCH => {
             Err(ShareError::WrongEpoch { expected: 1, given: epoch })
         }
@@ -127,6 +129,7 @@ pub(crate) async fn share_acknowledge(call: &Call, request: ShareAcknowledgeRequ
             return ShareAcknowledgeResponse { error_code, error_message, ..Default::default() };
         }
     };
+
     for topic in request.topics {
         for partition in topic.partitions {
             let batches = partition.acknowledgement_batches.into_iter();
@@ -138,6 +141,7 @@ pub(crate) async fn share_acknowledge(call: &Call, request: ShareAcknowledgeRequ
         call.session.acknowledge_shared(&share, std::mem::take(&mut partitions.acknowledgements)).await;
     partitions.set_acknowledged(acknowledgements);
     let acquisition_lock_timeout_ms = finish(call, share, epoch).await;
+
     let partition = |data: PartitionData| {
         let LeaderIdAndEpoch { leader_id, leader_epoch } = data.current_leader;
         acknowledged::PartitionData {
@@ -160,7 +164,7 @@ pub(crate) async fn share_acknowledge(call: &Call, request: ShareAcknowledgeRequ
     }
 }
 
-/// Opens or continues the session of a fetch, and updates its partitions.
+/// Opens or continues the share session of a ShareFetch request, and updates the session's set of partitions.
 async fn enter(
     call: &Call,
     (group, member): (&str, &str),
@@ -186,7 +190,8 @@ async fn enter(
     }
 }
 
-/// Ends the session after its last request. Returns the time for which the member holds records, in milliseconds.
+/// Closes the share session if `epoch` marks its last request. Returns for how many milliseconds acquired records stay
+/// locked for the member.
 async fn finish(call: &Call, share: ShareRequest, epoch: i32) -> i32 {
     let duration = call.session.share_lock_duration(&share);
     if epoch == CLOSE_EPOCH {
@@ -201,12 +206,14 @@ impl<'a> Partitions<'a> {
         Self { call, map: call.session.metadata(), named, acknowledgements, answers, hints, messages: 0 }
     }
 
-    /// A partition of this cluster. It needn't exist: a session keeps it, and reports its error in every fetch.
+    /// The id of a partition that a request names; `None` if the UUID is of another cluster or the index is negative.
+    /// The partition needn't exist: a share session keeps it, and reports its error in every fetch.
     fn id(&self, topic: Uuid, index: i32) -> Option<PartitionId> {
         Some(PartitionId::new(topic_id(&self.map, topic)?, index.try_into().ok()?))
     }
 
-    /// Adds a partition of the request. Each one is in the response.
+    /// Adds a partition of the request with its acknowledgements. Every partition that is added appears in the
+    /// response.
     fn add(&mut self, topic: Uuid, index: i32, batches: Vec<WireBatch>) {
         let id = self.id(topic, index);
         let has_batches = !batches.is_empty();
@@ -225,7 +232,8 @@ impl<'a> Partitions<'a> {
         self.named.push(id);
     }
 
-    /// Clients take a leader of 0 for a node.
+    /// A partition's part of the response, which is created on first use. Its leader starts as -1, because clients
+    /// would take the default of 0 for a node's id.
     fn answer(&mut self, topic: Uuid, partition_index: i32) -> &mut PartitionData {
         self.answers.entry(topic.0).or_default().entry(partition_index).or_insert_with(|| PartitionData {
             partition_index,
@@ -291,7 +299,7 @@ impl<'a> Partitions<'a> {
     }
 }
 
-/// `None` if an offset is negative, or a type is unknown.
+/// Converts a batch of acknowledgements. `None` if an offset is negative, or a type is unknown.
 fn batch((first, last, types): WireBatch) -> Option<AckBatch> {
     let types = types.into_iter().map(|number| ACK_TYPES.get(usize::try_from(number).ok()?).copied());
     let [first, last] = [first, last].map(|offset| u64::try_from(offset).ok().map(Offset::new));
