@@ -6,7 +6,7 @@
 //!                          | "hasPrefix" "(" "attributes" "." key "," string ")" )
 //! ```
 
-/// Google's limit. It also limits the parser's recursion and the length of the translation.
+/// Google's limit for the length of a filter. It also limits the parser's recursion and the length of the translation.
 const FILTER_BYTES_MAX: usize = 256;
 
 /// Translates a filter to a CEL expression that matches the same messages. The expression never fails, and its cost

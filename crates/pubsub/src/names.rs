@@ -49,7 +49,8 @@ impl Project {
         local.strip_prefix(&self.prefix).is_some_and(begins_with_letter)
     }
 
-    /// Splits a local name into project and id. Prefers this project, and otherwise derives it from the prefix.
+    /// Splits a local name into the ids of its project and of the resource. If the name belongs to this project, that
+    /// is the project; otherwise the project is derived from the name's prefix.
     pub fn split(&self, local: &str) -> (String, String) {
         if self.contains(local) {
             return (self.id.clone(), pubsub_names::unescape_id(&local[self.prefix.len()..]));
@@ -57,7 +58,7 @@ impl Project {
         pubsub_names::split(local)
     }
 
-    /// The resource name of a local name.
+    /// Google's full resource name for a local name, such as `projects/shop/topics/orders`.
     pub fn full(&self, kind: Kind, local: &str) -> String {
         let (project, id) = self.split(local);
         format!("projects/{project}/{}/{id}", collection(kind))
@@ -97,7 +98,7 @@ impl Name {
             .ok_or_else(|| "an id of 3 or more characters that doesn't begin with goog".to_owned())
     }
 
-    /// The resource name.
+    /// Google's full resource name, such as `projects/shop/topics/orders`.
     pub fn full(&self, kind: Kind) -> String {
         self.project.full(kind, &self.local)
     }

@@ -40,12 +40,12 @@ const ACK_REQUEST_BYTES: usize = 512 << 10;
 
 type Result<T> = std::result::Result<T, ApiError>;
 
-/// Implements the services.
+/// Implements Google's gRPC services by passing each call to a [`PubSub`].
 struct Services {
     broker: Arc<Broker>,
 }
 
-/// Serves one call.
+/// The handlers of the RPCs, with the session of one call.
 struct PubSub {
     session: Session,
 }

@@ -27,11 +27,11 @@ pub(super) struct Types {
     /// Each type, with the name that tags it in a union.
     all: Vec<(String, Type)>,
     named: BTreeMap<String, usize>,
-    /// The symbols of each enum, in the order of the schema.
+    /// The symbols of each enum, in the order of the schema, keyed by the enum's index in `all`.
     symbols: BTreeMap<usize, Vec<String>>,
     /// The aliases, defaults and logical type of each type in `all`.
     attributes: Vec<resolution::Attributes>,
-    /// The first violation of [`rules`].
+    /// The schema's first violation of the specification's [`rules`], if it has one.
     pub(super) violation: Option<String>,
 }
 
@@ -48,7 +48,7 @@ enum Type {
     Enum(BTreeSet<String>),
     Array(usize),
     Map(usize),
-    /// The branches in the order of the schema, and sorted by name.
+    /// The indexes of a union's branches twice: in the order of the schema, and sorted by the branches' names.
     Union(Vec<usize>, Vec<usize>),
     Record(Vec<(String, usize)>),
 }
@@ -75,6 +75,7 @@ impl Types {
         if let Some(defined) = self.referenced(schema, kind, namespace) {
             return Ok(defined);
         }
+
         let index = self.all.len();
         let mut name = kind.to_owned();
         if ["record", "enum", "fixed"].contains(&kind) {
@@ -86,6 +87,7 @@ impl Types {
                 return Err(format!("{name} is defined twice"));
             }
         }
+
         self.all.push((name.clone(), Type::Null));
         self.attributes.push(resolution::Attributes::of(schema));
         let missing = |key: &str| format!("{name} needs {key:?}");
@@ -121,7 +123,8 @@ impl Types {
         Ok(index)
     }
 
-    /// The named type that a schema refers to. A type may be named `array`, for example, so the schema's form decides.
+    /// The index of the named type that a schema refers to; `None` if the schema defines a type itself. A user's type
+    /// may be named `array`, for example, so the schema's attributes decide, and not only `kind`.
     fn referenced(&self, schema: &Value, kind: &str, namespace: &str) -> Option<usize> {
         let is_definition = match kind {
             "record" => schema.get("fields").is_some(),
@@ -158,6 +161,7 @@ impl Types {
     fn json(&self, index: usize, value: &Value) -> Result<(), String> {
         let (name, kind) = &self.all[index];
         let is_bytes = |text: &str| text.chars().all(|it| it <= '\u{ff}');
+
         let matches = match (kind, value) {
             (Type::Null, Value::Null)
             | (Type::Boolean, Value::Bool(_))
@@ -214,6 +218,7 @@ impl Types {
             return Err(format!("values are nested more than {DEPTH_MAX} deep"));
         }
         input.values_left = input.values_left.checked_sub(1).ok_or_else(|| input.too_many_values())?;
+
         let (name, kind) = &self.all[index];
         let expected = || format!("expected {name}");
         let matches = match kind {
@@ -247,7 +252,7 @@ impl Types {
                         }
                         self.binary(*item, input, depth + 1)?;
                     }
-                    // Readers skip a block by its size.
+                    // A declared size must be right, because readers use it to skip the block.
                     let bytes = before - input.rest.len();
                     if let Some(size) = size.filter(|size| *size != bytes) {
                         return Err(format!("a block declares {size} bytes, but its items have {bytes}"));

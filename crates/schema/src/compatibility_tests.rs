@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Each case replaces a part of `base`, and gives a part of the error, or nothing. Undoing it gets the same verdict.
+/// Checks changes of `base` for full compatibility. Each case has a part of `base`, its replacement, and a part of the
+/// expected error, which is empty if the change is allowed. The reverse change must be allowed or refused likewise.
 fn check(kind: SchemaType, base: &str, cases: &[(&str, &str, &str)]) {
     let old = Validator::compile(kind, base).expect("valid");
     for (from, to, expected) in cases {
@@ -73,7 +74,7 @@ fn json_schema_revisions_differ_only_in_annotations_and_optional_properties() {
 }
 
 #[test]
-fn a_json_property_is_not_new_if_another_schema_of_its_object_has_it() {
+fn adding_a_json_property_is_refused_if_another_schema_of_the_object_constrains_it() {
     let base = r##"{"$ref":"#/$defs/base","$defs":{"base":{"properties":{"zip":{"minimum":0}}}},"if":{},"then":{},
         "anyOf":[{"type":"object"},{"type":"null"}],
         "oneOf":[{"properties":{"kind":{"const":1}}},{"properties":{"kind":{"const":2},"note":{}}}]}"##;
@@ -97,7 +98,8 @@ fn error_of(kind: SchemaType, mode: Compatibility, base: &str, from: &str, to: &
     new.check_compatible(&old, mode).err().unwrap_or_default()
 }
 
-/// Each change is backward compatible only, and undoing it is forward compatible only.
+/// Checks that each change of `base` is backward compatible only, and that the reverse change is forward compatible
+/// only.
 fn check_looser(kind: SchemaType, base: &str, cases: &[(&str, &str)]) {
     use Compatibility::{Backward, Forward, Full};
     for (from, to) in cases {
@@ -111,7 +113,7 @@ fn check_looser(kind: SchemaType, base: &str, cases: &[(&str, &str)]) {
 }
 
 #[test]
-fn protobuf_revisions_keep_the_meaning_of_stored_messages() {
+fn protobuf_revisions_cannot_reuse_reserved_numbers_or_change_defaults() {
     let base = "syntax = 'proto2'; message Order { reserved 5 to 7; optional int32 count = 1 [default = 1];
         enum Size { S = 1; M = 2; reserved 9; } optional Size size = 2; optional bool paid = 3; }";
     let cases = [
@@ -158,7 +160,7 @@ fn a_looser_revision_is_backward_compatible_but_not_forward_compatible() {
 }
 
 #[test]
-fn a_looser_json_schema_is_refused_where_it_would_refuse_more() {
+fn loosening_a_json_subschema_under_not_if_or_one_of_is_not_backward_compatible() {
     let base = r#"{"not":{"enum":[1]},"oneOf":[{"maximum":5},{"minimum":10}],"if":{"maximum":0},"then":false}"#;
     for (from, to) in [("[1]", "[1,2]"), (":5", ":20"), (":10}", ":10},{}"), (":0", ":3")] {
         assert_ne!(error_of(SchemaType::JsonSchema, Compatibility::Backward, base, from, to), "", "{to}");

@@ -1,7 +1,7 @@
 //! Estimates the cost of compiling a Protocol Buffers schema, before each of the two library calls that do it.
 //!
-//! Several steps of these libraries take the product of two counts that a schema controls. One unit of cost stands for
-//! a few nanoseconds or a few bytes.
+//! In several steps, the work of these libraries is the product of two counts that a schema controls, such as its
+//! fields and its reserved ranges. One unit of cost stands for a few nanoseconds or a few bytes.
 
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto};
 
@@ -28,7 +28,8 @@ pub(super) struct CompileCost {
     /// The highest cost of checking one number against the ranges of a message.
     ranges: usize,
     enum_values: usize,
-    /// The extensions and default values of all files so far.
+    /// The number of extensions and default values in all files so far. Each is looked up in ranges or enums, which a
+    /// later file may add.
     looked_up: usize,
 }
 
@@ -47,6 +48,7 @@ impl CompileCost {
         let mut name_bytes = 0;
         let mut previous = "";
         let mut statement: Option<Extensions> = None;
+
         for token in tokens(definition) {
             let is_name = token.starts_with(is_name_char);
             cost.names += usize::from(is_name);
@@ -54,6 +56,7 @@ impl CompileCost {
             if is_name && name_bytes > NAME_BYTES_MAX {
                 return Err(format!("a name has {name_bytes} bytes, the limit is {NAME_BYTES_MAX}"));
             }
+
             match token {
                 "{" if depth == DEPTH_MAX => return Err(format!("it is nested more than {DEPTH_MAX} deep, the limit")),
                 "{" => depth += 1,
@@ -74,6 +77,7 @@ impl CompileCost {
             }
             previous = token;
         }
+
         cost.check().map(|()| cost)
     }
 
@@ -89,15 +93,16 @@ impl CompileCost {
         self.check()
     }
 
-    /// Like [`CompileCost::add_file`], for a file whose text wasn't seen. An imported file may be added after its user,
-    /// whose extensions and defaults then count for its ranges and enums too.
+    /// Like [`CompileCost::add_file`], for a file that didn't pass through [`CompileCost::of_text`]. An imported file
+    /// may be added after the file that imports it, so the extensions and defaults of earlier files are charged for
+    /// this file's ranges and enums too.
     pub(super) fn add_descriptor(&mut self, file: &FileDescriptorProto) -> Result<(), String> {
         if file.package().len() > NAME_BYTES_MAX {
             return Err(format!("a package has {} bytes, the limit is {NAME_BYTES_MAX}", file.package().len()));
         }
         let (names, looked_up) = count_names(&file.message_type, &file.enum_type, &file.extension)?;
         self.names = self.names.max(names);
-        // Each declaration may be an error.
+        // The library may build an error for each declaration.
         self.total += names * ALLOCATION_COST / 2;
         self.looked_up += looked_up;
         self.scope = (self.scope.0.max(file.package().split('.').count()), self.scope.1.max(file.package().len()));
@@ -153,7 +158,8 @@ impl CompileCost {
     }
 }
 
-/// Counts the names that a scope declares or uses, and its extensions and default values.
+/// Returns two counts for a scope: the names that it declares or uses, and its extensions and default values together.
+/// Fails if a name is too long.
 fn count_names(
     messages: &[DescriptorProto],
     enums: &[EnumDescriptorProto],

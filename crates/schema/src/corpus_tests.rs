@@ -153,7 +153,7 @@ fn each_refusal_of_a_protobuf_file_says_what_to_do() {
 }
 
 #[test]
-fn a_descriptor_set_cannot_multiply_the_work_of_compiling_it() {
+fn chained_public_imports_compile_and_oversized_descriptor_sets_are_refused() {
     let names = Vec::from_iter((0..60).map(|number| format!("{number}.proto")));
     let texts = Vec::from_iter((0..60).map(|number| {
         let imports = String::from_iter(names[..number].iter().map(|name| format!("import public '{name}';")));
@@ -222,14 +222,15 @@ fn lookaround_in_generated_patterns_is_checked() {
 }
 
 #[test]
-fn a_tagged_union_can_get_a_branch_if_only_new_readers_must_fit() {
+fn adding_a_branch_to_a_tagged_union_is_backward_but_not_fully_compatible() {
     let grown = PYDANTIC.replace(r#"Cash"}]"#, r##"Cash"},{"$ref":"#/$defs/Wire"}]"##);
     let [old, new] = [PYDANTIC, &grown].map(|text| Validator::compile(SchemaType::JsonSchema, text).unwrap());
     assert_eq!(new.check_compatible(&old, Compatibility::Backward), Ok(()));
     assert_eq!(new.check_compatible(&old, Compatibility::Full), Err("method: oneOf changes".to_owned()));
 }
 
-/// Checks messages against a mutated definition, and compares it with its original. `Full` must mean both directions.
+/// Checks a message against a mutated definition, and compares that definition with its original. Full compatibility
+/// must imply both directions, and backward compatibility must equal forward compatibility of the reverse change.
 fn exercise(mutated: Result<Validator, String>, original: &Validator, data: &[u8]) -> Result<(), TestCaseError> {
     let Ok(mutated) = mutated else {
         prop_assert_ne!(mutated.err().unwrap(), PARSER_PANICKED);
@@ -248,7 +249,7 @@ fn exercise(mutated: Result<Validator, String>, original: &Validator, data: &[u8
 }
 
 #[test]
-fn mutated_revisions_never_panic_and_compare_alike_from_both_sides() {
+fn mutated_revisions_never_panic_and_backward_equals_forward_of_the_reverse_change() {
     let messages: [&[u8]; 3] = [
         br#"{"amount":"12.50","method":{"kind":"cash"}}"#,
         br#"{"host":"broker-1.example.com","wait":"P1DT2H"}"#,

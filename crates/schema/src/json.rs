@@ -1,4 +1,5 @@
-//! JSON Schema. A library validates; it has no limit on its work, so `cost` first counts what that work can be.
+//! JSON Schema. The `jsonschema` crate validates messages, but has no limit on its work. So `cost` first computes an
+//! upper limit for that work, and refuses a message for which it is too high.
 
 mod comparison;
 mod cost;
@@ -27,7 +28,8 @@ const ALL_PATTERNS_BYTES_MAX: usize = 16 << 20;
 pub(super) struct Schema {
     document: Document,
     validator: jsonschema::Validator,
-    /// Whether `$schema` named an extension of a draft. In `document`, it names that draft.
+    /// Whether `$schema` named an extension of a draft, such as Snowplow's. In `document`, it has been replaced by that
+    /// draft.
     pub(super) extends_draft: bool,
 }
 
@@ -48,7 +50,7 @@ enum Target {
     AnyProperty,
     PropertyNames,
     Items,
-    /// Only a reference applies them.
+    /// The schemas apply to no value by themselves, but only through a `$ref`, as those under `$defs` do.
     Nothing,
 }
 
@@ -83,6 +85,7 @@ impl Schema {
         let mut root: Value = serde_json::from_str(definition).map_err(|error| error.to_string())?;
         let extends_draft = dialects::replace_extension(&mut root);
         let document = Document::new(root)?;
+
         // A pattern with lookaround is compiled in parts, each of which gets the limit.
         let parts = document.patterns.iter().map(|(text, it)| 1 + usize::from(it.has_lookaround) * text.len() / 16);
         let bytes = PATTERN_BYTES_MAX.min(ALL_PATTERNS_BYTES_MAX / parts.sum::<usize>().max(1));
@@ -98,6 +101,7 @@ impl Schema {
             // The checks of `regex` and of embedded JSON are off: they would compile or parse a string of each message.
             .with_format("regex", |_| true)
             .without_content_media_type_support("application/json");
+
         let validator = options.build(&document.root).map_err(|error| {
             if let ErrorKind::Referencing(ReferencingError::UnknownSpecification { specification }) = error.kind() {
                 return dialects::unknown(specification);
@@ -143,7 +147,8 @@ impl Schema {
         })
     }
 
-    /// Recognises a file that is valid only because unknown keywords are ignored.
+    /// An error if the definition has no constraint but has unknown keywords, which are ignored. Such a file is
+    /// probably not a schema at all.
     pub(super) fn violation(&self) -> Option<String> {
         let root = &self.document.root;
         let is_unknown = |name: &&String| !name.starts_with('$') && *name != "title" && *name != "description";
@@ -155,7 +160,8 @@ impl Schema {
     }
 }
 
-/// The error in the branch of a union that the value was meant for: one whose type and constants it has.
+/// The most helpful cause of an error. For `anyOf` and `oneOf`, that is the first error in the branch that the value
+/// was probably meant for: one whose type and constants the value matches.
 fn cause<'a>(error: &'a ValidationError<'a>) -> &'a ValidationError<'a> {
     let (ErrorKind::AnyOf { context } | ErrorKind::OneOfNotValid { context }) = error.kind() else { return error };
     let depth = |error: &ValidationError<'_>| error.instance_path().as_str().matches('/').count();
@@ -177,7 +183,8 @@ fn members(value: &Value) -> usize {
     }
 }
 
-/// Like [`members`] for valid JSON text, in which each has the only colon outside of strings.
+/// The number of object members that a valid JSON text spells out, including repeated names, which [`members`] doesn't
+/// see after parsing. Each member has exactly one colon outside of strings.
 fn written_members(text: &[u8]) -> usize {
     let mut bytes = text.iter();
     let mut is_in_string = false;
@@ -198,7 +205,8 @@ fn located(pointer: &str, why: &str) -> String {
 }
 
 impl Document {
-    /// Visits each schema of a definition. Refuses references whose target `cost` couldn't know.
+    /// Visits each schema of a definition, and collects its patterns and the tags of its unions. Refuses dynamic and
+    /// external references, because `cost` couldn't know their targets.
     fn new(root: Value) -> Result<Self, String> {
         let document = Self { root, patterns: BTreeMap::new(), has_lookaround: false, tags: Tags::default() };
         let mut pending = vec![&document.root];
@@ -221,6 +229,7 @@ impl Document {
                 pending.extend(applicator(keyword).into_iter().flat_map(|(_, by_name)| subschemas(value, by_name)));
             }
         }
+
         let inner_ids = all.iter().skip(1).flat_map(|it| [&it["$id"], &it["id"]]);
         let inner_id = inner_ids.filter_map(Value::as_str).find(|id| !id.starts_with('#'));
         if all.iter().any(|schema| schema.get("$ref").is_some())
@@ -230,6 +239,7 @@ impl Document {
                 "an inner schema has the id {id:?}; together with $ref, only the top one may have one"
             ));
         }
+
         cost::check_definition(&document, &all)?;
         let patterns = BTreeMap::from_iter(patterns.into_iter().map(|it| (it.clone(), Pattern::of(it))));
         let has_lookaround = patterns.values().any(|it| it.has_lookaround);

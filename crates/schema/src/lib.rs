@@ -28,7 +28,7 @@ mod wire;
 
 pub use quorate_proto::v1::{SchemaCompatibility as Compatibility, SchemaEncoding as Encoding, SchemaType};
 
-/// Google's limit for a definition.
+/// Google's limit for the size of a definition.
 const DEFINITION_BYTES_MAX: usize = 300_000;
 
 /// The most opening brackets in a definition. The parsers are recursive, and this many, all nested, fit
@@ -61,10 +61,10 @@ const PARSER_PANICKED: &str = "it can't be parsed";
 pub struct Source<'a> {
     /// The text of the definition.
     pub definition: &'a str,
-    /// Only for Protocol Buffers: an encoded `FileDescriptorSet` with the imported files. Without a `definition`, its
-    /// last file takes that place.
+    /// Only for Protocol Buffers: an encoded `FileDescriptorSet` with the imported files. If `definition` is empty, the
+    /// set's file that declares `message_name`, or else its last file, is the definition.
     pub descriptor_set: &'a [u8],
-    /// Only for Protocol Buffers: the message that is checked. Empty: the first.
+    /// Only for Protocol Buffers: the name of the message type that is checked. If it is empty, that is the first type.
     pub message_name: &'a str,
 }
 
@@ -192,7 +192,8 @@ impl Validator {
     /// An estimate of the most memory that [`check`](Self::check) takes for this data, for a caller's memory budget.
     pub fn memory_bytes(encoding: Encoding, data: &[u8]) -> usize {
         match encoding {
-            // A tracked submessage takes at least 2 bytes of data.
+            // Each submessage that is tracked for its required fields takes up to 1,500 bytes of memory, and at least 2
+            // bytes of data.
             Encoding::Binary => (data.len() * 750).min(wire::TRACKED_BYTES_MAX + data.len() * 4),
             _ => JsonSize::of(data).decoded_bytes().min(JSON_DECODED_BYTES_MAX),
         }

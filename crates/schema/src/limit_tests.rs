@@ -134,7 +134,8 @@ fn binary_validation_agrees_with_decoding_the_message() {
         let decoded = DynamicMessage::decode(types.top.clone(), data.as_slice()).map_err(|error| error.to_string());
         let expected = decoded.and_then(|message| types.check_required(&prost_reflect::Value::Message(message)));
         let result = types.check_binary(&data);
-        // Only decoding forgives an incomplete map value that a later entry with the same key replaces.
+        // The two checks may differ in one case: decoding accepts an incomplete map value if a later entry with the
+        // same key replaces it, and the binary check doesn't.
         let may_repeat_key = data.iter().filter(|byte| **byte >> 3 == 5).count() > 1;
         let is_stricter = may_repeat_key && result.as_ref().is_err_and(|error| error.ends_with("is required"));
         prop_assert!(result.is_ok() == expected.is_ok() || is_stricter, "{result:?}, expected {expected:?}");

@@ -1,4 +1,4 @@
-//! Protocol Buffers schemas. One message of a definition is checked.
+//! Protocol Buffers schemas. Data is checked against one message type of a definition.
 
 mod built_in;
 mod comparison;
@@ -32,14 +32,16 @@ const COSTLY_VALUES_MAX: usize = 100_000;
 
 pub(super) struct Types {
     pub(super) top: MessageDescriptor,
-    /// Why the rule of Google's Pub/Sub refuses the definition.
+    /// Why Google's Pub/Sub would refuse the definition, which allows only one top-level message and well-known
+    /// imports. `None` if it would accept it.
     pub(super) beyond_basic_rules: Option<String>,
     /// Whether the definition imports a file named [`FILE_NAME`], which nodes below feature level 6 take for a cycle.
     pub(super) imports_default_name: bool,
     layout: Layout,
     /// The required fields of proto2 by message. The JSON decoder doesn't check them.
     required: BTreeMap<String, Vec<FieldDescriptor>>,
-    /// The most members of a oneof or extensions of a message. The JSON decoder may scan them for each value.
+    /// The size of the largest oneof or set of extensions in any message. The JSON decoder may scan that many fields
+    /// for each value.
     json_value_cost: usize,
 }
 

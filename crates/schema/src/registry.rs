@@ -21,12 +21,14 @@ impl Validator {
     }
 }
 
-/// The position of a message in its file, and in each message around it.
+/// The path of indexes that locates a message type: that of its top-level message in the file, then that of each nested
+/// message.
 fn indexes(message: &MessageDescriptor) -> Vec<u64> {
     message.path().iter().skip(1).step_by(2).map(|index| index.unsigned_abs().into()).collect()
 }
 
-/// The header has the number of indexes and each index, as zigzag varints. The first message has the short form 0.
+/// Returns the data after the header's message indexes, if those equal `indexes`. The header has the number of indexes
+/// and then each index, as zigzag varints. For the first message, a single zero byte is enough.
 fn after_indexes<'a>(mut data: &'a [u8], indexes: &[u64]) -> Option<&'a [u8]> {
     if let ([0], [0, rest @ ..]) = (indexes, data) {
         return Some(rest);

@@ -37,9 +37,10 @@ struct Field {
     name: String,
     value: Type,
     shape: Shape,
-    /// The field's number, or for members of a oneof the number of its first member: they replace each other.
+    /// The key under which a submessage is tracked: the field's number. All members of a oneof use the number of its
+    /// first member, because they replace each other.
     slot: u32,
-    /// Required fields inside an extension aren't checked.
+    /// Whether the field is an extension. Required fields inside an extension aren't checked.
     is_extension: bool,
 }
 
@@ -61,10 +62,10 @@ enum Shape {
 
 /// The state of the required-field check for one message.
 #[derive(Default)]
-struct Seen<'a> {
+struct RequiredCheck<'a> {
     required: BTreeSet<u32>,
     /// Singular submessages by slot, each with its field number and type.
-    children: BTreeMap<u32, (u32, usize, Seen<'a>)>,
+    children: BTreeMap<u32, (u32, usize, RequiredCheck<'a>)>,
     /// The first required field that an item of a list or map lacks.
     missing: Option<&'a str>,
 }
@@ -90,6 +91,7 @@ impl Layout {
             (true, _) => Shape::List,
             _ => Shape::Singular,
         };
+
         let message = |message: MessageDescriptor| {
             let extensions = message.extensions().map(|it| {
                 let value = type_of(it.kind(), it.is_group());
@@ -109,19 +111,20 @@ impl Layout {
                 required: required.map(|it| (it.number(), it.full_name().to_owned())).collect(),
             }
         };
+
         let messages: Vec<Message> = pool.all_messages().map(message).collect();
         let has_required = messages.iter().any(|message| !message.required.is_empty());
         Self { messages, top: indexes[top.full_name()], has_required }
     }
 
     pub(super) fn check(&self, mut data: &[u8]) -> Result<(), String> {
-        let mut seen = Seen::default();
+        let mut seen = RequiredCheck::default();
         Decoder { layout: self, depth: 0, tracked: 0 }.fields(Some(self.top), &mut data, None, &mut seen)?;
         self.missing(self.top, &seen).map_or(Ok(()), |field| Err(format!("{field} is required")))
     }
 
     /// The first required field that a complete message or one of its submessages lacks.
-    fn missing<'a>(&'a self, index: usize, seen: &Seen<'a>) -> Option<&'a str> {
+    fn missing<'a>(&'a self, index: usize, seen: &RequiredCheck<'a>) -> Option<&'a str> {
         let own = self.messages[index].required.iter().find(|(number, _)| !seen.required.contains(number));
         let nested = || seen.children.values().find_map(|(_, index, child)| self.missing(*index, child));
         own.map(|(_, name)| name.as_str()).or(seen.missing).or_else(nested)
@@ -135,7 +138,7 @@ impl<'a> Decoder<'a> {
         index: Option<usize>,
         data: &mut &[u8],
         group: Option<u32>,
-        seen: &mut Seen<'a>,
+        seen: &mut RequiredCheck<'a>,
     ) -> Result<(), String> {
         let message = index.map(|index| &self.layout.messages[index]);
         while !data.is_empty() || group.is_some() {
@@ -161,11 +164,12 @@ impl<'a> Decoder<'a> {
         number: u32,
         wire_type: WireType,
         data: &mut &[u8],
-        seen: &mut Seen<'a>,
+        seen: &mut RequiredCheck<'a>,
     ) -> Result<(), String> {
         if seen.children.get(&field.slot).is_some_and(|(member, ..)| *member != number) {
             seen.children.remove(&field.slot);
         }
+
         let (index, group) = match (field.value, wire_type) {
             (Type::Number(expected), _) if wire_type == expected => return self.skip(number, wire_type, data),
             (Type::Number(item), WireType::LengthDelimited) if field.shape == Shape::List => {
@@ -186,24 +190,31 @@ impl<'a> Decoder<'a> {
             (Type::Group(index), WireType::StartGroup) => (index, Some(number)),
             _ => return Err(format!("the wire type {wire_type:?} doesn't fit the field's type")),
         };
+
+        // A later occurrence of a singular submessage is merged into this one, so its required fields are checked at
+        // the end.
         let is_checked = self.layout.has_required && !field.is_extension;
         if is_checked && field.shape == Shape::Singular {
             self.tracked += usize::from(!seen.children.contains_key(&field.slot));
             if self.tracked > TRACKED_MAX {
                 return Err(format!("it has more than {TRACKED_MAX} submessages outside of lists and maps, the limit"));
             }
-            let (.., child) = seen.children.entry(field.slot).or_insert_with(|| (number, index, Seen::default()));
+            let (.., child) =
+                seen.children.entry(field.slot).or_insert_with(|| (number, index, RequiredCheck::default()));
             return self.nested(Some(index), data, group, child);
         }
-        let mut item = Seen::default();
+
+        // Any other submessage is complete once it has been read.
+        let mut item = RequiredCheck::default();
         let tracked = self.tracked;
         if field.shape == Shape::Map {
             // An entry without a value holds an empty message.
             let value = self.layout.messages[index].fields.get(&MAP_VALUE).map(|field| field.value);
             if let (true, Some(Type::Message(value))) = (is_checked, value) {
-                item.children.insert(MAP_VALUE, (MAP_VALUE, value, Seen::default()));
+                item.children.insert(MAP_VALUE, (MAP_VALUE, value, RequiredCheck::default()));
             }
-            // An entry doesn't count as a level. It can't hold a map directly, so the recursion stays limited.
+            // A map entry doesn't count towards the depth. It can't hold a map directly, so the recursion stays
+            // limited.
             self.fields(Some(index), &mut delimited(data)?, None, &mut item)?;
         } else {
             self.nested(Some(index), data, group, &mut item)?;
@@ -221,7 +232,7 @@ impl<'a> Decoder<'a> {
         index: Option<usize>,
         data: &mut &[u8],
         group: Option<u32>,
-        seen: &mut Seen<'a>,
+        seen: &mut RequiredCheck<'a>,
     ) -> Result<(), String> {
         if self.depth == DEPTH_MAX {
             return Err(format!("messages are nested more than {DEPTH_MAX} deep"));
@@ -241,7 +252,7 @@ impl<'a> Decoder<'a> {
             WireType::ThirtyTwoBit => take(data, 4).map(drop),
             WireType::SixtyFourBit => take(data, 8).map(drop),
             WireType::LengthDelimited => delimited(data).map(drop),
-            WireType::StartGroup => self.nested(None, data, Some(number), &mut Seen::default()),
+            WireType::StartGroup => self.nested(None, data, Some(number), &mut RequiredCheck::default()),
             WireType::EndGroup => Err(format!("group {number} ends without having started")),
         }
     }

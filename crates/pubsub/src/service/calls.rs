@@ -181,7 +181,7 @@ fn on(needs: &mut Needs<'_>, permission: P, kind: Kind, name: &str) {
     }
 }
 
-/// A permission on a snapshot that the owners of its topic also have.
+/// Requires a permission on a snapshot. The owners of the snapshot's topic have that permission too.
 fn snapshot(needs: &mut Needs<'_>, permission: P, name: &str) {
     if let Ok(name) = Name::parse(Snapshot, name) {
         needs.on_snapshot(permission, &name.local);

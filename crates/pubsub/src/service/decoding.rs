@@ -16,7 +16,7 @@ const MESSAGES_MAX: usize = 100;
 const DATA_BYTES_MAX: usize = 1 << 20;
 const JSON_BYTES_MAX: usize = 2 << 20;
 
-/// The largest request: its data and the envelope.
+/// The largest request: the data of its messages, plus room for the other fields.
 pub(super) const REQUEST_BYTES: usize = DATA_BYTES_MAX + ADMIN_MESSAGE_BYTES;
 
 service!(
@@ -40,6 +40,7 @@ async fn decode(session: Session, request: v1::DecodeMessagesRequest) -> Result<
         let expected = format!("at most {MESSAGES_MAX} messages with {DATA_BYTES_MAX} bytes");
         return Err(ApiError::invalid(Reason::InvalidArgument, "messages", &value, &expected));
     }
+
     TopicName::parse_existing(&topic)?;
     let map = session.metadata_with(|map| map.topic(&topic).is_some()).await?;
     map.topic(&topic).ok_or_else(|| ApiError::topic_not_found(&topic))?;
@@ -51,12 +52,14 @@ async fn decode(session: Session, request: v1::DecodeMessagesRequest) -> Result<
     let Some(schema) = validation.compiled(&map, &binding.name).await?.filter(|it| it.id == binding.id) else {
         return Ok(v1::DecodeMessagesResponse::default());
     };
+
     for message in messages.iter_mut().filter(|_| binding.registry_header) {
         let mut values = schema.revisions.iter().flat_map(|(_, it)| it.without_registry_header(&message.data));
         if let Some(value) = values.next() {
             message.data = message.data.slice_ref(value);
         }
     }
+
     let work = validation.run(move || {
         let mut bytes_left = JSON_BYTES_MAX;
         let messages = messages.iter().map(|message| decode_one(&schema, message, &mut bytes_left)).collect();
@@ -66,7 +69,8 @@ async fn decode(session: Session, request: v1::DecodeMessagesRequest) -> Result<
     session.deadline().limit(work).await.map_err(|_| ApiError::expired())?
 }
 
-/// Tries the named revision, then the others. Reports the error of the first.
+/// Decodes a message with the first revision of the schema that it matches, beginning with the revision that the
+/// message names. If none matches, reports the error of the revision that was tried first.
 fn decode_one(schema: &Compiled, message: &v1::EncodedMessage, bytes_left: &mut usize) -> v1::DecodedMessage {
     let mut revisions = Vec::from_iter(&schema.revisions);
     revisions.sort_by_key(|(revision, _)| revision.id != message.revision_id);

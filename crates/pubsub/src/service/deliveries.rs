@@ -32,9 +32,9 @@ pub(super) struct Subscriber {
     pub(super) name: Name,
     pub(super) info: Arc<SubscriptionInfo>,
     pub(super) is_exactly_once: bool,
-    /// Older messages are dropped. `None`: the topic's retention alone decides.
+    /// The age at which messages expire instead of being delivered. `None` if the topic's retention alone decides.
     retention_ms: Option<u64>,
-    /// The age of restored and mirrored messages counts from this time.
+    /// When the subscription was restored or promoted, or 0. The age of older messages counts from this time.
     restored_ms: u64,
 }
 
@@ -42,11 +42,11 @@ pub(super) struct Subscriber {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     Done,
-    /// Expired, superseded or malformed.
+    /// The ack id is malformed, or its delivery has expired or was superseded.
     Invalid,
-    /// Waits for earlier messages of its ordering key.
+    /// The ack can't take effect yet, because earlier messages of its ordering key are unacknowledged.
     Unordered,
-    /// Must be sent again.
+    /// The outcome is unknown, so the client must send the ack id again.
     Temporary,
 }
 
@@ -78,7 +78,7 @@ impl PubSub {
     }
 }
 
-/// A deadline of 0 is a nack.
+/// The ack action for a new ack deadline in seconds. A deadline of 0 is a nack.
 pub(super) fn modification(seconds: i32) -> Result<AckAction> {
     Ok(match fields::number("ack_deadline_seconds", seconds, 0..=600)? {
         0 => AckAction::Nack(Return::Failed { pause_ms: None, error: String::new() }),
@@ -114,7 +114,8 @@ impl Subscriber {
     /// Refuses a request with a malformed ack id, or with another subscription's. With exactly-once delivery, each id
     /// gets its own verdict instead.
     pub(super) fn check_ack_ids(&self, field: &str, ack_ids: &[String]) -> Result<()> {
-        // The id of a deleted subscription has only expired: its client may still run after a recreation or a restore.
+        // An ack id of a deleted subscription counts as expired and not as foreign, because its client may still be
+        // running after the subscription was recreated or restored.
         let is_foreign = |id: AckId| {
             !self.info.owns(&id)
                 && self.session.metadata().subscription_by_id(id.subscription).is_some_and(|it| it.owns(&id))
@@ -145,7 +146,8 @@ impl Subscriber {
                 Err(_) => verdicts.push((text, Verdict::Invalid)),
             }
         }
-        // Clients send ids in arbitrary order. Sorted by delivery, no ack waits for a later one in the same request.
+        // Clients send ack ids in arbitrary order. They are sorted by delivery, so that an ordered ack is never
+        // deferred for an earlier message whose ack comes later in the same request.
         own.sort_unstable_by_key(|id| id.lease);
         let unknown = |id: &AckId| AckResult { delivery: *id, action: action.action(), outcome: AckOutcome::Unknown };
         let results = self.session.settle(&self.info, action, own.clone(), deadline).await;
@@ -179,8 +181,8 @@ impl Subscriber {
             } else {
                 (Reason::InvalidArgument, EXPIRED)
             };
-            // Clients interpret unlisted ids differently. Successful ids are therefore listed for a retry, which is
-            // harmless.
+            // Clients disagree on what an ack id means that the error doesn't list. So the ids that succeeded are
+            // listed as transient failures too; retrying them is harmless.
             let code = |verdict| {
                 if verdict == Verdict::Invalid { "PERMANENT_FAILURE_INVALID_ACK_ID" } else { "TRANSIENT_FAILURE" }
             };
@@ -223,8 +225,10 @@ impl Subscriber {
         let message_id = MessageId::new(ack_id.partition, ack_id.position.offset()).to_string();
         let mut attributes = BTreeMap::from_iter(attributes);
         let ordering_key = String::from_utf8_lossy(&ordering_key).into_owned();
-        // Retention counts from when a delayed message is due.
+        // A delayed message's publish time is the time at which it is due, because its retention counts from then.
         let mut publish_time = Some(convert::timestamp(timestamp_ms.max(options.deliver_at_ms)));
+
+        // A dead letter shows Pub/Sub's attributes about its source in place of Quorate's.
         let provenance = ["subscription", "attempts", "last_returned_ms"];
         if attributes.contains_key("quorate.subscription")
             && let [Some(source), Some(attempts), Some(at)] =
@@ -243,6 +247,7 @@ impl Subscriber {
             // In Pub/Sub a dead letter is a new message, so its retention starts again.
             publish_time = at.parse().ok().map(convert::timestamp).or(publish_time);
         }
+
         g::ReceivedMessage {
             ack_id: ack_id.to_string(),
             message: Some(g::PubsubMessage { data, attributes, message_id, publish_time, ordering_key }),

@@ -10,7 +10,7 @@ use quorate_model::{ClusterMap, Reason};
 use super::Result;
 use crate::names::Name;
 
-/// Lookups whose errors name the project.
+/// Lookups of catalog documents whose errors give Google's full resource name, with the project.
 pub(super) trait Named: Stored {
     /// Loads a document that must exist.
     fn existing(map: &ClusterMap, name: &Name) -> Result<Self> {

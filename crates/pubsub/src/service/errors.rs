@@ -10,22 +10,24 @@ use tonic::{Code, Status};
 
 const ACK_ID_FAILURE: &str = "EXACTLY_ONCE_ACKID_FAILURE";
 
-/// Bytes of ack ids and their codes that fit gRPC's default of 8 KiB for trailers, in Base64.
+/// How many bytes of ack ids and their codes an error may list. Encoded in Base64, they then fit gRPC's default limit
+/// of 8 KiB for trailers.
 const ACK_IDS_BYTES: usize = 5_000;
 
 /// The size of gRPC trailers that a client library accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trailers {
-    /// Go and Java. Go has no tight limit, and Java treats an unlisted ack id as acknowledged.
+    /// The clients for Go and Java get the whole list of ack ids. Go has no tight limit, and Java treats an unlisted
+    /// ack id as acknowledged.
     Large,
-    /// Other clients treat an unlisted id as failed. Python treats all ids as acknowledged if the trailers exceed its
-    /// limit.
+    /// All other clients get a shortened list. They treat an unlisted ack id as failed, and Python treats all ids as
+    /// acknowledged if the trailers exceed its limit.
     Small,
 }
 
 impl Trailers {
     pub(crate) fn of(request: &MetadataMap) -> Self {
-        // The gateway process replaces the user agent.
+        // Two headers are checked, because the gateway process replaces `user-agent`.
         let mut agents =
             ["user-agent", "x-goog-api-client"].into_iter().filter_map(|name| request.get(name)?.to_str().ok());
         let is_large =
@@ -33,7 +35,8 @@ impl Trailers {
         if is_large { Self::Large } else { Self::Small }
     }
 
-    /// Shortens a list of ack ids. Those that can still succeed are kept first.
+    /// Shortens the list of ack ids in an error, if the client accepts only small trailers. The ids that can still
+    /// succeed on a retry are kept first.
     pub(crate) fn fit(self, status: Status) -> Status {
         let Some(listed) = metadata_of(&status, ACK_ID_FAILURE).filter(|_| self == Self::Small) else {
             return status;
@@ -72,8 +75,9 @@ pub fn retryable(status: Status) -> Status {
     }
 }
 
-/// Like [`retryable`], for a stream that was opened with a valid credential. After UNAUTHENTICATED a subscriber stops
-/// for good, although it has renewed its token. If it hasn't, its next stream is refused when it opens.
+/// Like [`retryable`], for a stream that was opened with a valid credential: UNAUTHENTICATED becomes UNAVAILABLE too.
+/// After UNAUTHENTICATED a subscriber would stop for good, even if it has renewed its token. If it hasn't, its next
+/// stream is refused when it opens.
 pub(super) fn of_open_stream(status: Status) -> Status {
     if status.code() == Code::Unauthenticated { Status::unavailable(status.message()) } else { retryable(status) }
 }

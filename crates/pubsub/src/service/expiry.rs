@@ -16,11 +16,11 @@ use crate::stored::{Snapshot, SubscriptionSettings};
 
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// Number of periods that a node must lead before it deletes anything, so that subscribers can reconnect after an
-/// outage.
+/// For how many periods a node must have led the metadata group before it deletes anything, so that subscribers can
+/// reconnect after an outage.
 const GRACE_PERIODS: u32 = 10;
 
-/// Activity is recorded at most once per this interval, so expiry is delayed by the same amount.
+/// A subscription's use is recorded at most once in this interval, so its expiry is delayed by the same amount.
 const RESOLUTION_MS: u64 = HOUR_MS;
 
 /// Deletes expired resources until the node stops. `session` must be the broker's system session.
@@ -42,7 +42,8 @@ async fn expire(session: &Session, periods_led: &mut u32) -> Result<(), ApiError
     if *periods_led < GRACE_PERIODS {
         return result;
     }
-    // A renewal since `map` changes the document's version, and the deletion is refused.
+    // If a subscription's use was recorded after `map` was read, its document has a new version, and the deletion is
+    // refused.
     for command in expired(&map, now_ms) {
         let kind = command.kind;
         let name = command.name.clone();
@@ -67,7 +68,8 @@ fn renewal(map: &ClusterMap, id: SubscriptionId, now_ms: u64) -> Option<CatalogC
 }
 
 fn expired(map: &ClusterMap, now_ms: u64) -> Vec<CatalogCommand> {
-    // Nobody can use the subscriptions and snapshots of a copy. Their clocks restart when it is opened.
+    // Nothing expires while its topic is being imported, because nobody can use it yet. The time to live restarts when
+    // the import is finished.
     let is_importing = |owner| match owner {
         Owner::Topic(id) => map.is_importing(id),
         Owner::Subscription(id) => map.subscription_by_id(id).is_some_and(|it| map.is_importing(it.topic)),
@@ -90,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_expired_resources_are_deleted_and_a_renewal_prevents_it() {
+    fn only_expired_resources_are_deleted_and_a_concurrent_use_keeps_a_subscription() {
         let mut machine = MetaMachine::new();
         let mut apply = |command| {
             machine.apply(MetaCommand::Catalog(Box::new(command)));

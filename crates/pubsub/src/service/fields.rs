@@ -65,7 +65,7 @@ pub(super) fn immutable(path: &str) -> ApiError {
     invalid("update_mask", path, "a field that can be updated, in snake_case")
 }
 
-/// Refuses the first of these fields that isn't empty.
+/// Fails as unsupported on the first field that isn't empty. Each entry has a field's name and whether it is empty.
 pub(super) fn refuse_unless_empty(fields: &[(&str, bool)]) -> Result<()> {
     fields.iter().find(|(_, is_empty)| !is_empty).map_or(Ok(()), |(field, _)| Err(unsupported(field)))
 }
@@ -80,7 +80,7 @@ pub(super) fn page<'a>(
     page_of(names.filter(|name| session.may(permission, name)), asked)
 }
 
-/// Returns a page of names that are all shown, and the next token.
+/// Returns one page of the sorted names, without checking permissions, and the token of the next page.
 pub(super) fn page_of<'a>(
     names: impl Iterator<Item = &'a str>,
     (size, token): (i32, &str),

@@ -153,7 +153,8 @@ impl Resource {
     }
 }
 
-/// The caller that a policy's member names. No key has an e-mail address as its name, so that is a token's subject.
+/// The caller that a policy's member names. A service account with an e-mail address is the subject of a token, because
+/// no API key has such a name.
 fn caller_of(member: &str) -> String {
     match member.strip_prefix("serviceAccount:").filter(|account| account.contains('@')) {
         Some(account) => format!("jwt:{account}"),
@@ -178,7 +179,7 @@ mod tests {
     use super::{caller_of, member_of};
 
     #[test]
-    fn a_service_account_is_a_key_unless_it_is_an_address() {
+    fn a_service_account_maps_to_an_api_key_unless_its_name_is_an_email_address() {
         for (member, caller) in [
             ("serviceAccount:app", "key:app"),
             ("serviceAccount:app@p.iam.gserviceaccount.com", "jwt:app@p.iam.gserviceaccount.com"),

@@ -27,6 +27,7 @@ impl PubSub {
         self.session.may_publish(&name.local).await?;
         let map = self.session.metadata_with(|map| map.topic(&name.local).is_some()).await?;
         topics::find(&map, &name.local)?;
+
         let bytes = request.encoded_len();
         let mut messages = request.messages;
         if bytes > PUBLISH_BYTES_MAX {
@@ -41,9 +42,11 @@ impl PubSub {
         if let Some(other) = messages.iter().find(|it| it.ordering_key != messages[0].ordering_key) {
             return Err(fields::invalid("ordering_key", &other.ordering_key, "the same in all messages of a request"));
         }
+
         if let Some(binding) = TopicSettings::load(&map, &name.local)?.and_then(|settings| settings.schema) {
             validation::stamp(&self.session, &name.project, &binding, &mut messages).await?;
         }
+
         let now_ms = self.session.now_ms();
         let own = move |g::PubsubMessage { data, attributes, ordering_key, .. }| {
             Ok(NewMessage { record: Record::new(now_ms, ordering_key, attributes, data), deduplication_id: None })

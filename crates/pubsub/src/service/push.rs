@@ -17,7 +17,8 @@ pub(super) fn change(given: Option<&g::PushConfig>, present: Option<&Push>) -> R
     let Some(given) = given.filter(|given| !given.push_endpoint.is_empty()) else {
         return Ok(ControlsChange { push: Some(None), ..ControlsChange::default() });
     };
-    // Only Google can sign the token, and an endpoint that expects one would refuse every message.
+    // An OIDC token is refused, because only Google can sign it, and an endpoint that expects one would refuse every
+    // message.
     if given.oidc_token.as_ref().is_some_and(|token| *token != Default::default()) {
         return Err(unsupported("push_config.oidc_token"));
     }

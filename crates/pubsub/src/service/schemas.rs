@@ -65,7 +65,7 @@ impl PubSub {
         Ok(g::ListSchemasResponse { schemas: names.into_iter().map(one).collect::<Result<_>>()?, next_page_token })
     }
 
-    /// Lists the newest first. A page token is the creation time of the page's first revision.
+    /// Lists a schema's revisions, the newest first. A page token is the creation time of the page's first revision.
     pub(super) async fn list_schema_revisions(
         &self,
         request: g::ListSchemaRevisionsRequest,
@@ -165,7 +165,8 @@ impl PubSub {
 
     async fn valid(&self, schema: Option<g::Schema>) -> Result<g::Schema> {
         let schema = schema.ok_or_else(|| ApiError::missing("schema"))?;
-        // Google's API stores only its own types.
+        // The type is read through Google's enum, so a type that only Quorate has counts as unspecified, and is
+        // refused.
         let kind = SchemaType::try_from(i32::from(schema.r#type())).unwrap_or_default();
         let check = move || {
             compile_for_google(kind, &schema.definition).and_then(check_new).map(|it| (it.has_imports(), schema))

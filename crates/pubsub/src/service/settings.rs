@@ -33,7 +33,7 @@ pub(super) fn retention_ms(given: &g::Subscription) -> Result<u64> {
     millis("message_retention_duration", given.message_retention_duration, RETENTION_MS, 7 * DAY_MS)
 }
 
-/// 0: the subscription never expires.
+/// How long the subscription may be unused before it expires. 0 means that it never expires.
 pub(super) fn ttl_ms(given: &g::Subscription) -> Result<u64> {
     given
         .expiration_policy
@@ -102,6 +102,7 @@ pub(super) fn shown(
         state: g::State::Active.into(),
         ..g::Subscription::default()
     };
+
     let Some(info) = map.subscription(name) else {
         return Ok(g::Subscription {
             topic: project.full(Kind::Topic, &settings.detached_from),
@@ -109,6 +110,7 @@ pub(super) fn shown(
             ..common
         });
     };
+
     let backoffs = match &info.retry {
         RetryPolicy::Immediate => None,
         RetryPolicy::Exponential { minimum_ms, maximum_ms, .. } => Some((*minimum_ms, *maximum_ms)),
@@ -117,6 +119,7 @@ pub(super) fn shown(
     let topic = map.topic_by_id(info.topic).filter(|topic| !map.catalog.is_retired(topic.id));
     // A filter that was set through `quorate.v1` is shown in CEL.
     let is_translated = filter::to_cel(&settings.filter).is_ok_and(|cel| cel == info.filter);
+
     Ok(g::Subscription {
         topic: fields::topic_name(map, project, info.topic),
         ack_deadline_seconds: (info.ack_deadline_ms / 1_000).try_into().unwrap_or(i32::MAX),

@@ -128,7 +128,8 @@ impl PubSub {
                 Snapshot::existing(&map, &fields::name(Kind::Snapshot, "snapshot", &text)?)?.position
             }
             Target::Time(time) => {
-                // The earliest allowed seek target: the log start, the subscription's creation, or its unacknowledged
+                // How far back the seek may go: to the start of the log if the topic has a retention; otherwise to the
+                // subscription's creation if it retains acknowledged messages; otherwise only to its unacknowledged
                 // messages.
                 let mut earliest = SubscriptionSnapshot { topic: topic.id, ..Default::default() };
                 if !topic_retains && settings.retain_acked {
@@ -146,7 +147,7 @@ impl PubSub {
         self.session.seek_subscription(seek).await.map(|_| g::SeekResponse {})
     }
 
-    /// Encodes a position in which everything before `time` is settled as well.
+    /// Advances a subscription's position so that all messages before `time` count as settled too, and encodes it.
     async fn advanced(
         &self,
         mut position: SubscriptionSnapshot,

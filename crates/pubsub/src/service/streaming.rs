@@ -1,5 +1,6 @@
-//! `StreamingPull`. Google's clients grant no credit, and acknowledge by unary calls at any node. So leaders report
-//! when leases end, and the stream turns that into credit.
+//! `StreamingPull`. Google's clients grant no credit for further messages, and may acknowledge by unary calls at any
+//! node. So the partitions' leaders report to the stream when leases end, and the stream grants that much credit
+//! itself.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +20,7 @@ use super::deliveries::{Subscriber, Verdict, modification};
 use super::{Result, fields};
 use crate::google as g;
 
-/// Responses that wait for the connection.
+/// How many responses may wait for the connection.
 const RESPONSES: usize = 2;
 
 /// Maximum outstanding byte credit. Limits what this node buffers for a slow client.
@@ -34,7 +35,7 @@ pub(super) fn serve(session: Session, requests: Requests) -> BoxStream<'static, 
     let (responses, outbound) = mpsc::channel(RESPONSES);
     tokio::spawn(async move {
         if let Err(error) = Stream::serve(&session, requests, responses.clone()).await {
-            // Waits until the client reads again or is gone.
+            // The error is sent without a timeout, so this waits until the client reads again or is gone.
             let _ = responses.send((Err(error), Vec::new())).await;
         }
     });
@@ -48,12 +49,13 @@ struct Stream {
     /// Messages and bytes in flight, by partition.
     in_flight: BTreeMap<u32, Credit>,
     bytes_max: u64,
-    /// Bytes of credit that no delivery has used yet, including those lent to other nodes.
+    /// Bytes of credit that no delivery has used yet, including credit that was passed on to partition leaders on other
+    /// nodes.
     bytes_granted: u64,
     lease_ms: u64,
     /// The deliveries that the application has probably not taken yet, oldest first.
     untaken: VecDeque<AckId>,
-    /// How many more deliveries count as taken. See [`Stream::estimate_taken`].
+    /// How many of the next deliveries count as taken by the application. See [`Stream::estimate_taken`].
     takes: u64,
 }
 
@@ -74,7 +76,7 @@ impl Stream {
         let consumer = Subscriber::find(session, &first.subscription).await?;
         let lease_ms = lease_ms(&first)?;
         let limit = |given: i64| u64::try_from(given).ok().filter(|given| *given > 0).unwrap_or(u64::MAX);
-        // Prefetching lets several messages of an ordering key be in flight.
+        // The options set `prefetches`, because that lets several messages of an ordering key be in flight.
         let consumer_name = session.consumer_name_from(&first.client_id);
         let options = SubscribeOptions {
             prefetches: true,
@@ -93,7 +95,8 @@ impl Stream {
             Self { consumer, responses, attached, in_flight, bytes_max, bytes_granted, lease_ms, untaken, takes };
         stream.grant(limit(first.max_outstanding_messages).min(CREDIT_MESSAGES_MAX));
         let ended = stream.run(first, requests).await;
-        // The client keeps its leases.
+        // Detaching keeps the leases, because the client may still acknowledge their messages by unary calls or on
+        // another stream.
         tokio::spawn(stream.attached.detach());
         ended
     }
@@ -101,17 +104,17 @@ impl Stream {
     async fn run(&mut self, first: g::StreamingPullRequest, mut requests: Requests) -> Result<()> {
         let mut maps = self.consumer.session.watch_metadata();
         let answers_pings = first.protocol_version > 0;
-        self.hear(first, false).await?;
+        self.handle_request(first, false).await?;
         loop {
             tokio::select! {
-                events = self.attached.next() => self.pass_on(events?).await?,
+                events = self.attached.next() => self.handle_events(events?).await?,
                 request = next(&mut requests) => {
                     let Some(request) = request? else { return Ok(()) };
                     if !request.subscription.is_empty() || request.max_outstanding_messages != 0 || request.max_outstanding_bytes != 0 {
                         let text = "subscription and flow control belong in the first request of a stream only";
                         return Err(ApiError::new(Reason::InvalidArgument, text));
                     }
-                    self.hear(request, answers_pings).await?;
+                    self.handle_request(request, answers_pings).await?;
                 }
 
                 () = maps.next() => self.follow_map()?,
@@ -134,16 +137,17 @@ impl Stream {
     /// Grants credit for `messages`, and for as many bytes as the client's limit allows.
     fn grant(&mut self, messages: u64) {
         let free = self.bytes_max.saturating_sub(self.in_flight.values().map(|it| it.bytes).sum()).min(CREDIT_BYTES);
-        // A message can be larger than the credit it used, so more may be left than was counted.
+        // A message can be larger than the credit that it used, so more credit may be unused than `bytes_granted` says.
         let unused = self.bytes_granted.max(self.attached.unused_bytes());
         self.attached.grant(Credit { messages, bytes: free.saturating_sub(unused) });
         self.bytes_granted = unused.max(free);
     }
 
-    async fn pass_on(&mut self, events: Vec<ConsumerEvent>) -> Result<()> {
+    async fn handle_events(&mut self, events: Vec<ConsumerEvent>) -> Result<()> {
         let mut deliveries = Vec::new();
         let mut ended = 0;
         let mut end = None;
+
         for event in events {
             match event {
                 ConsumerEvent::Delivered(more) => {
@@ -162,8 +166,8 @@ impl Stream {
                     *held = Credit { messages: held.messages.min(left.messages), bytes: held.bytes.min(left.bytes) };
                 }
                 ConsumerEvent::Lost(lost) => {
-                    // Only the local map can end the stream permanently: another node may not know the subscription
-                    // yet.
+                    // The stream ends with a permanent error only if this node's cluster map lacks the subscription.
+                    // Another node's error becomes transient, because that node may not know the subscription yet.
                     self.follow_map()?;
                     let reason =
                         if lost.error.reason() == Reason::Draining { Reason::Draining } else { Reason::NoLeader };
@@ -172,6 +176,7 @@ impl Stream {
                 ConsumerEvent::AckResult(_) | ConsumerEvent::Recalled(_) | ConsumerEvent::RecalledAll(_) => {}
             }
         }
+
         self.grant(ended);
         self.estimate_taken(&deliveries, ended)?;
         self.deliver(deliveries).await?;
@@ -179,7 +184,7 @@ impl Stream {
     }
 
     /// Estimates which deliveries the application has taken: the first, and one more for each lease that has ended.
-    /// When the stream ends, the others can be returned without a failed attempt (ADR 0054).
+    /// When the stream ends, the remaining deliveries can be returned without counting a failed attempt (ADR 0054).
     fn estimate_taken(&mut self, deliveries: &[Delivery], ended: u64) -> Result<()> {
         self.untaken.extend(deliveries.iter().map(|delivery| delivery.ack_id));
         self.takes += ended;
@@ -210,7 +215,7 @@ impl Stream {
         Ok(())
     }
 
-    async fn hear(&mut self, request: g::StreamingPullRequest, must_answer: bool) -> Result<()> {
+    async fn handle_request(&mut self, request: g::StreamingPullRequest, must_answer: bool) -> Result<()> {
         if request.stream_ack_deadline_seconds != 0 {
             self.lease_ms = lease_ms(&request)?;
         }

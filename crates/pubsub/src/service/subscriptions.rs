@@ -24,12 +24,14 @@ impl PubSub {
         let topic = fields::name(Kind::Topic, "topic", &given.topic)?;
         let name = fields::new_name(Kind::Subscription, &given.name)?;
         settings::check_supported(&given)?;
+
         let map = self.session.newest_metadata(deadline).await?;
         let time_ms = self.session.now_ms();
         if settings::of(&map, &name.local).is_ok() {
             return Err(ApiError::new(Reason::SubscriptionExists, format!("{} exists", given.name)));
         }
         let topic = topics::find(&map, &topic.local)?;
+
         let stored = SubscriptionSettings {
             exactly_once: given.enable_exactly_once_delivery,
             retain_acked: given.retain_acked_messages,
@@ -56,6 +58,7 @@ impl PubSub {
         };
         new.check()?;
         settings::check_ttl(&stored)?;
+
         if given.message_retention_duration.is_some() {
             self.retain(&map, topic.id, stored.retention_ms).await?;
         }
@@ -85,6 +88,7 @@ impl PubSub {
         let given = request.subscription.ok_or_else(|| ApiError::missing("subscription"))?;
         let name = fields::name(Kind::Subscription, "subscription.name", &given.name)?;
         settings::check_supported(&given)?;
+
         let map = self.session.newest_metadata(deadline).await?;
         let (info, before) = attached(&map, &name.local)?;
         let mut stored = SubscriptionSettings { active_ms: self.session.now_ms(), ..before };
@@ -92,7 +96,9 @@ impl PubSub {
         let mut merged = settings::shown(&self.session, &map, &name.project, &name.local)?;
         paths.iter().try_for_each(|path| merge(path, &given, &mut merged, &mut stored))?;
         settings::check_ttl(&stored)?;
-        // Other settings may be outside Google's ranges, and stay as they are.
+
+        // Only the settings that the mask names are converted. The others stay as they are, and may be outside Google's
+        // ranges if they were set through `quorate.v1`.
         let is_named = |field| paths.iter().any(|path| path.starts_with(field));
         let present = map.controls(info.id).push.as_ref();
         let push = is_named("push_config").then(|| push::change(merged.push_config.as_ref(), present)).transpose()?;
@@ -108,6 +114,7 @@ impl PubSub {
             filter: None,
             labels: is_named("labels").then_some(given.labels),
         };
+
         if is_named("message_retention_duration") {
             self.retain(&map, info.topic, stored.retention_ms).await?;
         }
@@ -139,7 +146,8 @@ impl PubSub {
         commit(&self.session, deletion(&map, &name.local), deadline).await.map(drop)
     }
 
-    /// Deletes the subscription and keeps its document.
+    /// Deletes the native subscription but keeps its catalog document, so that Google's clients still see it as
+    /// detached.
     pub(super) async fn detach_subscription(
         &self,
         request: g::DetachSubscriptionRequest,

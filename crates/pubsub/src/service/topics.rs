@@ -53,6 +53,7 @@ impl PubSub {
         let given = request.topic.ok_or_else(|| ApiError::missing("topic"))?;
         let name = fields::name(Kind::Topic, "topic.name", &given.name)?;
         check_supported(&given)?;
+
         let map = self.session.newest_metadata(deadline).await?;
         let mut settings = settings_of(&map, find(&map, &name.local)?)?;
         let mut schema = shown(&map, &name.project, &name.local)?.schema_settings;
@@ -60,6 +61,7 @@ impl PubSub {
         let new = given.schema_settings.clone().unwrap_or_default();
         let mut is_schema_named = false;
         let mut raised_ms = 0;
+
         for path in fields::paths(request.update_mask)? {
             is_schema_named |= path.starts_with("schema_settings");
             match path.as_str() {
@@ -82,12 +84,14 @@ impl PubSub {
                 _ => return Err(fields::immutable(&path)),
             }
         }
+
         if is_schema_named {
             let schema = schema.filter(|schema| *schema != g::SchemaSettings::default());
             let SchemaBinding { enforced, registry_header, .. } = settings.schema.unwrap_or_default();
             let binding = schema.map(|schema| validation::bind(&map, &schema)).transpose()?;
             settings.schema = binding.map(|binding| SchemaBinding { enforced, registry_header, ..binding });
         }
+
         let change = TopicChange { labels, ..retaining(find(&map, &name.local)?, raised_ms) };
         let command = settings.write(&map, &name.local, Some(ResourceChange::UpdateTopic(change)));
         shown(&*commit(&self.session, command, deadline).await?, &name.project, &name.local)

@@ -38,6 +38,7 @@ pub(super) async fn stamp(
 pub(super) fn bind(map: &ClusterMap, settings: &g::SchemaSettings) -> Result<SchemaBinding> {
     let name = fields::name(Kind::Schema, "schema_settings.schema", &settings.schema)?;
     let schema = Schema::existing(map, &name)?;
+
     let g::SchemaSettings { first_revision_id, last_revision_id, .. } = settings.clone();
     let bound = |id: &str, open| {
         if id.is_empty() { Ok(open) } else { schemas::revision(&schema, Some(id)).map(|it| it.created_ms) }
@@ -51,10 +52,12 @@ pub(super) fn bind(map: &ClusterMap, settings: &g::SchemaSettings) -> Result<Sch
             "one that isn't newer than last_revision_id",
         ));
     }
+
     if schema.r#type() == SchemaType::JsonSchema && (settings.encoding() == g::Encoding::Binary || last_ms < u64::MAX) {
         let expected = "the encoding JSON and no last revision, because it is a JSON Schema";
         return Err(fields::invalid("schema_settings.schema", &settings.schema, expected));
     }
+
     let encoding =
         if settings.encoding() == g::Encoding::Binary { g::Encoding::Binary } else { g::Encoding::Json }.into();
     Ok(SchemaBinding {

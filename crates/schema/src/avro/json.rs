@@ -13,6 +13,7 @@ impl Types {
     fn write_value(&self, index: usize, input: &mut Input<'_>, out: &mut impl Write) -> io::Result<()> {
         let (name, kind) = &self.all[index];
         let invalid = || io::Error::other(format!("expected {name}"));
+
         match kind {
             Type::Null => out.write_all(b"null"),
             Type::Boolean => write!(out, "{}", input.take(1).ok_or_else(invalid)? == [1]),
@@ -66,7 +67,7 @@ fn write_string(text: &str, out: &mut impl Write) -> io::Result<()> {
     Ok(serde_json::to_writer(out, text)?)
 }
 
-/// Avro writes each byte as the character with that number.
+/// Writes bytes as a string in which each byte is the character with that number, as Avro's JSON encoding does.
 fn write_bytes(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
     write_string(&String::from_iter(bytes.iter().copied().map(char::from)), out)
 }

@@ -38,7 +38,8 @@ fn unqualified(name: &str) -> &str {
 struct Resolution<'a> {
     reader: &'a Types,
     writer: &'a Types,
-    /// A reader's type, a writer's type, and the field that has them.
+    /// The pairs that have yet to be compared: the indexes of a reader's and a writer's type, and the name of their
+    /// field for errors.
     pending: Vec<(usize, usize, &'a str)>,
     steps: Steps,
 }

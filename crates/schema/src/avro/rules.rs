@@ -33,7 +33,7 @@ struct Rules<'a> {
     types: &'a Types,
     /// The types whose definitions were checked. Any later occurrence is a reference.
     visited: BTreeSet<usize>,
-    /// Each field that has a default, with its type and that value.
+    /// Each field that has a default: its name, the index of its type, and the default value.
     defaults: Vec<(&'a str, usize, &'a Value)>,
     /// The fields that have a default, each as the index of its record's type and its index in that record.
     optional: BTreeSet<(usize, usize)>,
@@ -44,6 +44,7 @@ impl<'a> Rules<'a> {
         if !self.visited.insert(index) {
             return Ok(());
         }
+
         let (name, kind) = &self.types.all[index];
         if matches!(kind, Type::Record(_) | Type::Enum(_) | Type::Fixed(_)) {
             identifier(&Value::from(name.as_str()))?;
@@ -55,6 +56,7 @@ impl<'a> Rules<'a> {
             }
             aliases(schema).map_err(|error| in_field(name, &error))?;
         }
+
         match kind {
             Type::Array(item) => self.definition(*item, &schema["items"]),
             Type::Map(item) => self.definition(*item, &schema["values"]),
@@ -81,7 +83,8 @@ impl<'a> Rules<'a> {
         }
     }
 
-    /// Whether a value is a valid default. Unlike in a message, unions are untagged, and fields with defaults optional.
+    /// Whether a value is a valid default for a type. Unlike in a message, a union's value has no tag, and a record may
+    /// leave out the fields that have defaults.
     fn fits(&self, index: usize, value: &Value, steps: &mut usize) -> bool {
         *steps += 1 + value.as_str().map_or(0, |text| text.len() / 16);
         if *steps > STEPS_MAX {

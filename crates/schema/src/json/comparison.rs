@@ -1,7 +1,7 @@
-//! Compares two revisions of a JSON Schema. A looser constraint fails old readers, and a tighter one old messages. So
-//! only annotations may change, and optional properties may come and go where the other revision allows unknown ones.
-//! If only one revision must read the other, it may also be [looser](super::looser).
-//! Publishers are taken to send only the properties that their revision declares.
+//! Compares two revisions of a JSON Schema. With a looser constraint, old readers refuse new messages; with a tighter
+//! one, new readers refuse old messages. So only annotations may change, and optional properties may come and go where
+//! the other revision allows unknown ones. If only one revision must read the other's messages, the reader may also be
+//! [looser](super::looser). Publishers are assumed to send only the properties that their revision declares.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -30,12 +30,13 @@ struct Pair<'a> {
     old: &'a Value,
     new: &'a Value,
     field: &'a str,
-    /// The outermost schemas of the same value, old and new.
+    /// The outermost old and new schemas that apply to the same value as this pair, which may lie within their `allOf`,
+    /// for example.
     outermost: [&'a Value; 2],
     /// Whether the properties must stay the same, because another schema of the value depends on them.
     is_closed: bool,
-    /// The compatibility that the pair needs. It is full where a looser schema can make the whole refuse more, as under
-    /// `not`.
+    /// The compatibility that the pair needs. It is `Full` where loosening this schema can make the whole definition
+    /// refuse more messages, as under `not`.
     mode: Compatibility,
 }
 
@@ -87,7 +88,8 @@ pub(super) fn items(value: &Value) -> BTreeSet<String> {
     }
 }
 
-/// The pair without the null that only the reader allows, as in `anyOf: [schema, {type: null}]`.
+/// If only the reader's schema has the form `anyOf: [schema, {type: null}]`, returns the pair with that inner schema in
+/// its place.
 fn without_added_null(pair: Pair<'_>) -> Option<Pair<'_>> {
     let (writer, reader) = writer_and_reader(pair.mode, pair.old, pair.new)?;
     let inner = looser::besides_null(reader).filter(|_| writer.get("anyOf").is_none())?;
@@ -184,7 +186,8 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Whether the reader accepts more if the schemas under `keyword` do.
+    /// Whether loosening the schemas under `keyword` makes the reader accept more messages. Under `not`, `if`,
+    /// `contains` and a `oneOf` without a tag, it may instead refuse more.
     fn may_be_looser(&mut self, keyword: &str, pair: Pair<'a>) -> Result<bool, String> {
         match (keyword, writer_and_reader(pair.mode, (self.old, pair.old), (self.new, pair.new))) {
             ("oneOf", Some((_, (document, reader)))) => looser::has_tag(document, &reader[keyword], &mut self.steps),
@@ -192,7 +195,8 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    /// Checks that a schema allows a property that it doesn't declare.
+    /// Checks a property that only one revision declares: the other revision must accept it as an unknown property.
+    /// `is_added` tells whether the new revision is the one that declares it.
     fn check_unknown(&mut self, field: &str, pair: Pair<'a>, is_added: bool) -> Result<(), String> {
         let (revision, document, outermost, schema, other) = if is_added {
             ("old", self.old, pair.outermost[0], pair.old, pair.new)
@@ -240,7 +244,7 @@ struct Search<'a> {
     is_tag: bool,
 }
 
-struct Found {
+struct SearchResult {
     has_schema: bool,
     uses_field: bool,
 }
@@ -248,12 +252,12 @@ struct Found {
 impl Search<'_> {
     /// Searches `outer`, and the schemas in it that apply to the same value. The recursion ends, because a definition
     /// has no references that lead to themselves.
-    fn within(&self, outer: &Value, steps: &mut Steps) -> Result<Found, String> {
+    fn within(&self, outer: &Value, steps: &mut Steps) -> Result<SearchResult, String> {
         steps.take(names(outer).count() + size(&outer["required"]))?;
         let uses_field = outer["properties"].get(self.field).is_some()
             || outer["required"].as_array().is_some_and(|all| all.iter().any(|name| name == self.field))
             || outer.get("patternProperties").is_some();
-        let mut found = Found { has_schema: std::ptr::eq(outer, self.schema), uses_field };
+        let mut found = SearchResult { has_schema: std::ptr::eq(outer, self.schema), uses_field };
         for keyword in names(outer) {
             let inner = match applicator(keyword) {
                 Some((Target::Itself, by_name)) => subschemas(&outer[keyword], by_name).collect(),

@@ -10,9 +10,9 @@ use crate::Steps;
 const STEPS_FREE: usize = 3_000_000;
 const STEPS_PER_BYTE: usize = 100;
 const STEPS_MAX: usize = 30_000_000;
-/// Steps for applying each schema of a definition to one value.
+/// The most steps for applying every schema of a definition to a single value, which is checked when it is compiled.
 const DEFINITION_STEPS_MAX: usize = 1_000_000;
-/// Values that the errors of one message may copy.
+/// The most JSON values that the validator may copy into the errors of one message.
 const COPIES_MAX: usize = 500_000;
 /// The most schemas that are applied inside each other. The validator is recursive.
 const DEPTH_MAX: usize = 200;
@@ -23,17 +23,18 @@ const STEP_COMPARISONS: usize = 4;
 /// The number of backtracks that cost as much as one search of an automaton.
 const BACKTRACKS_PER_SEARCH: usize = 4;
 
-struct Count<'a> {
+struct StepCounter<'a> {
     document: &'a Document,
     steps: Steps,
-    /// The values that errors would copy. It is set only while the cost of an error is counted.
+    /// Counts the JSON values that the validator would copy into errors. It is set only while the cost of explaining a
+    /// mismatch is computed.
     copies: Option<Steps>,
 }
 
 #[derive(Clone, Copy)]
 struct Place {
     depth: usize,
-    /// How often the validator may come here.
+    /// How many times the validator may apply the schema at this place to the same value.
     repeats: usize,
     /// Whether this is under `anyOf` or `oneOf`, whose error keeps all errors of all branches, each with its value.
     is_in_branch: bool,
@@ -41,18 +42,18 @@ struct Place {
 
 const TOP: Place = Place { depth: 0, repeats: 1, is_in_branch: false };
 
-/// Refuses references that form a loop, or multiply, without descending into the message.
+/// Refuses a definition whose references form a loop, or apply too many schemas to one value, whatever the message is.
 pub(super) fn check_definition(document: &Document, schemas: &[&Value]) -> Result<(), String> {
-    let mut count = Count { document, steps: Steps::up_to(DEFINITION_STEPS_MAX), copies: None };
+    let mut count = StepCounter { document, steps: Steps::up_to(DEFINITION_STEPS_MAX), copies: None };
     schemas.iter().try_for_each(|schema| count.apply(schema, &Value::Null, TOP))
 }
 
 pub(super) fn check_validation(document: &Document, value: &Value, bytes: usize) -> Result<(), String> {
-    Count { document, steps: steps_for(bytes), copies: None }.apply(&document.root, value, TOP)
+    StepCounter { document, steps: steps_for(bytes), copies: None }.apply(&document.root, value, TOP)
 }
 
 pub(super) fn check_explanation(document: &Document, value: &Value, bytes: usize) -> Result<(), String> {
-    Count { document, steps: steps_for(bytes), copies: Some(Steps::up_to(COPIES_MAX)) }.apply(
+    StepCounter { document, steps: steps_for(bytes), copies: Some(Steps::up_to(COPIES_MAX)) }.apply(
         &document.root,
         value,
         TOP,
@@ -63,14 +64,15 @@ fn steps_for(bytes: usize) -> Steps {
     Steps::up_to(STEPS_MAX.min(STEPS_FREE + STEPS_PER_BYTE * bytes))
 }
 
-impl Count<'_> {
+impl StepCounter<'_> {
     fn apply(&mut self, schema: &Value, value: &Value, mut place: Place) -> Result<(), String> {
         place.depth += 1;
         if place.depth > DEPTH_MAX {
             return Err(format!("more than {DEPTH_MAX} schemas apply inside each other, or a $ref leads to itself"));
         }
         let Some(keywords) = schema.as_object() else { return self.assertion(size(schema), schema, value, place) };
-        // These keywords evaluate their neighbours again.
+        // The validator evaluates the other keywords of a schema again for `unevaluatedProperties` and
+        // `unevaluatedItems`.
         if keywords.contains_key("unevaluatedProperties") || keywords.contains_key("unevaluatedItems") {
             place.repeats = place.repeats.saturating_mul(3);
         }
@@ -138,7 +140,8 @@ impl Count<'_> {
         Ok(())
     }
 
-    /// Counts a keyword that can fail, in the worst case once for each part of its `argument`.
+    /// Counts the `steps` of a keyword that can fail. Inside a union's branch, also counts the copies of `value` in its
+    /// errors: in the worst case one for each part of the keyword's `argument`.
     fn assertion(&mut self, steps: usize, argument: &Value, value: &Value, place: Place) -> Result<(), String> {
         if let Some(copies) = self.copies.as_mut().filter(|_| place.is_in_branch) {
             copies.take(size(argument).saturating_mul(size(value)))?;

@@ -1,4 +1,5 @@
-//! Recognises the common ways in which a reader's schema accepts all that a writer's does. It errs towards "no".
+//! Recognises the common ways in which a reader's schema accepts every value that a writer's schema does. When in
+//! doubt, it answers that the reader doesn't.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,7 @@ use super::comparison::{allows_everything, constraints, items};
 use super::cost::size;
 use crate::Steps;
 
-/// Whether the writer sends nothing here, or the reader takes everything.
+/// Whether the writer's schema allows no value at all, or the reader's schema allows every value.
 pub(super) fn is_trivial(writer: &Value, reader: &Value) -> bool {
     *writer == false || (!reader.is_array() && allows_everything(reader))
 }
@@ -17,7 +18,8 @@ pub(super) fn is_trivial(writer: &Value, reader: &Value) -> bool {
 /// Whether the reader's assertion `keyword` passes all values of the writer.
 pub(super) fn allows(keyword: &str, writer: &Value, reader: &Value) -> bool {
     let Some(read) = reader.get(keyword) else {
-        // Old drafts ignore the neighbours of `$ref`, and `minContains` has the default 1.
+        // A reader that lacks a keyword is looser, with two exceptions: old drafts ignore the keywords beside `$ref`,
+        // and a missing `minContains` means 1.
         return !matches!(keyword, "$ref" | "minContains");
     };
     let written = &writer[keyword];
@@ -49,7 +51,7 @@ fn values(schema: &Value) -> Option<BTreeSet<String>> {
     }
 }
 
-/// The other branch of a schema that is only `anyOf` null and one more.
+/// For a schema whose only constraint is an `anyOf` of null and one other branch, returns that other branch.
 pub(super) fn besides_null(schema: &Value) -> Option<&Value> {
     let branches = schema["anyOf"].as_array().filter(|_| constraints(schema).eq(["anyOf"]))?;
     match &branches[..] {

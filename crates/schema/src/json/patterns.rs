@@ -5,7 +5,8 @@ use regex_syntax::ast::{self, Ast, ErrorKind, RepetitionKind, RepetitionRange};
 /// How often one search may backtrack. A string that needs more doesn't match.
 pub(super) const BACKTRACKS_MAX: usize = 500;
 
-/// The size assumed of a pattern in a syntax that only the validator translates.
+/// The number of states that is assumed for a pattern that `regex_syntax` can't parse, but that the validator may
+/// translate.
 const UNKNOWN_PATTERN_STATES: usize = 1_000;
 
 /// The longest pattern with lookaround.

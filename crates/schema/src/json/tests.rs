@@ -69,7 +69,8 @@ fn the_work_and_depth_of_a_message_are_limited() {
     assert_eq!(numbers.check(Encoding::Json, json!(vec![1; 100_000]).to_string().as_bytes()), Ok(()));
 }
 
-/// An expression of numbers and four operators. `left` is checked before `op`, so only the tag saves work.
+/// A schema for arithmetic expressions: a `union` of a number and four operators, whose branches `change` may edit. The
+/// property `left` is checked before the tag `op`, so validation takes exponential time unless it uses the tag.
 fn expressions(union: &str, change: impl Fn(&mut Value)) -> Validator {
     let mut schema = json!({"$defs": {}, union: [{"type": "number"}]});
     for op in ["add", "divide", "multiply", "subtract"] {
@@ -91,7 +92,7 @@ fn check_expression(schema: &Validator, innermost: Value) -> Result<(), String> 
 fn a_deep_message_of_a_tagged_union_is_checked_in_linear_time() {
     for union in ["anyOf", "oneOf"] {
         let (sender, checked) = std::sync::mpsc::channel();
-        // In a thread, because the check never ends if the library stops using the tag.
+        // The check runs in a thread with a timeout, because it never ends if the library stops using the tag.
         std::thread::spawn(move || {
             let schema = expressions(union, |_| {});
             sender.send([json!(1), json!("one")].map(|innermost| check_expression(&schema, innermost)))
@@ -103,7 +104,7 @@ fn a_deep_message_of_a_tagged_union_is_checked_in_linear_time() {
 }
 
 #[test]
-fn a_union_whose_tag_the_library_may_not_use_counts_with_all_branches() {
+fn all_branches_of_a_union_are_charged_if_the_validator_may_ignore_its_tag() {
     let changes: [fn(&mut Value); 4] = [
         |branch| {
             branch["required"].as_array_mut().unwrap().push("kind".into());

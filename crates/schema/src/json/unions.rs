@@ -1,5 +1,5 @@
-//! Unions whose branches a property tells apart. The validator applies only the branches with an object's tag, so
-//! [`cost`](super::cost) needn't count the others.
+//! Unions whose branches are told apart by one property, the tag. The validator applies only the branches that match an
+//! object's tag, so [`cost`](super::cost) needn't count the other branches.
 //!
 //! The validator chooses the tag itself. This module recognises only the plain cases, in which that choice is certain.
 
@@ -28,13 +28,14 @@ const DRAFTS: [&str; 4] = [
 pub(super) struct Tags(BTreeMap<usize, String>);
 
 impl Tags {
-    /// `schemas` are all schemas of the document, with its root first.
+    /// Finds the tag of each union that has one. `schemas` are all schemas of the document, with its root first.
     pub(super) fn of(document: &Document, schemas: &[&Value]) -> Self {
         let has = |schemas: &[&Value], keyword: &str| schemas.iter().any(|schema| schema.get(keyword).is_some());
         let is_known = |url: &str| DRAFTS.contains(&url.trim_end_matches('#'));
         let has_one_known_draft = document.root.get("$schema").is_none_or(|url| url.as_str().is_some_and(is_known))
             && !has(schemas.get(1..).unwrap_or_default(), "$schema");
-        // These keywords apply all branches again.
+        // No tag is trusted in a document with these two keywords, because they make the validator apply all branches
+        // again.
         if !has_one_known_draft || has(schemas, "unevaluatedProperties") || has(schemas, "unevaluatedItems") {
             return Self::default();
         }
@@ -60,7 +61,8 @@ impl Tags {
     }
 }
 
-/// The property that all object branches require and fix to strings, if the validator is certain to choose it.
+/// The tag of a union: the property that all its object branches require and restrict to fixed strings. `None` unless
+/// the validator is certain to choose that property.
 fn tag(document: &Document, branches: &[Value]) -> Option<String> {
     let plain = |branch| referenced(document, branch).filter(|it| it.is_object() && it.get("allOf").is_none());
     let mut objects: Vec<&Value> = branches.iter().map(plain).collect::<Option<_>>()?;
@@ -72,7 +74,8 @@ fn tag(document: &Document, branches: &[Value]) -> Option<String> {
         .iter()
         .map(|it| BTreeSet::from_iter(it["required"].as_array().into_iter().flatten().filter_map(Value::as_str)));
     let common = required.reduce(|all, one| &all & &one)?;
-    // Of the names that all branches require, the validator takes the first that two of them fix.
+    // Of the properties that all branches require, the validator takes the first that two branches restrict with
+    // `const` or `enum`.
     let may_be_fixed = |schema: &Value| {
         referenced(document, schema).is_none_or(|it| it.get("const").is_some() || it.get("enum").is_some())
     };
@@ -94,7 +97,7 @@ fn referenced<'a>(document: &'a Document, mut schema: &'a Value) -> Option<&'a V
     None
 }
 
-/// The strings to which a property's own keywords fix it.
+/// The strings to which a property's schema restricts it with `const` or `enum`.
 fn tag_values(schema: &Value) -> Option<&[Value]> {
     let values = match schema.get("const") {
         Some(value) => std::slice::from_ref(value),

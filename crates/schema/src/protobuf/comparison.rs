@@ -16,6 +16,7 @@ pub(crate) fn compare(old: &MessageDescriptor, new: &MessageDescriptor, mode: Co
         if !seen.insert((old.full_name().to_owned(), new.full_name().to_owned())) {
             continue;
         }
+
         steps.take(old.full_name().len() + new.full_name().len() + old.fields().len() + new.fields().len())?;
         check_fields_of(&old, &new, mode != Compatibility::Backward)?;
         check_fields_of(&new, &old, mode != Compatibility::Forward)?;
@@ -23,6 +24,7 @@ pub(crate) fn compare(old: &MessageDescriptor, new: &MessageDescriptor, mode: Co
         if let Some(field) = new.fields().find(|field| old.reserved_ranges().any(|it| it.contains(&field.number()))) {
             return Err(in_field(field.full_name(), &format!("its number {} is reserved", field.number())));
         }
+
         for (old, new) in old.fields().filter_map(|field| Some((field.clone(), new.get_field(field.number())?))) {
             let changed = |why: String| in_field(old.full_name(), &why);
             if old.name() != new.name() || old.json_name() != new.json_name() {
@@ -38,6 +40,7 @@ pub(crate) fn compare(old: &MessageDescriptor, new: &MessageDescriptor, mode: Co
             if let Some((old, new)) = default_of(&old).zip(default_of(&new)).filter(|(old, new)| old != new) {
                 return Err(changed(format!("its default changes from {old} to {new}")));
             }
+
             match (old.kind(), new.kind()) {
                 (Kind::Message(old), Kind::Message(new)) => pending.push((old, new)),
                 (Kind::Enum(old), Kind::Enum(new)) => {
@@ -51,7 +54,8 @@ pub(crate) fn compare(old: &MessageDescriptor, new: &MessageDescriptor, mode: Co
     Ok(())
 }
 
-/// Checks what one revision requires of the other. `reads`: it must read the other's messages.
+/// Checks that the fields of `one` keep their numbers and oneofs in `other`. If `one` must read the messages of
+/// `other`, which `reads` tells, its required fields must also exist there.
 fn check_fields_of(one: &MessageDescriptor, other: &MessageDescriptor, reads: bool) -> Result<(), String> {
     // For each oneof, the oneof that its first member has in the other revision.
     let mut oneofs = BTreeMap::new();
@@ -77,7 +81,8 @@ fn check_fields_of(one: &MessageDescriptor, other: &MessageDescriptor, reads: bo
     Ok(())
 }
 
-/// A field's type. The names of a schema's own messages and enums are in no encoding, so they may change.
+/// A field's type as text, for comparing and for errors. The names of a schema's own messages and enums are left out:
+/// they appear in no encoding, so they may change.
 fn type_of(field: &FieldDescriptor) -> String {
     let kind = match field.kind() {
         _ if field.is_map() => return "map".to_owned(),
@@ -104,7 +109,8 @@ fn reads(reader: &FieldDescriptor, writer: &FieldDescriptor) -> bool {
         .any(|it| read == it || Some(read.as_str()) == it.strip_prefix("required "))
 }
 
-/// The value that a reader sees if a singular field is absent. An enum's is its first value, unless the field has one.
+/// The value that a reader sees if a singular field is absent. For an enum of proto2, that is its first value, unless
+/// the field declares a default.
 fn default_of(field: &FieldDescriptor) -> Option<String> {
     if field.cardinality() != Cardinality::Optional {
         return None;

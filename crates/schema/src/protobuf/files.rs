@@ -19,7 +19,7 @@ use crate::{NAME_BYTES_MAX, Source};
 /// The most files of a definition, with those that it imports directly or through others.
 const FILES_MAX: usize = 200;
 
-/// The longest name of a file. The pool copies it into each error.
+/// The longest name of a file. The descriptor pool copies the name into each error.
 const FILE_NAME_BYTES_MAX: usize = 255;
 
 /// The options that affect how a message is read.
@@ -86,7 +86,8 @@ fn parse(name: &str, text: &str) -> Result<FileDescriptorProto, String> {
         let has_edition = text.lines().any(|line| line.trim_start().starts_with("edition"));
         if has_edition { unsupported_edition(name) } else { format!("{error:?}") }
     });
-    // The pool scans all source locations for each error and each option, which takes quadratic time.
+    // The source locations are dropped, because the descriptor pool scans all of them for each error and each option,
+    // which takes quadratic time.
     Ok(FileDescriptorProto { source_code_info: None, ..parsed?.into() })
 }
 
@@ -94,7 +95,7 @@ fn unsupported_edition(file: &str) -> String {
     format!("{file} names an edition, which isn't supported; use `syntax = \"proto3\";` or `syntax = \"proto2\";`")
 }
 
-/// Whether a file has the message with this name, or the one around it.
+/// Whether a file declares the message with this name, or the top-level message in which it is nested.
 fn declares(file: &FileDescriptorProto, name: &str) -> bool {
     let name = name.trim_start_matches('.');
     let local = name.strip_prefix(file.package()).and_then(|rest| rest.strip_prefix('.')).unwrap_or(name);
@@ -124,9 +125,10 @@ struct Linker {
     given: BTreeMap<String, FileDescriptorProto>,
     /// The files that are being added, each imported by the one before it.
     importing: Vec<String>,
-    /// The imports that were found nowhere. An empty file stands for each.
+    /// The imports that were found nowhere. An empty file is linked in place of each, which is enough if only removed
+    /// options or services used it.
     missing: Vec<String>,
-    /// For each file, those that it imports publicly, directly or through others.
+    /// For each linked file, the files that it imports publicly, directly or through other public imports.
     exported: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -142,7 +144,7 @@ impl Linker {
         match file.syntax.as_deref() {
             None | Some("proto2" | "proto3") => {}
             Some("editions") => return Err(unsupported_edition(file.name())),
-            // The pool would panic.
+            // The descriptor pool would panic on an unknown syntax.
             Some(other) => return Err(format!("{} has the syntax {other:?}; use proto3 or proto2", file.name())),
         }
         strip_file(&mut file);
@@ -161,7 +163,8 @@ impl Linker {
         })
     }
 
-    /// Makes a file import all that it can see. The pool would take exponential time to follow public imports.
+    /// Replaces a file's public imports by direct imports of all files that it can see. The descriptor pool would take
+    /// exponential time to follow public imports.
     fn resolve_public_imports(&mut self, file: &mut FileDescriptorProto) {
         let public = BTreeSet::from_iter(std::mem::take(&mut file.public_dependency));
         let mut visible = BTreeSet::new();
