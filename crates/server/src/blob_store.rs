@@ -25,10 +25,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 struct ObjectBlobStore(Objects);
 
-/// Opens the store of a section. Sends no request, so that a node starts while its bucket is unreachable.
+/// Opens the store that a section of the configuration names. Sends no request, so that a node starts while its bucket
+/// is unreachable.
 fn open_store(section: &str, location: &Location) -> Result<ObjectBlobStore, String> {
     match location {
-        // The directory isn't created: a share that isn't mounted would become a directory of this node alone.
+        // A missing directory isn't created: if a network file system isn't mounted, this node would otherwise write to
+        // a local directory that no other node sees.
         Location::Directory(root) if !root.is_dir() => {
             Err(format!("{section}.store: there is no directory {}", root.display()))
         }
@@ -76,7 +78,8 @@ async fn timed<T>(operation: impl Future<Output = quorate_objects::Result<T>>) -
 }
 
 impl ObjectBlobStore {
-    /// Limits the time of a transfer in a directory. A bucket's client ends one when the store is silent.
+    /// Runs a transfer, with a timeout if the store is a directory. A bucket needs none here, because its client ends a
+    /// transfer when the store is silent.
     async fn transfer<T>(&self, operation: impl Future<Output = quorate_objects::Result<T>>) -> io::Result<T> {
         if self.0.directory().is_some() { timed(operation).await } else { operation.await.map_err(io::Error::other) }
     }
@@ -123,7 +126,8 @@ impl BlobStore for ObjectBlobStore {
                 }
                 return Ok(());
             };
-            // Listings omit the temporary files of interrupted writes.
+            // The directory is removed as a whole, because a listing would omit the temporary files of interrupted
+            // writes.
             match tokio::time::timeout(TIMEOUT, tokio::fs::remove_dir_all(root.join(directory))).await? {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
                 removed => removed,

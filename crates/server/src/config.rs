@@ -180,7 +180,7 @@ impl Config {
             listen: self.listen.clone(),
             tls: self.tls.clone(),
             jwt: self.jwt.clone(),
-            // The start opens the store.
+            // The stores for blobs and for the tier are opened when the node starts.
             blobs: None,
             tier: None,
             push: self.push.clone(),
@@ -241,6 +241,7 @@ impl Config {
              # precedence over the environment, and the environment over this file.\n\
              # Sizes and times take units, such as \"64MiB\" and \"15min\"; without one, a number is in bytes or milliseconds.\n",
         );
+
         let mut section = "";
         for key in KEYS {
             if key.section() == section {
@@ -252,6 +253,7 @@ impl Config {
             comment(&mut text, key.about);
             comment(&mut text, &format!("Value: {}", expected(key)));
             comment(&mut text, &format!("Environment: {}", key.variable()));
+
             let example = match (key.default, &key.kind) {
                 (Some(default), _) => default.to_owned(),
                 (None, Kind::Integer { min, .. }) => min.to_string(),

@@ -52,7 +52,7 @@ impl Env for SystemEnv {
     }
 
     fn wall_clock_ms(&self) -> u64 {
-        // A clock before 1970 reads as 0: times are never used for safety.
+        // A clock before 1970 reads as 0. That is harmless, because no safety guarantee depends on the wall clock.
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
     }
@@ -109,7 +109,7 @@ pub fn accepting(socket: TcpListener) -> io::Result<Listener> {
     Ok(Listener { local_address, incoming: incoming.boxed() })
 }
 
-// Other systems can't shut down a listening socket.
+// The test needs Linux, because other systems can't shut down a listening socket.
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use std::net::Shutdown;

@@ -63,7 +63,7 @@ pub(crate) async fn serve_clients(
         descriptions().build_v1alpha()?.max_decoding_message_size(UNKNOWN_CALLER_BYTES),
     );
 
-    // Each name has its status before the first health check.
+    // Every service's status is set before the listener starts, so that no health check finds a name unknown.
     let reporter = HealthReporter::new();
     let health = HealthServer::new(health::HealthChecks::new(&reporter, draining.clone()))
         .max_decoding_message_size(ADMIN_MESSAGE_BYTES);

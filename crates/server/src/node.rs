@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::listeners;
-use crate::listeners::metrics::Probed;
+use crate::listeners::metrics::ProbedNode;
 use crate::listeners::web_guard::guard;
 
 pub use quorate_broker::node::{CertificateError, JwtKeysError, NodeFailure, Runtimes, StartError};
@@ -41,7 +41,7 @@ impl Node {
             let storage = quorate_broker::node::open_storage(&env, &config.for_broker()).await?;
             let started = Self::start_on(env, &config, runtimes, storage.clone()).await;
             if started.is_err() {
-                // Frees the data directory for the next attempt.
+                // Closing the storage unlocks the data directory for the next attempt to start.
                 storage.close().await;
             }
             started
@@ -57,11 +57,13 @@ impl Node {
         let blobs = crate::blob_store::open(&config.blobs).map_err(StartError::BlobStore)?;
         let tier = crate::blob_store::open_tier(&config.tier).map_err(StartError::BlobStore)?;
         let settings = Settings { blobs, tier, ..config.for_broker() };
+
         let listeners = Listeners::bind(&env, config).await?;
         let addresses = listeners.addresses(config);
         let Listeners { client, kafka, peer, metrics } = listeners;
         let sockets = Sockets { client, kafka, peer, addresses };
-        let probed = Arc::new(Probed::new(metrics.is_some() && is_joining(config, &storage).await));
+
+        let probed = Arc::new(ProbedNode::new(metrics.is_some() && is_joining(config, &storage).await));
         // Probes are answered during the start, and the same server continues after it.
         let mut probes = metrics.map(|it| listeners::metrics::serve(it, Arc::clone(&probed)).map(drop).boxed().fuse());
         let answering = async {
@@ -73,6 +75,7 @@ impl Node {
             started = BrokerNode::start(env, settings, runtimes, storage, sockets) => started?,
             never = answering => match never {},
         };
+
         let context = node.listener_context();
         let broker = Arc::clone(node.broker());
         probed.set_started(node.probe(), context.clone());
@@ -80,6 +83,7 @@ impl Node {
             "listen.client",
             listeners::serve_clients(broker, clients, config.limits, config.kafka, guard(config), context),
         );
+
         let tasks = node.background();
         if let Some(serving) = probes.filter(|serving| !serving.is_terminated()) {
             // The listener closes its connections itself when the node stops.
@@ -87,6 +91,7 @@ impl Node {
         }
         tasks.spawn("blob_cleanup", node.system_session(), Session::clean_up_blobs);
         node.system_session().start_blob_store_check(&tasks);
+
         let client = match &config.push_transport {
             Some(transport) => Arc::clone(&transport.0),
             None => Arc::new(crate::push_client::PushClient::new(Arc::clone(&config.push))),
@@ -134,7 +139,7 @@ impl Node {
 /// Whether the node must be admitted to a cluster before it can start.
 async fn is_joining(config: &Config, storage: &Storage) -> bool {
     let joins = !config.cluster.join.is_empty() || config.cluster.replace_lost_disk;
-    // The start reports an identity that can't be read.
+    // If the stored identity can't be read, the answer is false, and the start reports the error later.
     joins && storage.load_identity().await.is_ok_and(|stored| stored.is_none_or(|it| it.node == NodeId::default()))
 }
 

@@ -9,8 +9,8 @@ use std::fmt;
 pub struct MissingInstructions {
     /// Their names in `/proc/cpuinfo`.
     names: Vec<&'static str>,
-    /// Whether they probably work anyway. A hypervisor runs the guest's code on the real processor, and many hide
-    /// instructions by default, so that a guest can move between machines. A node must still start there.
+    /// Whether the instructions probably work anyway. A hypervisor runs the guest's code on the real processor, and
+    /// many hide instructions by default, so that a guest can move between machines. A node must still start there.
     pub may_be_hidden: bool,
 }
 
@@ -44,7 +44,8 @@ impl fmt::Display for MissingInstructions {
     }
 }
 
-/// The compiler's option for SSE 4.2 also allows the first three.
+/// The instruction sets that RocksDB may use, and whether the processor has each. The first three are listed because
+/// the compiler's option for SSE 4.2 also enables them.
 #[cfg(target_arch = "x86_64")]
 fn needed_instructions() -> Vec<(&'static str, bool)> {
     vec![
@@ -62,7 +63,8 @@ fn needed_instructions() -> Vec<(&'static str, bool)> {
     Vec::new()
 }
 
-/// QEMU names itself as the hypervisor only when it emulates the processor, and then an instruction is really missing.
+/// Whether the process runs under a hypervisor that may hide instructions. QEMU doesn't count: it names itself as the
+/// hypervisor only when it emulates the processor, and then an unreported instruction is really missing.
 #[cfg(target_arch = "x86_64")]
 fn has_hypervisor() -> bool {
     let hypervisor = raw_cpuid::CpuId::new().get_hypervisor_info();

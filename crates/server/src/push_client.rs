@@ -17,8 +17,8 @@ use tokio::time::timeout;
 use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-/// How long an unused connection is kept. Shorter than the 5 s after which some servers close it, since a request that
-/// meets the closing would cost an attempt.
+/// How long an unused connection is kept. It is shorter than the 5 s after which some servers close a connection,
+/// because a request that is sent just as the server closes would fail, and cost its message a delivery attempt.
 const IDLE_TIME: Duration = Duration::from_secs(4);
 
 /// A response's body is read and discarded, so that its connection can be reused. Beyond this size or time, the
@@ -32,8 +32,8 @@ pub(crate) struct PushClient {
     client: OnceCell<Client>,
 }
 
-/// Resolves names, and drops the addresses that the policy refuses. The connection uses the checked addresses, so a
-/// name can't change in between.
+/// Resolves host names, and drops the addresses that the policy refuses. The connection uses exactly the checked
+/// addresses, so a name can't be pointed elsewhere between the check and the request.
 struct CheckedResolver(Arc<PushPolicy>);
 
 impl PushClient {
@@ -61,7 +61,7 @@ impl Transport for PushClient {
             // The client omits the length of an empty body, and some servers answer such a POST with 411.
             let request = client.post(url).headers(headers).header(CONTENT_LENGTH, body.len());
             let sent = request.body(body).send().await;
-            // The URL's query may hold a token.
+            // The error's text must not include the URL, whose query may hold a token.
             let mut response = sent.map_err(|error| root_cause(error.without_url()))?;
             let status = response.status();
             let mut bytes = 0;
@@ -98,7 +98,7 @@ fn allowed(policy: &PushPolicy, host: &str, mut addresses: Vec<SocketAddr>) -> R
     Ok(addresses)
 }
 
-/// The outer errors only report that the request failed.
+/// The text of an error's innermost cause. The outer errors only report that the request failed.
 fn root_cause(error: impl Error) -> String {
     let mut cause: &dyn Error = &error;
     while let Some(source) = cause.source() {

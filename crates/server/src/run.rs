@@ -59,7 +59,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         consensus: consensus.handle().clone(),
         requests: requests.handle().clone(),
     };
-    let ended = requests.handle().block_on(run_until_told(config, runtimes, files, &telemetry));
+    let ended = requests.handle().block_on(run_until_signal(config, runtimes, files, &telemetry));
     if let Some(error) = ended.as_ref().err().filter(|_| logs_to_file) {
         error!("{error}");
     }
@@ -140,14 +140,14 @@ pub fn obstacles(config: &Config) -> Vec<(String, &'static str)> {
     config::machine::obstacles(config).into_iter().chain(ports).collect()
 }
 
-async fn run_until_told(
+async fn run_until_signal(
     config: Config,
     runtimes: Runtimes,
     files: OpenFiles,
     telemetry: &Telemetry,
 ) -> Result<(), RunError> {
     let mut signals = Signals::new(telemetry)?;
-    // Replica tail caches and dispatcher queues have separate memory budgets.
+    // This memory is for the database alone. Replicas' tail caches and dispatchers' queues have separate budgets.
     let memory_bytes = config.storage.memory_bytes;
     let open_files = files.database();
     let storage = RocksOptions { memory_bytes, open_files, journal: config.storage.journal, ..RocksOptions::default() };

@@ -30,7 +30,8 @@ pub use self::tier::SurvivingTier;
 /// Bytes of log entries per read.
 const READ_BYTES: u64 = 4 << 20;
 
-/// Open files per database. All directories are open at once, in a process with the shell's limit.
+/// How many files each database may have open. The number is low, because all directories are open at once, in a
+/// process that has only the shell's limit on open files.
 const OPEN_FILES: u32 = 128;
 
 /// The data directories that remain of a cluster.
@@ -41,13 +42,15 @@ pub struct Survivors {
 
 struct Directory {
     storage: Storage,
-    /// Every replica with rows, and its group if that was recorded.
+    /// Every replica that has rows in this database, with its Raft group if that was recorded.
     replicas: BTreeMap<ReplicaId, Option<GroupId>>,
-    /// The diverged copies that are read instead of replicas.
+    /// For each Raft group, the id of the diverged copy that is read in place of its replica, if the user asked for
+    /// such copies.
     copies: BTreeMap<GroupId, ReplicaId>,
 }
 
-/// The replicas of a group in all directories. A damaged entry is replaced by a copy that is provably the same.
+/// The replicas of a Raft group in all directories. A damaged log entry is fetched from them, and is replaced by an
+/// entry that is provably the same.
 #[derive(Clone)]
 struct Replicas(Vec<(Storage, ReplicaId)>);
 
@@ -67,19 +70,22 @@ pub struct Replay {
     /// The offset at which the replay began.
     first_offset: Offset,
     committed_end: Offset,
-    /// The offsets of aborted Kafka transactions, and the deleted ones that rewrites have freed during the replay.
+    /// The offsets that count as deleted although their batches are yielded: those of aborted Kafka transactions, and
+    /// those that rewrites have freed during the replay.
     aborted: Vec<Range<Offset>>,
-    /// If the log begins with a rewrite: a second replay that yields its copies, before this one yields the appends.
+    /// Set if the log begins with a rewrite: a second replay that yields the blocks of messages which the rewrite
+    /// copied. It runs before this replay yields the appended batches.
     copies: Option<Box<Replay>>,
-    /// The rewrite whose copies this replay yields, or has found incomplete.
+    /// The generation of a rewrite. In the second replay, that is the rewrite whose blocks it yields. In the main
+    /// replay, it is set once those blocks have turned out to be incomplete.
     generation: Option<u64>,
     damage: Option<String>,
-    /// The rewrites that have finished during the replay.
+    /// The generations of the rewrites that have finished during the replay.
     finished: Vec<u64>,
     tier: Option<tier::Remaining>,
     /// The first offset that is yielded, in a partition with messages in the tier.
     tier_start: Option<Offset>,
-    /// A sentence for each range of the tier that can't be read.
+    /// An error message for each range of offsets in the tier that can't be read.
     unread: Vec<String>,
 }
 
@@ -109,7 +115,8 @@ impl Survivors {
             Ok(())
         };
         if let Err(why) = loading.await {
-            // RocksDB's threads abort a process that exits with a database open.
+            // Close the databases before returning the error, because RocksDB's threads abort a process that exits with
+            // a database open.
             survivors.close().await;
             return Err(why);
         }
@@ -139,10 +146,11 @@ impl Survivors {
         Ok(())
     }
 
-    /// A directory's replica of the metadata group may have a newer map than the one that its node saved.
+    /// Replays a directory's replica of the metadata group, because it may yield a newer cluster map than the one that
+    /// its node saved.
     async fn replay_metadata(&mut self, directory: usize) -> Result<(), String> {
         for replica in self.directories[directory].replicas_of(GroupId::METADATA, &self.map) {
-            // A damaged replica's rows stay during its rebuild.
+            // Skip a replica that was removed: the rows of a damaged replica stay on the disk while it is rebuilt.
             if self.map.is_replica_removed(GroupId::METADATA, replica) {
                 continue;
             }
@@ -170,15 +178,16 @@ impl Survivors {
         &self.map
     }
 
-    /// Counts the groups that have a replica here and are newer than [`Survivors::map`]. Their topics are unknown.
+    /// Counts the Raft groups that have a replica in a directory but are newer than [`Survivors::map`], so that their
+    /// topics are unknown.
     pub fn unknown_groups(&self) -> usize {
         let groups = self.directories.iter().flat_map(|it| it.replicas.values().flatten().chain(it.copies.keys()));
         let unknown = groups.filter(|group| self.map.group(**group).is_none() && !self.map.tombstones.contains(group));
         unknown.collect::<BTreeSet<_>>().len()
     }
 
-    /// Opens the log with the highest term and index. If no directory has a good copy of one of its entries, opens the
-    /// log that yields the most messages.
+    /// Opens a replay of the partition's replica whose log has the highest term and index. If that log has a damaged
+    /// entry of which no directory has a good copy, opens the replica that yields the most messages.
     ///
     /// # Errors
     /// If no directory has a replica of the partition that can be opened.
@@ -256,7 +265,8 @@ impl Directory {
         }
         self.replicas = self.storage.replicas_with_groups().await.map_err(text)?.into_iter().collect();
         let saved = self.storage.load_cluster_map().await.map_err(text)?;
-        // A diverged metadata log knows the lost topics, although its map has the lower version.
+        // If a diverged copy of the metadata log is read, the saved cluster map is ignored. It has the higher version,
+        // but only the diverged log knows the lost topics.
         let saved = saved.filter(|_| !self.copies.contains_key(&GroupId::METADATA));
         Ok(saved.map(|bytes| ClusterMap::decode(&bytes)).transpose().map_err(text)?.unwrap_or_default())
     }
@@ -309,7 +319,8 @@ impl Replay {
         Ok(Self { copies, ..replay(log, machine, None) })
     }
 
-    /// Yields the copies of the rewrite at the start of the log. `None` after the last.
+    /// Yields the next blocks of messages that the rewrite at the start of the log has copied. `None` after the last
+    /// block.
     async fn next_copies(&mut self) -> Option<Vec<LogPart>> {
         let copies = self.copies.as_mut()?;
         let finished = copies.partition().rewrites().finished.index;
@@ -317,7 +328,8 @@ impl Replay {
         if Some(finished) >= copies.generation {
             self.first_offset = Offset::ZERO;
         } else if let Some(parts) = Box::pin(copies.next_batches()).await {
-            // The backup starts where the first block does.
+            // The first block then decides where the salvaged log starts, so the replay's own first offset no longer
+            // limits that.
             self.first_offset = Offset::ZERO;
             return Some(parts);
         } else if log_start < copies.first_offset {
@@ -349,7 +361,7 @@ impl Replay {
         }
         let mut entries = self.log.read(self.next_index..end, READ_BYTES).await;
         if entries.is_err() {
-            // The entries before the damaged one are still good.
+            // Read only the next entry, because the entries before the damaged one are still good.
             entries = self.log.read(self.next_index..self.next_index + 1, 1).await;
         }
         let mut batches = Vec::new();
@@ -375,7 +387,8 @@ impl Replay {
                 match change {
                     Change::Aborted(ranges) => self.aborted.extend(ranges.into_iter().map(|range| range.offsets)),
                     Change::Block(rows) => block_of = Some(rows.generation),
-                    // The older log, which is yielded, still has those messages.
+                    // The offsets that the rewrite has freed must count as deleted, because the replay has yielded
+                    // their original batches.
                     Change::Rewritten => {
                         self.aborted.extend(self.partition().rewrites().freed.clone());
                         self.finished.push(self.partition().rewrites().finished.index);
@@ -384,15 +397,18 @@ impl Replay {
                 }
             }
         }
+
         self.next_index = id.index + 1;
         if Some(id.index) <= self.committed_index {
             self.committed_end = self.end();
         }
+
         if block_of.is_some() || self.generation.is_some() {
             let is_wanted = block_of == self.generation.or(Some(IMPORTED));
             let command = is_wanted.then(|| PartitionCommand::decode(body)).transpose().map_err(text)?;
             return Ok(command.and_then(PartitionCommand::into_block).map(LogPart::Block));
         }
+
         // A rejected or duplicate append leaves the end unchanged.
         let Some(partition) = self.machine.as_partition().filter(|it| it.next_offset() > before) else {
             return Ok(None);
@@ -400,7 +416,7 @@ impl Replay {
         let command = PartitionCommand::decode(body).map_err(text)?;
         let appended_ms = command.appended_ms().unwrap_or_default();
         let released_ms = partition.lanes().released_ms();
-        // The batch may follow a gap.
+        // The batch may follow a gap in the offsets, and then begins at the end of that gap.
         let base_offset = partition.next_gap(before).map_or(before, |gap| gap.end);
         let imported = |batch| ImportedBatch { time_ms: 0, base_offset, appended_ms, released_ms, batch };
         Ok(command.into_batch().map(imported).map(LogPart::Batch))

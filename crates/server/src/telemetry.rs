@@ -56,7 +56,8 @@ pub(crate) fn filter(config: &LogConfig) -> Result<EnvFilter, TelemetryError> {
         .map_err(|error| TelemetryError::Level { level: config.level.clone(), why: error.to_string() })
 }
 
-/// Extends directives for `quorate_server` to the crates that version 0.1 had in it.
+/// Repeats each log directive for `quorate_server` for the crates that were part of it in version 0.1, so that old
+/// filters keep working.
 fn with_split_crates(level: &str) -> String {
     let renamed = level.split(',').filter(|directive| directive.trim_start().starts_with("quorate_server")).flat_map(
         |directive| {
@@ -64,7 +65,7 @@ fn with_split_crates(level: &str) -> String {
                 .map(|name| directive.replacen("quorate_server", name, 1))
         },
     );
-    // A directive for one of these crates comes later, and takes precedence.
+    // The user's directives come last, so that one that names such a crate itself takes precedence.
     renamed.chain([level.to_owned()]).collect::<Vec<_>>().join(",")
 }
 
@@ -147,7 +148,7 @@ fn write_to(writer: BoxMakeWriter, colours: bool, config: &LogConfig) -> Result<
         LogFormat::Human => logs.with_ansi(colours).fmt_fields(EscapedFields).try_init(),
         LogFormat::Json => logs.json().flatten_event(true).try_init(),
     };
-    // An embedding program that logs in its own way keeps it.
+    // The installation fails if a program that embeds the node has set up its own logging, which then stays in place.
     let _ = installed;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! A directory as the tier's store. The library hides the files `NAME#N` that a killed node leaves behind. They hold
-//! messages, so they are listed and deleted here.
+//! A directory as the tier's store. The `object_store` crate hides the temporary files `NAME#N` that a killed node
+//! leaves behind. They hold messages, so this module lists and deletes files itself.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -27,9 +27,10 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// The directories that the tier lists have no subdirectories.
+/// Lists the files in one directory. It doesn't recurse, because the directories that the tier lists have no
+/// subdirectories.
 fn list(root: &Path, directory: &str) -> io::Result<Vec<StoredObject>> {
-    // A share that has gone is an outage, and not an empty store.
+    // Fail if the root is missing: a network file system that has gone is an outage, and not an empty store.
     root.metadata()?;
     let mut objects = Vec::new();
     for entry in unless_missing(fs::read_dir(root.join(directory)))?.into_iter().flatten() {
@@ -45,7 +46,7 @@ fn list(root: &Path, directory: &str) -> io::Result<Vec<StoredObject>> {
 impl BlobStore for TierDirectory {
     fn put<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            // The library would create it.
+            // Fail if the root is missing, because `object_store` would create it as a local directory.
             timeout(TIMEOUT, tokio::fs::metadata(&self.root)).await??;
             self.files.put(name, content).await
         })

@@ -30,8 +30,8 @@ pub struct TierConfig {
     pub opened: Option<Arc<dyn BlobStore>>,
     /// The master keys that encrypt objects; `None`: new objects aren't encrypted.
     pub key_file: Option<PathBuf>,
-    /// Whether the node has `storage.key_file`.
+    /// Whether the node has `storage.key_file`. It then uploads nothing unless `key_file` is set too.
     pub requires_key: bool,
-    /// The numbers.
+    /// The tier's grace period, cache size, and limits on uploads and checks.
     pub limits: TierLimits,
 }

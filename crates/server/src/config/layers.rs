@@ -19,7 +19,7 @@ pub(crate) struct Written {
 pub(crate) struct Layers {
     values: BTreeMap<&'static str, Written>,
     pub(crate) problems: Vec<Problem>,
-    /// Unknown environment variables that resemble a setting.
+    /// A warning for each unknown environment variable that resembles a setting.
     pub(crate) misspelt: Vec<String>,
 }
 

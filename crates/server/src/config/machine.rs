@@ -101,6 +101,7 @@ fn contents(config: &Config) -> Result<String, DataDirError> {
     let shown = std::path::absolute(dir).unwrap_or_else(|_| dir.clone());
     let shown = shown.display();
     let Some(existing) = writable(dir)? else { return Ok(format!("{shown} will be created")) };
+
     let found = match (recorded_damage(existing), peek_identity(existing)) {
         (Some(damage), _) | (_, Err(OpenError::Corrupt { detail: damage, .. }))
             if config.cluster.replace_damaged_disk =>
@@ -109,12 +110,14 @@ fn contents(config: &Config) -> Result<String, DataDirError> {
         }
         (_, found) => found?,
     };
+
     let older_copy = peek_older_copy(existing)?;
     if let Some(why) =
         older_copy.as_ref().filter(|_| config.cluster.replace_damaged_disk && !config.cluster.accept_older_data)
     {
         return Ok(format!("{shown} will be set aside: {why}"));
     }
+
     match found {
         None => Ok(format!("{shown} has no data yet")),
         Some(found) => {

@@ -310,7 +310,8 @@ impl Reading {
         }
     }
 
-    /// The limits that the user has sized for one caller. Call it before `auto` is replaced.
+    /// Which limits the user has set explicitly. One caller may use all of such a limit, unless
+    /// `limits.share_configured` is true. This must run before [`Reading::share_memory`] replaces the values `auto`.
     fn unshared_limits(&mut self) -> UnsharedLimits {
         if self.choice("limits.share_configured") == "true" {
             return UnsharedLimits::default();
@@ -319,7 +320,7 @@ impl Reading {
         UnsharedLimits {
             requests: is_set("limits.requests"),
             readers: is_set("limits.readers"),
-            // The limit on decoded requests is the sum of both.
+            // The limit on decoded requests is the sum of these two settings, so setting either one counts.
             receive_bytes: is_set("limits.receive_bytes") || is_set("limits.in_flight_bytes"),
             partitions_per_node: is_set("limits.partitions_per_node"),
         }

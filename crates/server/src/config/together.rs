@@ -36,7 +36,7 @@ pub(super) fn problems(
         };
         problems.extend(missing.map(|missing| ("cluster.replace_damaged_disk", format!("true needs {missing}"))));
     }
-    // `cluster.voters` may already contain this node's address.
+    // For the example in the error, use this node's host from `cluster.voters`, if it is listed there.
     let own = cluster.voters.iter().find(|voter| voter.node == node.id).map(|voter| host(&voter.peer_address));
     for (advertised, bound, field, listener) in [
         (&node.client_address, Some(&listen.client), "node.client_address", "listen.client"),

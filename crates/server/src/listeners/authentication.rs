@@ -1,5 +1,6 @@
-//! Authenticates the caller of a closed cluster before its request is read. Of an unknown caller's request, only
-//! [`UNKNOWN_CALLER_BYTES`] are read: enough for the list of refusals to name what a usual request wanted.
+//! In a cluster that enforces access control, authenticates a caller before its request is read. Of an unknown caller's
+//! request, only [`UNKNOWN_CALLER_BYTES`] are read. That is enough to record in the list of refusals what a request of
+//! usual size asked for.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -38,7 +39,7 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for Authenticating<S> {
 
     fn call(&mut self, mut request: Request<Body>) -> S::Future {
         if let Some(caller) = UnknownCaller::of(&self.broker, &mut request) {
-            // Its request isn't decompressed either.
+            // The decoding layer reads this extension, so that an unknown caller's request isn't decompressed either.
             request.extensions_mut().insert(caller.clone());
             // Reflection needs no key, and its stream may have any number of small requests.
             if !request.uri().path().starts_with("/grpc.reflection.") {

@@ -40,8 +40,8 @@ use crate::config::LimitsConfig;
 /// The setting that refusals name.
 const SETTING: &str = "limits.receive_bytes";
 
-/// The limit that a caller has a share of.
-const SHARE: &str = "the decoded requests of limits.receive_bytes";
+/// The limit's name in the error for a caller that has used up its own part of it.
+const CALLER_LIMIT_NAME: &str = "the decoded requests of limits.receive_bytes";
 
 /// Whether the gRPC method with this path has one request and one response, and is thus no stream.
 pub(super) fn is_call(path: &str) -> bool {
@@ -56,7 +56,8 @@ pub(super) struct DecodingLimits {
 }
 
 impl DecodingLimits {
-    /// A request is counted until it is answered, so the limit includes what may wait for a quorum.
+    /// Creates the pool. A request is counted until it is answered, so the pool also has room for
+    /// `limits.in_flight_bytes`, the batches that wait for a quorum.
     pub(super) fn new(limits: &LimitsConfig, metrics: &Metrics) -> Self {
         let pool = MemoryPool::new(limits.receive_bytes.saturating_add(limits.in_flight_bytes));
         Self { pool, refused: metrics.refusals(SETTING) }
@@ -66,7 +67,7 @@ impl DecodingLimits {
 /// The memory of one request. Clones share it, and the last one releases it.
 #[derive(Clone)]
 struct Charge {
-    /// The bytes in the node's total, and in the caller's share.
+    /// The request's bytes, counted in the node's pool and against the caller's own limit.
     counted: Arc<Mutex<(Reservation, Claim)>>,
     pool: MemoryPool,
     refused: IntCounter,
@@ -75,13 +76,14 @@ struct Charge {
 
 impl Charge {
     fn new(limits: &DecodingLimits, path: &str, caller_limit: &CallerLimit) -> Self {
-        let counted = Arc::new(Mutex::new((limits.pool.reserve(), caller_limit.claim(SHARE))));
+        let counted = Arc::new(Mutex::new((limits.pool.reserve(), caller_limit.claim(CALLER_LIMIT_NAME))));
         let pool = limits.pool.clone();
         let refused = limits.refused.clone();
         Self { counted, pool, refused, is_pubsub: path.starts_with("/google.") }
     }
 
-    /// Sets the size. Small requests aren't counted: `limits.requests` limits their number.
+    /// Sets the memory that the request is counted with, and fails if that exceeds a limit. Small requests aren't
+    /// counted, because `limits.requests` limits their number.
     fn set(&self, bytes: usize) -> Result<(), Status> {
         if bytes > DECODED_REQUEST_BYTES_MAX {
             return Err(too_large("decoded", DECODED_REQUEST_BYTES_MAX));
@@ -167,7 +169,8 @@ impl http_body::Body for Scanned {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        // A stream is polled again once its handler has taken all complete messages.
+        // A stream's body is polled again only once its handler has taken all complete messages, so their memory is
+        // released here.
         if self.is_stream && self.scanner.forget_complete() {
             self.charge.set(self.scanner.bytes())?;
         }

@@ -1,7 +1,7 @@
 //! The gRPC health service, for load balancers, supervisors and clients.
 //!
-//! tonic-health keeps the statuses, but its `Watch` is replaced. It fails for unknown names, where the specification
-//! requires a status, and it never ends, so each watcher would delay a shutdown.
+//! tonic-health keeps the statuses, but its `Watch` is replaced here. tonic's version fails for an unknown service,
+//! where the specification requires a status, and it never ends, so each watcher would delay a shutdown.
 
 use futures::future::ready;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -19,7 +19,8 @@ pub(super) struct HealthChecks {
 }
 
 impl HealthChecks {
-    /// All names must have their first status by now: no others are expected later.
+    /// Creates the service. Every service name must have its first status in `reporter` by now, because a watcher of an
+    /// unknown name never learns of a later one.
     pub(super) fn new(reporter: &HealthReporter, draining: CancellationToken) -> Self {
         Self { statuses: HealthService::from_health_reporter(reporter.clone()), draining }
     }

@@ -18,27 +18,29 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 
-/// Prometheus and probes need few connections. These are among the files that the node reserves for itself.
+/// The limits on connections. Prometheus and probes need few, and their sockets count among the open files that the
+/// node reserves for itself.
 const CONNECTIONS: ConnectionLimits =
     ConnectionLimits { total: 64, per_address: 16, idle: Some(Duration::from_secs(20)), age: None };
 
 /// Requests that one connection may have open.
 const REQUESTS_PER_CONNECTION: u32 = 8;
 
-/// The shortest reservation of the turn to stop. A shorter one could end before its answer has arrived.
+/// The shortest time for which `?reserve` may reserve the node's turn to stop. A shorter reservation could end before
+/// its answer has reached the caller.
 const RESERVE_MIN: Duration = Duration::from_secs(1);
 
 /// The reason why a node that hasn't started isn't ready.
 const STARTING: &str = "the node is starting";
 
 /// The node that the probes describe. They are served while it starts, because joining a cluster can take long.
-pub(crate) struct Probed {
+pub(crate) struct ProbedNode {
     /// Whether the node starts by joining a cluster, and has no replicas until then.
     is_joining: bool,
     started: SetOnce<(Probe, ListenerContext)>,
 }
 
-impl Probed {
+impl ProbedNode {
     pub(crate) fn new(is_joining: bool) -> Self {
         Self { is_joining, started: SetOnce::new() }
     }
@@ -53,8 +55,8 @@ impl Probed {
     }
 }
 
-/// Serves metrics and probes until the node has started and stops.
-pub(crate) async fn serve(listener: Listener, node: Arc<Probed>) -> Result<(), tonic::transport::Error> {
+/// Serves metrics and probes, also during the node's start, until the node stops.
+pub(crate) async fn serve(listener: Listener, node: Arc<ProbedNode>) -> Result<(), tonic::transport::Error> {
     let routes = Router::new()
         .route("/metrics", get(metrics))
         .route("/livez", get(|| async { "ok\n" }))
@@ -84,22 +86,24 @@ async fn count_request(request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
-async fn metrics(State(node): State<Arc<Probed>>) -> Response {
+async fn metrics(State(node): State<Arc<ProbedNode>>) -> Response {
     match node.probe() {
         Some(probe) => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], probe.render().await).into_response(),
         None => answer(Some(STARTING.to_owned())).into_response(),
     }
 }
 
-/// Whether this node can serve requests. Other nodes don't count, or one that is down would make all unready.
-async fn readyz(State(node): State<Arc<Probed>>) -> impl IntoResponse {
+/// Whether this node can serve requests. The state of other nodes is ignored, because otherwise one node that is down
+/// would make all nodes unready.
+async fn readyz(State(node): State<Arc<ProbedNode>>) -> impl IntoResponse {
     answer(node.probe().map_or(Some(STARTING), Probe::not_ready).map(ToOwned::to_owned))
 }
 
 /// Whether the cluster can spare a node, for rolling restarts. Asks the other nodes. With `?wait=SECONDS`, responds
-/// once it can, or after that time. A node that is joining or draining responds at once: stopping it loses nothing.
-/// With `?reserve=SECONDS`, the node must also get the turn to stop, and then keeps it for that time.
-async fn replicas(State(node): State<Arc<Probed>>, RawQuery(query): RawQuery) -> (StatusCode, String) {
+/// once it can, or after that time. A node that is joining or draining responds at once, because stopping it loses
+/// nothing. With `?reserve=SECONDS`, the node must also reserve the turn to stop, which only one node has at a time,
+/// and then keeps it for that long.
+async fn replicas(State(node): State<Arc<ProbedNode>>, RawQuery(query): RawQuery) -> (StatusCode, String) {
     let ReplicasQuery { wait, reserve } = match ReplicasQuery::parse(query.as_deref().unwrap_or_default()) {
         Ok(parsed) => parsed,
         Err(problem) => return (StatusCode::BAD_REQUEST, format!("{problem}\n")),

@@ -15,8 +15,8 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Returns the HTTP connections, and the work that accepts them and serves those of Kafka clients. That work ends when
-/// the node drains and its Kafka connections have closed.
+/// Returns the stream of HTTP connections, and the future that accepts all connections and serves those of Kafka
+/// clients. The future ends when the node drains and its Kafka connections have closed.
 pub(super) fn accept(
     client: Listener,
     dedicated: Option<Listener>,
@@ -24,7 +24,7 @@ pub(super) fn accept(
     kafka: Option<FrontEnd>,
     ListenerContext { metrics, draining, .. }: ListenerContext,
 ) -> (impl Stream<Item = io::Result<Guarded>>, impl Future<Output = ()>) {
-    // The acceptor limits the length of this queue.
+    // The channel needs no limit of its own, because the acceptor limits the number of connections.
     let (http, incoming) = unbounded();
     let accepting = async move {
         let listeners = [(Origin::Client, client)].into_iter().chain(dedicated.map(|it| (Origin::Kafka, it)));
@@ -64,7 +64,7 @@ async fn route(
 ) {
     let Some(Ok(first)) = draining.run_until_cancelled(connection.peek(&silent)).await else { return };
     if origin == Origin::Client && !quorate_kafka::begins_frame(first) {
-        // The connection closes if the HTTP server has ended.
+        // If the HTTP server has ended, sending fails, and dropping the connection closes it.
         let _ = http.unbounded_send(Ok(connection));
         return;
     }

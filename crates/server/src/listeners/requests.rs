@@ -42,15 +42,15 @@ const REQUESTS: &str = "limits.requests";
 #[derive(Clone)]
 pub(crate) struct RequestBounds {
     open: Arc<Semaphore>,
-    /// Streams may take three quarters of `open`. The rest is reserved for calls.
+    /// The permits for streams, which may take three quarters of `open`. The rest is reserved for unary calls.
     streams: Arc<Semaphore>,
     receiving: Arc<Receiving>,
     limits: LimitsConfig,
     metrics: Arc<Metrics>,
-    /// `None`: no tokens of an identity provider are accepted.
+    /// The verifier of an identity provider's tokens. `None` if no tokens are accepted.
     tokens: Option<Arc<Tokens>>,
     draining: CancellationToken,
-    /// `None` in a gateway process, which doesn't know the callers.
+    /// The broker, which knows each caller's limits. `None` in a gateway process, which doesn't know the callers.
     broker: Option<Arc<Broker>>,
 }
 
@@ -68,13 +68,17 @@ impl RequestBounds {
         Self { open, streams, receiving: Arc::new(receiving), limits, metrics, tokens, draining, broker: None }
     }
 
-    /// Limits each caller of a closed cluster to its share.
+    /// Also limits each authenticated caller to its own part of the node's limits.
     pub(crate) fn with_caller_limits(self, broker: &Arc<Broker>) -> Self {
         Self { broker: Some(Arc::clone(broker)), ..self }
     }
 
-    /// Identifies the caller of an admitted request, and counts the request towards its share.
-    fn claim(&self, request: &mut Request<Body>, mut held: Held) -> Result<(Held, CallerLimit), ApiError> {
+    /// Identifies the caller of an admitted request, and counts the request against that caller's own limits.
+    fn claim(
+        &self,
+        request: &mut Request<Body>,
+        mut held: RequestPermits,
+    ) -> Result<(RequestPermits, CallerLimit), ApiError> {
         self.identify(request);
         let caller_limit = self.broker.as_ref().map(|broker| caller_limit_of(broker, request)).unwrap_or_default();
         let mut claim = |name, permit: &Option<OwnedSemaphorePermit>| match permit {
@@ -93,7 +97,7 @@ impl RequestBounds {
         Err(caller_limit.claim(REQUESTS).refusal(self.limits.requests))
     }
 
-    /// The bytes that count against `limits.receive_bytes`.
+    /// The node's counter of the bytes that count against `limits.receive_bytes`.
     pub(super) fn receiving(&self) -> Arc<AtomicUsize> {
         Arc::clone(&self.receiving.bytes)
     }
@@ -105,7 +109,7 @@ impl RequestBounds {
         request.extensions_mut().insert(shown);
     }
 
-    fn admit<B>(&self, request: &Request<B>, kind: RequestKind) -> Result<Held, Overload> {
+    fn admit<B>(&self, request: &Request<B>, kind: RequestKind) -> Result<RequestPermits, Overload> {
         // An overloaded node must still pass its liveness probe, or it would be restarted for being busy.
         let is_probe = request.uri().path().starts_with("/grpc.health.");
         let acquire = |permits: &Arc<Semaphore>| match Arc::clone(permits).try_acquire_owned() {
@@ -122,7 +126,7 @@ impl RequestBounds {
                 || Overload::new("limits.streams_per_connection", usize::try_from(most).unwrap_or(usize::MAX));
             connection.begin(most, kind).ok_or_else(overload)
         });
-        Ok(Held { request: request.transpose()?, permits: [open, stream], claims: Vec::new() })
+        Ok(RequestPermits { request: request.transpose()?, permits: [open, stream], claims: Vec::new() })
     }
 }
 
@@ -135,7 +139,8 @@ fn kind_of<B>(request: &Request<B>, is_grpc: bool) -> RequestKind {
     let path = request.uri().path();
     match if is_grpc { !decoding::is_call(path) } else { quorate_gateway::is_stream(path) } {
         false => RequestKind::Call,
-        // A transfer may take longer than a connection's maximum age, and an upload can't resume.
+        // A blob transfer counts like a subscriber, because it may take longer than a connection's maximum age, and an
+        // upload can't resume.
         true if SUBSCRIBERS.contains(&path) || quorate_gateway::is_blob(path) => RequestKind::Subscriber,
         true => RequestKind::Stream,
     }
@@ -148,9 +153,9 @@ fn bearer_token(authorization: &HeaderValue) -> Option<&str> {
 }
 
 /// Counts a request as open until the last byte of its response.
-struct Held {
+struct RequestPermits {
     request: Option<OpenRequest>,
-    /// For the request, and for its stream.
+    /// The request's permit of `RequestBounds::open`, and, if it is a stream, that of `RequestBounds::streams`.
     permits: [Option<OwnedSemaphorePermit>; 2],
     claims: Vec<Claim>,
 }
@@ -167,7 +172,7 @@ impl<S> Layer<S> for RequestBounds {
 #[derive(Clone)]
 pub(crate) struct Bounded<S> {
     inner: S,
-    /// Shared, because the service is cloned for each request.
+    /// The limits are in an `Arc`, because the service is cloned for each request.
     bounds: Arc<RequestBounds>,
 }
 

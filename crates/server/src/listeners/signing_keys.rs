@@ -29,7 +29,7 @@ where
         let Some(Err(TokenError::UnknownKey(pending))) = request.extensions().get::<VerifiedToken>() else {
             return Either::Left(self.0.call(request));
         };
-        // Only the original service is known to be ready.
+        // Call the instance of the service that `poll_ready` was called on, and keep the clone, which may not be ready.
         let pending = pending.clone();
         let clone = self.0.clone();
         let mut ready = std::mem::replace(&mut self.0, clone);

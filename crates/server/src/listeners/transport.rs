@@ -40,14 +40,15 @@ fn connection_limits(limits: &LimitsConfig) -> ConnectionLimits {
         total: limits.connections,
         per_address: limits.connections_per_address,
         idle: Some(CONNECTION_IDLE),
-        // tonic sends GOAWAY at `CONNECTION_AGE`. Setting its own grace period would turn that off.
+        // tonic sends GOAWAY at `CONNECTION_AGE`, and the connection is closed here after a grace period. tonic's own
+        // setting for a grace period isn't used, because it would turn the GOAWAY off.
         age: Some(CONNECTION_AGE + CONNECTION_GRACE),
     }
 }
 
 /// A server for HTTP/1 and HTTP/2.
 pub(super) fn server(limits: &LimitsConfig) -> Server {
-    // Streams and calls each have this limit.
+    // A connection may have this many streams, and as many unary calls besides.
     let requests = limits.streams_per_connection.saturating_mul(2);
     Server::builder()
         .accept_http1(true)

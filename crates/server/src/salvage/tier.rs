@@ -15,7 +15,7 @@ use quorate_storage::TierSource;
 use super::{Replay, Survivors, text};
 use crate::config::TierConfig;
 
-/// Attempts to read one part, and the pause between them.
+/// How many times a read of the tier is tried, and the pause between two attempts.
 const ATTEMPTS: usize = 5;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -54,7 +54,9 @@ impl SurvivingTier {
         quorate_broker::tier::open(settings).map(Self).map_err(text)
     }
 
-    /// Also returns whether the manifest is a newer one. An erasure deletes the old one without a grace period.
+    /// Loads the manifest that `pointer` names, to read `offsets` from the tier. If it can't be read, loads the newest
+    /// manifest instead, because an erasure deletes an old one without a grace period. Also returns whether that
+    /// happened.
     async fn remaining(&self, pointer: &ManifestPointer, offsets: Range<Offset>) -> Result<(Remaining, bool), String> {
         let (manifest, is_newer) = match retried(|| self.0.manifest(pointer)).await {
             Ok(manifest) => (manifest, false),
@@ -93,7 +95,8 @@ impl Survivors {
         if replay.partition().log_start() >= snapshot_end {
             return Ok(replay);
         }
-        // Only the end of the log names the manifest that is in use.
+
+        // Replay the whole log once, because only the state at its end names the manifest that is in use.
         let mut whole = replay.without_copies();
         while whole.next_batches().await.is_some() {}
         let has_copies = rewrite.is_some_and(|(generation, _)| whole.finished.contains(&generation));
@@ -103,6 +106,7 @@ impl Survivors {
         if offsets.is_empty() || !(state.is_used() || self.map.local_retention(partition.topic).is_some()) {
             return Ok(replay);
         }
+
         let found = match (state.manifest.as_ref().filter(|it| it.offsets.end >= end), tier) {
             (None, _) => Err("the replica doesn't know their objects".to_owned()),
             (Some(_), None) => Err("give --tier-store".to_owned()),
@@ -110,6 +114,7 @@ impl Survivors {
         };
         replay.copies.take_if(|_| !has_copies);
         replay.tier_start = Some(if found.is_ok() { offsets.start } else { end });
+
         match found {
             Ok((remaining, is_newer)) => {
                 replay.tier = Some(remaining);
@@ -125,7 +130,8 @@ impl Survivors {
 }
 
 impl Replay {
-    /// Another replay of the same log, from the same entry on.
+    /// Another replay of the same log from the same entry on, which doesn't yield the blocks of a rewrite at the log's
+    /// start.
     fn without_copies(&self) -> Self {
         Self::new(self.log.clone(), self.machine.clone(), self.next_index)
     }
@@ -144,7 +150,8 @@ impl Replay {
                 Some(block)
             }
             Err(why) => {
-                // A newer manifest may begin later.
+                // Skip the rest of the unreadable object. If a newer manifest begins after `start`, skip only up to its
+                // first object.
                 let object = manifest.objects_from(start).first().map(|it| &it.offsets);
                 let unread = start..object.map_or(end, |it| end.min(if it.start > start { it.start } else { it.end }));
                 offsets.start = unread.end;

@@ -15,7 +15,7 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
         text.chars().try_for_each(|character| match character {
-            // Separators of lines, and marks that change the direction of text.
+            // These are Unicode's separators of lines, and the marks that change the direction of text.
             '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => write!(writer, "{}", character.escape_unicode()),
             _ if character.is_control() => write!(writer, "{}", character.escape_default()),
             _ => writer.write_char(character),

@@ -53,7 +53,7 @@ impl Messages {
         self.receive(HEADER_BYTES + length).await?;
         let message = self.received.split_to(HEADER_BYTES + length).freeze();
         if length as u64 > STEP_BYTES {
-            // The rest would keep the large buffer in memory.
+            // Copy the remaining bytes, because they would otherwise keep the large message's buffer in memory.
             self.received = BytesMut::from(&self.received[..]);
         }
         if message[0] != 1 {
@@ -61,12 +61,12 @@ impl Messages {
         }
 
         let decompressed = self.decompress(&message[HEADER_BYTES..]).await;
-        // The scanner counts the message from here on.
+        // Release the memory of the decompression. From here on, the scanner's own charge counts the message.
         self.charge.set(0)?;
         decompressed.map(Some)
     }
 
-    /// Waits for this many bytes. Returns false if the body has ended without any.
+    /// Waits until this many bytes are buffered. Returns false if the body has ended with an empty buffer.
     async fn receive(&mut self, bytes: usize) -> Result<bool, Status> {
         while self.received.len() < bytes {
             match self.body.frame().await.transpose()? {

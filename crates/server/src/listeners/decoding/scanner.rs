@@ -19,7 +19,7 @@ pub(super) struct Scanner {
     open: Vec<(usize, u64)>,
     /// The number of bytes scanned.
     position: u64,
-    /// The number that is being read, and how many of its bytes have arrived.
+    /// The varint or header that is being read: its value so far, and how many of its bytes have arrived.
     number: (u64, u32),
     /// The estimates for the complete messages, and for the one that is arriving.
     complete: usize,
@@ -33,7 +33,7 @@ enum State {
     /// The value of a numeric field.
     Varint,
     Length(Field),
-    /// Bytes up to a position, with the cost of each.
+    /// The bytes up to the position `end` are skipped. Each costs `per_byte` bytes of memory in addition to itself.
     Skip {
         end: u64,
         per_byte: usize,
@@ -101,6 +101,8 @@ impl Scanner {
             }
             _ => self.number = (value | u64::from(byte & 0x7f).checked_shl(7 * count)?, count + 1),
         }
+
+        // The byte belongs to a varint: a tag, a length or a value. The state changes only with its last byte.
         let &(message, end) = self.open.last()?;
         if byte >= 0x80 {
             return (self.position < end).then_some(self.state);
@@ -109,6 +111,7 @@ impl Scanner {
         let left = end - self.position;
         let skip =
             |position, length, per_byte| (length <= left).then(|| State::Skip { end: position + length, per_byte });
+
         match self.state {
             State::Tag => {
                 let field = SHAPES.field(message, number >> 3);
@@ -183,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_number_of_messages_and_attributes_is_within_the_limit() {
+    fn a_publish_of_10_000_messages_with_100_attributes_fits_the_decoded_size_limit() {
         let attributes = (0..100).map(|number| (format!("key-{number}"), "value".to_owned())).collect();
         let bytes = scanned(&publish(&v1::Message { attributes, ..Default::default() }, 100), 4_096).bytes();
         assert!(100 * bytes < quorate_broker::limits::DECODED_REQUEST_BYTES_MAX, "{bytes}");

@@ -5,18 +5,18 @@ use std::sync::LazyLock;
 
 use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
-/// A string, a list or a number inside its message.
+/// The bytes that a string, a list or a number takes inside its message's struct.
 const FIELD_BYTES: usize = 24;
-/// A map inside its message, with a part of the tree node that its first entry allocates.
+/// The bytes that a map takes inside its message's struct, with a part of the tree node that its first entry allocates.
 const MAP_BYTES: usize = 256;
 const MAP_ENTRY_BYTES: usize = 96;
-/// A string in a list, with its allocation.
+/// The bytes that a string in a list takes, with the overhead of its allocation.
 const LISTED_STRING_BYTES: usize = 48;
 const NUMBER_BYTES: usize = 8;
 /// How deeply the fields of nested messages are added up. The generated types box a message that contains itself.
 const INLINE_DEPTH: usize = 4;
 
-/// The shapes of all services that the client listener serves.
+/// The costs of the request messages of all services that the client listener serves.
 pub(super) static SHAPES: LazyLock<Shapes> = LazyLock::new(|| {
     let mut shapes = Shapes { messages: vec![Vec::new()], ..Shapes::default() };
     for set in [quorate_proto::FILE_DESCRIPTOR_SET, quorate_pubsub::FILE_DESCRIPTOR_SET] {

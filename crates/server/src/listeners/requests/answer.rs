@@ -10,18 +10,18 @@ use quorate_broker::framing::Chunks;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::Held;
+use super::RequestPermits;
 
 /// A response body that tells its connection whether the client still reads.
 pub(super) struct Answer {
     body: Body,
-    held: Held,
-    /// Only for a stream.
+    held: RequestPermits,
+    /// The chunks in which a stream's response is passed to the connection. `None` for a unary call.
     chunks: Option<Chunks>,
 }
 
 impl Answer {
-    pub(super) fn new(body: Body, held: Held, kind: RequestKind) -> Self {
+    pub(super) fn new(body: Body, held: RequestPermits, kind: RequestKind) -> Self {
         let chunks = (kind != RequestKind::Call).then(|| Chunks::new(kind == RequestKind::Stream));
         Self { body, held, chunks }
     }
@@ -37,7 +37,8 @@ impl http_body::Body for Answer {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let Self { body, held, chunks } = self.get_mut();
-        // This comes first, so that the last chunk counts as unread for as long as it waits.
+        // Wait for room before telling the connection that more data was asked for, so that the previous chunk counts
+        // as unread for as long as it waits.
         if let Some(chunks) = chunks {
             ready!(chunks.poll_room(cx));
         }

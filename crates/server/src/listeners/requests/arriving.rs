@@ -51,10 +51,10 @@ pub(super) struct Receiving {
 pub(super) struct Arriving {
     body: Received,
     receiving: Arc<Receiving>,
-    message: MessageCut,
+    message: MessageBoundaries,
     /// The bytes that this body has added to `receiving`.
     counted: usize,
-    /// Their part of the caller's share.
+    /// The same bytes, counted against the caller's own limit.
     claim: Claim,
     /// When the incomplete message began to arrive.
     begun: Option<Instant>,
@@ -73,7 +73,7 @@ impl Arriving {
         is_grpc: bool,
         last: LastArrival,
     ) -> Self {
-        let message = if is_grpc { MessageCut::default() } else { MessageCut::whole_body() };
+        let message = if is_grpc { MessageBoundaries::default() } else { MessageBoundaries::whole_body() };
         let claim = caller_limit.claim(RECEIVE_BYTES);
         Self { body, receiving, message, counted: 0, claim, begun: None, stalls: None, last, has_first: false }
     }
@@ -83,11 +83,12 @@ impl Arriving {
         if completes {
             self.begun = None;
         }
-        // Later messages of a stream don't make its first answer late.
+        // Only the first message moves the deadline for the response. Later messages of a stream don't.
         if !self.has_first && !data.is_empty() {
             self.last.set(Instant::now());
             self.has_first = completes;
         }
+
         let before = self.counted;
         let now = self.message.bytes;
         self.counted = now;
@@ -97,6 +98,7 @@ impl Arriving {
             self.receiving.bytes.fetch_sub(before - now, Ordering::Relaxed) - (before - now)
         };
         let is_within_caller_limit = self.claim.resize(now, self.receiving.limit.saturating_sub(total));
+
         if now == 0 {
             self.begun = None;
             self.stalls = None;
@@ -110,6 +112,7 @@ impl Arriving {
             Some(stalls) => stalls.as_mut().reset(deadline),
             None => self.stalls = Some(Box::pin(sleep_until(deadline))),
         }
+
         if now > before && total > self.receiving.limit {
             self.receiving.refused.inc();
             return Err(Overload::new(RECEIVE_BYTES, self.receiving.limit).into());
@@ -166,7 +169,7 @@ impl http_body::Body for Arriving {
 
 /// Finds the boundaries of messages in a body. Each begins with five bytes: a flag and its length.
 #[derive(Default)]
-struct MessageCut {
+struct MessageBoundaries {
     /// Bytes of the incomplete message.
     bytes: usize,
     header: [u8; 5],
@@ -174,8 +177,9 @@ struct MessageCut {
     total: Option<usize>,
 }
 
-impl MessageCut {
-    /// For a body that is one message, without a header. It is whole when the body ends, and is dropped then.
+impl MessageBoundaries {
+    /// For an HTTP body, which is one message without a header. That message never completes here; its bytes are
+    /// released when the body is dropped.
     fn whole_body() -> Self {
         Self { total: Some(usize::MAX), ..Self::default() }
     }
@@ -227,7 +231,7 @@ mod tests {
     fn grpc_message_boundaries_are_found_at_any_chunk_size() {
         let whole = [message(3, 3), message(0, 0), message(300, 300), message(10, 4)].concat();
         for size in [1, 2, 5, 7, 100, whole.len()] {
-            let mut cut = MessageCut::default();
+            let mut cut = MessageBoundaries::default();
             for piece in whole.chunks(size) {
                 cut.advance(piece);
             }
@@ -259,7 +263,8 @@ mod tests {
     #[tokio::test]
     async fn partially_received_messages_of_all_requests_share_one_byte_limit() {
         let receiving = receiving();
-        // Whole messages of any size aren't counted: they are admitted by what they cost next.
+        // A message that arrives whole isn't counted here, whatever its size. Later limits decide whether it is
+        // admitted.
         let mut whole = arriving(vec![message(1_000, 1_000)], &receiving);
         assert!(whole.frame().await.is_some_and(|frame| frame.is_ok()));
         let mut first = arriving(vec![message(1_000, 45), vec![7; 1]], &receiving);
@@ -298,7 +303,7 @@ mod tests {
         };
         assert_eq!((begun.elapsed(), ended.code()), (REQUEST_TIME_MAX, Code::DeadlineExceeded));
 
-        // 8 MB over a link of 250 kB/s, a second at a time.
+        // A slow but steady message isn't ended: 8 MB arrive at 250 kB/s, one piece each second.
         let pieces = stream::iter(0..32).then(|_| async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             Ok::<_, Status>(Frame::data(Bytes::from(vec![7; 250_000])))

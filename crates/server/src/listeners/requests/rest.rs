@@ -25,7 +25,7 @@ const SILENCE: Duration = Duration::from_secs(1);
 pub(super) struct Received {
     body: Body,
     ended: bool,
-    /// A node that shuts down doesn't wait for the rest.
+    /// Ends the discarding when the node drains, so that a shutdown doesn't wait for it.
     draining: CancellationToken,
     /// Tells an HTTP/1 connection that the bytes which arrive aren't the head of the next request.
     open: Option<OpenBody>,
