@@ -7,35 +7,59 @@ use quorate_consensus::DetectionSettings;
 use super::units::Unit;
 use super::{ClusterConfig, Config, ListenConfig, NodeConfig};
 
-/// Returns the conflicts that keep a node from running, each with the setting that it concerns.
+/// The setting that a conflict is reported for, and the conflict's description.
+type Conflict = (&'static str, String);
+
+/// Returns the conflicts that keep a node from running.
 pub(super) fn problems(
     node: &NodeConfig,
     cluster: &ClusterConfig,
     listen: &ListenConfig,
     detection: DetectionSettings,
-) -> Vec<(&'static str, String)> {
+) -> Vec<Conflict> {
     let mut problems = Vec::new();
+    problems.extend(early_suspicion(detection));
+    problems.extend(impossible_disk_replacement(node, cluster));
+    problems.extend(wildcard_addresses(node, cluster, listen));
+    problems.extend(colliding_listeners(listen));
+    problems.extend(repeated_voter_addresses(cluster));
+    problems
+}
+
+/// Refuses to suspect a node before it has missed three heartbeats.
+fn early_suspicion(detection: DetectionSettings) -> Option<Conflict> {
     let least = 3 * detection.heartbeat_ms;
-    if detection.suspect_after_ms < least {
-        let time = |ms| Unit::Milliseconds.format(ms);
-        problems.push((
-            "detection.suspect_after_ms",
-            format!(
-                "{} is too short: expected at least three times detection.heartbeat_ms, which is {}",
-                time(detection.suspect_after_ms),
-                time(least)
-            ),
-        ));
+    if detection.suspect_after_ms >= least {
+        return None;
     }
-    if cluster.replace_damaged_disk {
-        let is_alone = cluster.join.is_empty() && cluster.voters.iter().all(|voter| voter.node == node.id);
-        let missing = match (cluster.replace_lost_disk, is_alone) {
-            (false, _) => Some("cluster.replace_lost_disk=true"),
-            (_, true) => Some("another node to rebuild from, in cluster.voters or cluster.join"),
-            _ => None,
-        };
-        problems.extend(missing.map(|missing| ("cluster.replace_damaged_disk", format!("true needs {missing}"))));
+
+    let time = |ms| Unit::Milliseconds.format(ms);
+    let detail = format!(
+        "{} is too short: expected at least three times detection.heartbeat_ms, which is {}",
+        time(detection.suspect_after_ms),
+        time(least)
+    );
+    Some(("detection.suspect_after_ms", detail))
+}
+
+/// Refuses `cluster.replace_damaged_disk` on a node that couldn't rebuild its replicas afterwards.
+fn impossible_disk_replacement(node: &NodeConfig, cluster: &ClusterConfig) -> Option<Conflict> {
+    if !cluster.replace_damaged_disk {
+        return None;
     }
+
+    let is_alone = cluster.join.is_empty() && cluster.voters.iter().all(|voter| voter.node == node.id);
+    let missing = match (cluster.replace_lost_disk, is_alone) {
+        (false, _) => "cluster.replace_lost_disk=true",
+        (_, true) => "another node to rebuild from, in cluster.voters or cluster.join",
+        _ => return None,
+    };
+    Some(("cluster.replace_damaged_disk", format!("true needs {missing}")))
+}
+
+/// Refuses to advertise a wildcard address such as `0.0.0.0`, to which nobody can connect.
+fn wildcard_addresses(node: &NodeConfig, cluster: &ClusterConfig, listen: &ListenConfig) -> Vec<Conflict> {
+    let mut problems = Vec::new();
     // For the example in the error, use this node's host from `cluster.voters`, if it is listed there.
     let own = cluster.voters.iter().find(|voter| voter.node == node.id).map(|voter| host(&voter.peer_address));
     for (advertised, bound, field, listener) in [
@@ -57,6 +81,12 @@ pub(super) fn problems(
             ));
         }
     }
+    problems
+}
+
+/// Refuses listeners that need the same port.
+fn colliding_listeners(listen: &ListenConfig) -> Vec<Conflict> {
+    let mut problems = Vec::new();
     let listeners = [
         ("listen.client", Some(&listen.client)),
         ("listen.peer", Some(&listen.peer)),
@@ -68,10 +98,17 @@ pub(super) fn problems(
             if let (Some(address), Some(other)) = (address, other)
                 && collide(address, other)
             {
-                problems.push((field, format!("{address} has the same port as {earlier}: expected a port of its own")));
+                problems
+                    .push((*field, format!("{address} has the same port as {earlier}: expected a port of its own")));
             }
         }
     }
+    problems
+}
+
+/// Refuses voters that have the same address.
+fn repeated_voter_addresses(cluster: &ClusterConfig) -> Vec<Conflict> {
+    let mut problems = Vec::new();
     for (index, voter) in cluster.voters.iter().enumerate() {
         if let Some(other) = cluster.voters[..index].iter().find(|other| other.peer_address == voter.peer_address) {
             problems.push((
@@ -100,6 +137,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
         }
         return warnings;
     }
+
     let voters = cluster.voters.len();
     if voters == 1 && cluster.replace_lost_disk && config.is_voter() {
         warnings.push(
@@ -111,6 +149,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
     } else if voters.is_multiple_of(2) {
         warnings.push(format!("cluster.voters: {voters} voters survive no more failures than {} would", voters - 1));
     }
+
     let Some(own) = cluster.voters.iter().find(|voter| voter.node == node.id) else {
         let numbers: Vec<String> = cluster.voters.iter().map(|voter| voter.node.to_string()).collect();
         warnings.push(format!(
@@ -121,7 +160,15 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
         ));
         return warnings;
     };
-    let dialled = &own.peer_address;
+    warnings.extend(address_warnings(config, &own.peer_address));
+    warnings
+}
+
+/// Warns of addresses of a voter that don't fit `dialled`, the address under which `cluster.voters` lists it.
+fn address_warnings(config: &Config, dialled: &str) -> Vec<String> {
+    let Config { node, cluster, listen, .. } = config;
+    let mut warnings = Vec::new();
+    let peer_address = node.peer_address.as_ref().unwrap_or(&listen.peer);
     if node.peer_address.as_ref().is_some_and(|address| address != dialled) {
         warnings.push(format!(
             "node.peer_address: {peer_address}, but cluster.voters says that the other nodes reach this one at {dialled}"
@@ -138,7 +185,8 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
             listen.peer
         ));
     }
-    if voters > 1 && Host::of(dialled) != Host::Loopback {
+
+    if cluster.voters.len() > 1 && Host::of(dialled) != Host::Loopback {
         let client_address = node.client_address.as_ref().unwrap_or(&listen.client);
         if Host::of(client_address) == Host::Loopback {
             warnings.push(format!(

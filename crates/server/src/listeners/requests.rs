@@ -6,6 +6,7 @@ mod arriving;
 mod rest;
 
 use std::convert::Infallible;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::task::{Context, Poll};
@@ -109,6 +110,22 @@ impl RequestBounds {
         request.extensions_mut().insert(shown);
     }
 
+    /// Records an HTTP request's method and URI for the access log, and wraps the body of any request so that its rest
+    /// is discarded if the request is answered early.
+    fn prepare(&self, mut request: Request<Body>, is_grpc: bool) -> Request<Received> {
+        if !is_grpc {
+            let line = RequestLine { method: request.method().clone(), uri: request.uri().clone() };
+            request.extensions_mut().insert(Arc::new(line));
+        }
+
+        let open = request
+            .extensions()
+            .get::<Connection>()
+            .filter(|_| request.version() < Version::HTTP_2)
+            .map(Connection::begin_body);
+        request.map(|body| Received::new(body, self.draining.clone()).holding(open))
+    }
+
     fn admit<B>(&self, request: &Request<B>, kind: RequestKind) -> Result<RequestPermits, Overload> {
         // An overloaded node must still pass its liveness probe, or it would be restarted for being busy.
         let is_probe = request.uri().path().starts_with("/grpc.health.");
@@ -198,19 +215,11 @@ where
             let status = if is_pubsub { quorate_pubsub::retryable(error.into_status()) } else { error.into_status() };
             if is_grpc { status.into_http() } else { quorate_gateway::refusal(&status, is_pubsub, is_head) }
         };
+
         let kind = kind_of(&request, is_grpc);
         let admitted = self.bounds.admit(&request, kind).map_err(ApiError::from);
         let admitted = admitted.and_then(|held| self.bounds.claim(&mut request, held));
-        if !is_grpc {
-            let line = RequestLine { method: request.method().clone(), uri: request.uri().clone() };
-            request.extensions_mut().insert(Arc::new(line));
-        }
-        let open = request
-            .extensions()
-            .get::<Connection>()
-            .filter(|_| request.version() < Version::HTTP_2)
-            .map(Connection::begin_body);
-        let request = request.map(|body| Received::new(body, self.bounds.draining.clone()).holding(open));
+        let request = self.bounds.prepare(request, is_grpc);
         let (held, caller_limit) = match admitted {
             Ok(admitted) => admitted,
             Err(overload) => {
@@ -227,6 +236,7 @@ where
                 return std::future::ready(Ok(refuse(overload))).boxed();
             }
         };
+
         let receiving = Arc::clone(&self.bounds.receiving);
         let arrived = LastArrival::now();
         // The upload of a blob waits for its store, which may be slow. The node ends it if either side is silent.
@@ -237,27 +247,38 @@ where
         } else {
             request.map(|body| Body::new(Arriving::new(body, receiving, &caller_limit, is_grpc, arrived.clone())))
         };
+
         let answering = self.inner.call(request);
         async move {
-            let mut answering = std::pin::pin!(answering);
-            loop {
-                // A complete request is answered before its own deadline, which is no later than this.
-                let answer_by = arrived.get() + REQUEST_TIME_MAX;
-                match tokio::time::timeout_at(answer_by, &mut answering).await {
-                    Ok(answer) => {
-                        let counted = |body| Body::new(Answer::new(body, held, kind));
-                        return answer.map(|response| response.map(counted));
-                    }
-                    // A large request over a slow link is still arriving; `Arriving` ends one that is too slow.
-                    Err(_) if arrived.get() + REQUEST_TIME_MAX > answer_by => {}
-                    Err(_) if is_upload => arrived.set(tokio::time::Instant::now()),
-                    Err(_) => break,
-                }
-            }
-            let text =
-                format!("no answer within {REQUEST_TIME_MAX:?}; the request may have been received only in part");
-            Ok(refuse(ApiError::new(Reason::DeadlineExceeded, text)))
+            let answering = std::pin::pin!(answering);
+            let Some(answer) = within_time_limit(answering, &arrived, is_upload).await else {
+                let text =
+                    format!("no answer within {REQUEST_TIME_MAX:?}; the request may have been received only in part");
+                return Ok(refuse(ApiError::new(Reason::DeadlineExceeded, text)));
+            };
+            let counted = |body| Body::new(Answer::new(body, held, kind));
+            answer.map(|response| response.map(counted))
         }
         .boxed()
+    }
+}
+
+/// Waits for a service's response until [`REQUEST_TIME_MAX`] after the last part of the request's first message has
+/// arrived. Returns `None` if there is no response by then. The upload of a blob has no such limit.
+async fn within_time_limit<F: Future>(
+    mut answering: Pin<&mut F>,
+    arrived: &LastArrival,
+    is_upload: bool,
+) -> Option<F::Output> {
+    loop {
+        // A complete request is answered before its own deadline, which is no later than this.
+        let answer_by = arrived.get() + REQUEST_TIME_MAX;
+        match tokio::time::timeout_at(answer_by, &mut answering).await {
+            Ok(answer) => return Some(answer),
+            // A large request over a slow link is still arriving; `Arriving` ends one that is too slow.
+            Err(_) if arrived.get() + REQUEST_TIME_MAX > answer_by => {}
+            Err(_) if is_upload => arrived.set(tokio::time::Instant::now()),
+            Err(_) => return None,
+        }
     }
 }
