@@ -282,6 +282,7 @@ impl Stream {
                 }
             }
         }
+
         if !invalid.is_empty() {
             let content = if self.takes_ranges {
                 Content::SettlementRanges(v1::SettlementRanges { ranges: invalid })
@@ -293,6 +294,7 @@ impl Stream {
             // ends the stream.
             let _ = self.send(content).await;
         }
+
         self.consumer.settle(action, deliveries).await;
     }
 }

@@ -176,6 +176,7 @@ impl Cost {
 
     fn visit(&mut self, node: &Expression) -> Operand {
         self.constant += OPERATION_COST;
+
         match &node.expr {
             Expr::Literal(LiteralValue::String(text)) => Size::text(text.inner().len()).into(),
             Expr::Literal(LiteralValue::Bytes(bytes)) => Size::text(bytes.inner().len()).into(),

@@ -53,11 +53,61 @@ fn last_name(path: &str) -> &str {
     path.rsplit('.').next().unwrap_or(path)
 }
 
+/// Describes one route as an operation of OpenAPI.
 fn operation(route: &Route) -> Json {
     let rpc = &route.rpc;
-    let input = rpc.input();
-    let output = rpc.output();
+    let id = if route.form == Form::Send { "Send" } else { rpc.name() };
+    let description = match route.form {
+        Form::Send => String::from(
+            "Publishes one message: the body is its data, whatever it is. `attributes.NAME=VALUE` in the query \
+            sets an attribute; headers of CloudEvents become attributes.",
+        ),
+        Form::Upload => "Stores the body as a blob, and publishes a message that names it.".to_owned(),
+        Form::Json | Form::Read | Form::Download => comment(&rpc.parent_file(), rpc.path()),
+    };
+    let mut operation = json!({
+        "operationId": id,
+        "tags": [rpc.parent_service().name()],
+        "description": description,
+    });
+
+    if let Some(content) = request_content(route) {
+        operation["requestBody"] = json!({ "content": content });
+    }
+    operation["parameters"] = parameters_of(route).into();
+
+    let response = response_content(route);
+    let failure = json!({ "application/json": { "schema": { "$ref": "#/components/schemas/Failure" } } });
+    let failed = json!({ "description": "Why it failed", "content": failure });
+    operation["responses"] = json!({ "200": { "description": "Done", "content": response }, "default": failed });
+    operation
+}
+
+/// Describes a route's parameters: those of the path, then those of the query, then its headers.
+fn parameters_of(route: &Route) -> Vec<Json> {
+    let input = route.rpc.input();
     let mut parameters: Vec<Json> = route.template.names().map(|path| in_path(&input, path)).collect();
+    for field in query_fields(route) {
+        in_query(&field, "", QUERY_DEPTH, &mut parameters);
+    }
+
+    if route.form == Form::Read {
+        let about = "The id of the last server-sent event, to resume after it.";
+        let text = json!({ "type": "string" });
+        parameters.push(json!({ "name": "Last-Event-ID", "in": "header", "description": about, "schema": text }));
+    }
+    parameters
+}
+
+/// The fields that a route's query can set.
+fn query_fields(route: &Route) -> Vec<FieldDescriptor> {
+    let input = route.rpc.input();
+    match route.form {
+        Form::Send => return fields_beside_raw_body(&input, &["partition"], "messages"),
+        Form::Upload => return fields_beside_raw_body(&input, &["partition", "sha256"], "message"),
+        Form::Json | Form::Read | Form::Download => {}
+    }
+
     let in_path: BTreeSet<&str> = route.template.names().collect();
     let is_in_query = |field: &FieldDescriptor| match &route.body {
         _ if in_path.contains(field.name()) => false,
@@ -67,72 +117,50 @@ fn operation(route: &Route) -> Json {
         RequestBody::Request => false,
         RequestBody::Field(body) => field.name() != body,
     };
-    let comment = comment(&rpc.parent_file(), rpc.path());
-    let mut operation = json!({
-        "operationId": rpc.name(),
-        "tags": [rpc.parent_service().name()],
-        "description": comment,
-    });
-    let mut response = json!({ "application/json": { "schema": reference(&output) } });
-    if route.form == Form::Send {
-        operation["operationId"] = "Send".into();
-        operation["description"] =
-            "Publishes one message: the body is its data, whatever it is. `attributes.NAME=VALUE` in the query \
-            sets an attribute; headers of CloudEvents become attributes."
-                .into();
-        let fields = input
-            .fields()
-            .find(|field| field.name() == "messages")
-            .and_then(|field| field.kind().as_message().cloned());
-        let fields = fields.iter().flat_map(|message| message.fields().collect::<Vec<_>>());
-        let partition = input.fields().filter(|field| field.name() == "partition");
-        for field in partition.chain(fields.filter(|field| field.name() != "data")) {
-            in_query(&field, "", QUERY_DEPTH, &mut parameters);
-        }
-        operation["requestBody"] = json!({ "content": raw_bytes() });
-        response = json!({ "application/json": { "schema": { "$ref": "#/components/schemas/Published" } } });
-    } else if route.form == Form::Upload {
-        operation["description"] = "Stores the body as a blob, and publishes a message that names it.".into();
-        let message = input.get_field_by_name("message").and_then(|field| field.kind().as_message().cloned());
-        let of_message = message.iter().flat_map(|message| message.fields().collect::<Vec<_>>());
-        let own = input.fields().filter(|field| ["partition", "sha256"].contains(&field.name()));
-        for field in own.chain(of_message.filter(|field| field.name() != "data")) {
-            in_query(&field, "", QUERY_DEPTH, &mut parameters);
-        }
-        operation["requestBody"] = json!({ "content": raw_bytes() });
-    } else {
-        for field in input.fields().filter(is_in_query) {
-            in_query(&field, "", QUERY_DEPTH, &mut parameters);
-        }
-        let body = match &route.body {
-            RequestBody::None => None,
-            RequestBody::Request => Some(reference(&input)),
-            RequestBody::Field(name) => input.get_field_by_name(name).map(|field| value(&field)),
-        };
-        if let Some(schema) = body {
-            operation["requestBody"] = json!({ "content": { "application/json": { "schema": schema } } });
-        }
+    input.fields().filter(is_in_query).collect()
+}
+
+/// The query's fields for a route whose body is raw bytes: the request's fields named in `own`, and all fields but
+/// `data` of the message in the request's field `message_field`.
+fn fields_beside_raw_body(input: &MessageDescriptor, own: &[&str], message_field: &str) -> Vec<FieldDescriptor> {
+    let mut fields: Vec<FieldDescriptor> = input.fields().filter(|field| own.contains(&field.name())).collect();
+    let message = input.get_field_by_name(message_field).and_then(|field| field.kind().as_message().cloned());
+    if let Some(message) = message {
+        fields.extend(message.fields().filter(|field| field.name() != "data"));
     }
-    if route.form == Form::Download {
-        response = raw_bytes();
-    } else if rpc.is_server_streaming() && route.form != Form::Upload {
-        let item = if route.form == Form::Read {
-            json!({ "$ref": "#/components/schemas/ReceivedMessage" })
-        } else {
-            reference(&output)
-        };
+    fields
+}
+
+/// The media type and schema of a route's request body. `None` if it has no body.
+fn request_content(route: &Route) -> Option<Json> {
+    if matches!(route.form, Form::Send | Form::Upload) {
+        return Some(raw_bytes());
+    }
+
+    let input = route.rpc.input();
+    let schema = match &route.body {
+        RequestBody::None => return None,
+        RequestBody::Request => reference(&input),
+        RequestBody::Field(name) => value(&input.get_field_by_name(name)?),
+    };
+    Some(json!({ "application/json": { "schema": schema } }))
+}
+
+/// The media types and schemas of a route's successful response.
+fn response_content(route: &Route) -> Json {
+    let schema = match route.form {
+        Form::Download => return raw_bytes(),
+        Form::Send => json!({ "$ref": "#/components/schemas/Published" }),
+        Form::Read => json!({ "$ref": "#/components/schemas/ReceivedMessage" }),
+        Form::Json | Form::Upload => reference(&route.rpc.output()),
+    };
+
+    if route.rpc.is_server_streaming() && route.form != Form::Upload {
         let events = json!({ "schema": { "type": "string" } });
-        response = json!({ "application/x-ndjson": { "schema": item }, "text/event-stream": events });
+        json!({ "application/x-ndjson": { "schema": schema }, "text/event-stream": events })
+    } else {
+        json!({ "application/json": { "schema": schema } })
     }
-    if route.form == Form::Read {
-        let about = "The id of the last server-sent event, to resume after it.";
-        let text = json!({ "type": "string" });
-        parameters.push(json!({ "name": "Last-Event-ID", "in": "header", "description": about, "schema": text }));
-    }
-    let failed = json!({ "description": "Why it failed", "content": { "application/json": { "schema": { "$ref": "#/components/schemas/Failure" } } } });
-    operation["parameters"] = parameters.into();
-    operation["responses"] = json!({ "200": { "description": "Done", "content": response }, "default": failed });
-    operation
 }
 
 fn raw_bytes() -> Json {

@@ -50,6 +50,7 @@ pub(crate) fn is_for_share_groups(api: Api) -> bool {
 }
 
 /// Decodes a request, and returns the work that answers it. `None` for the APIs that the connection serves itself.
+#[expect(clippy::too_many_lines, reason = "a flat table of APIs and their handlers")]
 pub(crate) fn start(api: Api, call: &Call, body: Bytes) -> Option<Result<BoxFuture<'_, Answer>, DecodeError>> {
     Some(match api {
         Api::ApiVersions | Api::SaslHandshake | Api::SaslAuthenticate | Api::Produce => return None,

@@ -115,26 +115,20 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
             self.reply(Content::Token(response.unwrap_or_default().auth_bytes), vec![Box::new(permit)]);
             return Ok(());
         }
+
         let (header, body) = RequestHeader::decode(frame)?;
         let RequestHeader { api_key: key, version, correlation_id, .. } = header;
-        let api = header.offered_api().or((key == Api::ApiVersions.key()).then_some(Api::ApiVersions));
-        let Some(api) = api else {
-            refusals::report_unsupported(&self.principal, &header);
-            return Err(Closing::Unsupported { key, version });
-        };
+        let api = self.api_of(&header)?;
         let record = self.record(api, correlation_id);
         if api == Api::Produce {
             return self.produce(header, body, permit, record).await;
         }
+
         permit.merge(take(&self.pipeline, PIPELINE - 1).await?);
         let mut guards = Guards::new();
         let mut outcome = Ok(());
         let answer = match api {
-            Api::ApiVersions => {
-                let (version, response) =
-                    handlers::api_versions(version, self.principal.session(false).offers_share_groups());
-                Answer::of::<ApiVersionsRequest>(version, response)
-            }
+            Api::ApiVersions => self.api_versions(version),
             Api::SaslHandshake => {
                 let request: SaslHandshakeRequest = decode_request(version, body)?;
                 let response;
@@ -161,9 +155,27 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
                 answer
             }
         };
+
         guards.push(Box::new(permit));
         self.reply(record.finish(answer, self.principal.throttle_time()), guards);
         outcome.map_err(Closing::Unauthenticated)
+    }
+
+    /// The API of a request, if its version is offered. ApiVersions is served in any version, because its response
+    /// tells the client which versions to use.
+    fn api_of(&self, header: &RequestHeader) -> Result<Api, Closing> {
+        let key = header.api_key;
+        let api = header.offered_api().or((key == Api::ApiVersions.key()).then_some(Api::ApiVersions));
+        let Some(api) = api else {
+            refusals::report_unsupported(&self.principal, header);
+            return Err(Closing::Unsupported { key, version: header.version });
+        };
+        Ok(api)
+    }
+
+    fn api_versions(&self, version: i16) -> Answer {
+        let (version, response) = handlers::api_versions(version, self.principal.session(false).offers_share_groups());
+        Answer::of::<ApiVersionsRequest>(version, response)
     }
 
     /// Waits until the connection may have another request, and reads it.

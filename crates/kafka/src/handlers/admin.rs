@@ -64,6 +64,7 @@ async fn for_each_distinct<'a, Item: Sync, Key: Ord + Send, T: Send + 'a>(
     for item in items {
         *counts.entry(key(item)).or_default() += 1;
     }
+
     let deadline = call.session.deadline();
     let mut changes = Vec::<BoxFuture<'a, _>>::new();
     for item in items {
@@ -89,6 +90,7 @@ async fn for_each_distinct<'a, Item: Sync, Key: Ord + Send, T: Send + 'a>(
             (item, outcome)
         }));
     }
+
     let outcomes: BoxFuture<'a, Vec<_>> = Box::pin(stream::iter(changes).buffered(CHANGES_AT_ONCE).collect());
     outcomes.await
 }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_broker::kafka_log::{FetchLimits, FetchedLog};
+use quorate_broker::Session;
+use quorate_broker::kafka_log::{FetchLimits, FetchedLog, NamedLog};
 use quorate_broker::limits::REQUEST_TIME_MAX;
 use quorate_kafka_wire::messages::fetch_response::{
     FetchableTopicResponse, LeaderIdAndEpoch, NodeEndpoint, PartitionData,
@@ -26,6 +27,7 @@ pub(crate) async fn fetch(call: &Call, request: FetchRequest) -> FetchResponse {
     if request.session_epoch > 0 {
         return FetchResponse { error_code: ErrorCode::FETCH_SESSION_ID_NOT_FOUND, ..Default::default() };
     }
+
     let mut limits = limits(call, &request);
     let mut topics = Topics::new(call);
     let mut responses = Vec::with_capacity(request.topics.len());
@@ -52,27 +54,20 @@ pub(crate) async fn fetch(call: &Call, request: FetchRequest) -> FetchResponse {
         }
         responses.push(FetchableTopicResponse { topic: asked.topic, topic_id: asked.topic_id, partitions });
     }
+
     let session = call.session_waiting(limits.wait);
     let (results, memory) = session.fetch_logs(reads, limits, &request.rack_id, call.interrupted()).await;
     call.hold(memory);
+
     let mut hints = LeaderHints::default();
     for ((topic, partition, log, epoch), result) in places.into_iter().zip(results) {
         let data = &mut responses[topic].partitions[partition];
         match result {
-            Ok(FetchedLog { range, chunks, follower }) => {
-                data.preferred_read_replica = follower.map_or(-1, broker_id);
-                data.log_start_offset = signed(range.start.get());
-                data.last_stable_offset = signed(range.stable.get());
-                data.high_watermark = signed(range.end.get());
-                data.records = Some(Records(chunks));
-            }
+            Ok(fetched) => set_fetched(data, fetched),
             Err(error) => {
                 data.error_code = errors::read_code(&error);
-                let is_at_follower =
-                    data.error_code == ErrorCode::NOT_LEADER_OR_FOLLOWER && !request.rack_id.is_empty();
-                if let Some(leader) = is_at_follower.then(|| session.leader_to_return_to(&log, epoch)).flatten() {
-                    data.error_code = ErrorCode::NONE;
-                    data.preferred_read_replica = broker_id(leader);
+                if !request.rack_id.is_empty() {
+                    send_back_to_leader(&session, &log, epoch, data);
                 }
                 if let Some((leader_id, leader_epoch)) = hints.leader(call, &log, data.error_code) {
                     data.current_leader = LeaderIdAndEpoch { leader_id, leader_epoch };
@@ -80,8 +75,29 @@ pub(crate) async fn fetch(call: &Call, request: FetchRequest) -> FetchResponse {
             }
         }
     }
+
     let endpoint = |Endpoint { node_id, host, port, rack }| NodeEndpoint { node_id, host, port, rack };
     FetchResponse { responses, node_endpoints: hints.endpoints().map(endpoint).collect(), ..Default::default() }
+}
+
+/// Fills in the response for a partition that was read.
+fn set_fetched(data: &mut PartitionData, FetchedLog { range, chunks, follower }: FetchedLog) {
+    data.preferred_read_replica = follower.map_or(-1, broker_id);
+    data.log_start_offset = signed(range.start.get());
+    data.last_stable_offset = signed(range.stable.get());
+    data.high_watermark = signed(range.end.get());
+    data.records = Some(Records(chunks));
+}
+
+/// For a consumer that may fetch from followers, replaces the error `NOT_LEADER_OR_FOLLOWER` by a redirection to the
+/// leader, if the consumer knows the present leader epoch. After the error, several clients would stay at this node.
+fn send_back_to_leader(session: &Session, log: &NamedLog, epoch: i32, data: &mut PartitionData) {
+    if data.error_code == ErrorCode::NOT_LEADER_OR_FOLLOWER
+        && let Some(leader) = session.leader_to_return_to(log, epoch)
+    {
+        data.error_code = ErrorCode::NONE;
+        data.preferred_read_replica = broker_id(leader);
+    }
 }
 
 fn limits(call: &Call, request: &FetchRequest) -> FetchLimits {

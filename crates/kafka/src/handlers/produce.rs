@@ -57,10 +57,18 @@ struct Failure {
 /// The result of one batch.
 type Outcome = BoxFuture<'static, Result<Produced, Failure>>;
 
+/// Where the result of a batch goes in the response.
+#[derive(Clone, Copy)]
+struct Place {
+    /// The position of the batch's topic in the response.
+    topic: usize,
+    /// The position of the batch's partition within that topic.
+    partition: usize,
+}
+
 /// One batch of a request.
 struct Entry {
-    /// The position of the batch's topic in the response, and that of its partition within the topic.
-    place: (usize, usize),
+    place: Place,
     index: i32,
     log: Option<NamedLog>,
     /// The batch's header. `None` if the bytes don't begin with a valid header.
@@ -76,7 +84,7 @@ struct Submission<'a> {
     deadline: Deadline,
     response: ProduceResponse,
     hints: LeaderHints,
-    outcomes: Vec<((usize, usize), Outcome)>,
+    outcomes: Vec<(Place, Outcome)>,
 }
 
 impl Failure {
@@ -147,7 +155,7 @@ pub(crate) async fn produce(
             let records = partition.records.map(Records::into_bytes).unwrap_or_default();
             let log = named_log(&topic, index).ok();
             let header = KafkaHeader::peek(&records);
-            let entry = Entry { place: (nth_topic, nth), index, log, header };
+            let entry = Entry { place: Place { topic: nth_topic, partition: nth }, index, log, header };
             match submission.check(&entry, &topic, &records).await {
                 Ok(checked) if entry.is_transactional() => transactional.push((entry, checked)),
                 Ok(checked) => {
@@ -277,7 +285,7 @@ impl Submission<'_> {
 
     fn add(&mut self, entry: &Entry, mut outcome: Outcome) {
         if let Some(producer) = entry.sequence().filter(|it| it.sequence == 0) {
-            let topic = &self.response.responses[entry.place.0].name;
+            let topic = &self.response.responses[entry.place.topic].name;
             outcome = self.state.first_batches.track(topic, entry.index, producer, outcome);
         }
         self.outcomes.push((entry.place, outcome));
@@ -312,6 +320,6 @@ impl Submission<'_> {
     }
 }
 
-fn part(response: &mut ProduceResponse, (topic, partition): (usize, usize)) -> &mut PartitionProduceResponse {
-    &mut response.responses[topic].partition_responses[partition]
+fn part(response: &mut ProduceResponse, place: Place) -> &mut PartitionProduceResponse {
+    &mut response.responses[place.topic].partition_responses[place.partition]
 }

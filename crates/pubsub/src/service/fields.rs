@@ -75,15 +75,17 @@ pub(super) fn page<'a>(
     session: &Session,
     permission: Permission,
     names: impl Iterator<Item = &'a str>,
-    asked: (i32, &str),
+    size: i32,
+    token: &str,
 ) -> Result<(Vec<&'a str>, String)> {
-    page_of(names.filter(|name| session.may(permission, name)), asked)
+    page_of(names.filter(|name| session.may(permission, name)), size, token)
 }
 
 /// Returns one page of the sorted names, without checking permissions, and the token of the next page.
 pub(super) fn page_of<'a>(
     names: impl Iterator<Item = &'a str>,
-    (size, token): (i32, &str),
+    size: i32,
+    token: &str,
 ) -> Result<(Vec<&'a str>, String)> {
     let size = number("page_size", size, 0..=u32::MAX)?.min(u32::try_from(PAGE_SIZE_MAX).unwrap_or(u32::MAX));
     let paging = Paging::<String>::of(size, token)?;

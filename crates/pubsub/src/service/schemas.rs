@@ -57,7 +57,7 @@ impl PubSub {
         let size = if is_full && !(1..FULL_PAGE).contains(&request.page_size) { FULL_PAGE } else { request.page_size };
         let names = map.catalog.all(Kind::Schema).map(|(name, _)| name).filter(|name| project.contains(name));
         let (names, next_page_token) =
-            fields::page(&self.session, Permission::TopicsGet, names, (size, &request.page_token))?;
+            fields::page(&self.session, Permission::TopicsGet, names, size, &request.page_token)?;
         let one = |name| {
             let schema = Schema::load(&map, name)?.unwrap_or_default();
             Ok(shown(project.full(Kind::Schema, name), &schema, revision(&schema, None)?, is_full))

@@ -96,7 +96,7 @@ impl PubSub {
         let map = self.session.newest_metadata(deadline).await?;
         let names = map.catalog.all(Kind::Snapshot).map(|(name, _)| name).filter(|name| project.contains(name));
         let (names, next_page_token) =
-            fields::page(&self.session, Permission::SubscriptionsGet, names, (request.page_size, &request.page_token))?;
+            fields::page(&self.session, Permission::SubscriptionsGet, names, request.page_size, &request.page_token)?;
         let snapshots = names.into_iter().map(|name| shown(&map, &project, name)).collect::<Result<_>>()?;
         Ok(g::ListSnapshotsResponse { snapshots, next_page_token })
     }
@@ -112,7 +112,7 @@ impl PubSub {
         let names = map.catalog.all(Kind::Snapshot).filter(|(_, it)| it.owner == owner).map(|(name, _)| name);
         let is_owner = self.session.may(Permission::TopicsDelete, &topic.local);
         let names = names.filter(|name| is_owner || self.session.may(Permission::SubscriptionsGet, name));
-        let (names, next_page_token) = fields::page_of(names, (request.page_size, &request.page_token))?;
+        let (names, next_page_token) = fields::page_of(names, request.page_size, &request.page_token)?;
         let snapshots = names.into_iter().map(|name| topic.project.full(Kind::Snapshot, name)).collect();
         Ok(g::ListTopicSnapshotsResponse { snapshots, next_page_token })
     }

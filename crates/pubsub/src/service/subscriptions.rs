@@ -187,7 +187,7 @@ impl PubSub {
         let all = map.subscriptions.keys().map(SubscriptionName::as_str).chain(documented);
         let names = BTreeSet::from_iter(all.filter(|name| project.contains(name))).into_iter();
         let (names, next_page_token) =
-            fields::page(&self.session, Permission::SubscriptionsGet, names, (request.page_size, &request.page_token))?;
+            fields::page(&self.session, Permission::SubscriptionsGet, names, request.page_size, &request.page_token)?;
         let subscriptions = names
             .into_iter()
             .map(|name| settings::shown(&self.session, &map, &project, name))
@@ -204,7 +204,7 @@ impl PubSub {
         let map = self.session.newest_metadata(deadline).await?;
         let names = map.subscriptions_of(topics::find(&map, &topic.local)?.id).iter().map(|info| info.name.as_str());
         let (names, next_page_token) =
-            fields::page(&self.session, Permission::SubscriptionsGet, names, (request.page_size, &request.page_token))?;
+            fields::page(&self.session, Permission::SubscriptionsGet, names, request.page_size, &request.page_token)?;
         let subscriptions = names.into_iter().map(|name| topic.project.full(Kind::Subscription, name)).collect();
         Ok(g::ListTopicSubscriptionsResponse { subscriptions, next_page_token })
     }

@@ -116,7 +116,7 @@ impl PubSub {
         let live = map.topics.values().filter(|topic| !map.catalog.is_retired(topic.id));
         let names = live.map(|topic| topic.name.as_str()).filter(|name| project.contains(name));
         let (names, next_page_token) =
-            fields::page(&self.session, Permission::TopicsGet, names, (request.page_size, &request.page_token))?;
+            fields::page(&self.session, Permission::TopicsGet, names, request.page_size, &request.page_token)?;
         let topics = names.into_iter().map(|name| shown(&map, &project, name)).collect::<Result<_>>()?;
         Ok(g::ListTopicsResponse { topics, next_page_token })
     }

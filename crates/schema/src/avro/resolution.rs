@@ -76,6 +76,7 @@ impl<'a> Resolution<'a> {
         let (written_name, written_type) = &writer.all[written];
         let attributes = &reader.attributes[read];
         self.steps.take(1)?;
+
         match (read_type, written_type) {
             (_, Type::Union(branches, _)) => {
                 self.steps.take(branches.len())?;
@@ -114,14 +115,8 @@ impl<'a> Resolution<'a> {
             }
             _ => {}
         }
-        // With another logical type, the reader would decode the bytes, but with another unit or scale.
-        match (&attributes.logical_type, &writer.attributes[written].logical_type) {
-            (Some(read), Some(written)) if read != written => Err(format!("{written} would be read as {read}")),
-            (Some(one), None) | (None, Some(one)) if one.starts_with("decimal") => {
-                Err(format!("only one revision reads it as {one}"))
-            }
-            _ => Ok(()),
-        }
+
+        check_logical_types(attributes, &writer.attributes[written])
     }
 
     /// Whether two types match, apart from the types inside them.
@@ -138,5 +133,16 @@ impl<'a> Resolution<'a> {
             | (Type::Bytes | Type::String, Type::Bytes | Type::String) => true,
             _ => std::mem::discriminant(read_type) == std::mem::discriminant(written_type),
         }
+    }
+}
+
+/// Refuses a change of the logical type: the reader could decode the bytes, but would give them another unit or scale.
+fn check_logical_types(reader: &Attributes, writer: &Attributes) -> Result<(), String> {
+    match (&reader.logical_type, &writer.logical_type) {
+        (Some(read), Some(written)) if read != written => Err(format!("{written} would be read as {read}")),
+        (Some(one), None) | (None, Some(one)) if one.starts_with("decimal") => {
+            Err(format!("only one revision reads it as {one}"))
+        }
+        _ => Ok(()),
     }
 }

@@ -126,21 +126,14 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
+    /// Compares one keyword of a pair of schemas. The schemas inside the keyword are paired, and added to `pending`.
     fn keyword(&mut self, keyword: &'a str, parent: Pair<'a>) -> Result<(), String> {
         let old = &parent.old[keyword];
         let new = &parent.new[keyword];
         let Some((target, by_name)) = applicator(keyword) else {
-            if keyword == "$ref" && !old.is_null() && !new.is_null() {
-                self.pending.push(Pair { old: self.old.resolve(old)?, new: self.new.resolve(new)?, ..parent });
-                return Ok(());
-            }
-            self.steps.take(size(old) + size(new))?;
-            let ordered = writer_and_reader(parent.mode, parent.old, parent.new);
-            if ordered.is_some_and(|(writer, reader)| looser::allows(keyword, writer, reader)) {
-                return Ok(());
-            }
-            return self.assertion(keyword, parent.old.get(keyword), parent.new.get(keyword));
+            return self.plain_keyword(keyword, parent);
         };
+
         let mode = if self.may_be_looser(keyword, parent)? { parent.mode } else { Compatibility::Full };
         let is_closed = target == Target::Itself && (parent.is_closed || keyword == "if" || keyword == "not");
         let pair = |old, new| {
@@ -153,6 +146,7 @@ impl<'a> Comparison<'a> {
                 writer_and_reader(mode, old, new).is_some_and(|(writer, reader)| reader.len() > writer.len());
             has_more && matches!(keyword, "anyOf" | "oneOf")
         };
+
         match (old, new) {
             _ if writer_and_reader(mode, old, new).is_some_and(|(writer, _)| *writer == false) && !by_name => {}
             _ if by_name => {
@@ -184,6 +178,23 @@ impl<'a> Comparison<'a> {
             _ => self.pending.push(pair(old, new)),
         }
         Ok(())
+    }
+
+    /// Compares a keyword that holds no schemas: a reference, or an assertion such as `maximum`.
+    fn plain_keyword(&mut self, keyword: &str, parent: Pair<'a>) -> Result<(), String> {
+        let old = &parent.old[keyword];
+        let new = &parent.new[keyword];
+        if keyword == "$ref" && !old.is_null() && !new.is_null() {
+            self.pending.push(Pair { old: self.old.resolve(old)?, new: self.new.resolve(new)?, ..parent });
+            return Ok(());
+        }
+
+        self.steps.take(size(old) + size(new))?;
+        let ordered = writer_and_reader(parent.mode, parent.old, parent.new);
+        if ordered.is_some_and(|(writer, reader)| looser::allows(keyword, writer, reader)) {
+            return Ok(());
+        }
+        self.assertion(keyword, parent.old.get(keyword), parent.new.get(keyword))
     }
 
     /// Whether loosening the schemas under `keyword` makes the reader accept more messages. Under `not`, `if`,

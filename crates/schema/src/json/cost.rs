@@ -65,6 +65,7 @@ fn steps_for(bytes: usize) -> Steps {
 }
 
 impl StepCounter<'_> {
+    /// Counts the work of applying a schema to a value.
     fn apply(&mut self, schema: &Value, value: &Value, mut place: Place) -> Result<(), String> {
         place.depth += 1;
         if place.depth > DEPTH_MAX {
@@ -77,67 +78,87 @@ impl StepCounter<'_> {
             place.repeats = place.repeats.saturating_mul(3);
         }
         self.steps.take(place.repeats.saturating_mul(1 + keywords.len()))?;
+
         for (keyword, argument) in keywords {
-            let text_bytes = value.as_str().map_or(0, str::len);
-            let steps = match keyword.as_str() {
+            match keyword.as_str() {
                 "$ref" => {
                     self.steps.take(size(argument))?;
                     self.apply(self.document.resolve(argument)?, value, place)?;
-                    continue;
                 }
-                "title" | "description" | "default" | "examples" | "$comment" | "$defs" | "definitions" => continue,
-                "pattern" => self.search_steps(argument.as_str().unwrap_or_default(), text_bytes),
-                "patternProperties" => {
-                    let names = value.as_object().into_iter().flatten().map(|(name, _)| name.len()).sum();
-                    argument.as_object().into_iter().flatten().map(|(it, _)| 1 + self.search_steps(it, names)).sum()
-                }
-                "uniqueItems" => size(value).saturating_mul(1 + large_integers(value) / STEP_COMPARISONS),
-                "enum" if !value.is_array() && !value.is_object() => {
-                    argument.as_array().map_or(0, Vec::len) * size(value) / STEP_COMPARISONS
-                }
-                "enum" | "const" | "required" | "dependentRequired" => size(argument),
-                "properties" => argument.as_object().map_or(0, |all| all.len() / 4),
-                _ => text_bytes / STEP_BYTES,
-            };
-            let Some((target, by_name)) = applicator(keyword) else {
-                self.assertion(steps, argument, value, place)?;
-                continue;
-            };
-            self.assertion(steps, if keyword == "not" { argument } else { &Value::Null }, value, place)?;
-            let is_in_branch = place.is_in_branch || keyword == "anyOf" || keyword == "oneOf";
-            // An explanation visits all branches.
-            if self.copies.is_none()
-                && let Some(branches) = self.document.tags.candidates(self.document, argument, value)
-            {
-                self.steps.take(argument.as_array().map_or(0, Vec::len).saturating_mul(place.repeats))?;
-                branches.into_iter().try_for_each(|it| self.apply(it, value, Place { is_in_branch, ..place }))?;
-                continue;
-            }
-            let mut apply = |schema, value: &Value| self.apply(schema, value, Place { is_in_branch, ..place });
-            let mut apply_all = |value: &Value| subschemas(argument, by_name).try_for_each(|it| apply(it, value));
-            match (target, value, argument) {
-                (Target::Itself, ..) => apply_all(value)?,
-                (Target::Property, Value::Object(all), _) => {
-                    all.iter().try_for_each(|(name, value)| apply(&argument[name], value))?;
-                }
-                (Target::AnyProperty, Value::Object(all), _) => {
-                    let applies = |name: &str| by_name || schema["properties"].get(name).is_none();
-                    all.iter().filter(|(name, _)| applies(name)).try_for_each(|(_, value)| apply_all(value))?;
-                }
-                (Target::PropertyNames, Value::Object(all), _) => {
-                    all.keys().try_for_each(|name| apply_all(&name.as_str().into()))?;
-                }
-                (Target::Items, Value::Array(all), Value::Array(schemas)) => {
-                    schemas.iter().zip(all).try_for_each(|(schema, value)| apply(schema, value))?;
-                }
-                (Target::Items, Value::Array(all), _) => all.iter().try_for_each(apply_all)?,
-                _ => {}
-            }
-            if target == Target::AnyProperty {
-                self.steps.take(value.as_object().map_or(0, serde_json::Map::len))?;
+                "title" | "description" | "default" | "examples" | "$comment" | "$defs" | "definitions" => {}
+                keyword => self.apply_keyword(schema, keyword, argument, value, place)?,
             }
         }
         Ok(())
+    }
+
+    /// Counts the work of one keyword of `schema` for a value, including that of the schemas in its `argument`.
+    fn apply_keyword(
+        &mut self,
+        schema: &Value,
+        keyword: &str,
+        argument: &Value,
+        value: &Value,
+        place: Place,
+    ) -> Result<(), String> {
+        let steps = self.keyword_steps(keyword, argument, value);
+        let Some((target, by_name)) = applicator(keyword) else {
+            return self.assertion(steps, argument, value, place);
+        };
+        self.assertion(steps, if keyword == "not" { argument } else { &Value::Null }, value, place)?;
+
+        let is_in_branch = place.is_in_branch || keyword == "anyOf" || keyword == "oneOf";
+        // Validation applies only the branches that match a union's tag, but an explanation visits all branches.
+        if self.copies.is_none()
+            && let Some(branches) = self.document.tags.candidates(self.document, argument, value)
+        {
+            self.steps.take(argument.as_array().map_or(0, Vec::len).saturating_mul(place.repeats))?;
+            return branches.into_iter().try_for_each(|it| self.apply(it, value, Place { is_in_branch, ..place }));
+        }
+
+        let mut apply = |schema, value: &Value| self.apply(schema, value, Place { is_in_branch, ..place });
+        let mut apply_all = |value: &Value| subschemas(argument, by_name).try_for_each(|it| apply(it, value));
+        match (target, value, argument) {
+            (Target::Itself, ..) => apply_all(value)?,
+            (Target::Property, Value::Object(all), _) => {
+                all.iter().try_for_each(|(name, value)| apply(&argument[name], value))?;
+            }
+            (Target::AnyProperty, Value::Object(all), _) => {
+                let applies = |name: &str| by_name || schema["properties"].get(name).is_none();
+                all.iter().filter(|(name, _)| applies(name)).try_for_each(|(_, value)| apply_all(value))?;
+            }
+            (Target::PropertyNames, Value::Object(all), _) => {
+                all.keys().try_for_each(|name| apply_all(&name.as_str().into()))?;
+            }
+            (Target::Items, Value::Array(all), Value::Array(schemas)) => {
+                schemas.iter().zip(all).try_for_each(|(schema, value)| apply(schema, value))?;
+            }
+            (Target::Items, Value::Array(all), _) => all.iter().try_for_each(apply_all)?,
+            _ => {}
+        }
+        if target == Target::AnyProperty {
+            self.steps.take(value.as_object().map_or(0, serde_json::Map::len))?;
+        }
+        Ok(())
+    }
+
+    /// The steps of a keyword itself for a value, without those of the schemas in its `argument`.
+    fn keyword_steps(&self, keyword: &str, argument: &Value, value: &Value) -> usize {
+        let text_bytes = value.as_str().map_or(0, str::len);
+        match keyword {
+            "pattern" => self.search_steps(argument.as_str().unwrap_or_default(), text_bytes),
+            "patternProperties" => {
+                let names = value.as_object().into_iter().flatten().map(|(name, _)| name.len()).sum();
+                argument.as_object().into_iter().flatten().map(|(it, _)| 1 + self.search_steps(it, names)).sum()
+            }
+            "uniqueItems" => size(value).saturating_mul(1 + large_integers(value) / STEP_COMPARISONS),
+            "enum" if !value.is_array() && !value.is_object() => {
+                argument.as_array().map_or(0, Vec::len) * size(value) / STEP_COMPARISONS
+            }
+            "enum" | "const" | "required" | "dependentRequired" => size(argument),
+            "properties" => argument.as_object().map_or(0, |all| all.len() / 4),
+            _ => text_bytes / STEP_BYTES,
+        }
     }
 
     /// Counts the `steps` of a keyword that can fail. Inside a union's branch, also counts the copies of `value` in its

@@ -46,13 +46,7 @@ struct Partitions<'a> {
 }
 
 pub(crate) async fn share_fetch(call: &Call, request: ShareFetchRequest) -> ShareFetchResponse {
-    let size = |number: i32| usize::try_from(number).unwrap_or(0);
-    let limits = ShareFetchLimits {
-        records_max: size(request.max_records),
-        bytes_min: size(request.min_bytes),
-        bytes_max: size(request.max_bytes),
-        wait: Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(REQUEST_TIME_MAX),
-    };
+    let limits = fetch_limits(&request);
     let mut partitions = Partitions::new(call);
     let epoch = request.share_session_epoch;
     for topic in request.topics {
@@ -67,9 +61,10 @@ pub(crate) async fn share_fetch(call: &Call, request: ShareFetchRequest) -> Shar
         .iter()
         .flat_map(|topic| topic.partitions.iter().filter_map(|index| partitions.id(topic.topic_id, *index)));
     let forgotten = Vec::from_iter(forgotten);
+
     let group = request.group_id.unwrap_or_default();
     let member = request.member_id.unwrap_or_default();
-    let share = match enter(call, (&group, &member), epoch, &partitions, &forgotten).await {
+    let share = match enter(call, &group, &member, epoch, &partitions, &forgotten).await {
         Ok(share) => share,
         Err(error) => {
             if matches!(error, ShareError::TooManySessions(_)) {
@@ -80,6 +75,7 @@ pub(crate) async fn share_fetch(call: &Call, request: ShareFetchRequest) -> Shar
             return ShareFetchResponse { error_code, error_message, ..Default::default() };
         }
     };
+
     let session = call.session_waiting(limits.wait);
     let acknowledging = session.acknowledge_shared(&share, std::mem::take(&mut partitions.acknowledgements));
     // Java's client asks for no records when it only acknowledges records or renews their locks.
@@ -92,9 +88,24 @@ pub(crate) async fn share_fetch(call: &Call, request: ShareFetchRequest) -> Shar
         }
     };
     let (acknowledgements, records) = tokio::join!(biased; acknowledging, fetching);
+
     partitions.set_acknowledged(acknowledgements);
     partitions.set_fetched(records);
     let acquisition_lock_timeout_ms = finish(call, share, epoch).await;
+    fetch_response(partitions, acquisition_lock_timeout_ms)
+}
+
+fn fetch_limits(request: &ShareFetchRequest) -> ShareFetchLimits {
+    let size = |number: i32| usize::try_from(number).unwrap_or(0);
+    ShareFetchLimits {
+        records_max: size(request.max_records),
+        bytes_min: size(request.min_bytes),
+        bytes_max: size(request.max_bytes),
+        wait: Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(REQUEST_TIME_MAX),
+    }
+}
+
+fn fetch_response(partitions: Partitions<'_>, acquisition_lock_timeout_ms: i32) -> ShareFetchResponse {
     let topic = |(id, partitions): (_, BTreeMap<_, _>)| fetched::ShareFetchableTopicResponse {
         topic_id: Uuid(id),
         partitions: partitions.into_values().collect(),
@@ -167,7 +178,8 @@ pub(crate) async fn share_acknowledge(call: &Call, request: ShareAcknowledgeRequ
 /// Opens or continues the share session of a ShareFetch request, and updates the session's set of partitions.
 async fn enter(
     call: &Call,
-    (group, member): (&str, &str),
+    group: &str,
+    member: &str,
     epoch: i32,
     partitions: &Partitions<'_>,
     forgotten: &[PartitionId],
@@ -300,7 +312,8 @@ impl<'a> Partitions<'a> {
 }
 
 /// Converts a batch of acknowledgements. `None` if an offset is negative, or a type is unknown.
-fn batch((first, last, types): WireBatch) -> Option<AckBatch> {
+fn batch(wire: WireBatch) -> Option<AckBatch> {
+    let (first, last, types) = wire;
     let types = types.into_iter().map(|number| ACK_TYPES.get(usize::try_from(number).ok()?).copied());
     let [first, last] = [first, last].map(|offset| u64::try_from(offset).ok().map(Offset::new));
     Some(AckBatch { first: first?, last: last?, types: types.collect::<Option<_>>()? })
