@@ -187,7 +187,10 @@ async fn push_keeps_key_order_and_its_limit_and_survives_an_outage_and_a_stopped
     let push = v1::PushConfig { max_concurrency: Some(2), ..endpoint.push("/hooks/", v1::PushFormat::Raw) };
     let probe_interval = Duration::from_millis(300).try_into().ok();
     let circuit_breaker = Some(v1::CircuitBreaker { min_failures: Some(2), probe_interval, ..Default::default() });
-    subscribe(&address, "billing", v1::Subscription { ordered: true, circuit_breaker, ..pushing(push) }).await.unwrap();
+    // The stopped leader abandons its probe, whose message is posted again only after this deadline.
+    let ack_deadline = Duration::from_secs(5).try_into().ok();
+    let subscription = v1::Subscription { ordered: true, circuit_breaker, ack_deadline, ..pushing(push) };
+    subscribe(&address, "billing", subscription).await.unwrap();
     for data in ["a1", "a2", "b1", "c1", "b2"] {
         publish_one(&address, v1::Message { ordering_key: data[..1].to_owned(), ..message(data) }).await;
     }
