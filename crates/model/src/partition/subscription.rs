@@ -60,11 +60,13 @@ pub struct SubscriptionState {
     retries: BTreeMap<Position, Retry>,
     outbox: DeadLetterOutbox,
     tally: DeliveryCounters,
-    /// The messages that the subscription doesn't get, although they follow its start: the cancelled ones, and until a
-    /// seek, those that were handled before its creation. Encoded apart, as [`SkippedBySubscription`].
+    /// The messages that the subscription doesn't get, although they follow its start. These are the cancelled messages
+    /// and, until the next seek, the jobs that were handled before the subscription was created. A checkpoint stores
+    /// this field separately, as [`SkippedBySubscription`].
     #[serde(skip)]
     pub(super) skipped: Option<Arc<OffsetFilter>>,
-    /// Encoded apart, as [`OutcomesBySubscription`].
+    /// The record of the messages that ended without an ack. A checkpoint stores this field separately, as
+    /// [`OutcomesBySubscription`].
     #[serde(skip)]
     pub(super) outcomes: Option<Arc<Outcomes>>,
 }
@@ -139,7 +141,7 @@ pub struct DeliveryCounters {
     pub lost: u64,
 }
 
-/// Adds to a counter of [`DeliveryCounters`].
+/// Adds to a counter of [`DeliveryCounters`], which restarts at zero after its maximum.
 fn count(counter: &mut u64, amount: u64) {
     *counter = counter.wrapping_add(amount);
 }
@@ -181,7 +183,7 @@ pub struct Subscriptions {
     /// The counters of subscriptions that have excluded messages. Encoded at the end of a checkpoint, if there are any.
     #[serde(skip)]
     pub(super) excluded: BTreeMap<SubscriptionId, ExclusionCounters>,
-    /// The latest redrives. Encoded after `excluded`.
+    /// The latest redrives. A checkpoint stores them after `excluded`.
     #[serde(skip)]
     pub(super) redrives: RedriveLog,
 }
@@ -243,14 +245,15 @@ impl Subscriptions {
         }
     }
 
-    /// Replaces all states by those of another partition.
+    /// Replaces the states of all subscriptions by those that a backup or a mirror has exported from its source.
     pub(super) fn import(&mut self, states: BTreeMap<SubscriptionId, SubscriptionState>, log_start: Offset) {
         self.states = states;
         self.excluded.clear();
         for state in self.states.values_mut() {
             state.generation = 1;
             state.last_seek = None;
-            // The intervals come from outside, and may overlap.
+            // The imported intervals weren't built by `Settled::insert`, so they may overlap. Inserting them again
+            // merges them.
             for settled in state.lanes.values_mut() {
                 std::mem::take(settled).intervals().for_each(|places| settled.insert(places));
             }
@@ -278,7 +281,8 @@ impl Subscriptions {
         SubscriptionChanged { generation: ended.map_or(0, |state| state.generation) }
     }
 
-    /// The state of a subscription that a command changes. Fails if the command's generation is stale.
+    /// Returns the state of the subscription that a command changes. Fails if the subscription is unknown, or if the
+    /// generation in the command isn't the current one.
     fn of_generation(
         &mut self,
         subscription: SubscriptionId,
@@ -292,7 +296,8 @@ impl Subscriptions {
         Ok(state)
     }
 
-    /// Fails if a transaction can't settle these deliveries.
+    /// Checks that a transaction may acknowledge these deliveries: their subscription exists, it has had no seek since
+    /// they were delivered, and none of the messages is settled yet.
     pub(super) fn check_unsettled(&self, acknowledged: &Acknowledged) -> Result<(), TransactionRejected> {
         let Acknowledged { subscription, generation: presented, ref positions } = *acknowledged;
         let refused = TransactionRejected::Subscription;
@@ -331,7 +336,8 @@ impl Subscriptions {
         state.start
     }
 
-    /// Seeks a subscription to a snapshot, as far as the log is retained. Returns the start offset.
+    /// Seeks a subscription to a snapshot. The start offset is kept within `log`, and the settled positions end at the
+    /// priority lanes' `ends`. Returns the start offset.
     pub(super) fn restore(
         &mut self,
         subscription: SubscriptionId,

@@ -1,5 +1,5 @@
-//! Applies the commands that end messages. Each function settles the positions of its command, and translates the rest
-//! into calls of [`PartitionMachine::end`].
+//! Applies the commands that end messages in a subscription. Each function first settles the positions that its command
+//! names. It then calls [`PartitionMachine::end`], which counts the messages and records how they ended.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,13 +20,15 @@ type Outcome = Result<SubscriptionChanged, SubscriptionRejected>;
 /// The parts that later feature levels have added to a settlement.
 #[derive(Default)]
 pub(in crate::partition) struct SettlementDetails {
-    /// Tells the acknowledged and the expired messages from the skipped ones.
+    /// The trace notes. They tell which of the settled messages were acknowledged or expired, and not just skipped.
     pub(in crate::partition) notes: Option<Notes>,
     pub(in crate::partition) exclusions: Exclusions,
-    /// The cancelled messages. Only a settlement that has this part records outcomes.
+    /// The cancelled messages. Only a settlement in which this is `Some` adds to the subscription's
+    /// [`Outcomes`](super::Outcomes).
     pub(in crate::partition) cancelled: Option<OffsetSet>,
 }
 
+/// The range that holds only this offset. It is empty for the highest offset, which no message has.
 fn single(offset: Offset) -> Range<Offset> {
     offset..offset.checked_add(1).unwrap_or(offset)
 }
@@ -102,7 +104,8 @@ impl PartitionMachine {
         }
     }
 
-    /// Keeps the attempts and the error texts of new dead letters.
+    /// Stores the attempt counts and the error texts of new dead letters in the subscription's outcomes, so that a
+    /// lookup can show them after the dead letters are published.
     fn keep_errors(&mut self, subscription: SubscriptionId, mut letters: Vec<DeadLetter>) {
         let log = self.log_start()..self.next_offset;
         letters.retain(|letter| log.contains(&letter.offset));
@@ -117,8 +120,8 @@ impl PartitionMachine {
         self.acknowledge_routed(acknowledged, BTreeMap::new(), None);
     }
 
-    /// Like [`PartitionMachine::acknowledge`], for a route that has failed for some of the messages. With
-    /// `dead_letter_ms`, the failed messages become dead letters of that time.
+    /// Like [`PartitionMachine::acknowledge`], for a route that has failed for the messages in `failures`. If
+    /// `dead_letter_ms` is set, the failed messages become dead letters, and it is the time of their failure.
     pub(in crate::partition) fn acknowledge_routed(
         &mut self,
         acknowledged: &Acknowledged,
@@ -150,6 +153,8 @@ impl PartitionMachine {
         }
     }
 
+    /// Ends a message for which a route has failed: as a dead letter if `dead_letter_ms` is set, and otherwise as
+    /// skipped.
     fn fail_routed(&mut self, id: SubscriptionId, offset: Offset, error: String, dead_letter_ms: Option<u64>) {
         let Some(state) = self.subscriptions.states.get_mut(&id) else { return };
         // Feature level 5 records no outcomes of a route.
@@ -164,7 +169,7 @@ impl PartitionMachine {
         }
     }
 
-    /// Settles messages for many subscriptions whose filters don't match them.
+    /// Settles ranges of messages in all the subscriptions whose filters don't match them.
     pub(in crate::partition) fn skip_unmatched(&mut self, unmatched: &Unmatched) {
         for range in &unmatched.ranges {
             let offsets = range.offsets.start..range.offsets.end.min(self.next_offset);
@@ -176,14 +181,16 @@ impl PartitionMachine {
         }
     }
 
-    /// Counts unsettled messages that compaction has removed. Does nothing after a seek.
+    /// Counts the unsettled messages that compaction has removed as lost. Does nothing if the subscription has had a
+    /// seek since the leader counted them.
     pub(in crate::partition) fn count_lost(&mut self, lost: &Lost) {
         if self.subscriptions.of_generation(lost.subscription, lost.generation).is_ok() {
             self.end(lost.subscription, &Ended::skipped(SkipReason::Removed, lost.messages));
         }
     }
 
-    /// Drops the first pending dead letter and counts it as lost, if it has this number.
+    /// Drops the first pending dead letter and counts its message as lost, provided that this dead letter has the given
+    /// number. A repeated command therefore drops no second one.
     pub(in crate::partition) fn dead_letter_lost(&mut self, subscription: SubscriptionId, number: u32) -> Outcome {
         let state = self.subscriptions.states.get_mut(&subscription);
         let state = state.ok_or(SubscriptionRejected::Unknown { subscription })?;
@@ -195,19 +202,20 @@ impl PartitionMachine {
         Ok(changed)
     }
 
-    /// Drops the dead letters with numbers below `next`, which are published. Only now are their jobs handled.
+    /// Drops the dead letters with numbers below `next`, which are published. In a queue, their jobs count as handled
+    /// from now on, and not earlier, because unpublished dead letters are deleted with their subscription.
     pub(in crate::partition) fn dead_letters_sent(&mut self, subscription: SubscriptionId, next: u32) -> Outcome {
         if let Some((handled, state)) = self.parts.jobs.handled.as_mut().zip(self.subscriptions.get(subscription)) {
             let sent = state.outbox().letters().take_while(|(number, _)| *number < next);
             let mut sent: OffsetSet = sent.map(|(_, letter)| single(letter.offset)).collect();
-            // A redrive may have overtaken this command.
+            // A redrive may have been applied before this command. A redriven job has a retry, and stays unhandled.
             state.retries().keys().for_each(|position| sent.remove_range(&single(position.offset())));
             sent.runs(Offset::ZERO..self.next_offset).for_each(|range| handled.insert(&range));
         }
         self.subscriptions.dead_letters_sent(subscription, next)
     }
 
-    /// Applies a redrive. Its messages are open and unhandled again.
+    /// Applies a redrive. Its messages become unsettled again, and a queue no longer counts them as handled.
     pub(in crate::partition) fn redrive(&mut self, mut redrive: Redrive) -> Outcome {
         redrive.messages.retain(|message| !self.parts.jobs.has_freed(message.position.offset()));
         let subscription = redrive.subscription;

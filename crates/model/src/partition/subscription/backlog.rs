@@ -31,7 +31,7 @@ impl SubscriptionState {
     /// Computes the statistics over the offsets in `log`. Deleted messages count in no figure, although their retries
     /// and dead letters stay in the state until a dispatcher drops them.
     pub fn standing(&self, log: Range<Offset>, deleted: &Deleted, now_ms: u64) -> BacklogStats {
-        // A dead letter whose message retention has removed waits until it is counted as lost.
+        // A dead letter whose message retention has removed still counts as waiting, until the leader drops it as lost.
         let is_deleted = |offset: Offset| offset >= log.start && deleted.contains(offset);
         let letters = self.outbox.letters().filter(|(_, letter)| !is_deleted(letter.offset));
         let mut standing =
@@ -63,7 +63,7 @@ impl SubscriptionState {
         wanted.flat_map(|offsets| deleted.kept(offsets))
     }
 
-    /// The parts of a range without the [skipped](Self::skipped) messages.
+    /// The parts of a range of offsets that remain without the [skipped](Self::skipped) messages.
     pub(super) fn unskipped(&self, offsets: Range<Offset>) -> impl Iterator<Item = Range<Offset>> {
         let whole = self.skipped.is_none().then(|| offsets.clone());
         whole.into_iter().chain(self.skipped.iter().flat_map(move |skipped| skipped.kept(offsets.clone())))

@@ -1,9 +1,9 @@
 //! The dead-letter outbox: settled messages that the leader has yet to publish to the dead-letter topic. After a
 //! failover, the new leader continues.
 //!
-//! Dead letters are numbered. Each is published as a single-record batch, with a producer id derived from subscription
-//! and partition, and its number as the epoch. The destination accepts each number once, and none after a higher one.
-//! So retries and leader changes cause no duplicates.
+//! Dead letters are numbered. Each is published as a batch with one record. The batch's producer id is derived from the
+//! subscription and the partition, and its producer epoch is the dead letter's number. The destination accepts each
+//! number once, and none after a higher one. So retries and leader changes cause no duplicates.
 
 use std::collections::BTreeMap;
 

@@ -72,7 +72,7 @@ use crate::policy::RetryPolicy;
 use crate::record::Record;
 use crate::sabotage::{Bug, is_planted};
 
-/// Identifies a subscriber's session.
+/// Identifies a session: one stream or one pull through which a subscriber gets messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionId(pub u64);
 
@@ -126,7 +126,7 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// Builds the candidate for a record.
+    /// Builds the candidate for the record at this position of its priority lane.
     pub fn of(place: LanePosition, record: &Record) -> Candidate {
         let bytes = u32::try_from(record.data.len()).unwrap_or(u32::MAX);
         let meta = MessageMeta { bytes, expires_ms: record.options.expire_at_ms };
@@ -192,16 +192,18 @@ pub enum Return {
     },
     /// The application didn't process the message, so the attempt doesn't count.
     Untouched,
-    /// The attempt failed, and another is useless. Like `Failed` if the subscription makes no dead letters.
+    /// The attempt failed, and the subscriber says that another attempt would fail too. This is treated like `Failed`
+    /// if the subscription makes no dead letters.
     DeadLetter {
         /// The subscriber's error text.
         error: String,
     },
-    /// Like `Failed`, but it is no failure of the consumer, and the breaker doesn't count it.
+    /// The subscriber asks for a later delivery. This is treated like `Failed`, except that neither the consumer's
+    /// results nor the circuit breaker count it as a failure.
     Postponed {
         /// The pause before the next delivery.
         pause_ms: u64,
-        /// The reason.
+        /// The subscriber's reason for the delay, which is stored as the error text.
         error: String,
     },
 }
@@ -218,7 +220,7 @@ pub struct Gauges {
     pub scheduled: usize,
     /// Messages that are ready for delivery.
     pub ready: usize,
-    /// Subscribers.
+    /// The number of sessions.
     pub sessions: usize,
     /// The state of the circuit breaker.
     pub breaker: BreakerState,
@@ -241,9 +243,9 @@ pub struct Dispatcher {
     floor: Offset,
     /// See [`SubscriptionState::skipped`].
     skipped: Option<Arc<OffsetFilter>>,
-    /// The messages that this dispatcher has cancelled, which it skips too.
+    /// The messages that were cancelled through this dispatcher. It skips them like those in `skipped`.
     cancelled: OffsetSet,
-    /// Those of them that belong to the proposed settlement.
+    /// The cancelled messages that belong to the proposed settlement, until [`Dispatcher::cancellations`] takes them.
     cancellations: OffsetSet,
     recalls: recalling::Recalls,
     /// The position up to which each priority lane is readable.
@@ -251,11 +253,12 @@ pub struct Dispatcher {
     /// The position up to which each priority lane has been read.
     read: BTreeMap<Lane, LanePosition>,
     ready: ReadyQueue,
-    /// When messages are due for their next attempt.
+    /// The messages that wait for their next attempt, ordered by the time at which it is due.
     schedule: BTreeSet<(u64, Position)>,
     given_up: GivenUp,
     leases: Leases,
-    /// Lower ids are those of leases that an earlier leader has transferred.
+    /// The lowest lease id that this dispatcher issues itself. Lower ids belong to leases that an earlier leader has
+    /// transferred.
     first_own_lease: LeaseId,
     /// Returned messages, each with its last lease and the ordering key that it blocks. Used to accept late acks.
     last_leases: BTreeMap<Position, (LeaseId, Option<KeyHash>)>,
@@ -269,9 +272,9 @@ pub struct Dispatcher {
     observed: Vec<Observation>,
     /// The messages of the next settlement that the filter has excluded.
     exclusions: Exclusions,
-    /// A due retry from an earlier leader is waiting until the messages before it have been read.
+    /// Whether a retry from an earlier leader is due, but waits until the messages before it have been read.
     is_catching_up: bool,
-    /// The messages before this offset aren't delivered for now.
+    /// The messages before this offset can't be read at the moment, so they are held back.
     unreadable_before: Offset,
     /// Whether expired messages are settled although no session asks for messages.
     is_expiring: bool,
@@ -286,9 +289,9 @@ pub struct Dispatcher {
     is_paused: bool,
     breaker: Option<Breaker>,
     consumers: consumers::Consumers,
-    /// The best consumer's results at the last comparison.
+    /// The best results among the consumers, as of the last call of [`Dispatcher::compare_consumers`].
     best: consumers::Best,
-    /// The failed messages that aren't in flight again yet.
+    /// For each failed message that isn't in flight again yet, the consumer that its retry should avoid.
     failed_at: BTreeMap<Position, adapting::FailedAt>,
     /// The failed steps of sagas, by ordering key.
     failed_steps: BTreeMap<KeyHash, steps::FailedStep>,
@@ -312,6 +315,7 @@ impl Dispatcher {
                 key_queues.mark_outstanding(key, *position, None);
             }
         }
+
         let mut dispatcher = Self {
             subscription,
             generation: state.generation(),
@@ -354,6 +358,7 @@ impl Dispatcher {
             failed_steps: BTreeMap::new(),
             delivered_ms: 0,
         };
+
         dispatcher.skip_below_floor();
         dispatcher
     }
@@ -401,7 +406,7 @@ impl Dispatcher {
         self.sessions.in_flight(session)
     }
 
-    /// The attempt of a message that is in flight, and when it was delivered.
+    /// The attempt number and the delivery time of a message, if it is in flight.
     pub fn delivery_of(&self, position: Position) -> Option<(u32, u64)> {
         let lease = self.leases.get(self.leases.at(position)?)?;
         Some((lease.attempt, lease.delivered_ms))

@@ -1,8 +1,8 @@
 //! Tells an acknowledged message from one that a subscription has skipped (ADR 0119).
 //!
-//! An acknowledgement stores nothing but the settled position. So a settled message is done only if no other end is
-//! recorded for it. [`Outcomes`] has the dead, expired and cancelled messages. [`Ends`] adds the messages for which
-//! a filter or a route has failed, and the messages whose ends are unknown.
+//! An ack stores nothing but the settled position. So a settled message counts as acknowledged only if no other end is
+//! recorded for it. [`Outcomes`] records the dead, expired and cancelled messages. [`Ends`], the *record of ends*, adds
+//! the messages for which a filter or a route has failed, and the messages whose ends are unknown.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,13 +16,15 @@ use crate::ids::{Offset, SubscriptionId};
 use crate::partition::{OffsetSet, PartitionMachine};
 use crate::sabotage::{Bug, is_planted};
 
-/// The most intervals with which a record lists its unknown ends. Beyond that, the gaps between them are unknown too.
+/// The most intervals with which [`Unrecorded`] lists the messages whose ends are unknown. Beyond that, the intervals
+/// are joined, and the ends of the messages between them count as unknown too.
 const UNRECORDED_INTERVALS_MAX: usize = 64;
 
 /// The [`Ends`] of each subscription that has them.
 pub(in crate::partition) type EndsBySubscription = BTreeMap<SubscriptionId, Ends>;
 
-/// A step of a partition's leader that needs feature level 6. A new variant needs a new command tag.
+/// A command that changes the record of how messages have ended. It needs feature level 6. A new variant needs a new
+/// command tag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndsStep {
     /// Begin a subscription's record of ends, or note that its filter has changed.
@@ -32,9 +34,10 @@ pub enum EndsStep {
         /// The filter with which the subscription reads from now on.
         filter: FilterVersion,
     },
-    /// Complete a new record of handled messages with these messages, which were handled before the record began.
+    /// Complete a queue's new record of handled jobs: these jobs were handled before the record began.
     Confirm(OffsetSet),
-    /// Remove a deleted subscription. The jobs that it owed become unhandled again, if another consumer handled them.
+    /// Remove a deleted subscription. The jobs that it still had to process become unhandled again, even if another
+    /// subscription has handled them.
     Abandon {
         /// The subscription.
         subscription: SubscriptionId,
@@ -48,16 +51,18 @@ pub enum EndsStep {
         /// The number of the first dead letter that stays.
         next: u32,
     },
-    /// Drop the error texts of these messages, which are removed. A text often quotes its message.
+    /// Drop the error texts of these messages, which the log no longer has. An error text often quotes its message, so
+    /// it must be removed too.
     DropErrors(OffsetSet),
 }
 
 /// Identifies a subscription's filter without its text, which an erasure would have to remove from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FilterVersion {
-    /// `None`: the subscription has no filter.
+    /// The hash of the filter's text; `None`: the subscription has no filter.
     hash: Option<u64>,
-    /// Whether the subscription was ever updated. A new record can't know whether an update has changed the filter.
+    /// Whether the subscription was ever updated. A new record of ends can't know whether an update has changed the
+    /// filter, so it assumes that.
     was_updated: bool,
 }
 
@@ -68,7 +73,7 @@ impl FilterVersion {
     }
 }
 
-/// The part of a subscription's record that needs feature level 6.
+/// A subscription's record of ends: the part of its [`Outcomes`] that needs feature level 6.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::partition) struct Ends {
     /// The hash of the filter that has skipped messages since `unrecorded` was last extended.
@@ -85,13 +90,13 @@ struct Unrecorded {
     extent: Incomplete,
 }
 
-/// Says which of a subscription's settled messages have no recorded end.
+/// Limits which of a subscription's settled messages have no recorded end, and says what is still known about them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Incomplete {
     /// The ends of the messages from this offset on are recorded.
     end: Offset,
-    /// Whether a message may have been skipped although the present filter matches it. Otherwise, each matching message
-    /// is handled, and only the kind of its end is unknown.
+    /// Whether a message without a recorded end may have been skipped, although the present filter matches it. If not,
+    /// each matching message was handled, and only the kind of its end is unknown.
     may_have_skips: bool,
 }
 
@@ -138,7 +143,7 @@ impl Ends {
         self.unrecorded.take_if(|it| it.extent.end <= end);
     }
 
-    /// The record after a seek, which forgets all ends.
+    /// The record after a seek. It keeps the filter's hash, and forgets all ends.
     pub(super) fn after_seek(&self) -> Self {
         Self { filter_hash: self.filter_hash, ..Self::default() }
     }
@@ -159,8 +164,9 @@ impl SubscriptionState {
         self.ends().is_some_and(|ends| ends.filter_hash == filter.hash)
     }
 
-    /// The messages that a settlement cancels, although a transaction has just settled them. The first end counts.
-    /// Feature level 5 records both ends.
+    /// The messages that a settlement cancels, although a transaction has settled them just before. Only the first end
+    /// of a message counts, so the caller ignores these cancellations. The result is empty without a record of ends,
+    /// because replicas of feature level 5 record both ends.
     pub(super) fn overtaken_cancels(&self, settlement: &Settlement, cancelled: &OffsetSet) -> OffsetSet {
         let mut overtaken = OffsetSet::default();
         if cancelled.is_empty() || self.ends().is_none() {
@@ -188,7 +194,8 @@ impl SubscriptionState {
     fn extend_unrecorded(&mut self, extent: Incomplete) {
         let mut settled = self.settled_positions();
         settled.limit_intervals(UNRECORDED_INTERVALS_MAX);
-        // A copy keeps only the extent's end, so that end must not lie beyond the settled messages.
+        // An export keeps only `extent.end`, and treats the ends of all earlier messages as unknown. So that offset
+        // must not lie beyond the settled messages.
         let extent = Incomplete { end: extent.end.min(settled.end_offset()), ..extent };
         if extent.end <= self.start {
             return;
@@ -200,11 +207,13 @@ impl SubscriptionState {
         }
     }
 
-    /// Begins the record or brings it up to date. `incomplete` says what the record has missed.
+    /// Begins the record of ends if there is none, and stores the filter's hash in it. `incomplete` describes the
+    /// messages whose ends the record has missed.
     fn note_filter(&mut self, filter: FilterVersion, incomplete: Option<Incomplete>) {
         let outcomes = Arc::make_mut(self.outcomes.get_or_insert_default());
         if outcomes.ends.is_none() {
-            // From now on `unrecorded` has the missing ends, so that these two fields don't hide later ends.
+            // These two fields mark missing ends at feature level 5. `unrecorded` does that from now on, so they are
+            // reset, or they would make later ends look unknown too.
             outcomes.failures = failures(self.tally);
             outcomes.complete_from = Offset::ZERO;
         }
@@ -238,7 +247,7 @@ impl PartitionMachine {
     /// Applies a step, and returns whether it was accepted.
     pub(in crate::partition) fn apply_ends_step(&mut self, step: EndsStep) -> bool {
         match step {
-            // A copy gets this state from its source.
+            // A partition that is being imported gets this state from its source.
             _ if self.is_importing() => return false,
             EndsStep::NoteFilter { subscription, filter } => {
                 let incomplete = self.missed_ends(subscription, filter);
@@ -264,13 +273,14 @@ impl PartitionMachine {
         let with_skips = |end: Offset| Incomplete { end, may_have_skips: true };
 
         if let Some(ends) = state.ends() {
-            // An import resets the count of filtered messages.
+            // An import resets the count of filtered messages, so an imported partition may have filtered some although
+            // the count is zero.
             let has_filtered = ends.filter_hash.is_some() && (excluded.filtered > 0 || self.is_imported());
             let has_changed = ends.filter_hash != filter.hash && !is_planted(Bug::FilterChangeUnnoted);
             return (has_filtered && has_changed).then(|| with_skips(self.next_offset));
         }
 
-        // The last seek may have been one to a snapshot.
+        // A seek may have restored a snapshot, which settles messages without saying how they ended.
         if excluded.failed > 0 || state.last_seek.is_some() || (filter.was_updated && excluded.filtered > 0) {
             return Some(with_skips(self.next_offset));
         }
@@ -285,12 +295,13 @@ impl PartitionMachine {
         without_outcomes.into_iter().chain(complete_from.map(with_skips)).reduce(Incomplete::join)
     }
 
-    /// Whether the record has missed the end of a settled message. [`EndsStep::NoteFilter`] would make it unknown.
+    /// Whether the subscription's record of ends has missed the end of the message at `offset`, if that is settled. The
+    /// next [`EndsStep::NoteFilter`] would mark that end as unknown.
     pub fn has_missed_end(&self, subscription: SubscriptionId, filter: FilterVersion, offset: Offset) -> bool {
         self.missed_ends(subscription, filter).is_some_and(|incomplete| offset < incomplete.end)
     }
 
-    /// Takes a copy of what a subscription's record says about its handled messages.
+    /// Copies all that a subscription has recorded about the ends of its messages, as if `filter` had just been noted.
     pub fn known_ends(&self, subscription: SubscriptionId, filter: FilterVersion) -> Option<KnownEnds> {
         let mut state = self.subscriptions.get(subscription)?.clone();
         state.note_filter(filter, self.missed_ends(subscription, filter));
@@ -301,8 +312,9 @@ impl PartitionMachine {
         Some(KnownEnds { settled: state.settled_positions(), state, outcomes, failed: ends.failed, maybe_skipped })
     }
 
-    /// A subscription's state for a copy, whose format has no [`Ends`]. The fields of feature level 5 take their place,
-    /// so that no skipped message shows as done in the copy. Without a `filter`, only the stored record counts.
+    /// A subscription's state for a backup or a mirror. Their format has no [`Ends`], so this translates the record
+    /// into fields of feature level 5. That way, no skipped message shows as acknowledged in the copy. If `filter` is
+    /// `None`, only the stored record is translated, without the ends that it has missed.
     pub(in crate::partition) fn exported_state(
         &self,
         subscription: SubscriptionId,
@@ -324,7 +336,8 @@ impl PartitionMachine {
     }
 }
 
-/// The ends of one subscription's messages at one moment. A new record of handled messages is completed from them.
+/// The ends of one subscription's messages at one moment. When a queue begins its record of handled jobs, the leader
+/// uses these to find the jobs that were handled earlier.
 #[derive(Clone, Debug)]
 pub struct KnownEnds {
     state: SubscriptionState,
@@ -335,7 +348,8 @@ pub struct KnownEnds {
 }
 
 impl KnownEnds {
-    /// The messages that are handled whatever the filter says: the expired and cancelled ones, and the sent letters.
+    /// The messages that count as handled whatever the filter says: those that expired, were cancelled, or became dead
+    /// letters that are published.
     pub fn handled_without_acknowledgement(&self) -> OffsetSet {
         let mut handled = self.outcomes.dead.clone().without(&self.unsent_letters());
         handled |= &self.outcomes.expired;
@@ -348,7 +362,8 @@ impl KnownEnds {
         self.settled.is_settled(position) && !self.maybe_skipped.as_ref().is_some_and(|it| it.covers(position))
     }
 
-    /// [`KnownEnds::has_settled`] for many messages, as if none of them had a priority or a delay.
+    /// Returns those of `messages` for which [`KnownEnds::has_settled`] is true, assuming that none of them has a
+    /// priority or a delay.
     pub fn settled_in_log(&self, messages: &OffsetSet) -> OffsetSet {
         let mut unsettled = messages.clone();
         self.settled.settled_in_log().for_each(|offsets| unsettled.remove_range(&offsets));
@@ -360,7 +375,8 @@ impl KnownEnds {
         settled
     }
 
-    /// Removes the recorded skips from a set of settled messages. The others are handled if the filter matches them.
+    /// Removes the messages that are known to be skipped, or whose dead letters aren't published, from a set of settled
+    /// messages. Each remaining message is handled if the filter matches it.
     #[must_use]
     pub fn without_skipped(&self, mut settled: OffsetSet) -> OffsetSet {
         settled.remove_before(self.state.start.max(self.outcomes.complete_from));

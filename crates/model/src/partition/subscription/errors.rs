@@ -39,8 +39,8 @@ impl Subscriptions {
 }
 
 impl PartitionCommand {
-    /// The messages for which the command's log entry may hold an error text. `None`: it has texts, but doesn't list
-    /// all of their messages.
+    /// The messages for which the command's log entry may hold an error text. Returns `None` if the command has error
+    /// texts, but doesn't list all the messages that they belong to.
     pub fn messages_with_errors(&self) -> Option<OffsetSet> {
         let mut messages = OffsetSet::default();
         match self {

@@ -13,7 +13,7 @@ use crate::limits::RETURN_ERROR_BYTES_MAX;
 use crate::partition::OffsetSet;
 use crate::partition::trace::Notes;
 
-/// Maximum number of different error texts in one settlement. Further failures are logged without a text.
+/// Maximum number of different error texts in one settlement. Further failures are stored without a text.
 const ERRORS_MAX: usize = 64;
 
 /// Maximum number of ranges of failed messages in one settlement. Further failures are only counted.
@@ -22,7 +22,8 @@ const RANGES_MAX: usize = 50_000;
 /// The most failed messages that one settlement records. It limits the work of applying a malformed command.
 const FAILED_MESSAGES_MAX: u64 = 1 << 28;
 
-/// A change of a subscription's counters. A new variant needs a new command tag.
+/// A command that changes the counters of subscriptions, together with the change that they count. A new variant needs
+/// a new command tag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Accounting {
     /// A settlement that includes messages which the filter has excluded.
@@ -34,16 +35,18 @@ pub enum Accounting {
         /// The dead letter's number.
         number: u32,
     },
-    /// Moves the log start, in a partition that has messages with a priority or a delivery time.
+    /// Moves the log start, in a partition that has messages with a priority or a delivery time. The state machine
+    /// can't tell which of those are unsettled, so the leader counts them.
     Trim {
-        /// From the current log start to the new one.
+        /// The offsets from the current log start to the new one.
         removed: Range<Offset>,
         /// The removed messages that subscriptions haven't settled.
         lost: Vec<Lost>,
     },
-    /// Moves the first offset to any offset of the log. Retention later removes the log segments before it.
+    /// Moves the first readable offset forward, even into the middle of a log segment. Retention later removes the log
+    /// segments before it.
     RemoveBefore {
-        /// From the first offset that the leader saw to the new one.
+        /// The offsets from the first offset that the leader saw to the new first offset.
         removed: Range<Offset>,
         /// As in [`Accounting::Trim`]. Empty if all messages are delivered in log order.
         lost: Vec<Lost>,
@@ -153,7 +156,8 @@ impl Subscriptions {
         self.excluded.get(&subscription).copied().unwrap_or_default()
     }
 
-    /// Trims one subscription, with the leader's count of its lost messages. Does nothing after a seek.
+    /// Trims one subscription, but takes the number of lost messages from the leader's count instead of counting them.
+    /// Does nothing if the subscription has had a seek since the leader counted.
     pub(in crate::partition) fn trim_counted(&mut self, lost: &Lost, log_start: Offset) {
         if let Some(state) = self.states.get_mut(&lost.subscription).filter(|it| it.generation == lost.generation) {
             let total = state.tally.lost.wrapping_add(lost.messages);
@@ -162,7 +166,7 @@ impl Subscriptions {
         }
     }
 
-    /// The count of a trim that removes only settled messages.
+    /// A count of zero lost messages for this subscription, for a trim that is known to remove only settled messages.
     pub(in crate::partition) fn nothing_lost(&self, subscription: SubscriptionId) -> Option<Lost> {
         Some(Lost { subscription, generation: self.states.get(&subscription)?.generation, messages: 0 })
     }

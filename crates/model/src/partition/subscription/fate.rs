@@ -16,22 +16,23 @@ pub enum Fate {
     Open(Option<Retry>),
     /// The message has ended in this way.
     Ended(End),
-    /// The message has ended, but the subscription has no record of how. It counts as neither done nor handled.
+    /// The message has ended, but the subscription has no record of how. It counts neither as acknowledged nor as a
+    /// handled job.
     Unknown,
 }
 
 /// How a message has ended in a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// A consumer has acknowledged it.
+    /// A consumer has acknowledged the message.
     Acknowledged,
-    /// It became a dead letter.
+    /// The message became a dead letter.
     Dead,
-    /// It expired before a consumer acknowledged it.
+    /// The message expired before a consumer acknowledged it.
     Expired,
-    /// A client has cancelled it.
+    /// A client has cancelled the message.
     Cancelled,
-    /// The subscription doesn't deliver it.
+    /// The subscription doesn't deliver the message.
     Skipped(SkipReason),
 }
 
@@ -67,13 +68,14 @@ pub(super) struct Ended {
     /// The number of the messages. Older commands, and very large ones, count more messages than they list.
     pub(super) count: u64,
     pub(super) offsets: Vec<Range<Offset>>,
-    /// Whether the subscription's [`Outcomes`] get the messages. Replicas of released versions record only the outcomes
-    /// of certain commands, and all replicas must reach the same state.
+    /// Whether the messages are added to the subscription's [`Outcomes`]. Replicas of released versions record outcomes
+    /// only for certain commands, and all replicas must reach the same state.
     pub(super) has_outcome: bool,
 }
 
 impl Ended {
-    /// Messages that are only counted, because their fate follows from the filter or from the log.
+    /// Skipped messages that are only counted. Their offsets needn't be stored, because the filter or the log shows
+    /// later that they were skipped.
     pub(super) fn skipped(reason: SkipReason, count: u64) -> Self {
         Self { end: End::Skipped(reason), count, offsets: Vec::new(), has_outcome: false }
     }
@@ -81,7 +83,8 @@ impl Ended {
 
 impl PartitionMachine {
     /// Records the end of settled messages: in the subscription's counters, in its outcomes, and in a queue's record of
-    /// handled jobs. Only a trim counts its lost messages elsewhere, because it removes their records too.
+    /// handled jobs. All ends pass through here, except the messages that a trim removes. The trim counts those itself,
+    /// and has nothing to record for them.
     pub(super) fn end(&mut self, subscription: SubscriptionId, ended: &Ended) {
         let log = self.log_start()..self.next_offset;
         let Some(state) = self.subscriptions.states.get_mut(&subscription) else { return };
@@ -98,7 +101,7 @@ impl PartitionMachine {
             End::Skipped(SkipReason::Filter) => &mut excluded.entry(subscription).or_default().filtered,
             End::Skipped(SkipReason::Failed) => &mut excluded.entry(subscription).or_default().failed,
             End::Skipped(SkipReason::Removed) => &mut state.tally.lost,
-            // These two follow from the subscription's start, and have no counter.
+            // These two reasons follow from where the subscription started, and have no counter.
             End::Skipped(SkipReason::Start | SkipReason::HandledBefore) => return,
         };
         count(counter, ended.count);
@@ -155,7 +158,8 @@ impl PartitionMachine {
         } else if !matches {
             skipped(SkipReason::Filter)
         } else if state.skipped.as_ref().is_some_and(|skipped| skipped.skips(offset)) {
-            // An export lists the failed messages in the same set.
+            // An export adds the messages that a filter or a route has failed to `skipped`, so in an imported partition
+            // the reason is unknown.
             if self.is_imported() { Fate::Unknown } else { skipped(SkipReason::HandledBefore) }
         } else if self.lacks_end(state, outcomes, position) {
             Fate::Unknown

@@ -11,10 +11,12 @@ use super::{DeadLetter, DeliveryCounters, End, Position, SkipReason, Subscriptio
 use crate::ids::{Offset, SubscriptionId};
 use crate::partition::{Deleted, OffsetFilter, OffsetSet, PartitionMachine};
 
-/// The size of a partition's dead and expired messages from which the oldest are forgotten.
+/// The most bytes that the [`Outcomes`] of all subscriptions of a partition may take, without the cancelled messages.
+/// Beyond that, the oldest outcomes are forgotten.
 const OUTCOMES_BYTES_MAX: usize = 1 << 20;
 
-/// The sizes of a partition's cancelled and of its skipped messages from which no further one can be cancelled.
+/// The most bytes for the sets of cancelled messages, and for the sets of skipped messages, of all subscriptions of a
+/// partition. At either limit, no further message can be cancelled.
 const CANCELLED_BYTES_MAX: usize = 2 << 20;
 const SKIPPED_BYTES_MAX: usize = 5 << 20;
 
@@ -27,17 +29,18 @@ pub type OutcomesBySubscription = BTreeMap<SubscriptionId, Arc<Outcomes>>;
 /// The dead, expired and cancelled messages of a subscription.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcomes {
-    /// [`failures`] after the last recorded settlement. Any other value shows that some weren't recorded.
+    /// The value of [`failures`] after the last settlement that recorded outcomes. If the subscription's counters give
+    /// another value, some dead letters or expiries weren't recorded.
     pub(super) failures: u64,
-    /// Earlier messages may be missing from the sets.
+    /// The sets are complete from this offset on. Earlier messages may be missing from them.
     pub(super) complete_from: Offset,
     pub(super) dead: OffsetSet,
     pub(super) expired: OffsetSet,
     pub(super) cancelled: OffsetSet,
-    /// The attempts and the error of the newest dead letters, the oldest first.
+    /// The offset, the number of attempts and the error text of the newest dead letters, the oldest first.
     pub(super) errors: VecDeque<(Offset, u32, String)>,
     pub(super) cancelled_total: u64,
-    /// `None` until a leader of feature level 6 has begun this part of the record. Encoded apart.
+    /// The record of ends; `None` until a leader of feature level 6 has begun it. A checkpoint stores it separately.
     #[serde(skip)]
     pub(super) ends: Option<Ends>,
 }
@@ -66,7 +69,8 @@ impl Outcomes {
         self.sets().map(size).sum::<usize>() + errors
     }
 
-    /// The sets that may be forgotten. A seek needs all of `cancelled`.
+    /// The sets whose oldest offsets may be forgotten to save space. `cancelled` isn't among them, because a seek must
+    /// skip all cancelled messages again.
     fn sets(&self) -> impl Iterator<Item = &OffsetSet> {
         [&self.dead, &self.expired].into_iter().chain(self.ends.iter().map(|ends| &ends.failed))
     }
@@ -83,7 +87,7 @@ impl Outcomes {
         self.ends.iter_mut().for_each(|ends| ends.forget_before(end));
     }
 
-    /// Records `messages` ends, of which the log still has these `offsets`.
+    /// Records that a number of `messages` have ended in the same way. `offsets` lists those that the log still has.
     pub(super) fn add(&mut self, end: End, messages: u64, offsets: &OffsetSet) {
         match end {
             End::Dead => self.dead |= offsets,
@@ -153,7 +157,7 @@ impl SubscriptionState {
         skipped.range = new;
     }
 
-    /// Follows the log start.
+    /// Drops the outcomes and the skipped offsets of the messages before `log_start`, which retention has removed.
     pub(super) fn trim_outcomes(&mut self, log_start: Offset) {
         let is_gone = |set: &OffsetSet| set.first().is_some_and(|first| first < log_start);
         let outcomes = self.outcomes.as_mut().filter(|it| is_gone(&it.cancelled) || it.has_messages_before(log_start));
@@ -166,8 +170,8 @@ impl SubscriptionState {
         }
     }
 
-    /// Prepares the outcomes for a settlement that records some. If an older leader has ended messages without
-    /// recording them, no message before `log_end` counts as acknowledged.
+    /// Prepares the outcomes for a settlement that adds to them. A leader of an older version may have ended messages
+    /// without recording how. In that case, the ends of all messages before `log_end` count as unknown.
     pub(super) fn resume_outcomes(&mut self, log_end: Offset) {
         let outcomes = self.outcomes.get_or_insert_default();
         if outcomes.failures != failures(self.tally) {
@@ -193,7 +197,7 @@ impl PartitionMachine {
             && outcomes.map(|it| size(&it.cancelled)).sum::<usize>() < CANCELLED_BYTES_MAX
     }
 
-    /// Shrinks the largest record while all together are too large.
+    /// Shrinks the largest [`Outcomes`] until those of all subscriptions together fit into [`OUTCOMES_BYTES_MAX`].
     pub(in crate::partition) fn limit_outcomes(&mut self) {
         let all = self.subscriptions.states.values_mut().filter_map(|state| state.outcomes.as_mut());
         let mut all = Vec::from_iter(all);
@@ -204,8 +208,8 @@ impl PartitionMachine {
         }
     }
 
-    /// Follows a seek: cancelled messages stay settled, and the others may get new outcomes. A `snapshot` has settled
-    /// messages whose outcomes it doesn't tell.
+    /// Resets a subscription's outcomes after a seek. Cancelled messages stay settled, and all other messages may end
+    /// anew. `is_snapshot` says that the seek restored a snapshot, whose settled messages have unknown ends.
     pub(in crate::partition) fn reset_outcomes(&mut self, subscription: SubscriptionId, is_snapshot: bool) {
         let Some(state) = self.subscriptions.states.get_mut(&subscription) else { return };
         let Some(old) = state.outcomes.take() else { return };

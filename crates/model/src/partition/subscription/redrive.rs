@@ -38,9 +38,9 @@ pub struct RedriveMessage {
 /// The latest redrives of a partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RedriveLog {
-    /// Number of redrives ever.
+    /// The number of messages that were ever redriven.
     count: u64,
-    /// The subscription, position and dead letter of each, the oldest first.
+    /// The subscription, the position and the dead letter's id of each redriven message, the oldest first.
     latest: VecDeque<(SubscriptionId, Position, u64)>,
 }
 
@@ -52,7 +52,7 @@ impl RedriveMessage {
 }
 
 impl RedriveLog {
-    /// Number of redrives ever, over all subscriptions.
+    /// The number of messages that were ever redriven, over all subscriptions.
     pub fn count(&self) -> u64 {
         self.count
     }
@@ -78,7 +78,7 @@ impl Subscriptions {
     }
 
     /// The messages of a subscription that were redriven since [`RedriveLog::count`] was `seen`, and have had no
-    /// attempt yet. `None` if they aren't all remembered.
+    /// attempt yet. Returns `None` if the [`RedriveLog`] has already forgotten some of those redrives.
     pub fn redriven_since(&self, subscription: SubscriptionId, seen: u64) -> Option<Vec<(Position, Retry)>> {
         let RedriveLog { count, latest } = &self.redrives;
         let first = latest.len().checked_sub(usize::try_from(count.checked_sub(seen)?).ok()?)?;
@@ -88,8 +88,8 @@ impl Subscriptions {
         Some(waiting.filter(|(_, retry)| retry.attempts == 0).collect())
     }
 
-    /// Makes messages unsettled and due, as far as the limit allows. Those that were taken are in the [`RedriveLog`]
-    /// afterwards. The log ends before `end`.
+    /// Makes the command's messages unsettled and due, until the subscription has `retries_max` retries. Each accepted
+    /// message is added to the [`RedriveLog`]. `end` is the end of the log.
     pub(in crate::partition) fn redrive(
         &mut self,
         Redrive { subscription, retries_max, messages }: Redrive,
@@ -103,7 +103,8 @@ impl Subscriptions {
             if position.offset() < state.start || is_skipped || !position.is_possible(end) || !known.insert(letter) {
                 continue;
             }
-            // An unsettled message is delivered anyway: a seek or another of its dead letters came first.
+            // An unsettled message will be delivered anyway, because a seek or the redrive of another of its dead
+            // letters has reopened it.
             if state.is_settled(position) {
                 if state.retries.len() >= retries_max as usize {
                     break;
@@ -116,7 +117,7 @@ impl Subscriptions {
             }
             self.redrives.push(subscription, message);
         }
-        // Wakes the dispatchers.
+        // The dispatchers watch this counter, and look for redriven messages when it changes.
         self.seeks += 1;
         Ok(SubscriptionChanged { generation: state.generation })
     }

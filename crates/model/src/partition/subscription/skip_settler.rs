@@ -1,7 +1,8 @@
 //! Writes a subscription's [skipped](SubscriptionState::skipped) messages into the settled intervals of an export.
 //!
-//! Commands before 0.4.0 copy and restore only those intervals. Newer commands also keep the skipped messages and the
-//! outcomes, so the further intervals change no message's state in their copies.
+//! The backup and mirror commands before 0.4.0 copy and restore only the settled intervals, so their copies would
+//! deliver the skipped messages. Newer commands also keep the skipped messages and the outcomes, so the added intervals
+//! change no message's state in their copies.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::partition::OffsetFilter;
 pub struct SkipSettler<'a> {
     state: &'a mut SubscriptionState,
     skipped: Arc<OffsetFilter>,
-    /// From the subscription's start to the end of the exported log.
+    /// The offsets from the subscription's start to the end of the exported log.
     offsets: Range<Offset>,
     /// The time up to which delayed messages were released when the state was exported.
     released_ms: u64,
@@ -31,7 +32,8 @@ pub struct SkipSettler<'a> {
 pub struct TooManyIntervals;
 
 impl<'a> SkipSettler<'a> {
-    /// `None` if the subscription skips nothing. The exported log ends before `end`, and has so many `subscriptions`.
+    /// Returns `None` if the subscription skips nothing. `end` is the end of the exported log, and `subscriptions` is
+    /// the number of subscriptions in the partition.
     pub fn new(state: &'a mut SubscriptionState, end: Offset, released_ms: u64, subscriptions: usize) -> Option<Self> {
         let skipped = Arc::clone(state.skipped()?);
         let offsets = state.start()..end;
@@ -65,8 +67,8 @@ impl<'a> SkipSettler<'a> {
         Ok(())
     }
 
-    /// Settles the skipped ones among the next messages of a delayed lane. Successive calls must name all unsettled
-    /// messages of the lane, in order.
+    /// Settles the skipped messages among `places`, the next messages of a delayed lane. Successive calls must name all
+    /// unsettled messages of the lane, in order.
     pub fn settle_delayed(&mut self, lane: Lane, places: &[LanePosition]) -> Result<(), TooManyIntervals> {
         let start = self.offsets.start;
         for &place in places.iter().filter(|place| place.offset >= start) {
@@ -75,7 +77,8 @@ impl<'a> SkipSettler<'a> {
                 continue;
             }
 
-            // A later message may become due between two unreleased times, so no interval may span them.
+            // A message that is published later may become due between two due times that aren't released yet. An
+            // interval that spans those times would settle it.
             let is_released = place.due_ms <= self.released_ms;
             let joined = self.previous.filter(|it| it.lane == lane && (is_released || it.place.due_ms == place.due_ms));
             self.settle(lane, joined.map_or(place, |it| it.place)..place.next())?;

@@ -99,13 +99,14 @@ impl Snapshot {
         self.lanes.get(&lane).map_or(place, |settled| settled.first_unsettled(place))
     }
 
-    /// The offsets that the log's own lane holds as settled.
+    /// The settled offsets of [`Lane::LOG`], including all offsets before the start.
     pub fn settled_in_log(&self) -> impl Iterator<Item = Range<Offset>> {
         let intervals = self.lanes.get(&Lane::LOG).into_iter().flat_map(Settled::intervals);
         std::iter::once(Offset::ZERO..self.start).chain(intervals.map(|it| it.start.offset..it.end.offset))
     }
 
-    /// An offset from which no message is settled. The positions of a delayed lane don't limit its offsets.
+    /// An offset from which on no message is settled. A delayed lane is ordered by time, so its intervals can hold any
+    /// offset, and the result is then the highest offset.
     pub(super) fn end_offset(&self) -> Offset {
         let last_intervals =
             self.lanes.iter().filter_map(|(lane, settled)| Some((lane, settled.intervals().next_back()?)));
@@ -142,8 +143,9 @@ impl Snapshot {
     }
 }
 
-/// The most runs of [skipped](SubscriptionState::skipped) messages that a snapshot has as settled. A seek to it
-/// delivers the later ones again, and those with a priority or a delay.
+/// The most runs of consecutive [skipped](SubscriptionState::skipped) messages that a snapshot stores as settled. After
+/// a seek to the snapshot, the skipped messages of further runs are delivered, and so are skipped messages with a
+/// priority or a delay.
 const SKIPPED_RUNS_MAX: usize = 1_000;
 
 impl SubscriptionState {

@@ -82,7 +82,8 @@ impl SubscriptionState {
         self.lanes.values().map(Settled::len).sum()
     }
 
-    /// How many intervals settling these sorted positions would add. Retries don't count: they have their own limit.
+    /// How many intervals settling these sorted positions would add. Messages with a retry aren't counted, because
+    /// retries have their own limit.
     pub(in crate::partition) fn new_intervals(&self, positions: &[Position]) -> usize {
         let mut following = None;
         let is_isolated = |position: &&Position| {
@@ -148,6 +149,8 @@ impl SubscriptionState {
         self.settle_before(to);
     }
 
+    /// Drops the state of the messages before `log_start`, which retention has removed, and counts the unsettled ones
+    /// as lost.
     pub(super) fn trim_to(&mut self, log_start: Offset) {
         let gone = LanePosition::FIRST..LanePosition::at(log_start);
         if let Some(log) = self.lanes.get(&Lane::LOG) {

@@ -12,22 +12,22 @@ use crate::ids::{Offset, SubscriptionId};
 pub struct Unmatched {
     /// The leader's clock, for message traces.
     pub time_ms: u64,
-    /// The messages.
+    /// The ranges of messages, each with the subscriptions that skip it.
     pub ranges: Vec<UnmatchedRange>,
 }
 
 /// Consecutive messages without a priority or a delivery time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnmatchedRange {
-    /// Their offsets.
+    /// The offsets of the messages.
     pub offsets: Range<Offset>,
-    /// The subscriptions that skip them, each with its generation.
+    /// The subscriptions that skip the messages, each with its generation.
     pub subscriptions: Vec<(SubscriptionId, u32)>,
 }
 
 impl SubscriptionState {
     /// Settles messages that the filter doesn't match, and returns how many weren't settled yet. A message with a
-    /// failed attempt stays, because it has matched another filter of the subscription.
+    /// failed attempt stays unsettled, because an earlier filter of the subscription has matched it.
     pub(super) fn settle_unmatched(&mut self, offsets: Range<Offset>) -> u64 {
         let retries = self.retries.range(Position::at(offsets.start)..Position::at(offsets.end));
         let settled = self.lanes.entry(Lane::LOG).or_default();

@@ -7,19 +7,20 @@ use super::leases::Lease;
 use super::ready::Ready;
 use super::{Dispatcher, Position, SessionId};
 
-/// How long a retry waits for the credit of another consumer.
+/// How long a retry waits until another consumer has credit, before it goes back to the consumer that failed it.
 const RETRY_WAIT_MS: u64 = 500;
-/// How long a last attempt that wasn't charged waits for another consumer.
+/// Replaces [`RETRY_WAIT_MS`] for a message that failed its last attempt, if that failure wasn't counted because the
+/// consumer may be at fault.
 const LAST_ATTEMPT_WAIT_MS: u64 = 5_000;
-/// The shortest and the longest time until a limited session is checked again.
+/// The shortest and the longest pause until the dispatcher tries again to deliver to a session that it has limited.
 const RECHECK_MS: (u64, u64) = (2, 250);
 
-/// Where a message has last failed.
+/// The consumer at which a message has last failed, and how long the retry may wait for another consumer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FailedAt {
     pub(super) consumer: ConsumerId,
     wait_ms: u64,
-    /// Since when the retry waits for another consumer.
+    /// The time at which the retry began to wait for another consumer.
     waiting_since_ms: Option<u64>,
 }
 
@@ -32,7 +33,7 @@ pub(super) enum Allowed {
 }
 
 impl Dispatcher {
-    /// Assigns a session to a consumer. Only such sessions are compared with others.
+    /// Assigns a session to a consumer. Adaptive delivery compares and limits only sessions that have a consumer.
     pub fn identify(&mut self, session: SessionId, consumer: ConsumerId, is_pull: bool) {
         self.consumers.insert(consumer);
         self.sessions.identify(session, consumer, is_pull);
@@ -59,6 +60,8 @@ impl Dispatcher {
         self.allowed(session, now_ms) != Allowed::Nothing
     }
 
+    /// Whether adaptive delivery is active. It needs several consumers to compare, and pauses while the circuit breaker
+    /// is open.
     fn adapts(&self) -> bool {
         self.consumers.len() > 1 && !self.is_breaker_open()
     }
@@ -74,8 +77,9 @@ impl Dispatcher {
             (Some(true), _) => return Allowed::Probe,
             (Some(false), _) => true,
             _ if load.is_pull => false,
-            // The application may take any number of messages. Only those that it hasn't taken are limited.
-            // Every partition allows as many, so a slow consumer gets fewer.
+            // The client reports which messages its application has taken. Their number isn't limited, because the
+            // application chooses its own concurrency. Only the prefetched messages are limited. Each partition applies
+            // this limit by itself, so a slow consumer gets half of it.
             (_, Some(untaken)) if is_slow => untaken >= work / 2,
             (_, Some(untaken)) => untaken >= work.max(load.in_flight - untaken),
             (_, None) => is_slow && load.in_flight >= work,
@@ -83,21 +87,23 @@ impl Dispatcher {
         if is_full { Allowed::Nothing } else { Allowed::Any }
     }
 
-    /// Whether a session may get another message of a key that it has in flight. Clients report those as taken,
-    /// although they wait.
+    /// Whether a session may get another message of an ordering key that it already has in flight. Clients report such
+    /// messages as taken although they wait for the earlier ones, so this limit counts all messages in flight.
     pub(super) fn may_extend_key(&self, session: SessionId, now_ms: u64) -> bool {
         let load = self.adapts().then(|| self.sessions.load(session)).flatten().filter(|load| !load.is_pull);
         load.is_none_or(|load| self.consumers.get(load.consumer).is_none_or(|it| load.in_flight < it.work(now_ms)))
             && self.allowed(session, now_ms) == Allowed::Any
     }
 
-    /// When to try ready messages again that a limit may hold back. No event reports that such a limit has ended.
+    /// The time at which to try again to deliver the ready messages. A consumer's limit can end just because time
+    /// passes, so no event would wake the dispatcher.
     pub(super) fn recheck_ms(&self, now_ms: u64) -> Option<u64> {
         let pause_ms = (now_ms.saturating_sub(self.delivered_ms) / 2).clamp(RECHECK_MS.0, RECHECK_MS.1);
         (self.adapts() && self.has_ready(now_ms)).then(|| now_ms.saturating_add(pause_ms))
     }
 
-    /// Picks a probe for a failing consumer: if possible a message that has never failed, since another may be poison.
+    /// Picks the message with which to test a failing consumer. The message must never have failed, because a poison
+    /// message would fail at a healthy consumer too.
     pub(super) fn next_consumer_probe(&mut self) -> Option<(Position, Ready)> {
         let has_capacity = self.leases.len() + self.retries.len() < self.bounds.unsettled && !self.is_scattered();
         let mut keys = BTreeSet::new();
@@ -110,8 +116,10 @@ impl Dispatcher {
         })
     }
 
-    /// Picks the session for a message in `session`'s turn: another one if the message has failed there. `None`: the
-    /// message waits for another's credit, because this consumer has had no success since its last failure.
+    /// Picks the session that gets a message during the round-robin turn of `session`. If the message has last failed
+    /// at that session's consumer, a session of another consumer is preferred, except those in `without`. Returns
+    /// `None` if the message should wait for another consumer's credit, because its consumer has had no success since
+    /// its last failure.
     pub(super) fn avoid_failed_consumer(
         &mut self,
         position: Position,
@@ -134,8 +142,9 @@ impl Dispatcher {
         other.or((!waits).then_some(session))
     }
 
-    /// Counts a failure for its consumer, and reports it to the breaker unless it is specific to that consumer. Returns
-    /// whether it counts as an attempt, and the consumer that a retry should avoid.
+    /// Counts a failure for the consumer that had the lease. Also reports the failure to the circuit breaker, unless
+    /// other consumers work, which rules out an outage. Returns whether the failure counts as an attempt, and the
+    /// consumer that a retry should avoid.
     pub(super) fn judge_failure(
         &mut self,
         lease: super::LeaseId,

@@ -10,8 +10,9 @@
 //! counts once in the window, however often it fails, and it becomes a dead letter only after a later delivery has
 //! succeeded, or after the breaker has had a probe interval in which to open.
 //!
-//! A burst of bad messages looks like an outage too. So every other probe is the newest ready message. If that one
-//! succeeds, older ones open the breaker again, and the newest succeeds once more, the older ones no longer count.
+//! A burst of bad messages looks like an outage too. So every other probe is the newest ready message. The breaker
+//! takes the failures for such a burst after this sequence: the newest message succeeds, older messages open the
+//! breaker again, and the newest message succeeds once more. Failures of the older messages then no longer count.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -21,7 +22,8 @@ use crate::controls::BreakerPolicy;
 use crate::ids::Offset;
 use crate::limits::READ_AHEAD_MAX;
 
-/// How often failed probes double the read-ahead, to find a good message behind a burst of bad ones.
+/// The most times that failed probes double the read-ahead. Reading further ahead finds a good message behind a burst
+/// of bad ones.
 const READ_AHEAD_DOUBLINGS: u32 = 4;
 
 /// The state of a circuit breaker, for monitoring.
@@ -48,10 +50,10 @@ pub(super) struct Breaker {
     window: VecDeque<Sample>,
     /// When the breaker was created, or last closed.
     closed_ms: u64,
-    /// When the newest acknowledged delivery was made.
+    /// The delivery time of the newest delivery that was acknowledged.
     success_ms: u64,
     open: Option<Open>,
-    /// The probe that closed the breaker, until an older message succeeds.
+    /// The offset of the probe that last closed the breaker. It is forgotten once an older message succeeds.
     closed_by: Option<Offset>,
     /// Failures below this offset belong to a burst of bad messages, and don't count.
     burst_end: Offset,
@@ -68,12 +70,13 @@ struct Sample {
 struct Open {
     since_ms: u64,
     next_probe_ms: u64,
-    /// The last probe, which may have ended.
+    /// The lease of the last probe. That lease may have ended.
     probe: Option<LeaseId>,
-    /// Messages that opened the breaker or were probes. Others are preferred, since these may be poison.
+    /// The messages that opened the breaker or were probes. They may be poison, so the next probe is another message if
+    /// there is one.
     tried: BTreeSet<Position>,
     failed_probes: u32,
-    /// Whether a probe had succeeded, and the messages before it then failed.
+    /// Whether the breaker has opened again only because of messages that are older than the last successful probe.
     suspects_burst: bool,
 }
 
@@ -125,7 +128,7 @@ impl Breaker {
         self.open.as_ref().map_or(1, |open| 1 << open.failed_probes.min(READ_AHEAD_DOUBLINGS))
     }
 
-    /// Lets every message be a probe again.
+    /// Forgets which messages have been tried, so that each of them can be a probe again.
     pub(super) fn forget_tried(&mut self) {
         self.open.iter_mut().for_each(|open| open.tried.clear());
     }
@@ -174,7 +177,8 @@ impl Breaker {
         if (held.attempt > 1 && self.success_ms > held.first_delivered_ms) || held.position.offset() < self.burst_end {
             return;
         }
-        // A repeated failure adds nothing to the window, but opens the breaker if the successes have aged meanwhile.
+        // A repeated failure of a message adds nothing to the window. It can still open the breaker, because old
+        // successes leave the window.
         self.drop_old_successes(now_ms);
         if self.failed_ms(held.position).is_none() {
             self.push(Sample { failed: Some(held.position), time_ms: now_ms });
@@ -201,7 +205,7 @@ impl Breaker {
         failing_ms.max(self.closed_ms).saturating_add(self.policy.probe_interval_ms)
     }
 
-    /// When a message in the window failed.
+    /// The time of a message's failure, if the window has one.
     fn failed_ms(&self, position: Position) -> Option<u64> {
         self.window.iter().find(|sample| sample.failed == Some(position)).map(|sample| sample.time_ms)
     }

@@ -1,26 +1,26 @@
-//! Cancels messages, and tells what the replicated state doesn't know about a message yet (ADR 0117).
+//! Cancels messages, and reports the parts of a message's state that aren't replicated yet (ADR 0117).
 
 use super::pending::Outcome;
 use super::{Dispatcher, KeyHash, Position, WaiterId};
 use crate::partition::OffsetSet;
 
-/// What a dispatcher knows about a message.
+/// The state of one message, as only the dispatcher knows it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Inspection {
-    /// The attempt and the time of its delivery, if it is in flight.
+    /// The attempt number and the delivery time, if the message is in flight.
     pub in_flight: Option<(u32, u64)>,
-    /// Whether it is in flight, but its subscriber hasn't started it, and would return it on a recall.
+    /// Whether the message is in flight, but its subscriber hasn't started it and would return it on a recall.
     pub is_prefetched: bool,
-    /// The number of its failed attempts. The last one may be uncommitted.
+    /// The number of the message's failed attempts. The last attempt may not be committed yet.
     pub failed_attempts: u32,
-    /// Whether it is settled otherwise than by a cancellation. That may be uncommitted.
+    /// Whether the message was settled by anything but a cancellation. The settlement may not be committed yet.
     pub is_settled: bool,
-    /// Whether an uncommitted settlement ends it as expired.
+    /// Whether a settlement that isn't committed yet ends the message as expired.
     pub is_expiring: bool,
 }
 
 impl Dispatcher {
-    /// Looks a message up.
+    /// Returns the dispatcher's view of one message.
     pub fn inspect(&self, position: Position) -> Inspection {
         let mut uncommitted = self.proposed.iter().chain([&self.pending.on_commit]);
         Inspection {
@@ -52,7 +52,7 @@ impl Dispatcher {
 
     /// Cancels a message that is neither settled nor in flight.
     pub(super) fn end_as_cancelled(&mut self, position: Position, key: Option<KeyHash>, waiter: WaiterId) {
-        // An unread message is skipped when it is read.
+        // An unread message needs no settled position yet: it is skipped when it is read, because it is in `cancelled`.
         if position.place < self.read_upto(position.lane) || self.is_tracked(position) {
             self.settle_deleted(position, key);
         }

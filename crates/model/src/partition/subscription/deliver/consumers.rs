@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::leases::Lease;
 
-/// A consumer is suspect after it has failed this many new messages in a row. It is reliable with fewer in its last 8.
+/// A consumer is suspect once this many messages in a row have failed their first attempt there. It is reliable while
+/// its last 8 results have fewer such failures.
 const FAILURES_MIN: u32 = 3;
 /// A consumer is slow if a peer is faster by this factor.
 const PEER_FACTOR: u64 = 4;
@@ -12,9 +13,9 @@ const PEER_FACTOR: u64 = 4;
 const WORK_MS: u64 = 2_000;
 /// Messages that a consumer may hold before its speed is known.
 const WORK_MIN: u64 = 2;
-/// The period of the reported rate.
+/// The period over which a consumer's rate of acks is measured.
 const RATE_MS: u64 = 10_000;
-/// For how long an ack shows that a consumer works.
+/// For how long after its last ack a consumer is assumed to work.
 const WORKING_MS: u64 = 10_000;
 /// The time between probes doubles with each failure, up to these limits for a suspect and for a failing consumer.
 const SUSPECT_PROBE_MS: u64 = 50;
@@ -24,7 +25,7 @@ const FAILING_PROBE_MS: u64 = 1_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConsumerId(pub u64);
 
-/// How a consumer is treated.
+/// How the dispatcher rates a consumer, compared with the other consumers of the subscription, its peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ConsumerState {
     /// No peer is far better.
@@ -39,9 +40,9 @@ pub enum ConsumerState {
 /// A consumer's figures, for monitoring.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ConsumerFigures {
-    /// Acks.
+    /// The number of acks.
     pub acknowledged: u64,
-    /// Nacks and expired leases.
+    /// The number of nacks and expired leases.
     pub failed: u64,
     /// Recent acks per second.
     pub per_second: f64,
@@ -51,7 +52,8 @@ pub struct ConsumerFigures {
     pub state: ConsumerState,
 }
 
-/// Counts the events of the last `PERIOD_MS`, from the counts of two fixed periods.
+/// Estimates the number of events in the last `PERIOD_MS`. It counts them in fixed periods, and adds the current period
+/// to the part of the previous one that still lies within that time.
 #[derive(Clone, Copy, Debug, Default)]
 struct RecentCount<const PERIOD_MS: u64> {
     period: u64,
@@ -85,9 +87,10 @@ pub(super) struct Consumer {
     acknowledged: u64,
     failed: u64,
     in_flight: u64,
-    /// One bit for each of the latest results. A set bit is the first failure of a message: later ones may be poison.
+    /// One bit for each of the latest results, the newest in the lowest bit. A bit is set for the first failure of a
+    /// message. Later failures of a message are left out, because the message may be poison.
     failures: u8,
-    /// First failures since the last ack.
+    /// The number of messages that have had their first failure here since the last ack.
     streak: u32,
     has_just_failed: bool,
     /// Whether, since the last ack, a reliable peer has acknowledged a message that failed here.
@@ -102,7 +105,7 @@ pub(super) struct Consumer {
     delivered_ms: u64,
 }
 
-/// The best results among the consumers.
+/// The best results among the consumers. Each field may come from another consumer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Best {
     is_reliable: bool,
@@ -145,7 +148,8 @@ impl Consumer {
         self.has_just_failed = true;
     }
 
-    /// A step with one attempt is never retried at a peer, so a long streak must show whose fault it is.
+    /// Notes a failed step of a saga. A step that has only one attempt is never retried at a peer, so no peer can show
+    /// that this consumer is at fault. A long series of failures is taken as proof instead.
     pub(super) fn count_failed_step(&mut self) {
         self.is_at_fault |= self.streak >= 2 * FAILURES_MIN;
     }
@@ -154,7 +158,8 @@ impl Consumer {
         self.failures.count_ones() < FAILURES_MIN
     }
 
-    /// Whether the consumer is reliable, and is busy or has just succeeded. It may also hang.
+    /// Whether the consumer is reliable, and either has messages in flight or has recently succeeded. This is also true
+    /// of a consumer that hangs, which [`Consumer::works`] rules out.
     pub(super) fn may_work(&self, now_ms: u64) -> bool {
         let has_succeeded = self.acknowledged_ms.is_some_and(|ms| now_ms.saturating_sub(ms) < WORKING_MS);
         self.is_reliable() && (self.in_flight > 0 || (has_succeeded && !self.has_just_failed))
@@ -186,7 +191,7 @@ impl Consumer {
         (self.streak >= FAILURES_MIN && best.may_work).then(|| is_due(SUSPECT_PROBE_MS))
     }
 
-    /// How many messages are a few seconds of work.
+    /// The number of messages that the consumer acknowledges in [`WORK_MS`], but at least [`WORK_MIN`].
     pub(super) fn work(&self, now_ms: u64) -> u64 {
         self.work.at(now_ms).max(WORK_MIN)
     }

@@ -19,7 +19,7 @@ impl Dispatcher {
         self.is_paused
     }
 
-    /// Whether [`Dispatcher::set_expiring`] has asked to settle the expired messages.
+    /// Whether expired messages are settled even without a subscriber; see [`Dispatcher::set_expiring`].
     pub fn is_expiring(&self) -> bool {
         self.is_expiring
     }

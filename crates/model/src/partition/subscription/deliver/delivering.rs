@@ -10,7 +10,7 @@ use super::{Credits, Delivery, Dispatcher, KeyHash, KeyOrder, LeaseId, MessageMe
 use crate::ids::Offset;
 use crate::partition::trace::NOTES_MAX;
 
-/// The most waiting retries that one round skips, which limits its cost.
+/// The most messages that one dispatch round sets aside because they must wait. This limits the cost of a round.
 const SKIPPED_MAX: usize = 256;
 
 impl Dispatcher {
@@ -30,18 +30,18 @@ impl Dispatcher {
         self.sessions.insert(session, SessionKind::Pulling);
     }
 
-    /// Records that the session's application has taken all deliveries up to and including this lease.
+    /// Records that the session's application has taken all deliveries up to and including the lease `upto`.
     pub fn begin(&mut self, session: SessionId, upto: LeaseId) {
         self.sessions.begin(session, upto);
     }
 
-    /// Holds back the messages before an offset, because they can't be read now. Later ones are delivered, unless
-    /// their key must wait.
+    /// Holds back the messages before an offset, because they can't be read at the moment. Later messages are still
+    /// delivered, unless a message of their ordering key is held back.
     pub fn set_unreadable_before(&mut self, offset: Offset) {
         self.unreadable_before = offset;
     }
 
-    /// Whether a ready message is neither held back, nor behind one that is.
+    /// Whether there is a ready message that can be read, and that follows no unreadable message of its ordering key.
     pub(super) fn has_readable(&self) -> bool {
         let mut waiting_keys = BTreeSet::new();
         self.ready.keys().take(SKIPPED_MAX).any(|(position, key)| {
@@ -181,9 +181,10 @@ impl Dispatcher {
         count
     }
 
-    /// Picks the next message to deliver. At the limit of unsettled messages, only redeliveries and earlier messages of
-    /// their keys qualify, unless one of them waits for messages that aren't read yet. At the limit of settled
-    /// intervals, only redeliveries and messages that close a gap do, such as the first one of a priority lane.
+    /// Picks the next message to deliver. At the limit of unsettled messages, only redeliveries and the messages of
+    /// their ordering keys qualify. That limit is lifted while a retry waits for earlier messages that aren't read yet.
+    /// At the limit of settled intervals, only redeliveries and messages that open no new gap qualify, such as the
+    /// first message of a priority lane. `keys_with_retries` caches those ordering keys for one dispatch round.
     fn next_ready(&mut self, keys_with_retries: &mut Option<BTreeSet<KeyHash>>) -> Option<(Position, Ready)> {
         let full = self.leases.len() + self.retries.len() >= self.bounds.unsettled && !self.is_catching_up;
         if !full && self.is_scattered() {
@@ -253,9 +254,11 @@ impl Dispatcher {
         let first_delivered_ms = earlier.filter(|_| attempt > 1).map_or(now_ms, |retry| retry.first_delivered_ms);
         let error = earlier.map(|retry| retry.error.clone()).unwrap_or_default();
         let deadline_ms = now_ms.saturating_add(self.rules.ack_deadline_ms);
+
         let consumer = self.sessions.consumer(session);
         self.consumers.update(consumer, |it| it.delivered(now_ms));
         self.delivered_ms = now_ms;
+
         let lease = self.leases.insert(Lease {
             session,
             consumer,
@@ -274,12 +277,14 @@ impl Dispatcher {
             meta,
             key,
         });
+
         if let Some(breaker) = &mut self.breaker {
             breaker.delivered(lease, position);
         }
         self.last_leases.remove(&position);
         self.sessions.add_delivery(session, lease, meta.bytes);
         self.watch_expiry(session, meta, now_ms);
+
         let mut key_order = KeyOrder::None;
         if let Some(key) = key.filter(|_| self.rules.ordered) {
             key_order = if self.key_queues.is_free(key) { KeyOrder::First } else { KeyOrder::Next };

@@ -27,8 +27,9 @@ pub struct DispatchLimits {
 }
 
 impl DispatchLimits {
-    /// Each subscription's limits in a partition with this many subscriptions. A subscription above its new share gets
-    /// no new messages until it is below it.
+    /// The limits of each subscription in a partition that has this many subscriptions. They divide the partition's
+    /// limits equally. When a new subscription lowers the limits, a subscription that exceeds them gets no new messages
+    /// until it is below them.
     pub fn among(subscriptions: usize) -> Self {
         let share = |all: usize| all / subscriptions.max(1);
         Self {
@@ -73,7 +74,8 @@ impl DeliveryLimit {
 }
 
 impl Dispatcher {
-    /// The limit of dead letters comes first, because it causes retries.
+    /// The first limit that is reached, with its value. The limit of dead letters is checked first, because it causes
+    /// retries, and those then reach the other limits.
     pub(super) fn reached_limit(&self) -> Option<(DeliveryLimit, u64)> {
         let limits = [
             (DeliveryLimit::DeadLetters, self.dead_letters, self.bounds.dead_letters),

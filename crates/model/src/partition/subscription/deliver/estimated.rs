@@ -1,7 +1,8 @@
-//! Sessions whose clients prefetch, but don't report what their application has taken. The front end estimates that.
+//! Sessions whose clients prefetch, but don't report which messages their application has taken. The protocol's front
+//! end in the broker estimates that instead.
 //!
-//! While such a session lasts, every nack and every expired lease is a failed attempt. The estimate only decides about
-//! the deliveries that are in flight when the session is detached (ADR 0054).
+//! While such a session lasts, every nack and every expired lease is a failed attempt. The estimate is used only when
+//! the session is detached: it decides which of the deliveries in flight cost no attempt (ADR 0054).
 
 use super::{Dispatcher, LeaseId, Return, SessionId};
 
@@ -22,7 +23,8 @@ impl Dispatcher {
         self.leases.get(lease).is_some_and(|held| held.is_untaken)
     }
 
-    /// How a nack is applied.
+    /// The way in which a nacked message is returned: without an attempt if its application has probably not taken it,
+    /// and otherwise as the nack says.
     pub(super) fn nacked_as(&self, lease: LeaseId, returned: Return) -> Return {
         if self.is_untaken(lease) { Return::Untouched } else { returned }
     }

@@ -34,7 +34,8 @@ impl Dispatcher {
         }
         for (place, exclusion) in excluded {
             let position = Position { lane, place };
-            // A new leader reads messages again that are settled, or that matched an earlier filter.
+            // A new leader rereads messages that are already settled, or that an earlier filter matched and that were
+            // delivered. Those must not be excluded now.
             let is_known = self.is_settled(position) || self.is_skipped(place) || self.is_tracked(position);
             if !(begun..read.end).contains(&place) || is_known {
                 continue;
@@ -45,7 +46,7 @@ impl Dispatcher {
         self.offer(lane, read, candidates);
     }
 
-    /// The redriven messages that have had no attempt since.
+    /// The redriven messages that haven't been delivered since their redrive.
     pub fn redriven(&self) -> impl Iterator<Item = Position> {
         self.retries.iter().filter(|(_, retry)| retry.attempts == 0).map(|(position, _)| *position)
     }
@@ -72,19 +73,20 @@ impl Dispatcher {
         }
     }
 
-    /// The offset at which the next read of the log's own lane begins.
+    /// The offset at which the next read of [`Lane::LOG`] begins.
     pub fn unread(&self) -> Offset {
         self.first_unsettled(Lane::LOG, self.read_upto(Lane::LOG)).offset
     }
 
-    /// Whether no lane has unread messages, and the log's own lane is read exactly to its end.
+    /// Whether no priority lane has unread messages, and [`Lane::LOG`] is read exactly to its end.
     pub fn has_read_all(&self) -> bool {
         let is_read = |(lane, end): (&Lane, &LanePosition)| self.first_unsettled(*lane, self.read_upto(*lane)) >= *end;
         self.ends.get(&Lane::LOG).is_some_and(|end| end.offset == self.unread()) && self.ends.iter().all(is_read)
     }
 
-    /// Skips messages from [`Dispatcher::unread`] on that the filter doesn't match. Those before `shared_end` are in an
-    /// [`Unmatched`](crate::partition::subscription::Unmatched) command, and the others join the next settlement.
+    /// Skips messages that the filter doesn't match. They must begin at [`Dispatcher::unread`]. The caller settles the
+    /// messages before `shared_end` with an [`Unmatched`](crate::partition::subscription::Unmatched) command, which
+    /// serves many subscriptions. The later messages join this dispatcher's next settlement.
     pub fn offer_unmatched(&mut self, offsets: Range<Offset>, shared_end: Offset) {
         if offsets.start != self.unread() || offsets.is_empty() {
             return;

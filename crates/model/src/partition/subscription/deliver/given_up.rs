@@ -1,4 +1,5 @@
-//! Keeps the messages that a subscriber has given up while the dead-letter outbox is full.
+//! Keeps the messages that a subscriber has given up, by asking for a dead letter, while the dead-letter outbox is
+//! full.
 //!
 //! The log stores each of these messages as an ordinary retry. Only this dispatcher knows that the retry must not be
 //! delivered, so the next leader delivers the message again.

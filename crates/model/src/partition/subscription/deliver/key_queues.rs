@@ -124,7 +124,8 @@ impl KeyQueues {
         self.needs_refill.is_empty()
     }
 
-    /// Finds a key that needs a refill and that `may_be` allows, and the position to reread from.
+    /// Finds a key that needs a refill, and the position to reread from. Only a key and position that the predicate
+    /// `may_be` accepts are returned.
     pub(super) fn wanted(&self, may_be: impl Fn(KeyHash, Position) -> bool) -> Option<(KeyHash, Position)> {
         self.needs_refill.iter().find_map(|key| {
             let starts = self.queues.get(key)?.overflow_start.iter().rev();

@@ -5,9 +5,9 @@ use super::{Dispatcher, LeaseId, Position};
 /// The time until a message's acknowledgement arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AckLatency {
-    /// Since its publish time.
+    /// The time since the message's publish time.
     pub publish_ms: u64,
-    /// Since its last delivery.
+    /// The time since the message's last delivery.
     pub delivery_ms: u64,
 }
 
@@ -17,7 +17,7 @@ impl Dispatcher {
         self.leases.set_age(lease, age_ms);
     }
 
-    /// Measures the speed of a subscriber by an ack that arrives at `now_ms`. Called before the ack ends its lease.
+    /// Counts an ack that arrives at `now_ms` towards its subscriber's speed. Call it before the ack ends the lease.
     /// Returns the message's latency, if it is in flight under this lease.
     pub fn time_ack(&mut self, lease: LeaseId, now_ms: u64) -> Option<AckLatency> {
         let held = self.leases.get(lease)?;
@@ -26,7 +26,8 @@ impl Dispatcher {
         Some(AckLatency::new(held.age_ms, held.delivered_ms, now_ms))
     }
 
-    /// Counts the ack of a transaction for the message's consumer. Returns its latency, if it is in flight.
+    /// Counts an ack that is part of a transaction for the message's consumer. Returns the message's latency, if it is
+    /// in flight.
     pub fn latency_at(&mut self, position: Position, now_ms: u64) -> Option<AckLatency> {
         let held = self.leases.get(self.leases.at(position)?)?;
         self.consumers.count_ack(held, now_ms);

@@ -22,13 +22,15 @@ pub(super) struct Lease {
     pub(super) age_ms: u64,
     /// Whether the message's ack is waiting for earlier messages of its ordering key.
     pub(super) is_ack_deferred: bool,
-    /// Whether the session has left before its application took the message.
+    /// Whether the session was detached before its application took the message, by the broker's estimate. A nack or an
+    /// expiry of this lease then costs no attempt.
     pub(super) is_untaken: bool,
-    /// Whether the lease has left its session before the client reported it as taken. Its expiry costs no attempt.
+    /// Whether the session was detached or transferred before its client reported the message as taken. An expiry of
+    /// this lease then costs no attempt.
     pub(super) is_prefetched: bool,
     /// Whether the lease outlasts a transfer of leadership.
     pub(super) is_kept: bool,
-    /// Whether the failed attempt of a saga's step counts, once that is decided.
+    /// For a failed step of a saga, whether the failure counts as an attempt; `None` until that is decided.
     pub(super) verdict: Option<bool>,
     pub(super) meta: MessageMeta,
     pub(super) key: Option<KeyHash>,
@@ -91,7 +93,7 @@ impl Leases {
         self.next
     }
 
-    /// Issues no id below `next`.
+    /// Makes sure that no later lease gets an id below `next`.
     pub(super) fn skip_to(&mut self, next: LeaseId) {
         self.next = self.next.max(next);
     }

@@ -1,4 +1,4 @@
-//! Lends a subscription the parts of a partition's limits that the others don't use (ADR 0094).
+//! Lends a subscription the parts of a partition's limits that the other subscriptions don't use (ADR 0094).
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,11 @@ use crate::ids::SubscriptionId;
 use crate::limits::{INTERVALS_SHARED, UNSETTLED_MAX, UNSETTLED_SHARED};
 use crate::partition::subscription::Subscriptions;
 
-/// With fewer subscriptions, the shares are large, and loans could make the largest checkpoint larger.
+/// A partition grants loans only if it has at least this many subscriptions. With fewer, each subscription's own part
+/// of the limits is already large, and loans could increase the maximum size of a checkpoint.
 const LENDERS_MIN: usize = 12;
 
-/// Amounts of the limits that can be lent.
+/// An amount for each of the two limits that can be lent: either what a subscription uses, or what it may use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Use {
     /// See [`DispatchLimits::unsettled`].
@@ -19,13 +20,15 @@ pub struct Use {
     pub intervals: usize,
 }
 
-/// The limits of the subscriptions that exceed their shares in one partition. Only its leader has them.
+/// The raised limits of the subscriptions that exceed their equal part of one partition's limits. Loans aren't
+/// replicated: only the partition's leader knows them.
 #[derive(Debug, Default)]
 pub struct Loans(BTreeMap<SubscriptionId, Use>);
 
 impl Loans {
-    /// The limits of a subscription that has `used` so much. At its limit, it may take half of what the others have
-    /// left. Below its share, its loan ends.
+    /// Returns the limits of a subscription that currently has the amounts `used`. A subscription that has reached its
+    /// limit gets a loan of half of what the other subscriptions leave unused. The loan ends once the subscription is
+    /// below its equal part again.
     pub fn limits(&mut self, all: &Subscriptions, subscription: SubscriptionId, used: Use) -> DispatchLimits {
         let share = DispatchLimits::among(all.len());
         if all.len() < LENDERS_MIN || (used.unsettled < share.unsettled && used.intervals < share.intervals) {
@@ -49,7 +52,7 @@ impl Loans {
         DispatchLimits { unsettled: loan.unsettled, intervals: loan.intervals, ..share }
     }
 
-    /// Ends a subscription's loan. Its replicated state still counts.
+    /// Ends a subscription's loan. Its replicated retries and intervals still reduce what others can borrow.
     pub fn end(&mut self, subscription: SubscriptionId) {
         self.0.remove(&subscription);
     }

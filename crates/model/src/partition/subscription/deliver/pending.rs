@@ -33,7 +33,8 @@ pub(super) struct OnCommit {
     pub(super) answers: Vec<Answer>,
     /// Number of dead letters in the settlement.
     pub(super) dead_letters: usize,
-    /// The messages that the settlement ends as expired. A lookup tells them from those that are acknowledged late.
+    /// The messages that the settlement ends as expired. [`Dispatcher::inspect`](super::Dispatcher::inspect) needs them
+    /// to tell such a message from one that was acknowledged after its expiry.
     pub(super) expired: OffsetSet,
 }
 
@@ -62,7 +63,7 @@ impl Pending {
         self.settled.entry(lane).or_default().insert(places);
     }
 
-    /// Counts and notes a settled message as expired.
+    /// Counts a settled message as expired, and adds that outcome to the trace notes.
     pub(super) fn expire(&mut self, offset: Offset) {
         self.expired += 1;
         self.observed.push((offset, TraceOutcome::Expired, None));

@@ -1,4 +1,5 @@
-//! Returns the collected outcomes as settlements, and the answers once those are committed.
+//! Turns the collected delivery outcomes into settlements for the caller to propose. The answers to acks and nacks are
+//! released once their settlement is committed.
 
 use super::pending::{Answer, OnCommit, Pending};
 use super::{Dispatcher, WaiterId};

@@ -52,8 +52,8 @@ impl Dispatcher {
         let lanes = self.ends.iter().rev().filter(|(lane, _)| self.may_read_ahead(**lane));
         let mut unread = lanes.filter_map(|(lane, end)| {
             let place = self.first_unsettled(*lane, self.read_upto(*lane));
-            // Gaps below an earlier leader's settled or failed messages must be reread even at the limit, or they would
-            // never be settled.
+            // An earlier leader may have settled or failed messages beyond this position. The gaps below those messages
+            // must be reread even at the limit of intervals, or they would never be settled.
             let from = Position { lane: *lane, place };
             let mut with_retries = self.retries.range(from..=Position { place: LanePosition::LAST, ..from });
             let is_between = with_retries.next().is_some()
@@ -72,8 +72,9 @@ impl Dispatcher {
         self.intervals() >= self.bounds.intervals
     }
 
-    /// Whether a ready message or a retry could overtake the unread messages of a higher priority lane. The lowest one
-    /// counts, because a single call of [`Dispatcher::take`] may deliver them all.
+    /// Whether a ready message or a retry could overtake the unread messages of a higher priority lane. The lowest lane
+    /// with a ready message or a retry is compared, because a single call of [`Dispatcher::take`] may deliver all of
+    /// them.
     pub fn wants_higher(&self) -> bool {
         let lowest_retry = self.retries.keys().next().map(|position| position.lane);
         let lowest = self.ready.lowest_lane().into_iter().chain(lowest_retry).min();
@@ -134,6 +135,7 @@ impl Dispatcher {
         }
     }
 
+    /// Queues the reread messages of one ordering key, and makes them ready unless the key has outstanding messages.
     fn refill(&mut self, key: KeyHash, lane: Lane, candidates: &[Candidate], more: Option<LanePosition>) {
         if let Some(from) = self.key_queues.overflow_start(key, lane).filter(|_| lane.delayed) {
             // Skips messages that retention removed since the first read. No other read would settle them.
@@ -159,6 +161,7 @@ impl Dispatcher {
         self.drain_key_queue(key);
     }
 
+    /// Settles these positions without a delivery, except the messages that are in flight or have a failed attempt.
     pub(super) fn skip(&mut self, lane: Lane, places: Range<LanePosition>) {
         let settled = self.settled.entry(lane).or_default();
         if places.is_empty() {
@@ -181,7 +184,8 @@ impl Dispatcher {
         }
     }
 
-    /// Whether an earlier leader has left a message with a failed attempt, or in flight. Reading it changes nothing.
+    /// Whether a message has a failed attempt or is in flight. An earlier leader can leave such a message at a position
+    /// that this dispatcher hasn't read yet. Reading it then must not make it ready a second time.
     pub(super) fn is_tracked(&self, position: Position) -> bool {
         self.retries.contains_key(&position) || self.leases.at(position).is_some()
     }

@@ -75,7 +75,8 @@ impl ReadyQueue {
         self.remove(first).map(|ready| (first, ready))
     }
 
-    /// Removes and returns the last message that `wanted` accepts. It sees all messages, the first one first.
+    /// Removes and returns the last message that `wanted` accepts. `wanted` is called for every message, in the queue's
+    /// order, so it may keep state.
     pub(super) fn take_last(&mut self, mut wanted: impl FnMut(Position, &Ready) -> bool) -> Option<(Position, Ready)> {
         let messages = self.messages.iter().map(|(rank, ready)| (position(*rank), ready));
         let last =

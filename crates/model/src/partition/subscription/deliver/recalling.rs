@@ -1,4 +1,4 @@
-//! Lets a cancel or an expiry reach a message that is in flight (ADR 0117).
+//! Applies a cancellation or an expiry to a message that is in flight (ADR 0117).
 //!
 //! A client's reports of what its application has taken lag behind its handlers. So only the client knows whether a
 //! delivery has started. The dispatcher asks for the delivery back, and ends the message once the lease has ended.
@@ -7,13 +7,13 @@ use super::leases::Lease;
 use super::pending::Outcome;
 use super::{Dispatcher, KeyHash, LeaseId, MessageMeta, Position, SessionId, WaiterId};
 
-/// How long a cancel waits for a recalled delivery, before it is too late.
+/// How long a cancellation waits for the subscriber to return a recalled delivery. After that, it fails as too late.
 const RECALL_TIMEOUT_MS: u64 = 1_000;
 
 /// The time between searches for deliveries whose messages have expired.
 const EXPIRY_CHECK_MS: u64 = 1_000;
 
-/// Which messages in flight a cancel ends.
+/// Which of the messages in flight a cancellation may end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CancelMode {
     /// Only a message that its subscriber returns.
@@ -22,7 +22,7 @@ pub enum CancelMode {
     EvenIfRunning,
 }
 
-/// News about a delivery that its session hasn't asked for.
+/// A notification about a delivery, which the broker sends to a session without a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Notice {
     /// The session that got the delivery. It may have left since.
@@ -31,7 +31,7 @@ pub struct Notice {
     pub lease: LeaseId,
     /// The message's position.
     pub position: Position,
-    /// The news.
+    /// What the notice tells the subscriber.
     pub kind: NoticeKind,
 }
 
@@ -46,7 +46,8 @@ pub enum NoticeKind {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Recalls {
-    /// The cancels that wait for a recalled delivery, oldest first. Each belongs to a request that is being served.
+    /// The cancellations that wait for a recalled delivery, oldest first. Each belongs to a client's request that
+    /// hasn't been answered yet.
     cancels: Vec<WaitingCancel>,
     /// The time of the next search for expired deliveries. `None` while no recallable delivery can expire.
     expiry_check_ms: Option<u64>,
@@ -91,7 +92,8 @@ impl Dispatcher {
         match mode {
             CancelMode::EvenIfRunning => {
                 self.recalls.notices.push(Notice { session, lease, position, kind: NoticeKind::LeaseLost });
-                // The key's later leases stay, because a worker that misses the notice goes on to run their messages.
+                // The later leases of the same ordering key aren't revoked. A worker that misses the notice goes on to
+                // run their messages, so no other worker may get them.
                 self.end_lease(lease);
                 self.settle_deleted(position, key);
                 self.end_as_cancelled(position, key, waiter);
@@ -131,7 +133,7 @@ impl Dispatcher {
         std::mem::take(&mut self.recalls.notices)
     }
 
-    /// Begins the searches for expired deliveries, if this new delivery needs them.
+    /// Starts the periodic search for expired deliveries, if this new delivery can expire and can be recalled.
     pub(super) fn watch_expiry(&mut self, session: SessionId, meta: MessageMeta, now_ms: u64) {
         if meta.expires_ms > 0 && self.sessions.answers_recalls(session) {
             self.recalls.expiry_check_ms.get_or_insert(now_ms.saturating_add(EXPIRY_CHECK_MS));
@@ -155,7 +157,8 @@ impl Dispatcher {
             && (may_wait_for_key || !self.sessions.has_begun(held.session, lease))
     }
 
-    /// A returned message isn't delivered again, because [`Dispatcher::take`] settles it as expired.
+    /// Asks the subscribers to return the unstarted deliveries whose messages have expired. A returned message isn't
+    /// delivered again, because [`Dispatcher::take`] settles it as expired.
     fn recall_expired_leases(&mut self, now_ms: u64, time_of_day_ms: u64) {
         let mut can_any_expire = false;
         for (lease, held) in self.leases.iter() {

@@ -44,7 +44,7 @@ pub(super) struct SessionDeliveries {
     is_pull: bool,
     /// Whether the leases outlast a transfer of leadership.
     keeps_leases: bool,
-    /// Whether the client also reports what it takes of such leases.
+    /// Whether the session keeps its leases, and its client also reports which deliveries the application has taken.
     reports_taken: bool,
     /// Whether the client returns a delivery that it hasn't started, when it is asked to.
     answers_recalls: bool,
@@ -61,8 +61,8 @@ pub(super) struct Load {
 }
 
 impl SessionDeliveries {
-    /// The leases, oldest first, each with whether it counts as an attempt because the application has taken it. With
-    /// `first_counts`, the oldest always counts.
+    /// The leases, oldest first, each with whether it counts as an attempt because the application has taken it. If
+    /// `first_counts` is set, the oldest lease always counts.
     pub(super) fn attempts(self, first_counts: bool) -> impl Iterator<Item = (LeaseId, bool)> {
         let first = self.leases.first().copied().filter(|_| first_counts);
         let begun = if is_planted(Bug::StoredCountsAsTried) { LeaseId(u64::MAX) } else { self.begun };
@@ -133,7 +133,7 @@ impl Sessions {
         self.sessions.get(&session).is_some_and(|it| it.answers_recalls)
     }
 
-    /// The leases that a session's client has not reported as taken, if it keeps its leases and reports that.
+    /// The leases that a session's client hasn't reported as taken. Empty unless the session has `reports_taken`.
     pub(super) fn reported_untaken(&self, session: SessionId) -> impl Iterator<Item = LeaseId> {
         let reporting = self.sessions.get(&session).filter(|it| it.reports_taken).into_iter();
         reporting.flat_map(|it| it.leases.range((Bound::Excluded(it.begun), Bound::Unbounded))).copied()
@@ -164,7 +164,8 @@ impl Sessions {
         self.sessions.entry(session).and_modify(|deliveries| deliveries.is_estimated = true);
     }
 
-    /// The leases after a session's estimated progress. Empty for other sessions.
+    /// The leases that a session's application has probably not taken. Empty unless the session's progress is an
+    /// estimate.
     pub(super) fn estimated_untaken(&self, session: SessionId) -> impl Iterator<Item = LeaseId> {
         let estimated = self.sessions.get(&session).filter(|deliveries| deliveries.is_estimated).into_iter();
         estimated.flat_map(|it| it.leases.range((Bound::Excluded(it.begun), Bound::Unbounded))).copied()

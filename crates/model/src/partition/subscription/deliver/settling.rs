@@ -34,9 +34,9 @@ impl Dispatcher {
         self.answer_after_commit(waiter, Outcome::Done);
     }
 
-    /// Acknowledges a message only while its lease lasts, and only after the earlier ones of its ordering key. Returns
-    /// `false` if it has to wait for those: the waiter gets no answer then, and the acknowledgement takes effect with
-    /// theirs.
+    /// Acknowledges a message only while its lease lasts, and only after the earlier messages of its ordering key.
+    /// Returns `false` if the ack has to wait for those messages. The waiter then gets no answer, and the ack takes
+    /// effect when the earlier messages are acknowledged.
     pub fn acknowledge_in_order(&mut self, lease: Option<LeaseId>, position: Position, waiter: WaiterId) -> bool {
         let lease = lease.filter(|lease| self.holds(*lease, position));
         let mut of_key = lease.map(|lease| self.leases_of_key(lease)).unwrap_or_default();
@@ -68,7 +68,8 @@ impl Dispatcher {
         self.answer_after_commit(waiter, Outcome::Done);
     }
 
-    /// The leases of all messages in flight with the same ordering key, if order is kept.
+    /// The leases of all messages in flight that have the same ordering key as this lease. Empty if the subscription is
+    /// unordered.
     pub(super) fn leases_of_key(&self, lease: LeaseId) -> BTreeSet<LeaseId> {
         let key = self.leases.get(lease).and_then(|held| held.key).filter(|_| self.rules.ordered);
         key.into_iter().flat_map(|key| self.key_queues.outstanding(key)).filter_map(|out| self.leases.at(out)).collect()
@@ -187,8 +188,10 @@ impl Dispatcher {
         attempts
     }
 
-    /// Raises the limit by one attempt if a crash has hit a message's last one, and another message may have caused it.
-    /// The SDKs run a redelivery without an error text alone, so only a crash during such a one is its own fault.
+    /// Raises the subscription's limit of attempts by one, if a subscriber has crashed during a message's last attempt
+    /// and another message may have caused the crash. The caller restores the limit afterwards. This also clears the
+    /// message's error text. The SDKs run a redelivery without an error text while no other message runs, so only a
+    /// crash during such a redelivery is the message's own fault.
     fn spare_last_attempt(&mut self, lease: LeaseId) {
         let is_last = |held: &&Lease| self.rules.max_attempts.is_some_and(|most| held.attempt >= most);
         let Some(&Lease { position, attempt, .. }) = self.leases.get(lease).filter(is_last) else { return };
@@ -278,8 +281,8 @@ impl Dispatcher {
         attempts
     }
 
-    /// Takes back deliveries that aren't sent yet and have expired since [`Dispatcher::take`], and those ordered behind
-    /// them. No attempt is charged. Returns whether there were any.
+    /// Takes back the deliveries that aren't sent yet and whose messages have expired since [`Dispatcher::take`], and
+    /// the later deliveries of their ordering keys. They count as no attempt. Returns whether any were taken back.
     pub fn recall_expired(&mut self, deliveries: &[Delivery], now_ms: u64) -> bool {
         let time_of_day_ms = self.time_of_day_ms.unwrap_or(now_ms);
         let before = self.leases.len();
@@ -330,6 +333,8 @@ impl Dispatcher {
         key
     }
 
+    /// Ends a lease without an ack. The message becomes ready again, gets a retry, or becomes a dead letter. `chance`
+    /// is a random number for the retry jitter.
     pub(super) fn return_message(&mut self, lease: LeaseId, returned: Return, now_ms: u64, chance: u64) {
         let Some(held) = self.revoke_lease(lease) else { return };
         let Lease { position, attempt: attempts, first_delivered_ms, meta, key, .. } = held;
@@ -337,6 +342,7 @@ impl Dispatcher {
         if let Some(key) = key {
             self.recall_later_deliveries(key, lease);
         }
+
         let is_judged = held.verdict.is_some() || matches!(returned, Return::Postponed { .. });
         let (pause_ms, error, is_final) = match returned {
             Return::Failed { pause_ms, error } => (pause_ms, error, false),
@@ -344,6 +350,7 @@ impl Dispatcher {
             Return::DeadLetter { error } => (None, error, self.rules.max_attempts.is_some()),
             Return::Untouched => return self.release(position, meta, key),
         };
+
         let is_last = self.rules.max_attempts.is_some_and(|most| attempts >= most);
         if !is_final && !is_judged {
             let (counts, failed_at) = self.judge_failure(lease, &held, is_last, now_ms);
@@ -352,12 +359,14 @@ impl Dispatcher {
                 return self.release(position, meta, key);
             }
         }
+
         let pause_ms = pause_ms.unwrap_or_else(|| self.rules.retry.pause_ms(attempts, chance));
         let mut due_ms = now_ms.saturating_add(pause_ms);
         let earlier = self.retries.remove(&position).map(|retry| retry.error);
         let error = if error.is_empty() { earlier.unwrap_or_default() } else { error };
         self.pending.urgent = true;
         self.pending.observed.push((position.offset(), TraceOutcome::Returned, Some(held.delivered_ms)));
+
         if is_final || is_last {
             // The breaker may need more time to distinguish this message from an outage.
             let breaker = self.breaker.as_ref().filter(|_| !is_final);
@@ -372,6 +381,7 @@ impl Dispatcher {
                 self.given_up.insert(position, letter);
             }
         }
+
         let error = if self.retries.len() < self.bounds.errors { error } else { String::new() };
         let MessageMeta { bytes, expires_ms } = meta;
         let retry = Retry { attempts, due_ms, first_delivered_ms, bytes, expires_ms, key, error };

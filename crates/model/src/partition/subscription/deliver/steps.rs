@@ -1,7 +1,9 @@
-//! Judges the failed attempts of work that continues in another message: the next state of a saga.
+//! Decides whether the failed attempts of a saga's step count. Unlike other work, a step isn't retried with the same
+//! message: each attempt is a new message, which holds the saga's next state.
 //!
-//! The caller asks for a verdict, appends the next state, and then dismisses the delivery. The next message with the
-//! same ordering key inherits the failure, so retries elsewhere, probes and the breaker work as for one message.
+//! The caller asks [`Dispatcher::judge_step`] whether the attempt counts, appends the next state, and then ends the
+//! delivery with [`Dispatcher::dismiss`]. The next message with the same ordering key inherits the failure. So retries
+//! at another consumer, probes and the circuit breaker treat all attempts of a step as one message.
 
 use super::adapting::FailedAt;
 use super::consumers::Consumer;
@@ -13,16 +15,16 @@ use crate::limits::UNSETTLED_MAX;
 /// Which attempt of its step a delivery is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StepAttempt {
-    /// Another follows, or the step has only one.
+    /// Another attempt follows, or the step has only one attempt.
     Other,
-    /// The last of several.
+    /// The last of several attempts.
     Last,
 }
 
 /// The failures of a step so far.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FailedStep {
-    /// The first message that failed. The breaker knows the step by it.
+    /// The first message of the step that failed. The circuit breaker identifies the step by this position.
     position: Position,
     first_delivered_ms: u64,
     failures: u32,
@@ -57,7 +59,7 @@ impl Dispatcher {
         let counts = counts && !self.breaker.as_ref().is_some_and(is_undecided);
         self.leases.set_verdict(lease, counts);
         if let Some(key) = key.filter(|_| !(counts && is_last)) {
-            // A step that ends without a further attempt leaves its entry behind.
+            // Nothing removes the entry of a step that ends without a further attempt, so the map needs a limit.
             if self.failed_steps.len() >= UNSETTLED_MAX {
                 self.failed_steps.pop_first();
             }
@@ -75,7 +77,7 @@ impl Dispatcher {
         self.answer_after_commit(waiter, Outcome::Done);
     }
 
-    /// Makes a new message avoid the consumer at which its step has last failed.
+    /// Makes a new message of a saga avoid the consumer at which the saga's step has last failed.
     pub(super) fn inherit_failure(&mut self, position: Position, key: Option<KeyHash>) {
         let step = key.and_then(|key| self.failed_steps.get(&key));
         self.failed_at.extend(step.and_then(|step| Some((position, step.failed_at?))));

@@ -1,6 +1,5 @@
 use super::*;
 
-/// Unlimited credit.
 struct Endless;
 
 impl Credits for Endless {
@@ -42,13 +41,16 @@ fn an_ordered_ack_waits_for_earlier_messages_and_is_dropped_if_they_time_out() {
         let mut dispatcher =
             Dispatcher::new(SubscriptionId::new(1), rules, DispatchLimits::among(1), &state, LeaseId(1));
         dispatcher.join_prefetching(SessionId(1));
+
         let place = |at| LanePosition::at(Offset::new(at));
         let meta = MessageMeta { bytes: 5, expires_ms: 0 };
         let all = [0, 1, 2].map(|at| Candidate { place: place(at), meta, key: KeyHash::of(b"k") });
         dispatcher.offer(Lane::LOG, place(0)..place(3), &all);
         let out = dispatcher.take(0, &mut Endless, |_| false);
+
         assert!(!dispatcher.acknowledge_in_order(Some(out[1].lease), out[1].position, WaiterId(1)));
         assert_eq!(dispatcher.in_flight(SessionId(1)), (3, 15));
+
         if is_first_acked {
             // The lease with the deferred ack survives its own deadline.
             [&out[0], &out[2]]
@@ -59,6 +61,7 @@ fn an_ordered_ack_waits_for_earlier_messages_and_is_dropped_if_they_time_out() {
         } else {
             dispatcher.expire(1_000, || 0);
         }
+
         assert!(dispatcher.acknowledge_in_order(Some(out[2].lease), out[2].position, WaiterId(3)));
         assert_eq!(dispatcher.in_flight(SessionId(1)), (0, 0));
         let acknowledged = dispatcher.settlement(true).map_or(0, |settlement| settlement.acknowledged);
@@ -144,7 +147,8 @@ impl Queue {
         self.dispatcher.join(SessionId(self.handling_us.len() as u64));
     }
 
-    /// Delivers and acknowledges a batch after a pause. Returns the subscribers' shares of it, smallest first.
+    /// Delivers and acknowledges a batch after a pause. Returns how many of its messages each subscriber got, the
+    /// smallest number first.
     fn shares(&mut self, pause_ms: u64, batch: u64) -> Vec<u64> {
         let place = |at| LanePosition::at(Offset::new(at));
         let meta = MessageMeta { bytes: 5, expires_ms: 0 };

@@ -14,22 +14,23 @@ use crate::limits::SETTLEMENT_BYTES_MAX;
 /// The version byte of encoded [`TransferredLeases`].
 const VERSION: u8 = 1;
 
-/// The session of a transferred lease.
+/// The session id that stands for no session in a transferred lease.
 const NO_SESSION: SessionId = SessionId(u64::MAX);
 
-/// Added to each transferred lease, because its holder can't extend it while the group has no leader.
+/// The time that is added to each transferred lease, because its holder can't extend it while the Raft group has no
+/// leader.
 const GRACE_MS: u64 = 1_000;
 
 /// The leases of one subscription in one partition, on their way to the next leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferredLeases {
     generation: u32,
-    /// No earlier dispatcher of this series has used this lease id, or a higher one.
+    /// The lowest lease id that neither the sending dispatcher nor those that transferred leases to it have used.
     next_id: u64,
     leases: Vec<TransferredLease>,
 }
 
-/// The fields are those of [`Lease`].
+/// One lease on its way to the next leader. The fields have the same meanings as in [`Lease`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct TransferredLease {
     id: u64,
@@ -60,7 +61,7 @@ impl TransferredLeases {
         codec::decode("transferred leases", VERSION, SETTLEMENT_BYTES_MAX, bytes)
     }
 
-    /// The time until the last deadline.
+    /// The time until the last of the leases expires.
     pub fn longest_ms(&self) -> u64 {
         self.leases.iter().map(|lease| lease.remaining_ms).max().unwrap_or(0)
     }
@@ -111,20 +112,24 @@ impl Dispatcher {
         if transferred.generation != self.generation {
             return;
         }
+
         self.first_own_lease = self.leases.next_id().max(LeaseId(transferred.next_id));
         self.leases.skip_to(self.first_own_lease);
+
         for lease in transferred.leases {
             let TransferredLease { position, key, .. } = lease;
             // A transaction may have settled the message after the previous dispatcher's end.
             if self.is_settled(position) {
                 continue;
             }
+
             if let Some(retry) = self.retries.get(&position) {
                 self.schedule.remove(&(retry.due_ms, position));
             }
             if let Some(key) = key.filter(|_| self.rules.ordered) {
                 self.key_queues.mark_outstanding(key, position, None);
             }
+
             let continued = Lease {
                 session: NO_SESSION,
                 consumer: None,
@@ -152,8 +157,9 @@ impl Dispatcher {
         lease < self.first_own_lease
     }
 
-    /// Makes a message deliverable again after its lease has ended without a failed attempt. One that isn't read yet
-    /// gets the state that it has after a failover, so that it can't overtake earlier messages of its key.
+    /// Makes a message deliverable again after its lease has ended without a failed attempt. The message of a
+    /// transferred lease may not be read yet. It then waits for that read, as it would after a failover, so that it
+    /// can't overtake earlier messages of its key.
     pub(super) fn release(&mut self, position: Position, meta: MessageMeta, key: Option<KeyHash>) {
         let is_unread = position.place >= self.read_upto(position.lane);
         match (self.retries.get(&position).map(|retry| retry.due_ms), key) {

@@ -11,7 +11,6 @@ const SESSION: SessionId = SessionId(1);
 const CANCELLER: WaiterId = WaiterId(1);
 const SUBSCRIBER: WaiterId = WaiterId(2);
 
-/// Unlimited credit.
 struct Endless;
 
 impl Credits for Endless {
@@ -28,7 +27,7 @@ struct BusyWorker {
 }
 
 impl BusyWorker {
-    /// With a `key`, the subscription is ordered.
+    /// If the messages have a `key`, the subscription is ordered.
     fn new(key: Option<KeyHash>, expires_ms: u64, answers_recalls: bool) -> Self {
         let ordered = key.is_some();
         let rules =
