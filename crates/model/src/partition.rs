@@ -108,7 +108,7 @@ pub struct PartitionMachine {
     /// Import progress. Encoded after the stream state, and only in an imported partition.
     #[serde(skip)]
     import: Stage,
-    /// State that few partitions have. Encoded last, each part only if it is used.
+    /// The optional parts of the state. They are encoded last, and each only if it is used.
     #[serde(skip)]
     parts: Parts,
 }
@@ -368,7 +368,7 @@ impl PartitionMachine {
         changes
     }
 
-    /// Runs all checks before the first change, so that a rejection has no effect.
+    /// Applies a transaction. All checks run before the first change, so that a rejection has no effect.
     fn transact(&mut self, transaction: Transaction) -> Result<Committed, TransactionRejected> {
         if let Some(batches) = self.outgoing.committed(transaction.id) {
             return Ok(Committed { batches, duplicate: true });
@@ -400,6 +400,7 @@ impl PartitionMachine {
         changes
     }
 
+    /// The result of a command that can't fail and has no reply of its own. It reports the log start.
     fn log_start_reply(&self, changes: Vec<Change>) -> Applied {
         Applied { reply: Reply::LogStart(self.log_start()), changes, effects: Vec::new() }
     }

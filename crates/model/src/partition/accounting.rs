@@ -1,4 +1,4 @@
-//! Applies the commands that count what became of a subscription's messages.
+//! Applies the [`Accounting`] commands, which settle or remove messages and count them for their subscriptions.
 
 use std::ops::Range;
 
@@ -9,8 +9,8 @@ use crate::machine::Applied;
 use crate::reply::Reply;
 
 impl PartitionMachine {
-    /// The oldest offset that clients can read. It is after [`PartitionMachine::log_start`] while a stored log segment
-    /// has messages that [`Accounting::RemoveBefore`] has removed. Those also count as deleted.
+    /// The oldest offset that clients can read. It is beyond [`PartitionMachine::log_start`] while a stored log segment
+    /// still has messages that [`Accounting::RemoveBefore`] has removed. Those messages also count as deleted.
     pub fn first_offset(&self) -> Offset {
         self.parts.first_offset.max(self.log_start())
     }
@@ -51,7 +51,8 @@ impl PartitionMachine {
             Accounting::Trim { removed, lost } => {
                 let from = self.log_start();
                 if self.log_segments.trim_to(removed.end) {
-                    // After another trim, the leader's counts are for other messages than those removed now.
+                    // The leader's counts of lost messages apply only if exactly the offsets that it counted are
+                    // removed now. Another trim may have been applied in between.
                     if removed == (from..self.log_start()) {
                         lost.iter().for_each(|lost| self.subscriptions.trim_counted(lost, removed.end));
                     }

@@ -153,7 +153,8 @@ impl PartitionMachine {
     }
 }
 
-/// Decodes a batch's records if the stream index or priority lane index needs them. Otherwise only readers do.
+/// Decodes a batch's records if the stream index or the priority lane index needs them. Otherwise it returns no
+/// records, because the state machine needs only the header.
 pub(super) fn to_index(batch: &RecordBatch, is_keyed: bool) -> Result<Vec<Record>, AppendRejected> {
     if !is_keyed && !batch.header().flags.lanes {
         return Ok(Vec::new());

@@ -21,7 +21,7 @@ const FULL_BYTES: usize = 256 << 10;
 const FULL_DECODED_BYTES: u64 = 2 << 20;
 /// The most stream versions in a block.
 const VERSIONS_MAX: usize = 4_096;
-/// Bytes in front of each batch: two times and a length.
+/// The bytes in front of each batch in a block's content: its append time, its release time and its length.
 const PREFIX_BYTES: usize = 20;
 
 /// The largest encoded block.
@@ -30,11 +30,11 @@ pub const BLOCK_BYTES_MAX: usize = STORED_BATCH_BYTES_MAX + (256 << 10);
 /// A batch with its offset and times in the original log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopiedBatch {
-    /// The offset of its first record.
+    /// The offset of the batch's first record.
     pub base_offset: Offset,
-    /// When it was first appended.
+    /// When the batch was first appended.
     pub appended_ms: u64,
-    /// Its delayed messages are due after this time, as in [`ImportedBatch`](super::import::ImportedBatch).
+    /// The batch's delayed messages are due after this time, as in [`ImportedBatch`](super::import::ImportedBatch).
     pub released_ms: u64,
     /// The batch.
     pub batch: RecordBatch,
@@ -51,12 +51,14 @@ pub struct BlockSummary {
     pub max_timestamp_ms: u64,
 }
 
-/// The content of one entry of a rewrite, or of an import of a rewritten log.
+/// The batches of a range of offsets, compressed together. One log entry of a rewrite holds one block, and so does one
+/// entry that imports a rewritten log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Block {
-    /// The offsets.
+    /// The offsets that the block covers, and those that have records.
     pub summary: BlockSummary,
-    /// The streams whose last event was erased, each with the offset of that event. It remains the stream's version.
+    /// The streams whose last event was erased, each with the offset of that event. That offset remains the stream's
+    /// version.
     pub versions: Vec<(StreamKey, Offset)>,
     /// Whether a record has a priority or a delay.
     pub(super) has_lanes: bool,
@@ -67,7 +69,7 @@ pub struct Block {
 /// Collects batches into a [`Block`].
 #[derive(Debug)]
 pub struct BlockBuilder {
-    /// Its offsets end after the last batch or version.
+    /// The summary so far. Its offsets end after the last batch or version that was added.
     summary: BlockSummary,
     versions: Vec<(StreamKey, Offset)>,
     /// The offset after the last batch.
@@ -78,17 +80,18 @@ pub struct BlockBuilder {
 }
 
 impl CopiedBatch {
-    /// The offsets of its records.
+    /// The offsets of the batch's records.
     pub fn offsets(&self) -> Range<Offset> {
         self.base_offset..Offset::new(self.base_offset.get().saturating_add(self.batch.header().count.into()))
     }
 
-    /// A batch for each of the ascending ranges of `offsets`, which lie within this one. The whole keeps its bytes.
+    /// Cuts the batch into one batch for each range in `offsets`. The ranges must be ascending, and lie within this
+    /// batch. If the only range is the whole batch, its bytes stay as they are.
     pub fn parts(&self, partition: PartitionId, offsets: &[Range<Offset>]) -> Result<Vec<Self>, BatchError> {
         if offsets.is_empty() || offsets == [self.offsets()] {
             return Ok(offsets.iter().map(|_| self.clone()).collect());
         }
-        // The parts get checksums of their own.
+        // The parts get new checksums, which would hide any damage. So the batch's checksum is verified first.
         let batch = RecordBatch::decode(self.batch.bytes().clone(), partition)?;
         let slices = batch.slices(partition, &batch.positions(self.base_offset, offsets))?;
         Ok(slices.into_iter().zip(offsets).map(|(batch, it)| Self { base_offset: it.start, batch, ..*self }).collect())
@@ -110,7 +113,7 @@ impl BlockSummary {
         self.runs.iter().map(|(_, count)| u64::from(*count)).sum()
     }
 
-    /// Encodes the row of the block in the log entry `index`.
+    /// Encodes the storage row of this block, which is in the log entry `index`.
     pub fn encode_row(&self, index: u64) -> Bytes {
         codec::encode(VERSION, &(index, self))
     }
@@ -132,12 +135,12 @@ impl Block {
         codec::decode(WHAT, VERSION, BLOCK_BYTES_MAX, bytes)
     }
 
-    /// Bytes of its batches before the block's own compression.
+    /// The size of the block's batches before the block's own compression.
     pub fn bytes(&self) -> u64 {
         u64::from(self.content_bytes).saturating_sub((self.summary.runs.len() * PREFIX_BYTES) as u64)
     }
 
-    /// Whether it covers some offsets, and has batches and versions only there.
+    /// Whether the block covers at least one offset, and has batches and versions only within the covered offsets.
     pub fn is_well_formed(&self) -> bool {
         let offsets = &self.summary.offsets;
         !offsets.is_empty()
@@ -169,7 +172,8 @@ impl Block {
         self.summary.runs().map(batch).collect()
     }
 
-    /// Builds the block of `offsets` from ascending `batches` and `versions`. Leaves out what lies outside.
+    /// Builds the block that covers `offsets` from ascending `batches` and `versions`. Leaves out the records and
+    /// versions outside those offsets.
     pub fn of(
         partition: PartitionId,
         offsets: Range<Offset>,
@@ -187,7 +191,8 @@ impl Block {
         Ok(builder.finish(offsets.end))
     }
 
-    /// Checks a block of another cluster as a publisher's batches are checked, and derives its summary from them.
+    /// Validates a block from another cluster like the batches of a publisher. Returns the block rebuilt from its
+    /// batches, because its summary can't be trusted.
     pub fn checked(&self, partition: PartitionId) -> Result<Self, String> {
         let batches = self.batches().map_err(|error| error.to_string())?;
         let decoded: u64 = batches.iter().map(|it| u64::from(it.batch.header().uncompressed_len)).sum();
@@ -228,7 +233,7 @@ impl BlockBuilder {
         self.summary.offsets.end
     }
 
-    /// Whether the batch may be added. It always may if it is the first.
+    /// Whether the batch fits into the block. The first batch always fits.
     pub fn has_room(&self, batch: &RecordBatch) -> bool {
         self.content.is_empty()
             || (self.content.len() + batch.len_bytes() <= FULL_BYTES
@@ -243,7 +248,7 @@ impl BlockBuilder {
     /// Adds a batch, which must follow the earlier ones.
     pub fn push(&mut self, copy: &CopiedBatch) {
         let header = copy.batch.header();
-        // An overlap makes the block malformed.
+        // If the batch overlaps the previous one, the maximum makes [`Block::is_well_formed`] reject the block.
         let skipped = copy.base_offset.checked_since(self.batches_end).unwrap_or(u64::MAX);
         self.summary.runs.push((skipped, header.count));
         self.summary.max_timestamp_ms = self.summary.max_timestamp_ms.max(header.max_timestamp_ms);

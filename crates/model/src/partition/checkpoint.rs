@@ -78,7 +78,9 @@ impl PartitionMachine {
         if is_planted(Bug::DedupMissingInCheckpoint) {
             return codec::encode(FIRST.version, &Self { producers: Producers::default(), ..self.clone() });
         }
+
         let format = self.format();
+
         match format {
             WITH_PARTS | WITH_LEVEL_4_PARTS | WITH_JOBS | WITH_ENDS => {
                 let earlier = (self, &self.outgoing, &self.commits, &self.streams, self.import);

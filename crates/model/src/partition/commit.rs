@@ -32,11 +32,11 @@ pub use quorate_types::transaction::{HANDLE_ATTRIBUTE, partition_in_transaction,
 /// The log entry of a group commit. It is applied atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupCommit {
-    /// Identifies the outbox entries that this commit creates.
+    /// Identifies this group commit in the outbox entries that it creates.
     pub id: u128,
     /// The leader's wall-clock time.
     pub time_ms: u64,
-    /// [`Commits::count`] when the leader looked up the ids.
+    /// The value of [`Commits::count`] when the leader looked up the ids.
     pub seen: u64,
     /// Deliveries to acknowledge, none of them twice.
     pub acknowledged: Vec<Acknowledged>,
@@ -55,12 +55,12 @@ pub struct GroupCommit {
     /// Streams whose versions the leader has checked. Encoded after the other fields, with a separate command tag.
     #[serde(skip)]
     pub unchanged: Option<Unchanged>,
-    /// The topic's deduplication window, if ids must be kept for longer than by default. Encoded last, with a separate
-    /// command tag.
+    /// The topic's deduplication window, if ids must be kept for longer than by default. A commit that has this field
+    /// gets a separate command tag, and the field is encoded after the others.
     #[serde(skip)]
     pub window_ms: Option<u64>,
-    /// For each of `acknowledged`, the messages that the same transaction publishes. Only traces read them. Encoded
-    /// last, with a separate command tag.
+    /// For each element of `acknowledged`, the messages that the same transaction publishes. Only message traces read
+    /// them. A commit that has this field gets a separate command tag, and the field is encoded last.
     #[serde(skip)]
     pub outputs: Vec<Vec<Output>>,
 }
@@ -68,7 +68,7 @@ pub struct GroupCommit {
 /// The messages that one transaction of a group commit publishes to one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Output {
-    /// The index of their batch in [`GroupCommit::elsewhere`]; `None`: they are in [`GroupCommit::here`].
+    /// The index of the messages' batch in [`GroupCommit::elsewhere`]; `None`: they are in [`GroupCommit::here`].
     pub batch: Option<u32>,
     /// The position of the first message in that batch.
     pub position: u32,
@@ -92,7 +92,7 @@ impl Commits {
         self.count
     }
 
-    /// Ids of messages and transactions.
+    /// The remembered deduplication ids and transaction ids.
     pub fn ids(&self) -> &Ids {
         &self.ids
     }
@@ -117,7 +117,7 @@ impl PartitionMachine {
         self.outgoing.stalled(self.commits.held.values().map(|held| bytes_of(&held.batches)).sum(), now_ms)
     }
 
-    /// Runs all checks before the first change, so that a rejection has no effect.
+    /// Applies a group commit. All checks run before the first change, so that a rejection has no effect.
     pub(super) fn apply_group_commit(&mut self, index: u64, commit: GroupCommit) -> Applied {
         let end = self.next_offset;
         let base = if commit.here.is_some() { self.append_offset() } else { end };
@@ -159,7 +159,8 @@ impl PartitionMachine {
         self.commits.count += 1;
         acknowledged.iter().for_each(|acknowledged| self.acknowledge(acknowledged));
         for (id, held) in held {
-            // Counted for retention: a log of discarded half messages would never be trimmed otherwise.
+            // Half messages count towards the size and the age of the log. Otherwise retention would never trim a log
+            // that holds only discarded half messages.
             self.appended_bytes += bytes_of(&held.batches);
             self.open_times = Some(Times::with(self.open_times, time_ms));
             self.commits.held.insert(id, held);

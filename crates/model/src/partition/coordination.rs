@@ -1,4 +1,5 @@
-//! Applies the entries of Kafka's coordinator, and cuts the log of its partitions.
+//! Applies the entries of Kafka's coordinator. A coordinator's partition holds no records, so retention never trims its
+//! log. Instead, some entries *cut* the log: they trim it and store a checkpoint.
 
 use super::{LogSegment, PartitionMachine};
 use crate::coordinator::{Coordinator, CoordinatorEntry};
@@ -14,7 +15,7 @@ impl PartitionMachine {
 
     pub(super) fn coordinate(&mut self, index: u64, entry: CoordinatorEntry) -> Applied {
         let mut changes = self.skip(index);
-        // Cutting would remove records.
+        // A coordinator's entries trim the log regardless of retention, which would remove the records.
         if self.next_offset > self.log_start() {
             let reply = Reply::Refused("a partition with records can't be a coordinator".to_owned());
             return Applied { reply, changes, effects: Vec::new() };

@@ -65,7 +65,8 @@ impl Deleted {
         Ok(deleted)
     }
 
-    /// Adds the deletions of another log. The limit doesn't apply, because this log may reach further back.
+    /// Adds deletions that an import copies from its source. The limit on ranges doesn't apply, because this log may
+    /// reach further back than the source's, and so have more ranges.
     pub(super) fn import(&mut self, ranges: Vec<Range<Offset>>, log: Range<Offset>) {
         let deleted = insert(&mut self.places, ranges, &log);
         self.count += deleted;
@@ -83,7 +84,8 @@ impl Deleted {
         self.places.len()
     }
 
-    /// Forgets `freed`, whose records a rewrite has removed. The offsets before `first_offset` stay deleted.
+    /// Forgets the deleted ranges in `freed`, because a rewrite has removed their records. The offsets before
+    /// `first_offset` stay deleted.
     pub(super) fn forget(&mut self, freed: &[Range<Offset>], first_offset: Offset) {
         let mut gone = Settled::default();
         freed.iter().for_each(|range| gone.insert(places_of(&(range.start.max(first_offset)..range.end))));
@@ -133,7 +135,7 @@ impl Deleted {
     }
 }
 
-/// Adds the offsets that the log holds. Returns how many were new.
+/// Adds the offsets of `ranges` that lie within `log` to `places`. Returns how many were new.
 fn insert(places: &mut Settled, ranges: impl IntoIterator<Item = Range<Offset>>, log: &Range<Offset>) -> u64 {
     let mut deleted = 0;
     for range in ranges {

@@ -25,7 +25,7 @@ use crate::machine::Change;
 /// The gaps of a partition. Retention removes them with their log segments.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Gaps {
-    /// In order, and not adjacent.
+    /// The gaps, in order. No two are adjacent.
     ranges: Vec<Range<Offset>>,
     /// The end of the pending gap, which is beyond the end of the log.
     pending_end: Option<Offset>,
@@ -51,7 +51,7 @@ impl Gaps {
         self.ranges.retain(|gap| gap.end > log_start);
     }
 
-    /// Drops a pending gap that imports have passed.
+    /// Drops the pending gap once the log, which now ends at `end`, has reached the gap's end.
     pub(super) fn follow_end(&mut self, end: Offset) {
         self.pending_end = self.pending_end.filter(|pending_end| *pending_end > end);
     }
@@ -64,12 +64,12 @@ impl PartitionMachine {
         self.parts.gaps.pending_end.unwrap_or(self.next_offset)
     }
 
-    /// The first gap that ends after `offset`, unless it is pending.
+    /// The first gap that ends after `offset`. A pending gap isn't returned.
     pub fn next_gap(&self, offset: Offset) -> Option<Range<Offset>> {
         self.parts.gaps.after(offset).first().cloned()
     }
 
-    /// Makes the offsets before `end` a pending gap, as far as the log hasn't reached them.
+    /// Makes the offsets between the end of the log and `end` a pending gap. An existing pending gap never shrinks.
     pub(super) fn skip_to(&mut self, end: Offset) {
         if end > self.append_offset() {
             self.parts.gaps.pending_end = Some(end);

@@ -63,12 +63,12 @@ pub struct ImportedBatch {
     pub batch: Bytes,
 }
 
-/// A part of a log that is read from a data directory.
+/// A part of a partition's log that is read directly from a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogPart {
     /// A batch that was appended.
     Batch(ImportedBatch),
-    /// Copies.
+    /// A block of the copies that a rewrite has made.
     Block(Block),
 }
 
@@ -87,22 +87,24 @@ pub enum ImportStep {
         /// Half messages restart their age at this time, so that their producers have time to decide.
         time_ms: u64,
     },
-    /// Add a gap, if it begins at the end of the log.
+    /// Add these offsets to the log as a gap, if they begin at the end of the log.
     Gap(Range<Offset>),
-    /// Give clients' records no offset before this one. Imports can still use them.
+    /// Give clients' records no offset before this one. Imported records can still get the earlier offsets.
     SkipTo(Offset),
-    /// Like [`ImportStep::Finish`], and skip further offsets. No import can come between the two.
+    /// Like [`ImportStep::Finish`], and also skip offsets after the end of the log. One command does both, so that no
+    /// import can come between the two.
     FinishAndSkip {
         /// As in [`ImportStep::Finish`].
         series: u32,
         /// As in [`ImportStep::Finish`].
         time_ms: u64,
-        /// The number of offsets.
+        /// The number of offsets to skip.
         count: u64,
     },
     /// Remove the messages before this offset, as a client has at the source.
     RemoveBefore(Offset),
-    /// Append and delete the placeholders of a released command, so that no reader gets them.
+    /// Append the [placeholders](super::gaps::placeholder) that the backup or mirror command of an earlier release has
+    /// sent for a gap. The same entry deletes them, so that no reader gets them.
     Placeholders {
         /// As in [`ImportedBatch`].
         time_ms: u64,
@@ -118,9 +120,9 @@ pub enum ImportStep {
         /// The block.
         block: Block,
     },
-    /// Note what a mirror has seen of its source.
+    /// Store the state of the source's rewrites that a mirror has last seen.
     Source(SourceMarks),
-    /// Like [`ImportStep::Positions`], with the handled messages.
+    /// Like [`ImportStep::Positions`], with the part of the positions that needs feature level 5.
     PositionsWithJobs(Positions, Box<JobPositions>),
     /// Like [`ImportStep::PositionsWithJobs`], with the details of the schedules' progress.
     PositionsWithDetails(Positions, Box<JobPositions>, DetailsBySchedule),
@@ -158,13 +160,13 @@ pub struct Positions {
     pub staged: BTreeMap<u64, OutboxEntry>,
     /// Half messages, by id.
     pub held: BTreeMap<u128, HalfMessage>,
-    /// The handled messages of a queue. Encoded apart, as [`JobPositions`].
+    /// The handled jobs of a queue. They are encoded after the other fields, in [`JobPositions`].
     #[serde(skip)]
     pub handled: Option<Handled>,
-    /// The progress of schedules. Encoded apart, as [`JobPositions`].
+    /// The progress of schedules. It is encoded after the other fields, in [`JobPositions`].
     #[serde(skip)]
     pub schedules: ProgressBySchedule,
-    /// The details of that progress. Encoded apart, because they need feature level 6.
+    /// The details of the schedules' progress. They are encoded last, because they need feature level 6.
     #[serde(skip)]
     pub schedule_details: DetailsBySchedule,
 }
@@ -211,7 +213,7 @@ impl Positions {
         Some(jobs).filter(|jobs| *jobs != JobPositions::default())
     }
 
-    /// Removes the part that needs feature level 5.
+    /// Removes and returns the part of the positions that needs feature level 5; `None` if that part is empty.
     pub fn take_jobs(&mut self) -> Option<JobPositions> {
         let jobs = self.jobs();
         self.set_jobs(JobPositions::default());
@@ -250,7 +252,7 @@ impl Positions {
         Ok(positions)
     }
 
-    /// The topics in which the half messages ask for their decisions.
+    /// The topics that get the check-back messages of the half messages.
     pub fn check_topics(&self) -> impl Iterator<Item = TopicId> {
         self.held.values().filter_map(|held| Some(held.check?.topic))
     }
@@ -289,10 +291,12 @@ impl PartitionMachine {
         self.positions_with(|_| None)
     }
 
-    /// Like [`PartitionMachine::positions`]. The subscriptions' present filters show which further ends are unknown.
+    /// Like [`PartitionMachine::positions`]. `filter_of` gives each subscription's present filter. If that has changed,
+    /// the export marks the ends of the messages that the earlier filter may have skipped as unknown.
     pub fn positions_with(&self, filter_of: impl Fn(SubscriptionId) -> Option<FilterVersion>) -> Positions {
         let states = self.subscriptions.ids().filter_map(|id| Some((id, self.exported_state(id, filter_of(id))?)));
-        // A copy may still have the messages that a client has removed, and that retention has freed here.
+        // Retention has already freed these removed messages here, but a mirror or a backup may still have them. So
+        // they are exported as deleted.
         let freed = Some(Offset::ZERO..self.removed_before().min(self.log_start())).filter(|it| !it.is_empty());
         Positions {
             end: self.stable_offset(),
@@ -361,6 +365,7 @@ impl PartitionMachine {
 
     pub(super) fn import_step(&mut self, index: u64, step: ImportStep) -> Applied {
         let mut changes = if matches!(step, ImportStep::Placeholders { .. }) { Vec::new() } else { self.skip(index) };
+
         let outcome = match step {
             ImportStep::StartAt(next_offset)
             | ImportStep::SkipTo(next_offset)
@@ -397,13 +402,15 @@ impl PartitionMachine {
             ImportStep::SkipTo(offset) => self.begin_import(Offset::ZERO).map(|()| self.skip_to(offset)),
             ImportStep::RemoveBefore(offset) => self.begin_import(Offset::ZERO).map(|()| {
                 self.remove_before(&(Offset::ZERO..offset), &[]);
-                // The copy may have begun after the removed messages.
+                // The copy's log may start after the removed messages. `remove_before` then does nothing, but the
+                // offset must still be recorded.
                 self.parts.first_offset = self.parts.first_offset.max(offset.min(self.next_offset));
             }),
             ImportStep::Placeholders { time_ms, base_offset, batch } => {
                 return self.import_placeholders(index, time_ms, base_offset, batch);
             }
         };
+
         let end = outcome.map(|()| Appended { base_offset: self.next_offset, count: 0, duplicate: false });
         Applied { reply: Reply::Partition(end), changes, effects: Vec::new() }
     }

@@ -1,8 +1,9 @@
-//! Records which messages of a queue, or of its dead-letter topic, somebody has handled (ADR 0104).
+//! Records which messages of a queue, or of its dead-letter topic, are handled. These messages are called *jobs*
+//! (ADR 0104).
 //!
-//! An ack, a published dead letter, an expiry or a cancellation makes a message *handled*. A filter, a start or a seek
-//! only skips it. The leader *announces* the messages that are neither handled nor needed, and counts those when they
-//! are removed.
+//! An ack, a published dead letter, an expiry or a cancellation makes a message *handled*. A filter, a subscription's
+//! start or a seek only skips it. The leader *announces* the messages that aren't handled and that no subscription will
+//! deliver. When an announced message is removed, it is counted in [`Handled::removed`].
 
 mod apply;
 mod timed;
@@ -23,49 +24,54 @@ pub const HANDLED_BYTES_MAX: usize = 1 << 20;
 /// The state of a partition's jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Jobs {
-    /// `None`: the partition doesn't record them.
+    /// The record of handled jobs; `None` if the partition keeps none.
     pub handled: Option<Handled>,
-    /// The messages that the running rewrite leaves out, if it frees a queue.
+    /// The messages that the running rewrite leaves out, if its purpose is to free the space of a queue's jobs.
     pub freeing: Option<OffsetSet>,
-    /// The messages that the last such rewrite has left out. A redrive that raced with it must not name them.
+    /// The messages that the last rewrite of that kind has left out. A redrive that was proposed before the rewrite
+    /// finished may name them, and must not reopen them.
     freed: OffsetSet,
 }
 
 /// The handled and the announced messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handled {
-    /// All earlier messages count as handled.
+    /// All messages before this offset count as handled.
     floor: Offset,
+    /// The handled messages from `floor` on.
     offsets: OffsetSet,
-    /// The record began after subscriptions had read up to here, and the leader hasn't
-    /// [confirmed](JobsStep::Confirm) yet which of the earlier messages are handled. 0 afterwards.
+    /// The offset up to which subscriptions had read when this record began. The earlier messages are assumed to be
+    /// handled, until the leader [confirms](JobsStep::Confirm) which of them really are. The confirmation sets this to
+    /// 0.
     pub assumed_end: Offset,
     /// The end of the log when the topic stopped being a queue or a dead-letter topic. No later message is announced.
     pub closed_at: Option<Offset>,
-    /// The messages that no subscription takes, by the time when that was noticed.
+    /// The unhandled messages that no subscription will deliver, with the time at which the leader noticed that.
     pub announced: TimedOffsets,
     /// The dead-lettered messages, by the time of their last failure.
     pub failed: TimedOffsets,
     /// Number of announced messages that were removed.
     pub removed: u64,
-    /// When the latest of them was announced.
+    /// The latest time at which one of the removed messages was announced.
     pub removed_announced_ms: u64,
-    /// The jobs that became unhandled again, because a deleted subscription still owed them. No new subscription gets
-    /// them, because the deleted one may only have watched the queue. Encoded apart, and not copied.
+    /// The jobs that became unhandled again, because a subscription was deleted before it had processed them. No new
+    /// subscription gets them, because the deleted one may only have watched the queue. A checkpoint stores this field
+    /// separately, and exports leave it out.
     #[serde(skip)]
     pub abandoned: OffsetSet,
 }
 
-/// A step of a partition's leader. A new variant needs a new command tag.
+/// A command that changes a partition's [`Jobs`]. A new variant needs a new command tag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobsStep {
-    /// Start recording which messages are handled. `false` closes the record, and drops a closed one without messages.
+    /// With `true`, start recording which messages are handled. With `false`, close the record at the end of the log,
+    /// or drop it if it is closed and retention has removed all its messages.
     Record(bool),
     /// Change the announced messages.
     Announce {
         /// The leader's wall-clock time.
         time_ms: u64,
-        /// The messages that no subscription takes.
+        /// The messages to announce, because no subscription will deliver them.
         added: OffsetSet,
         /// Announced messages that are needed again, or were deleted.
         withdrawn: OffsetSet,
@@ -74,29 +80,33 @@ pub enum JobsStep {
     Forget(Offset),
     /// Begin a rewrite that leaves these messages out, unless one is running.
     BeginFreeing(Purpose, OffsetSet),
-    /// Finish that rewrite, unless a subscription may need one of its messages.
+    /// Finish the rewrite that [`JobsStep::BeginFreeing`] began, unless a seek, a redrive or a new subscription may
+    /// need one of the messages that it leaves out.
     FinishFreeing {
-        /// The rewrite.
+        /// The rewrite's generation.
         generation: u64,
         /// The leader's wall-clock time.
         time_ms: u64,
-        /// [`Subscriptions::seeks`](super::subscription::Subscriptions::seeks) when the leader found them unneeded.
+        /// The value of [`Subscriptions::seeks`](super::subscription::Subscriptions::seeks) when the leader found that
+        /// no subscription needs the messages.
         seeks: u64,
-        /// The subscriptions that the leader knew then, sorted.
+        /// The subscriptions that the leader knew at that time, sorted.
         subscriptions: Vec<SubscriptionId>,
     },
     /// Count the messages before [`Handled::assumed_end`] as handled, except these.
     Confirm(OffsetSet),
 }
 
-/// Starts recording handled messages, and then a subscription, unless it has started.
+/// A command that begins the record of handled jobs if there is none, and then starts a subscription unless it has
+/// already started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BeginRecorded {
     /// The subscription.
     pub subscription: SubscriptionId,
-    /// All messages from here on are delivered.
+    /// All messages from this offset on are delivered.
     pub start: Offset,
-    /// Set if the unhandled messages before `start` are delivered too, except those that these subscriptions need.
+    /// If set, the unhandled messages before `start` are delivered too, except those that one of the listed
+    /// subscriptions will deliver.
     pub takes_unhandled: Option<Vec<SubscriptionId>>,
 }
 
@@ -121,17 +131,18 @@ impl Handled {
         self.assumed_end == Offset::ZERO
     }
 
-    /// No earlier message is unhandled.
+    /// The offset before which all messages count as handled.
     fn first_unhandled(&self) -> Offset {
         self.floor.max(self.assumed_end)
     }
 
-    /// The size in a checkpoint.
+    /// The size of the record in a checkpoint, in bytes.
     pub fn bytes(&self) -> usize {
         self.offsets.bytes() + self.announced.bytes() + self.failed.bytes() + self.abandoned.bytes()
     }
 
-    /// Whether the record shows that nobody has handled a message. An abandoned job was handled by another consumer.
+    /// Whether the record shows that no subscription has handled a message. This is false for an abandoned job, because
+    /// some subscription did handle it.
     pub(super) fn lacks(&self, offset: Offset) -> bool {
         offset >= self.first_unhandled()
             && self.closed_at.is_none_or(|end| offset < end)
@@ -141,7 +152,8 @@ impl Handled {
 
     pub(super) fn insert(&mut self, offsets: &Range<Offset>) {
         self.offsets.insert_range(&(offsets.start.max(self.floor)..offsets.end));
-        // Single acks fill a bitmap of 65,536 offsets, which is mostly one run by the time the next begins.
+        // The set stores each block of 65,536 offsets as a bitmap while single acks fill it. By the time the acks reach
+        // the next block, it is mostly one run, which is far smaller.
         if offsets.start.get().saturating_sub(1) >> 16 != offsets.end.get().saturating_sub(1) >> 16 {
             self.offsets.compress();
         }
@@ -166,12 +178,12 @@ impl Handled {
         self.failed.change(|set| set.remove_before(offset));
     }
 
-    /// The record for a copy, in which the abandoned jobs are ordinary unhandled ones.
+    /// The record for a backup or a mirror, in which the abandoned jobs are ordinary unhandled jobs.
     pub(super) fn without_abandoned(self) -> Self {
         Self { abandoned: OffsetSet::default(), ..self }
     }
 
-    /// Drops what another log has recorded outside this one.
+    /// Drops the offsets outside `log` from a record that was imported from another partition.
     pub(super) fn clip(&mut self, log: &Range<Offset>) {
         let clip = |set: &mut OffsetSet| *set = std::mem::take(set).within(log);
         clip(&mut self.offsets);
@@ -188,7 +200,7 @@ impl PartitionMachine {
         &self.parts.jobs
     }
 
-    /// The deleted subscriptions of a queue whose jobs the leader hasn't [abandoned](Handled::abandoned) yet.
+    /// The deleted subscriptions of a queue whose jobs the leader hasn't marked as [abandoned](Handled::abandoned) yet.
     pub fn abandoning(&self, map: &ClusterMap) -> impl Iterator<Item = SubscriptionId> {
         let topic = self.partition.topic;
         let reports = map.reports_abandoned(topic) && !map.is_importing(topic) && !self.is_importing();

@@ -97,7 +97,7 @@ impl PartitionMachine {
         Applied { reply: Reply::Partition(outcome), changes, effects }
     }
 
-    /// Changes nothing if it fails.
+    /// Appends a Kafka batch, or recognises it as a retry. Changes nothing if it fails.
     fn append_kafka(&mut self, index: u64, append: KafkaAppend) -> Result<(Appended, Vec<Change>), AppendRejected> {
         let KafkaAppend { time_ms, scope, transaction, batch } = append;
         let batch = RecordBatch::trusted(batch).map_err(AppendRejected::Malformed)?;
@@ -130,7 +130,8 @@ impl PartitionMachine {
     }
 }
 
-/// An accepted batch has no negative numbers here.
+/// Converts a Kafka producer's id, epoch and sequence to a native stamp. They aren't negative in a batch that has
+/// passed validation.
 fn stamp_of(KafkaProducer { id, epoch, sequence }: KafkaProducer) -> ProducerStamp {
     ProducerStamp {
         id: ProducerId::new(id.unsigned_abs()),

@@ -44,7 +44,7 @@ pub struct Producer {
 pub struct InTransaction {
     /// The transactional id, which determines the coordinator.
     pub id: String,
-    /// Numbers the transactions of one coordinator in the order in which they began.
+    /// The transaction's serial number. A coordinator numbers its transactions in the order in which they begin.
     pub serial: u64,
     /// The coordinator aborts the transaction after this time.
     pub timeout_ms: u32,
@@ -57,7 +57,7 @@ pub struct TransactionEnd {
     pub producer: Producer,
     /// The transaction's serial number.
     pub serial: u64,
-    /// Whether it was committed.
+    /// Whether the transaction was committed.
     pub commit: bool,
 }
 
@@ -81,7 +81,7 @@ impl PartitionMachine {
     pub(super) fn check_kafka_transaction(&self, appending: &Appending<'_>) -> Result<(), AppendRejected> {
         match appending.transaction {
             None if !appending.is_transactional => Ok(()),
-            // The stream index would show the records before their commit.
+            // A keyed topic takes no transactions, because its stream index would show the records before their commit.
             Some(transaction) if !self.partition.topic.is_keyed() => {
                 self.kafka_transactions().check(producer_of(appending), transaction, Some(self.append_offset()))
             }
@@ -99,7 +99,7 @@ impl PartitionMachine {
         replaced.and_then(|replaced| self.abort(replaced)).into_iter().collect()
     }
 
-    /// The producers whose sequence numbers must not be forgotten.
+    /// The producers with an open transaction. Their sequence numbers must not be evicted or expired.
     pub(super) fn producers_in_transaction(&self) -> BTreeSet<ProducerId> {
         self.kafka_transactions().open().map(|(_, open)| open.tracked).collect()
     }

@@ -151,8 +151,8 @@ impl RetentionInputs<'_> {
         self.closing_due(retention, now_ms)
     }
 
-    /// The share of the strictest limit that a message has used up, `age_ms` after its append. From 1 on, retention may
-    /// remove it. Within a segment, all messages count as equally large.
+    /// The fraction of the strictest retention limit that the message at `offset` has used up, `age_ms` after its
+    /// append. From 1 on, retention may remove the message. Within a segment, all messages count as equally large.
     pub fn used(&self, retention: &Retention, offset: Offset, age_ms: u64) -> f64 {
         let end_of = |segment: &LogSegment| (segment.end.get(), segment.end_bytes);
         let (from, from_bytes) = self.log_segments.last_before(offset).map_or((0, 0), end_of);

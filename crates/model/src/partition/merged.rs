@@ -39,11 +39,11 @@ pub struct MergedPart {
     pub scope: u64,
     /// The stamp of the client's batch.
     pub stamp: ProducerStamp,
-    /// The position of its first record in the merged batch.
+    /// The position of the client batch's first record in the merged batch.
     pub position: u32,
-    /// The number of its records.
+    /// The number of records in the client's batch.
     pub count: u32,
-    /// Its checksum.
+    /// The checksum of the client's batch.
     pub crc: u32,
 }
 
@@ -97,7 +97,8 @@ impl PartitionMachine {
         applied
     }
 
-    /// Checks that every part lies within the batch, and is the only and next batch of its producer.
+    /// Checks that every part lies within the merged batch, is next in its producer's sequence, and is the only part of
+    /// that producer.
     fn check_parts(&self, merged: &MergedAppend) -> Result<(), AppendRejected> {
         let records = RecordBatch::trusted(merged.batch.clone()).map_err(AppendRejected::Malformed)?.header().count;
         let mut seen = BTreeSet::new();

@@ -9,8 +9,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::Payload;
 use crate::ids::Offset;
 
-/// A set of offsets. It takes about a bit per offset at worst, and a few bytes per 65,536 consecutive ones. So it must
-/// not be filled with a range that may span a [gap](super::gaps).
+/// A set of offsets. It takes about a bit per offset at worst, and a few bytes per 65,536 consecutive offsets. A
+/// [gap](super::gaps) can have up to 2^62 offsets, so never insert a range that may span one.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct OffsetSet(RoaringTreemap);
 
@@ -189,7 +189,7 @@ pub struct OffsetFilter {
     pub range: Range<Offset>,
     /// Offsets within the range.
     pub listed: OffsetSet,
-    /// Whether the listed offsets are skipped. Otherwise all others are.
+    /// Whether the listed offsets are skipped. If not, all other offsets of the range are skipped.
     pub skips_listed: bool,
 }
 

@@ -101,7 +101,7 @@ pub enum TransactionRejected {
         /// Entries in the outbox.
         batches: u64,
     },
-    /// A destination partition has used up its share of the outbox.
+    /// A destination partition has used up its part of the outbox.
     #[error("too many committed messages wait for one of its partitions; `quorate transaction ls` shows which")]
     Stalled,
     /// The primary partition has reached its limit of half messages.
@@ -124,7 +124,7 @@ pub enum TransactionRejected {
     /// The half message already has a conflicting decision.
     #[error("the half message was decided before: {}", .0.outcome())]
     Decided(Decision),
-    /// Ids or streams changed after the leader's lookup. The leader repeats the lookup.
+    /// Another command changed ids or streams after the leader's lookup. The leader repeats the lookup.
     #[error("another commit came first")]
     Stale,
     /// The append to the primary partition itself was rejected.
@@ -179,8 +179,8 @@ pub struct TransactionOutbox {
 }
 
 impl TransactionOutbox {
-    /// Builds the outbox of an imported partition. Each `series` maps to its own producer id, which differs from the
-    /// source's.
+    /// Builds the outbox of an imported partition. `series` determines the upper half of the entries' numbers, from
+    /// which the producer id is derived. So each `series` has its own producer id, which differs from the source's.
     pub(super) fn imported(series: u32, batches: impl Iterator<Item = OutboxEntry>) -> Self {
         let first = u64::from(series >> 1 | 1 << 30) << 32;
         let staged: BTreeMap<u64, OutboxEntry> = (first..).zip(batches).collect();
@@ -342,7 +342,8 @@ impl OutboxBatch {
         Ok((PartitionCommand::AppendOutboxBatch { time_ms, first_epoch, batch }, *merged.header()))
     }
 
-    /// How many of the entries the destination has, judging by its reply. They are always a prefix.
+    /// How many of the batch's entries the destination has appended, judging by its reply. They are always the first
+    /// entries of the batch.
     pub fn arrived(&self, answer: &Result<Appended, AppendRejected>) -> usize {
         match answer {
             Ok(_) => self.batches.len(),

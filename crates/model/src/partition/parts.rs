@@ -48,9 +48,9 @@ parts! {
     3 => first_offset: crate::ids::Offset;
     /// The offsets that a restore or a promotion has skipped.
     4 => gaps: super::gaps::Gaps;
-    /// Compaction and erasure.
+    /// The state of the rewrites, which carry out compaction and erasure.
     5 => rewrites: super::rewrite::Rewrites;
-    /// The last expiry of producers.
+    /// The mark that the last expiry of idle producers has set.
     6 => producer_mark: Option<super::producer_expiry::Mark>;
     /// The messages in object storage.
     7 => tier: super::tier::Tier;
@@ -58,11 +58,11 @@ parts! {
     8 => jobs: super::jobs::Jobs;
     /// The kind of the running rewrite.
     9 => rewrite_kind: Option<super::rewrite::RewriteKind>;
-    /// The messages that were staged for other partitions. `None`: they aren't tracked.
+    /// How far the log holds outbox entries and half messages; `None` if the partition doesn't track that.
     10 => staged: Option<super::staged::Staged>;
     /// The progress of schedules.
     11 => schedules: super::schedules::ScheduleLog;
-    /// The deletions before the log start. `None`: they aren't tracked.
+    /// The deletions before the log start; `None` if the partition doesn't track them.
     12 => trimmed_deletions: Option<super::trimmed_deletions::TrimmedDeletions>;
     /// The details of the schedules' progress.
     15 => schedule_details: super::schedules::DetailsBySchedule;

@@ -10,7 +10,7 @@ use crate::ids::PartitionId;
 use crate::limits::{BATCH_RECORDS_MAX, MERGED_BYTES_MAX};
 use crate::record::Record;
 
-/// A record batch without a producer, encoded as one piece.
+/// A record batch without a producer. Serde encodes it as one byte string, and not as a list of bytes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Payload(pub Bytes);
 
@@ -50,7 +50,8 @@ pub struct MergeBudget {
 }
 
 impl MergeBudget {
-    /// Adds batches, and returns whether they fit. The first call always succeeds.
+    /// Adds the sizes of these batches, and returns whether the merged batch is still within its limits. The first call
+    /// always returns `true`, so that a single large batch can be sent.
     pub fn take<'a>(&mut self, batches: impl IntoIterator<Item = &'a Payload>) -> bool {
         let is_first = self.records == 0;
         for batch in batches.into_iter().filter_map(|batch| batch.batch().ok()) {

@@ -1,5 +1,5 @@
-//! Forgets idle producers. They have no timestamps, so each expiry marks the newest of them, and the next one forgets
-//! those up to the mark (ADR 0093).
+//! Forgets idle producers. The table of producers has no timestamps. So each expiry command stores a [`Mark`] with its
+//! time and the newest append. The next one forgets the producers that haven't appended since that mark (ADR 0093).
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +7,8 @@ use super::PartitionMachine;
 use crate::command::PartitionCommand;
 use crate::limits::{PRODUCER_IDLE_MS, PRODUCERS_WITHOUT_EXPIRY};
 
-/// The producers up to `last_append` haven't appended since `time_ms`.
+/// A point in the order of appends. A producer whose last append is at or before `last_append` hasn't appended since
+/// `time_ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mark {
     last_append: u64,
@@ -28,7 +29,8 @@ impl PartitionMachine {
             Some(mark) if mark.time_ms < time_ms => {
                 self.producers.forget_clients_through(mark.last_append, &self.producers_in_transaction());
             }
-            // A mark in the future comes from a wrong clock, and is only replaced.
+            // There is no mark yet, or it lies in the future because of a wrong clock. No producer is forgotten, and a
+            // new mark is set.
             _ => {}
         }
         self.parts.producer_mark = Some(Mark { last_append: self.producers.last_append(), time_ms });

@@ -24,18 +24,19 @@ use crate::limits::{PRODUCER_WINDOW_BATCHES, PRODUCERS_PER_PARTITION_MAX};
 use crate::partition::AppendRejected;
 use crate::sabotage::{Bug, is_planted};
 
-/// The number of Kafka's sequence numbers.
+/// The number of different sequence numbers in Kafka's protocol. They wrap to 0 here.
 const KAFKA_SEQUENCES: u64 = 1 << 31;
 
-/// The ids that the broker's own producers never have; see [`Source::key`].
+/// The keys under which clients' producers are tracked. The broker's own producers have ids outside this range; see
+/// [`Source::key`].
 const CLIENT_IDS: std::ops::Range<ProducerId> = ProducerId::new(2)..ProducerId::new(1 << 62);
 
 /// All producers that the partition remembers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Producers {
     by_id: BTreeMap<ProducerId, Producer>,
-    /// Orders the producers by their last append. The key is its log index, or the next free number if producers have
-    /// shared an entry.
+    /// The producers in the order of their last appends. The key is the append's log index. If several producers have
+    /// appended in one log entry, the later ones get the next free numbers.
     by_last_append: BTreeMap<u64, ProducerId>,
 }
 
@@ -57,16 +58,16 @@ struct RememberedBatch {
     base_offset: Offset,
 }
 
-/// The command with which a batch arrives.
+/// The kind of sender from which a batch comes, which decides how its producer is tracked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Source {
     /// The broker's dead letters and audit events, and all clients' batches before feature level 3.
     Plain,
     /// A client's batch. Its producer id is tracked per caller, which `scope` identifies.
     Client { scope: u64 },
-    /// A Kafka client's batch. Its producer id is tracked per caller too, and apart from native ones.
+    /// A Kafka client's batch. Its producer id is tracked per caller too, and separately from native producer ids.
     Kafka { scope: u64 },
-    /// The outbox of another partition.
+    /// A batch from the outbox of another partition. `first_epoch` is the epoch of its first outbox entry.
     Outbox { first_epoch: u64 },
 }
 
@@ -150,7 +151,8 @@ impl Producers {
         if actual == expected {
             return Ok(SequenceCheck::Expected);
         }
-        // A sequence is behind another if it is in the half of all sequences that precedes it.
+        // Sequences wrap, so a sequence counts as earlier than the expected one if it is at most half of all sequences
+        // before it.
         let behind = |sequence: u64| expected.wrapping_sub(sequence) % KAFKA_SEQUENCES;
         if is_new_epoch || behind(actual) > KAFKA_SEQUENCES / 2 {
             return Err(AppendRejected::SequenceGap { producer: id, expected, actual });
@@ -181,8 +183,9 @@ impl Producers {
         }
     }
 
-    /// The stamp under which a producer is tracked. Copies a client's state from the plain id, and leaves the original,
-    /// which may be the broker's.
+    /// Returns the stamp with the id under which the producer is tracked. A client's producer that began before feature
+    /// level 3 has its state under the plain id, so that state is copied to the new id. The original stays, because it
+    /// may belong to one of the broker's own producers.
     fn tracked(&mut self, stamp: ProducerStamp, source: Source, index: u64) -> ProducerStamp {
         let id = source.key(stamp.id);
         if matches!(source, Source::Client { .. })
@@ -234,12 +237,13 @@ impl Producers {
         self.by_id.range(CLIENT_IDS).map(|(id, _)| id)
     }
 
-    /// The position of the newest append in the order of producers.
+    /// The highest key in `by_last_append`, which belongs to the newest append.
     pub(super) fn last_append(&self) -> u64 {
         self.by_last_append.last_key_value().map_or(0, |(last, _)| *last)
     }
 
-    /// Forgets the clients' producers whose last append is at or before a position, apart from those in `kept`.
+    /// Forgets the clients' producers whose key in `by_last_append` is at most `last_append`, apart from those in
+    /// `kept`.
     pub(super) fn forget_clients_through(&mut self, last_append: u64, kept: &BTreeSet<ProducerId>) {
         let stays = |id: &ProducerId, at: u64| at > last_append || !CLIENT_IDS.contains(id) || kept.contains(id);
         self.by_id.retain(|id, producer| stays(id, producer.last_append_index));

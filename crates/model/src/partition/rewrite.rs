@@ -1,6 +1,7 @@
 //! Rewrites, which remove records from the middle of the log (ADR 0089).
 //!
-//! The leader copies the survivors to the end of the Raft log, with their offsets. The older part is then purged.
+//! The leader copies the records that remain to the end of the Raft log, with their offsets. The older part of the Raft
+//! log is then purged. A rewrite's *generation* is the log index of its first entry.
 //!
 //! ```text
 //! log:  old copies, appends < end │ Begin │ appends ≥ end, mixed with copies < end │ Finish
@@ -36,45 +37,46 @@ pub enum CleanupStep {
     TrimSettled {
         /// The leader has found all messages before this offset settled.
         offset: Offset,
-        /// [`Subscriptions::seeks`](super::subscription::Subscriptions::seeks) at that time.
+        /// The value of [`Subscriptions::seeks`](super::subscription::Subscriptions::seeks) at that time.
         seeks: u64,
     },
     /// Begin a rewrite of the log up to its present end, unless one is running. The entry's index names its generation.
     Begin(Purpose),
-    /// Add copies, if they start at the cursor.
+    /// Add a block of copies to the running rewrite, if it starts at the rewrite's cursor.
     Copy {
-        /// The rewrite.
+        /// The rewrite's generation.
         generation: u64,
         /// The copies.
         block: Block,
     },
     /// Switch readers to the copies, if they are complete.
     Finish {
-        /// The rewrite.
+        /// The rewrite's generation.
         generation: u64,
         /// The leader's wall-clock time.
         time_ms: u64,
-        /// The tombstones that the rewrite has met.
+        /// The tombstones that the rewrite has removed and kept.
         tombstones: Tombstones,
         /// The unsettled messages that compaction has removed.
         lost: Vec<Lost>,
     },
     /// End a rewrite, and keep the old log.
     Abort {
-        /// The rewrite.
+        /// The rewrite's generation.
         generation: u64,
-        /// Whether the copies were wrong.
+        /// Whether the rewrite is aborted because its copies were wrong.
         has_failed: bool,
     },
-    /// Note that the partition has nothing to remove for these requests.
+    /// Mark these requests as fulfilled without a rewrite, because the partition has nothing to remove for them.
     Skip(Requests),
-    /// Change the tier.
+    /// Change the state of the messages in object storage.
     Tier(super::tier::TierStep),
-    /// Change the record of handled messages, or free those of a queue.
+    /// Change a queue's record of handled jobs, or free the space of such jobs.
     Jobs(super::jobs::JobsStep),
-    /// Replace the log of a copy, or limit a compaction.
+    /// Replace the log of a mirrored or restored partition, or make a compaction partial.
     Kind(RewriteKindStep),
-    /// Begin to track the messages that the partition stages for others.
+    /// Begin to track which log entries hold outbox entries or half messages, so that an erasure knows when to rewrite
+    /// them.
     TrackStaged,
     /// Change the record of how messages have ended.
     Ends(super::subscription::EndsStep),
@@ -97,7 +99,7 @@ impl CleanupStep {
 pub struct Purpose {
     /// The leader's wall-clock time at the beginning.
     pub time_ms: u64,
-    /// Whether records that a later one with their key replaces are removed.
+    /// Whether the rewrite is a compaction, which removes each record that is followed by a later one with its key.
     pub compacts: bool,
     /// With `compacts`, the tombstones before this offset are removed.
     pub tombstones_before: Offset,
@@ -105,7 +107,7 @@ pub struct Purpose {
     pub requests: Requests,
 }
 
-/// The tombstones that a compaction has met.
+/// Describes which tombstones a compaction has removed and kept. A tombstone is a record that deletes its key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tombstones {
     /// The offset after the last tombstone that was removed.
@@ -123,7 +125,7 @@ pub struct Rewrite {
     pub start: Offset,
     /// The end of the log when the rewrite began.
     pub end: Offset,
-    /// The offset from which copies are missing.
+    /// The next offset to copy. The offsets from `start` up to here are copied.
     pub cursor: Offset,
     /// The reason for the rewrite, and what it removes.
     pub purpose: Purpose,
@@ -151,7 +153,7 @@ pub struct Generation {
 pub struct SourceMarks {
     /// The source's compacted offset when the copy began.
     pub compacted_offset: Offset,
-    /// The source's [`Rewrites::freeing_rounds`] when its deletions were last copied.
+    /// The source's [`Rewrites::freeing_rounds`] when the mirror last copied its deletions.
     pub freeing_rounds: u64,
 }
 
@@ -164,17 +166,20 @@ pub struct Rewrites {
     pub finished: Generation,
     /// Number of finished rewrites.
     pub count: u64,
-    /// Index rows of earlier offsets may name the wrong log entry, so their messages are found by offset.
+    /// The records before this offset may have moved to other log entries. Their rows in the priority lane index and
+    /// the stream index may still name the old entry, so readers find them by offset instead.
     pub moved_below: Offset,
     /// The requests that are fulfilled.
     pub fulfilled: Requests,
-    /// Rewrites whose copies were wrong, since the last finished one.
+    /// The number of rewrites whose copies were wrong, since the last finished rewrite.
     pub failures: u32,
-    /// The requests at the time of the last failure. A newer one starts another attempt.
+    /// The requests at the time of the last failure. After too many failures, only a newer request starts another
+    /// rewrite.
     failed_at: Requests,
     /// Recent compactions, the oldest first: the end of each, and when it finished.
     compactions: Vec<(Offset, u64)>,
-    /// The tombstones after the last compaction. `removed_end` covers the earlier ones too.
+    /// The state of the tombstones after the last compaction. `removed_end` also covers those that earlier compactions
+    /// have removed.
     tombstones: Tombstones,
     /// The bytes that had been appended when the last compaction began.
     compacted_bytes: u64,
@@ -185,9 +190,11 @@ pub struct Rewrites {
     copied_from: Offset,
     /// Number of rewrites that have freed deleted ranges.
     pub freeing_rounds: u64,
-    /// The deleted ranges that were freed last. Exports still name them, for mirrors that are a little behind.
+    /// The deleted ranges that the last such rewrite has freed. Exports still list them as deleted, for mirrors that
+    /// haven't copied these deletions yet.
     pub freed: Vec<Range<Offset>>,
-    /// Periods of the stream index that are older than the two which it knows itself.
+    /// The first offsets of older periods of the stream index. The stream state holds only two periods, and each
+    /// rewrite begins another.
     pub(super) older_periods: Vec<Offset>,
     /// In a mirror, the state of the source's rewrites that it has last seen.
     pub source: SourceMarks,
@@ -196,18 +203,18 @@ pub struct Rewrites {
 /// A block that a replica adds to its index of copies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockRows {
-    /// The rewrite, or [`IMPORTED`].
+    /// The generation of the block's rewrite, or [`IMPORTED`].
     pub generation: u64,
-    /// The log entry of the block.
+    /// The index of the log entry that holds the block.
     pub index: u64,
     /// The block's offsets.
     pub summary: BlockSummary,
-    /// The stream index rows of a rewrite. They are searched once it is finished.
+    /// The block's rows for the stream index, in a keyed topic. Lookups search them only once the rewrite is finished.
     pub streams: Option<StreamRows>,
 }
 
 impl Rewrites {
-    /// No key has two records before this offset.
+    /// The offset up to which the log is compacted: no key has two records before it.
     pub fn compacted_offset(&self) -> Offset {
         self.compactions.last().map_or(Offset::ZERO, |(end, _)| *end)
     }

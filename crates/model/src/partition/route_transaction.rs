@@ -1,4 +1,5 @@
-//! A route's transaction with large copies or with failed messages, which a plain [`Transaction`] can't express.
+//! The transaction of a route that copies a large batch to several partitions, or that has failed for some messages. A
+//! plain [`Transaction`] can't express either.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use super::{AppendRejected, Committed, PartitionMachine, Payload, Transaction, T
 use crate::ids::PartitionId;
 use crate::limits::{OUTBOX_BYTES_MAX, ROUTE_DESTINATIONS_MAX, TRANSACTION_BYTES_MAX};
 
-/// The size up to which copies may fill the outbox. A checkpoint has that much space for it.
+/// The size up to which copies of a batch may fill the outbox. The limit on a checkpoint's size reserves this much for
+/// the outbox.
 const OUTBOX_WITH_COPIES_BYTES_MAX: u64 = OUTBOX_BYTES_MAX + TRANSACTION_BYTES_MAX as u64;
 
 /// A transaction of a route.
@@ -22,12 +24,12 @@ pub struct RouteTransaction {
     pub copies: Vec<PartitionId>,
     /// The acknowledged messages that didn't reach all their destinations, with the error. They count as failed.
     pub failures: BTreeMap<Position, String>,
-    /// Whether the failed messages become dead letters instead.
+    /// Whether the failed messages become dead letters, instead of only being counted.
     pub dead_letters: bool,
 }
 
 impl PartitionMachine {
-    /// Runs all checks before the first change, so that a rejection has no effect.
+    /// Applies a route's transaction. All checks run before the first change, so that a rejection has no effect.
     pub(super) fn transact_route(&mut self, route: RouteTransaction) -> Result<Committed, TransactionRejected> {
         let RouteTransaction { mut transaction, copies, failures, dead_letters } = route;
         if let Some(batches) = self.outgoing.committed(transaction.id) {

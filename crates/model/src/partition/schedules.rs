@@ -1,7 +1,8 @@
 //! The progress of the [schedules](crate::meta::schedules) that publish to a partition (ADR 0116).
 //!
-//! One log entry appends occurrences and moves the progress past them, so that each is published once. The leader
-//! decides what is due. Replicas only check that it has seen the latest step, and no older cluster map than that one.
+//! One log entry, a *step*, appends occurrences and moves the progress past them, so that each is published once. The
+//! leader decides what is due. Replicas only check that the leader had seen the previous step, and that its cluster map
+//! isn't older than that step's.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ use crate::reply::Reply;
 /// The progress of each schedule that has had an occurrence.
 pub type ProgressBySchedule = BTreeMap<ScheduleName, ScheduleProgress>;
 
-/// The details of each schedule that has any. They end with its progress.
+/// The [`ProgressDetails`] of each schedule that has any. They are dropped together with the schedule's progress.
 pub type DetailsBySchedule = BTreeMap<ScheduleName, ProgressDetails>;
 
 /// The state of a partition's schedules.
@@ -25,9 +26,10 @@ pub type DetailsBySchedule = BTreeMap<ScheduleName, ProgressDetails>;
 pub struct ScheduleLog {
     /// The number of steps and imports so far.
     pub steps: u64,
-    /// The version of the cluster map in the last step. An older map may have a schedule whose progress is dropped.
+    /// The version of the cluster map in the last step. Steps with an older map are refused, because that map may still
+    /// have a deleted schedule, whose progress is already dropped.
     pub map_version: u64,
-    /// The progress.
+    /// The progress of each schedule.
     pub progress: ProgressBySchedule,
 }
 
@@ -42,7 +44,7 @@ pub struct ScheduleProgress {
     pub published: u64,
     /// The number of occurrences that were left out.
     pub missed: u64,
-    /// The planned time and the offset of the last published one.
+    /// The planned time and the offset of the last published occurrence.
     pub last: Option<(u64, Offset)>,
     /// Whether the progress was imported. The imported log may have later occurrences.
     pub is_imported: bool,
@@ -55,7 +57,7 @@ pub struct ProgressDetails {
     pub dropped: u64,
     /// The number of times of day that got no occurrence of their own, because the clocks were put forward.
     pub clock_skipped: u64,
-    /// `None`: the schedule has no times of day.
+    /// The progress in local time; `None` if the schedule has no times of day.
     pub local: Option<LocalProgress>,
 }
 
@@ -69,20 +71,21 @@ pub struct LocalProgress {
     pub through_ms: u64,
 }
 
-/// A step of a partition's leader.
+/// A command that publishes the due occurrences of schedules, and updates their progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleStep {
     /// The leader's wall-clock time.
     pub time_ms: u64,
-    /// [`ScheduleLog::steps`] when the leader read the progress.
+    /// The value of [`ScheduleLog::steps`] when the leader read the progress.
     pub seen: u64,
-    /// The version of the cluster map from which it took the schedules.
+    /// The version of the cluster map from which the leader took the schedules.
     pub map_version: u64,
     /// The new progress of some schedules.
     pub changes: Vec<ProgressChange>,
-    /// The occurrences.
+    /// The messages of the occurrences to publish.
     pub batch: Option<Payload>,
-    /// The details that change with the progress. Encoded apart, because they need feature level 6.
+    /// The details that change with the progress. They are encoded after the other fields, because they need feature
+    /// level 6.
     #[serde(skip)]
     pub details: DetailsBySchedule,
 }
@@ -92,9 +95,10 @@ pub struct ScheduleStep {
 pub struct ProgressChange {
     /// The schedule.
     pub name: ScheduleName,
-    /// `None`: the schedule is deleted.
+    /// The new progress; `None` if the schedule is deleted.
     pub progress: Option<ScheduleProgress>,
-    /// The planned time of its last occurrence in the step's batch, and the position of that.
+    /// The planned time of the schedule's last occurrence in the step's batch, and that message's position in the
+    /// batch.
     pub appended: Option<(u64, u32)>,
 }
 
@@ -127,7 +131,8 @@ impl PartitionMachine {
         self.parts.schedules.import(progress);
     }
 
-    /// Replies with [`Reply::CleanedUp`], unless the step appends its batch or fails to.
+    /// Applies a step, unless it is outdated. The reply is that of the append if the step is current and has a batch.
+    /// Otherwise it is [`Reply::CleanedUp`], with whether the step was accepted.
     pub(super) fn apply_schedule_step(&mut self, index: u64, step: ScheduleStep) -> Applied {
         let ScheduleStep { time_ms, seen, map_version, changes, batch, details } = step;
         let log = &self.parts.schedules;

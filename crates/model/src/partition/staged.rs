@@ -1,7 +1,7 @@
-//! Tracks the messages that a partition stages for others: those of transactions and routes, and half messages.
+//! Tracks the *staged* messages in a partition's log: the outbox entries of transactions and routes, and half messages.
 //!
-//! They stay in its log entries and checkpoints after they have been sent or discarded. An erasure must therefore
-//! rewrite the partition, although none of its own messages was deleted.
+//! These messages stay in the partition's log entries and checkpoints after they have been sent or discarded. An
+//! erasure must therefore rewrite the partition, although none of its own messages was deleted.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::PartitionMachine;
 use crate::command::PartitionCommand;
 use crate::ids::TopicId;
 
-/// The most destinations that a partition remembers. A further one replaces the oldest topic.
+/// The most destination topics that a partition remembers. A further one replaces the topic with the lowest id.
 const DESTINATIONS_MAX: usize = 256;
 
 /// The last log index with staged messages, and their destinations, since the partition began to track them.
@@ -55,7 +55,8 @@ impl PartitionMachine {
         self.parts.staged.get_or_insert_with(|| Staged { last_index: index, ..Staged::default() });
     }
 
-    /// Call it before a command is applied. A rejected command counts too, because its log entry stays.
+    /// Notes the staged messages and the destinations of a command. Call it before the command is applied. A rejected
+    /// command counts too, because its log entry stays.
     pub(super) fn note_command(&mut self, index: u64, command: &PartitionCommand) {
         let Some(staged) = &mut self.parts.staged else { return };
         if has_staged_messages(command) {
@@ -72,7 +73,8 @@ impl PartitionMachine {
         }
     }
 
-    /// Call it after a command is applied.
+    /// Notes that a checkpoint at `index` would hold staged messages, if it would. Call it after each command is
+    /// applied.
     pub(super) fn note_staged(&mut self, index: u64) {
         if let Some(staged) = &mut self.parts.staged
             && !(self.outgoing.is_empty() && self.commits.held().is_empty())

@@ -104,7 +104,8 @@ pub struct IndexScope {
     pub periods: Vec<Offset>,
     /// Rows of other offsets are ignored: retention has removed their messages, or they are newer than the lookup.
     pub offsets: Range<Offset>,
-    /// The last rewrite. The rows of the offsets before its end are apart from the periods.
+    /// The last finished rewrite. The rows of the offsets before its end are stored under its generation, and not in
+    /// the periods.
     pub copies: super::rewrite::Generation,
 }
 
@@ -138,13 +139,15 @@ impl Streams {
         (!rows.is_empty()).then_some(StreamRows { period: self.period, rows })
     }
 
-    /// Indexes messages whose offsets aren't consecutive.
+    /// Indexes the messages of an imported block, whose offsets aren't consecutive. `recent` has one key for each
+    /// offset, so it starts anew.
     pub(super) fn append_sparse(&mut self, rows: Vec<(StreamKey, StreamRow)>) -> StreamRows {
         self.recent.clear();
         StreamRows { period: self.period, rows }
     }
 
-    /// Starts a period at `offset`. Returns the oldest one if there are now three.
+    /// Starts a period at `offset`. Only two periods are kept here, so this returns the start of the oldest period if
+    /// there are now three.
     pub(super) fn begin_period(&mut self, offset: Offset) -> Option<Offset> {
         let previous = std::mem::replace(&mut self.period, offset);
         if previous < offset { self.previous_period.replace(previous) } else { None }

@@ -18,8 +18,8 @@ use crate::invariant::{Violation, require};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tier {
     /// The tier's version, which grows with each change. An object is named after the version at its upload, and only
-    /// the change from that version can list it. So no later manifest lists an object of an earlier version that the
-    /// present manifest lacks.
+    /// the change from that version can add it to the manifest. So if the present manifest lacks an object of an
+    /// earlier version, no later manifest will list it, and the object can be deleted.
     pub version: u64,
     /// The pointer to the present manifest; `None`: there are no objects.
     pub manifest: Option<ManifestPointer>,
@@ -27,9 +27,11 @@ pub struct Tier {
     pub local_start: Offset,
     /// The bytes that had been appended before `local_start`.
     pub(super) moved_bytes: u64,
-    /// The generation of a rewrite. No listed object holds a record that was deleted before that rewrite began.
+    /// The generation of the last rewrite for which the tier was cleaned: no object in the manifest holds a record that
+    /// was deleted before that rewrite began.
     pub cleaned_generation: u64,
-    /// The number of an erasure. No object holds a record that was deleted before that erasure.
+    /// The number of the last erasure that the tier has completed: no object holds a record that was deleted before
+    /// that erasure.
     pub erased: u64,
 }
 
@@ -45,7 +47,8 @@ pub enum TierStep {
     },
     /// Purge the log segments that end at or before this offset, if the manifest covers them.
     Purge(Offset),
-    /// Raise the version, at least beyond this one. No earlier upload can be listed afterwards.
+    /// Raise the version beyond both its present value and the given one. No object that was uploaded earlier can be
+    /// added to the manifest afterwards.
     Fence(u64),
     /// Raise [`Tier::cleaned_generation`] and [`Tier::erased`], if the version is `expected`.
     #[allow(missing_docs, reason = "`Tier` describes the fields")]
@@ -87,7 +90,7 @@ impl PartitionMachine {
         last.is_some_and(|it| it.end > self.local_start() || Some(it.last_index) > trimmed)
     }
 
-    /// Whether a manifest has all retained offsets before `end`.
+    /// Whether a manifest covers all offsets from the log start up to `end`.
     fn is_covered(&self, manifest: Option<&ManifestPointer>, end: Offset) -> bool {
         let start = self.log_start();
         end <= start || manifest.is_some_and(|it| it.offsets.start <= start && end <= it.offsets.end)

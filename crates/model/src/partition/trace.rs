@@ -75,7 +75,7 @@ impl Notes {
 pub enum Event {
     /// The message was delivered, with this attempt number.
     Delivered(u32),
-    /// Nacked, or its lease ended.
+    /// The message was nacked, or its lease ended.
     Returned {
         /// The last error that a subscriber gave.
         error: String,
@@ -114,10 +114,11 @@ pub struct History {
     is_settled: bool,
     attempts: u32,
     /// A lower limit for the subscription's generation at this point of the log. Replicas reject entries of older
-    /// generations.
+    /// generations, so the trace ignores them too.
     generation: u32,
     last_seek: Option<u64>,
-    /// Generation, whether the message is settled, and its failed attempts, at the end of the log.
+    /// The state at the end of the log: the subscription's generation, whether the message is settled, and its number
+    /// of failed attempts.
     last: (u32, bool, u32),
 }
 
@@ -201,7 +202,7 @@ impl History {
         }
     }
 
-    /// Replaces the event that has just settled the message, if there is one.
+    /// Replaces the last event by a more exact one, if that event has settled the message.
     fn amend(&mut self, event: Event) {
         if let Some((_, last)) = self.events.last_mut().filter(|_| self.is_settled) {
             *last = event;
@@ -226,7 +227,8 @@ impl History {
         }
     }
 
-    /// Whether an entry can change the message's state. Also learns the generation from it.
+    /// Whether an entry for this subscription and generation can change the message's state. Also raises
+    /// `self.generation` to the entry's.
     fn accepts(&mut self, subscription: SubscriptionId, generation: u32) -> bool {
         if subscription != self.subscription || generation < self.generation {
             return false;
@@ -264,15 +266,18 @@ impl History {
         if !self.accepts(settlement.subscription, settlement.generation) {
             return;
         }
+
         let position = self.position;
         let time_ms = notes.map(|notes| notes.time_ms);
         let note = |outcome| notes?.find(position.offset(), outcome);
         let delivered_ms = |outcome| Some(time_ms?.saturating_sub(note(outcome)?.delivered_ago_ms?));
+
         if let Some((_, retry)) = settlement.retries.iter().find(|(at, _)| *at == position) {
             self.attempts = retry.attempts;
             self.events.push((delivered_ms(TraceOutcome::Returned), Event::Delivered(retry.attempts)));
             self.events.push((time_ms, Event::Returned { error: retry.error.clone(), due_ms: retry.due_ms }));
         }
+
         let settles = |lane: Lane| settlement.settled.get(&lane).is_some_and(|it| it.contains(position.place));
         if let Some((_, letter)) = settlement.dead.iter().find(|(at, _)| *at == position) {
             // A message becomes a dead letter without a new delivery if a route's filter fails for it, or if it has

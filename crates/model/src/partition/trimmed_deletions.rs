@@ -1,4 +1,5 @@
-//! Remembers deletions after the log start has passed them, because a copy's log may reach further back (ADR 0106).
+//! Remembers deletions after the log start has passed them. A mirror's or a backup's log may reach further back, and
+//! must still learn of them (ADR 0106).
 
 use std::ops::Range;
 
@@ -9,11 +10,11 @@ use crate::ids::Offset;
 use crate::limits::DELETED_RANGES_MAX;
 use crate::sabotage::{Bug, is_planted};
 
-/// The most ranges that a partition remembers. Beyond that, the oldest become one range, with the offsets between them.
-/// Each sync of a mirror carries all of them.
+/// The most ranges that a partition remembers. Beyond that, the oldest ranges are joined into one, and the offsets
+/// between them count as deleted too. The limit is needed because each sync of a mirror carries all ranges.
 const RANGES_MAX: usize = DELETED_RANGES_MAX;
 
-/// Deleted offsets that the log no longer has. In order, and not adjacent.
+/// The deleted offsets that the log no longer has, as ranges in order. No two ranges are adjacent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TrimmedDeletions(Vec<Range<Offset>>);
 
@@ -49,7 +50,8 @@ impl PartitionMachine {
         Ok(deleted)
     }
 
-    /// Adds the deletions of a source. A copy of this copy may still have those before the log start.
+    /// Adds the deletions that an import copies from its source. Those before the log start are remembered too, because
+    /// a mirror or a backup of this partition may still have their messages.
     pub(super) fn import_deletions(&mut self, ranges: Vec<Range<Offset>>) {
         let log_start = self.log_start();
         if let Some(trimmed) = &mut self.parts.trimmed_deletions {

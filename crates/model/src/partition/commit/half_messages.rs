@@ -47,7 +47,7 @@ impl HalfMessage {
         self.batches.iter().map(|(to, _)| to.topic).filter(move |topic| seen.insert(*topic)).zip(&self.topics)
     }
 
-    /// Whether the topic gets messages or checks of this half message.
+    /// Whether the topic gets messages or check-back messages from this half message.
     pub fn names(&self, topic: TopicId) -> bool {
         self.check.is_some_and(|check| check.topic == topic) || self.batches.iter().any(|(to, _)| to.topic == topic)
     }
@@ -106,7 +106,7 @@ impl Decision {
 /// a decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Handle {
-    /// As [`HalfMessage::topics`]; at least one.
+    /// The topics of the transaction, as in [`HalfMessage::topics`]. There is at least one.
     pub topics: Vec<TopicName>,
     /// Index of the primary partition.
     pub partition: u32,

@@ -21,13 +21,14 @@ use crate::partition::streams::StreamKey;
 const ROW_VERSION: u8 = 1;
 const ROW_BYTES_MAX: usize = 64;
 
-/// The hash of a deduplication id. Feature level 2 remembers the id under it, whatever the ordering key. Never changes.
+/// The hash of a deduplication id. Feature level 2 remembers the id under this hash, whatever the ordering key. The
+/// hash is stored, so this function must never change.
 pub fn deduplication_key(id: &str) -> u128 {
     xxh3_128_with_seed(id.as_bytes(), 1)
 }
 
 /// The hash under which a deduplication id is remembered for one ordering key, which may be empty. `id` is the
-/// [`deduplication_key`]. Never changes.
+/// [`deduplication_key`]. The hash is stored, so this function must never change.
 pub(super) fn keyed_deduplication_key(id: u128, ordering_key: &[u8]) -> u128 {
     xxh3_128_with_seed(&[&id.to_le_bytes(), ordering_key].concat(), 3)
 }
@@ -37,7 +38,8 @@ pub(super) fn keyed_deduplication_key(id: u128, ordering_key: &[u8]) -> u128 {
 pub struct Deduplication {
     /// For how long after a message another one with its id is a duplicate.
     pub window_ms: u64,
-    /// Whether new ids are remembered per ordering key. A leader of feature level 2 wouldn't find those.
+    /// Whether new ids are remembered per ordering key. This needs feature level 3, because an older leader wouldn't
+    /// find such ids.
     pub is_per_key: bool,
 }
 
@@ -48,7 +50,8 @@ impl Default for Deduplication {
     }
 }
 
-/// The hash under which the id of an append to a stream is remembered. Never changes.
+/// The hash under which the id of an append to a stream is remembered. The hash is stored, so this function must never
+/// change.
 pub fn append_key(stream: StreamKey, id: &str) -> u128 {
     xxh3_128_with_seed(&[&stream.0.to_le_bytes(), id.as_bytes()].concat(), 2)
 }
@@ -124,7 +127,8 @@ impl Ids {
         (self.newest.len() >= TRANSACTIONS_REMEMBERED).then(|| self.period.saturating_sub(1)..=self.period)
     }
 
-    /// The time of the newest id that only storage rows may have; `None` if a checkpoint has them all.
+    /// A time that no id is newer than, among the ids that are only in storage rows. Returns `None` if the state
+    /// machine, and so its checkpoint, has all ids.
     pub fn newest_outside_ms(&self) -> Option<u64> {
         self.periods().and(self.newest.front()).map(|(_, remembered)| remembered.time_ms)
     }

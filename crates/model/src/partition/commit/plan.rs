@@ -21,7 +21,7 @@ pub enum Verdict {
     Accepted(Vec<MessageLocation>),
     /// A retry of a request that already succeeded.
     Repeated,
-    /// The request conflicts with another one in this group, and waits for the next group.
+    /// The request conflicts with another request of this group commit, and waits for the next group commit.
     Deferred,
     /// The request is rejected and has no effect.
     Refused(TransactionRejected),
@@ -47,14 +47,14 @@ pub enum MessageLocation {
     },
 }
 
-/// The results of the leader's lookups for a group of requests.
+/// The results of the leader's lookups for the requests of one group commit.
 #[derive(Debug, Default)]
 pub struct Lookup {
     /// The request ids that the partition remembers, as of the state that the plan is based on.
     pub ids: BTreeMap<u128, Remembered>,
     /// The current versions of the requests' streams. Empty streams are omitted.
     pub versions: BTreeMap<StreamKey, Offset>,
-    /// The end of the log that `versions` describes.
+    /// The end of the log at the time when `versions` was looked up.
     pub end: Offset,
     /// The deduplication rules of the partition's topic.
     pub deduplication: Deduplication,
@@ -76,13 +76,14 @@ pub struct Plan {
     elsewhere: BTreeMap<PartitionId, (u32, Merge)>,
     known: Lookup,
     stalled: BTreeSet<PartitionId>,
-    /// Deduplication ids, transactions and deliveries that accepted requests have used.
+    /// The deduplication ids that accepted requests have used, each with the position of its message in `here`. The
+    /// next two fields hold their transaction ids and their acknowledged deliveries.
     messages: BTreeMap<u128, u32>,
     transactions: BTreeSet<u128>,
     deliveries: BTreeSet<(SubscriptionId, Position)>,
     /// Number of settled intervals that the accepted requests add, per subscription.
     new_intervals: BTreeMap<SubscriptionId, usize>,
-    /// Streams that accepted appends have changed, and the number of their events.
+    /// The streams that accepted appends have changed. The next field counts the events of those appends.
     streams: BTreeSet<StreamKey>,
     events: u32,
 }
@@ -179,11 +180,13 @@ impl Plan {
         Ok(Verdict::Accepted(Vec::new()))
     }
 
-    /// Looks for each message under both hashes of its id, because a retry may span the upgrade to feature level 3,
-    /// and a new leader may not know of that upgrade yet.
+    /// Accepts the messages of a publish, except the duplicates. It looks for each message under both hashes of its id,
+    /// with and without the ordering key. A retry may span the upgrade to feature level 3, and a new leader may not
+    /// know of that upgrade yet.
     fn publish(&mut self, ids: &[Option<u128>], keyed_ids: &[Option<u128>], batch: &Payload) -> Verdict {
         let Deduplication { window_ms, is_per_key } = self.known.deduplication;
-        // An id without its key also matches the messages of other keys. It counts no longer than level 2 promised.
+        // The hash without the ordering key also matches messages of other keys. So it counts only for the default
+        // window, which is all that feature level 2 promised.
         let unkeyed_ms = window_ms.min(DEDUPLICATION_MS);
         let mut places = Vec::with_capacity(ids.len());
         let mut duplicates = BTreeSet::new();
@@ -217,8 +220,8 @@ impl Plan {
             return Ok(Verdict::Accepted(vec![original]));
         }
         if let Expected::Version(expected) = expected {
-            // Defers if this group has changed the stream, or may have: messages of other request kinds can have any
-            // key.
+            // The append waits for the next group commit if this one has changed the stream, or may have: the messages
+            // of other kinds of requests can have any key.
             if self.streams.contains(&key) || self.here.count > self.events {
                 return Ok(Verdict::Deferred);
             }
@@ -271,6 +274,7 @@ impl Plan {
         if batches.iter().any(|(to, _)| *to != self.primary) {
             self.check_capacity(machine, batches)?;
         }
+
         if let Some(acknowledged) = acknowledged {
             machine.subscriptions().check_unsettled(acknowledged)?;
             let new_intervals = self.check_positions(machine, acknowledged)?;
@@ -282,8 +286,10 @@ impl Plan {
             *self.new_intervals.entry(acknowledged.subscription).or_default() += new_intervals;
             self.entry.acknowledged.push(acknowledged.clone());
         }
+
         self.transactions.extend(id);
         self.entry.transactions.extend(id);
+
         let outputs: Vec<Output> = batches.iter().map(|(to, batch)| self.place(*to, batch)).collect();
         let locations = outputs.iter().map(|&Output { batch, position, count }| match batch {
             Some(nth) => MessageLocation::Staged { nth, position, count },
@@ -297,7 +303,8 @@ impl Plan {
     }
 
     /// Checks the positions in a client's ack ids, and returns how many settled intervals they add. Only the leader
-    /// checks this: logs may already hold entries that fail it, and every version must apply them alike.
+    /// checks this, and not the state machine: logs may already hold entries that fail the check, and every version
+    /// must apply them alike.
     ///
     /// A transaction outlives leases and leaders, so its leases aren't checked. A subscriber can therefore acknowledge
     /// messages that it never received, bypassing the dispatcher's limit on intervals. The limit here keeps the
@@ -324,6 +331,7 @@ impl Plan {
         Ok(added)
     }
 
+    /// Adds a transaction's batch to the messages for the partition `to`, and returns its location among them.
     fn place(&mut self, to: PartitionId, batch: &Payload) -> Output {
         if to == self.primary {
             return Output { batch: None, position: self.here.push(batch), count: batch.count() };
@@ -393,6 +401,7 @@ impl Plan {
         }
     }
 
+    /// The number of outbox entries that the accepted requests have created so far.
     fn staged(&self) -> u32 {
         u32::try_from(self.elsewhere.len()).expect("a cluster has fewer partitions")
     }

@@ -1,5 +1,6 @@
-//! Placeholders: empty, deleted messages that stand for a gap where offsets must be consecutive. Clusters below feature
-//! level 4 store them, and released backup and mirror commands get them.
+//! Placeholders: empty, deleted messages that fill a gap where offsets must be consecutive. Clusters below feature
+//! level 4 store them instead of a gap. An export also sends them to the backup and mirror commands of releases that
+//! don't know gaps.
 
 use crate::batch::{BatchError, Codec, RecordBatch, RecordBatchBuilder};
 use crate::ids::PartitionId;
@@ -9,7 +10,8 @@ use crate::record::Record;
 /// The attribute of a batch's first placeholder. Its value names the gap.
 const ATTRIBUTE: &str = "quorate.placeholder";
 
-/// Builds one batch with `count` placeholders, or with as many as a batch holds. Its time of append must be 0.
+/// Builds one batch with `count` placeholders, or with as many as a batch holds. The batch must be imported with an
+/// append time of 0, by which [`gap_name`] recognises it.
 pub fn batch(partition: PartitionId, name: String, count: u64) -> Result<RecordBatch, BatchError> {
     let mut builder = RecordBatchBuilder::new(partition, Codec::Zstd, None);
     builder.push(Record { attributes: vec![(ATTRIBUTE.to_owned(), name)], ..Record::default() })?;

@@ -10,8 +10,8 @@ use crate::partition::subscription::{Lane, SubscriptionChanged, SubscriptionStat
 use crate::partition::{OffsetFilter, OffsetSet, PartitionMachine};
 use crate::sabotage::{Bug, is_planted};
 
-/// The most bytes with which the subscriptions of a partition list the handled messages that they skip. A further
-/// subscription gets those again.
+/// The most bytes that all subscriptions of a partition may use to list the handled messages that they skip. A new
+/// subscription that would exceed this gets the handled messages again.
 const SKIPPED_BYTES_MAX: usize = 4 << 20;
 
 fn single(offset: Offset) -> Range<Offset> {
@@ -19,9 +19,10 @@ fn single(offset: Offset) -> Range<Offset> {
 }
 
 impl PartitionMachine {
-    /// `None`: the step is refused.
+    /// Applies a step to the partition's jobs. Returns the changes for storage, or `None` if the step is refused.
     pub(in crate::partition) fn apply_jobs_step(&mut self, index: u64, step: JobsStep) -> Option<Vec<Change>> {
         let log = self.log_start()..self.next_offset;
+
         match step {
             JobsStep::BeginFreeing(purpose, offsets) if self.rewrites().running.is_none() && !purpose.compacts => {
                 self.parts.jobs.freeing = Some(offsets.within(&log));
@@ -34,7 +35,7 @@ impl PartitionMachine {
                 let is_unmoved = seeks == self.subscriptions.seeks() || is_planted(Bug::RewriteIgnoresSeek);
                 return (is_running && are_known && is_unmoved).then(|| self.finish_freeing(index, time_ms))?;
             }
-            // A copy gets this state from its source.
+            // A partition that is being imported gets the record of handled jobs from its source.
             _ if self.is_importing() => return None,
             JobsStep::Record(true) => self.record_handled(),
             JobsStep::Record(false) => {
@@ -54,12 +55,14 @@ impl PartitionMachine {
             }
             JobsStep::Forget(offset) => self.forget_jobs_before(offset.min(log.end)),
         }
+
         Some(Vec::new())
     }
 
     fn finish_freeing(&mut self, index: u64, time_ms: u64) -> Option<Vec<Change>> {
         let freed = self.parts.jobs.freeing.clone()?;
-        // The rewrite forgets which of the messages were deleted.
+        // Deleted messages don't count as unhandled. They are counted first, because finishing the rewrite forgets
+        // which messages were deleted.
         let removed = self.count_unhandled(|set| *set &= &freed);
         let changes = self.finish_rewrite(index, time_ms, Tombstones::default())?;
         if let Some(handled) = &mut self.parts.jobs.handled {
@@ -80,7 +83,7 @@ impl PartitionMachine {
     pub(in crate::partition) fn confirm_handled(&mut self, mut earlier: OffsetSet) {
         let Some(handled) = self.parts.jobs.handled.as_mut().filter(|it| !it.is_confirmed()) else { return };
 
-        // A redrive may have overtaken this command.
+        // A redrive may have been applied since the leader proposed this command. Its jobs stay unhandled.
         let retries = self.subscriptions.states().values().flat_map(SubscriptionState::retries);
         let redriven = retries.filter(|(_, retry)| retry.attempts == 0);
         redriven.for_each(|(position, _)| earlier.remove_range(&single(position.offset())));
@@ -100,8 +103,8 @@ impl PartitionMachine {
         self.subscriptions.end(subscription);
     }
 
-    /// Starts recording. The messages that a subscription has read already are left to the leader, which must read the
-    /// log to tell acks from skips.
+    /// Begins the record of handled jobs, or reopens a closed record. Messages that a subscription has already read are
+    /// only assumed to be handled, because the leader must read the log to tell their acks from skips.
     fn record_handled(&mut self) {
         let has_lanes = !self.lanes.end_offsets().is_empty();
         let read_to = |state: &SubscriptionState| {
@@ -116,7 +119,8 @@ impl PartitionMachine {
         self.parts.jobs.handled = self.parts.jobs.handled.take().or(new).map(|it| Handled { closed_at: None, ..it });
     }
 
-    /// [`Handled::removed`] and its time, after the removal of the announced messages that `select` leaves in a set.
+    /// Computes the values that [`Handled::removed`] and [`Handled::removed_announced_ms`] will have after a removal.
+    /// `select` reduces a set of announced messages to those that are being removed.
     fn count_unhandled(&self, select: impl Fn(&mut OffsetSet)) -> (u64, u64) {
         let Some(handled) = &self.parts.jobs.handled else { return (0, 0) };
         let mut count = handled.removed;
@@ -141,7 +145,8 @@ impl PartitionMachine {
         }
     }
 
-    /// Follows the log start. The deleted ranges must not have followed it yet.
+    /// Drops the state of the jobs before the log start, and counts the announced ones as removed. Call it before the
+    /// deleted ranges are trimmed, because deleted jobs must not be counted.
     pub(in crate::partition) fn trim_jobs(&mut self) {
         let log_start = self.log_start();
         self.forget_jobs_before(log_start);
@@ -158,7 +163,8 @@ impl PartitionMachine {
         };
         let first = skipped.first_kept(skipped.range.start);
         skipped.trim_to(first);
-        // The size in memory depends on whether a replica has restored a checkpoint.
+        // The limit uses the encoded size, which is equal on all replicas. The size in memory depends on whether a
+        // replica has restored a checkpoint.
         let encoded_bytes = |filter: &OffsetFilter| crate::codec::encode(0, &filter.listed).len();
         let used: usize = self.subscriptions.skipped().values().map(|it| encoded_bytes(it)).sum();
         let changed = self.subscriptions.begin(subscription, first, self.first_offset());
@@ -169,7 +175,8 @@ impl PartitionMachine {
         changed
     }
 
-    /// Skips the messages before `end` that are handled or abandoned, or that one of the `others` will get.
+    /// Builds the filter of the messages before `end` that a new subscription skips: those that are handled or
+    /// abandoned, and those that one of the subscriptions in `others` will deliver.
     fn handled_before(&self, end: Offset, others: &[SubscriptionId]) -> Option<OffsetFilter> {
         let handled = self.parts.jobs.handled.as_ref()?;
         let range = handled.first_unhandled().max(self.first_offset()).min(end)..end;

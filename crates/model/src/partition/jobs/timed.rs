@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::partition::OffsetSet;
 
-/// The most batches. A message gets the time of its batch's latest, which is about a 16th of the whole period later.
+/// The most batches that are kept. Each offset gets the time of the latest addition to its batch. That is later than
+/// its own time by at most about a 16th of the period that all batches cover.
 const BATCHES_MAX: usize = 32;
 
 /// Offsets in batches, in the order in which they were added.
@@ -26,7 +27,7 @@ impl TimedOffsets {
         self.batches.iter().map(|batch| (batch.last_ms, &batch.offsets))
     }
 
-    /// The offsets of the batches whose time is selected.
+    /// The offsets of the batches whose time `is_selected` accepts.
     pub fn selected(&self, is_selected: impl Fn(u64) -> bool) -> OffsetSet {
         let mut all = OffsetSet::default();
         self.batches().filter(|(time_ms, _)| is_selected(*time_ms)).for_each(|(_, offsets)| all |= offsets);

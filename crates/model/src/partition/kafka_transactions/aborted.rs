@@ -11,7 +11,7 @@ use crate::partition::subscription::{LanePosition, Settled};
 pub struct AbortedRange {
     /// The offsets.
     pub offsets: Range<Offset>,
-    /// Whether the log is a copy, and has only [placeholders](super::placeholder) at these offsets.
+    /// Whether the log was imported, and has only [placeholders](super::placeholder) at these offsets.
     pub is_placeholder: bool,
 }
 
@@ -49,7 +49,7 @@ impl Aborted {
         !offsets.is_empty()
     }
 
-    /// Follows the log start. Returns whether retention has removed aborted offsets.
+    /// Moves the log start forward. Returns whether that removes any aborted offsets.
     pub fn trim_to(&mut self, log_start: Offset) -> bool {
         let removed = self.log_start..log_start.max(self.log_start);
         let aborted = length(&removed) - self.kept(removed.clone(), false).map(|kept| length(&kept)).sum::<u64>();

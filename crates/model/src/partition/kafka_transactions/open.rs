@@ -29,7 +29,7 @@ pub struct KafkaTransactions {
     /// Number of offset ranges in `open`.
     ranges: usize,
     ended: BTreeMap<u64, Ended>,
-    /// The keys of `ended`, oldest first.
+    /// The producer ids in `ended`, keyed by a counter that grows with each end, so that the oldest is first.
     by_age: BTreeMap<u64, u64>,
 }
 
@@ -40,13 +40,13 @@ pub struct OpenTransaction {
     pub transaction: InTransaction,
     /// The producer's epoch.
     pub epoch: i16,
-    /// When its first write was proposed.
+    /// When the transaction's first write was proposed.
     pub opened_ms: u64,
-    /// When its last batch was proposed.
+    /// When the transaction's last batch was proposed.
     pub appended_ms: u64,
-    /// The sequence number of its last record.
+    /// The sequence number of the transaction's last record.
     pub last_sequence: i32,
-    /// The offsets of its records, ascending.
+    /// The offsets of the transaction's records, ascending.
     pub offsets: Vec<Range<Offset>>,
     /// The producer's key in the table of sequence numbers.
     pub(super) tracked: ProducerId,
@@ -61,7 +61,8 @@ struct Ended {
 }
 
 impl OpenTransaction {
-    /// The time since it was opened. A start in the future comes from a wrong clock, and must not prolong it.
+    /// The time since the transaction was opened. An opening time in the future comes from a wrong clock. It counts as
+    /// age too, so that it doesn't delay the transaction's timeout without limit.
     pub fn age_ms(&self, now_ms: u64) -> u64 {
         now_ms.abs_diff(self.opened_ms)
     }
@@ -98,7 +99,8 @@ impl KafkaTransactions {
         !self.open.is_empty() || !self.ended.is_empty()
     }
 
-    /// Checks a write. `offset` is that of its first record, if it has records.
+    /// Checks that a producer may write in this transaction. `offset` is that of the write's first record; `None` if
+    /// the write has no records.
     pub(crate) fn check(
         &self,
         producer: Producer,
@@ -129,8 +131,9 @@ impl KafkaTransactions {
         Ok(())
     }
 
-    /// Opens a transaction that has passed [`check`](Self::check), unless it is open. Returns an older transaction of
-    /// the producer, which the caller must abort: the coordinator begins none before the last one has ended everywhere.
+    /// Opens a transaction that has passed [`check`](Self::check), unless it is already open. Returns the producer's
+    /// older transaction if that is still open here. The caller must abort it: the coordinator begins a transaction
+    /// only after the previous one has ended in all its partitions, so the older one can only consist of late batches.
     pub(crate) fn begin(
         &mut self,
         producer: Producer,
@@ -177,7 +180,8 @@ impl KafkaTransactions {
         }
     }
 
-    /// Applies an end. Returns the transaction that it closes, and whether that is committed.
+    /// Applies the end of a transaction. Returns the open transaction that this closes, and whether that is committed.
+    /// An open transaction with a lower serial number is closed too, as aborted.
     pub(crate) fn end(&mut self, end: TransactionEnd) -> Option<(OpenTransaction, bool)> {
         self.remember(end);
         let serial = self.open.get(&end.producer.id)?.transaction.serial;

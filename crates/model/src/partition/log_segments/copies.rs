@@ -1,5 +1,5 @@
 //! Retention in mirrored and restored partitions. Their gaps, and the placeholders that stand for gaps (ADR 0046),
-//! must not push real messages beyond a limit on size.
+//! don't count towards a limit on bytes or messages. Otherwise they would make retention remove real messages.
 
 use super::LogSegment;
 use crate::command::PartitionCommand;
@@ -25,7 +25,7 @@ impl PartitionMachine {
         }
         let (end, end_bytes) = self.counted_end(now_ms);
         let first_kept = self.deleted.first_kept(self.log_start());
-        // An interrupted promotion can leave one batch of placeholders unmarked.
+        // A mirror's promotion that was interrupted can leave one batch of placeholders that isn't marked as deleted.
         let unmarked = if self.is_importing() { BATCH_RECORDS_MAX as u64 } else { 0 };
         let is_excess = |segment: &&LogSegment| {
             let after = segment.end..end.max(segment.end);

@@ -1,7 +1,7 @@
 //! Log segments in a partition that is rewritten, or that frees settled messages.
 //!
-//! The segments before a rewrite stay, so that retention moves the log start through the copies by their original
-//! times. Their boundary becomes the rewrite's first entry, so trimming them purges nothing more.
+//! The segments from before a rewrite stay, so that retention still removes the copied records by their original times.
+//! Their `last_index` becomes the rewrite's first entry, so trimming them purges no further entry of the Raft log.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,11 +10,11 @@ use super::{LogSegment, LogSegments, RetentionInputs};
 use crate::ids::Offset;
 use crate::limits::LOG_SEGMENTS_MAX;
 
-/// The most segments that the copies of a rewrite keep.
+/// The most segments that remain for the records which a rewrite has copied. Further segments are joined.
 const COPIED_SEGMENTS_MAX: usize = 24;
 
 impl LogSegments {
-    /// Closes a segment, which may be empty. If there are too many, joins two others.
+    /// Closes a segment, which may be empty. At the limit of segments, it first joins two older ones.
     pub(in crate::partition) fn force_boundary(&mut self, segment: LogSegment) {
         if self.kept.len() >= LOG_SEGMENTS_MAX {
             join_closest(&mut self.kept);
@@ -27,9 +27,9 @@ impl LogSegments {
         self.kept.iter().map(|segment| segment.end).find(|end| *end > offset)
     }
 
-    /// Replaces the log up to the entry `generation` by copies. `end_bytes` had been appended until that entry.
-    /// `copied` has the sizes of the copies by the end of their segment. The first `moved_bytes` are in the tier, and
-    /// have no copies.
+    /// Updates the segments when a rewrite has replaced the log up to the entry `generation` by copies. `end_bytes` is
+    /// the number of bytes that had been appended up to that entry. `copied` maps the end of each segment to the size
+    /// of its copies. The first `moved_bytes` of the log are in the tier, and have no copies.
     pub(in crate::partition) fn replace_by_copies(
         &mut self,
         generation: u64,
@@ -48,7 +48,7 @@ impl LogSegments {
         self.removed = Some(moved(self.removed.unwrap_or_default()));
         let count = self.kept.partition_point(|segment| segment.last_index <= generation);
         let mut copies: Vec<_> = self.kept.drain(..count).map(moved).collect();
-        // Empty segments have the end of the one before.
+        // An empty segment ends at the same offset as the one before it, and is dropped.
         copies.dedup_by_key(|segment| segment.end);
         while copies.len() > COPIED_SEGMENTS_MAX {
             join_closest(&mut copies);
@@ -111,7 +111,8 @@ impl RetentionInputs<'_> {
         self.log_segments.open_begin().0
     }
 
-    /// Whether another segment can be closed, while some remain for the limits on size.
+    /// Whether the leader may close another segment early. The remaining segments are reserved for the retention
+    /// limits.
     pub fn has_spare_segments(&self) -> bool {
         self.log_segments.kept.len() < crate::limits::LOG_SEGMENTS_BY_SIZE_MAX
     }

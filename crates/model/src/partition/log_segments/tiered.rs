@@ -1,10 +1,10 @@
-//! Log segments whose records have moved to the tier. They stay, so that retention removes them by their times and
-//! sizes. All have the boundary up to which the Raft log is purged.
+//! Log segments whose records have moved to the tier. They stay in the list of segments, so that retention removes them
+//! by their times and sizes. Their `last_index` becomes the index up to which the Raft log is purged.
 
 use super::{LogSegment, LogSegments};
 use crate::ids::Offset;
 
-/// The most segments that the tier keeps.
+/// The most segments that remain for the records in the tier. Further segments are joined.
 const TIERED_SEGMENTS_MAX: usize = 32;
 
 impl LogSegments {
@@ -15,7 +15,7 @@ impl LogSegments {
         let moved = |segment: LogSegment| LogSegment { last_index: last.last_index, ..segment };
         self.removed = Some(moved(self.removed.unwrap_or_default()));
         let mut tiered: Vec<_> = self.kept.drain(..count).map(moved).collect();
-        // Empty segments have the end of the one before.
+        // An empty segment ends at the same offset as the one before it, and is dropped.
         tiered.dedup_by_key(|segment| segment.end);
         while tiered.len() > TIERED_SEGMENTS_MAX {
             join_smallest(&mut tiered);

@@ -14,8 +14,8 @@ use crate::record::Record;
 use crate::reply::Reply;
 use crate::sabotage::{Bug, is_planted};
 
-/// A rewrite frees the deleted ranges if there are more than this. Fewer stay, because copies learn of deletions
-/// through them.
+/// A rewrite drops the list of deleted ranges only if it has more ranges than this. A shorter list stays, because
+/// mirrors and backups learn of deletions from it.
 pub(super) const RANGES_KEPT_MAX: usize = DELETED_RANGES_MAX / 2;
 
 /// The most compactions that are remembered for the expiry of tombstones.
@@ -29,6 +29,7 @@ impl PartitionMachine {
     pub(in crate::partition) fn clean_up(&mut self, index: u64, step: CleanupStep) -> Applied {
         let mut changes = self.skip(index);
         let running = self.parts.rewrites.running.as_ref().map(|it| it.generation);
+
         let more = match step {
             CleanupStep::TrimSettled { offset, seeks } => self.trim_settled(offset, seeks),
             CleanupStep::Begin(purpose) if running.is_none() => Some(self.begin_rewrite(index, purpose)),
@@ -60,6 +61,7 @@ impl PartitionMachine {
             | CleanupStep::Finish { .. }
             | CleanupStep::Abort { .. } => None,
         };
+
         let reply = Reply::CleanedUp(more.is_some());
         changes.extend(more.into_iter().flatten());
         Applied { reply, changes, effects: Vec::new() }
@@ -73,27 +75,28 @@ impl PartitionMachine {
             rewrites.failures = rewrites.failures.saturating_add(1);
             rewrites.failed_at = failed.purpose.requests;
         }
-        // Retention can then purge the unused copies, also if nothing more is appended.
+        // A new segment boundary lets retention purge the unused copies, even if nothing more is appended.
         self.force_segment_boundary(index)
     }
 
     fn trim_settled(&mut self, offset: Offset, seeks: u64) -> Option<Vec<Change>> {
         let mut states = self.subscriptions.states().values();
-        // A dead letter may have been added since the leader looked.
+        // A message may have become a dead letter since the leader found it settled. It must stay in the log until the
+        // dead letter is published.
         let has_letter = states.any(|state| state.outbox().letters().any(|(_, letter)| letter.offset < offset));
         if has_letter || (seeks != self.subscriptions.seeks() && !is_planted(Bug::TrimIgnoresSeek)) {
             return None;
         }
         let lost: Vec<_> = self.subscriptions.ids().filter_map(|id| self.subscriptions.nothing_lost(id)).collect();
         self.log_segments.trim_to(offset).then(|| {
-            // Aborted records and gaps may still count as unsettled.
+            // Aborted records and gaps may still be unsettled, but they aren't lost messages. So the trim counts none.
             let log_start = self.log_start();
             lost.iter().for_each(|lost| self.subscriptions.trim_counted(lost, log_start));
             self.follow_log_start()
         })
     }
 
-    /// Ends a log segment at the entry `index`, even if it is empty or one too many.
+    /// Closes a log segment at the entry `index`, even if the segment is empty or the limit of segments is reached.
     fn force_segment_boundary(&mut self, index: u64) -> Vec<Change> {
         self.log_segments.force_boundary(LogSegment {
             last_index: index,
@@ -108,7 +111,8 @@ impl PartitionMachine {
     }
 
     pub(in crate::partition) fn begin_rewrite(&mut self, index: u64, purpose: Purpose) -> Vec<Change> {
-        // A tombstone may go only together with all older values of its key.
+        // A compaction covers the tier too, because a tombstone may be removed only together with all older values of
+        // its key.
         let end = self.next_offset;
         let cursor = if purpose.compacts { self.log_start() } else { self.local_start() };
         let has_many = self.deleted.range_count() > RANGES_KEPT_MAX;
@@ -162,7 +166,8 @@ impl PartitionMachine {
         Some(changes)
     }
 
-    /// Decodes a block if an index needs its records. `None`: it is malformed.
+    /// Decodes a block's records if an index needs them, and otherwise returns none. Returns `None` if the block is
+    /// malformed.
     fn decode_block(&self, block: &Block) -> Option<Decoded> {
         let is_keyed = self.partition.topic.is_keyed();
         if !block.is_well_formed() {
@@ -209,7 +214,8 @@ impl PartitionMachine {
             rewrite.freed = self.deleted.ranges().collect();
         }
         if tier.is_used() && (purpose.compacts || !rewrite.freed.is_empty()) {
-            // An upload that is in flight may hold records that have just been removed.
+            // An upload that is in flight may hold records that have just been removed. The new version keeps it out of
+            // the manifest.
             tier.version += 1;
         }
         if purpose.compacts {
@@ -221,7 +227,8 @@ impl PartitionMachine {
             self.deleted.forget(&rewrite.freed, self.parts.first_offset);
             self.parts.gaps.trim_to(end);
             if let Some(gap) = self.parts.gaps.first() {
-                // The first remaining gap may have continued one that ended where the rewrite began.
+                // A gap that was added during the rewrite may have been joined to an older gap. The older part was just
+                // forgotten as deleted, so the whole gap is marked again.
                 self.deleted.import(vec![gap], log_start..self.next_offset);
             }
             rewrites.freed = rewrite.freed;
@@ -241,12 +248,12 @@ impl PartitionMachine {
             changes.push(Change::StreamsTrimmed(self.streams.drop_periods_before(end)));
         }
         changes.push(Change::Rewritten);
-        // Retention can then purge the copies, also if nothing more is appended.
+        // A new segment boundary lets retention purge the copies, even if nothing more is appended.
         changes.extend(self.force_segment_boundary(index));
         Some(changes)
     }
 
-    /// Appends a block of another log, which must start at the end of this one. `None`: it is malformed.
+    /// Appends an imported block, which must start at the end of this log. Returns `None` if the block is malformed.
     pub(in crate::partition) fn append_block(&mut self, index: u64, time_ms: u64, block: Block) -> Option<Vec<Change>> {
         let decoded = self.decode_block(&block)?;
         let offsets = block.summary.offsets.clone();
@@ -280,8 +287,9 @@ fn version_rows(index: u64, block: &Block) -> impl Iterator<Item = (crate::parti
     block.versions.iter().map(move |&(stream, offset)| (stream, StreamRow { offset, index, position: 0, copy: None }))
 }
 
-/// Forgets one compaction. Its tombstones then expire with those of the next, so it takes one that has none left, or
-/// else the one whose neighbours are closest in time.
+/// Forgets one of the remembered compactions. Its tombstones then expire later, with those of the next compaction. So
+/// this picks the oldest compaction if that has no tombstones left, and otherwise the one whose neighbours are closest
+/// in time.
 fn merge_compactions(compactions: &mut Vec<(Offset, u64)>, first_tombstone: Option<Offset>) {
     let is_first_unused = compactions.first().is_some_and(|(end, _)| first_tombstone.is_none_or(|first| first >= *end));
     let spans = compactions.windows(3).map(|three| three[2].1.saturating_sub(three[0].1));

@@ -11,19 +11,20 @@ use crate::sabotage::{Bug, is_planted};
 /// After this many rewrites with wrong copies, a partition waits for an operator's request.
 pub const FAILURES_MAX: u32 = 2;
 
-/// The numbers of operators' requests. Each only grows.
+/// The sequence numbers of operators' requests for a rewrite. Each new request of a kind has a higher number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Requests {
-    /// The cluster's erasure.
+    /// The number of the cluster's latest erasure.
     pub erasure: u64,
-    /// The topic's request to compact now.
+    /// The number of the latest request to compact the topic at once.
     pub compaction: u64,
-    /// The last erasure that left replaced records, because compaction had to wait.
+    /// The number of the last erasure whose compaction was only partial, so that it left some replaced records in the
+    /// log.
     pub erasure_without_compaction: u64,
 }
 
 impl Requests {
-    /// The higher of each number.
+    /// Combines two sets of requests, by taking the higher number of each kind.
     #[must_use]
     pub fn with(self, other: Self) -> Self {
         Self {
@@ -58,16 +59,19 @@ impl PartitionMachine {
         self.partition.topic.is_keyed() && self.index_scope().periods.iter().any(|start| *start < self.log_start())
     }
 
-    /// The last erasure after which neither the readable log nor the tier has a message that it covers.
+    /// The number of the last erasure that is complete: neither the readable log nor the tier still has a message that
+    /// it must remove.
     pub fn completed_erasure(&self) -> u64 {
         let fulfilled = self.rewrites().fulfilled.erasure;
         if self.tier().is_used() { fulfilled.min(self.tier().erased) } else { fulfilled }
     }
 
-    /// A number that grows whenever an earlier copy of the log may have records that must not be copied again.
+    /// A number that grows whenever records were removed which an earlier backup or mirror of the log may still hold.
+    /// Those records must not be copied again.
     pub fn exported_generation(&self) -> u64 {
         let generation = self.rewrites().finished.index;
-        // An erasure may need no rewrite for the messages that retention has removed, or for those in the tier.
+        // An erasure can complete without a rewrite, if its messages were removed by retention or are in the tier. So
+        // the erasure's number is part of the result.
         let has_removed = generation > 0 || self.log_start() > Offset::ZERO || self.deleted.deletions() > 0;
         let erasure =
             if has_removed && !is_planted(Bug::ErasureKeepsGeneration) { self.completed_erasure() } else { 0 };
@@ -84,7 +88,8 @@ impl PartitionMachine {
         self.appended_bytes.saturating_sub(self.rewrites().compacted_bytes).min(self.bytes())
     }
 
-    /// The offset before which tombstones have been visible for long enough.
+    /// The offset before which tombstones have been readable for `rules.tombstone_ms` since their compaction, and may
+    /// be removed.
     pub fn tombstones_expire_before(&self, rules: &CompactionRules, now_ms: u64) -> Offset {
         let is_expired =
             |(_, ms): &&(Offset, u64)| now_ms.checked_sub(*ms).is_some_and(|age| age >= rules.tombstone_ms);
@@ -105,7 +110,8 @@ impl PartitionMachine {
         let is_ripe = new_bytes >= rules.segment_bytes || age_ms >= Some(rules.segment_ms);
         let is_worth_it = new_bytes as f64 >= self.bytes() as f64 * rules.dirty_ratio;
         let is_late = rules.max_lag_ms.is_some_and(|lag| age_ms >= Some(lag));
-        // Tombstones expire in several steps. They don't cause a rewrite each, unless that is as rare as a segment.
+        // The tombstones of different compactions expire at different times. So that each expiry doesn't cause its own
+        // rewrite, a minimum time must have passed since the last compaction.
         let since_ms = now_ms.zip(self.rewrites().compacted_ms()).map(|(now, last)| now.saturating_sub(last));
         let has_expired = since_ms >= Some(rules.tombstone_ms.min(rules.segment_ms))
             && now_ms.is_some_and(|now| self.has_expired_tombstones(rules, now));

@@ -18,7 +18,7 @@ use crate::partition::block::Block;
 pub enum RewriteKind {
     /// A partial compaction.
     Partial {
-        /// The records from this offset on aren't removed, and replace nothing.
+        /// The records from this offset on aren't removed, and don't replace earlier records of their keys.
         before: Offset,
         /// Whether a subscription still needs a record below `before`, so that lost messages must be counted.
         counts_lost: bool,
@@ -32,18 +32,19 @@ pub enum RewriteKind {
 /// A command that makes a compaction partial, or carries out a replacement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RewriteKindStep {
-    /// Make a compaction partial, unless it has copies.
+    /// Make the running compaction partial, unless it has already copied records.
     CompactBefore {
-        /// The rewrite.
+        /// The rewrite's generation.
         generation: u64,
         /// As in [`RewriteKind::Partial`].
         before: Offset,
         /// As in [`RewriteKind::Partial`].
         counts_lost: bool,
     },
-    /// Abort the running rewrite, unless it serves an erasure or is a replacement of another generation.
+    /// Abort the running rewrite, so that a replacement can begin. A rewrite that serves an erasure isn't aborted, and
+    /// neither is a replacement of another generation.
     AbortForReplacement {
-        /// The replacement whose importer has stopped; 0: none.
+        /// The generation of a replacement whose mirror or restore has stopped; 0 if there is none.
         generation: u64,
     },
     /// Begin a replacement of the log up to its present end, unless a rewrite is running or the import is finished.
@@ -53,7 +54,7 @@ pub enum RewriteKindStep {
     },
     /// Add copies to a replacement, if they start at its cursor.
     Replace {
-        /// The rewrite.
+        /// The rewrite's generation.
         generation: u64,
         /// The source's records.
         block: Block,
@@ -65,11 +66,11 @@ pub enum RewriteKindStep {
 /// The state of the source whose records a replacement has copied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replaced {
-    /// The rewrite.
+    /// The rewrite's generation.
     pub generation: u64,
     /// The proposer's wall-clock time.
     pub time_ms: u64,
-    /// The source's compacted offset, and its rounds of freed ranges.
+    /// The source's compacted offset, and the number of its rewrites that have freed deleted ranges.
     pub source: SourceMarks,
     /// The offset after the last tombstone that the source has removed.
     pub tombstone_floor: Offset,
@@ -138,7 +139,8 @@ impl PartitionMachine {
         // A replacement covers the tier too, as a compaction does.
         let changes = self.begin_rewrite(index, Purpose { time_ms, compacts: true, ..Purpose::default() });
         if let Some(rewrite) = &mut self.parts.rewrites.running {
-            // No replica verifies the copies, so they may have deleted records.
+            // No replica verifies a replacement's copies, so they may still hold deleted records. The deleted ranges
+            // therefore stay, and don't count as erased.
             rewrite.freed = Vec::new();
             rewrite.deletions = 0;
         }

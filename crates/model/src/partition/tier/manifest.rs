@@ -1,4 +1,5 @@
-//! The formats of the tier. Each extent has its hash in the structure that points to it:
+//! The formats of the tier. Each stored part is verified by a hash, which is kept in the structure that points to the
+//! part:
 //!
 //! ```text
 //! checkpoint ──▶ manifest ──▶ index at the end of an object ──▶ blocks of that object
@@ -20,11 +21,11 @@ const VERSION: u8 = 1;
 pub struct ObjectName {
     /// The cluster.
     pub cluster: ClusterId,
-    /// The partition's group.
+    /// The partition's Raft group.
     pub group: GroupId,
     /// The [version](super::Tier::version) at the upload.
     pub version: u64,
-    /// A random number.
+    /// A random number, which distinguishes uploads that have the same version.
     pub token: u64,
 }
 
@@ -102,7 +103,7 @@ pub struct BlockEntry {
 }
 
 impl ObjectName {
-    /// The directory with all that a cluster stores.
+    /// The directory that holds all objects and manifests of a cluster.
     pub fn root(cluster: ClusterId) -> String {
         format!("tier/{cluster}")
     }
@@ -112,7 +113,8 @@ impl ObjectName {
         format!("{}/{}", Self::root(cluster), group.get())
     }
 
-    /// The version in a name, also in that of an unfinished file. `None` for a name of another form.
+    /// Parses the version from the path of an object or a manifest, or of an unfinished upload of one. Returns `None`
+    /// for any other path.
     pub fn version_in(path: &str) -> Option<u64> {
         let (version, token) = path.rsplit('/').next()?.split('#').next()?.split_once('-')?;
         version.parse().ok().filter(|_| token.len() == 16 && u64::from_str_radix(token, 16).is_ok())
