@@ -54,7 +54,7 @@ pub use rejected::AppendRejected;
 pub use route_transaction::RouteTransaction;
 
 use crate::command::PartitionCommand;
-use crate::ids::{Offset, PartitionId};
+use crate::ids::{Offset, PartitionId, SubscriptionId};
 use crate::machine::{Applied, Change};
 use crate::reply::Reply;
 use crate::sabotage::{Bug, is_planted};
@@ -65,7 +65,9 @@ use log_segments::Times;
 use parts::Parts;
 use producers::{Producers, Source};
 use streams::{IndexScope, StreamKey, Streams, Unchanged};
-use subscription::{Lane, LanePosition, SettlementDetails, SubscriptionChanged, SubscriptionRejected, Subscriptions};
+use subscription::{
+    Lane, LanePosition, SettlementDetails, Snapshot, SubscriptionChanged, SubscriptionRejected, Subscriptions,
+};
 
 /// The result of a successful append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -227,10 +229,12 @@ impl PartitionMachine {
         applied
     }
 
+    #[expect(clippy::too_many_lines, reason = "a flat table of commands")]
     fn apply_command(&mut self, index: u64, command: PartitionCommand) -> Applied {
         if let Some(reply) = self.refusal_while_importing(&command) {
             return Applied { reply, changes: self.skip(index), effects: Vec::new() };
         }
+
         match command {
             PartitionCommand::Append { time_ms, batch } => self.apply_append(index, time_ms, batch, Source::Plain),
             PartitionCommand::AppendScoped { time_ms, scope, batch } => {
@@ -289,25 +293,9 @@ impl PartitionMachine {
                 let changes = self.skip(index);
                 subscription_reply(self.dead_letters_sent(subscription, next), changes)
             }
-            PartitionCommand::Seek { subscription, request, to } => {
-                let changes = self.skip(index);
-                let seeks = self.subscriptions.seeks();
-                let start = self.subscriptions.seek(subscription, request, to.max(self.first_offset()));
-                if self.subscriptions.seeks() != seeks {
-                    self.reset_outcomes(subscription, false);
-                }
-                Applied { reply: Reply::Seeked(start), changes, effects: Vec::new() }
-            }
+            PartitionCommand::Seek { subscription, request, to } => self.apply_seek(index, subscription, request, to),
             PartitionCommand::Restore { subscription, request, snapshot } => {
-                let changes = self.skip(index);
-                let ends = self.lanes.ends().chain([(Lane::LOG, LanePosition::at(self.next_offset))]).collect();
-                let log = self.first_offset()..self.next_offset;
-                let seeks = self.subscriptions.seeks();
-                let start = self.subscriptions.restore(subscription, request, &snapshot, log, &ends);
-                if self.subscriptions.seeks() != seeks {
-                    self.reset_outcomes(subscription, true);
-                }
-                Applied { reply: Reply::Seeked(start), changes, effects: Vec::new() }
+                self.apply_restore(index, subscription, request, &snapshot)
             }
             PartitionCommand::Delete { ranges } => {
                 let changes = self.skip(index);
@@ -348,6 +336,38 @@ impl PartitionMachine {
                 self.log_start_reply(changes)
             }
         }
+    }
+
+    /// Seeks a subscription to an offset, or to the first readable offset if that is later.
+    fn apply_seek(&mut self, index: u64, subscription: SubscriptionId, request: u64, to: Offset) -> Applied {
+        let changes = self.skip(index);
+
+        let seeks = self.subscriptions.seeks();
+        let start = self.subscriptions.seek(subscription, request, to.max(self.first_offset()));
+        if self.subscriptions.seeks() != seeks {
+            self.reset_outcomes(subscription, false);
+        }
+        Applied { reply: Reply::Seeked(start), changes, effects: Vec::new() }
+    }
+
+    /// Seeks a subscription to a snapshot.
+    fn apply_restore(
+        &mut self,
+        index: u64,
+        subscription: SubscriptionId,
+        request: u64,
+        snapshot: &Snapshot,
+    ) -> Applied {
+        let changes = self.skip(index);
+        let ends = self.lanes.ends().chain([(Lane::LOG, LanePosition::at(self.next_offset))]).collect();
+        let log = self.first_offset()..self.next_offset;
+
+        let seeks = self.subscriptions.seeks();
+        let start = self.subscriptions.restore(subscription, request, snapshot, log, &ends);
+        if self.subscriptions.seeks() != seeks {
+            self.reset_outcomes(subscription, true);
+        }
+        Applied { reply: Reply::Seeked(start), changes, effects: Vec::new() }
     }
 
     /// Drops the state of messages before the log start.

@@ -85,7 +85,7 @@ impl Queue {
             }
             None => {
                 let failed = Return::Failed { pause_ms: None, error: String::new() };
-                self.dispatcher.nack(Some(lease), position, failed, (self.now_ms, 0), WaiterId(0));
+                self.dispatcher.nack(Some(lease), position, failed, self.now_ms, 0, WaiterId(0));
             }
         }
         self.workers.0[worker].pop_front();

@@ -95,7 +95,7 @@ impl Leader {
     }
 
     fn nack(&mut self, delivery: &Delivery, returned: Return) {
-        self.dispatcher.nack(Some(delivery.lease), delivery.position, returned, (self.now_ms, 0), WaiterId(0));
+        self.dispatcher.nack(Some(delivery.lease), delivery.position, returned, self.now_ms, 0, WaiterId(0));
     }
 
     fn commit(&mut self) {

@@ -109,7 +109,7 @@ impl Leader {
     fn settle(&mut self, Delivery { lease, position, .. }: &Delivery, returned: Option<Return>) -> Outcome {
         match returned {
             None => self.dispatcher.acknowledge(Some(*lease), *position, WaiterId(0)),
-            Some(returned) => self.dispatcher.nack(Some(*lease), *position, returned, (self.now_ms, 0), WaiterId(0)),
+            Some(returned) => self.dispatcher.nack(Some(*lease), *position, returned, self.now_ms, 0, WaiterId(0)),
         }
         self.commit();
         self.dispatcher.answers().pop().unwrap().outcome

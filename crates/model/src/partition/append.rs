@@ -23,7 +23,7 @@ impl PartitionMachine {
             Ok((SequenceCheck::Expected, records, batch)) => {
                 let header = batch.header();
                 if let Some(stamp) = header.producer {
-                    self.remember_producer(stamp, source, (header.count, header.crc), self.append_offset(), index);
+                    self.remember_producer(stamp, source, header.count, header.crc, self.append_offset(), index);
                 }
                 let (appended, changes) = self.append(index, time_ms, &batch, &records);
                 (Ok(appended), changes)
@@ -65,11 +65,12 @@ impl PartitionMachine {
         &mut self,
         stamp: ProducerStamp,
         source: Source,
-        count_and_crc: (u32, u32),
+        count: u32,
+        crc: u32,
         base_offset: Offset,
         index: u64,
     ) {
-        self.producers.remember(stamp, source, count_and_crc, base_offset, index);
+        self.producers.remember(stamp, source, count, crc, base_offset, index);
         if self.producers.is_over_limit() {
             let kept = self.producers_in_transaction();
             self.producers.forget_least_recent(&kept);

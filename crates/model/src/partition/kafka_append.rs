@@ -124,7 +124,7 @@ impl PartitionMachine {
         let (appended, mut changes) = self.append(index, time_ms, &batch, &records);
         if let Some(appending) = &appending {
             changes.extend(self.note_kafka_transaction(appending, appended.base_offset..self.next_offset));
-            self.remember_producer(stamp_of(appending.producer), source, (count, 0), appended.base_offset, index);
+            self.remember_producer(stamp_of(appending.producer), source, count, 0, appended.base_offset, index);
         }
         Ok((appended, changes))
     }

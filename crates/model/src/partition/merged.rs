@@ -91,7 +91,7 @@ impl PartitionMachine {
         if self.next_offset > base {
             for MergedPart { scope, stamp, position, count, crc } in merged.parts {
                 let offset = Offset::new(base.get() + u64::from(position));
-                self.remember_producer(stamp, Source::Client { scope }, (count, crc), offset, index);
+                self.remember_producer(stamp, Source::Client { scope }, count, crc, offset, index);
             }
         }
         applied

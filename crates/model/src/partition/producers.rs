@@ -202,7 +202,8 @@ impl Producers {
         &mut self,
         stamp: ProducerStamp,
         source: Source,
-        (count, crc): (u32, u32),
+        count: u32,
+        crc: u32,
         base_offset: Offset,
         index: u64,
     ) {

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::subscription::{Accounting, Lane, Position, Settlement, SubscriptionState};
+use super::subscription::{Accounting, Lane, Position, Settlement, SubscriptionState, Unmatched};
 use super::{Acknowledged, RouteTransaction};
 use crate::command::PartitionCommand;
 use crate::ids::{Offset, SubscriptionId};
@@ -172,25 +172,11 @@ impl History {
                     self.amend(Event::Failed(error.to_owned()));
                 }
             }
-            PartitionCommand::TransactRoute(RouteTransaction { transaction, failures, dead_letters, .. }) => {
-                let was_settled = self.is_settled;
-                transaction.acknowledged.iter().for_each(|acked| self.commit(acked, transaction.time_ms));
-                if !was_settled && let Some(error) = failures.get(&self.position).cloned() {
-                    self.amend(if *dead_letters { Event::DeadLettered(error) } else { Event::Failed(error) });
-                }
-            }
+            PartitionCommand::TransactRoute(route) => self.route(route),
             PartitionCommand::GroupCommit(it) => {
                 it.acknowledged.iter().for_each(|acked| self.commit(acked, it.time_ms))
             }
-            PartitionCommand::SkipUnmatched(unmatched) => {
-                let offset = self.position.offset();
-                let ranges = unmatched.ranges.iter().filter(|range| range.offsets.contains(&offset));
-                for (subscription, generation) in ranges.flat_map(|range| &range.subscriptions) {
-                    if self.accepts(*subscription, *generation) && self.attempts == 0 {
-                        self.end(Some(unmatched.time_ms), Event::Skipped);
-                    }
-                }
-            }
+            PartitionCommand::SkipUnmatched(unmatched) => self.skip_unmatched(unmatched),
             PartitionCommand::Redrive(it) if it.subscription == self.subscription => self.redrive(&it.messages),
             PartitionCommand::Seek { subscription, request, to } if *subscription == self.subscription => {
                 self.seek(*request, self.position.offset() < *to);
@@ -206,6 +192,26 @@ impl History {
     fn amend(&mut self, event: Event) {
         if let Some((_, last)) = self.events.last_mut().filter(|_| self.is_settled) {
             *last = event;
+        }
+    }
+
+    fn route(&mut self, route: &RouteTransaction) {
+        let RouteTransaction { transaction, failures, dead_letters, .. } = route;
+        let was_settled = self.is_settled;
+        transaction.acknowledged.iter().for_each(|acked| self.commit(acked, transaction.time_ms));
+
+        if !was_settled && let Some(error) = failures.get(&self.position).cloned() {
+            self.amend(if *dead_letters { Event::DeadLettered(error) } else { Event::Failed(error) });
+        }
+    }
+
+    fn skip_unmatched(&mut self, unmatched: &Unmatched) {
+        let offset = self.position.offset();
+        let ranges = unmatched.ranges.iter().filter(|range| range.offsets.contains(&offset));
+        for (subscription, generation) in ranges.flat_map(|range| &range.subscriptions) {
+            if self.accepts(*subscription, *generation) && self.attempts == 0 {
+                self.end(Some(unmatched.time_ms), Event::Skipped);
+            }
         }
     }
 

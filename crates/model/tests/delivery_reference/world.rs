@@ -292,9 +292,9 @@ impl World {
             }
             Saying::Nack { pause_ms } => {
                 let returned = Return::Failed { pause_ms, error: String::new() };
-                self.dispatcher.nack(lease, position, returned, (now_ms, 0), waiter);
+                self.dispatcher.nack(lease, position, returned, now_ms, 0, waiter);
             }
-            Saying::Release => self.dispatcher.nack(lease, position, Return::Untouched, (now_ms, 0), waiter),
+            Saying::Release => self.dispatcher.nack(lease, position, Return::Untouched, now_ms, 0, waiter),
             Saying::Extend { by_ms } => self.dispatcher.extend(lease, position, now_ms + by_ms, waiter),
         }
         self.hear_answers();

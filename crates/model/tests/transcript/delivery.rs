@@ -150,9 +150,9 @@ impl Leader {
                 "ack" => dispatcher.acknowledge(lease, position, waiter),
                 "nack" => {
                     let returned = Return::Failed { pause_ms, error: line.text("error") };
-                    dispatcher.nack(lease, position, returned, (now_ms, 0), waiter);
+                    dispatcher.nack(lease, position, returned, now_ms, 0, waiter);
                 }
-                "release" => dispatcher.nack(lease, position, Return::Untouched, (now_ms, 0), waiter),
+                "release" => dispatcher.nack(lease, position, Return::Untouched, now_ms, 0, waiter),
                 _ => dispatcher.extend(lease, position, now_ms + line.number("by").unwrap() * 1_000, waiter),
             }
         }

@@ -152,7 +152,7 @@ impl Ids {
             && self.period_ids >= TRANSACTIONS_REMEMBERED as u64;
         let keep_from = is_over.then_some(self.period);
         if is_over {
-            self.period = self.period + 1;
+            self.period += 1;
             self.period_began_ms = time_ms;
             self.period_ids = 0;
         }

@@ -1,8 +1,9 @@
 //! Applies the commands of rewrites, and imports blocks.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-use super::{BlockRows, CleanupStep, Generation, IMPORTED, Purpose, Rewrite, RewriteKind, Tombstones};
+use super::{BlockRows, CleanupStep, Generation, IMPORTED, Purpose, Rewrite, RewriteKind, Rewrites, Tombstones};
 use crate::ids::Offset;
 use crate::limits::DELETED_RANGES_MAX;
 use crate::machine::{Applied, Change};
@@ -177,6 +178,8 @@ impl PartitionMachine {
         batches.into_iter().map(|copy| to_index(&copy.batch, is_keyed).ok().map(|records| (copy, records))).collect()
     }
 
+    /// Switches readers from the old log to the copies of the running rewrite. Returns `None`, and changes nothing, if
+    /// copies are missing or the tier still has records that the rewrite must free.
     pub(in crate::partition) fn finish_rewrite(
         &mut self,
         index: u64,
@@ -187,32 +190,16 @@ impl PartitionMachine {
             return None;
         }
         let log_start = self.log_start();
-        let rewrites = &mut self.parts.rewrites;
-        let tier = &mut self.parts.tier;
-        let mut rewrite = rewrites.running.take_if(|it| it.cursor.max(log_start) >= it.end)?;
+        let mut rewrite = self.parts.rewrites.running.take_if(|it| it.cursor.max(log_start) >= it.end)?;
         let Rewrite { generation, end, purpose, .. } = rewrite;
-        let (compacted_end, uncompacted_bytes) = match self.parts.rewrite_kind.take() {
-            Some(RewriteKind::Partial { before, uncompacted_bytes, .. }) => (before, uncompacted_bytes),
-            _ => (end, 0),
-        };
-        rewrites.finished = Generation { index: generation, end };
-        rewrites.count = rewrites.count + 1;
-        rewrites.failures = 0;
-        rewrites.fulfilled = rewrites.fulfilled.with(purpose.requests);
-        rewrites.erased_deletions = rewrite.deletions;
-        rewrites.copied_from = rewrite.start;
-        if purpose.compacts || is_planted(Bug::PlainCopyCountsAsCompacted) {
-            if rewrites.compactions.len() == COMPACTIONS_MAX {
-                merge_compactions(&mut rewrites.compactions, tombstones.first_kept);
-            }
-            rewrites.compactions.push((compacted_end, time_ms));
-            let removed_end = tombstones.removed_end.max(rewrites.tombstones.removed_end).min(compacted_end);
-            rewrites.tombstones = Tombstones { removed_end, ..tombstones };
-            rewrites.compacted_bytes = rewrite.appended_bytes.saturating_sub(uncompacted_bytes);
-        }
+
+        let kind = self.parts.rewrite_kind.take();
+        self.parts.rewrites.record_finished(&rewrite, kind, time_ms, tombstones);
         if is_planted(Bug::LateDeletionForgotten) {
             rewrite.freed = self.deleted.ranges().collect();
         }
+
+        let tier = &mut self.parts.tier;
         if tier.is_used() && (purpose.compacts || !rewrite.freed.is_empty()) {
             // An upload that is in flight may hold records that have just been removed. The new version keeps it out of
             // the manifest.
@@ -223,18 +210,13 @@ impl PartitionMachine {
             tier.local_start = Offset::ZERO;
             tier.moved_bytes = 0;
         }
+
         if !rewrite.freed.is_empty() {
-            self.deleted.forget(&rewrite.freed, self.parts.first_offset);
-            self.parts.gaps.trim_to(end);
-            if let Some(gap) = self.parts.gaps.first() {
-                // A gap that was added during the rewrite may have been joined to an older gap. The older part was just
-                // forgotten as deleted, so the whole gap is marked again.
-                self.deleted.import(vec![gap], log_start..self.next_offset);
-            }
-            rewrites.freed = rewrite.freed;
-            rewrites.freeing_rounds = rewrites.freeing_rounds + 1;
+            self.forget_freed_ranges(rewrite.freed, end);
         }
-        rewrites.older_periods.clear();
+        self.parts.rewrites.older_periods.clear();
+
+        let tier = &mut self.parts.tier;
         self.log_segments.replace_by_copies(
             generation,
             rewrite.appended_bytes,
@@ -243,6 +225,7 @@ impl PartitionMachine {
         );
         let before_copies = rewrite.appended_bytes.saturating_sub(rewrite.copied_bytes.values().sum());
         tier.moved_bytes = if tier.local_start > log_start { before_copies } else { 0 };
+
         let mut changes = Vec::new();
         if self.partition.topic.is_keyed() {
             changes.push(Change::StreamsTrimmed(self.streams.drop_periods_before(end)));
@@ -251,6 +234,21 @@ impl PartitionMachine {
         // A new segment boundary lets retention purge the copies, even if nothing more is appended.
         changes.extend(self.force_segment_boundary(index));
         Some(changes)
+    }
+
+    /// Forgets the deleted ranges and the gaps that a finished rewrite has left out. Its copies end at `end`.
+    fn forget_freed_ranges(&mut self, freed: Vec<Range<Offset>>, end: Offset) {
+        let log = self.log_start()..self.next_offset;
+        self.deleted.forget(&freed, self.parts.first_offset);
+        self.parts.gaps.trim_to(end);
+        if let Some(gap) = self.parts.gaps.first() {
+            // A gap that was added during the rewrite may have been joined to an older gap. The older part was just
+            // forgotten as deleted, so the whole gap is marked again.
+            self.deleted.import(vec![gap], log);
+        }
+
+        self.parts.rewrites.freed = freed;
+        self.parts.rewrites.freeing_rounds += 1;
     }
 
     /// Appends an imported block, which must start at the end of this log. Returns `None` if the block is malformed.
@@ -280,6 +278,34 @@ impl PartitionMachine {
         }
         changes.push(Change::Block(BlockRows { generation: IMPORTED, index, summary: block.summary, streams: None }));
         Some(changes)
+    }
+}
+
+impl Rewrites {
+    /// Records that a rewrite has finished at `time_ms`, and how far it has compacted the log.
+    fn record_finished(&mut self, rewrite: &Rewrite, kind: Option<RewriteKind>, time_ms: u64, tombstones: Tombstones) {
+        self.finished = Generation { index: rewrite.generation, end: rewrite.end };
+        self.count += 1;
+        self.failures = 0;
+        self.fulfilled = self.fulfilled.with(rewrite.purpose.requests);
+        self.erased_deletions = rewrite.deletions;
+        self.copied_from = rewrite.start;
+        if !rewrite.purpose.compacts && !is_planted(Bug::PlainCopyCountsAsCompacted) {
+            return;
+        }
+
+        let (compacted_end, uncompacted_bytes) = match kind {
+            Some(RewriteKind::Partial { before, uncompacted_bytes, .. }) => (before, uncompacted_bytes),
+            _ => (rewrite.end, 0),
+        };
+        if self.compactions.len() == COMPACTIONS_MAX {
+            merge_compactions(&mut self.compactions, tombstones.first_kept);
+        }
+        self.compactions.push((compacted_end, time_ms));
+
+        let removed_end = tombstones.removed_end.max(self.tombstones.removed_end).min(compacted_end);
+        self.tombstones = Tombstones { removed_end, ..tombstones };
+        self.compacted_bytes = rewrite.appended_bytes.saturating_sub(uncompacted_bytes);
     }
 }
 

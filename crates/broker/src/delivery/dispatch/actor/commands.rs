@@ -121,8 +121,7 @@ impl DispatchLoop {
                 }
             }
             AckAction::Nack(returned) => {
-                let now = (now_ms, fastrand::u64(..));
-                self.dispatcher.nack(lease, position, returned.clone(), now, waiter);
+                self.dispatcher.nack(lease, position, returned.clone(), now_ms, fastrand::u64(..), waiter);
             }
             AckAction::Extend { for_ms } => {
                 self.dispatcher.extend(lease, position, now_ms.saturating_add(*for_ms), waiter);

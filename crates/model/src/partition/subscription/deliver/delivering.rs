@@ -13,6 +13,20 @@ use crate::partition::trace::NOTES_MAX;
 /// The most messages that one dispatch round sets aside because they must wait. This limits the cost of a round.
 const SKIPPED_MAX: usize = 256;
 
+/// The state of one dispatch round, which is one call of [`Dispatcher::take`].
+#[derive(Default)]
+struct Round {
+    /// The sessions that get no further message in this round.
+    without: BTreeSet<SessionId>,
+    /// The ordering keys that have retries, once [`Dispatcher::next_ready`] has needed them.
+    keys_with_retries: Option<BTreeSet<KeyHash>>,
+    /// The messages that wait for another consumer or can't be read now, and the later messages of their ordering keys.
+    /// They return to the ready queue when the round ends.
+    skipped: Vec<(Position, Ready)>,
+    /// The ordering keys of the messages in `skipped`.
+    skipped_keys: BTreeSet<KeyHash>,
+}
+
 impl Dispatcher {
     /// Adds a session that doesn't prefetch. Each delivery counts as an attempt at once.
     pub fn join(&mut self, session: SessionId) {
@@ -70,15 +84,11 @@ impl Dispatcher {
         self.sessions.begin_round(now_ms, self.rules.ordered);
         self.make_due(now_ms);
         self.compare_consumers(now_ms);
-        let time_of_day_ms = self.time_of_day_ms.unwrap_or(now_ms);
+
         let mut deliveries = Vec::new();
-        let mut without = BTreeSet::new();
-        let mut keys_with_retries = None;
-        // Messages that wait for another consumer or for the tier, and the later messages of their keys.
-        let mut skipped = Vec::new();
-        let mut skipped_keys = BTreeSet::new();
+        let mut round = Round::default();
         while self.may_deliver(now_ms)
-            && let Some(session) = self.sessions.next(&without)
+            && let Some(session) = self.sessions.next(&round.without)
             && !self.ready.is_empty()
         {
             if self.pending.observed.len() >= NOTES_MAX / 2 {
@@ -86,67 +96,118 @@ impl Dispatcher {
                 self.pending.urgent = true;
                 break;
             }
+
             let allowed = self.allowed(session, now_ms);
-            let next = match allowed {
-                Allowed::Probe if skipped.is_empty() => {
-                    self.next_consumer_probe().or_else(|| self.next_ready(&mut keys_with_retries))
-                }
-                Allowed::Any | Allowed::Probe => self.next_ready(&mut keys_with_retries),
-                Allowed::Nothing => None,
-            };
-            let Some((position, next)) = next else {
+            let Some((position, next)) = self.next_allowed(allowed, &mut round) else {
                 if allowed == Allowed::Any {
                     break;
                 }
-                without.insert(session);
+                round.without.insert(session);
                 continue;
             };
-            if self.is_settled(position) {
-                self.forget_message(position);
+            if self.drop_if_undeliverable(position, next, now_ms, &is_deleted) {
                 continue;
             }
-            if is_deleted(position.offset()) {
-                self.settle_deleted(position, next.key);
-                continue;
-            }
-            if next.meta.has_expired(time_of_day_ms) {
-                self.settle_expired(position);
-                continue;
-            }
-            if next.key.is_some_and(|key| self.key_queues.is_overflowed(key, position)) {
-                // Earlier messages of its key overflowed the queue. This one is reread after them.
-                continue;
-            }
-            let key = next.key.filter(|_| self.rules.ordered);
-            let preferred = self.avoid_failed_consumer(position, session, &without, now_ms);
-            let must_wait =
-                position.offset() < self.unreadable_before || key.is_some_and(|key| skipped_keys.contains(&key));
-            let Some(session) = preferred.filter(|_| !must_wait) else {
-                without.extend((skipped.len() >= SKIPPED_MAX).then_some(session));
-                skipped_keys.extend(key);
-                skipped.push((position, next));
-                continue;
-            };
-            match (self.pick_session(next.key, session, now_ms), next.key) {
-                (Some(gets), _) if credits.spend(gets, next.meta.bytes) => {
-                    self.sessions.advance(gets);
-                    deliveries.push(self.deliver(gets, position, next, now_ms));
-                }
-                (Some(gets), None) => {
-                    without.insert(gets);
-                    self.ready.insert(position, next);
-                }
-                (Some(gets), Some(key)) if gets == session => {
-                    without.insert(gets);
-                    self.make_ready(position, next.meta, Some(key));
-                }
-                // The key's owner has no credit, or the key is busy: queue the message.
-                (_, Some(key)) => self.key_queues.enqueue(key, position, next.meta),
-                (None, None) => {}
+
+            if let Some(session) = self.choose_session_or_skip(position, next, session, &mut round, now_ms) {
+                deliveries.extend(self.deliver_or_requeue(position, next, session, credits, &mut round, now_ms));
             }
         }
-        skipped.into_iter().for_each(|(position, next)| self.ready.insert(position, next));
+
+        round.skipped.into_iter().for_each(|(position, next)| self.ready.insert(position, next));
         deliveries
+    }
+
+    /// Takes the next message out of the ready queue, for a session that may get the `allowed` deliveries.
+    fn next_allowed(&mut self, allowed: Allowed, round: &mut Round) -> Option<(Position, Ready)> {
+        match allowed {
+            Allowed::Probe if round.skipped.is_empty() => {
+                self.next_consumer_probe().or_else(|| self.next_ready(&mut round.keys_with_retries))
+            }
+            Allowed::Any | Allowed::Probe => self.next_ready(&mut round.keys_with_retries),
+            Allowed::Nothing => None,
+        }
+    }
+
+    /// Drops a message that was taken from the ready queue, if it is settled, deleted or expired, or must be reread.
+    /// Returns whether it was dropped.
+    fn drop_if_undeliverable(
+        &mut self,
+        position: Position,
+        next: Ready,
+        now_ms: u64,
+        is_deleted: impl Fn(Offset) -> bool,
+    ) -> bool {
+        if self.is_settled(position) {
+            self.forget_message(position);
+            return true;
+        }
+        if is_deleted(position.offset()) {
+            self.settle_deleted(position, next.key);
+            return true;
+        }
+        if next.meta.has_expired(self.time_of_day_ms.unwrap_or(now_ms)) {
+            self.settle_expired(position);
+            return true;
+        }
+
+        // If earlier messages of its ordering key have overflowed their queue, this message is reread after them.
+        next.key.is_some_and(|key| self.key_queues.is_overflowed(key, position))
+    }
+
+    /// Chooses the session for a message during the round-robin turn of `session`. If the message must wait, this adds
+    /// it to the round's skipped messages and returns `None`.
+    fn choose_session_or_skip(
+        &mut self,
+        position: Position,
+        next: Ready,
+        session: SessionId,
+        round: &mut Round,
+        now_ms: u64,
+    ) -> Option<SessionId> {
+        let key = next.key.filter(|_| self.rules.ordered);
+        let preferred = self.avoid_failed_consumer(position, session, &round.without, now_ms);
+        let must_wait =
+            position.offset() < self.unreadable_before || key.is_some_and(|key| round.skipped_keys.contains(&key));
+
+        let chosen = preferred.filter(|_| !must_wait);
+        if chosen.is_none() {
+            round.without.extend((round.skipped.len() >= SKIPPED_MAX).then_some(session));
+            round.skipped_keys.extend(key);
+            round.skipped.push((position, next));
+        }
+        chosen
+    }
+
+    /// Delivers a message to `session`, or to the session that already has its ordering key in flight. If that session
+    /// has no credit, or the key is blocked, the message returns to the ready queue or to its key's queue.
+    fn deliver_or_requeue(
+        &mut self,
+        position: Position,
+        next: Ready,
+        session: SessionId,
+        credits: &mut impl Credits,
+        round: &mut Round,
+        now_ms: u64,
+    ) -> Option<Delivery> {
+        match (self.pick_session(next.key, session, now_ms), next.key) {
+            (Some(receiver), _) if credits.spend(receiver, next.meta.bytes) => {
+                self.sessions.advance(receiver);
+                return Some(self.deliver(receiver, position, next, now_ms));
+            }
+            (Some(receiver), None) => {
+                round.without.insert(receiver);
+                self.ready.insert(position, next);
+            }
+            (Some(receiver), Some(key)) if receiver == session => {
+                round.without.insert(receiver);
+                self.make_ready(position, next.meta, Some(key));
+            }
+            // The key's owner has no credit, or the key is busy: queue the message.
+            (_, Some(key)) => self.key_queues.enqueue(key, position, next.meta),
+            (None, None) => {}
+        }
+        None
     }
 
     /// Sets whether expired messages are read and settled although no session asks for messages.

@@ -114,7 +114,7 @@ mod tests {
 
         for delivery in dispatcher.take(0, &mut UnlimitedCredit, |_| false) {
             let returned = Return::DeadLetter { error: "malformed".to_owned() };
-            dispatcher.nack(Some(delivery.lease), delivery.position, returned, (0, 0), WaiterId(0));
+            dispatcher.nack(Some(delivery.lease), delivery.position, returned, 0, 0, WaiterId(0));
         }
 
         dispatcher

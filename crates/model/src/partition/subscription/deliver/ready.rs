@@ -90,6 +90,7 @@ fn rank(position: Position) -> Rank {
     (Reverse(priority), Reverse(delayed), place)
 }
 
-fn position((Reverse(priority), Reverse(delayed), place): Rank) -> Position {
+fn position(rank: Rank) -> Position {
+    let (Reverse(priority), Reverse(delayed), place) = rank;
     Position { lane: Lane { priority, delayed }, place }
 }

@@ -133,7 +133,8 @@ impl Dispatcher {
         lease: Option<LeaseId>,
         position: Position,
         returned: Return,
-        (now_ms, chance): (u64, u64),
+        now_ms: u64,
+        chance: u64,
         waiter: WaiterId,
     ) {
         if self.is_settled(position) {

@@ -154,7 +154,7 @@ impl Queue {
         let meta = MessageMeta { bytes: 5, expires_ms: 0 };
         let offsets = self.published..self.published + batch;
         self.published = offsets.end;
-        self.now_ms = self.now_ms + pause_ms;
+        self.now_ms += pause_ms;
         let candidates: Vec<_> = offsets.clone().map(|at| Candidate { place: place(at), meta, key: None }).collect();
         self.dispatcher.offer(Lane::LOG, place(offsets.start)..place(offsets.end), &candidates);
         let mut shares = vec![0; self.handling_us.len()];

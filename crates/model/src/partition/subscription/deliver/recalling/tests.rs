@@ -56,7 +56,7 @@ impl BusyWorker {
 
     fn release(&mut self, index: usize) {
         let Delivery { lease, position, .. } = self.deliveries[index];
-        self.dispatcher.nack(Some(lease), position, Return::Untouched, (0, 0), SUBSCRIBER);
+        self.dispatcher.nack(Some(lease), position, Return::Untouched, 0, 0, SUBSCRIBER);
     }
 
     /// The notices, each with the offset of its message.
