@@ -156,6 +156,7 @@ impl History {
             {
                 let was_settled = self.is_settled;
                 self.settle(settlement, Some(notes));
+
                 if self.accepts(settlement.subscription, settlement.generation) {
                     self.end(Some(notes.time_ms), Event::Cancelled);
                 } else if !was_settled {
