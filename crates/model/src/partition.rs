@@ -13,6 +13,7 @@ mod deleted;
 pub mod gaps;
 pub mod import;
 mod index_block;
+mod invariants;
 mod inventory;
 pub mod jobs;
 mod kafka_append;
@@ -226,6 +227,7 @@ impl PartitionMachine {
         self.note_command(index, &command);
         let applied = self.apply_command(index, command);
         self.note_staged(index);
+        self.debug_assert_invariants(index);
         applied
     }
 

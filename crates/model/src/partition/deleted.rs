@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::subscription::{LanePosition, Settled};
 use crate::ids::Offset;
+use crate::invariant::{Violation, require};
 use crate::limits::DELETED_RANGES_MAX;
 use crate::reason::Reason;
 
@@ -132,6 +133,14 @@ impl Deleted {
     /// The undeleted parts of `range`, in order.
     pub fn kept(&self, range: Range<Offset>) -> impl Iterator<Item = Range<Offset>> {
         self.places.gaps(places_of(&range)).map(|gap| offsets_of(&gap))
+    }
+
+    /// Checks the invariants, for a log that ends before `end`.
+    pub(super) fn check_invariants(&self, end: Offset) -> Result<(), Violation> {
+        require("no future message is deleted", self.ranges().all(|range| range.end <= end))?;
+
+        let listed: u64 = self.ranges().map(|range| count(&places_of(&range))).sum();
+        require("every deleted message is counted once", listed == self.count)
     }
 }
 

@@ -43,6 +43,11 @@ impl Gaps {
         overlapping.filter_map(|gap| gap.end.min(range.end).checked_since(gap.start.max(range.start))).sum()
     }
 
+    /// The number of gaps, without a pending one.
+    pub(super) fn range_count(&self) -> usize {
+        self.ranges.len()
+    }
+
     pub(super) fn first(&self) -> Option<Range<Offset>> {
         self.ranges.first().cloned()
     }

@@ -27,7 +27,6 @@ pub use self::open::{ENDED_MAX, KafkaTransactions, OPEN_MAX, OPEN_RANGES_MAX, Op
 use super::kafka_append::Appending;
 use super::{AppendRejected, PartitionMachine};
 use crate::ids::{Offset, ProducerId};
-use crate::invariant::{Violation, require};
 use crate::machine::{Applied, Change};
 
 /// One instance of a transactional producer.
@@ -116,16 +115,6 @@ impl PartitionMachine {
         let kept = open.offsets.into_iter().filter(|offsets| offsets.end > self.log_start());
         let ranges: Vec<_> = kept.map(|offsets| AbortedRange { offsets, is_placeholder: false }).collect();
         (!ranges.is_empty()).then_some(Change::Aborted(ranges))
-    }
-
-    /// Checks the invariants of Kafka's transactions, of gaps and of the coordinator.
-    pub fn check_invariants(&self) -> Result<(), Violation> {
-        require("start <= stable <= end", [self.log_start(), self.stable_offset(), self.next_offset].is_sorted())?;
-        self.kafka_transactions().check_invariants(self.next_offset)?;
-        self.check_gaps()?;
-        self.check_rewrites()?;
-        self.check_tier()?;
-        self.coordinator().check_invariants()
     }
 }
 

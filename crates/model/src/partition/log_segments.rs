@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::PartitionCommand;
 use crate::ids::Offset;
+use crate::invariant::{Violation, require};
 use crate::limits::{LOG_SEGMENT_BYTES, LOG_SEGMENTS_BY_SIZE_MAX, LOG_SEGMENTS_MAX, LOG_SEGMENTS_PER_LIMIT};
 use crate::meta::Retention;
 use crate::sabotage::{Bug, is_planted};
@@ -118,6 +119,17 @@ impl LogSegments {
     /// Removes all segments, and starts the log after `removed`.
     pub(super) fn start_after(&mut self, removed: LogSegment) {
         *self = Self { removed: Some(removed), kept: Vec::new() };
+    }
+
+    /// The number of closed segments that are retained.
+    pub(super) fn kept_count(&self) -> usize {
+        self.kept.len()
+    }
+
+    /// Checks the invariants, for a log that ends before `end`.
+    pub(super) fn check_invariants(&self, end: Offset) -> Result<(), Violation> {
+        let ends = self.removed.iter().chain(&self.kept).map(|segment| segment.end);
+        require("log segments are in order, and end within the log", ends.chain([end]).is_sorted())
     }
 
     /// The start of the open segment, as an offset and as cumulative bytes.

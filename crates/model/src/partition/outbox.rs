@@ -21,6 +21,7 @@ use super::{AppendRejected, Appended};
 use crate::batch::{BatchError, BatchHeader, ProducerStamp};
 use crate::command::PartitionCommand;
 use crate::ids::{Offset, PartitionId, ProducerId, SubscriptionId};
+use crate::invariant::{Violation, require};
 use crate::limits::{
     HALF_MESSAGES_BYTES_MAX, HALF_MESSAGES_MAX, OUTBOX_BYTES_MAX, OUTBOX_ENTRIES_MAX, STALLED_MS,
     TRANSACTIONS_REMEMBERED,
@@ -303,6 +304,14 @@ impl TransactionOutbox {
             }
         }
         assert!(self.bytes == 0 || !self.staged.is_empty(), "an empty outbox counts {} bytes", self.bytes);
+    }
+
+    pub(super) fn check_invariants(&self) -> Result<(), Violation> {
+        let bytes: u64 = self.staged.values().map(|entry| entry.batch.0.len() as u64).sum();
+        require("the outbox counts the bytes of its entries", bytes == self.bytes)?;
+
+        let last_number = self.staged.keys().next_back();
+        require("the next outbox entry gets a new number", last_number.is_none_or(|last| *last < self.next))
     }
 }
 

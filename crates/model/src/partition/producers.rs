@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::batch::ProducerStamp;
 use crate::ids::{Offset, ProducerId};
+use crate::invariant::{Violation, require};
 use crate::limits::{PRODUCER_WINDOW_BATCHES, PRODUCERS_PER_PARTITION_MAX};
 use crate::partition::AppendRejected;
 use crate::sabotage::{Bug, is_planted};
@@ -261,6 +262,23 @@ impl Producers {
             self.by_last_append.remove(&index);
             self.by_id.remove(&id);
         }
+    }
+
+    /// Checks the invariants, for a log that ends before `end`.
+    pub(super) fn check_invariants(&self, end: Offset) -> Result<(), Violation> {
+        require("only remembered producers can be evicted", self.by_last_append.len() == self.by_id.len())?;
+
+        for (id, producer) in &self.by_id {
+            let is_indexed = self.by_last_append.get(&producer.last_append_index) == Some(id);
+            require("every producer can be evicted", is_indexed)?;
+
+            let after_last = producer.window.last().map(|batch| batch.base_sequence.wrapping_add(batch.count.into()));
+            require("a producer continues after its last batch", after_last == Some(producer.next_sequence))?;
+
+            let is_appended = |batch: &RememberedBatch| batch.base_offset < end;
+            require("only appended batches count as duplicates", producer.window.iter().all(is_appended))?;
+        }
+        Ok(())
     }
 }
 

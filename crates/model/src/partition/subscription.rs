@@ -12,6 +12,7 @@ mod ends;
 mod errors;
 mod exclusions;
 mod fate;
+mod invariants;
 mod outcomes;
 mod redrive;
 mod settled;

@@ -213,6 +213,11 @@ impl KafkaTransactions {
         }
     }
 
+    /// The number of entries that [`KafkaTransactions::check_invariants`] visits.
+    pub(in crate::partition) fn checked_entries(&self) -> usize {
+        self.open.len() + self.ranges + self.ended.len()
+    }
+
     /// Checks the invariants, for a log that ends before `end`.
     pub(crate) fn check_invariants(&self, end: Offset) -> Result<(), Violation> {
         let mut ranges: Vec<_> = self.open.values().flat_map(|open| &open.offsets).collect();

@@ -24,6 +24,7 @@ mod dispatch_limits;
 mod estimated;
 mod excluding;
 mod given_up;
+mod invariants;
 mod key_queues;
 mod latency;
 mod leases;
@@ -65,7 +66,6 @@ use self::sessions::Sessions;
 use super::{Exclusions, KeyHash, Lane, LanePosition, Position, Retry, Settled, SubscriptionState};
 pub use crate::ack_id::LeaseId;
 use crate::ids::{Offset, SubscriptionId};
-use crate::invariant::{Violation, require};
 use crate::partition::trace::Observation;
 use crate::partition::{OffsetFilter, OffsetSet};
 use crate::policy::RetryPolicy;
@@ -426,14 +426,6 @@ impl Dispatcher {
         let probe = self.breaker.as_ref().and_then(Breaker::next_probe_ms).filter(|probe_ms| *probe_ms > now_ms);
         let others = [probe, self.recheck_ms(now_ms), self.leases.first_deadline_ms(), self.recalls.next_due_ms()];
         others.into_iter().flatten().chain(due).min()
-    }
-
-    /// Checks the invariants. Its cost grows with the sessions, and the messages that are ready or in flight.
-    pub fn check_invariants(&self) -> Result<(), Violation> {
-        self.leases.check_invariants()?;
-        self.sessions.check_invariants(&self.leases)?;
-        require("only unsettled messages avoid a consumer", self.failed_at.keys().all(|it| !self.is_settled(*it)))?;
-        require("no ready message is in flight", self.ready.positions().all(|it| self.leases.at(it).is_none()))
     }
 }
 

@@ -8,6 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::{KeyHash, KeyLimits, Lane, LanePosition, MessageMeta, Position, SessionId};
+use crate::invariant::{Violation, require};
+
+/// With more ordering keys, the queues aren't checked, so that a check of a dispatcher stays cheap.
+const CHECKED_KEYS_MAX: usize = 128;
 
 #[derive(Clone, Debug)]
 pub(super) struct KeyQueues {
@@ -176,5 +180,17 @@ impl KeyQueues {
         if queue.outstanding.is_empty() && queue.waiting.is_empty() && queue.overflow_start.is_empty() {
             self.queues.remove(&key);
         }
+    }
+
+    pub(super) fn check_invariants(&self) -> Result<(), Violation> {
+        if self.queues.len() > CHECKED_KEYS_MAX {
+            return Ok(());
+        }
+
+        let waiting: usize = self.queues.values().map(|queue| queue.waiting.len()).sum();
+        require("all messages that wait for their key are counted", waiting == self.waiting)?;
+
+        let has_overflowed = |key: &KeyHash| self.queues.get(key).is_some_and(|queue| !queue.overflow_start.is_empty());
+        require("only a key that has overflowed needs a refill", self.needs_refill.iter().all(has_overflowed))
     }
 }

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::{KeyHash, Lane, LanePosition, MessageMeta, Position};
+use crate::invariant::{Violation, require};
 
 type Rank = (Reverse<u8>, Reverse<bool>, LanePosition);
 
@@ -82,6 +83,12 @@ impl ReadyQueue {
         let last =
             messages.fold(None, |last, (position, ready)| wanted(position, ready).then_some(position).or(last))?;
         self.remove(last).map(|ready| (last, ready))
+    }
+
+    pub(super) fn check_invariants(&self) -> Result<(), Violation> {
+        let is_counted =
+            |(lane, count): (&Lane, &usize)| self.positions().filter(|it| it.lane == *lane).count() == *count;
+        require("each priority lane counts its ready messages", self.by_lane.iter().all(is_counted))
     }
 }
 

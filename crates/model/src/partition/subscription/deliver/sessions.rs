@@ -261,6 +261,9 @@ impl Sessions {
             let bytes: Option<u64> = deliveries.leases.iter().map(|id| Some(u64::from(own(id)?.meta.bytes))).sum();
             require("a session has only its own leases in flight", bytes.is_some())?;
             require("a session's bytes in flight are those of its leases", bytes == Some(deliveries.bytes))?;
+
+            let untaken = deliveries.leases.iter().filter(|id| **id > deliveries.begun).count() as u64;
+            require("a session counts the deliveries that aren't taken", untaken == deliveries.untaken)?;
         }
         Ok(())
     }
