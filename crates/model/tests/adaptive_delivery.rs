@@ -13,7 +13,7 @@ use quorate_model::{Offset, RetryPolicy, SubscriptionId};
 const JOBS: u64 = 200;
 const HANGS: Option<u64> = Some(1 << 40);
 
-/// The deliveries of two workers, and how many each may hold. A worker runs one job at a time.
+/// For each of two workers, its deliveries and its remaining credit. A worker runs one job at a time.
 struct Workers([VecDeque<Delivery>; 2], [usize; 2]);
 
 impl Credits for Workers {
@@ -99,7 +99,7 @@ impl Queue {
 }
 
 #[test]
-fn a_broken_worker_makes_no_dead_letter_however_long_jobs_take_and_recovers() {
+fn a_broken_worker_causes_no_dead_letters_and_counts_as_healthy_once_it_recovers() {
     for (attempts, keys, job_ms) in [(1, 0, 1_000), (3, 0, 45_000), (3, 12, 1_000)] {
         let mut queue = Queue::new(attempts, keys, 1, false);
         queue.run(100, |worker, _| (worker == 0).then_some(job_ms));
@@ -134,7 +134,7 @@ fn an_outage_opens_the_breaker_although_one_worker_hangs() {
 }
 
 #[test]
-fn a_slow_worker_gets_no_long_batches_of_its_keys() {
+fn a_slow_worker_does_not_hold_up_many_messages_of_an_ordering_key() {
     let mut queue = Queue::new(2, 4, 1_000, false);
     queue.run(30, |worker, _| Some(if worker == 0 { 1_000 } else { 20 }));
     assert_eq!(queue.done.len(), 200);

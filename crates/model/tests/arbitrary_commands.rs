@@ -146,7 +146,8 @@ impl Group {
         applied.reply
     }
 
-    /// Applies a coordinator's commands one by one, to a copy: within an entry, a group may end and begin again.
+    /// Applies a coordinator's commands one by one to a copy, and checks each step. Comparing only the states before
+    /// and after the whole entry wouldn't work, because a consumer group may end and begin again within it.
     fn check_coordinator_steps(&self, command: &Bytes) {
         let Some(machine) = self.machine.as_partition() else { return };
         let Ok(PartitionCommand::Coordinate(entry)) = PartitionCommand::decode(command) else { return };

@@ -206,6 +206,7 @@ fn the_header_is_checked_field_by_field() {
         let bytes = forged(&batch, |bytes| bytes[at..at + with.len()].copy_from_slice(with));
         RecordBatch::decode(bytes, HERE).unwrap_err().to_string()
     };
+
     insta::assert_snapshot!(
         [
             refused(4, &[3]),
@@ -251,6 +252,7 @@ fn records_that_contradict_the_header_are_refused() {
         assert_eq!(batch.check_records(u64::MAX), batch.records().map(|_| ()));
         batch.records().unwrap_err().to_string()
     };
+
     insta::assert_snapshot!(
         [
             refused(|bytes, at| bytes[at] = 1),

@@ -160,7 +160,8 @@ fn an_outage_makes_no_dead_letter_with_any_attempts_order_prefetch_or_failover()
         leader.publish(40);
         leader.run(5_000, |_| true);
         leader.publish(60);
-        // With fewer keys than half of the window, the breaker opens once the successes have aged.
+        // If there are fewer keys than half of the breaker's window, too few different messages can fail. The breaker
+        // then opens only once the earlier successes have left the window.
         leader.run(2 * INTERVAL_MS, |_| false);
         assert!(leader.is_open(), "{case}");
         assert_eq!(leader.run(10 * INTERVAL_MS, |_| false), 10, "{case}: one probe per interval");
@@ -204,7 +205,7 @@ fn a_burst_of_poison_messages_opens_the_breaker_and_still_becomes_dead_letters()
 }
 
 #[test]
-fn a_pause_delivers_nothing_and_charges_nothing_but_accepts_acks_and_dead_letters() {
+fn a_paused_subscription_delivers_nothing_and_counts_no_attempts_but_accepts_acks_and_dead_letters() {
     let mut leader = Leader::new(1, 0, 4);
     leader.publish(5);
     let out = leader.take();

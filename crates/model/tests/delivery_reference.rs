@@ -11,7 +11,7 @@ use quorate_model::partition::subscription::{Lane, LanePosition};
 use quorate_model::partition::trace::{Event, History};
 
 use commands::{Program, any_program};
-use reference::Why;
+use reference::SettledAs;
 use world::{SUBSCRIPTION, World};
 
 /// Delivers and acknowledges all remaining messages, without further faults. The clock advances only to timers of the
@@ -61,11 +61,11 @@ fn check_traces(world: &World) {
             history.events.iter().rev().map(|(_, it)| it).take_while(|it| !matches!(it, Event::Seeked(_))).collect();
         let failed = events.iter().filter(|it| matches!(it, Event::Returned { .. } | Event::DeadLettered(_))).count();
         let end = match events.first() {
-            Some(Event::Acknowledged) => Some(Why::Acknowledged),
-            Some(Event::DeadLettered(_)) => Some(Why::Dead),
+            Some(Event::Acknowledged) => Some(SettledAs::Acknowledged),
+            Some(Event::DeadLettered(_)) => Some(SettledAs::Dead),
             // The reference also counts an ack that arrives after the message has expired.
             Some(Event::Expired) if message.has_expired(world.now_ms) => {
-                message.certain.settled.filter(|why| *why == Why::Acknowledged)
+                message.certain.settled.filter(|why| *why == SettledAs::Acknowledged)
             }
             _ => None,
         };

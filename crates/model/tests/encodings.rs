@@ -336,7 +336,8 @@ fn setting_a_cluster_id_switches_to_newer_stable_encodings() {
     let set = MetaCommand::SetClusterId(ClusterId::new(0x0102));
     assert_eq!(Command::decode(&set.encode()), Ok(Command::Meta(set.clone())));
     insta::assert_snapshot!(hex(&set.encode()), @"8308fb0201");
-    // Under the first release's tag, an older build would skip this command instead of stopping.
+    // If this command had the first release's tag, an older build would skip it instead of stopping. So the decoder
+    // must refuse that combination.
     let disguised = Bytes::from([&[130], &set.encode()[1..]].concat());
     assert!(matches!(MetaCommand::decode(&disguised), Err(CodecError::Malformed { .. })));
 
@@ -398,6 +399,7 @@ fn reply_encodings_are_stable() {
         Reply::Deleted(Err(DeletionRejected::TooScattered)),
         Reply::Meta(Err(MetaRejected::MetadataFull { bytes: 9, limit: 8 })),
     ];
+
     let encoded = replies.map(|reply| {
         let bytes = reply.encode();
         assert_eq!(Reply::decode(&bytes), Ok(reply));

@@ -80,7 +80,7 @@ fn unmatched(offsets: std::ops::Range<u64>, generation: u32) -> PartitionCommand
 }
 
 #[test]
-fn a_shared_skip_counts_each_message_once_and_spares_one_with_a_failed_attempt() {
+fn skip_unmatched_counts_each_message_once_and_leaves_a_message_with_a_retry_unsettled() {
     let mut partition = Partition::new();
     partition.exclude(&[Exclusion::Filtered]);
     let position = Position::at(Offset::new(3));
@@ -195,7 +195,7 @@ fn a_failed_message_of_a_route_does_not_count_as_acknowledged() {
 }
 
 #[test]
-fn copies_are_logged_once_and_wait_for_space_in_the_outbox() {
+fn a_routes_copies_of_a_batch_are_logged_once_and_rejected_while_the_outbox_is_full() {
     // Hashes can't be compressed.
     let data: Vec<u8> =
         (0..1_u32 << 17).flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes()).collect();

@@ -57,7 +57,7 @@ fn the_first_offset_only_rises_and_stays_within_the_log() {
 }
 
 #[test]
-fn the_leaders_count_applies_only_to_the_range_that_it_has_counted() {
+fn the_leaders_count_of_lost_messages_is_ignored_if_another_range_is_removed() {
     let mut machine = partition();
     apply(&mut machine, &remove(0, 4, Some(1)));
     assert_eq!(lost(&machine), 1);
@@ -66,7 +66,7 @@ fn the_leaders_count_applies_only_to_the_range_that_it_has_counted() {
 }
 
 #[test]
-fn space_is_freed_although_the_first_offset_never_reaches_the_end() {
+fn segments_of_removed_messages_are_freed_while_producers_keep_appending() {
     let mut machine = partition();
     let batch_bytes = machine.bytes();
     for round in 0..20 {

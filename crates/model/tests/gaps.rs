@@ -23,14 +23,14 @@ struct Log {
 }
 
 impl Log {
-    /// A copy with one record.
+    /// A partition that is being imported, with one record.
     fn importing() -> Self {
         let mut log = Self { machine: PartitionMachine::new(PARTITION), blocks: Vec::new() };
         log.import(0);
         log
     }
 
-    /// A copy with one record, and a pending gap up to offset 100.
+    /// An imported partition with one record, and a pending gap up to offset 100.
     fn promoted() -> Self {
         let mut log = Self::importing();
         log.step(ImportStep::FinishAndSkip { series: 1, time_ms: 2, count: 99 });

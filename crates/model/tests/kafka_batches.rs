@@ -33,7 +33,8 @@ fn unhex(text: &str) -> Vec<u8> {
     (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
 }
 
-/// A binary key, a null value, repeated, null and binary headers, and a negative time delta of more than 32 bits.
+/// A batch with unusual fields: a binary key, a null value, repeated, null and binary headers, and a negative time
+/// delta of more than 32 bits.
 fn sample() -> KafkaBatch {
     let headers = [("h", Some(&b"1"[..])), ("h", None), ("b", Some(&b"\x80"[..]))];
     let first = KafkaRecord {
@@ -128,6 +129,7 @@ fn a_refusal_names_its_cause() {
     let set =
         |at: usize, with: &[u8]| refusal(&forged(&whole, |bytes| bytes[at..][..with.len()].copy_from_slice(with)));
     let under = |rules| accept(&whole, HERE, &rules).unwrap_err();
+
     let refusals = [
         refusal(&[]),
         refusal(&whole[..100]),
@@ -148,6 +150,7 @@ fn a_refusal_names_its_cause() {
         under(ProduceRules { message_bytes_max: 79, ..ProduceRules::default() }),
         under(ProduceRules { requires_keys: true, ..ProduceRules::default() }),
     ];
+
     let line = |refused: &Refused| match refused {
         Refused::Crc { .. } => format!("{:?}: CRC", refused.reason()),
         _ => format!("{:?}: {refused}", refused.reason()),

@@ -95,7 +95,7 @@ fn readers_wait_for_the_oldest_transaction_and_skip_aborted_records() {
 }
 
 #[test]
-fn a_batch_after_its_end_is_refused_and_a_repeated_end_leaves_the_next_transaction_open() {
+fn a_batch_of_an_ended_transaction_is_refused_and_a_repeated_end_leaves_the_next_transaction_open() {
     let mut log = Replica::new(PARTITION);
     let producer = ProducerId::new(1);
     log.end((1, 0), 1, false);

@@ -83,7 +83,8 @@ impl Leader {
         }
     }
 
-    /// Reads at most `read` messages of which `matches` accepts some, and delivers at most `credit`.
+    /// Reads at most `read` messages, and delivers at most `credit`. `matches` says whether the filter matches all of
+    /// the messages that are read, or none.
     fn take_matching(&mut self, read: u64, credit: usize, matches: bool) -> Vec<Delivery> {
         self.dispatcher.set_end(Lane::LOG, LanePosition::at(self.machine.next_offset()));
         if let Some(NextRead::Lane { from, upto }) = self.dispatcher.wants() {
@@ -141,7 +142,7 @@ fn a_transferred_lease_ends_by_its_ack_its_nack_or_its_deadline() {
 }
 
 #[test]
-fn a_session_that_does_not_ask_for_it_keeps_no_lease() {
+fn leases_are_not_transferred_unless_their_session_asked_to_keep_them() {
     let mut leader = Leader::new(1, 0);
     leader.dispatcher.leave(SESSION, false, 0);
     leader.dispatcher.join(SESSION);

@@ -18,7 +18,7 @@ fn stamp((id, base_sequence): (u64, u64)) -> ProducerStamp {
     ProducerStamp { id: ProducerId::new(id), epoch: 0, base_sequence }
 }
 
-/// A producer's batch of two records, by its id and sequence.
+/// The append of one batch with two records. `batch` is its producer id and its sequence.
 fn alone(batch: (u64, u64)) -> PartitionCommand {
     PartitionCommand::AppendScoped { time_ms: 1, scope: 9, batch: build(Some(stamp(batch)), 2).bytes().clone() }
 }

@@ -121,7 +121,7 @@ fn assert_only_encoding(batch: &RecordBatch, records: Vec<Record>) {
         builder.push(record).unwrap();
     }
     let again = builder.build().unwrap();
-    // The checksum of the damaged batch is what it was before the damage.
+    // The comparison leaves out the checksum, because the damaged batch still has the one from before the damage.
     assert_eq!(again.bytes()[..8], batch.bytes()[..8]);
     assert_eq!(again.bytes()[12..], batch.bytes()[12..]);
 }

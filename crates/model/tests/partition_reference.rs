@@ -59,6 +59,7 @@ impl Reference {
                 (stamp.id == producer).then_some((stamp, kept))
             })
         };
+
         let Some(current) = stamps().map(|(stamp, _)| stamp.epoch).max() else {
             if stamp.base_sequence == 0 {
                 return Ok(None);
@@ -68,6 +69,7 @@ impl Reference {
         if stamp.epoch < current {
             return Err(AppendRejected::Fenced { producer, current, presented: stamp.epoch });
         }
+
         let of_epoch: Vec<_> = stamps().filter(|(kept, _)| kept.epoch == stamp.epoch).collect();
         let expected = of_epoch.iter().map(|(_, kept)| u64::from(kept.batch.header().count)).sum();
         let actual = stamp.base_sequence;
@@ -77,6 +79,7 @@ impl Reference {
         if actual > expected {
             return Err(AppendRejected::SequenceGap { producer, expected, actual });
         }
+
         let remembered = &of_epoch[of_epoch.len().saturating_sub(PRODUCER_WINDOW_BATCHES)..];
         let oldest = remembered[0].0.base_sequence;
         if actual < oldest {

@@ -17,7 +17,8 @@ fn apply(machine: &mut PartitionMachine, command: &PartitionCommand) -> Reply {
     reply
 }
 
-/// Appends for a client, or else for the broker. Returns whether the batch is a duplicate.
+/// Appends a batch as a client's producer if `is_client` is set, and otherwise as one of the broker's. Returns whether
+/// the batch is a duplicate.
 fn append(
     machine: &mut PartitionMachine,
     id: u64,

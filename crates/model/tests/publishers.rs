@@ -23,7 +23,7 @@ fn batch(publishers: &[&str]) -> RecordBatch {
 }
 
 #[test]
-fn the_list_has_stable_bytes_and_leaves_the_batch_unchanged() {
+fn the_list_of_publishers_has_stable_bytes_and_leaves_the_batch_unchanged() {
     let (plain, list) = batch(&["key:a", "key:a", "", "jwt:b"]).split();
     assert_eq!(list, &b"\x01\x02\x05key:a\x01\x00\x01\x05jwt:b"[..]);
     assert_eq!((plain, Bytes::new()), batch(&[""; 4]).split());

@@ -23,7 +23,7 @@ fn every_scenario_file_produces_its_expected_output() {
     let mut different = Vec::new();
     for file in files {
         let expected = fs::read_to_string(&file).unwrap();
-        let actual = retell(&expected);
+        let actual = run_transcript(&expected);
         if actual == expected {
             continue;
         }
@@ -37,7 +37,7 @@ fn every_scenario_file_produces_its_expected_output() {
 }
 
 /// Runs a transcript's commands, and returns the transcript with their actual output.
-fn retell(transcript: &str) -> String {
+fn run_transcript(transcript: &str) -> String {
     let mut world = World::new();
     let mut out = String::new();
     let mut lines = transcript.lines();

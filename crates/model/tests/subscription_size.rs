@@ -91,7 +91,7 @@ fn acking_alternate_messages_up_to_the_interval_limit_takes_a_few_megabytes() {
 
 /// The largest state allowed for one of `among` subscriptions. It exceeds the interval limit by half, for messages that
 /// are skipped within one read.
-fn everything(subscription: SubscriptionId, among: usize) -> Settlement {
+fn largest_settlement(subscription: SubscriptionId, among: usize) -> Settlement {
     let DispatchLimits { unsettled, intervals, errors, dead_letters, .. } = DispatchLimits::among(among);
     let scattered = |count: usize, place: fn(u64) -> LanePosition| {
         let mut settled = Settled::default();
@@ -101,6 +101,7 @@ fn everything(subscription: SubscriptionId, among: usize) -> Settlement {
     let delayed = Lane { priority: 9, delayed: true };
     let others = Lane { priority: 8, delayed: true };
     let in_log = |n| LanePosition::at(Offset::new(FAR + n));
+
     let error = "x".repeat(RETURN_ERROR_BYTES_MAX);
     let retry = |n: usize| Retry {
         attempts: DELIVERY_ATTEMPTS_MAX,
@@ -118,6 +119,7 @@ fn everything(subscription: SubscriptionId, among: usize) -> Settlement {
         returned_ms: NOW_MS,
         error: error.clone(),
     };
+
     let position = |n: usize| Position { lane: others, place: due(n as u64) };
     let dead = (unsettled..unsettled + dead_letters).map(position);
     Settlement {
@@ -144,7 +146,7 @@ fn the_largest_state_of_all_subscriptions_fits_a_partition_checkpoint() {
             index,
             &PartitionCommand::BeginSubscription { subscription, start: Offset::ZERO, counts_removed: false }.encode(),
         );
-        machine.apply(index + 1, &PartitionCommand::Settle(everything(subscription, among)).encode());
+        machine.apply(index + 1, &PartitionCommand::Settle(largest_settlement(subscription, among)).encode());
     }
     let checkpoint = machine.checkpoint();
     println!("{} bytes", checkpoint.len());
@@ -153,7 +155,7 @@ fn the_largest_state_of_all_subscriptions_fits_a_partition_checkpoint() {
 }
 
 #[test]
-fn loans_halve_what_is_left_and_end_below_the_share() {
+fn a_subscription_borrows_half_of_the_unused_limit_until_it_is_below_its_equal_part() {
     let mut machine = quorate_model::PartitionMachine::new(PartitionId::new(TopicId::new(1), 0));
     for id in 1..=100 {
         let subscription = SubscriptionId::new(id);

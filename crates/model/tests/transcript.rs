@@ -72,7 +72,7 @@ impl World {
 
     pub(crate) fn run(&mut self, line: &str) -> String {
         let line = Line::parse(line);
-        if let Some(answer) = self.leader.obey(&line, self.partition.as_partition().unwrap()) {
+        if let Some(answer) = self.leader.execute(&line, self.partition.as_partition().unwrap()) {
             return answer;
         }
         match line.word(0) {
@@ -176,7 +176,7 @@ impl World {
         let mut delivered = Vec::new();
         loop {
             let partition = self.partition.as_partition().unwrap();
-            let told = self.leader.obey(&Line::parse("deliver"), partition).unwrap();
+            let told = self.leader.execute(&Line::parse("deliver"), partition).unwrap();
             told.lines().filter(|line| line.starts_with("read")).for_each(|line| writeln!(out, "{line}").unwrap());
             let acknowledged = self.leader.acknowledge_all();
             let (Some(first), Some(last)) = (acknowledged.first(), acknowledged.last()) else { break };
@@ -213,12 +213,12 @@ impl World {
         let index = self.index;
         self.index += 1;
         let applied = self.partition.apply(index, command);
-        format!("index {index}: {}", self.tell(applied))
+        format!("index {index}: {}", self.describe(applied))
     }
 
     fn apply_meta(&mut self, command: &MetaCommand) -> String {
         let applied = self.meta.apply(0, &command.encode());
-        self.tell(applied)
+        self.describe(applied)
     }
 
     fn blank(&mut self, entries: u64) -> String {
@@ -278,7 +278,7 @@ impl World {
         out
     }
 
-    fn tell(&mut self, applied: Applied) -> String {
+    fn describe(&mut self, applied: Applied) -> String {
         let mut out = match applied.reply {
             Reply::Partition(Ok(appended)) => {
                 let base = appended.base_offset.get();
@@ -304,6 +304,7 @@ impl World {
             Reply::CleanedUp(outcome) => format!("cleaned up: {outcome:?}\n"),
             Reply::Refused(why) => format!("refused: {why}\n"),
         };
+
         self.keep(&applied.changes, &mut out);
         for effect in applied.effects {
             if effect == Effect::MapChanged {

@@ -1,5 +1,6 @@
-//! Ack ids: opaque to subscribers, they let the broker identify a delivery, even after a leader change. The SDK derives
-//! the ids within a range of deliveries, so nodes must keep this format on streams with ranges.
+//! Ack ids. They are opaque to subscribers, and let the broker identify a delivery, even after a leader change. A
+//! stream may send a *range* of deliveries with only the first id, and the SDK derives the others. So nodes must keep
+//! this format on streams that use ranges.
 
 use std::fmt;
 
@@ -63,7 +64,7 @@ impl AckId {
         self.next_in_range().as_ref() == Some(next)
     }
 
-    /// This id and the `following` ones of its range. Ends early where a number would overflow.
+    /// This id, followed by the next `following` ids of its range. Ends early where a number would overflow.
     pub fn range(self, following: u32) -> impl Iterator<Item = AckId> {
         std::iter::successors(Some(self), AckId::next_in_range).take((following as usize).saturating_add(1))
     }

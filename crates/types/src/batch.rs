@@ -25,7 +25,8 @@ use crate::ids::PartitionId;
 use crate::limits::{BATCH_BYTES_MAX, MESSAGE_BYTES_CAP, STORED_BATCH_BYTES_MAX};
 use crate::record::Record;
 
-/// A record batch whose header has been read, and the publishers of its records if it has any. Cheap to clone.
+/// A record batch whose header has been read, followed by the list of its records' publishers if it has one. Cheap to
+/// clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordBatch {
     header: BatchHeader,
@@ -62,8 +63,8 @@ impl RecordBatch {
         Ok(RecordBatch { header, bytes })
     }
 
-    /// Like [`RecordBatch::decode`], for a batch that a client publishes. It must have version 1, and may not name its
-    /// publishers.
+    /// Like [`RecordBatch::decode`], for a batch that a client publishes. The batch must have version 1, and must not
+    /// have a list of publishers, because only the broker may name them.
     pub fn decode_from_client(bytes: Bytes, partition: PartitionId) -> Result<RecordBatch, BatchError> {
         if Self::holds_kafka(&bytes) {
             return Err(BatchError::Version { actual: KAFKA_FORMAT_VERSION });
@@ -80,7 +81,7 @@ impl RecordBatch {
         length_of(stored) < stored.len()
     }
 
-    /// Whether a stored batch has version 2.
+    /// Whether a stored batch has version 2, whose payload is a Kafka batch.
     pub fn holds_kafka(stored: &[u8]) -> bool {
         stored.get(header::VERSION_AT) == Some(&KAFKA_FORMAT_VERSION)
     }
@@ -159,7 +160,7 @@ impl RecordBatch {
         Ok(records)
     }
 
-    /// The records with an ordering key, each with its position in the batch.
+    /// The records that have this ordering key, each with its position in the batch.
     pub fn records_with_key(&self, ordering_key: &[u8]) -> Result<Vec<(u32, Record)>, BatchError> {
         let mut records = match self.header.is_kafka {
             true => Unpacked::of(self)?.records_with_key(ordering_key)?,
@@ -196,7 +197,7 @@ impl RecordBatch {
     /// Like [`RecordBatch::check_records`]. Returns whether any record has a [`Record::source_topic`] or a blob.
     pub fn check_records_for_source(&self, message_bytes_max: u64) -> Result<bool, BatchError> {
         if self.header.is_kafka {
-            // The view has no source topic, but may name a blob.
+            // The native view of a Kafka record never has a source topic, but it may name a blob.
             return self.check_kafka_records(message_bytes_max);
         }
         let check = |payload: &[u8]| payload::check_records(&self.header, payload, message_bytes_max);
@@ -208,7 +209,7 @@ impl RecordBatch {
         compression::decompress(self.header.codec, stored, self.header.uncompressed_len)
     }
 
-    /// The batch and its list of publishers.
+    /// Splits the stored bytes into the batch itself and its list of publishers.
     fn parts(&self) -> (&[u8], &[u8]) {
         self.bytes.split_at(length_of(&self.bytes))
     }
@@ -221,7 +222,8 @@ fn length_of(stored: &[u8]) -> usize {
     length.filter(|length| (HEADER_BYTES..stored.len()).contains(length)).unwrap_or(stored.len())
 }
 
-/// Parses the metadata `positions` of a refused batch, such as `0-2,7`. Empty if it is malformed.
+/// Parses the error detail `positions`, which lists the refused messages of a batch, such as `0-2,7`. The result is
+/// empty if the text is malformed.
 pub fn listed_positions(text: &str) -> Vec<std::ops::RangeInclusive<usize>> {
     let range = |text: &str| {
         let (first, last) = text.split_once('-').unwrap_or((text, text));

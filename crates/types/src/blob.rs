@@ -17,7 +17,7 @@ pub const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// The size of the chunks that nodes and clients send.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
-/// The size of all stored parts of a blob but the last.
+/// The size of the parts in which a blob is stored. Only the last part may be smaller.
 pub const PART_BYTES: usize = 4 << 20;
 
 /// Identifies one stored blob. The token is random, so only a reader of the message can name the blob.
@@ -27,7 +27,7 @@ pub struct BlobId {
     pub cluster: ClusterId,
     /// The topic to which the blob was uploaded.
     pub topic: TopicId,
-    /// Never reused.
+    /// A random number that is never reused.
     pub token: u128,
 }
 
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reference_has_a_stable_form_and_replaces_an_older_one() {
+    fn a_blob_reference_has_stable_attributes_and_replaces_those_of_another_blob() {
         let id = BlobId { cluster: ClusterId::new(7), topic: TopicId::new(9), token: 255 };
         let reference = BlobReference { id, sha256: sha256_text(&[0xab; 32]), size: 5 };
         let mut record = Record::new(0, "", [(SIZE_ATTRIBUTE.to_owned(), "1".to_owned())], "");

@@ -8,9 +8,9 @@ use crate::period::duration_text;
 /// When an event happens if the recent trend continues. An unknown answer is `None` instead of a `Forecast`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Forecast {
-    /// From now until the event. Zero: it has happened. `None`: it isn't expected.
+    /// The time from now until the event. It is zero if the event has happened, and `None` if the event isn't expected.
     pub time: Option<Duration>,
-    /// The period of the samples that were used. Zero: none were needed.
+    /// The period over which the trend was measured. It is zero if the forecast needed no measurements.
     pub window: Duration,
     /// Whether the event is harmful, and near enough for a finding and an alert.
     pub warning: bool,
@@ -37,7 +37,7 @@ pub struct Accuracy {
 impl Forecast {
     /// An event that has happened.
     pub const NOW: Self = Self { time: Some(Duration::ZERO), ..Self::NOT_EXPECTED };
-    /// An event that nothing points to.
+    /// An event that isn't expected.
     pub const NOT_EXPECTED: Self = Self { time: None, window: Duration::ZERO, warning: false };
 }
 
@@ -46,10 +46,11 @@ impl BacklogForecast {
     pub const CAUGHT_UP: Self =
         Self { caught_up_in: Some(Forecast::NOW), loses_messages_in: Some(Forecast::NOT_EXPECTED) };
 
-    /// Combines two partitions: the later one to catch up, and the earlier one to lose messages.
+    /// Combines the forecasts of two partitions: it takes the later time to catch up, and the earlier time to lose
+    /// messages.
     #[must_use]
     pub fn with(self, other: Self) -> Self {
-        // Unknown ranks between any time and "not expected".
+        // The order is: times with a warning, other times, an unknown forecast, and an event that isn't expected.
         let rank = |forecast: &Option<Forecast>| match *forecast {
             Some(Forecast { time: Some(time), warning, .. }) => (u8::from(!warning), time),
             None => (2, Duration::ZERO),
@@ -86,11 +87,11 @@ fn rounded(time: Duration) -> String {
 }
 
 impl Accuracy {
-    /// A lower limit.
+    /// The figure is a lower limit for the true one.
     pub const AT_LEAST: Self = Self { may_be_more: true, may_be_less: false };
-    /// An upper limit.
+    /// The figure is an upper limit for the true one.
     pub const AT_MOST: Self = Self { may_be_more: false, may_be_less: true };
-    /// Neither a lower nor an upper limit.
+    /// The true figure may be higher or lower.
     pub const ESTIMATE: Self = Self { may_be_more: true, may_be_less: true };
 
     /// Whether the figure is the true one.
@@ -120,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_partition_hides_no_loss_and_promises_no_end() {
+    fn a_partition_with_unknown_forecasts_keeps_a_known_loss_and_makes_catching_up_unknown() {
         let both = |forecast| BacklogForecast { caught_up_in: forecast, loses_messages_in: forecast };
         let soon = Some(Forecast::NOW);
         let never = Some(Forecast::NOT_EXPECTED);

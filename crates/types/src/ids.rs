@@ -109,8 +109,8 @@ impl GroupId {
 }
 
 impl TopicId {
-    /// Flag bit in the ids of keyed topics. Allocated ids never reach it, and flagged ids are still exact as JSON
-    /// numbers.
+    /// The flag bit in the ids of keyed topics. Allocated ids stay below it. A flagged id is below 2^53, so a JSON
+    /// number can still hold it exactly.
     const KEYED: u64 = 1 << 52;
     /// Flag bit in the ids of topics with [`Partitioner::Murmur2`].
     const MURMUR2: u64 = 1 << 51;
@@ -152,7 +152,7 @@ impl TopicId {
         self.get() & !(Self::KEYED | Self::MURMUR2)
     }
 
-    /// Whether the id is in the allocated range and leaves enough ids above it for later topics.
+    /// Whether an imported topic may keep this id: without its flags, it must be above zero and below the flag bits.
     pub fn is_importable(self) -> bool {
         (1..Self::MURMUR2).contains(&self.unmarked())
     }

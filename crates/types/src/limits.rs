@@ -17,7 +17,7 @@ pub const PUBLISHER_BYTES_MAX: usize = 512;
 /// Bytes of a stored batch with its list of publishers. The largest batch can still be given one publisher.
 pub const STORED_BATCH_BYTES_MAX: usize = BATCH_BYTES_MAX + 2 * PUBLISHER_BYTES_MAX;
 
-/// Client batches that share one log entry.
+/// Maximum number of client batches that are merged into one log entry.
 pub const MERGED_PARTS_MAX: usize = 256;
 /// Maximum number of records in one batch.
 pub const BATCH_RECORDS_MAX: usize = 10_000;
@@ -80,8 +80,8 @@ pub const RETENTION_AGE_MS_DEFAULT: u64 = 7 * 24 * 60 * 60 * 1_000;
 pub const PRODUCERS_PER_PARTITION_MAX: usize = 10_000;
 /// A partition forgets a client's producer that has been idle for between this time and twice as long.
 pub const PRODUCER_IDLE_MS: u64 = 7 * 86_400_000;
-/// No producer expires in a partition that has at most this many producers of clients. So few cost little, and keeping
-/// them spares an idle partition any writes.
+/// No producer expires in a partition that has at most this many producers of clients. That many take little memory,
+/// and without expiry an idle partition needs no writes.
 pub const PRODUCERS_WITHOUT_EXPIRY: usize = 100;
 /// Number of recent batches that a partition remembers per producer. This many can be in flight and retried safely.
 pub const PRODUCER_WINDOW_BATCHES: usize = 8;
@@ -122,7 +122,8 @@ pub const ACK_DEADLINE_MS_DEFAULT: u64 = 30 * 1_000;
 pub const DELIVERY_ATTEMPTS_MAX: u32 = 1_000;
 /// Delivery attempts before dead-lettering, if the dead-letter policy sets no maximum.
 pub const DELIVERY_ATTEMPTS_DEFAULT: u32 = 5;
-/// The size of all share groups in the metadata, for a caller that is alone.
+/// Maximum number of bytes of all Kafka share groups in the metadata. A caller can use all of it only if no other
+/// caller has share groups.
 pub const SHARE_GROUPS_BYTES_MAX: u64 = 3 << 20;
 /// Most schedules in a cluster.
 pub const SCHEDULES_MAX: u64 = 10_000;
@@ -245,9 +246,9 @@ pub const CATALOG_BYTES_MAX: u64 = 8 << 20;
 pub const POSITIONS_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of batches in one request to import, or in one exported page.
 pub const IMPORT_BATCHES_MAX: usize = 256;
-/// The most blocks of a rewritten log among them.
+/// Maximum number of blocks of a rewritten log in one request to import, or in one exported page.
 pub const IMPORT_BLOCKS_MAX: usize = 8;
-/// Offsets of a consumer group in one request of an import.
+/// Maximum number of a consumer group's offsets in one request to import.
 pub const IMPORT_OFFSETS_MAX: usize = 1_000;
 /// Size at which an import request or an exported page takes no further batch.
 pub const IMPORT_BYTES: usize = 2 << 20;

@@ -16,7 +16,7 @@ pub const AUDIT_TOPIC: &str = "_audit";
 /// The system topic whose partitions hold the state of coordinators.
 pub const GROUPS_TOPIC: &str = "_quorate.groups";
 
-/// The end of the name of the topic that holds a bus's sagas.
+/// The suffix that follows a bus's name in the name of the topic that holds its sagas.
 pub const SAGAS_SUFFIX: &str = ".sagas";
 
 /// Name prefix of the subscription that records which dead letters of a topic were redriven. The topic's name follows.
@@ -101,7 +101,7 @@ macro_rules! name {
         impl TryFrom<String> for $name {
             type Error = NameError;
 
-            /// Reads an encoded name.
+            /// Reads a name from stored or transmitted data. Like `parse_existing`, it also accepts system names.
             fn try_from(name: String) -> Result<Self, NameError> {
                 Self::parse_existing(&name)
             }

@@ -10,7 +10,7 @@ use crc_fast::crc32_iscsi;
 use crate::reason::Reason;
 use crate::varint;
 
-/// Crockford's alphabet: no i, l, o and u, which are mistaken for others.
+/// Crockford's alphabet. It leaves out i, l, o and u, which are easily mistaken for other characters.
 const ALPHABET: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
 
 /// The value of each ASCII character, or [`NO_DIGIT`].

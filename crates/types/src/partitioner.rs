@@ -6,12 +6,13 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The hash by which a topic places ordering keys. It is chosen at creation. A new variant needs a new command tag.
+/// The hash function by which a topic assigns ordering keys to partitions. It is chosen when the topic is created. A
+/// new variant needs a new command tag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Partitioner {
-    /// [`partition_for_key`].
+    /// The default hash; see [`partition_for_key`].
     #[default]
     Xxh3,
     /// The hash of Kafka's Java producer.
@@ -48,7 +49,7 @@ impl fmt::Display for Partitioner {
 impl FromStr for Partitioner {
     type Err = &'static str;
 
-    /// The error lists the valid names.
+    /// Parses a partitioner's name. The error is a text that lists the valid names.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         [Self::Xxh3, Self::Murmur2].into_iter().find(|it| it.as_str() == text).ok_or("xxh3 or murmur2")
     }

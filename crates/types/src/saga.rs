@@ -21,23 +21,27 @@ pub use self::transition::{SagaEvent, Transition, doubling_pause, transition, tr
 /// Longest id of a saga.
 pub const ID_BYTES_MAX: usize = 100;
 
-/// Steps of one saga.
+/// Maximum number of steps of one saga.
 pub const STEPS_MAX: usize = 100;
 
 /// Longest timeout of a step.
 pub const TIMEOUT_MS_MAX: u64 = 12 * 60 * 60 * 1_000;
 
-/// Largest state, with input and results. The rest of a message is left for errors and interventions.
+/// Largest encoded state, with its input and results. The rest of a message's size limit is reserved for the errors and
+/// interventions that are added later.
 pub const STATE_BYTES_MAX: usize = 768 << 10;
 
-/// Longest JSON text that is parsed, because its values take many times as much memory.
+/// Longest JSON text that is parsed. The limit is needed because parsed values take many times as much memory as their
+/// text.
 pub const JSON_BYTES_MAX: usize = 1 << 20;
 
 /// Longest text of an error or a reason in a state.
 pub const TEXT_BYTES_MAX: usize = 512;
 
-/// The ack deadline of the subscriptions of sagas. A step waits this long if the worker dies before it has claimed it.
+/// The ack deadline of the subscriptions of sagas. If a worker dies before it has claimed a delivered step, the step is
+/// delivered again after this time.
 pub const ACK_DEADLINE: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// A worker must have stopped its handler this long after the step's timeout, counted from before the claim was sent.
+/// The time that a claim lasts beyond its step's timeout. Both are counted from just before the worker sent the claim,
+/// and the worker must have stopped its handler by then.
 pub const CLAIM_TIME: std::time::Duration = std::time::Duration::from_secs(1);

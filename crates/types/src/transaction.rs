@@ -12,7 +12,7 @@ pub const NO_VERSION: &str = "none";
 /// The expected version of an append without a condition, as clients write it.
 pub const ANY_VERSION: &str = "any";
 
-/// The hash under which the id of a transaction is remembered. Never changes.
+/// The hash under which the id of a transaction is remembered. The hash is stored, so this function must never change.
 pub fn transaction_key(id: &str) -> u128 {
     xxh3_128(id.as_bytes())
 }

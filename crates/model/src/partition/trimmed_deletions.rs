@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_limit_the_oldest_ranges_become_one() {
+    fn the_oldest_deleted_ranges_are_joined_beyond_the_limit_on_ranges() {
         let mut trimmed = TrimmedDeletions::default();
         trimmed.extend((1..=RANGES_MAX as u64).map(|number| range(10 * number, 10 * number + 1)));
         trimmed.extend([range(11, 12), range(20, 21), range(7, 7)].into_iter());

@@ -95,7 +95,8 @@ impl Generator {
         panic!("no valid {} was generated: {last_error:?}", std::any::type_name::<T>())
     }
 
-    /// A set of offsets in Roaring's portable format: one array of two low values, or of the two highest.
+    /// An encoded set of two consecutive offsets, in Roaring's portable format. They are either low, or the two highest
+    /// of their bitmap.
     fn offset_set(&mut self) -> Vec<u8> {
         let (high, first) = if self.is_extreme() { (u32::MAX, u16::MAX - 1) } else { (0, self.pick(&[0, 1, 2, 5])) };
         let header = [1, 0, high, 12_346, 1].into_iter().flat_map(u32::to_le_bytes);

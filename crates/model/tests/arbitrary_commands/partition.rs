@@ -140,7 +140,7 @@ fn change_rewrite_kind(g: &mut Generator) -> PartitionCommand {
     PartitionCommand::Cleanup(CleanupStep::Kind(step))
 }
 
-/// Mostly the rest of the running rewrite.
+/// A block of copies. It usually covers the offsets that the running rewrite has yet to copy.
 fn block(g: &mut Generator) -> Block {
     let offsets: Range<Offset> = g.value("cursor")..g.value("rewrite_end");
     let batch = RecordBatch::decode(g.batch(), PARTITION).ok();

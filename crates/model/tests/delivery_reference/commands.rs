@@ -26,8 +26,8 @@ pub(crate) enum Command {
         at_a_time: usize,
     },
     /// A subscriber acks, nacks, releases or extends consecutive deliveries, starting `back` before the last one.
-    Say {
-        what: Saying,
+    Respond {
+        what: AckAction,
         back: usize,
         count: usize,
     },
@@ -62,7 +62,7 @@ pub(crate) enum Command {
 
 /// A subscriber's response to a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Saying {
+pub(crate) enum AckAction {
     Ack,
     Nack { pause_ms: Option<u64> },
     Release,
@@ -76,7 +76,7 @@ pub(crate) struct Draft {
     pub(crate) priority: u8,
     pub(crate) delay_ms: Option<u64>,
     pub(crate) lives_ms: Option<u64>,
-    /// Whether the subscription's filter matches it.
+    /// Whether the subscription's filter matches the message.
     pub(crate) wanted: bool,
 }
 
@@ -105,13 +105,13 @@ fn any_draft() -> impl Strategy<Value = Draft> {
     })
 }
 
-fn any_saying() -> impl Strategy<Value = Saying> {
+fn any_ack_action() -> impl Strategy<Value = AckAction> {
     let pause_ms = prop_oneof![2 => Just(None), 1 => Just(Some(0)), 2 => (1_u64..15).prop_map(Some)];
     prop_oneof![
-        6 => Just(Saying::Ack),
-        4 => pause_ms.prop_map(|pause_ms| Saying::Nack { pause_ms }),
-        2 => Just(Saying::Release),
-        1 => (1_u64..30).prop_map(|by_ms| Saying::Extend { by_ms }),
+        6 => Just(AckAction::Ack),
+        4 => pause_ms.prop_map(|pause_ms| AckAction::Nack { pause_ms }),
+        2 => Just(AckAction::Release),
+        1 => (1_u64..30).prop_map(|by_ms| AckAction::Extend { by_ms }),
     ]
 }
 
@@ -125,7 +125,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         1 => (session(), any::<bool>()).prop_map(|(session, keeps)| Command::Leave { session, keeps }),
         12 => (0_usize..6, 1_usize..5).prop_map(|(reads, at_a_time)| Command::Deliver { reads, at_a_time }),
         6 => (1_usize..5).prop_map(|at_a_time| Command::Deliver { reads: 1_000, at_a_time }),
-        16 => (any_saying(), back, 1_usize..4).prop_map(|(what, back, count)| Command::Say { what, back, count }),
+        16 => (any_ack_action(), back, 1_usize..4).prop_map(|(what, back, count)| Command::Respond { what, back, count }),
         5 => any::<bool>().prop_map(|all| Command::Propose { all }),
         6 => Just(Command::Commit),
         2 => any::<(bool, bool)>()
@@ -153,6 +153,7 @@ pub(crate) fn any_program(length: usize) -> impl Strategy<Value = Program> {
     let rules = (retry, proptest::option::of(1_u32..4), prop_oneof![1 => Just(false), 3 => Just(true)]).prop_map(
         |(retry, max_attempts, ordered)| DeliverySettings { ack_deadline_ms: 20, retry, max_attempts, ordered },
     );
+
     let keys = (bound(1..5), bound(1..6), bound(1..4)).prop_map(|(queue, queues_total, batch)| KeyLimits {
         queue,
         queues_total,
@@ -169,6 +170,7 @@ pub(crate) fn any_program(length: usize) -> impl Strategy<Value = Program> {
             keys,
         },
     );
+
     let commands = proptest::collection::vec(any_command(), 1..length);
     (rules, bounds, commands, any::<bool>()).prop_map(|(rules, bounds, commands, ends_with_failover)| Program {
         rules,

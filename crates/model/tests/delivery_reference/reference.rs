@@ -19,25 +19,25 @@ use quorate_model::partition::subscription::deliver::{
 };
 use quorate_model::partition::subscription::{Lane, LanePosition, Position};
 
-use super::commands::Saying;
+use super::commands::AckAction;
 
 /// How a message was settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Why {
+pub(crate) enum SettledAs {
     Acknowledged,
     Dead,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct State {
-    pub(crate) settled: Option<Why>,
+    pub(crate) settled: Option<SettledAs>,
     /// Number of failed deliveries.
     pub(crate) failed: u32,
     pub(crate) due_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Out {
+struct HeldLease {
     lease: LeaseId,
     /// The session that holds the lease; `None` if the subscriber disconnected without returning the message.
     session: Option<SessionId>,
@@ -51,10 +51,11 @@ pub(crate) struct Message {
     pub(crate) expires_ms: u64,
     pub(crate) wanted: bool,
     pub(crate) certain: State,
+    /// The state in the settlement that was proposed last.
     proposed: State,
     /// The state in the current leader's memory, which may not be committed yet.
     now: State,
-    out: Option<Out>,
+    out: Option<HeldLease>,
     /// The lease of the last delivery, if that delivery failed or was recalled.
     came_back: Option<LeaseId>,
 }
@@ -72,13 +73,15 @@ impl Message {
         (1..=now_ms).contains(&self.expires_ms)
     }
 
-    fn is_vain(&self) -> bool {
+    fn has_failed_attempt(&self) -> bool {
         self.now.settled.is_none() && self.now.failed > 0
     }
 
     /// Whether the message awaits a retry that isn't due yet, or whose failure isn't committed yet.
     fn is_waiting(&self, now_ms: u64) -> bool {
-        self.is_vain() && self.out.is_none() && (self.now.failed > self.certain.failed || self.now.due_ms > now_ms)
+        self.has_failed_attempt()
+            && self.out.is_none()
+            && (self.now.failed > self.certain.failed || self.now.due_ms > now_ms)
     }
 
     /// Whether the message may block other messages of its ordering key.
@@ -144,7 +147,7 @@ impl Reference {
 
 /// Subscriber requests and state changes.
 impl Reference {
-    pub(crate) fn say(&mut self, what: Saying, lease: Option<LeaseId>, offset: Offset, now_ms: u64) -> Expected {
+    pub(crate) fn respond(&mut self, what: AckAction, lease: Option<LeaseId>, offset: Offset, now_ms: u64) -> Expected {
         let floor = self.floor;
         let pause_ms = |rules: &DeliverySettings, attempts| rules.retry.pause_ms(attempts, 0);
         let rules = self.rules.clone();
@@ -153,8 +156,9 @@ impl Reference {
         if message.now.settled.is_some() || offset < floor {
             return expected(Outcome::AlreadySettled, false);
         }
+
         let is_held = lease.is_some() && message.out.map(|out| out.lease) == lease;
-        let counts = is_held || (what == Saying::Ack && lease.is_some() && message.came_back == lease);
+        let counts = is_held || (what == AckAction::Ack && lease.is_some() && message.came_back == lease);
         // The test can't observe when the dispatcher skips an expired message.
         let may_be_gone = !is_held && message.has_expired(now_ms);
         if !counts {
@@ -162,27 +166,28 @@ impl Reference {
             expected.outcomes.extend(may_be_gone.then_some(Outcome::AlreadySettled));
             return expected;
         }
+
         match what {
-            Saying::Ack => {
-                message.now.settled = Some(Why::Acknowledged);
+            AckAction::Ack => {
+                message.now.settled = Some(SettledAs::Acknowledged);
                 message.out = None;
                 message.came_back = None;
                 let mut expected = expected(Outcome::Done, false);
                 expected.outcomes.extend(may_be_gone.then_some(Outcome::AlreadySettled));
                 return expected;
             }
-            Saying::Nack { pause_ms: pause } => {
+            AckAction::Nack { pause_ms: pause } => {
                 let pause_ms = pause.unwrap_or_else(|| pause_ms(&rules, message.now.failed + 1));
                 let behind = self.behind(offset);
                 self.fails(offset, now_ms, now_ms + pause_ms);
                 behind.into_iter().for_each(|behind| self.at_mut(behind).came_back = None);
             }
-            Saying::Release => {
+            AckAction::Release => {
                 let behind = self.behind(offset);
                 self.comes_back(offset);
                 behind.into_iter().for_each(|behind| self.at_mut(behind).came_back = None);
             }
-            Saying::Extend { by_ms } => {
+            AckAction::Extend { by_ms } => {
                 message.out.iter_mut().for_each(|out| out.deadline_ms = now_ms + by_ms);
                 return expected(Outcome::Done, true);
             }
@@ -216,14 +221,15 @@ impl Reference {
         assert!(message.certain.failed == message.now.failed, "an attempt that isn't certain was followed by another");
         message.now.failed += 1;
         if has_room && most.is_some_and(|most| message.now.failed >= most) {
-            message.now.settled = Some(Why::Dead);
+            message.now.settled = Some(SettledAs::Dead);
         } else {
             message.now.due_ms = due_ms.max(now_ms);
         }
     }
 
     fn uncertain_letters(&self) -> usize {
-        let is_new = |message: &&Message| message.now.settled == Some(Why::Dead) && message.certain.settled.is_none();
+        let is_new =
+            |message: &&Message| message.now.settled == Some(SettledAs::Dead) && message.certain.settled.is_none();
         self.messages.iter().filter(is_new).count()
     }
 
@@ -239,7 +245,7 @@ impl Reference {
 
     pub(crate) fn leaves(&mut self, session: SessionId, keeps: bool, now_ms: u64) {
         loop {
-            let of_session = |out: &Out| out.session == Some(session);
+            let of_session = |out: &HeldLease| out.session == Some(session);
             let out = self.messages.iter().filter_map(|message| Some((message.out.filter(of_session)?, message)));
             let Some((_, first)) = out.min_by_key(|(out, _)| out.lease) else { return };
             let offset = first.position.offset();
@@ -276,7 +282,7 @@ impl Reference {
     }
 
     /// Simulates a leader change, which keeps only committed state.
-    pub(crate) fn forgets(&mut self, floor: Offset) {
+    pub(crate) fn fail_over(&mut self, floor: Offset) {
         self.is_proposed = false;
         self.floor = floor;
         self.read.clear();
@@ -287,7 +293,7 @@ impl Reference {
         }
     }
 
-    pub(crate) fn sought(&mut self) {
+    pub(crate) fn reset_for_seek(&mut self) {
         self.messages.iter_mut().for_each(|message| message.certain = State::default());
     }
 }
@@ -296,17 +302,18 @@ impl Reference {
 impl Reference {
     /// Due retries with an ordering key that the leader's log reads haven't reached yet. Includes expired messages,
     /// because the test can't observe when they are skipped.
-    fn read_up_to(&self, now_ms: u64) -> impl Iterator<Item = &Message> {
+    fn unread_due_retries(&self, now_ms: u64) -> impl Iterator<Item = &Message> {
         self.live().filter(move |message| {
-            let is_due = message.is_vain() && message.out.is_none() && !message.is_waiting(now_ms);
+            let is_due = message.has_failed_attempt() && message.out.is_none() && !message.is_waiting(now_ms);
             let Position { lane, place } = message.position;
             is_due && self.key_of(message).is_some() && self.read_upto(lane) <= place
         })
     }
 
     fn is_full(&self, now_ms: u64) -> bool {
-        let unsettled = self.live().map(|message| usize::from(message.out.is_some()) + usize::from(message.is_vain()));
-        let is_catching_up = self.read_up_to(now_ms).any(|message| !message.has_expired(now_ms));
+        let unsettled =
+            self.live().map(|message| usize::from(message.out.is_some()) + usize::from(message.has_failed_attempt()));
+        let is_catching_up = self.unread_due_retries(now_ms).any(|message| !message.has_expired(now_ms));
         unsettled.sum::<usize>() >= self.bounds.unsettled && !is_catching_up
     }
 
@@ -324,13 +331,14 @@ impl Reference {
                     if other.position.offset() < self.floor {
                         return other.now.settled != other.certain.settled;
                     }
-                    let is_unread = other.is_vain() && self.read_upto(other.position.lane) <= other.position.place;
+                    let is_unread =
+                        other.has_failed_attempt() && self.read_upto(other.position.lane) <= other.position.place;
                     is_unread || other.may_be_busy(now_ms) || (other.wanted && self.is_before(other, message, now_ms))
                 };
                 is_read && is_kept && !others.any(waits_for)
             });
-            let is_known = is_read || message.is_vain();
-            is_known && is_first && self.is_deliverable(message, now_ms) && (!is_full || message.is_vain())
+            let is_known = is_read || message.has_failed_attempt();
+            is_known && is_first && self.is_deliverable(message, now_ms) && (!is_full || message.has_failed_attempt())
         });
         ready.collect()
     }
@@ -359,11 +367,13 @@ impl Reference {
             assert!(message.certain.settled.is_none(), "settled: {}", told());
             assert!(self.is_deliverable(message, now_ms), "not at {now_ms}: {}", told());
             assert_eq!(*attempt, message.now.failed + 1, "{}", told());
+
             let higher = |other: &&&Message| other.position.lane.priority > position.lane.priority;
             // At the limit of settled intervals, lower-priority messages that close a gap go first.
             let ready = if self.bounds.intervals < 100 { Vec::new() } else { self.ready(now_ms) };
             assert!(ready.iter().find(higher).is_none(), "{:?} is higher than {}", ready.iter().find(higher), told());
-            self.check_bound(message, now_ms);
+            self.check_unsettled_limit(message, now_ms);
+
             let expected = match self.key_of(message) {
                 None => KeyOrder::None,
                 Some(key) if batches.contains_key(&key) => KeyOrder::Next,
@@ -375,22 +385,23 @@ impl Reference {
                 let batch = batches.entry(key).or_insert((*session, Vec::new()));
                 batch.1.push(position.offset());
             }
+
             let deadline_ms = now_ms + self.rules.ack_deadline_ms;
             let message = self.at_mut(position.offset());
-            message.out = Some(Out { lease: *lease, session: Some(*session), deadline_ms });
+            message.out = Some(HeldLease { lease: *lease, session: Some(*session), deadline_ms });
             message.came_back = None;
         }
     }
 
-    fn check_bound(&self, message: &Message, now_ms: u64) {
+    fn check_unsettled_limit(&self, message: &Message, now_ms: u64) {
         // The test can't observe when the dispatcher skips an expired message.
-        let is_vain = |other: &Message| other.is_vain() && !other.has_expired(now_ms);
-        let unsettled = self.live().filter(|other| other.out.is_some() || is_vain(other)).count();
+        let has_failed_attempt = |other: &Message| other.has_failed_attempt() && !other.has_expired(now_ms);
+        let unsettled = self.live().filter(|other| other.out.is_some() || has_failed_attempt(other)).count();
         let key = self.key_of(message);
-        let leads_to_vain = key.is_some() && self.live().any(|other| other.key == key && other.is_vain());
-        let is_allowed = message.is_vain()
-            || leads_to_vain
-            || self.read_up_to(now_ms).next().is_some()
+        let precedes_retry = key.is_some() && self.live().any(|other| other.key == key && other.has_failed_attempt());
+        let is_allowed = message.has_failed_attempt()
+            || precedes_retry
+            || self.unread_due_retries(now_ms).next().is_some()
             || unsettled < self.bounds.unsettled;
         assert!(is_allowed, "{unsettled} are unsettled, and {message:?} is delivered");
     }

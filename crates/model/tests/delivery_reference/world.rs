@@ -14,27 +14,27 @@ use quorate_model::{
     Record, RecordBatchBuilder, Reply, SubscriptionId, TopicId,
 };
 
-use super::commands::{Command, Draft, Program, Saying};
-use super::reference::{Message, Reference, Why};
+use super::commands::{AckAction, Command, Draft, Program};
+use super::reference::{Message, Reference, SettledAs};
 
 const PARTITION: PartitionId = PartitionId::new(TopicId::new(1), 0);
 pub(crate) const SUBSCRIPTION: SubscriptionId = SubscriptionId::new(7);
 
 /// The remaining credit of each subscriber, in messages.
 #[derive(Default)]
-pub(crate) struct Purses {
+pub(crate) struct SessionCredits {
     credit: BTreeMap<SessionId, u64>,
     /// Credit that arrives during delivery, right after the dispatcher found that the session has none.
     late: BTreeMap<SessionId, u64>,
 }
 
-impl Purses {
+impl SessionCredits {
     fn sum(&self) -> u64 {
         self.credit.values().chain(self.late.values()).sum()
     }
 }
 
-impl Credits for Purses {
+impl Credits for SessionCredits {
     fn spend(&mut self, session: SessionId, _: u32) -> bool {
         let Some(left) = self.credit.get_mut(&session) else { return false };
         if *left == 0 {
@@ -48,15 +48,15 @@ impl Credits for Purses {
 
 /// A past delivery that a subscriber may ack, nack or extend.
 #[derive(Clone, Copy)]
-struct Handed {
+struct PastDelivery {
     term: u64,
     lease: LeaseId,
     position: Position,
 }
 
 /// A subscriber's request that awaits its response.
-struct Asked {
-    what: Saying,
+struct OpenRequest {
+    what: AckAction,
     position: Position,
     outcomes: Vec<Outcome>,
     /// The message's number of failed deliveries at the time of the request.
@@ -72,12 +72,12 @@ pub(crate) struct World {
     pub(crate) dispatcher: Dispatcher,
     pub(crate) now_ms: u64,
     pub(crate) reference: Reference,
-    pub(crate) purses: Purses,
+    pub(crate) credits: SessionCredits,
     proposed: Option<PartitionCommand>,
     term: u64,
     dispatchers: u64,
-    handed: Vec<Handed>,
-    asked: BTreeMap<WaiterId, Asked>,
+    delivered: Vec<PastDelivery>,
+    requests: BTreeMap<WaiterId, OpenRequest>,
     last_waiter: u64,
     /// Offsets of the messages that became dead letters since the last seek.
     letters: BTreeSet<Offset>,
@@ -94,6 +94,7 @@ impl World {
             counts_removed: false,
         };
         machine.apply(0, &begin.encode());
+
         let state = machine.as_partition().unwrap().subscriptions().get(SUBSCRIPTION).unwrap();
         let first_lease = LeaseId(1);
         let rules = program.rules.clone();
@@ -107,12 +108,12 @@ impl World {
             log: Vec::new(),
             places: BTreeMap::new(),
             now_ms: 100,
-            purses: Purses::default(),
+            credits: SessionCredits::default(),
             proposed: None,
             term: 1,
             dispatchers: 1,
-            handed: Vec::new(),
-            asked: BTreeMap::new(),
+            delivered: Vec::new(),
+            requests: BTreeMap::new(),
             last_waiter: 0,
             letters: BTreeSet::new(),
             letters_ever: 0,
@@ -134,12 +135,12 @@ impl World {
             Command::Grant { session, messages, is_late: false } => self.grant(SessionId(*session), *messages),
             Command::Grant { session, messages, is_late: true } => {
                 self.grant(SessionId(*session), 0);
-                *self.purses.late.entry(SessionId(*session)).or_default() += messages;
+                *self.credits.late.entry(SessionId(*session)).or_default() += messages;
             }
             Command::Leave { session, keeps } => {
                 let session = SessionId(*session);
-                self.purses.credit.remove(&session);
-                self.purses.late.remove(&session);
+                self.credits.credit.remove(&session);
+                self.credits.late.remove(&session);
                 self.reference.leaves(session, *keeps, self.now_ms);
                 if *keeps {
                     self.dispatcher.detach(session)
@@ -148,11 +149,11 @@ impl World {
                 }
             }
             Command::Deliver { reads, at_a_time } => self.deliver(*reads, *at_a_time),
-            Command::Say { what, back, count } => {
-                let back = 1 + back % self.handed.len().max(1);
-                let from = self.handed.len().saturating_sub(back);
-                let spoken_of: Vec<Handed> = self.handed.iter().skip(from).take(*count).copied().collect();
-                spoken_of.into_iter().for_each(|handed| self.say(*what, handed));
+            Command::Respond { what, back, count } => {
+                let back = 1 + back % self.delivered.len().max(1);
+                let from = self.delivered.len().saturating_sub(back);
+                let chosen: Vec<PastDelivery> = self.delivered.iter().skip(from).take(*count).copied().collect();
+                chosen.into_iter().for_each(|delivered| self.respond(*what, delivered));
             }
             Command::Propose { all } => self.propose(*all),
             Command::Commit => self.commit(),
@@ -164,7 +165,8 @@ impl World {
             Command::Seek { percent, is_carried_out_before } => self.seek(*percent, *is_carried_out_before),
             Command::SendLetter => self.send_letter(),
         }
-        self.hear_answers();
+
+        self.check_answers();
         let gauges = self.dispatcher.gauges();
         assert_eq!(gauges.in_flight, self.reference.in_flight());
         assert!(self.state().outbox().len() <= self.program.bounds.dead_letters);
@@ -234,7 +236,7 @@ impl World {
     }
 
     pub(crate) fn grant(&mut self, session: SessionId, messages: u64) {
-        *self.purses.credit.entry(session).or_default() += messages;
+        *self.credits.credit.entry(session).or_default() += messages;
         self.join(session);
     }
 
@@ -255,69 +257,70 @@ impl World {
         self.reference.expire(self.now_ms);
         self.read(reads, at_a_time);
         let has_ready = self.dispatcher.has_ready(self.now_ms);
-        let before = self.purses.sum();
-        let late = self.purses.late.len();
+        let before = self.credits.sum();
+        let late = self.credits.late.len();
         let deliveries =
-            if has_ready { self.dispatcher.take(self.now_ms, &mut self.purses, |_| false) } else { Vec::new() };
+            if has_ready { self.dispatcher.take(self.now_ms, &mut self.credits, |_| false) } else { Vec::new() };
         self.reference.delivered(&deliveries, self.now_ms);
-        assert_eq!(before - self.purses.sum(), deliveries.len() as u64);
+        assert_eq!(before - self.credits.sum(), deliveries.len() as u64);
         let ready = self.reference.ready(self.now_ms);
         // At the limit of settled intervals, new messages wait until older ones are settled; the end of the test checks
         // that they arrive. Late credit triggers another iteration.
-        let may_wait = self.program.bounds.intervals < 100 || self.purses.late.len() < late;
-        let has_credit = self.purses.credit.values().any(|left| *left > 0);
+        let may_wait = self.program.bounds.intervals < 100 || self.credits.late.len() < late;
+        let has_credit = self.credits.credit.values().any(|left| *left > 0);
         assert!(may_wait || !has_credit || ready.is_empty(), "at {}, nobody gets {ready:?}", self.now_ms);
         let term = self.term;
-        self.handed.extend(deliveries.iter().map(|delivery| {
+        self.delivered.extend(deliveries.iter().map(|delivery| {
             let lease = delivery.lease;
             let position = delivery.position;
-            Handed { term, lease, position }
+            PastDelivery { term, lease, position }
         }));
     }
 
-    fn say(&mut self, what: Saying, handed: Handed) {
-        let Handed { term, lease, position } = handed;
+    fn respond(&mut self, what: AckAction, delivered: PastDelivery) {
+        let PastDelivery { term, lease, position } = delivered;
         let lease = (term == self.term).then_some(lease);
         self.last_waiter += 1;
         let waiter = WaiterId(self.last_waiter);
         let now_ms = self.now_ms;
-        let expected = self.reference.say(what, lease, position.offset(), now_ms);
+        let expected = self.reference.respond(what, lease, position.offset(), now_ms);
         let failed =
             self.reference.at(position.offset()).certain.failed + u32::from(expected.outcomes == [Outcome::Done]);
-        self.asked.insert(waiter, Asked { what, position, outcomes: expected.outcomes, failed });
+        self.requests.insert(waiter, OpenRequest { what, position, outcomes: expected.outcomes, failed });
         match what {
-            Saying::Ack => {
+            AckAction::Ack => {
                 lease.into_iter().for_each(|lease| _ = self.dispatcher.time_ack(lease, now_ms));
                 self.dispatcher.acknowledge(lease, position, waiter);
             }
-            Saying::Nack { pause_ms } => {
+            AckAction::Nack { pause_ms } => {
                 let returned = Return::Failed { pause_ms, error: String::new() };
                 self.dispatcher.nack(lease, position, returned, now_ms, 0, waiter);
             }
-            Saying::Release => self.dispatcher.nack(lease, position, Return::Untouched, now_ms, 0, waiter),
-            Saying::Extend { by_ms } => self.dispatcher.extend(lease, position, now_ms + by_ms, waiter),
+            AckAction::Release => self.dispatcher.nack(lease, position, Return::Untouched, now_ms, 0, waiter),
+            AckAction::Extend { by_ms } => self.dispatcher.extend(lease, position, now_ms + by_ms, waiter),
         }
-        self.hear_answers();
-        assert!(!(expected.is_at_once && self.asked.contains_key(&waiter)), "{what:?} isn't answered at once");
+        self.check_answers();
+        assert!(!(expected.is_at_once && self.requests.contains_key(&waiter)), "{what:?} isn't answered at once");
     }
 
     /// Checks the dispatcher's responses: a request that is confirmed must have taken effect.
-    fn hear_answers(&mut self) {
+    fn check_answers(&mut self) {
         for Answer { waiter, outcome } in self.dispatcher.answers() {
-            let Asked { what, position, outcomes, failed } = self.asked.remove(&waiter).expect("one answer each");
+            let OpenRequest { what, position, outcomes, failed } =
+                self.requests.remove(&waiter).expect("one answer each");
             assert!(outcomes.contains(&outcome), "{what:?} of {}: {outcome:?} and not {outcomes:?}", position.place);
             let is_settled = self.state().is_settled(position);
             let attempts = self.state().retries().get(&position).map_or(0, |retry| retry.attempts);
             match (what, outcome) {
-                (_, Outcome::AlreadySettled) | (Saying::Ack, Outcome::Done) => {
+                (_, Outcome::AlreadySettled) | (AckAction::Ack, Outcome::Done) => {
                     assert!(is_settled, "{what:?} of {} is {outcome:?}, and nobody knows", position.place);
                 }
-                (Saying::Nack { .. }, Outcome::Done) => assert!(is_settled || attempts >= failed),
+                (AckAction::Nack { .. }, Outcome::Done) => assert!(is_settled || attempts >= failed),
                 _ => {}
             }
         }
         let is_quiet = self.proposed.is_none() && !self.dispatcher.has_pending();
-        assert!(!is_quiet || self.asked.is_empty(), "nothing is under way, and somebody waits");
+        assert!(!is_quiet || self.requests.is_empty(), "nothing is under way, and somebody waits");
     }
 
     pub(crate) fn propose(&mut self, all: bool) {
@@ -337,18 +340,18 @@ impl World {
         let Some(proposed) = self.proposed.take() else { return };
         self.carry_out(&proposed);
         self.dispatcher.confirmed();
-        self.hear_answers();
+        self.check_answers();
     }
 
     fn carry_out(&mut self, proposed: &PartitionCommand) {
         let reply = self.apply(proposed);
         assert!(matches!(reply, Reply::Subscription(Ok(_))), "{reply:?}");
         self.reference.committed();
-        self.hear_of_letters();
+        self.check_new_dead_letters();
         self.check_state();
     }
 
-    fn hear_of_letters(&mut self) {
+    fn check_new_dead_letters(&mut self) {
         let letters: Vec<(u32, Offset, u32)> = {
             let letters = self.state().outbox().letters();
             letters.map(|(number, letter)| (number, letter.offset, letter.attempts)).collect()
@@ -361,7 +364,7 @@ impl World {
             self.letters_ever += 1;
             assert!(self.letters.insert(offset), "{offset} became a dead letter twice");
             let certain = self.reference.at(offset).certain;
-            assert_eq!((certain.settled, certain.failed), (Some(Why::Dead), attempts));
+            assert_eq!((certain.settled, certain.failed), (Some(SettledAs::Dead), attempts));
         }
     }
 
@@ -374,15 +377,15 @@ impl World {
             if position.offset() < state.start() {
                 continue;
             }
-            let may_be_passed_over = !message.wanted || message.has_expired(self.now_ms);
+            let may_be_skipped = !message.wanted || message.has_expired(self.now_ms);
             let is_settled = state.is_settled(position);
             assert!(is_settled || certain.settled.is_none(), "not settled: {message:?}");
-            assert!(!is_settled || certain.settled.is_some() || may_be_passed_over, "lost: {message:?}");
+            assert!(!is_settled || certain.settled.is_some() || may_be_skipped, "lost: {message:?}");
             if !is_settled {
                 let retry = state.retries().get(&position).map(|retry| (retry.attempts, retry.due_ms));
                 assert_eq!(retry, (certain.failed > 0).then_some((certain.failed, certain.due_ms)));
             }
-            let is_dead = certain.settled == Some(Why::Dead);
+            let is_dead = certain.settled == Some(SettledAs::Dead);
             assert_eq!(is_dead, self.letters.contains(&position.offset()), "{message:?}");
         }
         assert_eq!(u64::from(self.letters_ever), state.tally().dead_lettered);
@@ -396,8 +399,8 @@ impl World {
         let restored = Machine::restore(self.machine.kind(), &checkpoint).unwrap();
         assert_eq!(restored, self.machine);
         self.term += u64::from(!is_same_term);
-        self.purses = Purses::default();
-        self.begin_anew();
+        self.credits = SessionCredits::default();
+        self.replace_dispatcher();
     }
 
     fn seek(&mut self, percent: u64, is_carried_out_before: bool) {
@@ -415,25 +418,25 @@ impl World {
             let moved = |rejected: &SubscriptionRejected| matches!(rejected, SubscriptionRejected::Moved { .. });
             assert!(matches!(&reply, Reply::Subscription(Err(rejected)) if moved(rejected)), "{reply:?}");
         }
-        self.reference.sought();
+        self.reference.reset_for_seek();
         self.letters.clear();
         // Earlier deliveries belong to the previous generation, so the API rejects their ack ids.
-        self.handed.clear();
-        let sessions: Vec<SessionId> = self.purses.credit.keys().copied().collect();
-        self.begin_anew();
+        self.delivered.clear();
+        let sessions: Vec<SessionId> = self.credits.credit.keys().copied().collect();
+        self.replace_dispatcher();
         sessions.into_iter().for_each(|session| self.join(session));
     }
 
-    fn begin_anew(&mut self) {
+    fn replace_dispatcher(&mut self) {
         let first_lease = LeaseId(1 + 100_000 * self.dispatchers);
         self.dispatchers += 1;
         let rules = self.program.rules.clone();
         let bounds = self.program.bounds;
         let dispatcher = Dispatcher::new(SUBSCRIPTION, rules, bounds, self.state(), first_lease);
         let unanswered: BTreeSet<WaiterId> = std::mem::replace(&mut self.dispatcher, dispatcher).unanswered().collect();
-        let waiting: BTreeSet<WaiterId> = std::mem::take(&mut self.asked).into_keys().collect();
+        let waiting: BTreeSet<WaiterId> = std::mem::take(&mut self.requests).into_keys().collect();
         assert_eq!(unanswered, waiting);
-        self.reference.forgets(self.state().start());
+        self.reference.fail_over(self.state().start());
         self.check_state();
     }
 
@@ -444,10 +447,10 @@ impl World {
 
     /// Runs one delivery iteration, and acknowledges every delivered message.
     pub(crate) fn turn_and_acknowledge(&mut self) {
-        let before = self.handed.len();
+        let before = self.delivered.len();
         self.deliver(usize::MAX, 5);
-        let handed = self.handed.split_off(before);
-        handed.into_iter().for_each(|handed| self.say(Saying::Ack, handed));
+        let delivered = self.delivered.split_off(before);
+        delivered.into_iter().for_each(|delivered| self.respond(AckAction::Ack, delivered));
     }
 
     /// Advances the clock to the next pending work. Returns whether there is any.

@@ -16,7 +16,7 @@ fn append(scope: u64, (id, epoch, sequence): (i64, i16, i32), count: usize) -> K
     KafkaAppend { time_ms: 1, scope, transaction: None, batch: stored(&batch).bytes().clone() }
 }
 
-/// The base offset and whether the batch is a duplicate.
+/// Applies an append, and returns its base offset and whether the batch is a duplicate.
 fn apply(machine: &mut PartitionMachine, append: KafkaAppend) -> Result<(u64, bool), Reason> {
     let index = machine.last_index().map_or(0, |last| last + 1);
     match machine.apply(index, PartitionCommand::AppendKafka(append)).reply {
@@ -26,7 +26,7 @@ fn apply(machine: &mut PartitionMachine, append: KafkaAppend) -> Result<(u64, bo
 }
 
 #[test]
-fn sequences_start_anywhere_and_wrap() {
+fn kafka_sequences_may_start_at_any_number_and_wrap_at_the_maximum() {
     let mut machine = PartitionMachine::new(HERE);
     let steps = [
         ((0, 0, i32::MAX - 3), 2, Ok((0, false))),
@@ -51,7 +51,7 @@ fn sequences_start_anywhere_and_wrap() {
 }
 
 #[test]
-fn a_retry_may_have_other_bytes() {
+fn a_retried_kafka_batch_is_a_duplicate_even_if_its_bytes_differ() {
     let mut machine = PartitionMachine::new(HERE);
     assert_eq!(apply(&mut machine, append(0, (9, 0, 0), 1)), Ok((0, false)));
     let producer = Some(KafkaProducer { id: 9, epoch: 0, sequence: 0 });

@@ -93,7 +93,7 @@ fn times_are_kept_within_the_years_1970_to_9999() {
 }
 
 #[test]
-fn a_form_that_does_not_fit_its_record_stays_a_header() {
+fn a_form_attribute_that_contradicts_its_record_is_fetched_as_a_plain_header() {
     let attributes = [("a", "?"), ("quorate.base64", "a"), ("quorate.key_form", "base64"), ("quorate.null", "true")];
     let kafka = inverse(&Record::new(0, "not base64", pairs(&attributes), "data"));
     let expected = attributes.iter().fold(KafkaRecord::of("data"), |it, (name, value)| it.with_header(*name, *value));
@@ -101,7 +101,7 @@ fn a_form_that_does_not_fit_its_record_stays_a_header() {
 }
 
 #[test]
-fn a_route_drops_the_forms_of_what_it_replaces() {
+fn a_route_drops_the_form_attributes_of_the_key_data_and_attributes_that_it_replaces() {
     let all = [("quorate.base64", "a%2Cb,c"), ("quorate.key_form", "base64"), ("quorate.null", "true")];
     let after = |key, data, replaced: &[&str]| {
         let mut attributes = pairs(&all);

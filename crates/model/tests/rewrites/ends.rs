@@ -55,7 +55,7 @@ fn fates(log: &Log) -> [Fate; 3] {
 }
 
 #[test]
-fn a_failure_of_a_route_is_never_done_whether_it_precedes_the_record_or_follows_it() {
+fn a_message_that_a_route_failed_never_shows_as_acknowledged_even_before_ends_are_recorded() {
     let mut log = subscribed();
     route(&mut log, 0, Some("refused"), false);
     assert!(log.0.has_missed_end(ARCHIVE, FilterVersion::new("", false), Offset::ZERO));
@@ -71,7 +71,7 @@ fn a_failure_of_a_route_is_never_done_whether_it_precedes_the_record_or_follows_
 }
 
 #[test]
-fn a_record_that_begins_after_plain_acknowledgements_keeps_them_as_done() {
+fn messages_acknowledged_before_the_record_of_ends_began_still_show_as_acknowledged() {
     let mut log = subscribed();
     route(&mut log, 0, None, false);
     log.apply(&note_filter(ARCHIVE, "priority > 0"));

@@ -51,7 +51,7 @@ fn freeing() -> (Log, u64) {
 }
 
 #[test]
-fn a_rewrite_frees_jobs_only_with_the_present_seeks_and_subscriptions() {
+fn freeing_jobs_is_refused_after_a_seek_or_with_an_unknown_subscription() {
     let (mut log, generation) = freeing();
     assert!(!log.accepts(super::finish(generation)) && !log.accepts(finish(generation, 0, &[])));
     log.apply(&PartitionCommand::Seek { subscription: WORKERS, request: 1, to: Offset::ZERO });
@@ -61,7 +61,7 @@ fn a_rewrite_frees_jobs_only_with_the_present_seeks_and_subscriptions() {
 }
 
 #[test]
-fn an_announced_job_is_counted_once_whatever_removes_it() {
+fn unhandled_job_is_counted_once_whether_a_trim_or_a_rewrite_removes_it() {
     let (mut log, generation) = freeing();
     let removed = |log: &Log| log.0.jobs().handled.as_ref().unwrap().removed;
     assert!(log.accepts(finish(generation, 0, &[WORKERS])));

@@ -26,7 +26,7 @@ fn replaced(generation: u64) -> CleanupStep {
     kind(RewriteKindStep::FinishReplacement(Replaced { generation, time_ms: 9, source, tombstone_floor, deleted }))
 }
 
-/// A copy with three records.
+/// A partition that is being imported, with three records.
 fn imported() -> Log {
     let mut log = Log(PartitionMachine::new(PARTITION));
     for base_offset in (0..3).map(Offset::new) {
@@ -37,7 +37,7 @@ fn imported() -> Log {
 }
 
 #[test]
-fn a_partial_compaction_leaves_the_later_records_and_the_request_open() {
+fn a_partial_compaction_leaves_later_records_uncompacted_and_the_compaction_request_unfulfilled() {
     let mut log = Log::new();
     assert!(log.accepts(begin()));
     assert!(!log.accepts(compact_before(0)) && !log.accepts(compact_before(4)));
@@ -81,7 +81,7 @@ fn a_replacement_takes_the_compacted_offset_and_the_deletions_of_its_source() {
 }
 
 #[test]
-fn a_partition_may_store_staged_messages_until_a_rewrite_begins_without_any() {
+fn the_log_may_hold_outbox_entries_until_a_rewrite_begins_with_an_empty_outbox() {
     let rewrite = |log: &mut Log| {
         let generation = log.0.last_index().unwrap() + 1;
         assert!(log.accepts(begin()) && log.accepts(CleanupStep::Copy { generation, block: block(0..3) }));
@@ -97,7 +97,7 @@ fn a_partition_may_store_staged_messages_until_a_rewrite_begins_without_any() {
     log.apply(&PartitionCommand::OutboxEntriesSent { numbers: vec![0] });
     assert!(log.0.may_store_staged() && !rewrite(&mut log));
 
-    // The partition has no such subscription.
+    // The partition has no subscription with this id, so it rejects the transaction.
     let subscription = quorate_model::SubscriptionId::new(9);
     let positions = Vec::new();
     let acknowledged = Some(Acknowledged { subscription, generation: 0, positions });

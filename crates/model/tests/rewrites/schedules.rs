@@ -96,7 +96,7 @@ fn the_formats_of_progress_and_outcomes_never_change() {
 }
 
 #[test]
-fn details_stay_until_their_schedule_is_deleted_or_created_again() {
+fn progress_details_stay_until_their_schedule_is_deleted_or_created_again() {
     for successor in [None, Some(ScheduleProgress { created_ms: 2, ..Default::default() })] {
         let mut log = Log::new();
         log.apply(&occurrence_with_details());

@@ -27,7 +27,7 @@ fn purge(offset: u64) -> CleanupStep {
 }
 
 #[test]
-fn no_step_leaves_a_retained_offset_without_a_copy() {
+fn tier_steps_are_refused_if_a_retained_offset_would_be_in_neither_log_nor_manifest() {
     let mut log = Log::new();
     log.apply(&PartitionCommand::CloseSegment);
     let steps = [

@@ -29,7 +29,7 @@ fn only_a_partition_that_tracks_its_deletions_exports_them_after_a_trim() {
 }
 
 #[test]
-fn a_copy_tracks_deletions_but_takes_none() {
+fn an_importing_partition_can_begin_to_track_deletions_but_refuses_to_delete_messages() {
     let mut log = Log(PartitionMachine::new(PARTITION));
     log.apply(&PartitionCommand::ImportStep(ImportStep::Gap(Offset::ZERO..Offset::new(3))));
     assert!(matches!(log.apply(&PartitionCommand::DeleteTracked { ranges: ranges(&[1]) }), Reply::Refused(_)));
@@ -39,7 +39,7 @@ fn a_copy_tracks_deletions_but_takes_none() {
 }
 
 #[test]
-fn a_copy_exports_the_imported_deletions_before_its_log_start() {
+fn an_importing_partition_exports_imported_deletions_that_lie_before_its_log_start() {
     let mut log = Log(PartitionMachine::new(PARTITION));
     log.apply(&PartitionCommand::ImportStep(ImportStep::StartAt(Offset::new(5))));
     log.apply(&PartitionCommand::DeleteTracked { ranges: Vec::new() });

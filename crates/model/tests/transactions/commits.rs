@@ -196,8 +196,9 @@ fn transactions_cannot_exceed_a_subscriptions_limit_on_ack_intervals() {
         let start = Offset::ZERO;
         leader.primary.apply(&PartitionCommand::BeginSubscription { subscription, start, counts_removed: true });
     }
+
     leader.one(publish(&(0..3_000).collect::<Vec<_>>()));
-    // Forty of them use all intervals, so that there are none to borrow.
+    // Forty of the subscriptions use all of the partition's intervals, so that the tested one can borrow none.
     for subscription in (100..140).map(SubscriptionId::new) {
         let mut settled = subscription::Settled::default();
         let at = |offset| subscription::LanePosition::at(Offset::new(offset));
@@ -216,10 +217,12 @@ fn transactions_cannot_exceed_a_subscriptions_limit_on_ack_intervals() {
         };
         leader.primary.apply(&PartitionCommand::Settle(settlement));
     }
+
     let at = |offset| Position::at(Offset::new(offset));
     let limit = 2 * INTERVALS_SHARED as u64 / 1_000;
     let accepted = Verdict::Accepted(Vec::new());
     assert_eq!(leader.one(acknowledge((1..limit).map(|nth| at(2 * nth)))), accepted);
+
     let rejected = Verdict::Refused(TransactionRejected::TooScattered { intervals: limit + 1, limit });
     let last_and_one_more = [acknowledge([at(2_000)]), acknowledge([at(2_500)])];
     assert_eq!(leader.commit(&last_and_one_more), [accepted.clone(), rejected.clone()]);

@@ -192,7 +192,7 @@ fn formats_of_owners_and_leader_epochs_never_change() {
 }
 
 #[test]
-fn a_paused_finish_has_level_6_and_outlasts_a_late_sync_and_a_retry() {
+fn finishing_an_import_with_paused_schedules_needs_level_6_and_ignores_a_late_sync_and_a_retry() {
     let finish = MetaCommand::Import(Box::new(ImportCommand::FinishPaused(ID, 1)));
     assert_eq!(format!("{:x}", finish.encode()), "b01104fc0500010001");
     assert_eq!((command_level(&finish.encode()), MetaCommand::decode(&finish.encode()).as_ref()), (6, Ok(&finish)));

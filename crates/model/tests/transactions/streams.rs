@@ -94,7 +94,7 @@ fn of_two_conditional_appends_one_succeeds_and_one_gets_the_current_version() {
 }
 
 #[test]
-fn a_conditional_append_never_shares_a_log_entry_with_earlier_unknown_keys() {
+fn a_conditional_append_is_deferred_if_a_publish_precedes_it_in_the_same_group_commit() {
     let publish = Request::publish(vec![Some(7)], events("a", 1)).unwrap();
     assert_eq!(Leader::new().plan(&[publish, append(1, "a", None)]).1[1], Verdict::Deferred);
 }

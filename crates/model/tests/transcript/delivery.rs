@@ -20,9 +20,9 @@ pub(crate) const SUBSCRIPTION: SubscriptionId = SubscriptionId::new(7);
 
 /// Each session's credit in messages and in bytes, and the message credit that arrives right after it runs out.
 #[derive(Default)]
-struct Purses(BTreeMap<SessionId, (u64, u64, u64)>);
+struct SessionCredits(BTreeMap<SessionId, (u64, u64, u64)>);
 
-impl Credits for Purses {
+impl Credits for SessionCredits {
     fn spend(&mut self, session: SessionId, bytes: u32) -> bool {
         let Some((messages, left, late)) = self.0.get_mut(&session) else { return false };
         if *messages == 0 || *left == 0 {
@@ -50,7 +50,7 @@ pub(crate) struct Leader {
     /// The subscription's filter: only messages with this key match.
     filter: Option<String>,
     dispatcher: Option<Dispatcher>,
-    credits: Purses,
+    credits: SessionCredits,
     /// The lease and position of each message's last delivery, by offset.
     leases: BTreeMap<Offset, (LeaseId, Position)>,
     /// The deliveries of the last `deliver` command.
@@ -85,7 +85,7 @@ impl Leader {
     }
 
     /// Executes a transcript command for the leader. Returns `None` for any other command.
-    pub(crate) fn obey(&mut self, line: &Line<'_>, partition: &PartitionMachine) -> Option<String> {
+    pub(crate) fn execute(&mut self, line: &Line<'_>, partition: &PartitionMachine) -> Option<String> {
         let now_ms = self.now_s * 1_000;
         match line.word(0) {
             "advance" => {
@@ -97,7 +97,7 @@ impl Leader {
             "lead" => {
                 let state = partition.subscriptions().get(SUBSCRIPTION).unwrap();
                 self.leases.clear();
-                self.credits = Purses::default();
+                self.credits = SessionCredits::default();
                 let first_lease = LeaseId(1 + 100 * self.leads);
                 self.leads += 1;
                 self.dispatcher = Some(Dispatcher::new(SUBSCRIPTION, rules(line), bounds(line), state, first_lease));
@@ -110,6 +110,7 @@ impl Leader {
             "deliver" => return Some(self.deliver(partition)),
             _ => {}
         }
+
         let session = || SessionId(line.word(1).parse().unwrap());
         match line.word(0) {
             "grant" => {
@@ -129,13 +130,13 @@ impl Leader {
                 self.dispatcher().begin(session(), lease);
             }
             "leave" => _ = self.dispatcher().leave(session(), true, now_ms),
-            "ack" | "nack" | "release" | "extend" => self.say(line, now_ms),
+            "ack" | "nack" | "release" | "extend" => self.respond(line, now_ms),
             _ => return None,
         }
         Some(self.answers())
     }
 
-    fn say(&mut self, line: &Line<'_>, now_ms: u64) {
+    fn respond(&mut self, line: &Line<'_>, now_ms: u64) {
         for word in &line.words[1..] {
             let offset = Offset::new(word.parse().unwrap());
             let known = self.leases.get(&offset).copied();
@@ -167,6 +168,7 @@ impl Leader {
         self.dispatcher().delete(|offset| partition.deleted().contains(offset));
         self.dispatcher().set_end(Lane::LOG, LanePosition::at(partition.next_offset()));
         partition.lanes().ends().for_each(|(lane, end)| self.dispatcher().set_end(lane, end));
+
         while let Some(want) = self.dispatcher().wants() {
             // Small reads, so that reading and delivering interleave.
             const AT_A_TIME: u64 = 4;
@@ -189,6 +191,7 @@ impl Leader {
                 }
             }
         }
+
         for Delivery { session, lease, position, attempt, error, key_order, .. } in self.take(now_ms, partition) {
             let offset = position.offset();
             self.leases.insert(offset, (lease, position));

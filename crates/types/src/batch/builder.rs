@@ -26,7 +26,8 @@ impl RecordBatchBuilder {
         Self { partition, codec, lz4, producer, records: Vec::new(), bytes_estimate: HEADER_BYTES }
     }
 
-    /// Starts a batch that has the same bytes on every replica and in every version.
+    /// Starts a batch whose bytes are the same on every replica and in every version. State machines use it for the
+    /// batches that they build themselves.
     pub fn reproducible(partition: PartitionId) -> Self {
         Self { lz4: Lz4Encoder::Reproducible, ..Self::new(partition, CodecChoice::WhenItPays, None) }
     }
@@ -72,11 +73,13 @@ impl RecordBatchBuilder {
         for (index, record) in (self.records.len()..).zip(more) {
             self.bytes_estimate = admit(index, self.bytes_estimate, previous.replace(record), record)?;
         }
+
         let records = || self.records.iter().chain(more);
         let timestamps = || records().map(|record| record.timestamp_ms);
         let (Some(base_timestamp_ms), Some(max_timestamp_ms)) = (timestamps().min(), timestamps().max()) else {
             return Err(BatchError::Empty);
         };
+
         let mut batch = Vec::with_capacity(self.bytes_estimate);
         batch.resize(HEADER_BYTES, 0);
         let flags = payload::flags(records().map(|record| &record.options));
@@ -85,6 +88,7 @@ impl RecordBatchBuilder {
             payload::put_record(&mut batch, record, count, base_timestamp_ms, flags);
             count += 1;
         }
+
         let uncompressed_len = u32::try_from(batch.len() - HEADER_BYTES).expect("the estimate bounds the payload");
         let compressed = compression::compress(self.codec, self.lz4, &batch[HEADER_BYTES..])?;
         let codec = match compressed {
@@ -95,6 +99,7 @@ impl RecordBatchBuilder {
             }
             None => Codec::None,
         };
+
         let header = BatchHeader {
             is_kafka: false,
             codec,
@@ -108,6 +113,7 @@ impl RecordBatchBuilder {
         };
         let (header, bytes) = header.seal(batch, self.partition)?;
         let batch = RecordBatch { header, bytes };
+
         if records().all(|record| record.publisher.is_none()) {
             return Ok(batch);
         }

@@ -27,10 +27,10 @@ pub(super) const SCRATCH_BYTES_MAX: usize = 1 << 20;
 thread_local! {
     /// Scratch buffer. Reused, so that it needs no zeroing and tends to stay in the processor's cache.
     static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
-    /// Reused, because creating a decompressor costs more than most batches: a sixth of the CPU time of reading small
-    /// ones.
+    /// The decompressor is reused, because creating one costs more than decompressing most batches. Creating it took a
+    /// sixth of the processor time of reading small batches.
     static ZSTD: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
-    /// Reused, because creating a compressor is expensive.
+    /// The compressor is reused, because creating one is expensive.
     static ZSTD_WRITER: RefCell<Option<Compressor<'static>>> = const { RefCell::new(None) };
 }
 
@@ -87,7 +87,8 @@ pub(super) fn decompress(codec: Codec, payload: Bytes, uncompressed_len: u32) ->
     Ok(out.into())
 }
 
-/// Like [`decompress`], for a caller that keeps nothing of the payload.
+/// Like [`decompress`], but calls `look` with the result in a reused buffer. This saves an allocation if the caller
+/// keeps no part of the payload.
 pub(super) fn inspect<T>(
     codec: Codec,
     payload: &[u8],
@@ -135,8 +136,9 @@ impl From<Codec> for CodecChoice {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Lz4Encoder {
     Fastest,
-    /// For batches that every replica builds by itself. Its output must never change: their sizes are replicated state,
-    /// and their checksums identify duplicates. It is the same on all 64-bit little-endian machines.
+    /// For batches that every replica builds by itself. The encoder's output must never change, because the batches'
+    /// sizes are replicated state, and their checksums identify duplicates. The output is the same on all 64-bit
+    /// little-endian machines.
     Reproducible,
 }
 
@@ -154,7 +156,7 @@ impl Lz4Encoder {
     }
 }
 
-/// Compresses what follows the header; `None` if it is to be stored as it is.
+/// Compresses a batch's payload. Returns `None` if the payload is to be stored uncompressed.
 pub(super) fn compress(
     choice: CodecChoice,
     lz4: Lz4Encoder,

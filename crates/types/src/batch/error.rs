@@ -132,7 +132,7 @@ pub enum BatchError {
     /// Offset deltas must count 0, 1, 2, …
     #[error("record {index} of the batch has offset delta {actual}")]
     OffsetDelta {
-        /// Which record, from zero; also the delta expected.
+        /// The record's index in the batch, which is also the expected delta.
         index: u32,
         /// The delta found.
         actual: u64,

@@ -88,8 +88,8 @@ impl BatchFlags {
 /// The decoded header of a record batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHeader {
-    /// Whether the batch has version 2. Its codec and producer are then in the [Kafka batch](super::kafka) alone, and
-    /// it has no flags.
+    /// Whether the batch has version 2. The codec and the producer are then stored only in the [Kafka
+    /// batch](super::kafka) that is its payload, and this header has no flags.
     pub is_kafka: bool,
     /// How the payload is compressed.
     pub codec: Codec,
@@ -116,12 +116,14 @@ impl BatchHeader {
         let Some(head) = bytes.first_chunk::<HEADER_BYTES>() else {
             return Err(truncated(HEADER_BYTES, have));
         };
+
         // Checks the version first, because another version may lay out all other fields differently.
         let is_kafka = match head[VERSION_AT] {
             FORMAT_VERSION => false,
             KAFKA_FORMAT_VERSION => true,
             actual => return Err(BatchError::Version { actual }),
         };
+
         let need = u32_at(head, 0) as usize;
         if need > have {
             return Err(truncated(need, have));
@@ -129,6 +131,7 @@ impl BatchHeader {
         if need < have {
             return Err(BatchError::Trailing { need: need as u64, extra: (have - need) as u64 });
         }
+
         let codec = Codec::from_byte(head[5])?;
         let header = BatchHeader {
             is_kafka,
@@ -141,6 +144,7 @@ impl BatchHeader {
             producer: stamp(u64_at(head, 32), u32_at(head, 40), u64_at(head, 44))?,
             uncompressed_len: u32_at(head, 52),
         };
+
         header.check(have - HEADER_BYTES)?;
         if is_kafka {
             super::kafka::check_header(&header, &bytes[HEADER_BYTES..])?;
@@ -187,7 +191,7 @@ impl BatchHeader {
         Ok((self.seal_in_place(&mut batch, partition)?, Bytes::from(batch)))
     }
 
-    /// Like [`BatchHeader::seal`], for a caller that goes on to append to the buffer.
+    /// Like [`BatchHeader::seal`], but leaves the buffer with the caller, who can then append the list of publishers.
     pub(super) fn seal_in_place(mut self, batch: &mut [u8], partition: PartitionId) -> Result<Self, BatchError> {
         let length = u32::try_from(batch.len())
             .ok()

@@ -8,9 +8,10 @@ use super::{BatchError, RecordBatch};
 /// A record as compaction sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompactionKey {
-    /// `None`: the record has no key, and is never replaced. An empty key is a key.
+    /// The key. A record with `None` has no key, so compaction never removes it for a later record. An empty key counts
+    /// as a key.
     pub key: Option<Bytes>,
-    /// Whether the value is null. An empty value isn't.
+    /// Whether the record's value is null, which deletes its key. An empty value isn't null.
     pub is_tombstone: bool,
 }
 

@@ -48,8 +48,8 @@ pub(super) fn put_record(out: &mut Vec<u8>, record: &Record, index: u32, base_ti
 /// Flags for a record that is encoded outside a batch: its delivery options are always included.
 const ALONE: BatchFlags = BatchFlags { options: true, lanes: false };
 
-/// Encodes a record by itself, as the first of a batch whose base timestamp is 0, followed by its publisher's name.
-/// `None` if it may exceed `bytes_max`.
+/// Encodes a record outside a batch, as if it were the first of a batch whose base timestamp is 0, followed by its
+/// publisher's name. Returns `None` if the result may exceed `bytes_max`.
 pub fn encode_alone(record: &Record, bytes_max: usize) -> Option<Bytes> {
     let publisher = record.publisher.as_deref().unwrap_or_default().as_bytes();
     let bytes = record_bytes_max(record) + publisher.len();
@@ -118,7 +118,8 @@ pub(super) fn read_timestamps(header: &BatchHeader, payload: &[u8]) -> Result<Ve
     Ok(timestamps)
 }
 
-/// The same checks as [`read_records`], without keeping the records. Returns whether any names a source topic.
+/// Runs the checks of [`read_records`] without keeping the records. Returns whether any record names a source topic or
+/// a blob.
 pub(super) fn check_records(header: &BatchHeader, payload: &[u8], message_bytes_max: u64) -> Result<bool, BatchError> {
     let mut has_source = false;
     let look = |parts: Parts<'_>| {

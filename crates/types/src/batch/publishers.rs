@@ -15,7 +15,7 @@ use crate::varint;
 
 const VERSION: u8 = 1;
 
-/// The list for these records.
+/// Encodes the list of publishers for these records.
 pub(super) fn encode<'a>(records: impl Iterator<Item = &'a Record>) -> Vec<u8> {
     let mut runs: Vec<(u32, &str)> = Vec::new();
     for name in records.map(name_of) {
@@ -40,7 +40,7 @@ pub(super) fn encode_runs(runs: &[(u32, &str)]) -> Vec<u8> {
     out
 }
 
-/// The runs of a list; `None` unless it covers exactly `count` records.
+/// Decodes a list of publishers into its runs. Returns `None` unless the list covers exactly `count` records.
 pub(super) fn runs(list: &[u8], count: u32) -> Option<Vec<(u32, &str)>> {
     let mut rest = list.strip_prefix(&[VERSION])?;
     let mut left = count;
@@ -56,7 +56,7 @@ pub(super) fn runs(list: &[u8], count: u32) -> Option<Vec<(u32, &str)>> {
     rest.is_empty().then_some(runs)
 }
 
-/// The list for the records at `positions`, out of the list for all `count` records.
+/// Cuts the list of publishers for the records at `positions` out of the list for all `count` records.
 pub(super) fn slice(list: &[u8], count: u32, positions: &std::ops::Range<u32>) -> Vec<u8> {
     let mut kept = Vec::new();
     let mut start = 0;

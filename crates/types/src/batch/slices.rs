@@ -8,7 +8,8 @@ use crate::ids::{Offset, PartitionId};
 use crate::limits::MERGED_BYTES_MAX;
 
 impl RecordBatch {
-    /// The positions of `offsets` in this batch, which begins at `base_offset`. Omits what lies outside it.
+    /// Converts ranges of offsets to ranges of positions in this batch, which begins at `base_offset`. Offsets outside
+    /// the batch are left out.
     pub fn positions(&self, base_offset: Offset, offsets: &[Range<Offset>]) -> Vec<Range<u32>> {
         let count = self.header.count;
         let position = |offset: Offset| {

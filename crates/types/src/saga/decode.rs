@@ -16,6 +16,7 @@ impl SagaState {
         if data.len() > JSON_BYTES_MAX {
             return Err(format!("the data has {} bytes; the limit is {JSON_BYTES_MAX}", data.len()));
         }
+
         let object =
             serde_json::from_slice(data).map_err(|error| format!("the data can't be read as JSON: {error}"))?;
         let mut fields = Fields(object);
@@ -39,6 +40,7 @@ impl SagaState {
             interventions: fields.or_default("interventions")?,
             unknown: fields.0.into_iter().collect(),
         };
+
         if !state.status.is_over() && state.step().is_none() {
             let position = state.position;
             let count = state.steps.len();

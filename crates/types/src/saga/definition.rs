@@ -37,15 +37,16 @@ impl SagaStep {
         self
     }
 
-    /// How often the action is tried before the saga is undone. Default 3.
-    /// In a saga with a deadline, an action with several attempts may get a further one.
+    /// Sets how often the action is tried before the saga is undone. The default is 3. In a saga with a deadline, an
+    /// action with several attempts may get a further attempt.
     #[must_use]
     pub fn attempts(mut self, attempts: u32) -> Self {
         self.attempts = attempts.max(1);
         self
     }
 
-    /// How long an attempt may take, 1 ms to 12 h. If a worker dies during one, the saga waits this long. Default 30 s.
+    /// Sets how long an attempt may take, from 1 ms to 12 h. If a worker dies during an attempt, the saga waits this
+    /// long. The default is 30 s.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
@@ -64,7 +65,7 @@ pub enum SagaError {
     Name {
         /// The field that has the name.
         field: String,
-        /// The name's fault.
+        /// What is wrong with the name.
         error: NameError,
     },
     /// There are no steps, or too many.
@@ -73,25 +74,25 @@ pub enum SagaError {
     /// Two steps have this action, so one result would replace the other.
     #[error("steps: each step needs an action of its own, and two have {0:?}")]
     RepeatedAction(String),
-    /// The step at this position has this timeout.
+    /// A step's timeout is out of range. The fields are the step's position and the timeout in milliseconds.
     #[error("steps[{0}].timeout: it is {1} ms, and must be 1 ms to 12 h")]
     Timeout(usize, u64),
-    /// The state would have this many bytes.
+    /// The state would be too large. The field is its size in bytes.
     #[error("the saga's input and results have {0} bytes; the limit is {STATE_BYTES_MAX}")]
     TooLarge(usize),
-    /// The state could not be parsed again.
+    /// The input or a result is nested so deeply that the stored state could not be parsed again.
     #[error("the saga's input or a result is nested too deeply: {0}")]
     TooDeep(String),
-    /// An operator's reason is blank, or has this many bytes.
+    /// An operator's reason is blank or too long. The field is its length in bytes.
     #[error("reason: a retry or skip needs a reason of 1 to {TEXT_BYTES_MAX} bytes that isn't blank; this has {0}")]
     Reason(usize),
     /// The saga has ended.
     #[error("the saga has ended: it is {}", .0.as_str())]
     Ended(SagaStatus),
-    /// An action was to be skipped.
+    /// An operator asked to skip an action, but only compensations can be skipped.
     #[error("the saga is running; only compensations can be skipped")]
     NotCompensating,
-    /// A deadline was to be applied to a compensation.
+    /// The saga's deadline passed while it was compensating, when a deadline has no effect.
     #[error("the saga is compensating, so its deadline has no effect")]
     NotRunning,
 }

@@ -12,7 +12,7 @@ use super::{NEXT, STATE_BYTES_MAX, SagaError, SagaStep, TIMEOUT_MS_MAX, check_id
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SagaStatus {
-    /// Its steps are being done.
+    /// The saga's actions are being carried out.
     #[default]
     Running,
     /// A step has failed, and what was done is being undone.
@@ -26,24 +26,26 @@ pub enum SagaStatus {
 /// The complete state of a saga, which is the data of each of its events.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct SagaState {
-    /// Chosen when the saga was started.
+    /// The saga's id, which was chosen when it was started.
     pub id: String,
     /// Name of the kind of saga, such as `order`.
     pub name: String,
-    /// Its steps. They are stored with the saga, so that a new version of the program can't break one that has begun.
+    /// The saga's steps. They are stored with the saga, so that a new version of the program can't break a saga that
+    /// has begun.
     pub steps: Vec<SagaStep>,
     /// The input that the saga was started with. Every handler gets it.
     pub input: Value,
     /// Results of the actions so far, by action.
     pub results: BTreeMap<String, Value>,
-    /// Whether it is running, being undone, or over.
+    /// Whether the saga is running, being undone, or over.
     pub status: SagaStatus,
     /// Position of the step that is being done or undone.
     pub position: usize,
     /// The action that failed, and why.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<SagaFailure>,
-    /// The sequence number of this state. A claim has the number of the state that it claims.
+    /// The sequence number of this state. A *claim*, the state with which a worker begins an attempt, has the same
+    /// number as the state before it.
     pub turn: u64,
     /// Whether a worker has begun an attempt, and hasn't reported its outcome.
     pub claimed: bool,
@@ -55,7 +57,7 @@ pub struct SagaState {
     pub failures: BTreeMap<String, u32>,
     /// Number of compensations that have succeeded.
     pub compensations: u32,
-    /// When it was started, in ms since 1970.
+    /// When the saga was started, in ms since 1970.
     pub began_ms: u64,
     /// The time after which no action is started, in ms since 1970.
     pub deadline_ms: Option<u64>,
@@ -75,12 +77,12 @@ pub struct SagaIntervention {
     pub skipped: bool,
     /// The operator's reason.
     pub reason: String,
-    /// In ms since 1970.
+    /// When the operator intervened, in ms since 1970.
     pub time_ms: u64,
 }
 
 impl SagaStatus {
-    /// Its name, as in JSON and in the attribute `status`.
+    /// The status's name, as in JSON and in the attribute `status`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -117,9 +119,9 @@ impl SagaStatus {
 /// Why a saga is undone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SagaFailure {
-    /// The action.
+    /// The name of the action that failed.
     pub action: String,
-    /// The text of its error.
+    /// The text of the action's error.
     pub error: String,
 }
 

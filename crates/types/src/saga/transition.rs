@@ -10,7 +10,8 @@ use super::{SagaError, SagaFailure, SagaIntervention, SagaState, SagaStatus, TEX
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(super) const RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// Interventions that a state lists. Earlier ones remain in the saga's stream.
+/// The number of interventions that a state lists. Earlier interventions remain in the earlier states of the saga's
+/// stream.
 pub(super) const INTERVENTIONS_KEPT: usize = 16;
 
 /// Something that happens to a saga.
@@ -24,7 +25,7 @@ pub enum SagaEvent {
     Succeeded(Value),
     /// The attempt failed with this error.
     Failed(String),
-    /// Like `Failed`, but an action isn't tried again. A compensation is.
+    /// Like `Failed`, but an action isn't tried again. A compensation is still retried.
     FailedPermanently(String),
     /// The claim expired without an outcome.
     Abandoned,
@@ -32,11 +33,11 @@ pub enum SagaEvent {
     DeadlinePassed,
     /// An operator retries the current step, or skips the current compensation.
     Intervened {
-        /// If false, the step is retried.
+        /// Whether the step is skipped. If not, it is retried.
         skipped: bool,
         /// The operator's reason.
         reason: String,
-        /// In ms since 1970.
+        /// When the operator intervened, in ms since 1970.
         time_ms: u64,
     },
 }
@@ -46,7 +47,7 @@ pub enum SagaEvent {
 pub struct Transition {
     /// The state to append.
     pub state: SagaState,
-    /// How long its delivery is delayed.
+    /// How long the delivery of the new state is delayed.
     pub pause: Option<Duration>,
 }
 
@@ -82,7 +83,7 @@ pub fn transition_with_further_attempts(
     Ok(Transition { state: SagaState { turn: state.turn.wrapping_add(1), claimed: false, ..state }, pause })
 }
 
-/// The pause of the state machine after a step has failed `failed_attempts` times: 0.1 s, 0.2 s, 0.4 s and so on.
+/// The pause before the next attempt, after a step has failed `failed_attempts` times: 0.1 s, 0.2 s, 0.4 s and so on.
 pub fn doubling_pause(failed_attempts: u32) -> Duration {
     RETRY_PAUSE.saturating_mul(2_u32.saturating_pow(failed_attempts.saturating_sub(1))).min(RETRY_PAUSE_MAX)
 }

@@ -68,7 +68,7 @@ mod tests {
     use crate::ids::Offset;
 
     #[test]
-    fn an_offset_never_gets_an_earlier_time_and_only_a_little_later_one() {
+    fn joining_batches_never_makes_an_offsets_time_earlier_and_only_slightly_later() {
         let mut timed = TimedOffsets::default();
         for second in 0..3_600 {
             timed.add(second * 1_000, OffsetSet::from_iter([Offset::new(second)..Offset::new(second + 1)]));

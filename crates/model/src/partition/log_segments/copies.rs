@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn imported_messages_count_once_the_time_for_marking_them_has_passed() {
+    fn imported_messages_count_towards_retention_once_placeholders_would_be_marked_as_deleted() {
         let mut machine = PartitionMachine::new(PARTITION);
         let mut index = 0;
         let limit = Retention { messages: Some(500), ..NONE };
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn placeholders_push_no_message_beyond_a_limit_on_size() {
+    fn placeholders_do_not_count_towards_retention_limits_on_messages_and_bytes() {
         let mut machine = PartitionMachine::new(PARTITION);
         let mut index = 0;
         let limits = [Retention { messages: Some(500), ..NONE }, Retention { bytes: Some(5_000), ..NONE }];

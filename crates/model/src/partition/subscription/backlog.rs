@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_message_counts_neither_as_a_retry_nor_as_a_waiting_letter() {
+    fn a_deleted_message_counts_neither_as_a_retry_nor_as_an_unpublished_dead_letter() {
         let mut deleted = Deleted::default();
         assert_eq!(deleted.delete([log(5, 7)], log(0, 10)), Ok(2));
 

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn no_interval_covers_a_wanted_delayed_message_or_the_position_of_a_future_one() {
+    fn settling_skipped_delayed_messages_spares_unskipped_messages_and_future_due_times() {
         let mut state = skipping(&[1, 2, 4, 5, 7, 8]);
         let mut settler = SkipSettler::new(&mut state, END, RELEASED_MS, 1).unwrap();
         let places = [(10, 2), (20, 1), (30, 3), (50, 4), (60, 5), (60, 7), (70, 8)];

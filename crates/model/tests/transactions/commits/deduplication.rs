@@ -28,7 +28,8 @@ fn a_retry_across_the_upgrade_is_stored_once() {
     leader.deduplication = Deduplication { window_ms: 6 * DEDUPLICATION_MS, is_per_key: true };
     leader.now_ms += DEDUPLICATION_MS - 1;
     assert_eq!(leader.one(with_keys(&["a"])), Verdict::Accepted(vec![MessageLocation::Duplicate(Offset::new(10))]));
-    // The id of level 2 matches every key, so the longer window doesn't apply to it.
+    // Feature level 2 stored the id without its ordering key. Such an id matches every key, so the longer window
+    // doesn't apply to it.
     leader.now_ms += 1;
     leader.one(with_keys(&["b"]));
     // The next leader doesn't know of the upgrade yet.
@@ -38,7 +39,7 @@ fn a_retry_across_the_upgrade_is_stored_once() {
 }
 
 #[test]
-fn an_id_counts_for_exactly_its_window_however_many_ids_follow() {
+fn a_deduplication_id_is_remembered_for_exactly_its_window_however_many_ids_follow() {
     let many = TRANSACTIONS_REMEMBERED as u128;
     for window_ms in [1_000, 5 * DEDUPLICATION_MS] {
         let mut leader = Leader { deduplication: Deduplication { window_ms, ..PER_KEY }, ..Leader::new() };

@@ -8,7 +8,8 @@ use crate::batch::{HEADER_BYTES, RecordBatch, publishers};
 use crate::ids::PartitionId;
 use crate::limits::{BATCH_BYTES_MAX, KAFKA_BATCH_HEADERS_MAX, KAFKA_BATCH_RECORDS_MAX, MESSAGE_BYTES_CAP};
 
-/// The most bytes of records, before and after compression. So any part of a batch can be stored uncompressed.
+/// The most bytes that the records of a Kafka batch may have, both compressed and uncompressed. Because of the second
+/// limit, any part of a batch can be stored uncompressed.
 pub(super) const RECORDS_BYTES_MAX: usize = BATCH_BYTES_MAX - HEADER_BYTES - KAFKA_HEADER_BYTES;
 
 /// The topic's rules and the caller's identity, for [`accept`].
@@ -18,7 +19,7 @@ pub struct ProduceRules<'a> {
     pub message_bytes_max: u64,
     /// Whether a null key is refused.
     pub requires_keys: bool,
-    /// The time that replaces those of all records.
+    /// If set, this time replaces the timestamps of all records.
     pub append_time_ms: Option<u64>,
     /// The authenticated caller.
     pub publisher: Option<&'a str>,
@@ -38,7 +39,8 @@ pub struct Accepted {
     pub batch: RecordBatch,
     /// Whether a record has the header that names a blob.
     pub names_blob: bool,
-    /// The lowest and the highest timestamp, apart from -1, which stands for none. `None`: no record has one.
+    /// The lowest and the highest timestamp of the records. The value -1 stands for no timestamp, and is ignored.
+    /// `None` if no record has a timestamp.
     pub timestamps_ms: Option<(i64, i64)>,
 }
 

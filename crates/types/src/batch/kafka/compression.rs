@@ -86,7 +86,8 @@ impl Compression {
         }
         let mut attempt =
             |bytes| with_scratch(bytes, |out| self.decompress_into(records, out).map(|written| look(&out[..written])));
-        // Nearly all batches fit the thread's buffer. The others are decompressed again.
+        // Nearly all batches fit into the thread's reused buffer. A larger batch is decompressed again, into a larger
+        // buffer.
         let mut bytes = SCRATCH_BYTES_MAX.min(bytes_max);
         loop {
             match attempt(bytes) {
@@ -104,7 +105,7 @@ impl Compression {
             Self::Snappy => snappy(records, out),
             Self::SnappyFramed => snappy_framed(records, out),
             Self::Lz4 => lz4_frame(records, out),
-            // The library reports its errors only as text.
+            // The zstd library reports its errors only as text.
             Self::Zstd => decompress_zstd(records, out).map_err(|error| match error.to_string() {
                 detail if detail.contains("buffer is too small") => Failure::Full,
                 detail => Failure::Invalid(detail),
@@ -180,8 +181,9 @@ fn snappy_framed(mut input: &[u8], out: &mut [u8]) -> Result<usize, Failure> {
     Ok(written)
 }
 
-/// Reads the frame here and only its blocks with a library. The libraries' frame decoders allocate for the declared
-/// block size, 4 MiB with Go's clients, and accept linked blocks, which Java's consumer can't read.
+/// Decompresses an LZ4 frame. This parses the frame itself, and uses a library only for the blocks. The libraries'
+/// frame decoders allocate the declared block size, which is 4 MiB with Go's clients. They also accept linked blocks,
+/// which Java's consumer can't read.
 fn lz4_frame(mut input: &[u8], out: &mut [u8]) -> Result<usize, Failure> {
     const VERSION_1_INDEPENDENT: u8 = 0x60;
     const BLOCK_CHECKSUMS: u8 = 0x10;
@@ -247,7 +249,8 @@ fn take<'a>(input: &mut &'a [u8], bytes: usize) -> Result<&'a [u8], Failure> {
     Ok(taken)
 }
 
-/// Some consumers would read further data as records, and others would ignore it.
+/// Refuses bytes after the end of the compressed data. Some consumers would read them as records, and others would
+/// ignore them.
 fn check_end(rest: &[u8]) -> Result<(), Failure> {
     if rest.is_empty() { Ok(()) } else { Err(invalid(format!("{} bytes follow their end", rest.len()))) }
 }

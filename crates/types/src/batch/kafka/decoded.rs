@@ -7,7 +7,7 @@ use super::header::KAFKA_HEADER_BYTES;
 use super::records::{put_record, walk};
 use super::{Compression, KafkaHeader, KafkaProducer, Refused};
 
-/// One record of a Kafka batch. `None` is null.
+/// One record of a Kafka batch. A key or a value of `None` is Kafka's null.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KafkaRecord {
     /// Milliseconds since 1970; -1 for none.
@@ -16,7 +16,7 @@ pub struct KafkaRecord {
     pub key: Option<Bytes>,
     /// The value.
     pub value: Option<Bytes>,
-    /// Names and values, in order. A name may repeat.
+    /// The names and values of the headers, in order. A name may repeat.
     pub headers: Vec<(Bytes, Option<Bytes>)>,
 }
 

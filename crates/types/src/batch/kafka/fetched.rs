@@ -11,8 +11,9 @@ use crate::batch::{BatchError, HEADER_BYTES, RecordBatch};
 use crate::ids::Offset;
 use crate::record::Record;
 
-/// Appends the pieces of one Kafka batch with all records of `batch`, and returns their size. The records of a batch of
-/// version 2 are not copied. Those of version 1 are converted, and not compressed.
+/// Appends to `out` the buffers that together form one Kafka batch with all records of `batch`, and returns their total
+/// size. The records of a batch of version 2 are not copied. The records of version 1 are converted, and not
+/// compressed.
 pub fn put_fetched(out: &mut Vec<Bytes>, batch: &RecordBatch, base_offset: Offset) -> Result<usize, BatchError> {
     if !batch.header.is_kafka {
         let records = batch.records()?;
@@ -47,7 +48,8 @@ pub fn put_fetched_parts(
     Ok(size)
 }
 
-/// A control batch that commits a transaction which never existed. It moves consumers past offsets without records.
+/// Builds a control batch that commits a transaction which never existed. Kafka's consumers move past a control batch
+/// without returning it, so it lets them pass offsets that have no records.
 pub fn commit_marker(offset: Offset, time_ms: u64) -> Bytes {
     // The key is a version and the type COMMIT. The value is a version and the coordinator's epoch.
     let record = KafkaRecord::of(&[0u8; 6][..]).keyed(&[0u8, 0, 0, 1][..]).at(signed_ms(time_ms));

@@ -8,7 +8,7 @@
 //!  | last offset delta | base time | max time | producer | epoch | sequence | count | records…
 //! ```
 //!
-//! The length counts the bytes after it. The CRC-32C covers the bytes after it.
+//! The length counts the bytes that follow the length field. The CRC-32C covers the bytes that follow the CRC.
 
 use bytes::{Buf, BufMut};
 
@@ -28,7 +28,8 @@ const APPEND_TIME: u16 = 0x08;
 const TRANSACTIONAL: u16 = 0x10;
 const CONTROL: u16 = 0x20;
 
-/// Committed records are never truncated, so consumers need no leader epoch.
+/// The leader epoch of every fetched batch. Consumers use the epoch to detect truncation, and committed records are
+/// never truncated.
 const NO_LEADER_EPOCH: i32 = -1;
 
 /// The identity of an idempotent Kafka producer, and the sequence number of a batch's first record.
@@ -146,7 +147,8 @@ impl KafkaHeader {
     }
 }
 
-/// The first bytes of a batch of `batch_bytes` bytes. They are outside the CRC.
+/// The first three fields of a batch of `batch_bytes` bytes: its base offset, its length and the leader epoch. The CRC
+/// doesn't cover them, so they can be replaced without reading the records.
 pub(super) fn position(base_offset: i64, batch_bytes: usize) -> [u8; POSITION_BYTES] {
     let mut bytes = [0; POSITION_BYTES];
     let mut out = &mut bytes[..];

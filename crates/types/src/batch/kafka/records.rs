@@ -79,7 +79,7 @@ fn take_record<'a>(header: &KafkaHeader, input: &mut &'a [u8]) -> Option<(i64, R
     let timestamp_ms = if header.has_append_time {
         header.max_timestamp_ms
     } else {
-        // Wraps, as in Kafka's clients.
+        // The addition wraps on overflow, as it does in Kafka's clients.
         header.base_timestamp_ms.wrapping_add(timestamp_delta)
     };
     let record = RawRecord { timestamp_ms, key, value, header_count, content_bytes, timestamp_delta, headers, body };
@@ -109,7 +109,8 @@ fn take_int(input: &mut &[u8]) -> Option<i64> {
     take_number(input, 5)
 }
 
-/// Unlike [`varint::take`], accepts numbers that aren't in their shortest form, as Kafka does.
+/// Reads a zigzag varint of at most `bytes_max` bytes. Unlike [`varint::take`], it accepts numbers that aren't in their
+/// shortest form, as Kafka does.
 #[inline]
 fn take_number(input: &mut &[u8], bytes_max: usize) -> Option<i64> {
     let mut value = 0u64;

@@ -33,7 +33,7 @@ pub enum Refused {
     Header {
         /// The field.
         field: &'static str,
-        /// Its value.
+        /// The field's value.
         value: i64,
         /// The allowed values.
         expected: &'static str,
@@ -106,8 +106,8 @@ pub enum Refused {
 }
 
 impl Refused {
-    /// The [`Reason`] that callers see. Kafka's producers retry a corrupt batch, so only damage that may have happened
-    /// on the way is reported as that.
+    /// The [`Reason`] that callers see. Kafka's producers retry a batch that is reported as corrupt. So only damage
+    /// that may have happened in transit is reported as [`Reason::CorruptBatch`].
     pub fn reason(&self) -> Reason {
         match self {
             Self::Length { .. } | Self::Crc { .. } => Reason::CorruptBatch,

@@ -21,9 +21,9 @@ pub(in crate::batch) struct Unpacked {
     records: Bytes,
 }
 
-/// Records of a batch that are copied into an uncompressed batch.
+/// Some consecutive records of a batch, copied into a new, uncompressed batch.
 pub(super) struct Part {
-    /// The records, after space for the headers.
+    /// The records, preceded by reserved space for the batch headers.
     pub(super) bytes: Vec<u8>,
     pub(super) header: KafkaHeader,
     min_timestamp_ms: i64,
@@ -139,8 +139,8 @@ impl Unpacked {
 }
 
 impl RecordBatch {
-    /// Checks a batch of version 2 from another cluster as a producer's is checked, and its header against its records.
-    /// Returns whether a record names a blob.
+    /// Checks a batch of version 2 that comes from another cluster. It runs the checks for a producer's batch, and
+    /// compares the outer header with the records. Returns whether a record names a blob.
     pub(in crate::batch) fn check_kafka_records(&self, message_bytes_max: u64) -> Result<bool, BatchError> {
         let failed = |refused| damaged(self.header.uncompressed_len.into(), refused);
         let mut payload = &self.parts().0[HEADER_BYTES..];
@@ -196,7 +196,7 @@ pub(super) fn sealed(
     Ok(RecordBatch { header, bytes: bytes.into() })
 }
 
-/// The error for a stored batch that a producer couldn't have sent.
+/// Converts the reason why a Kafka batch is invalid into the error for a damaged stored batch.
 fn damaged(uncompressed_len: u64, refused: Refused) -> BatchError {
     match refused {
         Refused::Crc { expected, actual } => BatchError::Crc { expected, actual },

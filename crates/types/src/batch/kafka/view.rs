@@ -1,4 +1,6 @@
-//! The native view of a Kafka record, and its inverse. The tables are in `docs/internals/record-batch.md`.
+//! The *native view* of a Kafka record, which is the [`Record`] that native readers get for it, and the conversion
+//! back. *Form attributes* describe what a native record can't hold directly, such as a binary key or a null value. The
+//! tables are in `docs/internals/record-batch.md`.
 //!
 //! Replicas index keyed topics by the view's ordering key, so the view of a record must never change.
 
@@ -17,17 +19,18 @@ use crate::limits::{
 use crate::partitioner::Partitioner;
 use crate::record::{CLAIMED_SOURCE_TOPIC, Record, is_source_topic};
 
-/// How the ordering key stands for a key that isn't text of 1 to 1,024 bytes.
+/// The attribute that says how the ordering key encodes a Kafka key that isn't text of 1 to 1,024 bytes. The next three
+/// constants are its values.
 const KEY_FORM: &str = "quorate.key_form";
 const KEY_EMPTY: &str = "empty";
 const KEY_BASE64: &str = "base64";
 const KEY_HASH: &str = "hash";
-/// Marks empty data as a null value.
+/// The attribute that marks empty data as a null value.
 const NULL: &str = "quorate.null";
 const NULL_VALUE: &str = "true";
-/// The names of the attributes whose values are Base64, separated by commas.
+/// The attribute that lists the names of the attributes whose values are Base64, separated by commas.
 const BASE64_NAMES: &str = "quorate.base64";
-/// The number of headers that didn't become attributes.
+/// The attribute that holds the number of headers that didn't become attributes.
 const OMITTED: &str = "quorate.headers_omitted";
 
 const FORM_ATTRIBUTES: [&str; 4] = [KEY_FORM, NULL, BASE64_NAMES, OMITTED];
@@ -40,7 +43,8 @@ fn is_form_attribute(name: &str) -> bool {
     FORM_ATTRIBUTES.contains(&name)
 }
 
-/// The view of a record. `records` is the buffer that it lies in.
+/// Builds the native view of a record. `records` is the buffer that holds the record, so that the view can share its
+/// bytes.
 pub(super) fn native(record: &RawRecord<'_>, records: &Bytes) -> Record {
     let (key, key_form) = ordering_key(record.key);
     let mut attributes = if record.header_count > 0 { attributes(record) } else { Vec::new() };
@@ -57,12 +61,12 @@ pub(super) fn native(record: &RawRecord<'_>, records: &Bytes) -> Record {
     Record { timestamp_ms: time_ms(record.timestamp_ms), ordering_key, attributes, data, ..Record::default() }
 }
 
-/// The time that native readers see. Their formats have none before 1970 or after the year 9999.
+/// The timestamp that native readers see. Their formats can't hold a time before 1970 or after the year 9999.
 pub(super) fn time_ms(timestamp_ms: i64) -> u64 {
     timestamp_ms.max(0).unsigned_abs().min(TIME_MS_MAX)
 }
 
-/// The ordering key for a Kafka key, and its form if it isn't the key itself.
+/// The ordering key for a Kafka key, and the value for [`KEY_FORM`] unless the ordering key is the Kafka key itself.
 pub(super) fn ordering_key(key: Option<&[u8]>) -> (Cow<'_, [u8]>, Option<&'static str>) {
     match key {
         None => (Cow::Borrowed(&[]), None),
@@ -102,7 +106,8 @@ fn attributes(record: &RawRecord<'_>) -> Vec<(String, String)> {
 
 fn attribute_name(name: &[u8]) -> Option<&str> {
     let name = str::from_utf8(name).ok().filter(|name| (1..=ATTRIBUTE_KEY_BYTES_MAX).contains(&name.len()))?;
-    // A redrive publishes to the source topic, and nobody has checked that the producer may do so.
+    // A redrive publishes a dead letter to its source topic, and the broker hasn't checked that this producer may
+    // publish there. So the header is renamed.
     let name = if is_source_topic(name) { CLAIMED_SOURCE_TOPIC } else { name };
     (!is_form_attribute(name)).then_some(name)
 }
@@ -130,8 +135,9 @@ fn base64_len(bytes: &[u8]) -> usize {
     bytes.len().div_ceil(3) * 4
 }
 
-/// Removes the forms of what a route has replaced, so that Kafka's consumers get the new key, data and attributes as
-/// they are. `is_replaced` is asked with the names of attributes.
+/// Removes the form attributes that describe a key, data or attributes which a route has replaced. Kafka's consumers
+/// then get the new values as they are. `is_replaced` says whether the route has replaced the attribute with a given
+/// name.
 pub fn drop_outdated_forms(
     attributes: &mut Vec<(String, String)>,
     has_new_key: bool,
@@ -150,7 +156,8 @@ pub fn drop_outdated_forms(
     });
 }
 
-/// The key that the ordering key stands for; `None` unless the record has a form that fits its ordering key.
+/// The Kafka key that the ordering key encodes. Returns `None` if the record has no [`KEY_FORM`], if that doesn't match
+/// its ordering key, or if the ordering key is only a hash.
 fn restored_key(record: &Record) -> Option<Vec<u8>> {
     match attribute(record, KEY_FORM)? {
         KEY_EMPTY if record.ordering_key.is_empty() => Some(Vec::new()),
@@ -159,8 +166,8 @@ fn restored_key(record: &Record) -> Option<Vec<u8>> {
     }
 }
 
-/// The partition of a record's key. A topic with Kafka's partitioner hashes the bytes that a Kafka producer would,
-/// unless it is keyed. `None`: there is no key, or only its hash is left.
+/// The partition for a record's key. A topic with Kafka's partitioner hashes the bytes that a Kafka producer would,
+/// unless the topic is keyed. Returns `None` if the record has no key, or if only the hash of its Kafka key is left.
 pub fn partition_for_record(topic: TopicId, record: &Record, partitions: u32) -> Option<u32> {
     if topic.partitioner() == Partitioner::Murmur2 && !topic.is_keyed() {
         if attribute(record, KEY_FORM) == Some(KEY_HASH) {
@@ -173,8 +180,8 @@ pub fn partition_for_record(topic: TopicId, record: &Record, partitions: u32) ->
     (!record.ordering_key.is_empty()).then(|| topic.partition_for_key(&record.ordering_key, partitions))
 }
 
-/// Shortens the view of a Kafka record to `attributes_max`, and counts the headers that this omits. The attributes of
-/// other records stay.
+/// Drops attributes from the native view of a Kafka record until it has at most `attributes_max`, and adds them to its
+/// count of omitted headers. A record without form attributes isn't changed.
 pub fn omit_headers(attributes: &mut Vec<(String, String)>, attributes_max: usize) {
     if attributes.len() <= attributes_max || !attributes.iter().any(|(name, _)| is_form_attribute(name)) {
         return;

@@ -104,7 +104,7 @@ pub(super) const ROWS: &[Row] = &[
     ),
     test(
         "rewrite-ignores-seek",
-        (1, "model", "rewrites::jobs::a_rewrite_frees_jobs_only_with_the_present_seeks_and_subscriptions"),
+        (1, "model", "rewrites::jobs::freeing_jobs_is_refused_after_a_seek_or_with_an_unknown_subscription"),
         "ignores a seek",
         20,
     ),

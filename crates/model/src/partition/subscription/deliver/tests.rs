@@ -1,8 +1,8 @@
 use super::*;
 
-struct Endless;
+struct UnlimitedCredit;
 
-impl Credits for Endless {
+impl Credits for UnlimitedCredit {
     fn spend(&mut self, _: SessionId, _: u32) -> bool {
         true
     }
@@ -20,7 +20,7 @@ fn an_overdue_retry_without_subscribers_sets_no_timer() {
     let place = LanePosition::at(Offset::ZERO);
     let meta = MessageMeta { bytes: 1, expires_ms: 0 };
     dispatcher.offer(Lane::LOG, place..place.next(), &[Candidate { place, meta, key: None }]);
-    assert_eq!(dispatcher.take(5, &mut Endless, |_| false).len(), 1);
+    assert_eq!(dispatcher.take(5, &mut UnlimitedCredit, |_| false).len(), 1);
     dispatcher.leave(SessionId(1), true, 10);
     assert!(dispatcher.settlement(false).is_some());
     dispatcher.confirmed();
@@ -46,7 +46,7 @@ fn an_ordered_ack_waits_for_earlier_messages_and_is_dropped_if_they_time_out() {
         let meta = MessageMeta { bytes: 5, expires_ms: 0 };
         let all = [0, 1, 2].map(|at| Candidate { place: place(at), meta, key: KeyHash::of(b"k") });
         dispatcher.offer(Lane::LOG, place(0)..place(3), &all);
-        let out = dispatcher.take(0, &mut Endless, |_| false);
+        let out = dispatcher.take(0, &mut UnlimitedCredit, |_| false);
 
         assert!(!dispatcher.acknowledge_in_order(Some(out[1].lease), out[1].position, WaiterId(1)));
         assert_eq!(dispatcher.in_flight(SessionId(1)), (3, 15));
@@ -66,13 +66,13 @@ fn an_ordered_ack_waits_for_earlier_messages_and_is_dropped_if_they_time_out() {
         assert_eq!(dispatcher.in_flight(SessionId(1)), (0, 0));
         let acknowledged = dispatcher.settlement(true).map_or(0, |settlement| settlement.acknowledged);
         dispatcher.confirmed();
-        let redelivered = dispatcher.take(1_000, &mut Endless, |_| false).len();
+        let redelivered = dispatcher.take(1_000, &mut UnlimitedCredit, |_| false).len();
         assert_eq!((acknowledged, redelivered), if is_first_acked { (3, 0) } else { (0, 3) });
     }
 }
 
 #[test]
-fn a_message_that_expires_while_it_is_read_is_recalled_and_holds_up_no_other() {
+fn a_message_that_expires_before_it_is_sent_is_taken_back_and_does_not_delay_the_next() {
     for ordered in [false, true] {
         let rules =
             DeliverySettings { ack_deadline_ms: 1_000, retry: RetryPolicy::Immediate, ordered, max_attempts: Some(1) };
@@ -85,11 +85,11 @@ fn a_message_that_expires_while_it_is_read_is_recalled_and_holds_up_no_other() {
         let candidate =
             |(at, expires_ms)| Candidate { place: place(at), meta: MessageMeta { bytes: 5, expires_ms }, key };
         dispatcher.offer(Lane::LOG, place(0)..place(2), &[(0, 50), (1, 0)].map(candidate));
-        let mut sent = dispatcher.take(0, &mut Endless, |_| false);
+        let mut sent = dispatcher.take(0, &mut UnlimitedCredit, |_| false);
         assert!(!dispatcher.recall_expired(&sent, 49));
         assert!(dispatcher.recall_expired(&sent, 50));
         sent.retain(|it| dispatcher.holds(it.lease, it.position));
-        sent.extend(dispatcher.take(50, &mut Endless, |_| false));
+        sent.extend(dispatcher.take(50, &mut UnlimitedCredit, |_| false));
         let sent: Vec<_> = sent.iter().map(|it| (it.position.place, it.attempt)).collect();
         assert_eq!(sent, [(place(1), 1)], "ordered: {ordered}");
         assert_eq!(dispatcher.settlement(true).map(|it| (it.expired, it.dead.len())), Some((1, 0)));
@@ -107,12 +107,12 @@ fn an_expired_delivery_is_not_counted_as_acknowledged_and_frees_its_key() {
     let meta = MessageMeta { bytes: 5, expires_ms: 0 };
     let all = [0, 1].map(|at| Candidate { place: place(at), meta, key: KeyHash::of(b"k") });
     dispatcher.offer(Lane::LOG, place(0)..place(1), &all[..1]);
-    let out = dispatcher.take(0, &mut Endless, |_| false);
+    let out = dispatcher.take(0, &mut UnlimitedCredit, |_| false);
     dispatcher.expire_delivery(Some(out[0].lease), out[0].position, WaiterId(1));
     assert_eq!(dispatcher.settlement(true).map(|it| (it.acknowledged, it.expired)), Some((0, 1)));
     dispatcher.confirmed();
     dispatcher.offer(Lane::LOG, place(1)..place(2), &all[1..]);
-    let next: Vec<_> = dispatcher.take(1, &mut Endless, |_| false).iter().map(|it| it.position.place).collect();
+    let next: Vec<_> = dispatcher.take(1, &mut UnlimitedCredit, |_| false).iter().map(|it| it.position.place).collect();
     assert_eq!(next, [place(1)]);
 }
 
@@ -158,7 +158,7 @@ impl Queue {
         let candidates: Vec<_> = offsets.clone().map(|at| Candidate { place: place(at), meta, key: None }).collect();
         self.dispatcher.offer(Lane::LOG, place(offsets.start)..place(offsets.end), &candidates);
         let mut shares = vec![0; self.handling_us.len()];
-        for delivery in self.dispatcher.take(self.now_ms, &mut Endless, |_| false) {
+        for delivery in self.dispatcher.take(self.now_ms, &mut UnlimitedCredit, |_| false) {
             let index = usize::try_from(delivery.session.0 - 1).expect("a small number");
             shares[index] += 1;
             self.dispatcher.time_ack(delivery.lease, self.now_ms + 1 + shares[index] * self.handling_us[index] / 1_000);

@@ -11,9 +11,9 @@ const SESSION: SessionId = SessionId(1);
 const CANCELLER: WaiterId = WaiterId(1);
 const SUBSCRIBER: WaiterId = WaiterId(2);
 
-struct Endless;
+struct UnlimitedCredit;
 
-impl Credits for Endless {
+impl Credits for UnlimitedCredit {
     fn spend(&mut self, _: SessionId, _: u32) -> bool {
         true
     }
@@ -43,7 +43,7 @@ impl BusyWorker {
         let place = |at| LanePosition::at(Offset::new(at));
         let meta = MessageMeta { bytes: 5, expires_ms };
         dispatcher.offer(Lane::LOG, place(0)..place(3), &[0, 1, 2].map(|at| Candidate { place: place(at), meta, key }));
-        let deliveries = dispatcher.take(0, &mut Endless, |_| false);
+        let deliveries = dispatcher.take(0, &mut UnlimitedCredit, |_| false);
         assert_eq!(deliveries.len(), 3);
         dispatcher.begin(SESSION, deliveries[0].lease);
 
@@ -76,7 +76,11 @@ impl BusyWorker {
 
     /// The offsets of the messages that are delivered next.
     fn redeliveries(&mut self, now_ms: u64) -> Vec<u64> {
-        self.dispatcher.take(now_ms, &mut Endless, |_| false).iter().map(|it| it.position.offset().get()).collect()
+        self.dispatcher
+            .take(now_ms, &mut UnlimitedCredit, |_| false)
+            .iter()
+            .map(|it| it.position.offset().get())
+            .collect()
     }
 }
 
@@ -90,7 +94,7 @@ fn an_untaken_delivery_is_prefetched_only_if_its_client_answers_recalls() {
 }
 
 #[test]
-fn a_taken_delivery_is_prefetched_until_the_earlier_ones_of_its_key_have_ended() {
+fn a_taken_delivery_counts_as_prefetched_until_the_earlier_messages_of_its_key_have_ended() {
     let mut worker = BusyWorker::new(KeyHash::of(b"k"), 0, true);
     worker.dispatcher.begin(SESSION, worker.deliveries[2].lease);
     let prefetched =
@@ -102,7 +106,7 @@ fn a_taken_delivery_is_prefetched_until_the_earlier_ones_of_its_key_have_ended()
 }
 
 #[test]
-fn a_message_that_is_acknowledged_after_its_expiry_is_not_expiring() {
+fn inspection_does_not_report_a_message_as_expired_if_it_is_acknowledged_late() {
     let mut worker = BusyWorker::new(None, 1, true);
     worker.dispatcher.acknowledge(Some(worker.deliveries[0].lease), worker.deliveries[0].position, SUBSCRIBER);
     worker.release(1);
@@ -178,7 +182,7 @@ fn a_taken_message_behind_its_key_is_recalled_and_the_key_keeps_its_order() {
 }
 
 #[test]
-fn a_running_message_is_cancelled_on_request_and_its_key_goes_on() {
+fn a_running_message_can_be_cancelled_and_the_later_messages_of_its_key_are_still_delivered() {
     let mut worker = BusyWorker::new(KeyHash::of(b"k"), 0, false);
     worker.cancel(0, CancelMode::EvenIfRunning);
     assert_eq!(worker.notices(), [(0, NoticeKind::LeaseLost)]);
