@@ -267,6 +267,32 @@ fn metadata_command_encodings_are_stable() {
         ");
 }
 
+/// A cluster with two nodes, two topics, a deleted topic and a subscription.
+fn small_cluster() -> Machine {
+    let mut meta = Machine::new(MachineKind::Meta);
+    for (node, address) in [(1, "a"), (2, "b")] {
+        let register = MetaCommand::Node(NodeCommand::Register { node: NodeId::new(node), info: info(address, node) });
+        meta.apply(0, &register.encode());
+    }
+
+    for (topic, partitions) in [("gone", 2), ("books", 1), ("dead", 1)] {
+        let create = MetaCommand::CreateTopic(NewTopic {
+            time_ms: 9,
+            request_id: String::new(),
+            name: name(topic),
+            partitions,
+            replication_factor: Some(2),
+            retention: Retention::default(),
+            max_message_bytes: 1,
+            labels: BTreeMap::new(),
+        });
+        meta.apply(0, &create.encode());
+    }
+    meta.apply(0, &MetaCommand::DeleteTopic { request_id: "d".to_owned(), name: name("gone") }.encode());
+    meta.apply(0, &MetaCommand::CreateSubscription(subscription()).encode());
+    meta
+}
+
 #[test]
 fn checkpoint_encodings_are_stable() {
     let mut partition = Machine::new(MachineKind::Partition(HERE));
@@ -290,26 +316,7 @@ fn checkpoint_encodings_are_stable() {
         0200010609000500000200
         ");
 
-    let mut meta = Machine::new(MachineKind::Meta);
-    for (node, address) in [(1, "a"), (2, "b")] {
-        let register = MetaCommand::Node(NodeCommand::Register { node: NodeId::new(node), info: info(address, node) });
-        meta.apply(0, &register.encode());
-    }
-    for (topic, partitions) in [("gone", 2), ("books", 1), ("dead", 1)] {
-        let create = MetaCommand::CreateTopic(NewTopic {
-            time_ms: 9,
-            request_id: String::new(),
-            name: name(topic),
-            partitions,
-            replication_factor: Some(2),
-            retention: Retention::default(),
-            max_message_bytes: 1,
-            labels: BTreeMap::new(),
-        });
-        meta.apply(0, &create.encode());
-    }
-    meta.apply(0, &MetaCommand::DeleteTopic { request_id: "d".to_owned(), name: name("gone") }.encode());
-    meta.apply(0, &MetaCommand::CreateSubscription(subscription()).encode());
+    let meta = small_cluster();
     insta::assert_snapshot!(hex(&meta.checkpoint()), @r"
         04070201016103623a3201067261636b2d310102016203623a3202067261636b
         2d3101000001000000000205626f6f6b730205626f6f6b73010302fc04000100

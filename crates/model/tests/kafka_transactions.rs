@@ -49,7 +49,7 @@ impl Replica {
     }
 
     /// Appends one record in the transaction `serial`.
-    fn write(&mut self, (id, epoch): (u64, i16), serial: u64) -> Result<u64, AppendRejected> {
+    fn write(&mut self, id: u64, epoch: i16, serial: u64) -> Result<u64, AppendRejected> {
         let sequence = self.sequences.get(&(id, epoch)).copied().unwrap_or_default();
         let producer = Some(KafkaProducer { id: id.cast_signed(), epoch, sequence });
         let batch = KafkaBatch { producer, is_transactional: true, ..KafkaBatch::of([KafkaRecord::of("data")]) };
@@ -62,7 +62,7 @@ impl Replica {
         appended.map(|appended| appended.base_offset.get())
     }
 
-    fn end(&mut self, (id, epoch): (u64, i16), serial: u64, commit: bool) {
+    fn end(&mut self, id: u64, epoch: i16, serial: u64, commit: bool) {
         let end = TransactionEnd { producer: Producer { id, epoch }, serial, commit };
         self.apply(&PartitionCommand::EndKafkaTransaction(end));
     }
@@ -84,13 +84,13 @@ impl Replica {
 fn readers_wait_for_the_oldest_transaction_and_skip_aborted_records() {
     let mut log = Replica::new(PARTITION);
     for id in [1, 2, 1, 1, 3, 2] {
-        log.write((id, 0), id).unwrap();
+        log.write(id, 0, id).unwrap();
     }
-    log.end((2, 0), 2, true);
+    log.end(2, 0, 2, true);
     assert_eq!((log.readable(), log.machine.positions().end), (vec![], Offset::ZERO));
-    log.end((1, 0), 1, false);
+    log.end(1, 0, 1, false);
     assert_eq!(log.readable(), [1]);
-    log.end((3, 0), 3, true);
+    log.end(3, 0, 3, true);
     assert_eq!((log.readable(), log.machine.next_offset().get()), (vec![1, 4, 5], 6), "an end takes no offset");
 }
 
@@ -98,38 +98,38 @@ fn readers_wait_for_the_oldest_transaction_and_skip_aborted_records() {
 fn a_batch_of_an_ended_transaction_is_refused_and_a_repeated_end_leaves_the_next_transaction_open() {
     let mut log = Replica::new(PARTITION);
     let producer = ProducerId::new(1);
-    log.end((1, 0), 1, false);
-    assert_eq!(log.write((1, 0), 1), Err(AppendRejected::TransactionEnded { producer }));
-    assert_eq!(log.write((1, 0), 2), Ok(0));
-    log.end((1, 0), 1, true);
+    log.end(1, 0, 1, false);
+    assert_eq!(log.write(1, 0, 1), Err(AppendRejected::TransactionEnded { producer }));
+    assert_eq!(log.write(1, 0, 2), Ok(0));
+    log.end(1, 0, 1, true);
     assert_eq!(log.machine.stable_offset(), Offset::ZERO);
-    log.end((1, 1), 2, true);
-    log.end((1, 1), 2, false);
-    assert_eq!(log.write((1, 0), 3), Err(AppendRejected::Fenced { producer, current: 1, presented: 0 }));
-    assert_eq!((log.write((1, 1), 3), log.readable()), (Ok(1), vec![0]));
+    log.end(1, 1, 2, true);
+    log.end(1, 1, 2, false);
+    assert_eq!(log.write(1, 0, 3), Err(AppendRejected::Fenced { producer, current: 1, presented: 0 }));
+    assert_eq!((log.write(1, 1, 3), log.readable()), (Ok(1), vec![0]));
 }
 
 #[test]
 fn a_later_transaction_never_commits_the_records_of_an_earlier_one() {
     let mut log = Replica::new(PARTITION);
-    log.write((1, 0), 1).unwrap();
-    log.write((1, 0), 2).unwrap();
-    assert!(log.write((1, 0), 1).is_err());
-    log.end((1, 0), 2, true);
-    log.write((2, 0), 3).unwrap();
-    log.end((2, 0), 4, true);
+    log.write(1, 0, 1).unwrap();
+    log.write(1, 0, 2).unwrap();
+    assert!(log.write(1, 0, 1).is_err());
+    log.end(1, 0, 2, true);
+    log.write(2, 0, 3).unwrap();
+    log.end(2, 0, 4, true);
     assert_eq!((log.readable(), log.machine.stable_offset().get()), (vec![1], 3));
 }
 
 #[test]
 fn a_trim_within_an_open_transaction_moves_the_stable_offset() {
     let mut log = Replica::new(PARTITION);
-    log.write((1, 0), 1).unwrap();
+    log.write(1, 0, 1).unwrap();
     log.apply(&PartitionCommand::CloseSegment);
-    log.write((1, 0), 1).unwrap();
+    log.write(1, 0, 1).unwrap();
     log.apply(&PartitionCommand::TrimTo { offset: Offset::new(1) });
     assert_eq!(log.machine.stable_offset().get(), 1);
-    log.end((1, 0), 1, false);
+    log.end(1, 0, 1, false);
     assert_eq!((log.readable(), log.machine.stable_offset().get()), (vec![], 2));
 }
 
@@ -138,8 +138,8 @@ fn aborts_do_not_grow_the_checkpoint() {
     let mut log = Replica::new(PARTITION);
     let mut sizes = Vec::new();
     for serial in 1..=1_000 {
-        log.write((1, 0), serial).unwrap();
-        log.end((1, 0), serial, serial % 2 == 0);
+        log.write(1, 0, serial).unwrap();
+        log.end(1, 0, serial, serial % 2 == 0);
         sizes.push(log.machine.checkpoint().len());
     }
     assert_eq!(log.aborted.count(), 500);
@@ -149,7 +149,7 @@ fn aborts_do_not_grow_the_checkpoint() {
 #[test]
 fn a_keyed_topic_refuses_transactions() {
     let mut log = Replica::new(PartitionId::new(TopicId::new(1).keyed(), 0));
-    assert_eq!(log.write((1, 0), 1), Err(AppendRejected::NotTransactional));
+    assert_eq!(log.write(1, 0, 1), Err(AppendRejected::NotTransactional));
 }
 
 #[test]
@@ -192,8 +192,8 @@ fn commands_and_checkpoints_keep_their_bytes() {
     let mut coordinator = Replica::new(PARTITION);
     let mut log = Replica::new(PARTITION);
     let reply = coordinator.apply(&entry);
-    log.end((7, 1), 3, true);
-    log.write((7, 1), 4).unwrap();
+    log.end(7, 1, 3, true);
+    log.write(7, 1, 4).unwrap();
     let encoded = [entry.encode(), reply.encode(), coordinator.machine.checkpoint(), log.machine.checkpoint()];
     assert_eq!(encoded.map(|bytes| hex(&bytes)), GOLDEN);
 }

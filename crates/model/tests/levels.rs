@@ -49,10 +49,12 @@ fn a_new_subscription_counts_already_trimmed_messages_as_lost() {
     assert_eq!(tally_after_retention(true), DeliveryCounters { lost: 2, ..DeliveryCounters::default() });
 }
 
-/// Clients keep ack ids and snapshots across an upgrade, and settlements stay in Raft logs.
-#[test]
-fn settlements_snapshots_and_ack_ids_keep_the_encoding_of_the_first_release() {
-    let position = |offset| Position::at(Offset::new(offset));
+fn position(offset: u64) -> Position {
+    Position::at(Offset::new(offset))
+}
+
+/// A settlement with acks, a retry, a dead letter and an expired message.
+fn settlement() -> PartitionCommand {
     let mut settled = Settled::default();
     settled.insert(LanePosition::at(Offset::new(2))..LanePosition::at(Offset::new(300)));
     let retry = Retry {
@@ -71,7 +73,8 @@ fn settlements_snapshots_and_ack_ids_keep_the_encoding_of_the_first_release() {
         returned_ms: 1_700_000_000_000,
         error: String::new(),
     };
-    let settlement = PartitionCommand::Settle(Settlement {
+
+    PartitionCommand::Settle(Settlement {
         subscription: SubscriptionId::new(7),
         generation: 0,
         settled: BTreeMap::from([(Lane::LOG, settled)]),
@@ -79,7 +82,13 @@ fn settlements_snapshots_and_ack_ids_keep_the_encoding_of_the_first_release() {
         dead: vec![(position(9), letter)],
         acknowledged: 298,
         expired: 1,
-    });
+    })
+}
+
+/// Clients keep ack ids and snapshots across an upgrade, and settlements stay in Raft logs.
+#[test]
+fn settlements_snapshots_and_ack_ids_keep_the_encoding_of_the_first_release() {
+    let settlement = settlement();
     let mut machine = Machine::new(MachineKind::Partition(PARTITION));
     let subscription = SubscriptionId::new(7);
     let start = Offset::ZERO;
@@ -87,6 +96,7 @@ fn settlements_snapshots_and_ack_ids_keep_the_encoding_of_the_first_release() {
     for (index, command) in (0..).zip([begin, settlement.clone()]) {
         machine.apply(index, &command.encode());
     }
+
     let state = machine.as_partition().unwrap().subscriptions().get(subscription).unwrap();
     let partitions = BTreeMap::from([(4, state.snapshot())]);
     let snapshot = SubscriptionSnapshot { topic: TopicId::new(1), partitions };
@@ -98,6 +108,7 @@ fn settlements_snapshots_and_ack_ids_keep_the_encoding_of_the_first_release() {
         lease: LeaseId(5),
         position: position(600),
     };
+
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     insta::assert_snapshot!([hex(&settlement.encode()), hex(&snapshot.encode()), ack_id.to_string()].join("\n"), @r"
     06070001000001000200fb2c01010000000802fd0068e5cf8b010000fd00806e8774010000050001070774696d656f757401000000090905fd00806e8774010000fd0068e5cf8b01000000fb2a0101

@@ -14,19 +14,21 @@ fn build(producer: Option<ProducerStamp>, records: usize) -> RecordBatch {
     RecordBatchBuilder::new(PARTITION, Codec::None, producer).build_with(&records).unwrap()
 }
 
-fn stamp((id, base_sequence): (u64, u64)) -> ProducerStamp {
+fn stamp(id: u64, base_sequence: u64) -> ProducerStamp {
     ProducerStamp { id: ProducerId::new(id), epoch: 0, base_sequence }
 }
 
-/// The append of one batch with two records. `batch` is its producer id and its sequence.
-fn alone(batch: (u64, u64)) -> PartitionCommand {
-    PartitionCommand::AppendScoped { time_ms: 1, scope: 9, batch: build(Some(stamp(batch)), 2).bytes().clone() }
+/// The append of one batch with two records.
+fn alone(id: u64, sequence: u64) -> PartitionCommand {
+    let batch = build(Some(stamp(id, sequence)), 2).bytes().clone();
+    PartitionCommand::AppendScoped { time_ms: 1, scope: 9, batch }
 }
 
+/// The merged append of batches with two records each, which are given by their producer ids and sequences.
 fn merged(batches: &[(u64, u64)]) -> PartitionCommand {
-    let part = |(number, batch): (u32, &(u64, u64))| {
-        let crc = build(Some(stamp(*batch)), 2).header().crc;
-        MergedPart { scope: 9, stamp: stamp(*batch), position: 2 * number, count: 2, crc }
+    let part = |(number, &(id, sequence)): (u32, &(u64, u64))| {
+        let crc = build(Some(stamp(id, sequence)), 2).header().crc;
+        MergedPart { scope: 9, stamp: stamp(id, sequence), position: 2 * number, count: 2, crc }
     };
     let parts = (0..).zip(batches).map(part).collect();
     let batch = build(None, 2 * batches.len()).bytes().clone();
@@ -47,15 +49,14 @@ fn apply(commands: impl IntoIterator<Item = PartitionCommand>) -> Vec<Result<(u6
 
 #[test]
 fn the_retry_of_a_merged_batch_gets_its_own_offset() {
-    let results =
-        apply([alone((1, 0)), merged(&[(2, 0), (1, 2), (3, 0)]), alone((1, 2)), alone((3, 0)), alone((2, 2))]);
+    let results = apply([alone(1, 0), merged(&[(2, 0), (1, 2), (3, 0)]), alone(1, 2), alone(3, 0), alone(2, 2)]);
     assert_eq!(results, [Ok((0, false)), Ok((2, false)), Ok((4, true)), Ok((6, true)), Ok((8, false))]);
 }
 
 #[test]
 fn a_duplicate_a_gap_or_a_repeated_producer_rejects_the_entry_without_any_change() {
     for wrong in [(1, 0), (1, 4), (2, 0), (3, 2)] {
-        let results = apply([alone((1, 0)), merged(&[(2, 0), wrong]), alone((2, 0))]);
+        let results = apply([alone(1, 0), merged(&[(2, 0), wrong]), alone(2, 0)]);
         assert!(results[1].is_err(), "{wrong:?}");
         assert_eq!(results[2], Ok((2, false)), "{wrong:?}");
     }
@@ -64,7 +65,7 @@ fn a_duplicate_a_gap_or_a_repeated_producer_rejects_the_entry_without_any_change
 #[test]
 fn producers_that_share_entries_are_evicted_in_order() {
     let ids: Vec<(u64, u64)> = (1..=PRODUCERS_PER_PARTITION_MAX as u64 + 1).map(|id| (id, 0)).collect();
-    let results = apply(ids.chunks(200).map(merged).chain([alone((1, 2)), alone((2, 0))]));
+    let results = apply(ids.chunks(200).map(merged).chain([alone(1, 2), alone(2, 0)]));
     assert!(matches!(results[results.len() - 2..], [Err(AppendRejected::UnknownProducer { .. }), Ok((2, true))]));
 }
 

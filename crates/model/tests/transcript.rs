@@ -70,11 +70,13 @@ impl World {
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "a flat table of transcript commands")]
     pub(crate) fn run(&mut self, line: &str) -> String {
         let line = Line::parse(line);
         if let Some(answer) = self.leader.execute(&line, self.partition.as_partition().unwrap()) {
             return answer;
         }
+
         match line.word(0) {
             "append" => self.append(&line),
             "publish" => {

@@ -125,7 +125,8 @@ fn any_command() -> impl Strategy<Value = Command> {
         1 => (session(), any::<bool>()).prop_map(|(session, keeps)| Command::Leave { session, keeps }),
         12 => (0_usize..6, 1_usize..5).prop_map(|(reads, at_a_time)| Command::Deliver { reads, at_a_time }),
         6 => (1_usize..5).prop_map(|at_a_time| Command::Deliver { reads: 1_000, at_a_time }),
-        16 => (any_ack_action(), back, 1_usize..4).prop_map(|(what, back, count)| Command::Respond { what, back, count }),
+        16 => (any_ack_action(), back, 1_usize..4)
+            .prop_map(|(what, back, count)| Command::Respond { what, back, count }),
         5 => any::<bool>().prop_map(|all| Command::Propose { all }),
         6 => Just(Command::Commit),
         2 => any::<(bool, bool)>()

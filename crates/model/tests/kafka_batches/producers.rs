@@ -10,7 +10,7 @@ use quorate_model::{Offset, PartitionCommand, PartitionMachine, Reason, Reply};
 
 use super::{HERE, stored};
 
-fn append(scope: u64, (id, epoch, sequence): (i64, i16, i32), count: usize) -> KafkaAppend {
+fn append(scope: u64, id: i64, epoch: i16, sequence: i32, count: usize) -> KafkaAppend {
     let producer = Some(KafkaProducer { id, epoch, sequence });
     let batch = KafkaBatch { producer, ..KafkaBatch::of(vec![KafkaRecord::of("v"); count]) };
     KafkaAppend { time_ms: 1, scope, transaction: None, batch: stored(&batch).bytes().clone() }
@@ -43,20 +43,21 @@ fn kafka_sequences_may_start_at_any_number_and_wrap_at_the_maximum() {
         ((1, 0, 0), 1, Ok((10, false))),
     ];
     for (producer, count, expected) in steps {
-        assert_eq!(apply(&mut machine, append(5, producer, count)), expected, "{producer:?}");
+        let (id, epoch, sequence) = producer;
+        assert_eq!(apply(&mut machine, append(5, id, epoch, sequence, count)), expected, "{producer:?}");
         machine = PartitionMachine::restore(HERE, &machine.checkpoint()).unwrap();
     }
     assert_eq!((machine.kafka_producer(5, 0), machine.kafka_producer(6, 0)), (Some((1, 0)), None));
-    assert_eq!(apply(&mut machine, append(6, (0, 0, 0), 1)), Ok((11, false)), "another caller has its own producers");
+    assert_eq!(apply(&mut machine, append(6, 0, 0, 0, 1)), Ok((11, false)), "another caller has its own producers");
 }
 
 #[test]
 fn a_retried_kafka_batch_is_a_duplicate_even_if_its_bytes_differ() {
     let mut machine = PartitionMachine::new(HERE);
-    assert_eq!(apply(&mut machine, append(0, (9, 0, 0), 1)), Ok((0, false)));
+    assert_eq!(apply(&mut machine, append(0, 9, 0, 0, 1)), Ok((0, false)));
     let producer = Some(KafkaProducer { id: 9, epoch: 0, sequence: 0 });
     let batch = stored(&KafkaBatch { producer, ..KafkaBatch::of([KafkaRecord::of("v").at(77)]) }).bytes().clone();
-    assert_eq!(apply(&mut machine, KafkaAppend { batch, ..append(0, (9, 0, 0), 1) }), Ok((0, true)));
+    assert_eq!(apply(&mut machine, KafkaAppend { batch, ..append(0, 9, 0, 0, 1) }), Ok((0, true)));
 }
 
 fn in_transaction() -> KafkaAppend {
@@ -71,7 +72,7 @@ fn a_producer_with_an_open_transaction_is_not_evicted() {
     let mut machine = PartitionMachine::new(HERE);
     assert_eq!(apply(&mut machine, in_transaction()), Ok((0, false)));
     for id in 1..=PRODUCERS_PER_PARTITION_MAX {
-        apply(&mut machine, append(0, (id as i64, 0, 0), 1)).unwrap();
+        apply(&mut machine, append(0, id as i64, 0, 0, 1)).unwrap();
     }
     assert_eq!((machine.producer_count(), machine.kafka_producer(0, 1)), (PRODUCERS_PER_PARTITION_MAX, None));
     assert_eq!(apply(&mut machine, in_transaction()), Ok((0, true)));

@@ -51,7 +51,7 @@ pub(super) fn runs(list: &[u8], count: u32) -> Option<Vec<(u32, &str)>> {
         let (name, after) = rest.split_at_checked(length)?;
         runs.push((count, std::str::from_utf8(name).ok()?));
         rest = after;
-        left = left - count;
+        left -= count;
     }
     rest.is_empty().then_some(runs)
 }

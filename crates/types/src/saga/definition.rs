@@ -65,7 +65,7 @@ pub enum SagaError {
     Name {
         /// The field that has the name.
         field: String,
-        /// What is wrong with the name.
+        /// The reason why the name is invalid.
         error: NameError,
     },
     /// There are no steps, or too many.

@@ -81,9 +81,9 @@ impl KafkaBatch {
         let base_timestamp_ms = self.records.first().map_or(-1, |first| first.timestamp_ms);
         let mut records = Vec::new();
         for (position, KafkaRecord { timestamp_ms, key, value, headers }) in self.records.iter().enumerate() {
-            let deltas = (timestamp_ms.wrapping_sub(base_timestamp_ms), position);
+            let timestamp_delta = timestamp_ms.wrapping_sub(base_timestamp_ms);
             let headers = headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
-            put_record(&mut records, deltas, key.as_deref(), value.as_deref(), headers);
+            put_record(&mut records, timestamp_delta, position, key.as_deref(), value.as_deref(), headers);
         }
         let mut bytes = vec![0; KAFKA_HEADER_BYTES];
         self.compression.compress(&records, &mut bytes).expect("memory doesn't refuse a write");

@@ -71,7 +71,7 @@ fn converted(records: &[Record], base_offset: u64, bytes_estimate: usize) -> Vec
     let mut bytes = Vec::with_capacity(KAFKA_HEADER_BYTES + bytes_estimate);
     bytes.resize(KAFKA_HEADER_BYTES, 0);
     for (position, record) in records.iter().enumerate() {
-        view::put_native(&mut bytes, (signed_ms(record.timestamp_ms) - base_timestamp_ms, position), record);
+        view::put_native(&mut bytes, signed_ms(record.timestamp_ms) - base_timestamp_ms, position, record);
     }
     let base_offset = base_offset.cast_signed();
     let header = KafkaHeader { base_offset, base_timestamp_ms, max_timestamp_ms, ..KafkaHeader::default() };

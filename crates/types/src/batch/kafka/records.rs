@@ -128,7 +128,8 @@ fn take_number(input: &mut &[u8], bytes_max: usize) -> Option<i64> {
 /// Appends one record.
 pub(super) fn put_record<'a>(
     out: &mut Vec<u8>,
-    (timestamp_delta, position): (i64, usize),
+    timestamp_delta: i64,
+    position: usize,
     key: Option<&[u8]>,
     value: Option<&[u8]>,
     headers: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone,

@@ -216,12 +216,13 @@ pub(in crate::batch) fn compaction_key(record: &Record) -> CompactionKey {
 }
 
 /// Appends a native record as a Kafka record. A form attribute that doesn't fit the record stays a header.
-pub(super) fn put_native(out: &mut Vec<u8>, deltas: (i64, usize), record: &Record) {
+pub(super) fn put_native(out: &mut Vec<u8>, timestamp_delta: i64, position: usize, record: &Record) {
     let plain_key = Some(&record.ordering_key[..]).filter(|key| !key.is_empty());
     if !record.attributes.iter().any(|(name, _)| is_form_attribute(name)) {
         let headers = record.attributes.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_bytes())));
-        return put_record(out, deltas, plain_key, Some(&record.data), headers);
+        return put_record(out, timestamp_delta, position, plain_key, Some(&record.data), headers);
     }
+
     let key = restored_key(record);
     let is_null = is_tombstone(record);
     let binary = attribute(record, BASE64_NAMES).unwrap_or_default();
@@ -236,6 +237,7 @@ pub(super) fn put_native(out: &mut Vec<u8>, deltas: (i64, usize), record: &Recor
         has_text_left |= is_listed && decoded.is_none();
         headers.push((name, decoded.map_or(Cow::Borrowed(value.as_bytes()), Cow::Owned)));
     }
+
     headers.retain(|(name, _)| match *name {
         KEY_FORM => key.is_none(),
         NULL => !is_null,
@@ -243,5 +245,12 @@ pub(super) fn put_native(out: &mut Vec<u8>, deltas: (i64, usize), record: &Recor
         _ => true,
     });
     let headers = headers.iter().map(|(name, value)| (name.as_bytes(), Some(&value[..])));
-    put_record(out, deltas, key.as_deref().or(plain_key), (!is_null).then_some(&record.data[..]), headers);
+    put_record(
+        out,
+        timestamp_delta,
+        position,
+        key.as_deref().or(plain_key),
+        (!is_null).then_some(&record.data[..]),
+        headers,
+    );
 }
