@@ -31,7 +31,7 @@ pub struct Notice {
     pub lease: LeaseId,
     /// The message's position.
     pub position: Position,
-    /// What the notice tells the subscriber.
+    /// The kind of notification.
     pub kind: NoticeKind,
 }
 
