@@ -15,6 +15,7 @@ use crate::level::PARTITIONS_TIME_LEVEL;
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::meta::caller_limits::SharedLimit;
 use crate::meta::catalog::{CatalogCommand, ResourceChange};
+use crate::meta::formats::parts::Parts;
 use crate::meta::kafka_settings::SettingsByTopic;
 use crate::meta::maps::{Measure, MeasuredMap, SharedMap};
 use crate::meta::{
@@ -334,9 +335,8 @@ impl MetaMachine {
     pub(in crate::meta) fn prune_details(&mut self) {
         let topics = &self.topics;
         let subscriptions = &self.subscriptions.table;
-        if self.parts.has_others(topics, subscriptions) {
-            Arc::make_mut(&mut self.parts).retain(topics, subscriptions);
-        }
+        Parts::prune(&mut self.parts, topics, subscriptions);
+
         let Details { controls, topics_updated_ms, subscriptions_updated_ms, kafka, .. } = &*self.details;
         if topics_updated_ms.keys().chain(kafka.keys()).all(|id| topics.contains(id))
             && controls.keys().chain(subscriptions_updated_ms.keys()).all(|id| subscriptions.contains(id))

@@ -3,8 +3,12 @@
 //! New metadata is a new part, and needs no new format. Only a command of the part's feature level may give it another
 //! value than its default, because an older node can't decode its tag.
 
-use std::collections::BTreeSet;
+mod obsolete;
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use self::obsolete::{Part, Resources};
 use crate::access::Passwords;
 use crate::codec::{self, CodecError};
 use crate::ids::{PartitionId, SubscriptionId, TopicId};
@@ -14,7 +18,7 @@ use crate::meta::cleanup::{CleanupByTopic, Erasure};
 use crate::meta::hints::SagaSteps;
 use crate::meta::maps::{SharedMap, SubscriptionTable, TopicTable};
 use crate::meta::numbered::SettingsBySubscription;
-use crate::meta::share_groups::{self, ShareGroups};
+use crate::meta::share_groups::ShareGroups;
 use crate::meta::zones::Zones;
 use crate::partition::Payload;
 
@@ -24,6 +28,8 @@ const WHAT: &str = "part of the metadata";
 const PASSWORDS: u8 = 1;
 
 /// Declares the parts, each with its tag and its row of the inventory. Tags are never reused.
+///
+/// The type of a part must implement [`Part`], which decides what happens to it when a resource is deleted.
 macro_rules! parts {
     ($($(#[$doc:meta])* $tag:literal => $name:ident: $type:ty, $state:ident;)*) => {
         /// All parts.
@@ -56,6 +62,21 @@ macro_rules! parts {
                     }
                 }
                 Ok((parts, passwords))
+            }
+
+            /// Drops the entries of all topics and subscriptions that aren't in these tables. The parts are copied only
+            /// if they have such an entry, so that an unchanged value stays shared with the previous cluster map.
+            pub(in crate::meta) fn prune(
+                parts: &mut Arc<Self>,
+                topics: &TopicTable,
+                subscriptions: &SubscriptionTable,
+            ) {
+                let resources = Resources { topics, subscriptions };
+                $(
+                    if let Some(kept) = Part::without_obsolete_entries(&parts.$name, resources) {
+                        Arc::make_mut(parts).$name = kept;
+                    }
+                )*
             }
         }
     };
@@ -95,31 +116,4 @@ parts! {
     16 => partitions_since_ms: SharedMap<TopicId, u64>, Statistics;
     /// The periods of schedules that a pause or a new timing has ended.
     20 => ended_periods: crate::meta::schedules::PeriodsBySchedule, Statistics;
-}
-
-impl Parts {
-    /// Whether a part describes a topic or a subscription that isn't in these tables.
-    pub(in crate::meta) fn has_others(&self, topics: &TopicTable, subscriptions: &SubscriptionTable) -> bool {
-        let described = self.cleanup.keys().chain(self.compaction_requests.keys()).chain(self.unhandled.keys());
-        let described = described.chain(self.leader_epoch_bases.keys()).chain(self.saga_steps.keys());
-        let described = described.chain(self.partitions_since_ms.keys());
-        let linked = self.share_groups.values().flat_map(|group| group.subscriptions.values());
-        let named = self.subscription_settings.keys().chain(&self.unseen_push_secrets);
-        described.chain(self.pins.iter().map(|pin| &pin.topic)).any(|id| !topics.contains(id))
-            || named.chain(linked).any(|id| !subscriptions.contains(id))
-    }
-
-    /// Drops what [`Parts::has_others`] finds.
-    pub(in crate::meta) fn retain(&mut self, topics: &TopicTable, subscriptions: &SubscriptionTable) {
-        self.cleanup.retain(|id, _| topics.contains(id));
-        self.unhandled.retain(|id, _| topics.contains(id));
-        self.compaction_requests.retain(|id, _| topics.contains(id));
-        self.leader_epoch_bases.retain(|id, _| topics.contains(id));
-        self.saga_steps.retain(|id, _| topics.contains(id));
-        self.partitions_since_ms.retain(|id, _| topics.contains(id));
-        self.pins.retain(|pin| topics.contains(&pin.topic));
-        self.subscription_settings.retain(|id, _| subscriptions.contains(id));
-        self.unseen_push_secrets.retain(|id| subscriptions.contains(id));
-        share_groups::retain(&mut self.share_groups, subscriptions);
-    }
 }
