@@ -5,10 +5,12 @@
 //! more than the mean. Each node has two shares: one of this topic's replicas, to spread the topic's throughput, and
 //! one of all replicas in the cluster.
 //!
-//! Zones take precedence over shares: a partition's replicas span as many zones as possible. The result is stored, so
-//! changing this algorithm moves no existing replica.
+//! Zones take precedence over shares: a partition's replicas span as many zones as possible.
 //!
-//! Placement depends only on replicated state, so all replicas of the metadata group compute the same result.
+//! **The result for a given state must never change.** A command doesn't contain the placement: each replica of the
+//! metadata group computes it when it applies the command, and again when it replays its log after a restart. With
+//! another algorithm, hash ring or slack, an upgraded node would place existing partitions elsewhere than the other
+//! nodes did. So a new algorithm needs a new feature level, and this one has to stay for the older log entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
