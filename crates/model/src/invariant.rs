@@ -1,4 +1,5 @@
-//! Named invariants. Tests check them after each step; `apply` never does, because it must not panic.
+//! Named invariants. Tests and development builds check them after each step. A release build never does, because
+//! applying a command must not panic.
 
 /// An invariant that doesn't hold, by its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

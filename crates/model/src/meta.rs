@@ -10,6 +10,7 @@ mod cluster_map;
 mod formats;
 pub mod hints;
 pub mod import;
+mod invariants;
 mod inventory;
 mod labels;
 pub mod maps;
@@ -257,7 +258,18 @@ impl MetaMachine {
     }
 
     /// Applies a command; see [`crate::machine::Machine::apply`].
+    ///
+    /// # Panics
+    /// In a development build, if the command violates one of the [invariants](MetaMachine::check_invariants).
     pub fn apply(&mut self, command: MetaCommand) -> Applied {
+        let version_before = self.version;
+        let applied = self.apply_command(command);
+        debug_assert_eq!(self.check_step(version_before, &applied), Ok(()));
+        applied
+    }
+
+    /// Applies a command without checking invariants. A command that wraps another one calls this for the inner one.
+    fn apply_command(&mut self, command: MetaCommand) -> Applied {
         let before = self.version;
         let outcome = match command {
             MetaCommand::Node(command) => self.apply_to_nodes(command),
@@ -290,7 +302,7 @@ impl MetaMachine {
             MetaCommand::Assigned(command) => self.apply_assigned(*command),
             MetaCommand::Schedule(command) => self.change_schedule(*command),
             MetaCommand::SkipIds => Ok(self.skip_ids()),
-            MetaCommand::CatalogWithDetail(command, _) => return self.apply(MetaCommand::Catalog(command)),
+            MetaCommand::CatalogWithDetail(command, _) => return self.apply_command(MetaCommand::Catalog(command)),
             MetaCommand::RestrictPushSecrets => Ok(self.restrict_push_secrets()),
         };
         self.conclude(before, outcome)

@@ -125,6 +125,7 @@ fn costs(others: u64) -> [u64; 4] {
 
 #[test]
 fn a_change_costs_little_more_beside_thirty_times_as_many_resources() {
+    // Even the smaller cluster is too large for the check of the invariants after each command, which allocates too.
     let few = costs(20);
     let many = costs(600);
     assert!(many.iter().zip(few).all(|(many, few)| *many < 4 * few), "{few:?} bytes have become {many:?}");

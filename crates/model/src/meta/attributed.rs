@@ -59,15 +59,15 @@ impl MetaMachine {
                 if matches!(**import, ImportCommand::Begin { .. } | ImportCommand::Change(..)) =>
             {
                 let before = self.clone();
-                let applied = self.apply(command);
+                let applied = self.apply_command(command);
                 return self
                     .check_size(&before, &attribution.identities)
                     .map_or_else(|it| self.undo(before, it), |()| applied);
             }
-            _ => return self.apply(command),
+            _ => return self.apply_command(command),
         };
         let before = self.clone();
-        let mut applied = self.apply(command);
+        let mut applied = self.apply_command(command);
         if !matches!(applied.reply, Reply::Meta(Ok(_))) {
             return applied;
         }

@@ -139,7 +139,7 @@ impl MetaMachine {
         };
         if matches!(&command, MetaCommand::Import(import) if matches!(**import, ImportCommand::Synced(..))) {
             // Not audited, because a mirror reports its progress every few seconds.
-            return self.apply(command);
+            return self.apply_command(command);
         }
         let limit = match &command {
             // Callers can cause any number of audit notes, so these may fill only half of the audit queue.
@@ -177,7 +177,7 @@ impl MetaMachine {
                 self.record_update(&name, etags, partitions, asked.time_ms);
                 applied
             }
-            None => self.apply(command),
+            None => self.apply_command(command),
         };
         let refused = match &applied.reply {
             Reply::Meta(Ok(_)) if self.version > before => String::new(),

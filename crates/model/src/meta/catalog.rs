@@ -120,6 +120,15 @@ impl Catalog {
         self.documents.values().map(MeasuredMap::bytes).sum()
     }
 
+    pub(super) fn document_count(&self) -> usize {
+        self.documents.values().map(|of_kind| of_kind.len()).sum()
+    }
+
+    /// Whether the running total of each kind equals the sum of its documents' sizes.
+    pub(super) fn equals_recount(&self) -> bool {
+        self.documents.values().all(MeasuredMap::equals_recount)
+    }
+
     /// The size of the documents of a kind whose names are accepted.
     pub(super) fn bytes_of(&self, kind: Kind, is_counted: impl Fn(&str) -> bool) -> u64 {
         self.all(kind).filter(|(name, _)| is_counted(name)).map(|(name, document)| size(name, &document.bytes)).sum()

@@ -29,9 +29,23 @@ impl Eq for Pruning {}
 
 impl MetaMachine {
     pub(super) fn prune_if_requested(&mut self) {
-        if self.pruning.is_done {
-            return;
+        if !self.pruning.is_done {
+            self.prune();
         }
+    }
+
+    /// Whether pruning would change the state although no command has requested it. A restarted replica would then
+    /// differ from the others after the next change.
+    pub(super) fn lacks_pruning_request(&self) -> bool {
+        if !self.pruning.is_done {
+            return false;
+        }
+        let mut pruned = self.clone();
+        pruned.prune();
+        pruned != *self
+    }
+
+    fn prune(&mut self) {
         self.prune_routes();
         self.prune_catalog();
         self.prune_owners();

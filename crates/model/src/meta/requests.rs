@@ -37,7 +37,8 @@ struct EvictionOrder<Name>(SharedMap<u64, Request<Name>>);
 
 impl<Name: PartialEq> PartialEq for EvictionOrder<Name> {
     fn eq(&self, other: &Self) -> bool {
-        self.0.values().eq(other.0.values())
+        // The first comparison takes constant time for an unchanged clone.
+        self.0 == other.0 || self.0.values().eq(other.0.values())
     }
 }
 

@@ -107,6 +107,9 @@ fn complete_move(map: &ClusterMap) -> Option<MetaCommand> {
 
 /// Uses the result as a node would: formats the rejection, or encodes the cluster map.
 pub(super) fn read(machine: &MetaMachine, applied: &Applied) {
+    // The state machine checks its invariants by itself only while it is small.
+    assert_eq!(machine.check_invariants(), Ok(()));
+
     if let Reply::Meta(Err(rejected)) = &applied.reply {
         assert!(!rejected.to_string().is_empty());
         rejected.metadata();

@@ -35,6 +35,11 @@ impl<K: Ord + Clone, V: Clone + Measure<K>> MeasuredMap<K, V> {
         self.entries.get_key_value(key).map_or(0, |(key, value)| value.measure(key))
     }
 
+    /// Whether the running total equals the sum of the entries' sizes. Visits all entries.
+    pub(in crate::meta) fn equals_recount(&self) -> bool {
+        self.bytes == self.entries.iter().map(|(key, value)| value.measure(key)).sum::<u64>()
+    }
+
     /// Sets an entry, and returns its earlier value.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         self.bytes = self.bytes - self.bytes_of::<K>(&key) + value.measure(&key);
@@ -112,5 +117,29 @@ where
 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         BTreeMap::<K, V>::deserialize(deserializer).map(Self::from)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Clone)]
+    struct Size(u64);
+
+    impl Measure<u8> for Size {
+        fn measure(&self, _: &u8) -> u64 {
+            self.0
+        }
+    }
+
+    #[test]
+    fn an_entry_that_bypasses_the_running_total_fails_the_recount() {
+        let mut map = MeasuredMap::<u8, Size>::default();
+        map.insert(1, Size(10));
+        assert!(map.equals_recount());
+
+        map.entries.insert(2, Size(5));
+        assert!(!map.equals_recount());
     }
 }

@@ -84,6 +84,20 @@ impl TopicTable {
         self.by_name.bytes()
     }
 
+    /// The number of partitions of all topics, including those that count against no limit.
+    pub(in crate::meta) fn partition_count(&self) -> usize {
+        self.by_group.len()
+    }
+
+    /// Whether the indexes and totals equal those of a new table with the same topics. Visits all partitions.
+    pub(in crate::meta) fn equals_recount(&self) -> bool {
+        let mut rebuilt = Self::default();
+        for topic in self.values() {
+            rebuilt.insert(topic.name.clone(), Arc::clone(topic));
+        }
+        rebuilt == *self
+    }
+
     /// Whether both tables have the same topics with the same replicas, whatever their other settings are.
     pub fn has_same_partitions(&self, old: &Self) -> bool {
         self.changes_since(old).iter().all(|(name, new)| {
@@ -210,6 +224,15 @@ impl SubscriptionTable {
     /// The estimated size of all subscriptions in a checkpoint.
     pub(in crate::meta) fn bytes(&self) -> u64 {
         self.by_name.bytes()
+    }
+
+    /// Whether the indexes and the total equal those of a new table with the same subscriptions. Visits all of them.
+    pub(in crate::meta) fn equals_recount(&self) -> bool {
+        let mut rebuilt = Self::default();
+        for subscription in self.values() {
+            rebuilt.insert(subscription.name.clone(), Arc::clone(subscription));
+        }
+        rebuilt == *self
     }
 
     /// Adds or replaces a subscription.

@@ -98,7 +98,10 @@ impl Measure<SubscriptionId> for BTreeMap<TopicUse, Owner> {
 }
 
 /// Lists the topics that a subscription accesses: its own, its route's destinations, then its dead-letter topic.
-fn uses<'a>(subscription: &'a SubscriptionInfo, routes: &'a Routes) -> impl Iterator<Item = TopicUse> + 'a {
+pub(in crate::meta) fn uses<'a>(
+    subscription: &'a SubscriptionInfo,
+    routes: &'a Routes,
+) -> impl Iterator<Item = TopicUse> + 'a {
     let destinations = routes.get(&subscription.id).into_iter().flat_map(|route| &route.to).map(|to| to.topic);
     let published = destinations.chain(subscription.dead_letter.iter().map(|policy| policy.topic));
     std::iter::once(TopicUse::Read(subscription.topic)).chain(published.map(TopicUse::Publish))
