@@ -39,20 +39,16 @@ impl PartitionCommand {
         }
     }
 
+    /// Reads a command that isn't wrapped in the tag `WithPublishers`.
+    #[expect(clippy::too_many_lines, reason = "a flat table of tags")]
     fn decode_plain(bytes: &Bytes) -> Result<PartitionCommand, CodecError> {
         const WHAT: &str = "partition command";
-        let prefix = match bytes.first() {
-            Some(&TAG_IMPORT_BATCH) => FOUR_NUMBERS_BYTES,
-            Some(&TAG_APPEND_SCOPED) => TWO_NUMBERS_BYTES,
-            Some(&(super::TAG_CLEANUP | super::TAG_IMPORT_GAP_STEP)) => {
-                FOUR_NUMBERS_BYTES + BLOCK_BYTES_MAX - STORED_BATCH_BYTES_MAX
-            }
-            _ => APPEND_PREFIX_BYTES,
-        };
-        let limit = prefix + STORED_BATCH_BYTES_MAX;
+        let limit = bytes_max(bytes.first().copied());
         if bytes.len() > limit {
             return Err(CodecError::TooLarge { what: WHAT, bytes: bytes.len(), limit });
         }
+
+        // Only the commands of a fixed length reach the end, which checks that length. The others return at once.
         let (command, length) = match bytes.first() {
             None => return Err(CodecError::Empty { what: WHAT }),
             Some(&TAG_APPEND) => {
@@ -228,11 +224,25 @@ impl PartitionCommand {
             }
             Some(&actual) => return Err(CodecError::Tag { what: WHAT, actual }),
         };
+
         match bytes.len() - length {
             0 => Ok(command),
             extra => Err(CodecError::Trailing { what: WHAT, extra }),
         }
     }
+}
+
+/// The size limit of an encoded command with this tag. Some kinds of commands check a lower limit too.
+fn bytes_max(tag: Option<u8>) -> usize {
+    let prefix = match tag {
+        Some(TAG_IMPORT_BATCH) => FOUR_NUMBERS_BYTES,
+        Some(TAG_APPEND_SCOPED) => TWO_NUMBERS_BYTES,
+        Some(super::TAG_CLEANUP | super::TAG_IMPORT_GAP_STEP) => {
+            FOUR_NUMBERS_BYTES + BLOCK_BYTES_MAX - STORED_BATCH_BYTES_MAX
+        }
+        _ => APPEND_PREFIX_BYTES,
+    };
+    prefix + STORED_BATCH_BYTES_MAX
 }
 
 /// Reads the little-endian `u64` at byte `at`.

@@ -42,6 +42,7 @@ impl PartitionCommand {
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "a flat table of commands")]
     fn encode_plain(&self) -> Bytes {
         let mut out = BytesMut::new();
         match self {

@@ -249,6 +249,7 @@ impl MetaCommand {
         if self.has_extended_name() {
             return TAG_META_EXTENDED_NAME;
         }
+
         let topic = match self {
             MetaCommand::CreateTopic(new) => Some(&new.name),
             MetaCommand::UpdateTopic(change) => Some(&change.name),
@@ -259,6 +260,13 @@ impl MetaCommand {
             // Level 1 nodes reject system topic names, and would diverge by skipping the change.
             return TAG_META_ACCESS;
         }
+
+        self.tag_of_variant()
+    }
+
+    /// The tag of a command whose names and settings don't need a higher feature level than its variant does.
+    #[expect(clippy::too_many_lines, reason = "a flat table of commands and their tags")]
+    fn tag_of_variant(&self) -> u8 {
         match self {
             MetaCommand::Node(
                 NodeCommand::Register { .. }
@@ -328,32 +336,36 @@ impl MetaCommand {
             MetaCommand::RestrictPushSecrets => TAG_META_PUSH_SECRETS,
             MetaCommand::CatalogWithDetail(..) => TAG_META_CATALOG_WITH_DETAIL,
             MetaCommand::Options(_) => TAG_META_OPTIONS,
-            MetaCommand::Import(command) => match **command {
-                ImportCommand::Begin { id, .. } if id.partitioner() != Partitioner::default() => TAG_META_OPTIONS,
-                ImportCommand::Change(_, ImportChange::KafkaSettings(_)) => TAG_META_OPTIONS,
-                ImportCommand::Change(_, ImportChange::Controls(..)) => TAG_META_CONTROLS,
-                ImportCommand::Change(_, ImportChange::DeduplicationWindow(_)) => TAG_META_WINDOW,
-                ImportCommand::Change(
-                    _,
-                    ImportChange::Settings(..) | ImportChange::Owners(..) | ImportChange::LeaderEpochBase(_),
-                ) => TAG_META_SETTINGS,
-                ImportCommand::Change(_, ImportChange::Cleanup(..)) => TAG_META_CLEANUP,
-                ImportCommand::Change(_, ImportChange::ControlsWithUnseenSecret(..)) => TAG_META_PUSH_SECRETS,
-                ImportCommand::Change(_, ImportChange::ShareGroup(..) | ImportChange::ShareSettings(..)) => {
-                    TAG_META_SHARE_GROUP
-                }
-                ImportCommand::Change(_, ImportChange::Schedules(ref changes))
-                    if changes.iter().any(|(_, new)| new.as_ref().is_some_and(Schedule::has_start)) =>
-                {
-                    TAG_META_SCHEDULE_TIMES
-                }
-                ImportCommand::Change(_, ImportChange::Schedules(_)) => TAG_META_SCHEDULE,
-                ImportCommand::FinishPaused(..) => TAG_META_FINISH_PAUSED,
-                _ => TAG_META_IMPORT,
-            },
+            MetaCommand::Import(command) => tag_of_import(command),
             MetaCommand::Route(command) => match &**command {
                 RouteCommand::Create { .. } | RouteCommand::Update { .. } => TAG_META_ROUTE,
             },
         }
+    }
+}
+
+fn tag_of_import(command: &ImportCommand) -> u8 {
+    match *command {
+        ImportCommand::Begin { id, .. } if id.partitioner() != Partitioner::default() => TAG_META_OPTIONS,
+        ImportCommand::Change(_, ImportChange::KafkaSettings(_)) => TAG_META_OPTIONS,
+        ImportCommand::Change(_, ImportChange::Controls(..)) => TAG_META_CONTROLS,
+        ImportCommand::Change(_, ImportChange::DeduplicationWindow(_)) => TAG_META_WINDOW,
+        ImportCommand::Change(
+            _,
+            ImportChange::Settings(..) | ImportChange::Owners(..) | ImportChange::LeaderEpochBase(_),
+        ) => TAG_META_SETTINGS,
+        ImportCommand::Change(_, ImportChange::Cleanup(..)) => TAG_META_CLEANUP,
+        ImportCommand::Change(_, ImportChange::ControlsWithUnseenSecret(..)) => TAG_META_PUSH_SECRETS,
+        ImportCommand::Change(_, ImportChange::ShareGroup(..) | ImportChange::ShareSettings(..)) => {
+            TAG_META_SHARE_GROUP
+        }
+        ImportCommand::Change(_, ImportChange::Schedules(ref changes))
+            if changes.iter().any(|(_, new)| new.as_ref().is_some_and(Schedule::has_start)) =>
+        {
+            TAG_META_SCHEDULE_TIMES
+        }
+        ImportCommand::Change(_, ImportChange::Schedules(_)) => TAG_META_SCHEDULE,
+        ImportCommand::FinishPaused(..) => TAG_META_FINISH_PAUSED,
+        _ => TAG_META_IMPORT,
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytesize::ByteSize;
 
-use super::{Facts, Finding, NodeMetrics, Rule, Subject};
+use super::{Facts, Finding, NodeFacts, NodeMetrics, Rule, Subject};
 use crate::ids::NodeId;
 use crate::names::is_managed_topic;
 use crate::reason::Reason;
@@ -25,47 +25,70 @@ const SKEW_MESSAGES: u64 = 1_000;
 const NAMED: usize = 5;
 
 pub(super) fn publishing(facts: &Facts) -> Vec<Finding> {
-    let mut causes = Vec::new();
-    if !facts.leaderless.is_empty() {
-        let mut leaderless = Vec::from_iter(&facts.leaderless);
-        leaderless.sort_by_key(|(topic, _)| topic.as_deref().is_some_and(is_managed_topic));
-        let names = leaderless.into_iter().take(NAMED).map(|(topic, partition)| {
-            topic.as_ref().map_or("the metadata".to_owned(), |topic| format!("{topic}/{partition}"))
-        });
-        let cause = format!("no leader for {} ({} in all)", Vec::from_iter(names).join(", "), facts.leaderless.len());
-        let remedy = "bring back a majority of their replicas; `quorate cluster status` names the nodes. If their \
-                      disks are lost: stop the other nodes, run `quorate backup salvage` on their data directories, \
-                      and `quorate restore` into a new cluster. After a start with cluster.accept_older_data, all \
-                      their nodes must run, or be named in cluster.waived_nodes";
-        causes.push(Subject::Cluster.found(Rule::NoLeader, cause, remedy));
+    let mut causes = Vec::from_iter(leaderless_partitions(facts));
+    causes.extend(unfinished_imports(facts));
+    causes.extend(facts.nodes.iter().filter_map(|node| down_or_full(facts, node)));
+    causes.extend(stalled_disks(facts));
+    causes.extend(failed_attempts(facts));
+    causes
+}
+
+/// One finding for all partitions without a leader. It names the users' own topics before the broker's.
+fn leaderless_partitions(facts: &Facts) -> Option<Finding> {
+    if facts.leaderless.is_empty() {
+        return None;
     }
+    let mut leaderless = Vec::from_iter(&facts.leaderless);
+    leaderless.sort_by_key(|(topic, _)| topic.as_deref().is_some_and(is_managed_topic));
+    let names = leaderless.into_iter().take(NAMED).map(|(topic, partition)| {
+        topic.as_ref().map_or("the metadata".to_owned(), |topic| format!("{topic}/{partition}"))
+    });
+
+    let cause = format!("no leader for {} ({} in all)", Vec::from_iter(names).join(", "), facts.leaderless.len());
+    let remedy = "bring back a majority of their replicas; `quorate cluster status` names the nodes. If their \
+                  disks are lost: stop the other nodes, run `quorate backup salvage` on their data directories, \
+                  and `quorate restore` into a new cluster. After a start with cluster.accept_older_data, all \
+                  their nodes must run, or be named in cluster.waived_nodes";
+    Some(Subject::Cluster.found(Rule::NoLeader, cause, remedy))
+}
+
+fn unfinished_imports(facts: &Facts) -> Vec<Finding> {
+    let mut causes = Vec::new();
     for (topic, _) in facts.copies.iter().filter(|(_, behind)| behind.is_none()) {
         let cause = format!("topic {topic} is closed: its restore or first mirror sync hasn't finished");
         let remedy = "wait for that command, run it again, or delete the topic";
         causes.push(Subject::Topic(topic.clone()).found(Rule::ImportUnfinished, cause, remedy));
     }
-    for node in &facts.nodes {
-        let id = node.id;
-        if !node.answers {
-            let mut remedy = "start it; `quorate diagnose start` on its machine says why that fails".to_owned();
-            // Replacing a node moves its replicas, which needs their leaders.
-            if facts.leaderless.is_empty() {
-                remedy = format!("{remedy}. If it is lost: `quorate node replace {id} NEW`");
-            }
-            let cause = format!("node {id} at {} doesn't answer", node.address);
-            causes.push(Subject::Node(id).found(Rule::NodeDown, cause, remedy));
-        } else if node.disk_free_bytes < (node.disk_bytes / 10).min(4 << 30)
-            || facts.metrics.get(&id).is_some_and(is_near_reserve)
-        {
-            let cause = format!("node {id} has only {} of disk left", ByteSize(node.disk_free_bytes));
-            causes.push(Subject::Node(id).found(Rule::DiskFull, cause, Reason::DiskFull.advice()));
-        } else if let Some(forecast) = facts.disk_full_in.get(&id).filter(|it| it.warning) {
-            let cause = format!("the disk of node {id} is full {forecast}");
-            let remedy =
-                "enlarge the disk, or limit the largest topics: `quorate topic update NAME --retention-bytes SIZE`";
-            causes.push(Subject::Node(id).found(Rule::DiskFilling, cause, remedy));
+    causes
+}
+
+/// Reports a node that doesn't answer, or else one whose disk is nearly full or is forecast to be full soon.
+fn down_or_full(facts: &Facts, node: &NodeFacts) -> Option<Finding> {
+    let id = node.id;
+    if !node.answers {
+        let mut remedy = "start it; `quorate diagnose start` on its machine says why that fails".to_owned();
+        // Replacing a node moves its replicas, which needs their leaders.
+        if facts.leaderless.is_empty() {
+            remedy = format!("{remedy}. If it is lost: `quorate node replace {id} NEW`");
         }
+        let cause = format!("node {id} at {} doesn't answer", node.address);
+        return Some(Subject::Node(id).found(Rule::NodeDown, cause, remedy));
     }
+
+    if node.disk_free_bytes < (node.disk_bytes / 10).min(4 << 30) || facts.metrics.get(&id).is_some_and(is_near_reserve)
+    {
+        let cause = format!("node {id} has only {} of disk left", ByteSize(node.disk_free_bytes));
+        return Some(Subject::Node(id).found(Rule::DiskFull, cause, Reason::DiskFull.advice()));
+    }
+
+    let forecast = facts.disk_full_in.get(&id).filter(|it| it.warning)?;
+    let cause = format!("the disk of node {id} is full {forecast}");
+    let remedy = "enlarge the disk, or limit the largest topics: `quorate topic update NAME --retention-bytes SIZE`";
+    Some(Subject::Node(id).found(Rule::DiskFilling, cause, remedy))
+}
+
+fn stalled_disks(facts: &Facts) -> Vec<Finding> {
+    let mut causes = Vec::new();
     for (id, _) in facts.metrics.iter().filter(|(_, node)| node.value("quorate_disk_slow") > 0.0) {
         causes.push(Subject::Node(*id).found(
             Rule::DiskStalled,
@@ -78,10 +101,17 @@ pub(super) fn publishing(facts: &Facts) -> Vec<Finding> {
             ),
         ));
     }
+    causes
+}
+
+/// One finding for each reason with which attempts to publish have failed, the most frequent first.
+fn failed_attempts(facts: &Facts) -> Vec<Finding> {
     let mut outcomes = Vec::from_iter(facts.grown("quorate_published_total{outcome="));
     outcomes.sort_by(|one, other| other.1.total_cmp(&one.1));
+
+    let mut causes = Vec::new();
     for (outcome, count) in outcomes {
-        // These occur in every leader change, and the SDK retries them.
+        // These errors occur in every leader change, and the SDK retries them.
         let is_routine = |reason: &Reason| matches!(reason, Reason::NotLeader | Reason::Draining | Reason::SequenceGap);
         if let Some(reason) = Reason::parse(outcome).filter(|reason| !is_routine(reason)) {
             let cause = format!("{count} attempts to publish failed with {reason}");

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{
-    AccessMode, ApiKey, Caller, Grant, KeyHash, Password, Pattern, Permission, PrivateKey, QuotaScope, Resource, Role,
-    USER_BYTES_MAX,
+    Access, AccessMode, ApiKey, Caller, Grant, KeyHash, Password, Pattern, Permission, PrivateKey, QuotaScope,
+    Resource, Role, USER_BYTES_MAX,
 };
 use crate::limits::{GRANTS_MAX, KEYS_MAX, QUOTAS_MAX, REQUEST_ID_BYTES_MAX, SECRETS_PER_KEY_MAX};
 use crate::meta::{AccessRejected, MetaMachine, MetaRejected, MetaReply};
@@ -153,86 +153,23 @@ impl MetaMachine {
                 }
                 access.mode = mode;
             }
-            AccessChange::AddKey { name, key } => {
-                let bytes = key.request_id.len();
-                if bytes > REQUEST_ID_BYTES_MAX {
-                    return Err(AccessRejected::RequestIdTooLong { bytes: bytes as u64 });
-                }
-                if !access.keys.contains_key(&name) && access.keys.len() >= KEYS_MAX {
-                    return Err(AccessRejected::TooManyKeys);
-                }
-                let secrets = access.keys.entry(name.clone()).or_default();
-                // A retry replaces the first attempt's secret, which was lost with the response.
-                let repeats = |secret: &ApiKey| !key.request_id.is_empty() && secret.request_id == key.request_id;
-                secrets.retain(|secret| !repeats(secret));
-                if secrets.len() >= SECRETS_PER_KEY_MAX {
-                    return Err(AccessRejected::TooManySecrets { name });
-                }
-                secrets.push(key);
-            }
+            AccessChange::AddKey { name, key } => add_secret(access, name, key)?,
             AccessChange::SetPassword { user, password, created_ms } => {
                 access.remove_passwords(|it| it.key == password.key);
                 let name = password.key.clone();
                 let key = ApiKey { hash: password.secret, created_ms, request_id: String::new() };
                 access.passwords.insert(user, *password);
-                return self.apply_access(by, AccessChange::AddKey { name, key });
+                add_secret(access, name, key)?;
             }
-            AccessChange::RevokeKey { name, fingerprint } => {
-                let missing = || AccessRejected::KeyNotFound { name: name.clone() };
-                let secrets = access.keys.get_mut(&name).ok_or_else(missing)?;
-                if is_planted(Bug::RevokedKeyStays) {
-                    return Ok(());
-                }
-                let count = secrets.len();
-                secrets.retain(|secret| !secret.hash.fingerprint().starts_with(&fingerprint));
-                if secrets.len() == count {
-                    return Err(missing());
-                }
-                access
-                    .passwords
-                    .retain(|_, it| it.key != name || secrets.iter().any(|secret| secret.hash == it.secret));
-                if secrets.is_empty() {
-                    access.keys.remove(&name);
-                }
-            }
-            AccessChange::Grant { caller, grant } => {
-                let is_known = access.grants.get(&caller).is_some_and(|grants| grants.contains(&grant));
-                let count: usize = access.grants.values().map(std::collections::BTreeSet::len).sum();
-                if !is_known && count >= GRANTS_MAX {
-                    return Err(AccessRejected::TooManyGrants);
-                }
-                access.grants.entry(caller).or_default().insert(grant);
-            }
+            AccessChange::RevokeKey { name, fingerprint } => revoke_secrets(access, &name, &fingerprint)?,
+            AccessChange::Grant { caller, grant } => add_grant(access, caller, grant)?,
+            AccessChange::Revoke { caller, role, pattern } => revoke_grants(access, &caller, role, pattern.as_ref())?,
+            AccessChange::SetQuota { scope, limits } => set_quota(access, scope, limits)?,
             AccessChange::Invite { invitation, time_ms, until_ms } => {
                 access.certificates.invite(invitation, time_ms, until_ms);
             }
             AccessChange::AnnounceAuthority { authority, key } => return self.announce_authority(authority, key),
             AccessChange::ChangeAuthority => return self.change_authority(),
-            AccessChange::SetQuota { scope, limits } => {
-                let mut quota = access.quotas.get(&scope).cloned().unwrap_or_default();
-                for (resource, limit) in limits {
-                    quota.set(resource, limit);
-                }
-                if quota.is_empty() {
-                    access.quotas.remove(&scope).ok_or(AccessRejected::QuotaNotFound { scope })?;
-                } else if access.quotas.contains_key(&scope) || access.quotas.len() < QUOTAS_MAX {
-                    access.quotas.insert(scope, quota);
-                } else {
-                    return Err(AccessRejected::TooManyQuotas);
-                }
-            }
-            AccessChange::Revoke { caller, role, pattern } => {
-                let missing = || AccessRejected::GrantNotFound { caller: caller.clone() };
-                let grants = access.grants.get_mut(&caller).ok_or_else(missing)?;
-                let count = grants.len();
-                grants.retain(|grant| !is_revoked(grant, role, pattern.as_ref()));
-                if grants.len() == count {
-                    return Err(missing());
-                }
-                if grants.is_empty() {
-                    access.grants.remove(&caller);
-                }
-            }
         }
         Ok(())
     }
@@ -280,6 +217,94 @@ impl MetaMachine {
     }
 }
 
+fn add_secret(access: &mut Access, name: KeyName, key: ApiKey) -> Result<(), AccessRejected> {
+    let bytes = key.request_id.len();
+    if bytes > REQUEST_ID_BYTES_MAX {
+        return Err(AccessRejected::RequestIdTooLong { bytes: bytes as u64 });
+    }
+    if !access.keys.contains_key(&name) && access.keys.len() >= KEYS_MAX {
+        return Err(AccessRejected::TooManyKeys);
+    }
+
+    let secrets = access.keys.entry(name.clone()).or_default();
+    // A retry replaces the first attempt's secret, which was lost with the response.
+    let repeats = |secret: &ApiKey| !key.request_id.is_empty() && secret.request_id == key.request_id;
+    secrets.retain(|secret| !repeats(secret));
+    if secrets.len() >= SECRETS_PER_KEY_MAX {
+        return Err(AccessRejected::TooManySecrets { name });
+    }
+    secrets.push(key);
+    Ok(())
+}
+
+/// Removes the secrets of a key whose fingerprints begin with `fingerprint`. A key without secrets is deleted.
+fn revoke_secrets(access: &mut Access, name: &KeyName, fingerprint: &str) -> Result<(), AccessRejected> {
+    let missing = || AccessRejected::KeyNotFound { name: name.clone() };
+    let secrets = access.keys.get_mut(name).ok_or_else(missing)?;
+    if is_planted(Bug::RevokedKeyStays) {
+        return Ok(());
+    }
+
+    let count = secrets.len();
+    secrets.retain(|secret| !secret.hash.fingerprint().starts_with(fingerprint));
+    if secrets.len() == count {
+        return Err(missing());
+    }
+
+    access.passwords.retain(|_, it| it.key != *name || secrets.iter().any(|secret| secret.hash == it.secret));
+    if secrets.is_empty() {
+        access.keys.remove(name);
+    }
+    Ok(())
+}
+
+fn add_grant(access: &mut Access, caller: Caller, grant: Grant) -> Result<(), AccessRejected> {
+    let is_known = access.grants.get(&caller).is_some_and(|grants| grants.contains(&grant));
+    let count: usize = access.grants.values().map(std::collections::BTreeSet::len).sum();
+    if !is_known && count >= GRANTS_MAX {
+        return Err(AccessRejected::TooManyGrants);
+    }
+    access.grants.entry(caller).or_default().insert(grant);
+    Ok(())
+}
+
+fn revoke_grants(
+    access: &mut Access,
+    caller: &Caller,
+    role: Option<Role>,
+    pattern: Option<&Pattern>,
+) -> Result<(), AccessRejected> {
+    let missing = || AccessRejected::GrantNotFound { caller: caller.clone() };
+    let grants = access.grants.get_mut(caller).ok_or_else(missing)?;
+    let count = grants.len();
+    grants.retain(|grant| !is_revoked(grant, role, pattern));
+    if grants.len() == count {
+        return Err(missing());
+    }
+
+    if grants.is_empty() {
+        access.grants.remove(caller);
+    }
+    Ok(())
+}
+
+fn set_quota(access: &mut Access, scope: QuotaScope, limits: Vec<(Resource, u64)>) -> Result<(), AccessRejected> {
+    let mut quota = access.quotas.get(&scope).cloned().unwrap_or_default();
+    for (resource, limit) in limits {
+        quota.set(resource, limit);
+    }
+
+    if quota.is_empty() {
+        access.quotas.remove(&scope).ok_or(AccessRejected::QuotaNotFound { scope })?;
+    } else if access.quotas.contains_key(&scope) || access.quotas.len() < QUOTAS_MAX {
+        access.quotas.insert(scope, quota);
+    } else {
+        return Err(AccessRejected::TooManyQuotas);
+    }
+    Ok(())
+}
+
+/// Whether a revocation of this role and pattern matches a grant. `None` matches every role or pattern.
 fn is_revoked(grant: &Grant, role: Option<Role>, pattern: Option<&Pattern>) -> bool {
     role.is_none_or(|role| grant.role == role) && pattern.is_none_or(|pattern| grant.pattern == *pattern)
 }

@@ -66,30 +66,43 @@ impl MetaMachine {
             }
             _ => return self.apply_command(command),
         };
+
         let before = self.clone();
         let mut applied = self.apply_command(command);
         if !matches!(applied.reply, Reply::Meta(Ok(_))) {
             return applied;
         }
+
         if is_subscription {
-            let mut kept = if attribution.adopts { Vec::new() } else { before.uses_by_name(name) };
-            // A new URL receives the topic's messages, so they must stop when the caller may no longer read them.
-            if self.push_url(name).is_some_and(|url| before.push_url(name) != Some(url)) {
-                kept.retain(|used| !matches!(used, TopicUse::Read(_)));
-            }
-            if self.record_owner(name, &kept, attribution) && self.version == before.version {
+            if self.update_owners(&before, name, attribution) && self.version == before.version {
                 applied = self.announce_adoption(name);
             }
-            let topics = self.describe_topics(name).or_else(|| before.describe_topics(name));
-            let adopted = attribution.adopts.then(|| "adopted".to_owned());
-            let parts =
-                Some(std::mem::take(detail)).filter(|it| !it.is_empty()).into_iter().chain(topics).chain(adopted);
-            *detail = parts.collect::<Vec<_>>().join("; ");
+            self.add_topics_to_detail(&before, name, attribution, detail);
         }
+
         if let Err(rejected) = self.check_growth(&before, name, attribution) {
             return self.undo(before, rejected);
         }
         applied
+    }
+
+    /// Makes the caller the owner of the access to topics that its command has added to a subscription. A caller that
+    /// adopts the subscription also owns the earlier access. Returns whether any owner has changed.
+    fn update_owners(&mut self, before: &MetaMachine, name: &str, attribution: &Attribution) -> bool {
+        let mut kept = if attribution.adopts { Vec::new() } else { before.uses_by_name(name) };
+        // A new URL receives the topic's messages, so they must stop when the caller may no longer read them.
+        if self.push_url(name).is_some_and(|url| before.push_url(name) != Some(url)) {
+            kept.retain(|used| !matches!(used, TopicUse::Read(_)));
+        }
+        self.record_owner(name, &kept, attribution)
+    }
+
+    /// Appends a subscription's topics to the `detail` of its audit event. Those of a deleted one are in `before`.
+    fn add_topics_to_detail(&self, before: &MetaMachine, name: &str, attribution: &Attribution, detail: &mut String) {
+        let topics = self.describe_topics(name).or_else(|| before.describe_topics(name));
+        let adopted = attribution.adopts.then(|| "adopted".to_owned());
+        let parts = Some(std::mem::take(detail)).filter(|it| !it.is_empty()).into_iter().chain(topics).chain(adopted);
+        *detail = parts.collect::<Vec<_>>().join("; ");
     }
 
     fn undo(&mut self, before: MetaMachine, rejected: MetaRejected) -> Applied {

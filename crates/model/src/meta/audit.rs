@@ -4,31 +4,27 @@
 //! A change and its event are one log entry, so they are atomic. Each event is published with its number as the
 //! producer epoch, so a retry by a new leader is deduplicated.
 
+mod description;
+
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use self::description::described;
 use crate::access::AccessMode;
 use crate::codec::CodecError;
 use crate::command::MetaCommand;
 use crate::machine::{Applied, Effect};
-use crate::meta::deduplication::TopicCommand;
-use crate::meta::hints::HintCommand;
 use crate::meta::import::ImportCommand;
-use crate::meta::topic_options::TopicOptions;
 use crate::meta::{
-    AccessChange, AccessRejected, Attribution, CertificateCommand, MetaMachine, MetaRejected, MetaReply, NodeCommand,
-    ReplicaCommand, RouteCommand,
+    AccessChange, AccessRejected, Attribution, CertificateCommand, MetaMachine, MetaRejected, MetaReply,
 };
 use crate::reply::Reply;
 
 /// Maximum number of unpublished events. Beyond it, changes are rejected. Urgent changes, which may make the audit
 /// topic writable again, are accepted up to twice this limit.
 const WAITING_MAX: usize = 10_000;
-
-/// Number of characters in an API key's fingerprint.
-const FINGERPRINT_CHARACTERS: usize = 8;
 
 /// A metadata command and the caller that asked for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,44 +137,21 @@ impl MetaMachine {
             // Not audited, because a mirror reports its progress every few seconds.
             return self.apply_command(command);
         }
-        let limit = match &command {
-            // Callers can cause any number of audit notes, so these may fill only half of the audit queue.
-            MetaCommand::Note(_) => WAITING_MAX / 2,
-            command if is_urgent(command) => 2 * WAITING_MAX,
-            _ => WAITING_MAX,
-        };
+
         let was_audited = self.access.mode != AccessMode::Open;
-        if was_audited && self.audit.waiting.len() >= limit {
+        if was_audited && self.audit.waiting.len() >= queue_limit_for(&command) {
             let reply = Reply::Meta(Err(AccessRejected::AuditFull.into()));
             return Applied { reply, changes: Vec::new(), effects: Vec::new() };
         }
-        let before = self.version;
-        if let MetaCommand::Note(AuditNote { action, name, detail, refused }) = command {
-            let mut effects = Vec::new();
-            if was_audited {
-                let AuditedCommand { caller, address, time_ms, .. } = asked;
-                let event = AuditEvent { time_ms, caller, address, action, name, detail, refused };
-                std::sync::Arc::make_mut(&mut self.audit).waiting.push_back(event);
-                effects.push(Effect::MapChanged);
-            }
-            let reply = Reply::Meta(Ok(self.reply_with_version(was_audited)));
-            return Applied { reply, changes: Vec::new(), effects };
+        if let MetaCommand::Note(note) = command {
+            return self.apply_note(asked, note, was_audited);
         }
+
+        let before = self.version;
         let (action, name, mut detail) = described(&command);
-        let command = match command {
-            MetaCommand::CatalogWithDetail(command, _) => MetaCommand::Catalog(command),
-            command => command,
-        };
-        let mut applied = match attribution {
-            Some(attribution) => {
-                let etags = self.etags(&name);
-                let partitions = self.partition_count(&name);
-                let applied = self.apply_attributed(command, attribution, &name, &mut detail);
-                self.record_update(&name, etags, partitions, asked.time_ms);
-                applied
-            }
-            None => self.apply_command(command),
-        };
+        let mut applied = self.apply_for_caller(command, attribution, &name, &mut detail, asked.time_ms);
+
+        // Only a change and a missing permission get an event.
         let refused = match &applied.reply {
             Reply::Meta(Ok(_)) if self.version > before => String::new(),
             Reply::Meta(Err(MetaRejected::Access(AccessRejected::NotAllowed { permission, .. }))) => {
@@ -190,10 +163,10 @@ impl MetaMachine {
         if !refused.is_empty() && self.audit.waiting.len() >= WAITING_MAX / 2 {
             return applied;
         }
+
         if was_audited || self.access.mode != AccessMode::Open {
-            let AuditedCommand { caller, address, time_ms, .. } = asked;
-            let event = AuditEvent { time_ms, caller, address, action: action.to_owned(), name, detail, refused };
-            std::sync::Arc::make_mut(&mut self.audit).waiting.push_back(event);
+            self.queue_event(asked, AuditNote { action: action.to_owned(), name, detail, refused });
+            // The leader finds new events in the cluster map, so a denial needs a new version too.
             if self.version == before {
                 self.version += 1;
                 applied.effects.push(Effect::MapChanged);
@@ -202,10 +175,60 @@ impl MetaMachine {
         applied
     }
 
+    fn apply_note(&mut self, asked: AuditedCommand, note: AuditNote, is_audited: bool) -> Applied {
+        let mut effects = Vec::new();
+        if is_audited {
+            self.queue_event(asked, note);
+            effects.push(Effect::MapChanged);
+        }
+        let reply = Reply::Meta(Ok(self.reply_with_version(is_audited)));
+        Applied { reply, changes: Vec::new(), effects }
+    }
+
+    /// Applies the inner command about the resource `name`. With an `attribution`, it also applies the rules of feature
+    /// level 3, and records `time_ms` as the time of the resource's update.
+    fn apply_for_caller(
+        &mut self,
+        command: MetaCommand,
+        attribution: Option<&Attribution>,
+        name: &str,
+        detail: &mut String,
+        time_ms: u64,
+    ) -> Applied {
+        let command = match command {
+            MetaCommand::CatalogWithDetail(command, _) => MetaCommand::Catalog(command),
+            command => command,
+        };
+        let Some(attribution) = attribution else { return self.apply_command(command) };
+
+        let etags = self.etags(name);
+        let partitions = self.partition_count(name);
+        let applied = self.apply_attributed(command, attribution, name, detail);
+        self.record_update(name, etags, partitions, time_ms);
+        applied
+    }
+
+    fn queue_event(&mut self, asked: AuditedCommand, note: AuditNote) {
+        let AuditedCommand { caller, address, time_ms, .. } = asked;
+        let AuditNote { action, name, detail, refused } = note;
+        let event = AuditEvent { time_ms, caller, address, action, name, detail, refused };
+        std::sync::Arc::make_mut(&mut self.audit).waiting.push_back(event);
+    }
+
     /// Drops the events before `next`, which are committed to the audit topic.
     pub(super) fn audit_published(&mut self, next: u32) -> MetaReply {
         let changed = std::sync::Arc::make_mut(&mut self.audit).published(next);
         self.reply_with_version(changed)
+    }
+}
+
+/// The number of unpublished events from which this command is rejected.
+fn queue_limit_for(command: &MetaCommand) -> usize {
+    match command {
+        // Callers can cause any number of audit notes, so these may fill only half of the audit queue.
+        MetaCommand::Note(_) => WAITING_MAX / 2,
+        command if is_urgent(command) => 2 * WAITING_MAX,
+        _ => WAITING_MAX,
     }
 }
 
@@ -227,118 +250,12 @@ fn is_urgent(command: &MetaCommand) -> bool {
     }
 }
 
-/// The action, resource name and detail of a command's audit event. These strings are replicated state until they are
-/// published, so changing them needs a new feature level.
-fn described(command: &MetaCommand) -> (&'static str, String, String) {
-    let none = String::new;
-    match command {
-        MetaCommand::CreateTopic(new) | MetaCommand::CreateKeyedTopic(new) => {
-            TopicCommand::Create(new.clone()).described(TopicOptions::default())
-        }
-        MetaCommand::UpdateTopic(change) => TopicCommand::Update(change.clone()).described(TopicOptions::default()),
-        MetaCommand::Window(command) => command
-            .topic
-            .clone()
-            .described(TopicOptions { window_ms: Some(command.window_ms), ..TopicOptions::default() }),
-        MetaCommand::DeleteTopic { name, .. } => ("topics.delete", name.to_string(), none()),
-        MetaCommand::CreateSubscription(new) => ("subscriptions.create", new.name.to_string(), none()),
-        MetaCommand::UpdateSubscription(change) => ("subscriptions.update", change.name.to_string(), none()),
-        MetaCommand::DeleteSubscription { name, .. } => ("subscriptions.delete", name.to_string(), none()),
-        MetaCommand::Import(command) => command.described(),
-        MetaCommand::Settings(command) => {
-            described(&command.subscription.clone().with_controls(command.controls.clone()))
-        }
-        MetaCommand::Controls(command) => command.described(),
-        MetaCommand::Cleanup(command) => command.described(),
-        MetaCommand::Assigned(command) => command.described(),
-        MetaCommand::ShareGroup(command) => command.described(),
-        MetaCommand::Schedule(command) => command.described(),
-        &MetaCommand::Hint(HintCommand::PinnedMove { group, join, leave }) => {
-            described(&MetaCommand::Replicas(ReplicaCommand::Move { group, join, leave }))
-        }
-        MetaCommand::Hint(HintCommand::Zones(change)) => ("cluster.zones", none(), change.described()),
-        MetaCommand::RestrictPushSecrets => ("access.restrict_push_secrets", none(), none()),
-        MetaCommand::Options(command) => command.topic.clone().described(command.options.clone()),
-        MetaCommand::Catalog(command) => (command.action(), command.name.clone(), "Pub/Sub".to_owned()),
-        MetaCommand::CatalogWithDetail(command, detail) => (command.action(), command.name.clone(), detail.clone()),
-        MetaCommand::Route(command) => {
-            let action = match **command {
-                RouteCommand::Create { .. } => "subscriptions.create",
-                RouteCommand::Update { .. } => "subscriptions.update",
-            };
-            (action, command.subscription().to_string(), "route".to_owned())
-        }
-        MetaCommand::Node(command) => match command {
-            NodeCommand::Register { node, .. } => ("nodes.register", node.to_string(), none()),
-            NodeCommand::Join { info } => ("nodes.join", info.peer_address.clone(), none()),
-            NodeCommand::Drain { node, .. } => ("nodes.drain", node.to_string(), none()),
-            NodeCommand::SetKafkaAddress { node, .. } => ("nodes.register", node.to_string(), none()),
-            NodeCommand::Undrain { node } => ("nodes.undrain", node.to_string(), none()),
-            NodeCommand::Remove { node } => ("nodes.remove", node.to_string(), none()),
-        },
-        MetaCommand::Replicas(command) => match command {
-            ReplicaCommand::Bootstrap { .. } => ("replicas.found", none(), none()),
-            ReplicaCommand::Move { group, join, leave } => {
-                let node =
-                    |node: &Option<crate::ids::NodeId>| node.map_or_else(|| "none".to_owned(), |it| it.to_string());
-                ("replicas.move", group.to_string(), format!("from node {} to node {}", node(leave), node(join)))
-            }
-            ReplicaCommand::CancelMove { group } => ("replicas.cancel_move", group.to_string(), none()),
-            ReplicaCommand::Moved { group, .. } => ("replicas.moved", group.to_string(), none()),
-            ReplicaCommand::Prefer { group, node } => ("replicas.prefer", group.to_string(), format!("node {node}")),
-        },
-        MetaCommand::Access(command) => match &command.change {
-            AccessChange::SetMode(mode) => ("access.mode", mode.to_string(), none()),
-            AccessChange::AddKey { name, key } => ("access.key.create", name.to_string(), key.hash.fingerprint()),
-            AccessChange::SetPassword { user, password, .. } => {
-                let user: String = user.chars().take(crate::access::USER_BYTES_MAX).collect();
-                (
-                    "access.password.set",
-                    password.key.to_string(),
-                    format!("{}, user {user}", password.secret.fingerprint()),
-                )
-            }
-            AccessChange::RevokeKey { name, fingerprint } => {
-                // Truncated to the length of a fingerprint, in case the user pasted the whole key.
-                ("access.key.revoke", name.to_string(), fingerprint.chars().take(FINGERPRINT_CHARACTERS).collect())
-            }
-            AccessChange::Grant { caller, grant } => {
-                ("access.grant", caller.to_string(), format!("{} on {}", grant.role, grant.pattern))
-            }
-            AccessChange::Revoke { caller, role, pattern } => {
-                let role = role.map_or_else(|| "every role".to_owned(), |role| role.to_string());
-                let on = pattern.as_ref().map_or_else(|| "everything".to_owned(), ToString::to_string);
-                ("access.revoke", caller.to_string(), format!("{role} on {on}"))
-            }
-            AccessChange::Invite { .. } => ("nodes.invite", none(), none()),
-            AccessChange::AnnounceAuthority { .. } => ("access.ca.rotate", none(), "announced".to_owned()),
-            AccessChange::ChangeAuthority => ("access.ca.rotate", none(), "changed".to_owned()),
-            AccessChange::SetQuota { scope, limits } => {
-                let limits = limits.iter().map(|(resource, limit)| format!("{resource} {limit}"));
-                ("access.quota", scope.to_string(), limits.collect::<Vec<_>>().join(", "))
-            }
-        },
-        MetaCommand::Certificates(CertificateCommand::Enroll { info, .. }) => {
-            ("nodes.join", info.peer_address.clone(), "with an invitation".to_owned())
-        }
-        // Only nodes propose these commands, never clients.
-        MetaCommand::SetClusterId(_)
-        | MetaCommand::SkipIds
-        | MetaCommand::Hint(HintCommand::SagaSteps { .. })
-        | MetaCommand::Certificates(_)
-        | MetaCommand::AuditedCommand(_)
-        | MetaCommand::Attributed(..)
-        | MetaCommand::Note(_)
-        | MetaCommand::AuditPublished { .. } => ("nodes", none(), none()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::access::{Caller, Grant, Pattern, Role};
-    use crate::meta::AccessCommand;
+    use crate::meta::{AccessCommand, NodeCommand};
     use crate::reason::Reason;
 
     fn grant(to: &str) -> MetaCommand {

@@ -140,37 +140,7 @@ impl MetaMachine {
             ImportCommand::Change(topic, _) if self.imports.get(&topic).is_none_or(|import| import.is_finished) => {
                 Err(MetaRejected::ImportRefused { why: format!("topic {topic} was promoted or deleted") })
             }
-            ImportCommand::Change(_, ImportChange::Resource(change)) => self.change_resource(change),
-            ImportCommand::Change(_, ImportChange::Route(command)) => self.apply_to_routes(command),
-            ImportCommand::Change(_, ImportChange::Document(command)) => self.change_catalog(command),
-            ImportCommand::Change(topic, ImportChange::DeduplicationWindow(ms)) => self.import_window(topic, ms),
-            ImportCommand::Change(topic, ImportChange::Controls(name, controls)) => {
-                self.import_controls(topic, &name, controls, false)
-            }
-            ImportCommand::Change(topic, ImportChange::ControlsWithUnseenSecret(name, controls)) => {
-                self.import_controls(topic, &name, controls, true)
-            }
-            ImportCommand::Change(topic, ImportChange::KafkaSettings(settings)) => {
-                self.import_kafka_settings(topic, settings)
-            }
-            ImportCommand::Change(topic, ImportChange::Settings(name, new)) => self.import_settings(topic, &name, new),
-            ImportCommand::Change(topic, ImportChange::Owners(name, new)) => self.import_owners(topic, &name, new),
-            ImportCommand::Change(topic, ImportChange::LeaderEpochBase(base)) => {
-                Ok(self.import_leader_epoch_base(topic, base))
-            }
-            ImportCommand::Change(topic, ImportChange::Cleanup(change, kafka)) => {
-                self.import_cleanup(topic, change, kafka)
-            }
-            ImportCommand::Change(topic, ImportChange::CleanupWithUnhandled(change, kafka, unhandled)) => {
-                self.import_cleanup(topic, CleanupChange { unhandled: Some(unhandled), ..change }, kafka)
-            }
-            ImportCommand::Change(topic, ImportChange::ShareGroup(name, group, settings)) => {
-                self.import_share_group(topic, &name, group, settings)
-            }
-            ImportCommand::Change(_, ImportChange::ShareSettings(group, settings)) => {
-                self.import_share_settings(group, settings)
-            }
-            ImportCommand::Change(topic, ImportChange::Schedules(changes)) => self.import_schedules(topic, changes),
+            ImportCommand::Change(topic, change) => self.import_change(topic, change),
             ImportCommand::Synced(topics, time_ms) => {
                 Ok(self.change_imports(&topics, |it| it.synced_ms = it.synced_ms.max(time_ms)))
             }
@@ -186,6 +156,31 @@ impl MetaMachine {
                 self.pause_imported_senders(topic);
                 Ok(self.finish_import(topic))
             }
+        }
+    }
+
+    /// Applies a change to a topic whose import is still running.
+    fn import_change(&mut self, topic: TopicId, change: ImportChange) -> Result<MetaReply, MetaRejected> {
+        match change {
+            ImportChange::Resource(change) => self.change_resource(change),
+            ImportChange::Route(command) => self.apply_to_routes(command),
+            ImportChange::Document(command) => self.change_catalog(command),
+            ImportChange::DeduplicationWindow(ms) => self.import_window(topic, ms),
+            ImportChange::Controls(name, controls) => self.import_controls(topic, &name, controls, false),
+            ImportChange::ControlsWithUnseenSecret(name, controls) => {
+                self.import_controls(topic, &name, controls, true)
+            }
+            ImportChange::KafkaSettings(settings) => self.import_kafka_settings(topic, settings),
+            ImportChange::Settings(name, new) => self.import_settings(topic, &name, new),
+            ImportChange::Owners(name, new) => self.import_owners(topic, &name, new),
+            ImportChange::LeaderEpochBase(base) => Ok(self.import_leader_epoch_base(topic, base)),
+            ImportChange::Cleanup(change, kafka) => self.import_cleanup(topic, change, kafka),
+            ImportChange::CleanupWithUnhandled(change, kafka, unhandled) => {
+                self.import_cleanup(topic, CleanupChange { unhandled: Some(unhandled), ..change }, kafka)
+            }
+            ImportChange::ShareGroup(name, group, settings) => self.import_share_group(topic, &name, group, settings),
+            ImportChange::ShareSettings(group, settings) => self.import_share_settings(group, settings),
+            ImportChange::Schedules(changes) => self.import_schedules(topic, changes),
         }
     }
 

@@ -305,6 +305,7 @@ impl MetaRejected {
     }
 
     /// Machine-readable error details, such as the field, its value and its limit.
+    #[expect(clippy::too_many_lines, reason = "a flat table of errors")]
     pub fn metadata(&self) -> Vec<(&'static str, String)> {
         let bounded = |field: &str, value: u64, limit: u64| {
             vec![("field", field.to_owned()), ("value", value.to_string()), ("limit", limit.to_string())]

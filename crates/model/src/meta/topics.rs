@@ -16,6 +16,7 @@ pub mod unhandled;
 use std::sync::Arc;
 
 use super::cleanup::Cleanup;
+use super::kafka_settings::KafkaSettings;
 use super::requests::{Request, RequestKind};
 use super::topic_options::TopicOptions;
 use super::{MetaMachine, MetaRejected, MetaReply, NewTopic, Retention, TopicChange, TopicState, labels};
@@ -126,22 +127,8 @@ impl MetaMachine {
         let Some(topic) = self.topics.get(name) else {
             return Err(MetaRejected::TopicNotFound { name: name.clone() });
         };
-        if let Some(presented) = change.etag.filter(|presented| *presented != topic.etag) {
-            return Err(MetaRejected::EtagMismatch { name: name.clone(), current: topic.etag, presented });
-        }
-        if let Some(bytes) = change.max_message_bytes {
-            check_max_message_bytes(bytes)?;
-        }
-        if let Some(labels) = &change.labels {
-            labels::check(labels)?;
-        }
-        window_ms.map_or(Ok(()), deduplication::check)?;
-        if let Some(settings) = &kafka {
-            self.check_kafka_settings(Some(topic.id), topic.id.is_keyed(), settings)?;
-            settings.check_retention(change.retention.unwrap_or(topic.retention))?;
-        } else if let Some(retention) = change.retention {
-            self.kafka_settings(topic.id).check_retention(retention)?;
-        }
+        self.check_update(topic, &change, window_ms, kafka.as_ref())?;
+
         let mut changed = TopicState::clone(topic);
         let cleanup_change = cleanup_change.unwrap_or_default();
         let age_ms = changed.retention.age_ms.filter(|_| cleanup_change.is_queue != Some(true));
@@ -152,28 +139,18 @@ impl MetaMachine {
         if let Some(factor) = change.replication_factor {
             changed.replication_factor = self.replication_factor(Some(factor))?;
         }
-        let more = change.partitions.map_or(Ok(0), |asked| more_partitions(changed.partition_count(), asked))?;
-        if more > 0 {
-            let present = changed.partition_count();
-            if changed.id.is_keyed() {
-                return Err(MetaRejected::KeyedPartitions { asked: present + more, present });
-            }
-            if changed.id.has_fixed_placement() {
-                let partitioner = changed.id.partitioner();
-                let why = format!("a topic with the partitioner {partitioner} keeps the {present} it was created with");
-                return Err(MetaRejected::Setting { field: "partitions".to_owned(), why });
-            }
-            self.check_capacity(more)?;
-            self.replication_factor(Some(changed.replication_factor))?;
-            let new = changed.partition_count()..changed.partition_count() + more;
-            changed.partitions.extend(self.place(changed.id, new, changed.replication_factor));
+        if let Some(asked) = change.partitions {
+            self.add_partitions(&mut changed, asked)?;
         }
+
+        // Nothing can fail from here on.
         changed.max_message_bytes = change.max_message_bytes.unwrap_or(changed.max_message_bytes);
         changed.labels = change.labels.unwrap_or(changed.labels);
         let is_window_changed = window_ms.is_some_and(|window_ms| self.set_window(changed.id, window_ms));
         let is_kafka_changed = kafka.is_some_and(|settings| self.set_kafka_settings(changed.id, settings));
         let is_cleanup_changed = self.set_cleanup(changed.id, cleanup, cleanup_change.compacts_now);
         let is_option_changed = is_window_changed || is_kafka_changed || is_cleanup_changed;
+
         // An update that changes nothing leaves the etag alone, so that repeating one is harmless.
         if is_option_changed || self.topics.get(name).is_none_or(|topic| changed != **topic) {
             self.version += 1;
@@ -183,6 +160,58 @@ impl MetaMachine {
         self.requests.remember(request, topic.id);
         self.topics.insert(change.name, Arc::clone(&topic));
         Ok(MetaReply::TopicUpdated { topic })
+    }
+
+    /// Checks an update's etag and its single values, and that its retention fits the topic's Kafka settings.
+    fn check_update(
+        &self,
+        topic: &TopicState,
+        change: &TopicChange,
+        window_ms: Option<u64>,
+        kafka: Option<&KafkaSettings>,
+    ) -> Result<(), MetaRejected> {
+        if let Some(presented) = change.etag.filter(|presented| *presented != topic.etag) {
+            return Err(MetaRejected::EtagMismatch { name: change.name.clone(), current: topic.etag, presented });
+        }
+
+        if let Some(bytes) = change.max_message_bytes {
+            check_max_message_bytes(bytes)?;
+        }
+        if let Some(labels) = &change.labels {
+            labels::check(labels)?;
+        }
+        window_ms.map_or(Ok(()), deduplication::check)?;
+
+        if let Some(settings) = kafka {
+            self.check_kafka_settings(Some(topic.id), topic.id.is_keyed(), settings)?;
+            settings.check_retention(change.retention.unwrap_or(topic.retention))?;
+        } else if let Some(retention) = change.retention {
+            self.kafka_settings(topic.id).check_retention(retention)?;
+        }
+        Ok(())
+    }
+
+    /// Places new partitions until `topic` has as many as `asked`. It allocates their ids only after its last check.
+    fn add_partitions(&mut self, topic: &mut TopicState, asked: u32) -> Result<(), MetaRejected> {
+        let present = topic.partition_count();
+        let more = more_partitions(present, asked)?;
+        if more == 0 {
+            return Ok(());
+        }
+
+        if topic.id.is_keyed() {
+            return Err(MetaRejected::KeyedPartitions { asked, present });
+        }
+        if topic.id.has_fixed_placement() {
+            let partitioner = topic.id.partitioner();
+            let why = format!("a topic with the partitioner {partitioner} keeps the {present} it was created with");
+            return Err(MetaRejected::Setting { field: "partitions".to_owned(), why });
+        }
+        self.check_capacity(more)?;
+        self.replication_factor(Some(topic.replication_factor))?;
+
+        topic.partitions.extend(self.place(topic.id, present..asked, topic.replication_factor));
+        Ok(())
     }
 
     pub(super) fn delete_topic(&mut self, request_id: &str, name: &TopicName) -> Result<MetaReply, MetaRejected> {

@@ -127,10 +127,8 @@ fn certificate_encodings_are_stable() {
     assert_eq!(encoded, golden);
 }
 
-/// Golden bytes of a checkpoint and a cluster map with one value of each kind. If this test fails, stored data can no
-/// longer be read.
-#[test]
-fn the_encoding_of_a_cluster_with_every_access_setting_is_stable() {
+/// Four nodes, a topic with a move in progress, an invitation, a quota, a CA and a node's certificate.
+fn cluster_with_every_access_setting() -> Cluster {
     let mut cluster = Cluster::new();
     for number in 1..=4 {
         cluster
@@ -161,7 +159,14 @@ fn the_encoding_of_a_cluster_with_every_access_setting_is_stable() {
     cluster.certify(CertificateCommand::Bootstrap { authority: vec![1], key: PrivateKey::new(vec![2]) }).unwrap();
     cluster.certify(CertificateCommand::Request { node: NodeId::new(1), public_key: vec![4] }).unwrap();
     cluster.issue(1, 4);
+    cluster
+}
 
+/// Golden bytes of a checkpoint and a cluster map with one value of each kind. If this test fails, stored data can no
+/// longer be read.
+#[test]
+fn the_encoding_of_a_cluster_with_every_access_setting_is_stable() {
+    let cluster = cluster_with_every_access_setting();
     let checkpoint = cluster.0.checkpoint();
     assert_eq!(Machine::restore(MachineKind::Meta, &checkpoint).as_ref(), Ok(&cluster.0));
     insta::assert_snapshot!(hex(&checkpoint), @r"

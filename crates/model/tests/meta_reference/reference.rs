@@ -47,47 +47,13 @@ pub(crate) struct Reference {
 impl Reference {
     pub(crate) fn apply(&mut self, command: &MetaCommand) -> Result<(), Reason> {
         match command.clone() {
-            MetaCommand::Node(NodeCommand::Register { node, info }) => {
-                let NodeInfo { client_address, store_id, .. } = info;
-                if let Some((_, registered)) = self.stores.get(&node)
-                    && *registered != store_id
-                {
-                    return Err(Reason::StoreMismatch);
-                }
-                let info = (client_address, store_id);
-                if self.stores.insert(node, info.clone()) != Some(info) {
-                    self.version += 1;
-                }
-            }
-            MetaCommand::CreateTopic(NewTopic {
-                request_id,
-                name,
-                partitions,
-                replication_factor,
-                max_message_bytes,
-                ..
-            }) => {
-                if let Some(done) = self.repeated("create", &name, &request_id) {
-                    return done;
-                }
-                if self.topics.contains_key(&name) {
-                    return Err(Reason::TopicExists);
-                }
-                let nodes = self.stores.len() as u32;
-                let replicas = replication_factor.unwrap_or(if nodes >= 3 { 3 } else { 1 });
-                if partitions == 0 || max_message_bytes == 0 || replicas == 0 {
-                    return Err(Reason::InvalidArgument);
-                }
-                if replicas > nodes {
-                    return Err(Reason::ReplicationFactorTooHigh);
-                }
-                self.version += 1;
-                let etag = self.version;
-                self.topics_ever += 1;
-                let plain = Plain { id: self.topics_ever, etag, partitions, replicas, max_message_bytes };
-                self.done.insert(("create", name.clone(), request_id), plain.id);
-                self.topics.insert(name, plain);
-            }
+            MetaCommand::Node(NodeCommand::Register { node, info }) => self.register(node, info),
+            MetaCommand::CreateTopic(new) => self.create_topic(new),
+            MetaCommand::UpdateTopic(change) => self.update_topic(change),
+            MetaCommand::DeleteTopic { request_id, name } => self.delete_topic(request_id, name),
+            MetaCommand::CreateSubscription(new) => self.create_subscription(new),
+            MetaCommand::UpdateSubscription(change) => self.update_subscription(change),
+            MetaCommand::DeleteSubscription { request_id, name } => self.delete_subscription(&request_id, &name),
             // The reference model doesn't cover these commands; other tests do.
             MetaCommand::Node(_)
             | MetaCommand::Replicas(_)
@@ -116,70 +82,94 @@ impl Reference {
             | MetaCommand::AuditPublished { .. } => {
                 unreachable!("not among the commands to try")
             }
-            MetaCommand::UpdateTopic(TopicChange {
-                request_id,
-                name,
-                etag,
-                partitions,
-                replication_factor,
-                max_message_bytes,
-                ..
-            }) => {
-                if let Some(done) = self.repeated("update", &name, &request_id) {
-                    return done;
-                }
-                let Some(topic) = self.topics.get_mut(&name) else {
-                    return Err(Reason::TopicNotFound);
-                };
-                if etag.is_some_and(|etag| etag != topic.etag) {
-                    return Err(Reason::EtagMismatch);
-                }
-                let changed = Plain {
-                    partitions: partitions.unwrap_or(topic.partitions),
-                    replicas: replication_factor.unwrap_or(topic.replicas),
-                    max_message_bytes: max_message_bytes.unwrap_or(topic.max_message_bytes),
-                    ..*topic
-                };
-                if changed.max_message_bytes == 0 || changed.replicas == 0 {
-                    return Err(Reason::InvalidArgument);
-                }
-                if changed.replicas > self.stores.len() as u32 {
-                    return Err(Reason::ReplicationFactorTooHigh);
-                }
-                if changed.partitions < topic.partitions {
-                    return Err(Reason::InvalidArgument);
-                }
-                if changed != *topic {
-                    self.version += 1;
-                    *topic = Plain { etag: self.version, ..changed };
-                }
-                self.done.insert(("update", name, request_id), topic.id);
-            }
-            MetaCommand::DeleteTopic { request_id, name } => {
-                if !request_id.is_empty() && self.done.contains_key(&("delete", name.clone(), request_id.clone())) {
-                    return Ok(());
-                }
-                let topic = self.topics.get(&name).ok_or(Reason::TopicNotFound)?.id;
-                if self.subscriptions.values().any(|it| it.dead_letter.is_some_and(|(to, _)| to == topic)) {
-                    return Err(Reason::TopicInUse);
-                }
-                self.topics.remove(&name);
-                self.subscriptions.retain(|_, it| it.topic != topic);
-                self.version += 1;
-                self.done.insert(("delete", name, request_id), topic);
-            }
-            MetaCommand::CreateSubscription(new) => return self.create_subscription(new),
-            MetaCommand::UpdateSubscription(change) => return self.update_subscription(change),
-            MetaCommand::DeleteSubscription { request_id, name } => {
-                let request = ("delete", name.clone(), request_id.clone());
-                if !request_id.is_empty() && self.subscriptions_done.contains_key(&request) {
-                    return Ok(());
-                }
-                let subscription = self.subscriptions.remove(&name).ok_or(Reason::SubscriptionNotFound)?;
-                self.version += 1;
-                self.subscriptions_done.insert(request, subscription.id);
-            }
         }
+    }
+
+    fn register(&mut self, node: NodeId, info: NodeInfo) -> Result<(), Reason> {
+        let NodeInfo { client_address, store_id, .. } = info;
+        if let Some((_, registered)) = self.stores.get(&node)
+            && *registered != store_id
+        {
+            return Err(Reason::StoreMismatch);
+        }
+        let info = (client_address, store_id);
+        if self.stores.insert(node, info.clone()) != Some(info) {
+            self.version += 1;
+        }
+        Ok(())
+    }
+
+    fn create_topic(&mut self, new: NewTopic) -> Result<(), Reason> {
+        let NewTopic { request_id, name, partitions, replication_factor, max_message_bytes, .. } = new;
+        if let Some(done) = self.repeated("create", &name, &request_id) {
+            return done;
+        }
+        if self.topics.contains_key(&name) {
+            return Err(Reason::TopicExists);
+        }
+        let nodes = self.stores.len() as u32;
+        let replicas = replication_factor.unwrap_or(if nodes >= 3 { 3 } else { 1 });
+        if partitions == 0 || max_message_bytes == 0 || replicas == 0 {
+            return Err(Reason::InvalidArgument);
+        }
+        if replicas > nodes {
+            return Err(Reason::ReplicationFactorTooHigh);
+        }
+        self.version += 1;
+        let etag = self.version;
+        self.topics_ever += 1;
+        let plain = Plain { id: self.topics_ever, etag, partitions, replicas, max_message_bytes };
+        self.done.insert(("create", name.clone(), request_id), plain.id);
+        self.topics.insert(name, plain);
+        Ok(())
+    }
+
+    fn update_topic(&mut self, change: TopicChange) -> Result<(), Reason> {
+        let TopicChange { request_id, name, etag, partitions, replication_factor, max_message_bytes, .. } = change;
+        if let Some(done) = self.repeated("update", &name, &request_id) {
+            return done;
+        }
+        let Some(topic) = self.topics.get_mut(&name) else {
+            return Err(Reason::TopicNotFound);
+        };
+        if etag.is_some_and(|etag| etag != topic.etag) {
+            return Err(Reason::EtagMismatch);
+        }
+        let changed = Plain {
+            partitions: partitions.unwrap_or(topic.partitions),
+            replicas: replication_factor.unwrap_or(topic.replicas),
+            max_message_bytes: max_message_bytes.unwrap_or(topic.max_message_bytes),
+            ..*topic
+        };
+        if changed.max_message_bytes == 0 || changed.replicas == 0 {
+            return Err(Reason::InvalidArgument);
+        }
+        if changed.replicas > self.stores.len() as u32 {
+            return Err(Reason::ReplicationFactorTooHigh);
+        }
+        if changed.partitions < topic.partitions {
+            return Err(Reason::InvalidArgument);
+        }
+        if changed != *topic {
+            self.version += 1;
+            *topic = Plain { etag: self.version, ..changed };
+        }
+        self.done.insert(("update", name, request_id), topic.id);
+        Ok(())
+    }
+
+    fn delete_topic(&mut self, request_id: String, name: TopicName) -> Result<(), Reason> {
+        if !request_id.is_empty() && self.done.contains_key(&("delete", name.clone(), request_id.clone())) {
+            return Ok(());
+        }
+        let topic = self.topics.get(&name).ok_or(Reason::TopicNotFound)?.id;
+        if self.subscriptions.values().any(|it| it.dead_letter.is_some_and(|(to, _)| to == topic)) {
+            return Err(Reason::TopicInUse);
+        }
+        self.topics.remove(&name);
+        self.subscriptions.retain(|_, it| it.topic != topic);
+        self.version += 1;
+        self.done.insert(("delete", name, request_id), topic);
         Ok(())
     }
 
@@ -235,6 +225,17 @@ impl Reference {
         }
         self.subscriptions_done.insert(("update", name.clone(), request_id), present.id);
         self.subscriptions.insert(name, changed);
+        Ok(())
+    }
+
+    fn delete_subscription(&mut self, request_id: &str, name: &SubscriptionName) -> Result<(), Reason> {
+        let request = ("delete", name.clone(), request_id.to_owned());
+        if !request_id.is_empty() && self.subscriptions_done.contains_key(&request) {
+            return Ok(());
+        }
+        let subscription = self.subscriptions.remove(name).ok_or(Reason::SubscriptionNotFound)?;
+        self.version += 1;
+        self.subscriptions_done.insert(request, subscription.id);
         Ok(())
     }
 

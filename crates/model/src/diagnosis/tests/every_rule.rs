@@ -55,6 +55,7 @@ fn found(facts: &Facts) -> Vec<Finding> {
 }
 
 /// `None` for the rule that needs no facts.
+#[expect(clippy::too_many_lines, reason = "a flat table of rules")]
 fn provoke(rule: Rule) -> Option<Facts> {
     let name = || "orders".to_owned();
     Some(match rule {

@@ -17,7 +17,7 @@ use crate::meta::details::Details;
 use crate::meta::formats::Sections;
 use crate::meta::formats::parts::Parts;
 use crate::meta::import::Imports;
-use crate::meta::maps::{Changes, changes};
+use crate::meta::maps::{Changes, TopicTable, changes};
 use crate::meta::schedules::{Schedule, Schedules};
 use crate::meta::{ClusterMap, NodeInfo, Owners, PartitionState, Routes, SubscriptionInfo, Tombstones, TopicState};
 use crate::names::{ScheduleName, SubscriptionName, TopicName};
@@ -28,6 +28,9 @@ use crate::partition::Payload;
 pub const DIFFERENCE_FORMAT: u8 = 4;
 
 const WHAT: &str = "difference of cluster maps";
+
+/// For each topic, the index and the new state of each partition that has changed.
+type PartitionChanges = Vec<(TopicName, Vec<(u32, PartitionState)>)>;
 
 /// An `Option` is `None` if that part is unchanged.
 #[derive(Serialize, Deserialize)]
@@ -43,7 +46,7 @@ struct Difference {
     draining: Changes<NodeId, Option<NodeId>>,
     topics: Changes<TopicName, Arc<TopicState>>,
     /// Of the topics in which nothing else has changed.
-    partitions: Vec<(TopicName, Vec<(u32, PartitionState)>)>,
+    partitions: PartitionChanges,
     subscriptions: Changes<SubscriptionName, Arc<SubscriptionInfo>>,
     tombstones: Option<Tombstones>,
     access: Option<(Arc<Access>, Passwords)>,
@@ -99,33 +102,19 @@ impl ClusterMap {
     /// The map that differs from this one as [`ClusterMap::encode_difference`] has said.
     pub fn with_difference(&self, bytes: &[u8]) -> Result<Self, CodecError> {
         let it: Difference = codec::decode(WHAT, DIFFERENCE_FORMAT, CHECKPOINT_BYTES_MAX, bytes)?;
-        let malformed = |detail| CodecError::Malformed { what: WHAT, detail };
         if it.base != self.version {
             return Err(malformed(format!("it follows version {}, not {}", it.base, self.version)));
         }
+
         let mut topics = self.topics.clone();
         topics.apply(it.topics);
-        for (name, partitions) in it.partitions {
-            let unknown = |index: u32| malformed(format!("partition {name}/{index} is unknown"));
-            let mut topic = topics.get(&name).cloned().ok_or_else(|| unknown(0))?;
-            for (index, state) in partitions {
-                let old = Arc::make_mut(&mut topic).partitions.get_mut(index as usize);
-                *old.ok_or_else(|| unknown(index))? = state;
-            }
-            topics.insert(name, topic);
-        }
+        replace_partitions(&mut topics, it.partitions)?;
         let mut subscriptions = self.subscriptions.clone();
         subscriptions.apply(it.subscriptions);
-        let decoded = it.parts.map(|encoded| Parts::decode(&encoded)).transpose()?;
-        let mut parts = decoded.map_or_else(
-            || Arc::clone(&self.parts),
-            |(parts, _)| Arc::new(Parts { schedules: self.schedules().clone(), ..parts }),
-        );
-        for (name, schedule) in it.schedules {
-            Arc::make_mut(&mut parts).schedules.set(name, schedule);
-        }
+        let parts = self.parts_with_changes(it.parts.as_deref(), it.schedules)?;
         let access =
             it.access.map(|(access, passwords)| Arc::new(Access { passwords, ..Arc::unwrap_or_clone(access) }));
+
         let head = MapHead {
             version: it.version,
             level: it.level,
@@ -152,6 +141,40 @@ impl ClusterMap {
         };
         Ok(Self::new(head, sections, Some(self)))
     }
+
+    /// This map's parts after a difference. `encoded` replaces all of them except the schedules, which change singly.
+    fn parts_with_changes(
+        &self,
+        encoded: Option<&[Payload]>,
+        schedules: Changes<ScheduleName, Arc<Schedule>>,
+    ) -> Result<Arc<Parts>, CodecError> {
+        let decoded = encoded.map(Parts::decode).transpose()?;
+        let mut parts = decoded.map_or_else(
+            || Arc::clone(&self.parts),
+            |(parts, _)| Arc::new(Parts { schedules: self.schedules().clone(), ..parts }),
+        );
+        for (name, schedule) in schedules {
+            Arc::make_mut(&mut parts).schedules.set(name, schedule);
+        }
+        Ok(parts)
+    }
+}
+
+fn replace_partitions(topics: &mut TopicTable, changes: PartitionChanges) -> Result<(), CodecError> {
+    for (name, partitions) in changes {
+        let unknown = |index: u32| malformed(format!("partition {name}/{index} is unknown"));
+        let mut topic = topics.get(&name).cloned().ok_or_else(|| unknown(0))?;
+        for (index, state) in partitions {
+            let old = Arc::make_mut(&mut topic).partitions.get_mut(index as usize);
+            *old.ok_or_else(|| unknown(index))? = state;
+        }
+        topics.insert(name, topic);
+    }
+    Ok(())
+}
+
+fn malformed(detail: String) -> CodecError {
+    CodecError::Malformed { what: WHAT, detail }
 }
 
 fn without_schedules(parts: &Parts) -> Parts {

@@ -216,6 +216,7 @@ impl SubscriptionRejected {
     }
 
     /// Machine-readable error details, such as the field, its value and its limit.
+    #[expect(clippy::too_many_lines, reason = "a flat table of errors")]
     pub fn metadata(&self) -> Vec<(&'static str, String)> {
         let field = |name: &str| ("field", name.to_owned());
         let bounded = |name: &str, value: u64, limit: u64| {
