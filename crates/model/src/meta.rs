@@ -92,7 +92,7 @@ pub enum MetaReply {
         /// Version of the cluster map that contains the node.
         version: u64,
     },
-    /// The topic exists.
+    /// The topic was created, by this command or by an earlier attempt of the same request.
     TopicCreated {
         /// The topic.
         topic: Arc<TopicState>,
@@ -109,7 +109,7 @@ pub enum MetaReply {
         /// The deleted topic's id.
         topic: TopicId,
     },
-    /// The subscription exists.
+    /// The subscription was created, by this command or by an earlier attempt of the same request.
     SubscriptionCreated {
         /// The subscription.
         subscription: Arc<SubscriptionInfo>,
@@ -222,7 +222,8 @@ impl MetaMachine {
         self.cluster_map_after(None)
     }
 
-    /// Like [`MetaMachine::cluster_map`]. Shares the index of API keys with the `previous` map, if that is possible.
+    /// Like [`MetaMachine::cluster_map`]. If the access control state hasn't changed since the `previous` map, the new
+    /// map reuses that map's index of API keys instead of building one.
     pub fn cluster_map_after(&self, previous: Option<&ClusterMap>) -> ClusterMap {
         let head = MapHead {
             version: self.version,
@@ -271,6 +272,7 @@ impl MetaMachine {
     /// Applies a command without checking invariants. A command that wraps another one calls this for the inner one.
     fn apply_command(&mut self, command: MetaCommand) -> Applied {
         let before = self.version;
+
         let outcome = match command {
             MetaCommand::Node(command) => self.apply_to_nodes(command),
             MetaCommand::Replicas(command) => self.apply_to_replicas(command).map_err(MetaRejected::from),
@@ -287,7 +289,7 @@ impl MetaMachine {
             MetaCommand::AuditedCommand(asked) => return self.apply_audited(asked, None),
             MetaCommand::Attributed(asked, attribution) => return self.apply_audited(asked, Some(&attribution)),
             MetaCommand::AuditPublished { next } => Ok(self.audit_published(next)),
-            // An audit note without a caller is ignored. `apply_audited` records those with one.
+            // An audit note without a caller is ignored. `apply_audited` records a note that has a caller.
             MetaCommand::Note(_) => Ok(self.reply_with_version(false)),
             MetaCommand::Route(command) => self.apply_to_routes(*command),
             MetaCommand::Catalog(command) => self.change_catalog(*command),
@@ -305,6 +307,7 @@ impl MetaMachine {
             MetaCommand::CatalogWithDetail(command, _) => return self.apply_command(MetaCommand::Catalog(command)),
             MetaCommand::RestrictPushSecrets => Ok(self.restrict_push_secrets()),
         };
+
         self.conclude(before, outcome)
     }
 
@@ -369,7 +372,7 @@ impl MetaMachine {
         self.reply_with_version(is_first)
     }
 
-    /// Allocates groups and replicas for new partitions of a topic.
+    /// Chooses the nodes for new partitions of a topic, and allocates the ids of their Raft groups and replicas.
     fn place(&mut self, topic: TopicId, partitions: Range<u32>, replication_factor: u32) -> Vec<PartitionState> {
         let placed = nodes::placement::place(&self.nodes.open(), &self.topics, topic, partitions, replication_factor);
         placed.into_iter().map(|nodes| self.allocate_partition(nodes)).collect()

@@ -100,13 +100,15 @@ pub enum AccessChange {
 impl MetaMachine {
     pub(super) fn change_access(&mut self, command: AccessCommand) -> Result<MetaReply, MetaRejected> {
         if self.access.mode == AccessMode::Closed {
-            self.check_right(&command.by, &command.change)?;
+            self.authorize_change(&command.by, &command.change)?;
         }
         self.change_access_authorized(command)
     }
 
-    /// Whether a command revokes a key whose name the caller administers. From feature level 3 on, grants that others
-    /// gave to the key can't prevent that, except those on `*`, which only an administrator can give.
+    /// Whether a command revokes a key whose name matches a pattern on which the caller may grant access.
+    ///
+    /// From feature level 3 on, the caller may revoke such a key even if others have given it grants that the caller
+    /// lacks. A key with a grant on `*` is excepted, because only an administrator can give that grant.
     pub(super) fn revokes_own_key(&self, AccessCommand { by, change }: &AccessCommand) -> bool {
         let (access, AccessChange::RevokeKey { name, .. }) = (&self.access, change) else { return false };
         let manages = |by| access.is_known(by) && access.allows(by, Permission::AccessGrant, name.as_str()).is_some();
@@ -114,6 +116,7 @@ impl MetaMachine {
         by.iter().any(manages) && access.grants_of(&key).all(|grant| grant.pattern != Pattern::everything())
     }
 
+    /// Applies a change whose permission is already checked. If the change is rejected, the earlier state is restored.
     pub(super) fn change_access_authorized(&mut self, command: AccessCommand) -> Result<MetaReply, MetaRejected> {
         let AccessCommand { by, change } = command;
         if let AccessChange::SetPassword { user, password, .. } = &change {
@@ -132,6 +135,7 @@ impl MetaMachine {
         Ok(self.reply_with_version(changed))
     }
 
+    /// Checks that a user name for SCRAM is valid, and doesn't belong to another key's password.
     fn check_user(&self, user: &str, key: &KeyName) -> Result<(), MetaRejected> {
         let why = if !(1..=USER_BYTES_MAX).contains(&user.len()) || user.contains(char::is_control) {
             format!("has {} bytes; expected 1 to {USER_BYTES_MAX}, without control characters", user.len())
@@ -176,7 +180,7 @@ impl MetaMachine {
 
     /// Authorizes a change while access control is enforced. A non-administrator may only delegate its own permissions,
     /// and manage keys that have no more than those.
-    fn check_right(&self, by: &[Caller], change: &AccessChange) -> Result<(), AccessRejected> {
+    fn authorize_change(&self, by: &[Caller], change: &AccessChange) -> Result<(), AccessRejected> {
         let access = &self.access;
         let refused = |permission| AccessRejected::NotAllowed { by: by.first().cloned(), permission };
         if by.iter().any(|by| access.is_administrator(by)) {
@@ -185,6 +189,7 @@ impl MetaMachine {
         if !by.iter().any(|by| access.is_known(by)) {
             return Err(refused(Permission::AccessChange));
         }
+
         let may_delegate = |grant: &Grant| {
             by.iter()
                 .flat_map(|by| access.grants_of(by))
@@ -195,6 +200,7 @@ impl MetaMachine {
             by.iter().any(|by| access.allows(by, Permission::AccessGrant, name.as_str()).is_some())
                 && access.grants_of(&caller).all(may_delegate)
         };
+
         let allowed = match change {
             AccessChange::SetMode(_)
             | AccessChange::Invite { .. }

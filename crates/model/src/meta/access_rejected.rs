@@ -42,7 +42,7 @@ pub enum AccessRejected {
         /// The caller.
         caller: Caller,
     },
-    /// The key was rotated, and its predecessor is still valid.
+    /// The key has as many secrets as it may have: it was rotated, and the earlier secret isn't revoked yet.
     #[error("key {name} has {SECRETS_PER_KEY_MAX} secrets, which is the limit; revoke the old one first")]
     TooManySecrets {
         /// The key's name.

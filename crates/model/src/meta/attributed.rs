@@ -19,7 +19,8 @@ use crate::reply::Reply;
 pub struct Attribution {
     /// The caller, followed by its groups. Empty: anonymous.
     pub identities: Vec<Caller>,
-    /// Whether the caller also takes over as owner of the subscription's existing access to topics.
+    /// Whether the caller *adopts* the subscription: it also becomes the owner of the access to topics that the
+    /// subscription already had, and not only of the access that this command adds.
     pub adopts: bool,
 }
 
@@ -105,6 +106,7 @@ impl MetaMachine {
         *detail = parts.collect::<Vec<_>>().join("; ");
     }
 
+    /// Restores the state from before a command that has exceeded a limit, and builds the rejection.
     fn undo(&mut self, before: MetaMachine, rejected: MetaRejected) -> Applied {
         *self = before;
         Applied { reply: Reply::Meta(Err(rejected)), changes: Vec::new(), effects: Vec::new() }
@@ -119,6 +121,7 @@ impl MetaMachine {
         Applied { reply: Reply::Meta(Ok(reply)), changes: Vec::new(), effects: vec![Effect::MapChanged] }
     }
 
+    /// Checks the state after a command against the quotas, the caller's shares, and the limits on the metadata's size.
     fn check_growth(&self, before: &MetaMachine, name: &str, attribution: &Attribution) -> Result<(), MetaRejected> {
         self.check_quotas(before, name)?;
         self.check_shares(before, &attribution.identities)?;
@@ -134,10 +137,11 @@ impl MetaMachine {
         Err(SubscriptionRejected::NoRoom { bytes, room }.into())
     }
 
-    /// Describes a subscription's topics for its audit event. The text is replicated state.
+    /// Describes a subscription's topics for its audit event. The text is replicated state, so changing it needs a new
+    /// feature level.
     fn describe_topics(&self, name: &str) -> Option<String> {
         let subscription = self.subscriptions.table.get(name)?;
-        let topic = |id: TopicId| self.named(id).map(|name| name.to_string()).unwrap_or_default();
+        let topic = |id: TopicId| self.topic_name(id).map(|name| name.to_string()).unwrap_or_default();
         let mut parts = vec![format!("reads {}", topic(subscription.topic))];
         if let Some(route) = self.routes.get(&subscription.id) {
             parts

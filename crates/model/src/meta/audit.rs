@@ -24,12 +24,12 @@ use crate::reply::Reply;
 
 /// Maximum number of unpublished events. Beyond it, changes are rejected. Urgent changes, which may make the audit
 /// topic writable again, are accepted up to twice this limit.
-const WAITING_MAX: usize = 10_000;
+const UNPUBLISHED_MAX: usize = 10_000;
 
 /// A metadata command and the caller that asked for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditedCommand {
-    /// The command's tag, copied here so that its feature level is known without decoding it.
+    /// The inner command's tag. It is repeated here, so that its feature level is known without decoding the command.
     tag: u8,
     /// The caller, such as `key:billing`. Empty: anonymous.
     caller: String,
@@ -160,7 +160,7 @@ impl MetaMachine {
             _ => return applied,
         };
         // Callers control how many denials there are, so half the queue is reserved for successful changes.
-        if !refused.is_empty() && self.audit.waiting.len() >= WAITING_MAX / 2 {
+        if !refused.is_empty() && self.audit.waiting.len() >= UNPUBLISHED_MAX / 2 {
             return applied;
         }
 
@@ -226,9 +226,9 @@ impl MetaMachine {
 fn queue_limit_for(command: &MetaCommand) -> usize {
     match command {
         // Callers can cause any number of audit notes, so these may fill only half of the audit queue.
-        MetaCommand::Note(_) => WAITING_MAX / 2,
-        command if is_urgent(command) => 2 * WAITING_MAX,
-        _ => WAITING_MAX,
+        MetaCommand::Note(_) => UNPUBLISHED_MAX / 2,
+        command if is_urgent(command) => 2 * UNPUBLISHED_MAX,
+        _ => UNPUBLISHED_MAX,
     }
 }
 
@@ -313,7 +313,7 @@ mod tests {
         machine.apply(note.clone());
         assert_eq!(waiting(&machine)[1..], [(1, "topics.purge orders".to_owned())], "the node itself leaves none");
 
-        for _ in 2..WAITING_MAX / 2 {
+        for _ in 2..UNPUBLISHED_MAX / 2 {
             ask(&mut machine, &note);
         }
         assert!(matches!(ask(&mut machine, &note), Reply::Meta(Err(why)) if why.reason() == Reason::AuditFull));
@@ -326,7 +326,7 @@ mod tests {
         ask(&mut machine, &mode(AccessMode::Observed));
         let revoked = AccessChange::Revoke { caller: "key:a".parse().unwrap(), role: None, pattern: None };
         let changes = [grant("key:a"), MetaCommand::Access(AccessCommand { by: Vec::new(), change: revoked })];
-        for change in changes.iter().cycle().take(WAITING_MAX - 1) {
+        for change in changes.iter().cycle().take(UNPUBLISHED_MAX - 1) {
             assert!(matches!(ask(&mut machine, change), Reply::Meta(Ok(_))));
         }
         let refused = ask(&mut machine, &grant("key:one-too-many"));

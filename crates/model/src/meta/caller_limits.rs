@@ -1,7 +1,8 @@
 //! Keeps one caller of a closed cluster from filling the metadata (ADR 0094).
 //!
-//! A caller's use is that of the names under which it may create resources. From [`SHARES_LEVEL`] on, each limit is a
-//! third higher, so that a caller who is alone still gets what it got before.
+//! A caller's *use* of a limit is what all resources take whose names it has the permission to create. Its *share* is
+//! the most that it may use. From [`SHARES_LEVEL`] on, each limit is a third higher, so that the share of a caller who
+//! is alone equals the earlier limit.
 
 use std::fmt;
 
@@ -17,17 +18,19 @@ use crate::limits::{
 };
 use crate::reason::Reason;
 
-/// A caller may use this multiple of what is still free.
+/// A caller may use up to this multiple of the part of a limit that stays free. So a caller who is alone gets three
+/// quarters of the limit.
 pub const USED_PER_FREE: u64 = 3;
 
 /// The most that topics, subscriptions and the catalog may take of a checkpoint. The rest is for nodes and access.
 const METADATA_BYTES_MAX: u64 = 86 << 20;
 
-/// The last part of that. Only a caller that uses less than a quarter of it gets any. The part is small, because a
-/// caller that is alone must be able to store nearly as much as without shares.
+/// The last bytes of [`METADATA_BYTES_MAX`], which are reserved for callers that use less than a quarter of this
+/// number. The reserve is small, because a caller that is alone must be able to store nearly as much as it could before
+/// there were shares.
 const METADATA_BYTES_RESERVED: u64 = 2 << 20;
 
-/// The limits whose use, together with the topics, is the size of the metadata.
+/// The limits that count bytes. The size of the metadata is the sum of their uses and of the topics' size.
 const SIZE_LIMITS: [SharedLimit; 6] = [
     SharedLimit::SubscriptionBytes,
     SharedLimit::OwnerBytes,
@@ -103,7 +106,8 @@ impl SharedLimit {
         if level >= SHARES_LEVEL { alone + alone.div_ceil(USED_PER_FREE) } else { alone }
     }
 
-    /// The total that has refused `wanted`, for the replies that don't carry it.
+    /// Infers which total `wanted` has exceeded: the one from before or from after [`SHARES_LEVEL`]. Some released
+    /// errors have no field for the limit, and their messages need it.
     pub(super) fn total_below(self, wanted: u64) -> u64 {
         self.total(if wanted > self.total(SHARES_LEVEL) { SHARES_LEVEL } else { SHARES_LEVEL - 1 })
     }
@@ -146,7 +150,8 @@ impl MetaMachine {
         limit.total(self.nodes.level)
     }
 
-    /// Returns a test of whether a caller has a permission for a name.
+    /// Returns a function that tells whether any of the caller's identities has a permission for a name. Resources for
+    /// which it does count as the caller's own.
     fn is_own(&self, identities: &[Caller]) -> impl Fn(Permission, &str) -> bool {
         move |permission, name| identities.iter().any(|it| self.access.allows(it, permission, name).is_some())
     }
@@ -155,7 +160,7 @@ impl MetaMachine {
     pub(super) fn check_shares(&self, before: &MetaMachine, identities: &[Caller]) -> Result<(), MetaRejected> {
         let Some(caller) = identities.first() else { return Ok(()) };
         let is_own = self.is_own(identities);
-        // Only a grant for all names matches the empty one. Such a caller has no others.
+        // Only a grant on `*` matches the empty name. All resources count as such a caller's own, so it has no share.
         if self.nodes.level < SHARES_LEVEL
             || self.access.mode != AccessMode::Closed
             || is_own(Permission::TopicsCreate, "")
@@ -177,7 +182,8 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// Keeps the metadata within a checkpoint. The other limits don't: the labels of topics have no total.
+    /// Refuses a change that would make the metadata too large for a checkpoint. The other limits don't prevent that,
+    /// because none of them limits the total size of the topics' labels.
     pub(super) fn check_size(&self, before: &MetaMachine, identities: &[Caller]) -> Result<(), MetaRejected> {
         let bytes = self.estimated_bytes_of_all();
         let unreserved = METADATA_BYTES_MAX - METADATA_BYTES_RESERVED;
@@ -224,6 +230,7 @@ impl MetaMachine {
         let topics = topics.filter(|it| is_own(Permission::TopicsCreate, it.name.as_str()));
         let subscriptions = self.subscriptions.table.values();
         let subscriptions = subscriptions.filter(|it| is_own(Permission::SubscriptionsCreate, it.name.as_str()));
+
         let documents = |kind: Kind, permission| self.catalog.bytes_of(kind, |name| is_own(permission, name));
         let schemas = || {
             documents(Kind::Schema, Permission::TopicsCreate)

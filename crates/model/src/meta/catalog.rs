@@ -31,7 +31,8 @@ pub struct Catalog {
 pub enum Kind {
     /// Pub/Sub settings of the topic with the same name.
     Topic,
-    /// Pub/Sub settings of the subscription with the same name, or a detached subscription.
+    /// Pub/Sub settings of the subscription with the same name. The document of a *detached* subscription stays after
+    /// the subscription itself was deleted.
     Subscription,
     /// A Pub/Sub snapshot: the saved ack state of a subscription.
     Snapshot,
@@ -129,11 +130,13 @@ impl Catalog {
         self.documents.values().all(MeasuredMap::equals_recount)
     }
 
-    /// The size of the documents of a kind whose names are accepted.
+    /// The size of those documents of a kind whose names `is_counted` accepts.
     pub(super) fn bytes_of(&self, kind: Kind, is_counted: impl Fn(&str) -> bool) -> u64 {
         self.all(kind).filter(|(name, _)| is_counted(name)).map(|(name, document)| size(name, &document.bytes)).sum()
     }
 
+    /// Checks that the document has the expected version, and that the catalog stays within its limit. A catalog that
+    /// is already above the limit may still shrink.
     fn check(&self, command: &CatalogCommand, level: u32) -> Result<(), MetaRejected> {
         let CatalogCommand { kind, name, expected, bytes, .. } = command;
         let present = self.get(*kind, name);
@@ -256,7 +259,7 @@ impl MetaMachine {
         let unused = self.catalog.retired.iter().filter(|id| self.subscriptions.table.of_topic(**id).is_empty());
         let unused = unused.filter_map(|id| self.topics.with_id(*id));
         for name in unused.map(|topic| topic.name.clone()).collect::<Vec<_>>() {
-            // Fails as long as the topic is a dead-letter topic.
+            // The deletion fails, and is tried again later, while a subscription still publishes to the topic.
             let _ = self.delete_topic("", &name);
         }
         let catalog = Arc::make_mut(&mut self.catalog);

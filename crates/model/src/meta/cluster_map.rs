@@ -61,7 +61,8 @@ pub struct ClusterMap {
     pub imports: Arc<Imports>,
     /// The callers by whose permissions subscriptions read and publish.
     pub owners: Arc<Owners>,
-    /// The owners of an exported map, which has no `owners`. `None` in a node's map, and if the source exports none.
+    /// The owners of subscriptions in a map that was exported for a backup or a mirror, whose `owners` is empty. `None`
+    /// in a node's own map, and if the source cluster exports no owners.
     pub exported_owners: Option<Arc<ExportedOwners>>,
     /// The deduplication windows that differ from the default.
     pub deduplication_windows: Arc<DeduplicationWindows>,
@@ -126,6 +127,8 @@ impl ClusterMap {
         } = head;
         let Sections { id, access, routes, catalog, imports, owners, deduplication_windows, details, parts, .. } =
             sections;
+
+        // Building the index visits all keys, so an unchanged one is reused.
         let keys_by_hash = match previous.filter(|previous| Arc::ptr_eq(&previous.access, &access)) {
             Some(previous) => Arc::clone(&previous.keys_by_hash),
             None => Arc::new(super::access::names_by_hash(&access.keys)),
@@ -201,28 +204,28 @@ impl ClusterMap {
         self.subscriptions.of_topic(topic)
     }
 
-    /// The group of a partition.
+    /// The Raft group of a partition.
     pub fn group_of(&self, partition: PartitionId) -> Option<GroupId> {
         self.partition_state(partition).map(|state| state.group)
     }
 
-    /// Group and replicas of a partition.
+    /// The Raft group and the replicas of a partition.
     pub fn partition_state(&self, partition: PartitionId) -> Option<&PartitionState> {
         self.topic_by_id(partition.topic)?.partition(partition.index)
     }
 
-    /// The partition of a group, with its replicas.
+    /// The partition of a Raft group, with its replicas.
     pub fn partition(&self, group: GroupId) -> Option<(PartitionId, &PartitionState)> {
         let partition = self.topics.partition_of(group)?;
         Some((partition, self.partition_state(partition)?))
     }
 
-    /// Every group, the metadata group first.
+    /// Every Raft group, the metadata group first.
     pub fn groups(&self) -> impl Iterator<Item = &PartitionState> {
         std::iter::once(&self.metadata).chain(self.topics.values().flat_map(|topic| &topic.partitions))
     }
 
-    /// The number of groups in which a replica is being moved.
+    /// The number of Raft groups in which a replica is being moved.
     pub fn move_count(&self) -> usize {
         usize::from(self.metadata.moving.is_some()) + self.topics.counts().moves
     }
@@ -295,9 +298,9 @@ impl ClusterMap {
     /// Encodes the map for a backup or a mirror, without owners, certificates, deduplication windows, details and
     /// parts. Topics with extended names get an alias, which [`ClusterMap::with_supplement`] reverts.
     ///
-    /// Without `with_access` it has no access control, and a format of feature level 2, which the released commands
-    /// can read. With it, a quota on a count or an extended pattern needs the format of level 3, and a password that of
-    /// level 4.
+    /// Without `with_access`, the result has no access control state, and a format that feature level 2 can read, so
+    /// all released commands can decode it. With `with_access`, a quota on a count or an extended pattern needs the
+    /// format of level 3, and a password needs the format of level 4.
     pub fn encode_for_export(&self, with_access: bool) -> Bytes {
         let access = if with_access { self.access.without_certificates() } else { Access::default() };
         let (owners, deduplication_windows, details, parts) = Default::default();
@@ -334,7 +337,7 @@ impl ClusterMap {
         map
     }
 
-    /// Gives topics other names, which must be free.
+    /// Renames topics. No other topic may have one of the new names.
     pub(super) fn rename_topics(&mut self, names: BTreeMap<TopicId, TopicName>) {
         for (id, name) in names {
             let Some(mut topic) = self.topics.with_id(id).cloned() else { continue };

@@ -52,7 +52,8 @@ const WITH_PASSWORDS: Format = Format { version: 11, since: PASSWORDS_LEVEL };
 /// [`WITH_OWNERS`], followed by the list of [`Parts`]. It replaces formats 9 to 11, and is the last format.
 const WITH_PARTS: Format = Format { version: 12, since: PARTS_LEVEL };
 
-/// The state that follows the head. `Private` is what only a checkpoint has.
+/// The state that is encoded after the head. `Private` is the state that only a checkpoint has, and a cluster map
+/// lacks: the CA's keys and the audit log.
 #[derive(Default)]
 pub(super) struct Sections<Private = ()> {
     pub(super) id: Option<ClusterId>,
@@ -70,7 +71,7 @@ pub(super) struct Sections<Private = ()> {
 /// The properties of a head that decide on the format.
 #[derive(Clone, Copy)]
 pub(super) struct HeadTraits {
-    /// The feature level of all readers.
+    /// The feature level that every node or command which will read the bytes supports.
     pub(super) level: u32,
     /// Whether a topic has a name that only feature level 3 can decode.
     pub(super) has_extended_names: bool,
@@ -94,6 +95,7 @@ impl<Private: Default + PartialEq + Serialize + DeserializeOwned> Sections<Priva
         }
     }
 
+    /// The oldest of the formats 4 to 10 that can hold everything except the passwords.
     fn format_without_passwords(&self, traits: HeadTraits) -> Format {
         let needs_level_3 = !self.owners.is_empty()
             || !self.deduplication_windows.is_empty()
@@ -155,6 +157,7 @@ impl<Private: Default + PartialEq + Serialize + DeserializeOwned> Sections<Priva
         Ok((head, sections))
     }
 
+    /// Decodes any format except [`WITH_PASSWORDS`], which wraps one of the others.
     fn decode_unwrapped<Head: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<(Head, Self), CodecError> {
         let mut it = Self::default();
         let mut parts = Parts::default();
@@ -163,6 +166,8 @@ impl<Private: Default + PartialEq + Serialize + DeserializeOwned> Sections<Priva
         if is(FIRST) {
             return Ok((decode(what, FIRST, bytes)?, it));
         }
+
+        // Each format begins with the fields of an earlier one. `with_id` gets those of `WITH_ID`.
         let with_id;
         if is(WITH_CATALOG) {
             (with_id, it.catalog) = decode(what, WITH_CATALOG, bytes)?;
@@ -187,6 +192,7 @@ impl<Private: Default + PartialEq + Serialize + DeserializeOwned> Sections<Priva
         } else {
             with_id = decode(what, WITH_ID, bytes)?;
         }
+
         let (head, id, access, private, routes): (Head, _, Access, _, _) = with_id;
         let access = Arc::new(Access { passwords, ..access });
         Ok((head, Self { id, access, private, routes, parts: Arc::new(parts), ..it }))

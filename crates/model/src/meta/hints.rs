@@ -1,5 +1,6 @@
-//! Facts in the map that only save work: the partitions that an operator has moved (ADR 0095), the steps that the sagas
-//! of a bus have used (ADR 0093), and the use of zones (ADR 0101). Copies of a cluster omit them.
+//! Hints: facts in the cluster map that affect only placement or efficiency. They are the partitions that an operator
+//! has moved (ADR 0095), the steps that the sagas of a message bus have used (ADR 0093), and the use of zones
+//! (ADR 0101). Backups and mirrors omit them.
 
 use std::sync::Arc;
 
@@ -9,6 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, ReplicaCommand};
 use crate::ids::{GroupId, NodeId, Offset, PartitionId, TopicId};
 
+/// The size of a [`StepSet`], in words of 64 bits.
 const STEP_WORDS: u8 = 16;
 
 /// A command that records a hint. A variant of a later feature level needs a new command tag.
@@ -17,11 +19,11 @@ pub enum HintCommand {
     /// Like [`ReplicaCommand::Move`]. The balancer then leaves the partition alone, until a node joins or is removed.
     #[allow(missing_docs, reason = "`ReplicaCommand::Move` describes the fields")]
     PinnedMove { group: GroupId, join: Option<NodeId>, leave: Option<NodeId> },
-    /// Adds to the steps that the states of a bus have named.
+    /// Records more of the steps that the states of sagas have named as their next one.
     SagaSteps {
-        /// The bus's topic of sagas, which has one partition.
+        /// The topic in which a bus keeps the states of its sagas. It has one partition.
         topic: TopicId,
-        /// The steps in the states since the last such command.
+        /// The steps that the states have named since the previous command of this kind.
         steps: Box<StepSet>,
         /// The offset after those states.
         end: Offset,
@@ -30,11 +32,11 @@ pub enum HintCommand {
     Zones(super::zones::ZonesChange),
 }
 
-/// A Bloom filter of the values of the attribute `next`.
+/// A Bloom filter of the names of steps. A saga's state names its next step in the attribute `next`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepSet(pub(super) [u64; STEP_WORDS as usize]);
 
-/// The steps that the states of a bus have named.
+/// The steps that the saga states in one topic have named, up to the offset `end`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SagaSteps {
     pub(super) steps: StepSet,
@@ -55,7 +57,8 @@ impl StepSet {
     }
 }
 
-/// The words and bits of a step. Stored state depends on this function.
+/// The three bits that a step sets in the Bloom filter, each as a word's index and a mask. Stored filters depend on
+/// this function, so it must never change.
 fn bits_of(step: &str) -> [(u8, u64); 3] {
     let [a, b, c, d, e, f, ..] = xxh3_64(step.as_bytes()).to_le_bytes();
     [(a, b), (c, d), (e, f)].map(|(word, bit)| (word % STEP_WORDS, 1 << (bit % 64)))
@@ -67,12 +70,12 @@ impl ClusterMap {
         self.parts.pins.contains(&partition)
     }
 
-    /// The offset up to which the steps of a bus are recorded.
+    /// The offset up to which the steps in a topic of saga states are recorded.
     pub fn saga_steps_end(&self, topic: TopicId) -> Offset {
         self.parts.saga_steps.get(&topic).map_or(Offset::ZERO, |used| used.end)
     }
 
-    /// An offset before which no state of a bus names this step.
+    /// An offset before which no saga state in the topic names this step. A subscription for the step can start there.
     pub fn first_possible_use(&self, topic: TopicId, step: &str) -> Offset {
         let unused = self.parts.saga_steps.get(&topic).filter(|used| !used.steps.may_contain(step));
         unused.map_or(Offset::ZERO, |used| used.end)
@@ -105,7 +108,7 @@ impl MetaMachine {
         }
     }
 
-    /// Lets the balancer move a group's partition again.
+    /// Lets the balancer move the partition of this Raft group again.
     pub(super) fn unpin(&mut self, group: GroupId) {
         if let Some(partition) = self.topics.partition_of(group).filter(|it| self.parts.pins.contains(it)) {
             Arc::make_mut(&mut self.parts).pins.remove(&partition);

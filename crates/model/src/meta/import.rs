@@ -23,7 +23,8 @@ pub type Imports = BTreeMap<TopicId, Import>;
 pub struct Import {
     /// The source topic.
     pub origin: Origin,
-    /// The copy has everything that was acknowledged before this time, by the source's clock; 0: not yet.
+    /// The copy has every message that the source had acknowledged before this time, by the source's clock. 0: the
+    /// first sync hasn't finished.
     pub synced_ms: u64,
     /// Whether the import is finished: the topic accepts client writes, and no more imported data.
     pub is_finished: bool,
@@ -89,7 +90,8 @@ pub enum ImportChange {
     LeaderEpochBase(u32),
     /// New queue and compaction settings, and new Kafka settings with them.
     Cleanup(CleanupChange, Option<KafkaSettings>),
-    /// Like [`ImportChange::Controls`], with a push secret that the target has kept, and the mirror doesn't know.
+    /// Like [`ImportChange::Controls`], if the source hides its push secret from the mirror, and this cluster keeps the
+    /// secret that it already has.
     ControlsWithUnseenSecret(SubscriptionName, DeliveryControls),
     /// Like [`ImportChange::Cleanup`], with the setting for unhandled jobs.
     CleanupWithUnhandled(CleanupChange, Option<KafkaSettings>, super::unhandled::Unhandled),
@@ -127,7 +129,7 @@ impl MetaMachine {
             ImportCommand::Begin { topic, id, keeps_id, origin } => {
                 let topic = NewTopic { request_id: String::new(), ..topic };
                 if keeps_id {
-                    self.check_free(id, &topic.name)?;
+                    self.check_kept_id(id, &topic.name)?;
                 }
                 let options = TopicOptions { partitioner: id.partitioner(), ..TopicOptions::default() };
                 let reply = self.create_topic_as(topic, keeps_id.then_some(id), id.is_keyed(), options)?;
@@ -189,7 +191,8 @@ impl MetaMachine {
         self.change_imports(&[topic], |it| it.is_finished = true)
     }
 
-    /// Does nothing once the import is finished, so that a late retry can't undo a resumption.
+    /// Pauses the schedules and push subscriptions of a topic that is being imported. Does nothing once the import is
+    /// finished, so that a late retry can't pause what an operator has resumed.
     fn pause_imported_senders(&mut self, topic: TopicId) {
         let map = self.cluster_map();
         if !map.is_importing(topic) {
@@ -204,7 +207,8 @@ impl MetaMachine {
         }
     }
 
-    fn check_free(&self, id: TopicId, name: &TopicName) -> Result<(), MetaRejected> {
+    /// Checks that an imported topic can keep the id that it has in its source cluster.
+    fn check_kept_id(&self, id: TopicId, name: &TopicName) -> Result<(), MetaRejected> {
         let why = match self.topics.values().find(|other| other.id == id && other.name != *name) {
             Some(other) => format!("topic {name} has the id {id}, as topic {} has in this cluster", other.name),
             None if !id.is_importable() => format!("no topic can have the id {id}"),
@@ -214,6 +218,7 @@ impl MetaMachine {
         Err(MetaRejected::ImportRefused { why })
     }
 
+    /// Changes the import state of those topics whose import isn't finished.
     fn change_imports(&mut self, topics: &[TopicId], change: impl Fn(&mut Import)) -> MetaReply {
         let mut changed = false;
         for topic in topics {

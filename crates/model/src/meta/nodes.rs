@@ -1,4 +1,5 @@
-//! Nodes: the commands about them, and below this module their certificates and the placement of replicas.
+//! Applies the commands that register, drain and remove nodes. The submodules hold the nodes' certificates and the
+//! placement of replicas.
 
 pub(super) mod certificates;
 pub(super) mod cluster_rejected;
@@ -34,7 +35,7 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    /// The nodes that may get replicas.
+    /// The *open* nodes: those that aren't draining, and so may get new replicas.
     pub(super) fn open(&self) -> BTreeMap<NodeId, &NodeInfo> {
         let open = self.known.iter().filter(|(node, _)| !self.draining.contains_key(node));
         open.map(|(node, info)| (*node, info)).collect()
@@ -109,7 +110,7 @@ impl MetaMachine {
         }
     }
 
-    /// Returns whether the address has changed.
+    /// Sets or removes a node's address for Kafka clients. Returns whether the address has changed.
     fn set_kafka_address(&mut self, node: NodeId, address: Option<String>) -> bool {
         if self.details.kafka_addresses.get(&node) == address.as_ref() {
             return false;
@@ -184,14 +185,14 @@ impl MetaMachine {
         Ok(self.reply_with_version(changed))
     }
 
-    /// Checks that enough nodes remain for every topic's replication factor without this one.
+    /// Checks that, without this node, enough nodes remain for every topic's replication factor.
     fn check_dispensable(&self, node: NodeId) -> Result<(), ClusterRejected> {
         let left = self.nodes.open().keys().filter(|open| **open != node).count();
         let left = u32::try_from(left).expect("the number of nodes is bounded");
         if left == 0 {
             return Err(ClusterRejected::LastNode { node });
         }
-        // System topics tolerate fewer replicas.
+        // The broker's own topics don't prevent a removal: they may have fewer replicas than their replication factor.
         let mut topics = self.topics.values().filter(|topic| !topic.name.is_of_system());
         let Some(topic) = topics.find(|topic| topic.replication_factor > left) else { return Ok(()) };
         let replication_factor = topic.replication_factor;

@@ -11,7 +11,8 @@ use crate::ids::TopicId;
 use crate::inventory::State;
 use crate::names::ScheduleName;
 
-/// A kind of resource that acts for an owner. The kinds that do the most without any client come first.
+/// A kind of resource that the broker runs with an owner's permissions. The variants are sorted by how much they do
+/// without any client, the most first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OwnedKind {
@@ -28,19 +29,20 @@ pub enum OwnedKind {
 /// A resource that acts for an owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OwnedResource {
-    /// Its kind.
+    /// The kind of the resource.
     pub kind: OwnedKind,
-    /// Its name. A schedule can have the name of a subscription.
+    /// The resource's name. It is unique only with the kind, because a schedule can have the name of a subscription.
     pub name: String,
-    /// The topic with which it is copied and deleted.
+    /// The topic that the resource belongs to. It is copied and deleted together with that topic.
     pub topic: TopicId,
-    /// The number of its uses of topics that have an owner.
+    /// How many of the resource's [uses of topics](TopicUse) have an owner.
     pub owned_uses: usize,
-    /// Whether it uses a topic without an owner. No revocation stops that use.
+    /// Whether the resource reads or publishes to a topic without an owner. No revocation of a permission stops that.
     pub lacks_owner: bool,
-    /// Whether it is paused. An export also shows a stopped schedule as paused.
+    /// Whether the resource is paused. In an exported map, a schedule that is stopped also appears as paused.
     pub is_paused: bool,
-    /// Whether a lost permission stops its deliveries or its occurrences.
+    /// Whether a subscription delivers nothing, or a schedule publishes nothing, because its owner has lost a
+    /// permission.
     pub is_stopped: bool,
 }
 
@@ -79,8 +81,8 @@ impl OwnedKind {
         }
     }
 
-    /// Whether it is a *sender*: it starts work without any client, so a cluster and its copy would both do that work.
-    /// A route only moves messages within its cluster.
+    /// Whether the resource is a *sender*: it starts work without any client, so a cluster and its copy would both do
+    /// that work. A route is none, because it only moves messages within its cluster.
     pub fn is_sender(self) -> bool {
         match self {
             Self::Schedule | Self::PushSubscription => true,
@@ -97,7 +99,8 @@ impl ClusterMap {
         all
     }
 
-    /// The match has no wildcard, so that a new kind of state can't stay out of the list.
+    /// Lists the owned resources in one kind of state. The match has no wildcard, so that a new kind of state can't
+    /// stay out of the list.
     fn owned_resources_in(&self, state: State, topic: Option<TopicId>) -> Vec<OwnedResource> {
         match state {
             State::Subscriptions => match topic {
@@ -141,7 +144,7 @@ impl ClusterMap {
             OwnedKind::Subscription
         };
 
-        // An exported map lists its owners apart, each with the state of its permission.
+        // An exported map has its owners in `exported_owners`, where each says whether its permission was revoked.
         let exported = self.exported_owners.as_ref().and_then(|all| all.get(&id));
         let exported_owner = |used: TopicUse| exported.and_then(|owners| owners.iter().find(|it| it.used == used));
         let has_owner = |used: &TopicUse| self.owner_of(id, *used).is_some() || exported_owner(*used).is_some();

@@ -1,10 +1,12 @@
 //! Removes the state that belongs to deleted resources: routes, documents, owners, settings and schedules.
 //!
-//! Pruning visits all of that state. So it runs only after a command has called [`Pruning::request`].
+//! Pruning takes time for every resource in the cluster. So it runs only after a command has called
+//! [`Pruning::request`]. An [invariant](MetaMachine::check_invariants) finds a command that forgets to.
 
 use super::MetaMachine;
 
-/// Whether the next change of the map's version has to prune. It isn't stored: a restored machine prunes once.
+/// Whether the next command that changes the map has to prune. This isn't stored in checkpoints, so a restored state
+/// machine always prunes once.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Pruning {
     is_done: bool,

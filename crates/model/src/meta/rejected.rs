@@ -225,7 +225,7 @@ pub enum MetaRejected {
         /// The human-readable cause.
         why: String,
     },
-    /// The caller would have more than its share of a limit.
+    /// The caller would use more than its share of one of the cluster's limits.
     #[error(
         "{caller} would have {wanted} of {limit}, and leave {free} free; a caller's share is three times what stays free"
     )]
@@ -239,7 +239,7 @@ pub enum MetaRejected {
         /// The part of the limit that would stay free.
         free: u64,
     },
-    /// The metadata would come close to the size of a checkpoint.
+    /// The metadata would come close to the size limit of a checkpoint.
     #[error("the metadata would have {bytes} bytes, the limit is {limit}; remove labels, or delete unused resources")]
     MetadataFull {
         /// The estimated size after the change.

@@ -27,6 +27,7 @@ pub(super) enum RequestKind {
 /// The last [`REQUESTS_REMEMBERED`] requests for one resource type, each with the id of the affected resource.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Requests<Name: Ord, Id> {
+    /// The id of the resource that each remembered request has affected.
     subjects: SharedMap<Request<Name>, Id>,
     order: EvictionOrder<Name>,
 }

@@ -17,9 +17,11 @@ use crate::ids::TopicId;
 use crate::names::ScheduleName;
 use crate::reason::Reason;
 
-/// Allowances for the numbers and lengths of an encoded schedule, and of each of its attributes.
+/// The estimated size of a schedule's numbers and length prefixes, without its texts.
 const SCHEDULE_BYTES: usize = 64;
+/// The estimated size of the length prefixes of one attribute.
 const ATTRIBUTE_BYTES: usize = 6;
+/// The encoded size of an interval's start time.
 const START_BYTES: usize = 9;
 
 /// All schedules by name.
@@ -28,17 +30,18 @@ pub type Schedules = MeasuredMap<ScheduleName, Arc<Schedule>>;
 /// A schedule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
-    /// What its user has set.
+    /// The settings that a user has given the schedule.
     pub definition: Definition,
-    /// The index of the partition that gets its messages and keeps its progress.
+    /// The index of the partition that gets the schedule's messages, and records how far the schedule has got.
     pub partition: u32,
-    /// The time of its creation, which tells it from an earlier schedule with the same name.
+    /// When the schedule was created. This tells it from an earlier schedule with the same name.
     pub created_ms: u64,
-    /// It has no occurrence up to this time: its creation, its last resumption, or the last change of its timing.
+    /// All occurrences of the schedule are after this time. It is the time of the creation, of the last resumption, or
+    /// of the last change of the timing.
     pub since_ms: u64,
-    /// Whether it is paused.
+    /// Whether the schedule is paused.
     pub is_paused: bool,
-    /// The caller with whose permission it publishes. `None`: nothing stops it, as for a subscription without one.
+    /// The caller with whose permission the schedule publishes. Without an owner, no revocation stops the schedule.
     pub owner: Option<Owner>,
 }
 
@@ -47,9 +50,9 @@ pub struct Schedule {
 pub struct Definition {
     /// The topic.
     pub topic: TopicId,
-    /// When it publishes.
+    /// When the schedule publishes.
     pub timing: Timing,
-    /// What it publishes after downtime.
+    /// Which of the occurrences that were missed during downtime are still published.
     pub missed: Missed,
     /// The message.
     pub message: Template,
@@ -65,7 +68,7 @@ pub enum Timing {
         /// The name of its time zone.
         zone: String,
     },
-    /// The multiples of this number of milliseconds.
+    /// The times since 1970 that are multiples of this number of milliseconds.
     Interval(u64),
     /// A start, and the times that follow it at an interval. It needs feature level 6.
     IntervalFrom {
@@ -79,15 +82,15 @@ pub enum Timing {
 /// The occurrences that a schedule publishes after downtime. A new variant needs a new command tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Missed {
-    /// The newest.
+    /// Only the newest missed occurrence.
     Latest,
-    /// The newest, unless that is late too.
+    /// Only the newest occurrence, and none if that one is late too.
     Skip,
-    /// The newest ones, up to this number.
+    /// The newest missed occurrences, up to this number.
     All(u32),
 }
 
-/// The message of a schedule, without the attributes of an occurrence.
+/// The message that a schedule publishes, without the attributes that the broker adds for each occurrence.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Template {
     /// The payload.
@@ -114,18 +117,19 @@ pub struct ScheduleCommand {
 pub enum ScheduleChange {
     /// Creates the schedule, or [replaces](ClusterMap::replaced_schedule) it.
     Put {
-        /// The schedule as it is if it is new.
+        /// The schedule to store. If the name exists, only the definition and the fields that depend on it are used.
         new: Box<Schedule>,
-        /// Whether another definition with this name refuses the command.
+        /// Whether the command is rejected if a schedule with this name exists and has another definition.
         create_only: bool,
     },
     /// Pauses the schedule.
     Pause,
-    /// Ends its pause at this time.
+    /// Resumes the schedule. Its next occurrence is after this time.
     Resume(u64),
-    /// Deletes it.
+    /// Deletes the schedule.
     Delete,
-    /// Pauses it at this time, so that the occurrences which are still due can be counted. It needs feature level 6.
+    /// Pauses the schedule, and records the time, so that the occurrences which were due and are now dropped can be
+    /// counted. It needs feature level 6.
     PauseAt(u64),
 }
 
@@ -138,7 +142,7 @@ pub enum ScheduleRejected {
     /// A schedule with this name has another definition.
     #[error("schedule {0} exists with another definition")]
     Exists(ScheduleName),
-    /// The change concerns the field that chooses the schedule's partition.
+    /// The change would alter the named field, which decides in which partition the schedule runs.
     #[error("{1} can't change; delete schedule {0} first")]
     Unchangeable(ScheduleName, String),
     /// The schedules would exceed a limit.
@@ -146,9 +150,9 @@ pub enum ScheduleRejected {
     Full {
         /// The limit.
         limit: SharedLimit,
-        /// Its use after the change.
+        /// How much of the limit the schedules would use after the change.
         wanted: u64,
-        /// Its value.
+        /// The value of the limit.
         total: u64,
     },
 }
@@ -196,16 +200,18 @@ impl Schedule {
         (SCHEDULE_BYTES + name.as_str().len() + timing + owner + message) as u64
     }
 
-    /// Whether its interval has a start, which only feature level 6 can store.
+    /// Whether the schedule's interval has a start time, which only feature level 6 can store.
     pub fn has_start(&self) -> bool {
         matches!(self.definition.timing, Timing::IntervalFrom { .. })
     }
 
+    /// The identities whose permissions count for the schedule: its owner, and the owner's group if it has one.
     fn callers(&self) -> impl Iterator<Item = &Caller> {
         self.owner.iter().flat_map(|owner| std::iter::once(&owner.caller).chain(&owner.group))
     }
 
-    /// This schedule after a put of `new`. The owner stays if the definition does, unless `is_stopped`.
+    /// This schedule after it is replaced by `new`. An unchanged definition keeps its owner, unless `is_stopped` says
+    /// that this owner has lost the permission to publish.
     fn replaced_by(&self, name: &ScheduleName, new: Self, is_stopped: bool) -> Result<Self, ScheduleRejected> {
         let old = &self.definition;
         let wanted = &new.definition;
@@ -282,7 +288,8 @@ impl ClusterMap {
         (!is_allowed).then(|| Revoked { owner: owner.caller.clone(), permission, topic: topic.clone() })
     }
 
-    /// The schedule that a put of `new` would leave. It keeps its partition and its pause.
+    /// The schedule that would be stored after a [`ScheduleChange::Put`] of `new`. An existing schedule keeps its
+    /// partition, and stays paused if it is.
     pub fn replaced_schedule(&self, name: &ScheduleName, new: Schedule) -> Result<Schedule, ScheduleRejected> {
         match self.schedules().get(name) {
             Some(old) => old.replaced_by(name, new, self.schedule_revoked(old).is_some()),
@@ -290,7 +297,8 @@ impl ClusterMap {
         }
     }
 
-    /// The schedules for a backup or a mirror. A stopped one is paused, because a copy may not know its owner.
+    /// The schedules for a backup or a mirror. A schedule whose owner has lost its permission is exported as paused:
+    /// the other cluster may not know the owner, and would then run the schedule.
     ///
     /// A schedule that is still being imported stays as it is. Its owner belongs to the source, and the importing
     /// command compares the schedule with the source's.
@@ -315,7 +323,9 @@ impl MetaMachine {
             (ScheduleChange::Put { new, create_only: true }, Some(old)) if old.definition != new.definition => {
                 return Err(ScheduleRejected::Exists(name).into());
             }
-            (ScheduleChange::Put { new, .. }, Some(old)) => Some(old.replaced_by(&name, *new, self.stops(&old))?),
+            (ScheduleChange::Put { new, .. }, Some(old)) => {
+                Some(old.replaced_by(&name, *new, self.lacks_permitted_owner(&old))?)
+            }
             (_, None) => return Err(ScheduleRejected::NotFound(name).into()),
             (ScheduleChange::Pause | ScheduleChange::PauseAt(_), Some(old)) => {
                 Some(Schedule { is_paused: true, ..old })
@@ -333,8 +343,9 @@ impl MetaMachine {
         Ok(reply)
     }
 
-    fn stops(&self, schedule: &Schedule) -> bool {
-        let topic = self.named(schedule.definition.topic).map(|name| name.to_string()).unwrap_or_default();
+    /// Whether access control is enforced, and the schedule has no owner that may publish to its topic.
+    fn lacks_permitted_owner(&self, schedule: &Schedule) -> bool {
+        let topic = self.topic_name(schedule.definition.topic).map(|name| name.to_string()).unwrap_or_default();
         let is_allowed = |caller| self.access.allows(caller, Permission::TopicsPublish, &topic).is_some();
         self.access.mode == AccessMode::Closed && !schedule.callers().any(is_allowed)
     }
@@ -364,8 +375,8 @@ impl MetaMachine {
         }
     }
 
-    /// At the end of an import from another cluster: drops the owners that mean nothing here, and would stop their
-    /// schedules.
+    /// Runs at the end of an import from another cluster. Drops the owners that have neither a key nor a grant in this
+    /// cluster, because their schedules would otherwise stop.
     pub(super) fn drop_unknown_schedule_owners(&mut self, topic: TopicId) {
         if self.imports.get(&topic).is_none_or(|it| it.is_finished || Some(it.origin.cluster) == self.id) {
             return;
@@ -383,6 +394,7 @@ impl MetaMachine {
         }
     }
 
+    /// Stores or, for `None`, deletes schedules. Either all changes are applied, or none.
     fn store_schedules(&mut self, changes: Vec<(ScheduleName, Option<Schedule>)>) -> Result<MetaReply, MetaRejected> {
         let mut all = self.parts.schedules.clone();
         let names = Vec::from_iter(changes.iter().map(|(name, _)| name.clone()));
@@ -396,7 +408,7 @@ impl MetaMachine {
                 let why = "it was deleted meanwhile, or lacks the partition".to_owned();
                 return Err(MetaRejected::Setting { field: "topic".to_owned(), why });
             }
-            // A retired topic accepts a schedule, which is then pruned.
+            // A schedule for a retired topic is accepted, and then pruned at once.
             if self.catalog.is_retired(new.definition.topic) {
                 self.pruning.request();
             }

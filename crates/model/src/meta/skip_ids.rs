@@ -19,7 +19,8 @@ impl MetaMachine {
 }
 
 impl ClusterMap {
-    /// Whether a replica belongs to a topic whose creation was lost: its id is used up, but its group never existed.
+    /// Whether a replica belongs to a topic whose creation was lost with the end of the metadata log. The replica's id
+    /// was then skipped, and its Raft group is neither in the map nor among the deleted ones.
     pub fn has_lost_topic_of(&self, group: GroupId, replica: ReplicaId) -> bool {
         let is_unknown = self.group(group).is_none() && !self.tombstones.contains(&group);
         is_unknown && self.version >= SKIPPED && replica < self.next_replica
@@ -33,7 +34,7 @@ mod tests {
     use crate::{MetaCommand, NodeId};
 
     #[test]
-    fn the_command_matches_golden_bytes_and_needs_level_4() {
+    fn skip_ids_matches_its_golden_bytes_and_needs_level_4() {
         let encoded = MetaCommand::SkipIds.encode();
         assert_eq!(encoded[..], [160, 22]);
         assert_eq!(MetaCommand::decode(&encoded), Ok(MetaCommand::SkipIds));

@@ -1,4 +1,5 @@
-//! Subscriptions: the commands about them, and below this module their types, settings, owners and routes.
+//! Applies the commands that create, update and delete subscriptions. The submodules hold their types, settings, owners
+//! and routes.
 
 pub mod numbered;
 pub(super) mod owners;
@@ -140,7 +141,8 @@ impl MetaMachine {
         }
         self.version += 1;
         changed.etag = self.version;
-        // The earlier dead-letter topic may have an owner, or may have been kept only for this subscription.
+        // Pruning drops the owner of the access to the earlier dead-letter topic. It also deletes that topic if it is
+        // retired, and was kept only for this subscription.
         if present.dead_letter.is_some() && changed.dead_letter != present.dead_letter {
             self.pruning.request();
         }

@@ -1,5 +1,5 @@
-//! Groups that were deleted. A node may remove a group's data only if the group is here, never because
-//! the map doesn't mention it.
+//! The Raft groups that were deleted. A node may remove a group's data only if the group is listed here, and never just
+//! because the cluster map doesn't mention it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Topics: the commands that create, update and delete them, and below this module their types and settings.
+//! Applies the commands that create, update and delete topics. The submodules hold their types and settings.
 
 pub mod assigned;
 pub mod cleanup;
@@ -36,7 +36,8 @@ impl MetaMachine {
         self.next_topic = TopicId::new(number + 1);
         match self.id {
             None => TopicId::new(number),
-            // Greater than all ids allocated without a cluster id, because those were below `number`.
+            // This id is greater than all that were allocated before the cluster had an id, because those are below
+            // `number`.
             Some(cluster) => TopicId::new(number << CLUSTER_BITS | cluster.get() & ((1 << CLUSTER_BITS) - 1)),
         }
     }
@@ -46,7 +47,7 @@ impl MetaMachine {
     }
 
     /// Makes sure that no later topic is given the id of an imported one.
-    fn reserve(&mut self, id: TopicId) -> TopicId {
+    fn reserve_topic_id(&mut self, id: TopicId) -> TopicId {
         self.next_topic = self.next_topic.max(TopicId::new((id.unmarked() >> CLUSTER_BITS) + 1));
         id
     }
@@ -83,7 +84,7 @@ impl MetaMachine {
             self.check_capacity(new.partitions)?;
         }
 
-        let id = if let Some(id) = id { self.reserve(id) } else { self.allocate_topic() };
+        let id = if let Some(id) = id { self.reserve_topic_id(id) } else { self.allocate_topic() };
         let id = if is_keyed { id.keyed() } else { id }.with_partitioner(partitioner);
         let partitions = self.place(id, 0..new.partitions, replication_factor);
         self.version += 1;
@@ -241,7 +242,8 @@ impl MetaMachine {
         Ok(MetaReply::TopicDeleted { topic: topic.id })
     }
 
-    /// Concludes a command that may have changed an option of a topic, and renews the topic's etag if it has.
+    /// Builds the reply to a command that may have changed an option of a topic. If it has, the map gets a new version,
+    /// and the topic a new etag.
     pub(super) fn reply_with_etag(&mut self, topic: TopicId, is_changed: bool) -> MetaReply {
         let reply = self.reply_with_version(is_changed);
         if is_changed {
@@ -260,6 +262,7 @@ impl MetaMachine {
         of_name.ok_or_else(|| MetaRejected::TopicGone { name: name.clone(), topic })
     }
 
+    /// Validates a requested replication factor, or chooses the default for the number of nodes that may get replicas.
     pub(super) fn replication_factor(&self, asked: Option<u32>) -> Result<u32, MetaRejected> {
         let nodes = u32::try_from(self.nodes.open().len()).expect("the number of nodes is bounded");
         let factor = match asked {
@@ -277,6 +280,7 @@ impl MetaMachine {
         Ok(factor)
     }
 
+    /// Checks that the cluster is below its limit on topics, and has room for this many more partitions.
     pub(super) fn check_capacity(&self, partitions: u32) -> Result<(), MetaRejected> {
         let counts = self.topics.counts();
         let limit = self.total(SharedLimit::Topics);

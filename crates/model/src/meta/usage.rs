@@ -6,14 +6,14 @@ use super::{AccessRejected, ClusterMap, MetaMachine};
 use crate::access::{Pattern, QuotaScope, Resource, subject};
 
 /// The parts of the metadata that quotas count.
-struct Counted<'a> {
+struct CountedResources<'a> {
     topics: &'a TopicTable,
     subscriptions: &'a SubscriptionTable,
     catalog: &'a Catalog,
     schedules: &'a super::schedules::Schedules,
 }
 
-impl Counted<'_> {
+impl CountedResources<'_> {
     /// The usage of a quota resource by the topics, subscriptions or documents that match `names`.
     fn usage(&self, names: &Pattern, resource: Resource) -> u64 {
         let topics =
@@ -37,20 +37,21 @@ impl Counted<'_> {
 }
 
 impl ClusterMap {
-    /// The number of topics, partitions, subscriptions or schemas with these names.
+    /// How much of a quota's `resource` is used by the topics, subscriptions, schedules or schemas whose names match
+    /// `names`.
     pub fn count(&self, names: &Pattern, resource: Resource) -> u64 {
         let topics = &self.topics;
         let subscriptions = &self.subscriptions;
         let schedules = self.schedules();
-        Counted { topics, subscriptions, catalog: &self.catalog, schedules }.usage(names, resource)
+        CountedResources { topics, subscriptions, catalog: &self.catalog, schedules }.usage(names, resource)
     }
 }
 
 impl MetaMachine {
-    fn counted(&self) -> Counted<'_> {
+    fn counted_resources(&self) -> CountedResources<'_> {
         let subscriptions = &self.subscriptions.table;
         let schedules = &self.parts.schedules;
-        Counted { topics: &self.topics, subscriptions, catalog: &self.catalog, schedules }
+        CountedResources { topics: &self.topics, subscriptions, catalog: &self.catalog, schedules }
     }
 
     /// Checks the quotas on a name after a change. Usage that already exceeds a limit may stay, but not grow.
@@ -58,9 +59,9 @@ impl MetaMachine {
         for (scope, quota) in self.access.quotas_on(&[], [name]) {
             let QuotaScope::Names(names) = scope else { continue };
             for resource in Resource::ALL.into_iter().filter(|resource| quota.get(*resource) > 0) {
-                let wanted = self.counted().usage(names, resource);
+                let wanted = self.counted_resources().usage(names, resource);
                 let limit = quota.get(resource);
-                if wanted > limit && wanted > before.counted().usage(names, resource) {
+                if wanted > limit && wanted > before.counted_resources().usage(names, resource) {
                     return Err(AccessRejected::QuotaExceeded { scope: scope.clone(), resource, wanted, limit });
                 }
             }

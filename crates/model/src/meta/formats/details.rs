@@ -76,7 +76,8 @@ pub enum SubscriptionCommand {
     Catalog(CatalogCommand),
 }
 
-/// The id and etag of the topic and of the subscription that have one name.
+/// The id and etag of the topic with some name, and those of the subscription with the same name. `None`: there is no
+/// such resource.
 pub(in crate::meta) type Etags = (Option<(TopicId, u64)>, Option<(SubscriptionId, u64)>);
 
 impl Measure<SubscriptionId> for Arc<DeliveryControls> {
@@ -96,7 +97,7 @@ impl Details {
         self.controls.iter().map(|(id, controls)| (*id, Arc::clone(controls))).collect()
     }
 
-    /// The details that the commands about topics read.
+    /// A copy with only the Kafka settings, which are all that a dry run of a command about a topic needs.
     pub(in crate::meta) fn of_topics(&self) -> Self {
         Self { kafka: self.kafka.clone(), ..Self::default() }
     }
@@ -134,7 +135,8 @@ impl ClusterMap {
         self.details.topics_updated_ms.get(&topic.id).copied().unwrap_or_default().max(topic.created_ms)
     }
 
-    /// A time since which a topic has had its number of partitions. It may have had it before.
+    /// A time since which a topic has had its present number of partitions. The time may be later than the last change
+    /// of that number, because older feature levels recorded only the time of any update.
     pub fn partitions_since_ms(&self, topic: &TopicState) -> u64 {
         self.parts.partitions_since_ms.get(&topic.id).copied().unwrap_or_else(|| self.topic_updated_ms(topic))
     }
@@ -147,7 +149,8 @@ impl ClusterMap {
 }
 
 impl SubscriptionCommand {
-    /// Builds the command. Only one with a `change` needs feature level 3.
+    /// Builds the metadata command with the lowest possible feature level. It needs level 3 only if there is a
+    /// `change`.
     pub fn with_controls(self, change: Option<ControlsChange>) -> MetaCommand {
         match (self, change) {
             (subscription, Some(change)) => MetaCommand::Controls(Box::new(ControlsCommand { subscription, change })),
@@ -200,8 +203,8 @@ impl ControlsCommand {
 }
 
 impl MetaMachine {
-    /// Whether a command is a retry, which must not undo a later change. A creation under a name that is taken is a
-    /// retry, or fails.
+    /// Whether a command repeats one that was already applied. Its controls and settings are then ignored, because they
+    /// could undo a later change. A creation under a name that is taken counts too: it is either a retry, or fails.
     pub(in crate::meta) fn has_applied(&self, command: &SubscriptionCommand) -> Result<bool, MetaRejected> {
         Ok(match command.update() {
             Some(update) => self.subscriptions.was_changed_by(update)?,
@@ -256,7 +259,7 @@ impl MetaMachine {
         }
     }
 
-    /// Validates a change of a subscription, or of a new one, and returns the controls after it.
+    /// Validates a change of controls, and returns the controls after it. `present` is `None` for a new subscription.
     fn checked_controls(
         &self,
         present: Option<SubscriptionId>,
@@ -273,8 +276,8 @@ impl MetaMachine {
         Ok(controls)
     }
 
-    /// Stores a subscription's controls. If they differ, returns the subscription with a new etag. `before` is the
-    /// map's version before the command.
+    /// Stores a subscription's controls. If they have changed, gives the subscription a new etag and returns it.
+    /// `before` is the map's version before the command, so that the command raises the version only once.
     fn set_controls(&mut self, name: &str, controls: DeliveryControls, before: u64) -> Option<Arc<SubscriptionInfo>> {
         let subscription = self.subscriptions.table.get(name)?;
         if *self.details.controls_of(subscription.id) == controls {
@@ -307,7 +310,7 @@ impl MetaMachine {
     }
 
     /// Records the update time of the topic or subscription with this name, if a command has changed its etag.
-    /// `partitions` is the topic's number before the command.
+    /// `partitions` is the topic's number of partitions before the command.
     pub(in crate::meta) fn record_update(&mut self, name: &str, before: Etags, partitions: Option<u32>, time_ms: u64) {
         fn updated<Id: PartialEq>(before: Option<(Id, u64)>, now: Option<(Id, u64)>) -> Option<Id> {
             before.zip(now).filter(|(before, now)| before.0 == now.0 && before.1 != now.1).map(|(_, now)| now.0)

@@ -23,8 +23,8 @@ use crate::meta::{ClusterMap, NodeInfo, Owners, PartitionState, Routes, Subscrip
 use crate::names::{ScheduleName, SubscriptionName, TopicName};
 use crate::partition::Payload;
 
-/// The version of the encoding. A node sends differences only to one that names the same version. Any change of the
-/// map's encoding needs a new one, except a new part.
+/// The version of the encoding. A node sends a difference only to a node that has asked with the same version. Any
+/// change of the map's encoding needs a new version, except for a new part of the metadata.
 pub const DIFFERENCE_FORMAT: u8 = 4;
 
 const WHAT: &str = "difference of cluster maps";
@@ -32,7 +32,8 @@ const WHAT: &str = "difference of cluster maps";
 /// For each topic, the index and the new state of each partition that has changed.
 type PartitionChanges = Vec<(TopicName, Vec<(u32, PartitionState)>)>;
 
-/// An `Option` is `None` if that part is unchanged.
+/// The changes from the map of version `base` to the map of `version`. A field with an `Option` is `None` if it is
+/// unchanged, except for `id`, which is always sent.
 #[derive(Serialize, Deserialize)]
 struct Difference {
     base: u64,
@@ -45,7 +46,8 @@ struct Difference {
     nodes: Changes<NodeId, NodeInfo>,
     draining: Changes<NodeId, Option<NodeId>>,
     topics: Changes<TopicName, Arc<TopicState>>,
-    /// Of the topics in which nothing else has changed.
+    /// The changed partitions of those topics in which nothing else has changed. So a move doesn't send the whole
+    /// topic.
     partitions: PartitionChanges,
     subscriptions: Changes<SubscriptionName, Arc<SubscriptionInfo>>,
     tombstones: Option<Tombstones>,
@@ -56,7 +58,8 @@ struct Difference {
     owners: Option<Arc<Owners>>,
     deduplication_windows: Option<Arc<DeduplicationWindows>>,
     details: Option<Arc<Details>>,
-    /// Without the passwords, which `access` has, and without the schedules.
+    /// All parts, if one of them has changed. The passwords are sent in `access` instead, and the schedules in
+    /// `schedules`.
     parts: Option<Vec<Payload>>,
     schedules: Changes<ScheduleName, Arc<Schedule>>,
 }
@@ -64,12 +67,14 @@ struct Difference {
 impl ClusterMap {
     /// Encodes how this map differs from `base`.
     pub fn encode_difference(&self, base: &Self) -> Bytes {
+        // A topic in which only partitions have changed goes into `partitions` instead of `topics`.
         let mut topics = self.topics.changes_since(&base.topics);
         let mut partitions = Vec::new();
         topics.retain(|(name, new)| {
             let moved = base.topics.get(name).zip(new.as_ref()).and_then(|(old, new)| changed_partitions(old, new));
             moved.map(|moved| partitions.push((name.clone(), moved))).is_none()
         });
+
         let difference = Difference {
             base: base.version,
             version: self.version,
@@ -99,7 +104,8 @@ impl ClusterMap {
         codec::encode(DIFFERENCE_FORMAT, &difference)
     }
 
-    /// The map that differs from this one as [`ClusterMap::encode_difference`] has said.
+    /// Applies the result of [`ClusterMap::encode_difference`], and returns the newer map. Fails unless this map is the
+    /// difference's base.
     pub fn with_difference(&self, bytes: &[u8]) -> Result<Self, CodecError> {
         let it: Difference = codec::decode(WHAT, DIFFERENCE_FORMAT, CHECKPOINT_BYTES_MAX, bytes)?;
         if it.base != self.version {
@@ -181,7 +187,8 @@ fn without_schedules(parts: &Parts) -> Parts {
     Parts { schedules: Schedules::default(), ..parts.clone() }
 }
 
-/// Two `Arc`s of one allocation are equal without a comparison of their content, because that is `Eq`.
+/// A copy of `new` if it differs from `old`. This is cheap for an unchanged `Arc`: with content that is `Eq`, two
+/// pointers to one allocation are equal without a comparison of the content.
 fn changed<T: Clone + Eq>(old: &T, new: &T) -> Option<T> {
     (old != new).then(|| new.clone())
 }
@@ -197,7 +204,7 @@ fn with_changes<K: Clone + Ord, V: Clone>(old: &BTreeMap<K, V>, changes: Changes
     new
 }
 
-/// The partitions of a topic that have changed; `None` if anything else has.
+/// The partitions of a topic that have changed, with their indexes. `None` if anything else in the topic has changed.
 fn changed_partitions(old: &TopicState, new: &TopicState) -> Option<Vec<(u32, PartitionState)>> {
     let is_rest_equal = old.partitions.len() == new.partitions.len()
         && *new == TopicState { partitions: new.partitions.clone(), ..old.clone() };

@@ -27,7 +27,8 @@ pub struct LaterSettings {
     interval_starts: BTreeMap<ScheduleName, IntervalStart>,
 }
 
-/// The fields of a schedule with a start that differ from its form for feature level 5.
+/// Feature level 5 can't store an interval with a start, so such a schedule is exported without its start, and paused.
+/// These are the original values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct IntervalStart {
     start_ms: u64,
@@ -59,8 +60,8 @@ impl LaterSettings {
         Ok(settings)
     }
 
-    /// Takes the starts out of exported schedules. It also pauses those schedules, because the copy of a command that
-    /// doesn't know the start would publish at other times.
+    /// Takes the start times out of exported schedules. It also pauses those schedules: an older command would copy
+    /// them without their starts, and the copies would then publish at other times.
     pub(super) fn take_from(schedules: &mut Schedules) -> Self {
         let mut interval_starts = BTreeMap::new();
         let original = schedules.clone();
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_of_a_newer_version_is_skipped() {
+    fn an_exported_setting_with_an_unknown_tag_is_skipped() {
         let parts = vec![Payload(codec::encode(200, &"unknown"))];
         assert_eq!(LaterSettings::decode(&codec::encode(VERSION, &parts)), Ok(LaterSettings::default()));
     }

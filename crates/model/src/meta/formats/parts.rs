@@ -96,17 +96,17 @@ parts! {
     6 => erasure: Erasure, Erasures;
     /// The partitions of which an operator has moved a replica.
     7 => pins: BTreeSet<PartitionId>, Nodes;
-    /// For each topic of sagas, the steps that its states have named.
+    /// For each topic that holds the states of sagas, the steps that those states have named as their next one.
     8 => saga_steps: SharedMap<TopicId, SagaSteps>, Statistics;
     /// How the cluster uses its zones.
     9 => zones: Zones, Nodes;
     /// Whether every caller who may export the metadata gets its push secrets, as below feature level 4.
     10 => exports_push_secrets: bool, Nodes;
-    /// The imported subscriptions that have kept a push secret which their mirror can't see at the source.
+    /// The mirrored subscriptions that have a push secret here, although the source hides its secret from the mirror.
     11 => unseen_push_secrets: BTreeSet<SubscriptionId>, Statistics;
     /// What topics do with the jobs that no subscription takes.
     12 => unhandled: crate::meta::unhandled::UnhandledByTopic, Topics;
-    /// The hashes of the ids of the last requests for an erasure, the oldest first.
+    /// The hashes of the request ids of the last erasures, the oldest first. They let a retry be recognised.
     13 => erasure_requests: Vec<u64>, Retries;
     /// Kafka's share groups.
     14 => share_groups: ShareGroups, Subscriptions;
@@ -114,6 +114,6 @@ parts! {
     15 => schedules: crate::meta::schedules::Schedules, Schedules;
     /// For each updated topic, a time since which it has had its number of partitions.
     16 => partitions_since_ms: SharedMap<TopicId, u64>, Statistics;
-    /// The periods of schedules that a pause or a new timing has ended.
+    /// For each schedule, the last periods in which it ran until it was paused or got a new timing.
     20 => ended_periods: crate::meta::schedules::PeriodsBySchedule, Statistics;
 }

@@ -33,9 +33,9 @@ pub struct MapSupplement {
     pub subscription_settings: SettingsBySubscription,
     /// The queue and compaction settings.
     pub cleanup: CleanupByTopic,
-    /// The settings that the released commands can't decode. The fields above lack them.
+    /// The settings of feature level 5. They are left out of the fields above, so that older commands can decode those.
     pub level_5: Level5Settings,
-    /// The settings of higher feature levels.
+    /// The settings of feature level 6 and higher.
     pub later: LaterSettings,
 }
 
@@ -56,7 +56,7 @@ pub struct Level5Settings {
 const LEVEL_5_VERSION: u8 = 1;
 
 impl Level5Settings {
-    /// Whether there are none.
+    /// Whether the cluster has no such settings.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -83,7 +83,7 @@ pub fn encode_owners(owners: &ExportedOwners) -> Bytes {
     codec::encode(OWNERS_VERSION, owners)
 }
 
-/// Decodes [`encode_owners`]. `None`: a node of an older version has sent none.
+/// Decodes the result of [`encode_owners`]. Returns `None` for empty bytes, which a node of an older version sends.
 pub fn decode_owners(bytes: &[u8]) -> Result<Option<ExportedOwners>, CodecError> {
     (!bytes.is_empty()).then(|| codec::decode("owners", OWNERS_VERSION, CHECKPOINT_BYTES_MAX, bytes)).transpose()
 }
@@ -94,7 +94,7 @@ impl ClusterMap {
         let mut deduplication_windows = DeduplicationWindows::new();
         let mut settings = SettingsByTopic::default();
         for topic in self.topics.values() {
-            // The exported map or its parts have the settings that are ignored here.
+            // The settings that are ignored here are exported elsewhere: in the map itself, or in `cleanup` below.
             let TopicSettings {
                 is_keyed: _,
                 partitioner: _,
@@ -115,6 +115,9 @@ impl ClusterMap {
             }
         }
         let kafka_topics = KafkaTopics { names: self.extended_names(), settings };
+
+        // Older commands can decode only the numbered settings of feature level 4, so the newer ones are exported
+        // apart.
         let mut released = SettingsBySubscription::new();
         let mut newer = SettingsBySubscription::new();
         for (id, settings) in &self.parts.subscription_settings {
@@ -123,6 +126,7 @@ impl ClusterMap {
                 all.get_or_default(id).insert(*setting, *value);
             }
         }
+
         let mut schedules = self.schedules_for_export();
         let later = LaterSettings::take_from(&mut schedules);
         MapSupplement {
@@ -141,7 +145,7 @@ impl ClusterMap {
         }
     }
 
-    /// Completes an exported map.
+    /// Adds the settings to an exported map, which [`ClusterMap::encode_for_export`] has left out of it.
     #[must_use]
     pub fn with_supplement(mut self, supplement: MapSupplement) -> Self {
         let MapSupplement {
@@ -156,7 +160,8 @@ impl ClusterMap {
         let mut details = Details::of(delivery_controls);
         let mut parts = Parts { subscription_settings, ..Parts::default() };
         cleanup.iter().for_each(|(topic, cleanup)| parts.set_cleanup(*topic, *cleanup));
-        // A released command records no cleanup settings. Only a store is both keyed and compacted.
+        // The backup of an older command has no cleanup settings. But a topic that is both keyed and compacted can only
+        // be a key-value store, whose compaction is always started.
         for (topic, _) in kafka_topics.settings.iter().filter(|(topic, it)| topic.is_keyed() && it.is_compacted()) {
             parts.set_cleanup(*topic, Cleanup { compacts: true, ..Cleanup::default() });
         }
@@ -183,7 +188,7 @@ mod tests {
     use crate::meta::kafka_settings::KafkaSettings;
 
     #[test]
-    fn a_store_in_a_copy_of_a_released_command_is_still_a_store() {
+    fn a_key_value_store_still_compacts_in_a_backup_without_cleanup_settings() {
         let store = TopicId::new(1).keyed();
         let plain = TopicId::new(2);
         let compact = Arc::new(KafkaSettings([("cleanup.policy".to_owned(), "compact".to_owned())].into()));

@@ -81,7 +81,8 @@ impl<K: Ord, V> SharedMap<K, V> {
         Values(self.iter())
     }
 
-    /// The entries from a key on, for a page of a list. Each step is a lookup, so that the iterator can be cloned.
+    /// The entries from a key on, to answer with one page of a list. Each step looks up the next key, because the
+    /// tree's own iterator can't be cloned.
     pub fn starting_at<'a>(&'a self, start: Bound<&K>) -> impl Iterator<Item = (&'a K, &'a V)> + Clone + use<'a, K, V> {
         std::iter::successors(self.first_from(start), move |&(key, _)| self.first_from(Bound::Excluded(key)))
     }
@@ -154,7 +155,7 @@ pub(in crate::meta) fn changes<'a, K: Clone + Ord + 'a, V: Clone + Eq + 'a>(
     let mut changes = Vec::new();
     let mut old = old.peekable();
     for (key, value) in new {
-        // Most entries are shared, and need no comparison of their keys.
+        // Most entries are the same allocation in both maps, and need no comparison of their keys and values.
         if old.next_if(|(other, before)| std::ptr::eq(*other, key) && std::ptr::eq(*before, value)).is_some() {
             continue;
         }
@@ -246,7 +247,7 @@ impl<'a, K: Ord, V> Iterator for Iter<'a, K, V> {
         self.0.next()
     }
 
-    // The encoding begins with the number of entries, and takes it from here.
+    // Serde needs the exact size, because the encoding of a map begins with its number of entries.
     fn size_hint(&self) -> (usize, Option<usize>) {
         self.0.size_hint()
     }
@@ -285,7 +286,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_shared_map_has_the_order_and_the_bytes_of_a_plain_one(
+        fn a_shared_map_has_the_order_and_the_encoding_of_a_btree_map(
             steps in proptest::collection::vec((0u8..20, proptest::option::of(0u8..3)), 0..60),
         ) {
             let mut shared = SharedMap::<u8, u8>::new();

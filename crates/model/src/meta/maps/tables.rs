@@ -21,7 +21,7 @@ pub struct TopicTable {
     counts: TopicCounts,
 }
 
-/// The numbers that limits apply to, of one topic or of all.
+/// The counts that the cluster's limits apply to, either of one topic or summed over all topics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::meta) struct TopicCounts {
     /// The topics whose names [count against the limits](TopicName::counts_against_limits).
@@ -150,7 +150,8 @@ impl TopicTable {
 
     /// Applies the changes of a difference of cluster maps.
     pub(in crate::meta) fn apply(&mut self, changes: Changes<TopicName, Arc<TopicState>>) {
-        // The removals come first, because a topic may have moved from a later name to an earlier one.
+        // Removals come first. A renamed topic appears under both names, and removing its old name afterwards would
+        // also remove its id and its Raft groups from the indexes.
         for (name, new) in &changes {
             if self.get(name).map(|old| old.id) != new.as_ref().map(|new| new.id) {
                 self.remove(name);
@@ -197,7 +198,7 @@ impl<'de> Deserialize<'de> for TopicTable {
 pub struct SubscriptionTable {
     by_name: MeasuredMap<SubscriptionName, Arc<SubscriptionInfo>>,
     by_id: SharedMap<SubscriptionId, Arc<SubscriptionInfo>>,
-    /// Each list is in the order of the names, and isn't empty.
+    /// The subscriptions of each topic that has any, in the order of their names.
     by_topic: SharedMap<TopicId, Vec<Arc<SubscriptionInfo>>>,
 }
 

@@ -34,7 +34,8 @@ pub enum CertificateCommand {
         /// The signing CA's certificate. The command does nothing if the CA has changed since.
         authority: Vec<u8>,
     },
-    /// A node has this certificate on its disk. Nothing happens if the certificate was replaced since.
+    /// A node confirms that it has stored this certificate on its disk. Nothing happens if the certificate was replaced
+    /// since.
     Keep {
         /// The node.
         node: NodeId,
@@ -72,6 +73,7 @@ impl MetaMachine {
             }
             _ => {}
         }
+
         let before = Arc::clone(&self.access);
         let certificates = &mut Arc::make_mut(&mut self.access).certificates;
         match command {
@@ -107,6 +109,7 @@ impl MetaMachine {
             }
             CertificateCommand::Enroll { .. } => {}
         }
+
         let changed = self.access != before;
         Ok(self.reply_with_version(changed))
     }
@@ -149,7 +152,7 @@ impl MetaMachine {
             return Ok(());
         }
         if !certificates.other_authority.is_empty() {
-            return Err(AccessRejected::AuthorityNotKnown { nodes: self.uninformed() });
+            return Err(AccessRejected::AuthorityNotKnown { nodes: self.uninformed_nodes() });
         }
         certificates.other_authority = authority;
         self.authority_keys.push(key);
@@ -163,7 +166,7 @@ impl MetaMachine {
             let is_changed = !self.access.certificates.other_authority.is_empty();
             return if is_changed { Ok(()) } else { Err(AccessRejected::NoAuthority) };
         }
-        let nodes = self.uninformed();
+        let nodes = self.uninformed_nodes();
         if !nodes.is_empty() {
             return Err(AccessRejected::AuthorityNotKnown { nodes });
         }
@@ -176,8 +179,8 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// Nodes that haven't yet confirmed the current certificates.
-    fn uninformed(&self) -> Vec<NodeId> {
+    /// The nodes that haven't confirmed yet that they have stored the current certificates, during a CA rotation.
+    fn uninformed_nodes(&self) -> Vec<NodeId> {
         let informed = &self.access.certificates.informed;
         self.nodes.known.keys().filter(|node| !informed.contains(node)).copied().collect()
     }
@@ -192,8 +195,9 @@ impl MetaMachine {
         let all_have_one =
             !certificates.authority.is_empty() && self.nodes.known.keys().all(|node| certificates.has(*node));
         let required = self.access.mode == AccessMode::Closed && (certificates.required || all_have_one);
-        let is_replaced =
-            !certificates.other_authority.is_empty() && self.authority_keys.len() == 1 && self.uninformed().is_empty();
+        let is_replaced = !certificates.other_authority.is_empty()
+            && self.authority_keys.len() == 1
+            && self.uninformed_nodes().is_empty();
         if has_left || is_replaced || required != certificates.required {
             let certificates = &mut Arc::make_mut(&mut self.access).certificates;
             certificates.nodes.retain(|node, _| self.nodes.known.contains_key(node));

@@ -77,13 +77,13 @@ pub enum ClusterRejected {
         /// Number of replicas on the node.
         replicas: u64,
     },
-    /// No such group.
+    /// No such Raft group.
     #[error("there is no group {group}; its topic may have been deleted")]
     GroupNotFound {
         /// The group.
         group: GroupId,
     },
-    /// The group already has a move in progress. Its replicas move one at a time.
+    /// The Raft group already has a move in progress. Its replicas move one at a time.
     #[error("a replica of the partition is moving already")]
     MoveUnderWay {
         /// The group.
@@ -147,6 +147,7 @@ impl ClusterRejected {
     pub fn metadata(&self) -> Vec<(&'static str, String)> {
         let node = |node: &NodeId| ("node", node.to_string());
         let group = |group: &GroupId| ("group", group.to_string());
+
         match self {
             ClusterRejected::NodeNotFound { node: it }
             | ClusterRejected::NodeRemoved { node: it }

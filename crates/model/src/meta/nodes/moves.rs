@@ -38,6 +38,7 @@ impl MetaMachine {
         Ok(self.reply_with_version(changed))
     }
 
+    /// Validates and records a move. Returns `false` if the same move is already in progress, or if it moves nothing.
     fn begin_move(
         &mut self,
         group: GroupId,
@@ -52,6 +53,7 @@ impl MetaMachine {
         if usize::from(self.metadata.moving.is_some()) + self.topics.counts().moves >= MOVES_MAX {
             return Err(ClusterRejected::TooManyMoves);
         }
+
         let held = |node| state.replicas.iter().copied().find(|replica| replica.node == node);
         let leaving = leave.map(|node| held(node).ok_or(ClusterRejected::HoldsNone { group, node })).transpose()?;
         // A replica that is rebuilt in place is deleted at once, so the others must form a majority without it.
@@ -68,6 +70,7 @@ impl MetaMachine {
                 return Err(ClusterRejected::Draining { node });
             }
         }
+
         if join.is_none() && leaving.is_none() {
             return Ok(false);
         }
@@ -103,7 +106,7 @@ impl MetaMachine {
         id
     }
 
-    /// Every group, the metadata group first.
+    /// Every Raft group, the metadata group first.
     pub(in crate::meta) fn groups(&self) -> impl Iterator<Item = &PartitionState> {
         std::iter::once(&self.metadata).chain(self.topics.values().flat_map(|topic| &topic.partitions))
     }
@@ -117,7 +120,7 @@ impl MetaMachine {
         state.ok_or(ClusterRejected::GroupNotFound { group })
     }
 
-    /// Changes the state of a group, if it exists.
+    /// Changes the placement of a Raft group, if that group exists.
     fn change_group(&mut self, group: GroupId, change: impl FnOnce(&mut PartitionState)) {
         if group == GroupId::METADATA {
             change(&mut self.metadata);

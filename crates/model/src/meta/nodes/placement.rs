@@ -72,8 +72,8 @@ pub(in crate::meta) fn place(
     placed
 }
 
-/// Picks `count` nodes in rank order, preferring zones that have no replica yet. A node without a zone counts as its
-/// own zone.
+/// Picks `count` nodes in the order of `ranked`, preferring zones that have no replica yet. `holders` are the nodes
+/// that already have a replica. A node without a zone counts as its own zone.
 pub(in crate::meta) fn spread<'a>(
     mut ranked: Vec<NodeId>,
     holders: &[NodeId],
@@ -91,6 +91,7 @@ pub(in crate::meta) fn spread<'a>(
     chosen
 }
 
+/// Counts the replicas and preferred leaderships on each node, as they will be when the moves in progress have ended.
 fn current_loads(nodes: &BTreeMap<NodeId, &NodeInfo>, topics: &TopicTable, topic: TopicId) -> BTreeMap<NodeId, Load> {
     let mut loads: BTreeMap<NodeId, Load> = nodes.keys().map(|node| (*node, Load::default())).collect();
     for (of, partition) in topics.values().flat_map(|topic| topic.partition_ids()) {
@@ -157,6 +158,7 @@ fn move_leadership(loads: &mut BTreeMap<NodeId, Load>, from: NodeId, to: NodeId)
     destination.cluster_leaders += 1;
 }
 
+/// Adds a new partition's replicas to the loads of their nodes. The first of `chosen` is its preferred leader.
 fn record(loads: &mut BTreeMap<NodeId, Load>, chosen: &[NodeId]) {
     for (rank, node) in chosen.iter().enumerate() {
         let load = loads.get_mut(node).expect("a chosen node has a load");

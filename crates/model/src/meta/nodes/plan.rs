@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use self::leaders::Movable;
 use self::leaders::MoveCost;
-use self::sizes::Bytes;
+use self::sizes::PlannedBytes;
 pub use self::sizes::{Disk, Sizes};
 
 use crate::ids::{GroupId, NodeId, PartitionId, TopicId};
@@ -20,7 +20,8 @@ use crate::limits::{METADATA_REPLICAS, PLACEMENT_SLACK_PERCENT};
 use crate::meta::nodes::ring::partition_position;
 use crate::meta::{ClusterMap, HashRing, Move, PartitionState, Replica, ReplicaCommand};
 
-/// The groups for which the ring ranks a node lower than this count as equally suitable for it.
+/// The planner looks for a node among only this many first nodes of a Raft group's position on the hash ring. All
+/// groups for which the node comes later count as equally suitable for it.
 const RANKS_COMPARED: usize = 8;
 
 /// How evenly a plan balances replicas across nodes.
@@ -41,7 +42,7 @@ pub struct UnreachableNodes {
     pub lost: BTreeSet<NodeId>,
 }
 
-/// A group's placement after the steps planned so far.
+/// A Raft group's placement after the steps planned so far.
 struct PlannedGroup {
     group: GroupId,
     /// The group's position on the hash ring.
@@ -52,22 +53,24 @@ struct PlannedGroup {
     wanted: usize,
     /// A move is in progress or the group has lost its majority, so further steps must wait.
     busy: bool,
-    /// An operator has moved the group, so it isn't moved for balance.
+    /// An operator has moved one of the group's replicas, so the group isn't moved for the sake of balance.
     is_pinned: bool,
     /// The size of one replica.
     bytes: u64,
     cost: MoveCost,
 }
 
+/// A plan under construction: its steps so far, and the cluster as it will be after them.
 struct Plan<'a> {
     map: &'a ClusterMap,
-    absent: &'a UnreachableNodes,
+    unreachable: &'a UnreachableNodes,
     /// Nodes that may hold replicas.
     open: BTreeSet<NodeId>,
     ring: HashRing,
     groups: Vec<PlannedGroup>,
+    /// The number of replicas on each node.
     replicas: BTreeMap<NodeId, u64>,
-    bytes: Bytes<'a>,
+    bytes: PlannedBytes<'a>,
     steps: Vec<ReplicaCommand>,
     steps_max: usize,
     movable: Movable,
@@ -78,44 +81,45 @@ impl ClusterMap {
     /// move in progress is to cancel that move.
     pub fn plan(
         &self,
-        absent: &UnreachableNodes,
+        unreachable: &UnreachableNodes,
         tolerance: BalanceTolerance,
         steps_max: usize,
     ) -> Vec<ReplicaCommand> {
-        self.plan_with_sizes(absent, &Sizes::default(), tolerance, steps_max)
+        self.plan_with_sizes(unreachable, &Sizes::default(), tolerance, steps_max)
     }
 
     /// Like [`ClusterMap::plan`], and also balances bytes.
     pub fn plan_with_sizes(
         &self,
-        absent: &UnreachableNodes,
+        unreachable: &UnreachableNodes,
         sizes: &Sizes,
         tolerance: BalanceTolerance,
         steps_max: usize,
     ) -> Vec<ReplicaCommand> {
-        let open = |node: &NodeId| !self.draining.contains_key(node) && !absent.lost.contains(node);
+        let open = |node: &NodeId| !self.draining.contains_key(node) && !unreachable.lost.contains(node);
         let open: BTreeSet<NodeId> = self.nodes.keys().copied().filter(open).collect();
         let ring = HashRing::new(open.iter().copied());
         let (groups, replicas, steps) = Default::default();
-        let bytes = Bytes::new(sizes);
+        let bytes = PlannedBytes::new(sizes);
         let movable = sizes.movable;
-        let mut plan = Plan { map: self, absent, open, ring, groups, replicas, bytes, steps, steps_max, movable };
+        let mut plan = Plan { map: self, unreachable, open, ring, groups, replicas, bytes, steps, steps_max, movable };
         plan.load_groups(sizes, tolerance);
         plan.bytes.divide(&plan.open);
         plan.cancel_stuck_moves();
         plan.evacuate_nodes();
-        plan.complete();
+        plan.reach_replica_counts();
         if tolerance == BalanceTolerance::Exact {
             plan.spread_over_zones();
         }
         plan.even_out_bytes();
-        plan.even_out(tolerance);
+        plan.even_out_replicas(tolerance);
         plan.even_out_leaders();
         plan.steps
     }
 }
 
 impl Plan<'_> {
+    /// Adds all Raft groups to the plan, and counts their replicas and bytes for each node.
     fn load_groups(&mut self, sizes: &Sizes, tolerance: BalanceTolerance) {
         let metadata = PartitionId::new(TopicId::new(0), 0);
         let bootstrapped = Some((&self.map.metadata, metadata, self.metadata_replicas(), MoveCost::System));
@@ -129,6 +133,7 @@ impl Plan<'_> {
             };
             topic.partition_ids().map(move |(id, state)| (state, id, topic.replication_factor as usize, cost))
         });
+
         for (state, id, wanted, cost) in bootstrapped.into_iter().chain(partitions) {
             let nodes: Vec<NodeId> = state.target().iter().map(|replica| replica.node).collect();
             let bytes = sizes.groups.get(&state.group).copied().unwrap_or(0);
@@ -140,7 +145,8 @@ impl Plan<'_> {
                     state.moving.is_some_and(|it| it.joining.is_some_and(|it| it.node == *node)),
                 );
             }
-            // A group without a majority can't change its membership. Its moves would only use up the limit on moves.
+            // A group without a majority can't change its membership. Its moves would never end, and would count
+            // against the limit on moves in progress.
             let busy = state.moving.is_some() || self.has_lost_its_majority(&state.replicas);
             self.groups.push(PlannedGroup {
                 group: state.group,
@@ -168,7 +174,7 @@ impl Plan<'_> {
     }
 
     fn has_lost_its_majority(&self, replicas: &[Replica]) -> bool {
-        let lost = replicas.iter().filter(|replica| self.absent.lost.contains(&replica.node)).count();
+        let lost = replicas.iter().filter(|replica| self.unreachable.lost.contains(&replica.node)).count();
         lost * 2 >= replicas.len()
     }
 
@@ -184,13 +190,15 @@ impl Plan<'_> {
         self.steps = groups.map(|state| ReplicaCommand::CancelMove { group: state.group }).collect();
     }
 
+    /// Moves all replicas off the nodes that are draining or lost, to a drained node's successor where that is
+    /// possible.
     fn evacuate_nodes(&mut self) {
         for index in 0..self.groups.len() {
             while let Some(node) = self.ineligible_node_of(index) {
                 let successor = self.map.draining.get(&node).copied().flatten();
                 let successor = successor.filter(|it| self.open.contains(it) && !self.groups[index].nodes.contains(it));
                 let stay: Vec<NodeId> = self.groups[index].nodes.iter().copied().filter(|it| *it != node).collect();
-                let Some(join) = successor.or_else(|| self.best_for(index, &stay)) else { break };
+                let Some(join) = successor.or_else(|| self.best_node_for(index, &stay)) else { break };
                 if !self.step(index, Some(join), Some(node)) {
                     return;
                 }
@@ -203,16 +211,16 @@ impl Plan<'_> {
     }
 
     /// Adds or removes replicas until each group has its target count.
-    fn complete(&mut self) {
+    fn reach_replica_counts(&mut self) {
         for index in 0..self.groups.len() {
             while self.groups[index].nodes.len() < self.groups[index].wanted {
-                let Some(join) = self.best_for(index, &self.groups[index].nodes) else { break };
+                let Some(join) = self.best_node_for(index, &self.groups[index].nodes) else { break };
                 if !self.step(index, Some(join), None) {
                     return;
                 }
             }
             while self.groups[index].nodes.len() > self.groups[index].wanted.max(1) {
-                let is_down = |node: &NodeId| self.absent.down.contains(node);
+                let is_down = |node: &NodeId| self.unreachable.down.contains(node);
                 let dispensable = |node: &NodeId| {
                     (
                         !self.open.contains(node),
@@ -232,15 +240,15 @@ impl Plan<'_> {
 
     /// Moves replicas from the most to the least loaded node until they are balanced. Does nothing while an eligible
     /// node is down, because it may be back soon.
-    fn even_out(&mut self, tolerance: BalanceTolerance) {
-        let all_are_up = self.open.is_disjoint(&self.absent.down);
+    fn even_out_replicas(&mut self, tolerance: BalanceTolerance) {
+        let all_are_up = self.open.is_disjoint(&self.unreachable.down);
         let Some(count) = Some(self.open.len() as u64).filter(|count| *count > 1 && all_are_up) else { return };
         let total: u64 = self.open.iter().map(|node| self.load(*node)).sum();
         let slack = if tolerance == BalanceTolerance::Exact { 0 } else { PLACEMENT_SLACK_PERCENT };
         let most_allowed = (total * (100 + slack)).div_ceil(100 * count);
         let least_allowed = total * (100 - slack) / (100 * count);
-        // Per node, the groups sorted by how early the ring ranks that node for them.
-        let mut claims: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+        // For each node, the result of `candidates_for`, which is expensive to compute.
+        let mut candidates: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         // The nodes that have few replicas, and no space for more.
         let mut full = BTreeSet::new();
         while self.steps.len() < self.steps_max {
@@ -250,7 +258,7 @@ impl Plan<'_> {
             if self.load(most) <= most_allowed && self.load(least) >= least_allowed {
                 return;
             }
-            let wanted = &*claims.entry(least).or_insert_with(|| self.claims_of(least));
+            let wanted = &*candidates.entry(least).or_insert_with(|| self.candidates_for(least));
             // Moves from the most loaded node first, unless that would put two replicas into one zone.
             let sources = by_load.iter().rev().copied().take_while(|source| self.load(*source) > self.load(least) + 1);
             let find = |source| Some((source, self.movable_group(wanted, source, least)?));
@@ -278,24 +286,27 @@ impl Plan<'_> {
             && self.keeps_zones(nodes, source, destination)
     }
 
-    fn claims_of(&self, node: NodeId) -> Vec<usize> {
+    /// The indexes of the groups of which a replica may move to this node, the most suitable first: those whose move
+    /// disturbs clients least, and among them those for which the hash ring ranks the node earliest.
+    fn candidates_for(&self, node: NodeId) -> Vec<usize> {
         // Walking the whole ring for each group would take seconds in a large cluster.
         let rank = |group: &PlannedGroup| {
             self.ring.walk(group.position).take(RANKS_COMPARED).position(|met| met == node).unwrap_or(RANKS_COMPARED)
         };
         let is_movable = |index: &usize| self.movable.allows(self.groups[*index].cost);
-        let mut claims: Vec<usize> = (0..self.groups.len()).filter(is_movable).collect();
-        // A new node takes its share of every kind of group, or it would get only the idle ones.
+        let mut candidates: Vec<usize> = (0..self.groups.len()).filter(is_movable).collect();
+        // A plan without slack, which follows a change of the nodes, ignores the cost. Otherwise a new node would get
+        // only idle partitions.
         let cost = |group: &PlannedGroup| (self.movable != Movable::AnyWithoutSlack).then_some(group.cost);
-        claims.sort_by_cached_key(|index| (cost(&self.groups[*index]), rank(&self.groups[*index]), *index));
-        claims
+        candidates.sort_by_cached_key(|index| (cost(&self.groups[*index]), rank(&self.groups[*index]), *index));
+        candidates
     }
 
     /// Picks the node for a new replica of a group whose other replicas are on `holders`. Skips nodes that are down.
-    fn best_for(&self, index: usize, holders: &[NodeId]) -> Option<NodeId> {
+    fn best_node_for(&self, index: usize, holders: &[NodeId]) -> Option<NodeId> {
         let total: u64 = self.open.iter().map(|node| self.load(*node)).sum();
         let share = crate::meta::nodes::placement::share(total + 1, self.open.len().max(1));
-        let can_take = |node: &NodeId| !holders.contains(node) && !self.absent.down.contains(node);
+        let can_take = |node: &NodeId| !holders.contains(node) && !self.unreachable.down.contains(node);
         let proposed = self.ring.walk(self.groups[index].position).filter(can_take);
         // Nodes below their share keep the ring's order, as in initial placement.
         let load = |node: NodeId| if self.load(node) < share { 0 } else { 1 + self.load(node) };
@@ -304,8 +315,8 @@ impl Plan<'_> {
         })
     }
 
-    /// Adds a move; returns `false` if the plan is full. A move for a busy group isn't emitted, but counts towards the
-    /// loads.
+    /// Adds a move to the plan, and returns `false` if the plan is full. The move of a busy group can't start yet, so
+    /// it becomes no step, but it still counts towards the nodes' loads.
     fn step(&mut self, index: usize, join: Option<NodeId>, leave: Option<NodeId>) -> bool {
         if self.steps.len() >= self.steps_max {
             return false;
@@ -329,6 +340,7 @@ impl Plan<'_> {
         true
     }
 
+    /// Whether moving a replica from `leave` to `join` keeps a group spread over at least as many zones.
     fn keeps_zones(&self, holders: &[NodeId], leave: NodeId, join: NodeId) -> bool {
         let others = Vec::from_iter(holders.iter().copied().filter(|node| *node != leave));
         self.zone_peers(&others, join) <= self.zone_peers(&others, leave)
@@ -340,14 +352,14 @@ impl Plan<'_> {
         holders.iter().filter(|it| !zone.is_empty() && **it != node && self.zone(**it) == zone).count()
     }
 
-    /// Moves replicas out of a zone that has at least two more of a group than another.
+    /// Moves a replica out of a zone that holds at least two more replicas of its Raft group than another zone does.
     fn spread_over_zones(&mut self) {
         for index in 0..self.groups.len() {
             while !self.groups[index].busy {
                 let nodes = &self.groups[index].nodes;
                 let crowded = nodes.iter().map(|node| (self.zone_peers(nodes, *node), self.load(*node), *node)).max();
                 let Some((peers @ 1.., _, leave)) = crowded else { break };
-                let join = self.best_for(index, nodes).filter(|join| self.zone_peers(nodes, *join) < peers);
+                let join = self.best_node_for(index, nodes).filter(|join| self.zone_peers(nodes, *join) < peers);
                 if join.is_none() || !self.step(index, join, Some(leave)) {
                     break;
                 }

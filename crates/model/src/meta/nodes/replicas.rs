@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{GroupId, NodeId, ReplicaId};
 
-/// One copy of a group, and the node that holds it.
+/// One copy of a Raft group, and the node that holds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Replica {
     /// The replica.
@@ -21,7 +21,7 @@ pub struct Replica {
     pub node: NodeId,
 }
 
-/// A group and where its replicas are.
+/// A Raft group, and where its replicas are. It describes a partition or the metadata group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionState {
     /// The Raft group.

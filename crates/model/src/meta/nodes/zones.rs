@@ -1,4 +1,5 @@
-//! How a cluster uses its zones (ADR 0101). All nodes must agree on it, or leaders and consumers would move to and fro.
+//! How a cluster uses its zones (ADR 0101). The settings are replicated, because nodes that disagreed would keep moving
+//! leaders and consumers back and forth.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,7 +45,7 @@ impl LeaderZone {
     }
 }
 
-/// New settings. `None` leaves one as it is.
+/// A change of the settings for zones. `None` leaves a setting as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ZonesChange {
     /// The zone that is preferred for leaders; empty: none.
@@ -66,7 +67,7 @@ impl ClusterMap {
         Some(self.nodes.get(&node)?.zone.as_str()).filter(|zone| !zone.is_empty())
     }
 
-    /// The zone that is preferred for leaders, while a node is in it.
+    /// The zone that is preferred for leaders. `None` if there is no such zone, or no node is in it.
     pub fn leader_zone(&self) -> Option<&str> {
         let preferred = self.parts.zones.leader_zone.as_ref()?;
         self.nodes.values().map(|info| info.zone.as_str()).find(|zone| preferred.is(zone))
@@ -94,7 +95,8 @@ impl ClusterMap {
         self.parts.zones.kafka_reads_in_zone
     }
 
-    /// A zone without which a group of three or more replicas has no majority. `None` in a cluster with only one zone.
+    /// Finds a zone whose failure would leave a Raft group of three or more replicas without a majority. `None` in a
+    /// cluster with only one zone.
     pub fn zone_with_majority(&self, replicas: &[Replica]) -> Option<&str> {
         let zones = || replicas.iter().filter_map(|replica| self.zone_of(replica.node));
         let zone = zones().find(|zone| 2 * zones().filter(|other| other == zone).count() >= replicas.len())?;
@@ -119,8 +121,9 @@ impl MetaMachine {
         Ok(self.reply_with_version(true))
     }
 
-    /// Replaces the hash of the preferred zone by its name, if the format can store that. A replica that was restored
-    /// from a checkpoint must have the same state as one that has applied every command.
+    /// Replaces the hash of the preferred zone by its name, once the cluster's feature level can store names. Until
+    /// then, even the state in memory has only the hash, because a replica that was restored from a checkpoint must
+    /// have the same state as one that has applied every command.
     pub(in crate::meta) fn name_leader_zone(&mut self) {
         let Some(hashed @ LeaderZone::Hash(_)) = &self.parts.zones.leader_zone else { return };
         let node = self.nodes.known.values().find(|info| hashed.is(&info.zone));

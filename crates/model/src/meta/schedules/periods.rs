@@ -1,4 +1,4 @@
-//! The periods of schedules that a pause or a new timing has ended.
+//! The periods in which schedules ran, until they were paused or got a new timing.
 //!
 //! The occurrences that were still due at that moment are dropped. Only the partition's leader knows which those are,
 //! and the partition may have no leader just then. So the metadata remembers the period, and the leader counts later.
@@ -13,9 +13,10 @@ use crate::meta::maps::SharedMap;
 use crate::meta::{ClusterMap, MetaMachine};
 use crate::names::ScheduleName;
 
-/// The most remembered periods of one schedule, and the most schedules that have any. Together they take under 1 MiB.
-/// A leader counts a period within a second, so the oldest ones can go.
+/// The most periods that are remembered for one schedule. A partition's leader counts a period's dropped occurrences
+/// within a second, so the oldest periods can be forgotten.
 const PERIODS_MAX: usize = 4;
+/// The most schedules for which periods are remembered. All periods together then take under 1 MiB.
 const SCHEDULES_MAX: usize = 500;
 
 /// The ended periods of each schedule, the oldest first.

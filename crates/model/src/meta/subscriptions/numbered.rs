@@ -25,7 +25,8 @@ const EXPORT_VERSION: u8 = 1;
 /// Declares the settings. The number is in commands and in the cluster map, and the name in the JSON of backups.
 macro_rules! settings {
     ($($(#[$doc:meta])* $variant:ident = $number:literal, $name:literal;)*) => {
-        /// A setting. An unknown one fails to decode, so a command with one of a later feature level needs a new tag.
+        /// A numbered setting of a subscription. A replica can't decode an unknown number, so a command that contains a
+        /// setting of a later feature level needs a new tag.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Setting {
             $($(#[$doc])* $variant = $number,)*
@@ -76,7 +77,7 @@ pub type Settings = BTreeMap<Setting, u64>;
 /// The settings of each subscription that has any.
 pub type SettingsBySubscription = SharedMap<SubscriptionId, Settings>;
 
-/// New values. `None` removes a setting.
+/// New values for some of a subscription's settings. `None` removes a setting.
 pub type SettingsChange = BTreeMap<Setting, Option<u64>>;
 
 /// Creates or updates a subscription, and changes its controls and numbered settings, atomically.
@@ -142,7 +143,8 @@ impl ClusterMap {
 }
 
 impl SubscriptionCommand {
-    /// Builds the command. Only one with a `change` needs feature level 4.
+    /// Builds the metadata command with the lowest possible feature level. It needs level 4 only if `change` isn't
+    /// empty.
     pub fn with_settings(self, controls: Option<ControlsChange>, change: SettingsChange) -> MetaCommand {
         if change.is_empty() {
             return self.with_controls(controls);
@@ -197,8 +199,8 @@ impl MetaMachine {
         self.reply_with_version(is_higher)
     }
 
-    /// Returns the subscription with a new etag if its settings have changed. `before` is the map's version before the
-    /// command.
+    /// Changes a subscription's settings. If they differ afterwards, gives the subscription a new etag and returns it.
+    /// `before` is the map's version before the command, so that the command raises the version only once.
     fn change_settings(
         &mut self,
         name: &str,

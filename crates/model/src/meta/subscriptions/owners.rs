@@ -44,7 +44,7 @@ pub struct Owner {
 /// An owner in a backup or a mirror.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportedOwner {
-    /// The access that it owns.
+    /// The subscription's access to a topic that this owner is responsible for.
     pub used: TopicUse,
     /// The owner.
     pub owner: Owner,
@@ -135,7 +135,7 @@ impl ClusterMap {
         let Owner { caller, group } = self.owner_of(subscription, used)?;
         let topic = &self.topic_by_id(used.topic())?.name;
         let permission = used.permission();
-        // Grants name a retired topic as it was called before.
+        // A retired topic was renamed, but grants still have its former name.
         let former = topic
             .as_str()
             .strip_suffix(&retired_suffix(used.topic()))
@@ -161,9 +161,11 @@ impl ClusterMap {
         self.owners.iter().map(|(id, owners)| (*id, of(*id, owners))).collect()
     }
 
-    /// Drops the imported owners that would stop a pull subscription which ran at its source. Its workers are checked
-    /// themselves, and a key with the owner's name may be another one here. An import from this cluster keeps them,
-    /// because their permission was revoked since.
+    /// Drops those imported owners that lack their permission here, if the subscription is neither a route nor a push
+    /// subscription. They would stop a subscription that ran in the source cluster. Dropping them is safe, because its
+    /// consumers' own permissions are checked, and a key with the owner's name may belong to somebody else here.
+    ///
+    /// An import from this same cluster keeps all owners, because there a missing permission was revoked on purpose.
     pub fn drop_owners_that_stop_pulls(&self, subscription: &SubscriptionInfo, owners: &mut Vec<ExportedOwner>) {
         let is_from_here = self.imports.get(&subscription.topic).is_some_and(|it| Some(it.origin.cluster) == self.id);
         if is_from_here || self.routes.contains_key(&subscription.id) || self.controls(subscription.id).push.is_some() {
@@ -182,7 +184,8 @@ impl ClusterMap {
         self.delivery_uses_of(subscription).find_map(|used| self.revoked(subscription.id, used))
     }
 
-    /// The lost permission that blocks a subscription's deliveries, or else its dead letters.
+    /// The lost permission that blocks a subscription's deliveries. If there is none, the one that blocks its dead
+    /// letters.
     pub fn any_revoked(&self, subscription: &SubscriptionInfo) -> Option<Revoked> {
         self.uses_of(subscription).find_map(|used| self.revoked(subscription.id, used))
     }
@@ -203,11 +206,12 @@ impl MetaMachine {
         };
         let mut is_changed = false;
         for used in self.uses_by_name(name).into_iter().filter(|used| !kept.contains(used)) {
-            let Some(topic) = self.named(used.topic()) else { continue };
+            let Some(topic) = self.topic_name(used.topic()) else { continue };
             let is_allowed = |caller: &&Caller| self.access.allows(caller, used.permission(), topic.as_str()).is_some();
             let owner = Owner { caller: caller.clone(), group: groups.iter().find(is_allowed).cloned() };
-            // Records no owner that lacks the permission, or enabling enforcement would stop the subscription. Under
-            // enforcement, the permission was checked and has been revoked since.
+            // While access control isn't enforced, a caller without the permission doesn't become the owner, or
+            // enforcing it later would stop the subscription. While it is enforced, such a caller had the permission
+            // when its request was checked, and has lost it since. So it does become the owner.
             if self.access.mode != AccessMode::Closed && owner.group.is_none() && !is_allowed(&caller) {
                 continue;
             }
@@ -218,8 +222,8 @@ impl MetaMachine {
         is_changed
     }
 
-    /// Replaces the owners of a subscription of a topic that is being imported. Leaves out an owner that had its
-    /// permission at the source and means nothing here, because it would stop the subscription.
+    /// Replaces the owners of a subscription of a topic that is being imported. An owner that had its permission in the
+    /// source cluster, but is unknown in this one, is left out, because it would stop the subscription.
     pub(in crate::meta) fn import_owners(
         &mut self,
         topic: TopicId,
@@ -232,7 +236,7 @@ impl MetaMachine {
         let uses = self.uses_by_name(name.as_str());
         let access = &self.access;
         let is_kept = |ExportedOwner { used, owner, is_revoked }: &ExportedOwner| {
-            let Some(topic) = self.named(used.topic()).filter(|_| uses.contains(used)) else { return false };
+            let Some(topic) = self.topic_name(used.topic()).filter(|_| uses.contains(used)) else { return false };
             let mut callers = std::iter::once(&owner.caller).chain(&owner.group);
             let has_key = matches!(&owner.caller, Caller::Key(key) if access.keys.contains_key(key));
             *is_revoked

@@ -9,8 +9,8 @@ use crate::level::{FIRST_LEVEL, PUSH_SECRETS_HIDDEN_LEVEL, PUSH_SECRETS_LEVEL};
 use crate::meta::{ClusterMap, MetaMachine, MetaReply, SubscriptionInfo};
 
 impl DeliveryControls {
-    /// Removes the push secrets, and returns whether there were any. It then pauses the subscription: the endpoint
-    /// would refuse the requests of a copy, which would become dead letters.
+    /// Removes the push secrets, and returns whether there were any. If so, it also pauses the subscription: the
+    /// endpoint would refuse a copy's requests without the secrets, and their messages would become dead letters.
     pub fn hide_push_secrets(&mut self) -> bool {
         let Some(push) = self.push.as_mut().filter(|push| push.has_secret()) else { return false };
         push.url = push.url_without_query().to_owned();
@@ -19,8 +19,8 @@ impl DeliveryControls {
         true
     }
 
-    /// Takes the push secrets of `present` if these controls look like the result of [`Self::hide_push_secrets`].
-    /// Returns whether it did.
+    /// Copies the push secrets from `present` if these controls look like the result of [`Self::hide_push_secrets`].
+    /// Returns whether any secret was copied.
     pub fn keep_push_secrets_of(&mut self, present: &Self) -> bool {
         let Some((push, present)) = self.push.as_mut().zip(present.push.as_ref()) else { return false };
         let is_hidden = self.paused && push.key.is_none() && push.url == present.url_without_query();
@@ -33,7 +33,7 @@ impl DeliveryControls {
 }
 
 impl ClusterMap {
-    /// Whether an export has all push secrets, whatever its caller may change.
+    /// Whether an export contains all push secrets, even of subscriptions that its caller may not update.
     pub fn exports_push_secrets(&self) -> bool {
         self.level < PUSH_SECRETS_HIDDEN_LEVEL || self.parts.exports_push_secrets
     }
@@ -62,7 +62,8 @@ impl ClusterMap {
 }
 
 impl MetaMachine {
-    /// Keeps the rule of the earlier feature level `before`, if the cluster has just skipped the one that ended it.
+    /// Keeps exporting all push secrets if the cluster's feature level has just risen from `before` past
+    /// [`PUSH_SECRETS_HIDDEN_LEVEL`] without stopping there. Its backups would otherwise lose the secrets unnoticed.
     pub(in crate::meta) fn keep_exporting_push_secrets(&mut self, before: u32) {
         if (FIRST_LEVEL..PUSH_SECRETS_HIDDEN_LEVEL).contains(&before) && self.nodes.level >= PUSH_SECRETS_LEVEL {
             Arc::make_mut(&mut self.parts).exports_push_secrets = true;
@@ -74,7 +75,8 @@ impl MetaMachine {
         self.reply_with_version(is_changed)
     }
 
-    /// Returns whether anything has changed.
+    /// Records whether a mirrored subscription has a push secret that its mirror can't see. Returns whether that has
+    /// changed.
     pub(in crate::meta) fn set_unseen_push_secret(&mut self, subscription: SubscriptionId, is_unseen: bool) -> bool {
         let unseen = &mut Arc::make_mut(&mut self.parts).unseen_push_secrets;
         if is_unseen { unseen.insert(subscription) } else { unseen.remove(&subscription) }

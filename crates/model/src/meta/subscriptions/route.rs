@@ -140,7 +140,8 @@ impl MetaMachine {
             return Ok(reply);
         }
         Arc::make_mut(&mut self.routes).insert(present.id, route);
-        // An earlier destination may have an owner, or may have been kept only for this route.
+        // Pruning drops the owner of the access to an earlier destination. It also deletes that topic if it is retired,
+        // and was kept only for this route.
         self.pruning.request();
         if subscription.etag != present.etag {
             return Ok(reply);
@@ -156,7 +157,7 @@ impl MetaMachine {
         route.check()?;
         let mut seen = BTreeSet::new();
         for Destination { topic: id, .. } in &route.to {
-            let topic = self.named(*id).ok_or(SubscriptionRejected::RouteTopicMissing { topic: *id })?;
+            let topic = self.topic_name(*id).ok_or(SubscriptionRejected::RouteTopicMissing { topic: *id })?;
             if !seen.insert(id) {
                 return Err(SubscriptionRejected::RouteTwice { topic });
             }
@@ -167,7 +168,7 @@ impl MetaMachine {
         Ok(())
     }
 
-    pub(in crate::meta) fn named(&self, topic: TopicId) -> Option<TopicName> {
+    pub(in crate::meta) fn topic_name(&self, topic: TopicId) -> Option<TopicName> {
         self.topics.with_id(topic).map(|present| present.name.clone())
     }
 
@@ -178,7 +179,7 @@ impl MetaMachine {
         to: TopicId,
     ) -> Result<(), SubscriptionRejected> {
         let closes_circle = !self.routes.is_empty() && self.leads_to(to, from, false);
-        match self.named(to).filter(|_| closes_circle) {
+        match self.topic_name(to).filter(|_| closes_circle) {
             Some(topic) => Err(SubscriptionRejected::RouteLoop { topic }),
             None => Ok(()),
         }

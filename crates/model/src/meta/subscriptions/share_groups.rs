@@ -11,10 +11,11 @@ use crate::meta::maps::{Measure, MeasuredMap, SubscriptionTable};
 use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, SubscriptionInfo, SubscriptionRejected};
 use crate::names::SubscriptionName;
 
-/// The allowance for a group's numbers and lengths, and for each of its subscriptions and settings.
+/// The estimated size of a share group's numbers and length prefixes. Each subscription and setting adds as much.
 const ENTRY_BYTES: usize = 20;
 
-/// The share groups by their ids. A group without settings and subscriptions has no entry, unless it is kept.
+/// The share groups by their ids. A group without settings and subscriptions has an entry only after
+/// [`ShareChange::Keep`].
 pub type ShareGroups = MeasuredMap<String, Arc<ShareGroup>>;
 
 /// The settings that a client has set, by Kafka's names. The broker validates them.
@@ -23,7 +24,7 @@ pub type ShareSettings = BTreeMap<String, String>;
 /// A share group's entry in the cluster map. Its members are only in its coordinator's memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShareGroup {
-    /// The settings. They may precede the group, and outlast it.
+    /// The group's settings. A client can set them before the group exists, and they stay after it is deleted.
     pub settings: ShareSettings,
     /// The subscription for each topic. A subscription belongs to one group at most.
     pub subscriptions: BTreeMap<TopicId, SubscriptionId>,
@@ -90,7 +91,7 @@ impl ShareCommand {
     }
 }
 
-/// Removes deleted subscriptions from their groups, and the groups of which nothing is left.
+/// Removes deleted subscriptions from their share groups, and then the groups that have no other state.
 pub(in crate::meta) fn retain(groups: &mut ShareGroups, subscriptions: &SubscriptionTable) {
     let before = groups.clone();
     for (id, group) in before.iter() {
@@ -108,12 +109,12 @@ fn group_of<'a>(groups: &'a ShareGroups, subscription: &SubscriptionInfo) -> Opt
 }
 
 impl ClusterMap {
-    /// All share groups, and the settings of those that don't exist.
+    /// All share groups. An entry may hold only the settings of a group that doesn't [exist](ShareGroup::exists).
     pub fn share_groups(&self) -> &ShareGroups {
         &self.parts.share_groups
     }
 
-    /// Whether a share group with this id exists, apart from its members.
+    /// Whether a share group with this id exists in the metadata. A group that only has members isn't known here.
     pub fn has_share_group(&self, id: &str) -> bool {
         self.parts.share_groups.get(id).is_some_and(|group| group.exists())
     }
@@ -158,7 +159,8 @@ impl MetaMachine {
         self.store_share_group(command.group, group)
     }
 
-    /// Gives a subscription of a topic that is being imported to a share group. `settings` replace the group's.
+    /// Links a subscription of a topic that is being imported to a share group. If `settings` are given, they replace
+    /// the group's settings.
     pub(in crate::meta) fn import_share_group(
         &mut self,
         topic: TopicId,
@@ -189,6 +191,7 @@ impl MetaMachine {
         self.parts.share_groups.get(id).map(|group| ShareGroup::clone(group)).unwrap_or_default()
     }
 
+    /// Adds a subscription to `group`, unless it belongs to a group already, or `group` has another one for the topic.
     fn link(&self, group: &mut ShareGroup, subscription: &SubscriptionInfo) {
         if group_of(&self.parts.share_groups, subscription).is_none() {
             group.subscriptions.entry(subscription.topic).or_insert(subscription.id);

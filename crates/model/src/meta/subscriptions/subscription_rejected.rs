@@ -178,7 +178,7 @@ pub enum SubscriptionRejected {
     /// All push destinations together would exceed their size limit.
     #[error("the URLs and secrets of all push subscriptions would have {bytes} bytes, the limit is {}", SharedLimit::PushBytes.total_below(*.bytes))]
     PushFull {
-        /// Their size with this one.
+        /// The size of all push destinations, including the new one.
         bytes: u64,
     },
 }

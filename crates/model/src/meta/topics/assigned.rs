@@ -14,12 +14,13 @@ use crate::meta::{MetaMachine, MetaRejected, MetaReply, PartitionState, Replica}
 /// For each new partition, its nodes with the preferred leader first.
 pub type Assignment = Vec<Vec<NodeId>>;
 
-/// Creates or grows a topic, places the new partitions, and pins those that aren't on all nodes.
+/// Creates a topic or adds partitions to it, and places the new partitions on the named nodes. The balancer then leaves
+/// those partitions alone, unless they are on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignedCommand {
     pub(super) topic: TopicCommand,
     options: TopicOptions,
-    /// The part of the options that their encoding lacks.
+    /// [`TopicOptions::cleanup`], which isn't encoded with the other options.
     cleanup: Option<CleanupChange>,
     assignment: Assignment,
 }
@@ -45,8 +46,9 @@ impl AssignedCommand {
 }
 
 impl MetaMachine {
-    /// Replaces the placement before any node has seen it. The cluster's own choice fills up a list that is too short,
-    /// or that names a node which is unknown or draining.
+    /// Creates the partitions as usual, and then replaces their placement, before any node has seen it. If an
+    /// assignment is too short, or names a node that is unknown or draining, nodes of the usual placement take the free
+    /// places.
     pub(in crate::meta) fn apply_assigned(&mut self, command: AssignedCommand) -> Result<MetaReply, MetaRejected> {
         let AssignedCommand { topic, options, cleanup, assignment } = command;
         let first_new_group = self.next_group;
@@ -58,7 +60,8 @@ impl MetaMachine {
         let changed = Arc::make_mut(topic);
         let new = (0..).zip(&mut changed.partitions).filter(|(_, state)| state.group >= first_new_group);
         for ((index, state), asked) in new.zip(assignment) {
-            // Earlier versions accept a list of all nodes, and balance its partitions.
+            // A partition that is assigned to all nodes isn't pinned, because earlier versions accepted such a list
+            // too, and went on balancing the partition.
             let mut nodes = Vec::new();
             let is_pinned = asked.len() < self.nodes.known.len();
             for node in asked.into_iter().chain(state.replicas.iter().map(|replica| replica.node)) {

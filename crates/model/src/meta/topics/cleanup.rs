@@ -38,7 +38,7 @@ pub const QUEUE_ACKNOWLEDGED_MS: u64 = 3_600_000;
 /// The shortest and the longest interval of regular erasures.
 const ERASURE_INTERVAL_MS: std::ops::RangeInclusive<u64> = 60_000..=3_650 * DAY_MS;
 
-/// The most requests for an erasure whose retries are recognised.
+/// The number of the last erasures whose request ids are remembered, so that their retries are recognised.
 const ERASURE_REQUESTS_MAX: usize = 16;
 
 const EXPORT_VERSION: u8 = 1;
@@ -46,18 +46,19 @@ const EXPORT_VERSION: u8 = 1;
 /// How a topic removes messages besides its retention limits. Backups contain it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cleanup {
-    /// Messages of this age are removed once no subscription needs them or an earlier one.
+    /// A message of this age is removed as soon as no subscription needs it or any earlier message.
     pub acknowledged_ms: Option<u64>,
     /// Whether the limits on size refuse publishers instead of removing messages.
     pub is_queue: bool,
     /// Whether compaction has been started. Earlier releases promised that `cleanup.policy=compact` removes nothing.
     pub compacts: bool,
-    /// What happens to the jobs that no subscription takes. Stored apart, because this encoding is released.
+    /// What happens to the jobs that no subscription takes. It is stored in a part of its own, because the encoding of
+    /// this struct is released and can't get a field.
     #[serde(skip)]
     pub unhandled: Unhandled,
 }
 
-/// The [`Cleanup`] of each topic that has another than the default.
+/// The [`Cleanup`] of each topic for which it differs from the default.
 pub type CleanupByTopic = SharedMap<TopicId, Cleanup>;
 
 /// New values for the fields of [`Cleanup`]. `None` leaves one as it is.
@@ -85,12 +86,12 @@ pub enum CleanupCommand {
         time_ms: u64,
         /// Changes the interval of regular erasures; 0: there are none.
         every_ms: Option<u64>,
-        /// Does nothing unless the last erasure has this number.
+        /// If set, the command does nothing unless the last erasure has this number.
         after: Option<u64>,
     },
     /// Like [`CleanupCommand::Topic`], with [`CleanupChange::unhandled`].
     TopicWithUnhandled(TopicCommand, TopicOptions, CleanupChange, Unhandled),
-    /// Like [`CleanupCommand::Erase`], unless one of the last erasures has the same request.
+    /// Like [`CleanupCommand::Erase`], but does nothing if one of the last erasures had the same request id.
     EraseOnce {
         /// As in [`CleanupCommand::Erase`].
         time_ms: u64,
@@ -104,13 +105,13 @@ pub enum CleanupCommand {
 /// The cluster's last erasure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Erasure {
-    /// Counts the erasures; 0: there was none.
+    /// The number of erasures so far.
     pub number: u64,
     /// When the erasure was requested.
     pub time_ms: u64,
     /// The interval of regular erasures.
     pub every_ms: Option<u64>,
-    /// The groups from this id on are newer than the erasure.
+    /// The Raft groups from this id on were created after the erasure was requested, so they have nothing to erase.
     pub(in crate::meta) first_newer_group: u64,
 }
 
@@ -121,11 +122,11 @@ pub struct CompactionRules {
     pub segment_bytes: u64,
     /// `segment.ms`.
     pub segment_ms: u64,
-    /// The share of uncompacted bytes below which a compaction isn't worth its cost.
+    /// The fraction of a log that must be uncompacted before a compaction is worth its cost.
     pub dirty_ratio: f64,
-    /// No younger record is removed.
+    /// Compaction removes no record that is younger than this.
     pub min_lag_ms: u64,
-    /// A record of this age is compacted whatever the share, and whatever subscriptions need.
+    /// A record of this age is compacted even below `dirty_ratio`, and even if a subscription still needs it.
     pub max_lag_ms: Option<u64>,
     /// For how long a tombstone stays after the compaction that removed the older values of its key.
     pub tombstone_ms: u64,
@@ -159,8 +160,8 @@ impl Cleanup {
         Self { acknowledged_ms, is_queue, compacts, unhandled: unhandled.unwrap_or_default() }
     }
 
-    /// The change that gives a topic with the `present` settings these ones. It needs feature level 5 only if it
-    /// changes [`Cleanup::unhandled`].
+    /// The change that turns the `present` settings into `self`. It needs feature level 5 only if it changes
+    /// [`Cleanup::unhandled`].
     pub fn as_change_of(self, present: Self) -> CleanupChange {
         let Self { acknowledged_ms, is_queue, compacts, unhandled } = self;
         CleanupChange {
@@ -289,7 +290,8 @@ impl ClusterMap {
         self.parts.erasure
     }
 
-    /// The requests that a partition has to fulfil.
+    /// The last erasure and the last request to compact that apply to a partition. Its leader rewrites the log for
+    /// them.
     pub fn rewrite_requests(&self, topic: TopicId, group: GroupId) -> Requests {
         let erasure = self.erasure();
         Requests {
@@ -313,11 +315,13 @@ impl MetaMachine {
             CleanupCommand::Erase { time_ms, every_ms, after } => (time_ms, every_ms, after, None),
             CleanupCommand::EraseOnce { time_ms, every_ms, request } => (time_ms, every_ms, None, Some(request)),
         };
+
         if let Some(ms) = every_ms.filter(|ms| *ms > 0 && !ERASURE_INTERVAL_MS.contains(ms)) {
             let least = Period(*ERASURE_INTERVAL_MS.start());
             let most = Period(*ERASURE_INTERVAL_MS.end());
             return Err(refused("every", format!("is {}; expected 0, or {least} to {most}", Period(ms))));
         }
+
         let last = self.parts.erasure;
         let is_repeated = request.is_some_and(|request| self.parts.erasure_requests.contains(&request));
         if is_repeated || after.is_some_and(|after| after != last.number) {

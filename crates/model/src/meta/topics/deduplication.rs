@@ -62,7 +62,8 @@ impl MetaMachine {
         Ok(self.reply_with_etag(topic, is_changed))
     }
 
-    /// Returns whether the window has changed. The default isn't stored, so that the older formats can be written.
+    /// Sets a topic's deduplication window, and returns whether it has changed. The default isn't stored, so that the
+    /// older formats can be written.
     pub(in crate::meta) fn set_window(&mut self, topic: TopicId, window_ms: u64) -> bool {
         let windows = Arc::make_mut(&mut self.deduplication_windows);
         let before =

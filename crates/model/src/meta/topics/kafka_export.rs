@@ -24,12 +24,12 @@ pub struct KafkaTopics {
 }
 
 impl KafkaTopics {
-    /// Whether the exported map is complete.
+    /// Whether no topic has an alias or Kafka settings.
     pub fn is_empty(&self) -> bool {
         self.names.is_empty() && self.settings.is_empty()
     }
 
-    /// Encodes the value for a backup or a mirror. An empty one has no bytes.
+    /// Encodes the names and settings for a backup or a mirror. The result is empty if there are none.
     pub fn encode(&self) -> Bytes {
         if self.is_empty() { Bytes::new() } else { codec::encode(VERSION, self) }
     }

@@ -29,14 +29,16 @@ pub const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 pub const RECORD_LIMITS: &str = "record.limits";
 /// The name of the setting for [`ClusterMap::keeps_source_partition`]. Kafka has no such setting.
 pub const KEEP_SOURCE_PARTITION: &str = "keep.source.partition";
-/// The names of the limits on how far a timestamp may be before the leader's clock, after it, and either.
+/// The names of the settings that limit how far a record's timestamp may be from the leader's clock: before it, after
+/// it, and in either direction.
 pub const TIMESTAMP_LIMITS: [&str; 3] =
     ["message.timestamp.before.max.ms", "message.timestamp.after.max.ms", "message.timestamp.difference.max.ms"];
 /// The settings for which a topic has fields of its own.
 pub const OWN_FIELDS: [&str; 5] =
     [CLEANUP_POLICY, MAX_MESSAGE_BYTES, table::PARTITIONER, RETENTION_BYTES, RETENTION_MS];
 
-/// An age from a thousand years on means forever. Clients write `Long.MAX_VALUE`, which no protobuf duration holds.
+/// A retention of a thousand years or more means forever. Clients write `Long.MAX_VALUE`, which doesn't fit into a
+/// protobuf duration.
 pub const FOREVER_MS: u64 = 1_000 * 365 * 24 * 3_600_000;
 
 /// Maximum bytes of the names and values of one topic's settings.
@@ -76,19 +78,20 @@ impl KafkaSettings {
         self.0.get(TIMESTAMP_TYPE).is_some_and(|kind| kind == "LogAppendTime")
     }
 
-    /// The settings that a topic has no field for. The text of the others is outdated after a native update.
+    /// The settings without the limits on retention and message size. A topic has fields of its own for those, and an
+    /// update through the native API changes only the fields, so their text here may be outdated.
     pub fn without_native(&self) -> BTreeMap<String, String> {
         let mut values = self.0.clone();
         values.retain(|name, _| ![RETENTION_MS, RETENTION_BYTES, MAX_MESSAGE_BYTES].contains(&name.as_str()));
         values
     }
 
-    /// `None` if the cleanup policy isn't set.
+    /// Whether the cleanup policy lists this word; `None` if the cleanup policy isn't set.
     fn has_policy(&self, policy: &str) -> Option<bool> {
         Some(self.0.get(CLEANUP_POLICY)?.split(',').any(|it| it == policy))
     }
 
-    /// Counts two more bytes per name and value, for their lengths.
+    /// The size that counts against the limits. It includes two bytes for the length of each name and value.
     fn bytes(&self) -> u64 {
         self.0.iter().map(|(name, value)| (name.len() + value.len() + 4) as u64).sum()
     }
@@ -153,7 +156,8 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// Returns whether the settings have changed. Empty ones aren't stored, so that the older formats can be written.
+    /// Replaces a topic's Kafka settings, and returns whether they have changed. Empty settings aren't stored, so that
+    /// the older formats can be written.
     pub(in crate::meta) fn set_kafka_settings(&mut self, topic: TopicId, settings: KafkaSettings) -> bool {
         if *self.kafka_settings(topic) == settings {
             return false;

@@ -13,19 +13,22 @@ use crate::meta::ClusterMap;
 /// The time from which bases count, in ms since 1970: the start of 2026.
 const ORIGIN_MS: u64 = 1_767_225_600_000;
 
-/// The epochs that each topic adds to the base of all later topics, which may be created in the same second.
+/// A topic's base is this much higher than that of the topic before it, because both may be created in the same second.
 const EPOCHS_PER_TOPIC: u32 = 16;
-/// After so many topics, their numbers begin again.
+/// After this many topics, the part of the base that comes from a topic's number starts at 0 again.
 const NUMBERS_MAX: u64 = 1 << 22;
-/// The epochs that a copy adds to its base, in case its original is under a second old. A later topic adds more.
+/// A restored or mirrored topic's base is raised by this much, in case its original is less than a second old. It stays
+/// below the base of a topic that is created later.
 const EPOCHS_PER_COPY: u32 = EPOCHS_PER_TOPIC / 2;
 
-/// Elections add less than one a second, so a base counts seconds.
+/// The part of a base that comes from a time. It counts seconds, which outgrow a Raft term, because a partition has
+/// fewer than one election a second.
 fn base_at(time_ms: u64) -> u32 {
     let seconds = Duration::from_millis(time_ms.saturating_sub(ORIGIN_MS)).as_secs();
     u32::try_from(seconds).unwrap_or(u32::MAX).min(i32::MAX.unsigned_abs() / 4 * 3)
 }
 
+/// The part of a base that comes from the topic's sequence number in its cluster.
 fn base_of_number(topic: TopicId) -> u32 {
     u32::try_from((topic.unmarked() >> CLUSTER_BITS) % NUMBERS_MAX).unwrap_or(0) * EPOCHS_PER_TOPIC
 }
@@ -43,7 +46,8 @@ impl ClusterMap {
 
     /// The base to store for a copy that is opened in this cluster now, so that its epochs exceed its original's.
     pub fn leader_epoch_base_of_copy(&self, topic: TopicId, now_ms: u64) -> u32 {
-        // Older nodes don't add it themselves, and the original's may have.
+        // Below this feature level, `leader_epoch` doesn't add the part from the topic's number. The source cluster may
+        // have added it, so it goes into the stored base.
         let number = if self.writable_level() < EPOCH_BASES_LEVEL { base_of_number(topic) } else { 0 };
         base_at(now_ms) + EPOCHS_PER_COPY + number
     }
@@ -54,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_topic_has_a_higher_base_than_the_one_before_whatever_its_cluster_and_kind() {
+    fn each_topic_has_a_higher_epoch_base_than_the_previous_topic_whatever_its_cluster_and_kind() {
         let base = |number: u64| base_of_number(TopicId::new(number << CLUSTER_BITS | (0xffff - number % 7)).keyed());
         assert!((1..100_000).all(|number| base(number + 1) == base(number) + EPOCHS_PER_TOPIC));
     }

@@ -1,5 +1,5 @@
-//! The numbered settings of topics, in which format 10 stores most [`Parts`]. Feature level 4 is released, so nothing
-//! is added here.
+//! Converts between [`Parts`] and the numbered settings of topics, which is how the metadata's format 10 stores most
+//! parts. That format belongs to the released feature level 4, so nothing may be added here.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::meta::zones::LeaderZone;
 /// The id under which the settings of the cluster are stored. No topic has it.
 const CLUSTER: TopicId = TopicId::new(0);
 
-/// A setting. Its position is its number. A setting that is a switch has the value 1.
+/// A numbered setting. The position of its variant is its stored number. A switch that is on has the value 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(in crate::meta) enum TopicSetting {
     LeaderEpochBase,
@@ -24,10 +24,10 @@ pub(in crate::meta) enum TopicSetting {
     ErasureMs,
     ErasureGroups,
     ErasureEveryMs,
-    /// Has the index of the partition.
+    /// The partition with this index is pinned.
     Pinned(u32),
     SagaStepsEnd,
-    /// Has the index of a word of the Bloom filter.
+    /// The value is the word with this index in the Bloom filter of saga steps.
     SagaSteps(u8),
     /// The value is the hash of the zone's name.
     LeaderZone,
@@ -38,7 +38,8 @@ pub(in crate::meta) enum TopicSetting {
 pub(in crate::meta) type TopicNumbers = BTreeMap<TopicId, BTreeMap<TopicSetting, u64>>;
 
 impl Parts {
-    /// Converts the parts of feature level 4, except the settings of subscriptions.
+    /// Converts the parts of feature level 4 to numbered settings. The settings of subscriptions have a section of
+    /// their own.
     pub(in crate::meta) fn topic_numbers(&self) -> TopicNumbers {
         let mut numbers = TopicNumbers::new();
         let mut set = |topic: TopicId, setting, value: Option<u64>| {
@@ -57,12 +58,14 @@ impl Parts {
         for (&topic, &version) in &self.compaction_requests {
             set(topic, TopicSetting::CompactionRequest, Some(version));
         }
+
         if self.erasure.number > 0 {
             set(CLUSTER, TopicSetting::Erasure, Some(self.erasure.number));
             set(CLUSTER, TopicSetting::ErasureMs, Some(self.erasure.time_ms));
             set(CLUSTER, TopicSetting::ErasureGroups, Some(self.erasure.first_newer_group));
             set(CLUSTER, TopicSetting::ErasureEveryMs, self.erasure.every_ms);
         }
+
         for pin in &self.pins {
             set(pin.topic, TopicSetting::Pinned(pin.index), Some(1));
         }

@@ -21,7 +21,8 @@ pub struct TopicOptions {
     pub partitioner: Partitioner,
     /// Replaces all Kafka settings.
     pub kafka: Option<KafkaSettings>,
-    /// Changes the queue and compaction settings. [`CleanupCommand`] encodes it.
+    /// Changes the queue and compaction settings. It isn't encoded with the other options, but as a field of the
+    /// [`CleanupCommand`].
     #[serde(skip)]
     pub cleanup: Option<CleanupChange>,
 }

@@ -73,7 +73,7 @@ impl ClusterMap {
 }
 
 impl TopicSettings {
-    /// The changeable settings in which `wanted` differs.
+    /// The change that turns these settings into `wanted`. It ignores the settings that are fixed at creation.
     pub fn change_to(&self, wanted: Self) -> TopicSettingsChange {
         let Self {
             is_keyed: _,
@@ -147,18 +147,21 @@ impl TopicSettingsChange {
     pub fn next_import(self, name: &TopicName, level: u32) -> Option<ImportChange> {
         let (change, TopicOptions { window_ms, partitioner: _, kafka, cleanup }) = self.into_stored(name.clone());
         let window = window_ms.filter(|_| level >= DEDUPLICATION_WINDOW_LEVEL).map(ImportChange::DeduplicationWindow);
-        // A key-value store needs both in one command.
+        // A keyed topic may get `cleanup.policy=compact` only together with its cleanup settings, so that it becomes a
+        // key-value store in one command.
         let cleanup = cleanup.filter(|_| level >= CLEANUP_LEVEL).map(|mut it| match it.unhandled.take() {
             Some(unhandled) if level >= JOBS_LEVEL => ImportChange::CleanupWithUnhandled(it, kafka.clone(), unhandled),
             _ => ImportChange::Cleanup(it, kafka.clone()),
         });
         let kafka = kafka.filter(|_| level >= TOPIC_OPTIONS_LEVEL).map(ImportChange::KafkaSettings);
         let others = Some(change).filter(|it| *it != TopicChange::new(name.clone())).map(ResourceChange::UpdateTopic);
-        // The cleanup policy comes before the retention, which it may forbid.
+        // Kafka's settings are imported before the retention, because their cleanup policy may forbid a retention
+        // limit.
         window.or(cleanup).or(kafka).or(others.map(ImportChange::Resource))
     }
 
-    /// Describes the change for the audit log. The text is replicated state, so a released command's must not change.
+    /// Describes the change for the audit log. The text is replicated state, so it must not change for any released
+    /// command.
     pub(in crate::meta) fn described(self, partitioner: Partitioner) -> impl Iterator<Item = String> {
         let Self {
             partitions,
@@ -209,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_change_keeps_every_setting_and_its_audit_text() {
+    fn a_change_of_topic_settings_survives_its_stored_form_and_keeps_its_audit_text() {
         let (change, options) = everything().into_stored(TopicName::audit());
         assert_eq!(TopicSettingsChange::from_stored(change.clone(), options.clone()), everything());
         assert_eq!(

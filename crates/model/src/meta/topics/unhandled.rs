@@ -16,23 +16,23 @@ use crate::meta::{ClusterMap, SubscriptionInfo};
 use crate::partition::subscription::FilterVersion;
 use crate::sabotage::{Bug, is_planted};
 
-/// For how long an announced message stays.
+/// For how long a queue keeps a job after it has reported that job as unhandled.
 pub const UNHANDLED_MS: u64 = 86_400_000;
 
 /// What happens to a message that nobody has handled, and that no subscription needs. Its removal is always counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Unhandled {
-    /// It is reported, and removed after [`Cleanup::unhandled_ms`].
+    /// The message is reported, and removed after [`Cleanup::unhandled_ms`].
     #[default]
     Report,
-    /// It is reported, stays, and counts towards the queue's limits.
+    /// The message is reported and kept. It counts towards the queue's limits.
     Keep,
-    /// It is removed like an acknowledged message.
+    /// The message is removed like an acknowledged one.
     Drop,
 }
 
-/// The [`Unhandled`] of each topic that has another than the default.
+/// The [`Unhandled`] of each topic for which it differs from the default.
 pub type UnhandledByTopic = SharedMap<TopicId, Unhandled>;
 
 impl fmt::Display for Unhandled {
@@ -46,7 +46,7 @@ impl fmt::Display for Unhandled {
 }
 
 impl FromStr for Unhandled {
-    /// The valid texts.
+    /// The error lists the valid texts.
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -58,7 +58,7 @@ impl FromStr for Unhandled {
 }
 
 impl Cleanup {
-    /// For how long a queue keeps an announced job; `None`: for good.
+    /// For how long a queue keeps a job after it has reported that job as unhandled; `None`: forever.
     pub fn unhandled_ms(self) -> Option<u64> {
         match self.unhandled {
             Unhandled::Report => {
@@ -71,15 +71,15 @@ impl Cleanup {
 }
 
 impl ClusterMap {
-    /// The subscriptions of a topic that deliver its messages. The subscription in which the broker marks redriven
-    /// dead letters is none of them, so it holds no message back.
+    /// The subscriptions of a topic that deliver its messages. This leaves out the subscription in which the broker
+    /// only marks the dead letters that were redriven, so that it doesn't keep a queue from removing messages.
     pub fn consumers_of(&self, topic: TopicId) -> impl Iterator<Item = &Arc<SubscriptionInfo>> {
         self.subscriptions_of(topic)
             .iter()
             .filter(|it| !is_redrive(it.name.as_str()) || is_planted(Bug::MarksAreConsumer))
     }
 
-    /// Identifies a subscription's present filter.
+    /// Identifies a subscription's present filter, by its text and by whether the subscription was ever updated.
     pub fn filter_version(&self, subscription: &SubscriptionInfo) -> FilterVersion {
         FilterVersion::new(&subscription.filter, self.subscription_updated_ms(subscription) > subscription.created_ms)
     }
@@ -91,8 +91,8 @@ impl ClusterMap {
         cleanup.is_queue && cleanup.unhandled != Unhandled::Drop && self.writable_level() >= ENDS_LEVEL
     }
 
-    /// The topics that record their handled messages: queues, and the dead-letter topics of their subscriptions. A
-    /// topic may come more than once.
+    /// The topics whose partitions record which messages were handled: queues, and the dead-letter topics of their
+    /// subscriptions. A topic may be listed more than once.
     pub fn recording_topics(&self) -> impl Iterator<Item = TopicId> {
         let queues = || self.parts.cleanup.iter().filter(|(_, cleanup)| cleanup.is_queue).map(|(id, _)| *id);
         let subscriptions = queues().flat_map(|queue| self.subscriptions_of(queue));
@@ -113,8 +113,9 @@ impl ClusterMap {
             && (self.starts_at_unhandled(topic) || self.recording_topics().any(|other| other == topic))
     }
 
-    /// If a subscription gets the jobs that were unhandled at its creation, returns the older subscriptions that take
-    /// all its messages too. The jobs that those need are left to them.
+    /// If a subscription gets the jobs that were unhandled at its creation, returns the older subscriptions that match
+    /// all its messages too. A job that one of those still needs is left to that subscription. `None` if the
+    /// subscription doesn't get unhandled jobs.
     pub fn takes_unhandled(&self, subscription: &SubscriptionInfo) -> Option<Vec<SubscriptionId>> {
         self.setting(subscription.id, Setting::TakesUnhandled)?;
         let older = self.consumers_of(subscription.topic).filter(|it| it.id < subscription.id);

@@ -1,4 +1,4 @@
-//! Balances the preferred leaders, and decides which groups may move for the sake of balance (ADR 0108).
+//! Balances the preferred leaders, and decides which Raft groups may move for the sake of balance (ADR 0108).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,11 +8,11 @@ use crate::ids::NodeId;
 use crate::limits::PLACEMENT_SLACK_PERCENT;
 use crate::meta::ReplicaCommand;
 
-/// The least slack for leaders. A node may lead one group more than another in addition to its slack.
+/// A node may lead one Raft group more than another node, plus a slack, before leaders move. This is the least slack.
 const LEADER_SLACK_MIN: u64 = 2;
 
-/// Which groups a plan may move to balance the numbers of replicas and leaders. Moves that heal a group, empty a node
-/// or free a disk are always planned.
+/// Which Raft groups a plan may move to balance the numbers of replicas and leaders. Moves that replace a lost replica,
+/// empty a draining node or free a disk are always planned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Movable {
     /// No group.
@@ -21,15 +21,17 @@ pub enum Movable {
     Idle,
     /// Any group.
     Any,
-    /// Any group, and leaders have no slack.
+    /// Any group. The numbers of leaders are also balanced as exactly as possible, without any slack.
     #[default]
     AnyWithoutSlack,
 }
 
-/// How much a move of a group disturbs clients. Groups move in this order.
+/// How much the move of a Raft group disturbs clients. The groups of an earlier variant move first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum MoveCost {
+    /// A partition without recent writes and without subscriptions.
     Idle,
+    /// A partition with recent writes or with a subscription.
     InUse,
     /// The metadata group and the broker's own topics, on which all callers depend.
     System,
@@ -46,8 +48,8 @@ impl Movable {
 }
 
 impl Plan<'_> {
-    /// Moves preferred leaderships to replicas whose nodes lead clearly fewer groups: the cheapest group first, and of
-    /// equal ones the newest.
+    /// Moves preferred leaderships to replicas whose nodes lead clearly fewer groups. The groups with the lowest
+    /// [`MoveCost`] move first, and among those the newest.
     pub(super) fn even_out_leaders(&mut self) {
         let mut leads: BTreeMap<NodeId, u64> = BTreeMap::new();
         for group in &self.groups {

@@ -5,15 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Movable, Plan};
 use crate::ids::{GroupId, NodeId};
 
-/// A node gives up replicas when it has a quarter and this many bytes more than its share. It takes none for the sake
-/// of their number beyond half of that excess, so that no move causes another.
+/// A node gives up replicas when it exceeds its share of all bytes by a quarter of that share plus this many bytes. It
+/// takes a replica that evens out the numbers of replicas only up to half of that excess, so that one move doesn't
+/// cause another.
 const EXCESS_BYTES: u64 = 256 << 20;
-/// A replica of up to this size moves whatever the sizes are.
+/// A replica of up to this size may move to a node even if that node has more than its share of all bytes.
 const SMALL_BYTES: u64 = 1 << 20;
-/// A disk is nearly full with less free space than this.
+/// A disk counts as nearly full if less than this percentage of it is free.
 const FREE_PERCENT_MIN: u64 = 10;
 
-/// The sizes and the activity that nodes have reported. A missing group counts as empty.
+/// The sizes and the activity that nodes have reported. A Raft group without a reported size counts as empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sizes {
     /// The bytes of one replica of each group.
@@ -29,24 +30,25 @@ pub struct Sizes {
 /// A node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Disk {
-    /// Its size.
+    /// The size of the disk.
     pub bytes: u64,
-    /// Its free space.
+    /// The free space on the disk.
     pub free_bytes: u64,
 }
 
 /// The bytes of each node after the steps planned so far.
-pub(super) struct Bytes<'a> {
+pub(super) struct PlannedBytes<'a> {
     sizes: &'a Sizes,
     nodes: BTreeMap<NodeId, NodeBytes>,
 }
 
 #[derive(Clone, Copy, Default)]
 struct NodeBytes {
+    /// The size of all replicas that the node will hold.
     held: u64,
-    /// The part of `held` that isn't on the disk yet.
+    /// The part of `held` that isn't on the disk yet, because its replicas are still to be moved here.
     arriving: u64,
-    /// The node's part of all bytes, by the size of its disk.
+    /// The bytes that the node should hold, in proportion to the size of its disk.
     share: u64,
 }
 
@@ -60,7 +62,7 @@ impl NodeBytes {
     }
 }
 
-impl<'a> Bytes<'a> {
+impl<'a> PlannedBytes<'a> {
     pub(super) fn new(sizes: &'a Sizes) -> Self {
         Self { sizes, nodes: BTreeMap::new() }
     }
@@ -75,7 +77,7 @@ impl<'a> Bytes<'a> {
         self.nodes.entry(node).or_default().held -= bytes;
     }
 
-    /// Divides all bytes among the `open` nodes. Their disks count as equal unless all are known.
+    /// Computes the share of each `open` node. The disks count as equally large unless the sizes of all are known.
     pub(super) fn divide(&mut self, open: &BTreeSet<NodeId>) {
         let disks: Option<Vec<u128>> = open.iter().map(|node| Some(self.disk(*node)?.bytes.into())).collect();
         let weights = disks.unwrap_or_else(|| vec![1; open.len()]);
@@ -86,7 +88,7 @@ impl<'a> Bytes<'a> {
         }
     }
 
-    /// Whether a replica may move to even out the number of replicas.
+    /// Whether a replica of this size may move to `destination` to even out the numbers of replicas.
     pub(super) fn fits(&self, bytes: u64, source: NodeId, destination: NodeId) -> bool {
         (bytes <= SMALL_BYTES || self.of(destination).has_room_for(bytes)) && self.has_space(bytes, source, destination)
     }
@@ -102,12 +104,15 @@ impl<'a> Bytes<'a> {
         (is_full, bytes > SMALL_BYTES && !self.of(node).has_room_for(bytes))
     }
 
-    /// A nearly full disk takes replicas only from one that is about as full.
+    /// Whether the destination's disk can take a replica. If it would be nearly full, it takes one only from a disk
+    /// that is about as full.
     fn has_space(&self, bytes: u64, source: NodeId, destination: NodeId) -> bool {
         let least = self.free_percent(source, 0).map_or(FREE_PERCENT_MIN, |free| free.saturating_sub(1));
         self.free_percent(destination, bytes).is_none_or(|free| free >= least.min(FREE_PERCENT_MIN))
     }
 
+    /// The percentage of a node's disk that is free after the planned moves and `more` bytes; `None` if the disk is
+    /// unknown.
     fn free_percent(&self, node: NodeId, more: u64) -> Option<u64> {
         let disk = self.disk(node)?;
         Some(disk.free_bytes.saturating_sub(self.of(node).arriving + more).saturating_mul(100) / disk.bytes)
@@ -125,7 +130,7 @@ impl<'a> Bytes<'a> {
 impl Plan<'_> {
     /// Moves replicas off the nodes that hold far more than their share. Does nothing while an eligible node is down.
     pub(super) fn even_out_bytes(&mut self) {
-        if !self.open.is_disjoint(&self.absent.down) {
+        if !self.open.is_disjoint(&self.unreachable.down) {
             return;
         }
         for source in self.open.clone() {
@@ -137,7 +142,8 @@ impl Plan<'_> {
         }
     }
 
-    /// A replica that an overloaded node can give to another, the largest that leaves both near their shares.
+    /// If `source` holds far more than its share, finds the largest replica whose move leaves both nodes near their
+    /// shares. Returns the index of the replica's group, and the destination.
     fn relief_for(&self, source: NodeId) -> Option<(usize, NodeId)> {
         let own = self.bytes.of(source);
         let excess = own.held.checked_sub(own.share).filter(|excess| *excess > own.allowed_excess())?;

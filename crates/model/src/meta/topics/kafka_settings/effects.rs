@@ -1,4 +1,4 @@
-//! The Kafka settings that a topic must opt in to, and those that have no effect in it.
+//! The Kafka settings that take effect only if a topic opts in, and the explanations for settings that have no effect.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -47,6 +47,7 @@ impl KafkaSettings {
             .collect()
     }
 
+    /// Explains how a setting's effect in this topic differs from its effect in Kafka; `None` if it doesn't.
     fn difference(&self, name: &str, value: &str, topic: &TopicState) -> Option<&'static str> {
         let exceeds = |limit: u64| value.parse::<u64>().is_ok_and(|number| number > limit);
         match name {
@@ -69,7 +70,7 @@ impl KafkaSettings {
             _ if OF_TIER.contains(&name) => self.local_retention(topic.id.is_keyed()).map_or_else(Some, |local| {
                 is_beyond_retention(local, topic.retention).then_some("has no effect: retention removes messages first")
             }),
-            // Every write is synced, so any limit on unsynced ones holds.
+            // The settings `flush.*` limit unsynced writes. Every write is synced, so they always hold.
             RECORD_LIMITS | TIMESTAMP_TYPE | "flush.messages" | "flush.ms" => None,
             _ if OWN_FIELDS.contains(&name) || OF_COMPACTION.contains(&name) => None,
             _ => Some("has no effect"),

@@ -8,10 +8,10 @@ use super::{
 
 /// The setting that chooses a new topic's partitioner. Kafka has no such setting.
 pub const PARTITIONER: &str = "partitioner";
-/// The setting for the replicas that must have a write.
+/// Kafka's setting for the number of replicas that must have stored a write before it is acknowledged.
 pub const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 
-/// Most characters of a client's text that a message repeats.
+/// The most characters of a client's text that an error message quotes.
 const QUOTED_CHARACTERS_MAX: usize = 64;
 /// The longest value, in bytes.
 const VALUE_BYTES_MAX: usize = 1_024;
@@ -25,7 +25,8 @@ pub struct Setting {
     pub synonym: &'static str,
     /// The allowed values.
     pub kind: Kind,
-    /// `None`: the default depends on the cluster, or the setting is described only once it is set.
+    /// The default value. `None`: it depends on the cluster, or `DescribeConfigs` lists the setting only once it is
+    /// set.
     pub default: Option<&'static str>,
 }
 
@@ -42,7 +43,7 @@ pub enum Kind {
     Ratio,
     /// One of these words.
     Word(&'static [&'static str]),
-    /// Words between commas: some of these, or any if there are none.
+    /// A list of words between commas. Each must be one of these words. If none are given here, any word is allowed.
     List(&'static [&'static str]),
     /// Any text.
     Text,

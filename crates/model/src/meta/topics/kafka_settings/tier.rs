@@ -1,22 +1,23 @@
-//! The settings by which a topic's older messages move to the tier.
+//! The Kafka settings that move a topic's older messages to the *tier*, which is in object storage.
 
 use super::{FOREVER_MS, KafkaSettings};
 use crate::level::TIER_LEVEL;
 use crate::{ClusterMap, Retention, TopicId};
 
-/// The name of the setting that lets messages move.
+/// The name of the setting that lets messages move to the tier.
 pub const ENABLE: &str = "remote.storage.enable";
-/// The name of the setting for the age at which they move.
+/// The name of the setting for the age at which messages move to the tier.
 pub const LOCAL_MS: &str = "local.retention.ms";
 /// The name of the setting for the bytes that a partition keeps on local disks.
 pub const LOCAL_BYTES: &str = "local.retention.bytes";
 /// The name of the setting that suspends uploads.
 pub const COPY_DISABLE: &str = "remote.log.copy.disable";
-/// All of these names.
+/// The names of all settings about the tier.
 pub const OF_TIER: [&str; 4] = [ENABLE, LOCAL_MS, LOCAL_BYTES, COPY_DISABLE];
 
 impl KafkaSettings {
-    /// The limits beyond which messages move, or else the reason why the settings have no effect.
+    /// The limits beyond which messages move to the tier. If none ever move, the error says why the settings have no
+    /// effect.
     pub fn local_retention(&self, is_keyed: bool) -> Result<Retention, &'static str> {
         let is_set = |name: &str| self.0.get(name).is_some_and(|it| it == "true");
         if !is_set(ENABLE) {
@@ -45,7 +46,8 @@ pub fn is_beyond_retention(local: Retention, whole: Retention) -> bool {
 }
 
 impl ClusterMap {
-    /// The limits beyond which a topic's messages move to the tier, if the nodes have a store.
+    /// The limits beyond which a topic's messages move to the tier; `None` if they stay local. It doesn't check whether
+    /// the nodes have an object store.
     pub fn local_retention(&self, topic: TopicId) -> Option<Retention> {
         self.kafka_settings(topic)
             .local_retention(topic.is_keyed())
