@@ -53,7 +53,8 @@ pub struct Access {
     pub certificates: Certificates,
     /// Usage limits, by caller or name pattern.
     pub quotas: BTreeMap<QuotaScope, Quota>,
-    /// The secrets that are passwords. They are encoded after the map or the checkpoint.
+    /// The passwords for SCRAM. Released formats have no place for them here, so they are encoded in a section of their
+    /// own.
     #[serde(skip)]
     pub passwords: Passwords,
 }
@@ -104,7 +105,7 @@ impl Access {
         (self.keys.len() + self.grants.values().map(BTreeSet::len).sum::<usize>() + self.quotas.len()) as u64
     }
 
-    /// The part that a backup can hold. Certificates and invitations belong to this cluster's nodes.
+    /// A copy for a backup. It has no certificates and invitations, because those belong to this cluster's nodes.
     pub(crate) fn without_certificates(&self) -> Self {
         Self { certificates: Certificates::default(), ..self.clone() }
     }

@@ -24,14 +24,14 @@ use crate::limits::CHECKPOINT_BYTES_MAX;
 const CLAIM_PER_BYTE: usize = 16;
 /// Minimum memory limit of the decoder, so that short, truncated input is reported as truncated.
 const CLAIM_MIN: usize = 64 << 10;
-/// Input up to this size may allocate at most [`CLAIM_SMALL`] bytes. Replicas of all versions must agree on what
-/// decodes.
+/// Input up to this size may allocate at most [`CLAIM_SMALL`] bytes. Don't change either number: replicas of all
+/// versions must agree on which commands can be decoded.
 const SMALL_BYTES: usize = 1 << 20;
 const CLAIM_SMALL: usize = 8 * SMALL_BYTES;
 const CLAIM_MAX: usize = 8 * CHECKPOINT_BYTES_MAX;
 
-/// Decodes `T` within the limit in the decoder's context. bincode's own limit is a constant, so this claims the
-/// difference first.
+/// Decodes `T` within the memory limit that the decoder's context holds. bincode's own limit must be a constant, so
+/// that is set to [`CLAIM_MAX`], and the part that this input may not use is claimed before decoding begins.
 struct Limited<T>(T);
 
 impl<T: DeserializeOwned> Decode<usize> for Limited<T> {

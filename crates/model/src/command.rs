@@ -184,10 +184,10 @@ pub enum PartitionCommand {
         /// The offsets to delete.
         ranges: Vec<Range<Offset>>,
     },
-    /// Like [`PartitionCommand::Delete`]. From then on, the partition remembers the deletions that its log start
-    /// passes. Needs [`TRIMMED_DELETIONS_LEVEL`](crate::level::TRIMMED_DELETIONS_LEVEL).
+    /// Like [`PartitionCommand::Delete`]. From then on, the partition remembers which messages were deleted even after
+    /// retention has trimmed their offsets. Needs [`TRIMMED_DELETIONS_LEVEL`](crate::level::TRIMMED_DELETIONS_LEVEL).
     DeleteTracked {
-        /// The offsets to delete. A copy accepts the command only without any.
+        /// The offsets to delete. A partition that is being imported accepts the command only if this is empty.
         ranges: Vec<Range<Offset>>,
     },
     /// Commit a transaction of a route. Needs [`TRANSACTIONS_LEVEL`](crate::level::TRANSACTIONS_LEVEL).
@@ -220,13 +220,14 @@ pub enum PartitionCommand {
     },
     /// Append a batch of another cluster at the offset that it has there.
     ImportBatch(ImportedBatch),
-    /// Any other step of an import.
+    /// A step of an import other than appending a batch.
     ImportStep(ImportStep),
     /// A step of a rewrite, or a trim of settled messages.
     Cleanup(CleanupStep),
     /// Settle messages that the filters of several subscriptions don't match.
     SkipUnmatched(Unmatched),
-    /// Forget the clients' producers that haven't appended since an earlier such command, if that is `idle_ms` old.
+    /// Forget the producers of clients that haven't appended since an earlier command of this kind, if that command is
+    /// at least `idle_ms` old.
     ExpireProducers {
         /// The leader's wall-clock time.
         time_ms: u64,
@@ -301,7 +302,7 @@ impl PartitionCommand {
         matches!(encoded.first(), Some(&(TAG_DELETE | TAG_DELETE_TRACKED)))
     }
 
-    /// The block of copies that the command holds, if it has one.
+    /// The block of rewritten records that the command holds, if it has one.
     pub fn into_block(self) -> Option<Block> {
         match self {
             Self::Cleanup(

@@ -30,11 +30,11 @@ pub struct DeliveryControls {
 /// When a subscription's circuit breaker opens, and how often it then sends a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BreakerPolicy {
-    /// The share of the window that must have failed.
+    /// The percentage of the last `window` messages that must have failed for the breaker to open.
     pub failure_percent: u32,
     /// How many of the latest messages are considered.
     pub window: u32,
-    /// How many different messages must have failed.
+    /// How many different messages must have failed for the breaker to open.
     pub min_failures: u32,
     /// The time until the first probe, and between probes.
     pub probe_interval_ms: u64,
@@ -80,7 +80,8 @@ pub struct ControlsChange {
     pub breaker: Option<Option<BreakerPolicy>>,
     /// The push destination; `Some(None)` removes it.
     pub push: Option<Option<Push>>,
-    /// Whether the present signing key replaces the one in `push`. Clients can't read a key to send it back.
+    /// Whether the stored signing key is kept, instead of the one in `push`. Clients can't read a key, so they can't
+    /// send it back with an update.
     pub keeps_key: bool,
 }
 
@@ -165,7 +166,8 @@ impl Push {
 }
 
 impl SigningKey {
-    /// Lets a client see whether a secret is the present one. It is too short to identify the secret.
+    /// A short hash, by which a client can check whether its secret is the stored one. It is too short to reveal the
+    /// secret.
     pub fn fingerprint(&self) -> String {
         format!("{:06x}", xxh3_64(self.0.as_bytes()) >> 40)
     }
@@ -193,12 +195,14 @@ impl ControlsChange {
         DeliveryControls { paused: self.paused.unwrap_or(present.paused), breaker, push }
     }
 
-    /// Whether the change gives a subscription without controls any. Only then does it need feature level 3.
+    /// Whether the change would set any control in a subscription that has none. Only then does it need feature level
+    /// 3.
     pub fn sets_any(&self) -> bool {
         self.applied_to(&DeliveryControls::NONE) != DeliveryControls::NONE
     }
 }
 
+/// Checks that a field's value is in `range`. `shown` formats the numbers for the error's text.
 pub(crate) fn within(
     field: &str,
     value: u64,

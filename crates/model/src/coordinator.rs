@@ -49,10 +49,12 @@ pub const COMMAND_BYTES_MAX: usize = 12 << 20;
 /// Maximum length of a group id.
 pub const GROUP_ID_BYTES_MAX: usize = 1_024;
 
-/// The size that a row counts for, apart from its strings. At least the encoded size of its numbers.
+/// The bytes that a group, member or offset counts against the size limit, in addition to its strings. It is at least
+/// the encoded size of its numbers.
 const ROW_BYTES: usize = 64;
 
-/// The partition of [`GROUPS_TOPIC`] that holds a group or a transactional id. Stored state depends on this function.
+/// The partition of [`GROUPS_TOPIC`] that holds a consumer group or a transactional id. Stored state depends on this
+/// function, so it must never change.
 pub fn partition_of(id: &str) -> u32 {
     u32::try_from(xxh3_64(id.as_bytes()) % u64::from(PARTITIONS)).expect("the remainder is below a u32")
 }
@@ -62,9 +64,10 @@ pub fn partition_of(id: &str) -> u32 {
 pub struct CoordinatorEntry {
     /// The proposer's wall clock.
     pub time_ms: u64,
-    /// Whether to trim the log up to the previous entry with this flag, and to keep a checkpoint at this one.
+    /// Whether this entry *cuts* the log: replicas keep a checkpoint at this entry, and trim the log up to the previous
+    /// entry that cut it.
     pub cut: bool,
-    /// Applied in order. Each succeeds or is rejected by itself.
+    /// The commands, which are applied in order. Each succeeds or is rejected by itself.
     pub commands: Vec<CoordinatorCommand>,
 }
 
@@ -114,7 +117,7 @@ pub enum CoordinatorReply {
 /// The log entry that is being applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct At {
-    /// Its log index.
+    /// The entry's index in the Raft log.
     pub index: u64,
     /// The proposer's wall clock.
     pub time_ms: u64,

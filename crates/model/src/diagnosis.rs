@@ -64,7 +64,7 @@ pub enum Symptom {
 /// One cause of a symptom.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// The rule that has found it.
+    /// The rule that has found this cause.
     pub rule: Rule,
     /// The subject of the finding.
     pub subject: Subject,

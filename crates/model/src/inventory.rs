@@ -18,7 +18,7 @@ pub enum Method {
 pub enum Copied {
     /// Always.
     Yes,
-    /// With this flag of the command.
+    /// Only if the command is run with this flag.
     With(&'static str),
     /// Never. The command names the state as left out.
     No,
@@ -83,7 +83,7 @@ states! {
     Nodes "nodes and placement" [No; 3];
 }
 
-/// Names the state that a command leaves out. `flags` are those that it was given.
+/// Names the kinds of state that a method doesn't copy, if its command is run with these `flags`.
 pub fn left_out(method: Method, flags: &[&str]) -> Vec<&'static str> {
     let is_left_out = |state: &&State| match state.copied_by(method) {
         Copied::Yes => false,

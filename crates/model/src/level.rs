@@ -55,7 +55,8 @@ pub const SCHEMA_IMPORTS_LEVEL: u32 = 3;
 /// From this feature level on, a deduplication id counts per ordering key, and a topic can set the window.
 pub const DEDUPLICATION_WINDOW_LEVEL: u32 = 3;
 
-/// From this feature level on, leaders time the claims of sagas and enforce their deadlines.
+/// From this feature level on, partition leaders time how long a worker holds a saga's step, and enforce the deadlines
+/// of sagas.
 pub const SAGAS_LEVEL: u32 = 3;
 
 /// From this feature level on, messages name their publisher, and batches of several producers can share a log entry.
@@ -94,7 +95,8 @@ pub const CLEANUP_LEVEL: u32 = 4;
 /// From this feature level on, older messages can move to object storage.
 pub const TIER_LEVEL: u32 = 4;
 
-/// From this feature level on, subscriptions share the entries that skip messages, and idle producers expire.
+/// From this feature level on, one log entry skips the unmatched messages of several subscriptions, and idle producers
+/// expire.
 pub const UPKEEP_LEVEL: u32 = 4;
 
 /// From this feature level on, the map records an operator's moves, and the steps that a bus's sagas have used.
@@ -114,7 +116,7 @@ pub const KAFKA_LIMITS_LEVEL: u32 = 4;
 pub const PARTS_LEVEL: u32 = 5;
 
 /// From this feature level on, an export has push secrets only for callers who may change their subscriptions. A
-/// cluster that skips this level keeps the earlier rule.
+/// cluster that is upgraded past this level in one step keeps exporting them to all, until an operator restricts them.
 pub const PUSH_SECRETS_HIDDEN_LEVEL: u32 = 4;
 
 /// From this feature level on, the metadata records who gets push secrets, and which of them a mirror can't see.
@@ -123,22 +125,25 @@ pub const PUSH_SECRETS_LEVEL: u32 = 5;
 /// From this feature level on, the audit event of a schema says what has changed.
 pub const AUDIT_DETAIL_LEVEL: u32 = 5;
 
-/// From this feature level on, queues record their handled messages and free those behind a needed one, and the
-/// dispatcher judges the failed attempts of sagas.
+/// From this feature level on, queues record which messages were handled, and free the space of unneeded messages after
+/// one that is still needed. The dispatcher also decides what follows a failed attempt of a saga's step.
 pub const JOBS_LEVEL: u32 = 5;
 
-/// From this feature level on, a copy can replace its log, a compaction can leave the newest records, and a partition
-/// tracks the messages that it stages for others.
+/// From this feature level on, a mirror can replace the log of its copy, a compaction can leave out the newest records,
+/// and a partition tracks the messages that it holds for other partitions: those of transactions and routes, and half
+/// messages.
 pub const REWRITE_KINDS_LEVEL: u32 = 5;
 
-/// From this feature level on, a partition remembers the deletions that its log start has passed.
+/// From this feature level on, a partition remembers which messages were deleted, even after retention has trimmed
+/// them.
 pub const TRIMMED_DELETIONS_LEVEL: u32 = 5;
 
-/// From this feature level on, a store is listed in the order of its index, and a watch names its log.
+/// From this feature level on, a key-value store is listed in the order of its index, and the token of a watch
+/// identifies the log that it belongs to.
 pub const STORE_TOKENS_LEVEL: u32 = 5;
 
-/// From this feature level on, callers have shares of the metadata's limits, and the revocation of a grant also ends
-/// what snapshots and schema bindings got by it.
+/// From this feature level on, a caller may use only its share of the metadata's limits. Revoking a grant also ends the
+/// access that snapshots and schema bindings got through that grant.
 pub const SHARES_LEVEL: u32 = 5;
 
 /// The feature level of Protobuf files with several messages, options or imports, of lookaround in JSON Schema, and of
@@ -149,7 +154,8 @@ pub const SCHEMA_FILES_LEVEL: u32 = 5;
 /// Snowplow's meta-schema.
 pub const SCHEMA_NAMES_LEVEL: u32 = 6;
 
-/// From this feature level on, an empty store for blobs or the tier gets the place that other tools give its location.
+/// From this feature level on, a new object store for blobs or the tier is used at the path that other tools derive
+/// from its location. Below this level, it is used at the path at which versions before 0.4.0 look.
 pub const LOCATIONS_LEVEL: u32 = 5;
 
 /// From this feature level on, Kafka's clients can use share groups.
@@ -158,7 +164,8 @@ pub const SHARE_GROUPS_LEVEL: u32 = 5;
 /// From this feature level on, an operator can name the nodes of new partitions.
 pub const ASSIGNMENTS_LEVEL: u32 = 5;
 
-/// The level from which a new topic's leader epochs are above those of earlier topics. All nodes must report the same.
+/// From this feature level on, a new topic's leader epochs are above those of earlier topics. This needs a level,
+/// because all nodes must report the same epochs to Kafka's clients.
 pub const EPOCH_BASES_LEVEL: u32 = 5;
 
 /// From this feature level on, a cluster has schedules.
@@ -180,7 +187,8 @@ pub const UNPINNING_LEVEL: u32 = 5;
 /// From this feature level on, a topic records since when it has had its number of partitions.
 pub const PARTITIONS_TIME_LEVEL: u32 = 5;
 
-/// From this feature level on, a subscription records which ends are unknown, and its deletion abandons a queue's jobs.
+/// From this feature level on, a subscription records for which settled messages the outcome is unknown. Deleting a
+/// subscription also marks the jobs of a queue that it leaves unfinished as abandoned.
 pub const ENDS_LEVEL: u32 = 6;
 
 /// From this feature level on, replicas repeat the recent losses of filtered subscriptions to each other. An older node
@@ -313,7 +321,7 @@ tags! {
     Schedules = 67 since SCHEDULES_LEVEL;
     /// A deletion that the partition remembers after a trim, encoded like [`Tag::Delete`].
     DeleteTracked = 68 since TRIMMED_DELETIONS_LEVEL;
-    /// A step about the ends of messages, encoded like [`Tag::Cleanup`].
+    /// A step about how the delivery of messages has ended, encoded like [`Tag::Cleanup`].
     Ends = 69 since ENDS_LEVEL;
     /// As [`Tag::Schedules`], followed by the details of the progress.
     SchedulesWithDetails = 75 since SCHEDULE_DETAILS_LEVEL;

@@ -20,7 +20,7 @@ use crate::partition::subscription::{Lane, LanePosition};
 use crate::partition::{IndexBlock, LaneRow, PartitionMachine};
 use crate::reply::Reply;
 
-/// The state of one replica of one group.
+/// The state of one replica of one Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "a node has one machine of the metadata; all others are partitions")]
 pub enum Machine {
@@ -67,9 +67,9 @@ pub enum Change {
     StreamsTrimmed(Offset),
     /// Offsets of an aborted Kafka transaction, to hide from readers until retention removes them.
     Aborted(Vec<AbortedRange>),
-    /// A block of copies, for the index of copies.
+    /// A block of the records that a rewrite of the log has copied. Storage adds it to the index of those copies.
     Block(crate::partition::rewrite::BlockRows),
-    /// Switch readers to the copies of the rewrite that has just finished.
+    /// Switch readers from the original records to the copies that a rewrite has just finished making.
     Rewritten,
     /// Store a checkpoint of the state after this entry, and keep it until the log is trimmed past it.
     Checkpoint,

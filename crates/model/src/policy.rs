@@ -58,8 +58,8 @@ pub struct DeadLetterPolicy {
 }
 
 impl RetryPolicy {
-    /// The backoff after `attempts` attempts, which is at least 1. `chance` is a random number that determines the
-    /// jitter.
+    /// The backoff after a message's attempt number `attempts`, counted from 1. `chance` is a random number that
+    /// determines the jitter.
     pub fn pause_ms(&self, attempts: u32, chance: u64) -> u64 {
         let earlier = u64::from(attempts.saturating_sub(1));
         let pause_ms = match self {

@@ -1,5 +1,5 @@
-//! How a local name holds a Pub/Sub project and id: `projects/shop/topics/orders` is the topic `shop.orders`. The
-//! Pub/Sub front end and filters both read names in this way.
+//! How a name in this broker encodes a Pub/Sub project and id: `projects/shop/topics/orders` is the topic
+//! `shop.orders`. The Pub/Sub front end and filters both read names in this way.
 
 /// The project whose names have no prefix.
 pub const DEFAULT_PROJECT: &str = "default";

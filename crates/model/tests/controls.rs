@@ -13,7 +13,7 @@ use quorate_model::{
 
 const BILLING: SubscriptionId = SubscriptionId::new(1);
 
-/// Applies a caller's command at a time.
+/// Applies a command as a caller's request that arrived at `time_ms`.
 fn ask(machine: &mut MetaMachine, time_ms: u64, command: &MetaCommand) -> Result<(), MetaRejected> {
     let audited = AuditedCommand::new(String::new(), String::new(), time_ms, command);
     let command = MetaCommand::decode(&MetaCommand::Attributed(audited, Attribution::default()).encode()).unwrap();

@@ -1,5 +1,5 @@
-//! The stored bytes of Kafka's coordinator, and how its log is cut. If golden bytes change, stored data can no longer
-//! be read.
+//! Tests the stored bytes of Kafka's coordinator, and the trimming of its log. If golden bytes change, stored data can
+//! no longer be read.
 
 use std::collections::BTreeMap;
 
@@ -41,6 +41,7 @@ fn commands() -> Vec<GroupCommand> {
         protocols: vec![Protocol { name: "range".to_owned(), metadata: payload(b"meta") }],
         assignment: payload(b""),
     };
+
     let changes = [
         ClassicChange::Generation {
             protocol_type: "consumer".to_owned(),
@@ -52,6 +53,7 @@ fn commands() -> Vec<GroupCommand> {
         ClassicChange::Replace { old: "a".to_owned(), new: "z".to_owned(), member: member(Some("i")) },
         ClassicChange::Remove(vec!["b".to_owned()]),
     ];
+
     let offsets = || vec![NewOffset { partition: CONSUMED, offset: 300, leader_epoch: -1, metadata: "m".to_owned() }];
     let by = Committer { member_id: "z".to_owned(), instance_id: Some("i".to_owned()), generation: 1 };
     let classic =
@@ -94,7 +96,7 @@ fn entries_replies_and_checkpoints_keep_their_bytes() {
 }
 
 #[test]
-fn an_id_keeps_its_partition() {
+fn the_coordinator_partition_of_a_group_id_never_changes() {
     insta::assert_snapshot!(format!("{:?}", ["", "billing", "app-1", "größe"].map(partition_of)), @"[2, 2, 0, 12]");
 }
 
@@ -113,7 +115,7 @@ fn a_cut_keeps_a_checkpoint_and_trims_the_log_up_to_the_previous_cut() {
 }
 
 #[test]
-fn a_partition_with_records_is_never_cut() {
+fn a_partition_with_records_refuses_coordinator_entries() {
     let mut machine = Machine::new(MachineKind::Partition(HERE));
     let mut batch = RecordBatchBuilder::new(HERE, Codec::None, None);
     batch.push(Record::new(1, "", [], "kept")).unwrap();

@@ -44,7 +44,7 @@ fn pinned_move(machine: &MetaMachine) -> MetaCommand {
 }
 
 #[test]
-fn only_a_step_that_no_state_has_named_starts_late() {
+fn only_a_saga_step_that_no_state_has_named_can_skip_the_earlier_states() {
     let (mut machine, topic) = cluster(1);
     machine.apply(steps(topic, "do:reserve", 1_000));
     machine.apply(steps(topic, "do:charge", 2_000));
@@ -73,7 +73,7 @@ fn the_formats_of_hints_never_change() {
 }
 
 #[test]
-fn the_difference_of_a_move_is_small_and_fits_only_its_own_base() {
+fn the_map_difference_after_a_move_is_small_and_applies_only_to_its_base_version() {
     let (mut machine, _) = cluster(1_000);
     let before = machine.cluster_map();
     machine.apply(pinned_move(&machine));

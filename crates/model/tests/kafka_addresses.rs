@@ -43,7 +43,7 @@ fn an_address_has_stable_formats_of_level_3_and_is_not_exported() {
 }
 
 #[test]
-fn an_address_ends_with_its_listener_or_its_node() {
+fn a_kafka_address_is_removed_with_its_listener_or_its_node() {
     for end in [set(NODE, None), MetaCommand::Node(NodeCommand::Remove { node: NODE })] {
         let mut machine = cluster();
         assert!(is_accepted(&mut machine, set(NODE, Some("k:9"))));

@@ -1,4 +1,5 @@
-//! A change of the metadata copies only what it changes. Allocated bytes stand for time, because they don't vary.
+//! Tests that a change of the metadata copies only what it changes. It measures allocated bytes instead of time,
+//! because they are the same in every run.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,8 @@ use quorate_model::{
     NodeId, NodeInfo, Reply, Retention, RetryPolicy, SubscriptionChange, TopicChange, TopicId,
 };
 
-/// Applies a command as a caller's, which a limit may undo.
+/// Applies a command as a caller's request. The state machine then also copies itself, to undo a change that exceeds a
+/// limit.
 fn apply(machine: &mut MetaMachine, command: &MetaCommand) {
     let audited = AuditedCommand::new(String::new(), String::new(), 1, command);
     let reply = machine.apply(MetaCommand::Attributed(audited, Attribution::default())).reply;
@@ -124,7 +126,7 @@ fn costs(others: u64) -> [u64; 4] {
 }
 
 #[test]
-fn a_change_costs_little_more_beside_thirty_times_as_many_resources() {
+fn a_change_allocates_little_more_in_a_cluster_with_thirty_times_as_many_resources() {
     // Even the smaller cluster is too large for the check of the invariants after each command, which allocates too.
     let few = costs(20);
     let many = costs(600);

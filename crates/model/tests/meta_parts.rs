@@ -54,6 +54,7 @@ fn cluster_with_parts() -> MetaMachine {
     });
     let cleanup = Some(CleanupChange { is_queue: Some(true), ..CleanupChange::default() });
     apply(&mut machine, jobs.with_options(TopicOptions { cleanup, ..TopicOptions::default() }));
+
     let group = GroupId::new(1);
     let from = machine.cluster_map().group(group).unwrap().replicas[0].node;
     let mut steps = Box::<StepSet>::default();
@@ -67,6 +68,7 @@ fn cluster_with_parts() -> MetaMachine {
         sha512: [[4; 32]; 4],
     });
     let change = AccessChange::SetPassword { user: "u".to_owned(), password, created_ms: 9 };
+
     let zones = ZonesChange { leader_zone: Some("west".to_owned()), kafka_reads_in_zone: Some(true) };
     for command in [
         MetaCommand::Hint(HintCommand::PinnedMove {
@@ -84,7 +86,8 @@ fn cluster_with_parts() -> MetaMachine {
     machine
 }
 
-/// Returns the format, after checking that the map, its difference and the checkpoint keep the whole state.
+/// Returns the version byte of the machine's encodings. It first checks that the checkpoint, the map and a difference
+/// of maps each decode to the same state.
 fn format_of(machine: &MetaMachine) -> u8 {
     let map = machine.cluster_map();
     let checkpoint = machine.checkpoint();
@@ -112,7 +115,7 @@ fn format_12_is_written_once_the_last_node_has_level_5_and_its_bytes_never_chang
 }
 
 #[test]
-fn released_commands_get_a_format_of_their_own_level() {
+fn an_exported_map_has_a_format_that_older_backup_commands_can_decode() {
     let mut machine = cluster_with_parts();
     register_both(&mut machine, 5);
     let map = machine.cluster_map();
@@ -135,7 +138,7 @@ fn the_preferred_zone_keeps_its_name_while_no_node_is_in_it() {
 }
 
 #[test]
-fn the_parts_of_a_topic_end_with_it() {
+fn deleting_a_topic_removes_its_entries_from_the_parts_of_the_metadata() {
     let mut machine = cluster_with_parts();
     apply(&mut machine, MetaCommand::DeleteTopic { request_id: String::new(), name: "jobs".parse().unwrap() });
     let map = machine.cluster_map();
@@ -144,7 +147,7 @@ fn the_parts_of_a_topic_end_with_it() {
 }
 
 #[test]
-fn only_growth_moves_the_time_of_a_topics_partitions_from_level_5_on() {
+fn from_level_5_on_only_adding_partitions_changes_the_recorded_time_of_the_partition_count() {
     use quorate_model::{Attribution, AuditedCommand};
 
     let mut machine = cluster_with_parts();
@@ -161,7 +164,7 @@ fn only_growth_moves_the_time_of_a_topics_partitions_from_level_5_on() {
     assert_eq!((update(&mut machine, 10, 1), format_of(&machine)), (10, 11));
     register_both(&mut machine, 5);
     assert_eq!([(20, 1), (30, 2), (40, 2)].map(|(ms, count)| update(&mut machine, ms, count)), [10, 30, 30]);
-    // The part's length and tag, and one topic with its time.
+    // The checkpoint ends with the part `partitions_since_ms`: its length, its tag, and one topic id with its time.
     assert!(format_of(&machine) == 12 && machine.checkpoint().ends_with(&[4, 16, 1, 1, 30]));
 }
 
@@ -351,7 +354,7 @@ fn the_formats_of_starts_and_ended_periods_have_level_6_and_never_change() {
 }
 
 #[test]
-fn a_copy_keeps_a_start_and_that_of_a_released_command_is_paused() {
+fn a_copied_schedule_keeps_its_start_time_or_is_paused_if_an_older_command_copies_it() {
     let mut machine = cluster_with_parts();
     register_both(&mut machine, 6);
     apply(&mut machine, put_timing("a", STARTED, 2));
@@ -368,7 +371,7 @@ fn a_copy_keeps_a_start_and_that_of_a_released_command_is_paused() {
 }
 
 #[test]
-fn a_new_timing_or_a_pause_ends_a_period_from_level_6_on() {
+fn from_level_6_on_a_new_timing_or_a_pause_records_the_period_in_which_a_schedule_ran() {
     let periods = |machine: &MetaMachine| machine.cluster_map().ended_periods(&"a".parse().unwrap()).to_vec();
     let mut machine = cluster_with_parts();
     register_both(&mut machine, 5);

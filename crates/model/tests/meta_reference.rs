@@ -13,7 +13,7 @@ use quorate_model::{
 };
 
 use commands::{any_command, create, register, subscribe};
-use reference::{Plain, PlainSubscription, Reference, plain, plain_subscription};
+use reference::{PlainSubscription, PlainTopic, Reference, plain, plain_subscription};
 
 /// Asserts the invariants of a cluster map, including those of its ids.
 fn check_map(
@@ -43,6 +43,7 @@ fn check_map(
             on_nodes += state.replicas.len();
         }
     }
+
     for subscription in map.subscriptions.values() {
         assert_eq!(map.subscription(subscription.name.as_str()), Some(subscription));
         assert_eq!(map.subscription_by_id(subscription.id), Some(subscription));
@@ -52,6 +53,7 @@ fn check_map(
             assert!(topic.is_none_or(|topic| map.topic_by_id(topic).is_some()));
         }
     }
+
     let of_topics: usize = map.topics.values().map(|topic| map.subscriptions_of(topic.id).len()).sum();
     assert_eq!(of_topics, map.subscriptions.len());
     let listed: usize = map.nodes.keys().map(|node| map.replicas_on(*node).count()).sum();
@@ -98,7 +100,7 @@ proptest! {
 
             let map = machine.as_meta().unwrap().cluster_map();
             prop_assert_eq!(map.version, reference.version);
-            let topics: BTreeMap<TopicName, Plain> =
+            let topics: BTreeMap<TopicName, PlainTopic> =
                 map.topics.iter().map(|(name, topic)| (name.clone(), plain(topic))).collect();
             prop_assert_eq!(&topics, &reference.topics);
             let subscriptions: BTreeMap<SubscriptionName, PlainSubscription> =

@@ -13,7 +13,7 @@ use quorate_model::{
 };
 
 /// Maximum number of rebalancing steps. Far above what any plan here needs, so exceeding it means a cycle.
-const PATIENCE: usize = 2_000;
+const STEPS_MAX: usize = 2_000;
 
 struct Cluster {
     machine: Machine,
@@ -24,6 +24,7 @@ struct Cluster {
 }
 
 impl Cluster {
+    /// A cluster with one node for each of these zones. The zone 0 means that the node has none.
     fn of(zones: &[u8]) -> Self {
         let mut cluster = Self {
             machine: Machine::new(MachineKind::Meta),
@@ -87,7 +88,7 @@ impl Cluster {
     /// replicas.
     fn settle(&mut self, tolerance: BalanceTolerance) -> usize {
         let mut moved = 0;
-        for _ in 0..PATIENCE {
+        for _ in 0..STEPS_MAX {
             let Some(step) = self.map().plan_with_sizes(&self.absent, &self.sizes, tolerance, 1).first().cloned()
             else {
                 return moved;

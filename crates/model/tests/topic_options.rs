@@ -60,7 +60,7 @@ fn apply(machine: &mut MetaMachine, topic: TopicCommand, options: TopicOptions) 
 }
 
 #[test]
-fn settings_renew_the_etag_and_end_with_their_topic() {
+fn kafka_settings_renew_the_etag_and_are_deleted_with_their_topic() {
     let mut machine = cluster();
     apply(&mut machine, TopicCommand::Create(new("t")), setting("segment.ms", "1")).unwrap();
     let mut etag_after = |options| {
@@ -121,10 +121,12 @@ fn the_commands_have_stable_bytes_and_need_level_3() {
             &[153, 9, 0, 3, 0, 1, b'k', 1, 3, b'a', b'-', b'*'],
         ),
     ];
+
     for (command, bytes) in &golden {
         assert_eq!((&command.encode()[..], command_level(bytes)), (*bytes, 3));
         assert_eq!(MetaCommand::decode(&command.encode()).as_ref(), Ok(command));
     }
+
     let origin = Origin { cluster: ClusterId::new(1), group: GroupId::new(1), until_ms: None };
     let begin =
         |name, id| import(ImportCommand::Begin { topic: new(name), id: TopicId::new(id), keeps_id: true, origin });

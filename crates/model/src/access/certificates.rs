@@ -41,7 +41,7 @@ pub struct Certificates {
 /// A single-use token that lets one new node join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// When it expires, in ms since 1970.
+    /// When the invitation expires, in ms since 1970.
     pub until_ms: u64,
     /// Store id of the data directory that used the invitation. That node may retry, because the response may have been
     /// lost.

@@ -109,7 +109,8 @@ impl Pattern {
 
     /// Every pattern that matches a name.
     pub fn all_matching(name: &str) -> Vec<Self> {
-        // The name may be unchecked input. No pattern has a longer prefix than a valid name.
+        // The name may be unchecked input of any length. Stopping at the length of a valid name limits the work, and
+        // misses no valid pattern.
         let ends = name.match_indices(['.', '-']).map(|(end, _)| end).take_while(|end| *end <= NAME_BYTES_MAX);
         let beginnings = ends.map(|end| format!("{}*", &name[..=end]));
         let beginnings = beginnings.map(|pattern| Self(pattern.into()));

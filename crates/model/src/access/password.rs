@@ -1,4 +1,5 @@
-//! Passwords for SCRAM (ADR 0097). A password is one of a key's secrets, with a random hash that no API key has.
+//! Passwords for SCRAM (ADR 0097). A password is listed among the secrets of a key, under a random hash. No API key has
+//! that hash, so the entry can't be used to authenticate without SCRAM.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -38,7 +39,7 @@ impl fmt::Debug for Password {
 }
 
 impl Access {
-    /// The user of each secret that is a password.
+    /// The user name of each password, by the hash under which its key lists it.
     pub fn users(&self) -> BTreeMap<KeyHash, &String> {
         self.passwords.iter().map(|(user, password)| (password.secret, user)).collect()
     }
@@ -49,7 +50,8 @@ impl Access {
         self.keys.get(name).is_some_and(|secrets| !secrets.iter().all(is_password))
     }
 
-    /// Removes some passwords with their secrets, and the keys that have no other.
+    /// Removes the passwords that `is_removed` selects, and their entries among the keys' secrets. A key without any
+    /// other secret is removed too.
     pub(crate) fn remove_passwords(&mut self, is_removed: impl Fn(&Password) -> bool) {
         for (_, password) in self.passwords.extract_if(.., |_, it| is_removed(it)) {
             let Some(secrets) = self.keys.get_mut(&password.key) else { continue };

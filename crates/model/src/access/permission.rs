@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+/// Declares an enum whose variants each have a name for users and a description of one line.
 macro_rules! words {
     ($(#[$doc:meta])* $type:ident, $kind:literal: $($name:ident $text:literal $about:literal)*) => {
         $(#[$doc])*

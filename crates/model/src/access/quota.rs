@@ -1,6 +1,6 @@
 //! Quotas: usage limits for one caller, or for all callers together on a name pattern.
 //!
-//! A quota is cluster-wide: [`divide`] gives each node its share of a rate.
+//! A quota is cluster-wide: [`divide`] gives each node its part of a rate.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -162,10 +162,12 @@ impl FromStr for QuotaScope {
     }
 }
 
-/// Each node gets at least `1 / START_SHARE` of an equal share, so that new callers can start on an idle node.
+/// Each node gets at least an equal part of a limit divided by this number, so that new callers can start on an idle
+/// node.
 const START_SHARE: u64 = 20;
 
-/// Divides a limit among nodes by their demand. The unclaimed rest is shared equally. The sum never exceeds the limit.
+/// Divides a limit among nodes. `wanted` has each node's demand, and the result has each node's part, in the same
+/// order. Whatever no node asks for is divided equally. The sum never exceeds the limit.
 pub fn divide(limit: u64, wanted: &[u64]) -> Vec<u64> {
     let nodes = u64::try_from(wanted.len()).unwrap_or(u64::MAX).max(1);
     if is_planted(Bug::QuotaPerNode) {

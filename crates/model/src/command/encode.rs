@@ -24,7 +24,8 @@ impl PartitionCommand {
         if self.has_newer_batch() { [&[TAG_WITH_PUBLISHERS], &encoded[..]].concat().into() } else { encoded }
     }
 
-    /// Whether an older replica would misread one of the command's batches, and must stop at the command instead.
+    /// Whether one of the command's batches needs feature level 3. An older replica would misread that batch, so the
+    /// command is wrapped in a tag that the replica doesn't know, and at which it stops.
     fn has_newer_batch(&self) -> bool {
         let any = |batches: &[(PartitionId, Payload)]| batches.iter().any(|(_, it)| RecordBatch::needs_level_3(&it.0));
         match self {
@@ -37,11 +38,12 @@ impl PartitionCommand {
                     || any(&commit.elsewhere)
                     || commit.held.iter().any(|(_, held)| any(&held.batches))
             }
-            // The other commands with batches have tags of the same feature level.
+            // All other commands that contain a batch need feature level 3 or higher by their own tags.
             _ => false,
         }
     }
 
+    /// Encodes the command without the wrapping tag `WithPublishers`.
     #[expect(clippy::too_many_lines, reason = "a flat table of commands")]
     fn encode_plain(&self) -> Bytes {
         let mut out = BytesMut::new();

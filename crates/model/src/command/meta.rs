@@ -52,7 +52,8 @@ const TAG_META_SCHEDULE: u8 = Tag::MetaSchedule as u8;
 const TAG_META_SCHEDULE_TIMES: u8 = Tag::MetaScheduleTimes as u8;
 const TAG_META_FINISH_PAUSED: u8 = Tag::MetaFinishPaused as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
-/// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
+/// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. All of their names come from one
+/// token of an identity provider.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
 /// Extra bytes allowed for the caller's identity in a [`MetaCommand::AuditedCommand`].
 const CALLER_BYTES_MAX: usize = 1 << 10;
@@ -123,11 +124,12 @@ pub enum MetaCommand {
     Settings(Box<crate::meta::numbered::SettingsCommand>),
     /// Create or update a queue or a compacted topic, or start an erasure.
     Cleanup(Box<CleanupCommand>),
-    /// Start an operator's move, or record the steps that a bus has used.
+    /// Start an operator's move, record the steps that sagas have used, or change how the cluster uses its zones.
     Hint(crate::meta::hints::HintCommand),
     /// Export push secrets only to callers who may change their subscriptions.
     RestrictPushSecrets,
-    /// Like [`MetaCommand::Catalog`], with the detail of its audit event: the state machine can't read documents.
+    /// Like [`MetaCommand::Catalog`], with the detail for its audit event. The proposer supplies that text, because the
+    /// state machine can't interpret documents.
     CatalogWithDetail(Box<CatalogCommand>, String),
     /// Change a share group.
     ShareGroup(Box<crate::meta::share_groups::ShareCommand>),
@@ -179,12 +181,15 @@ impl MetaCommand {
             ) => tag,
             _ => TAG_META,
         };
+
         let limit = META_COMMAND_BYTES_MAX
             + match tag {
                 TAG_META_AUDITED => CALLER_BYTES_MAX,
                 TAG_META_ATTRIBUTED => IDENTITIES_BYTES_MAX,
                 _ => 0,
             };
+
+        // The tag decides on the feature level, so a command must not arrive under the tag of an earlier level.
         let command: MetaCommand = codec::decode(WHAT, tag, limit, bytes)?;
         if command.tag() != tag {
             let detail = format!("its tag is {tag}, which belongs to other commands");

@@ -12,9 +12,9 @@ use crate::partition::Payload;
 /// The last generation of a classic group. Members that wait for the next one aren't replicated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClassicGroup {
-    /// Number of changes so far.
+    /// The number of changes so far. A proposed change names it, and is rejected if the group has changed in between.
     pub revision: u64,
-    /// Increases with every rebalance.
+    /// The number of the generation, which increases with every rebalance.
     pub generation: i32,
     /// The kind of members, such as `consumer`. Empty if the group never had members.
     pub protocol_type: String,
@@ -52,7 +52,7 @@ pub struct ClassicMember {
 /// A protocol that a member supports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Protocol {
-    /// Its name.
+    /// The protocol's name.
     pub name: String,
     /// The member's metadata, which the group leader gets if this protocol is chosen. Opaque.
     pub metadata: Payload,
@@ -93,8 +93,7 @@ impl ClassicMember {
         self.protocols.iter().find(|it| it.name == protocol).map(|it| &it.metadata.0)
     }
 
-    /// The size of the member with this id.
-    /// The size of the member with this id.
+    /// The bytes that the member counts against the size limits, including its `id`.
     pub fn bytes(&self, id: &str) -> usize {
         let names = id.len() + self.instance_id.as_ref().map_or(0, String::len) + self.client_id.len();
         let protocols: usize = self.protocols.iter().map(|it| ROW_BYTES + it.name.len() + it.metadata.0.len()).sum();
@@ -136,7 +135,8 @@ impl ClassicGroup {
     }
 
     /// Checks that a commit comes from a member of this generation. Members may commit until the next generation
-    /// begins, and again once it has its assignment. A transaction need not name a member, as old clients can't.
+    /// begins, and again once that has its assignment. A transactional commit need not name a member, because old
+    /// clients can't.
     pub(super) fn check_commit(&self, by: &Committer, transactional: bool) -> Result<(), GroupRejected> {
         if by.is_outsider() {
             return if transactional { Ok(()) } else { Err(GroupRejected::UnknownMember) };
@@ -150,9 +150,10 @@ impl ClassicGroup {
 
     pub(super) fn apply(&mut self, change: ClassicChange) {
         self.revision = self.revision.wrapping_add(1);
+
         match change {
             ClassicChange::Generation { protocol_type, protocol, leader, members } => {
-                // Negative generations mean "not a member".
+                // The number wraps to 1, because clients send a negative generation to say that they are no member.
                 let generation = self.generation.checked_add(1).unwrap_or(1);
                 let revision = self.revision;
                 let assigned = false;
@@ -183,7 +184,8 @@ impl ClassicGroup {
     }
 }
 
-/// Checks that a request comes from one of `members`. `named` is the one with the request's member id.
+/// Checks that a request comes from one of `members`. `named` is the member that has the request's member id, if any. A
+/// request whose instance id belongs to another member is fenced.
 pub(super) fn check_member<'a>(
     named: Option<&ClassicMember>,
     instance_id: Option<&str>,

@@ -32,12 +32,13 @@ use crate::{PartitionId, TopicId};
 pub const JOIN_EPOCH: i32 = 0;
 /// The epoch with which a member leaves.
 pub const LEAVE_EPOCH: i32 = -1;
-/// The epoch with which a static member leaves for a restart. Its target waits for it until its session expires.
+/// The epoch with which a static member leaves for a restart. Its target partitions are kept for it until its session
+/// expires.
 pub const RESTART_EPOCH: i32 = -2;
 
-/// Members of one group.
+/// The most members of one group.
 pub const MEMBERS_MAX: usize = 1_000;
-/// The size of one group's members, subscriptions and assignments.
+/// The most bytes of one group's members, subscriptions and assignments.
 pub const GROUP_BYTES_MAX: usize = 4 << 20;
 
 /// The size that is counted for a partition, and for a topic besides its name.
@@ -54,7 +55,7 @@ pub type Topics = BTreeMap<String, (TopicId, u32)>;
 pub struct ConsumerGroup {
     /// The number of changes so far.
     revision: u64,
-    /// Rises whenever the targets are computed.
+    /// The group's epoch. It rises whenever the members' target assignments are computed.
     epoch: i32,
     /// The newest cluster map that a change was based on.
     map_version: u64,
@@ -70,8 +71,9 @@ pub struct Change {
     revision: u64,
     epoch: i32,
     map_version: u64,
-    /// `None`: unchanged.
+    /// The subscribed topics that exist; `None`: they are unchanged.
     topics: Option<Arc<Topics>>,
+    /// The ids of the members that are removed.
     removed: Vec<String>,
     /// New and changed members.
     members: Vec<(String, Arc<Member>)>,
@@ -80,7 +82,8 @@ pub struct Change {
 /// A replicated command about a group of this protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConsumerCommand {
-    /// Changes a group. Creates it, or converts an empty classic one.
+    /// Changes a group. The group is created if it doesn't exist, or converted if it is a classic group without
+    /// members.
     Change {
         /// The group's id.
         group: String,
@@ -118,7 +121,8 @@ impl ConsumerGroup {
         self.epoch
     }
 
-    /// The cluster map that a leader needs at least. With an older one it would take new topics for deleted ones.
+    /// The oldest version of the cluster map with which a leader may handle this group's heartbeats. With an older map
+    /// it would take new topics for deleted ones.
     pub fn map_version(&self) -> u64 {
         self.map_version
     }
@@ -160,8 +164,8 @@ impl ConsumerGroup {
         self.members.values().any(|it| it.subscription.names.contains(topic) || it.subscription.matched.contains(topic))
     }
 
-    /// An estimate of the encoded size. It includes the partitions that members have yet to receive, so that a full
-    /// coordinator doesn't stop a rebalance halfway.
+    /// An estimate of the encoded size. It already includes the partitions that members have yet to receive, so that a
+    /// coordinator that reaches its size limit doesn't stop a rebalance halfway.
     pub fn bytes(&self) -> usize {
         let members: usize = self.members.iter().map(|(id, member)| id.len() + member.bytes()).sum();
         let targets: usize = self.members.values().map(|it| it.target.len()).sum();
@@ -172,7 +176,7 @@ impl ConsumerGroup {
     /// Checks that a commit comes from a current member.
     ///
     /// An earlier epoch is accepted if the member has given up no partition since: it still owns all that it owned
-    /// then. So a commit that crosses a heartbeat fails only if it may overwrite the offset of another owner.
+    /// then. So a commit that is overtaken by a heartbeat fails only if it may overwrite the offset of another owner.
     ///
     /// # Errors
     /// If the member is unknown, or its epoch is stale.
@@ -189,7 +193,7 @@ impl ConsumerGroup {
         Err(if transactional { GroupRejected::IllegalGeneration } else { GroupRejected::StaleMemberEpoch })
     }
 
-    /// Checks a request for the committed offsets. Tools send no member.
+    /// Checks a request for the committed offsets. Administrative tools name no member, and are always accepted.
     ///
     /// # Errors
     /// If the member is unknown, or its epoch is stale.
@@ -213,7 +217,8 @@ impl ConsumerGroup {
         (!is_same).then_some(Change { revision, epoch, map_version, topics, removed, members })
     }
 
-    /// The group after a change; `None` if the change was computed from another state.
+    /// The group after a change. `None` if the change was computed from another state, or would give a partition two
+    /// owners.
     fn changed(&self, change: Change) -> Option<Self> {
         if change.revision != self.revision || change.epoch < self.epoch {
             return None;

@@ -1,4 +1,5 @@
-//! Decides which offsets and groups are removed. The leader proposes the result, so these rules aren't replicated.
+//! Decides which offsets and consumer groups have expired. Only the leader runs these rules, and proposes their result.
+//! So they may change without a new feature level.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,8 @@ use crate::meta::ClusterMap;
 pub const EMPTY_GROUP_KEPT_MS: u64 = 10 * 60_000;
 
 impl Group {
-    /// Those of `topics` that a member subscribes to; `None` if the members are no consumers.
+    /// Takes topics as pairs of a key and a name, and returns the keys of those that a member subscribes to. `None` if
+    /// the subscriptions are unknown, because the members aren't consumers or their metadata is malformed.
     pub fn subscribed_among<'a, T: Ord>(&self, topics: impl IntoIterator<Item = (T, &'a str)>) -> Option<BTreeSet<T>> {
         let topics = topics.into_iter();
         Some(match &self.membership {

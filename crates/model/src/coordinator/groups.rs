@@ -1,4 +1,4 @@
-//! The rows of consumer groups, and the commands that change them.
+//! The stored state of consumer groups, and the commands that change it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -19,16 +19,16 @@ pub struct Groups {
     rows: BTreeMap<String, Group>,
     /// For each producer, the groups in which it may have pending offsets.
     pub(super) pending: BTreeMap<u64, BTreeSet<String>>,
-    /// The sum of the sizes of all rows.
+    /// The sum of the sizes of all groups.
     bytes: usize,
 }
 
 /// A consumer group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
-    /// Its members.
+    /// The group's members.
     pub membership: Membership,
-    /// Its committed offsets. They may include offsets of topics that were deleted.
+    /// The group's committed offsets. They may include offsets of topics that were deleted.
     pub offsets: BTreeMap<PartitionId, CommittedOffset>,
     /// When the group lost its last member, or was created without one. `None` while it has members.
     pub empty_since_ms: Option<u64>,
@@ -43,16 +43,16 @@ pub struct Group {
 /// The members of a group. A group changes its protocol only while it is empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Membership {
-    /// They use JoinGroup. Also for a group that only stores offsets.
+    /// The members use JoinGroup. A group that only stores offsets has this variant too.
     Classic(ClassicGroup),
-    /// They use the protocol of KIP-848.
+    /// The members use the protocol of KIP-848.
     Consumer(ConsumerGroup),
 }
 
 /// A command for the offsets of any group, or for the members of a classic group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupCommand {
-    /// Store offsets. Creates the group if the committer claims no generation.
+    /// Store offsets. A client that claims no membership also creates the group if it doesn't exist.
     Commit(OffsetCommit),
     /// Change the members of a classic group. Creates the group, or converts an empty one.
     Classic {
@@ -153,7 +153,7 @@ impl Group {
         self.membership_bytes + self.offsets_bytes
     }
 
-    /// Updates what is derived from `membership`.
+    /// Updates `membership_bytes` and `empty_since_ms` after a change of `membership`.
     fn follow_membership(&mut self, time_ms: u64) {
         self.membership_bytes = match &self.membership {
             Membership::Classic(group) => group.bytes(),
@@ -183,7 +183,7 @@ impl Groups {
         self.bytes
     }
 
-    /// The size of the groups whose ids are selected.
+    /// The total size of the groups whose ids `is_selected` accepts.
     pub fn bytes_of(&self, is_selected: impl Fn(&str) -> bool) -> usize {
         self.iter().filter(|(id, _)| is_selected(id)).map(|(id, group)| group.row_bytes(id)).sum()
     }
@@ -276,7 +276,7 @@ impl Coordinator {
         if row.and_then(Group::consumer).is_some_and(|group| !group.is_empty()) {
             return Err(GroupRejected::OtherProtocol);
         }
-        // A copy, so that a rejection changes nothing. It shares the members' metadata.
+        // The change is applied to a copy, so that a rejection changes nothing. The copy shares the members' metadata.
         let mut changed = row.and_then(Group::classic).cloned().unwrap_or_default();
         if changed.revision != revision {
             return Err(GroupRejected::Outdated);

@@ -1,5 +1,6 @@
-//! Reads the first field of what consumers put into a classic group: Kafka's `ConsumerProtocolSubscription` and
-//! `ConsumerProtocolAssignment`. Each version of them only appends fields. Rebalancing doesn't depend on this.
+//! Reads the topics and partitions from the opaque bytes that consumers store in a classic group: Kafka's
+//! `ConsumerProtocolSubscription` and `ConsumerProtocolAssignment`. Only the first field is read, which is the same in
+//! all versions, because a new version only appends fields.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +20,7 @@ pub fn assigned_partitions(assignment: &[u8]) -> Option<Vec<(String, Vec<i32>)>>
     array(&mut assignment.get(2..)?, TOPICS_MAX, topic)
 }
 
-/// An array with more than `limit` elements counts as malformed.
+/// Reads an array from the start of `rest`. One with more than `limit` elements counts as malformed.
 fn array<T, C: FromIterator<T>>(
     rest: &mut &[u8],
     limit: usize,

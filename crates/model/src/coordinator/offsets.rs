@@ -11,7 +11,8 @@ use crate::sabotage::{Bug, is_planted};
 /// Maximum length of the metadata that is committed with an offset.
 pub const OFFSET_METADATA_BYTES_MAX: usize = 4_096;
 
-/// The size that a transaction counts for in a group, apart from its offsets. The group's id is stored for it.
+/// The bytes that an open transaction counts in a group, in addition to its offsets. They include a copy of the group's
+/// id in the index by producer.
 const TRANSACTION_BYTES: usize = ROW_BYTES + GROUP_ID_BYTES_MAX;
 
 pub(super) type Offsets = BTreeMap<PartitionId, CommittedOffset>;
@@ -38,18 +39,18 @@ pub struct CommittedOffset {
     pub leader_epoch: i32,
     /// Any text of the client.
     pub metadata: String,
-    /// When it was committed.
+    /// When the offset was committed.
     pub time_ms: u64,
-    /// Log index of the entry that stored it.
+    /// The index of the log entry that stored the offset.
     pub index: u64,
 }
 
 /// The client that commits offsets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Committer {
-    /// Its member id; empty if it is no member.
+    /// The client's member id; empty if it is no member.
     pub member_id: String,
-    /// Its instance id, if it is a static member.
+    /// The client's instance id, if it is a static member.
     pub instance_id: Option<String>,
     /// The generation of a classic group, or the member epoch; negative if it is no member.
     pub generation: i32,
@@ -62,7 +63,7 @@ pub struct OffsetCommit {
     pub group: String,
     /// The client.
     pub by: Committer,
-    /// The offsets. Of two for one partition, the later counts.
+    /// The offsets. If two are for the same partition, the later one is stored.
     pub offsets: Vec<NewOffset>,
 }
 
@@ -158,7 +159,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Stores the offsets of a producer's open transaction. They count once [`Coordinator::end_pending`] commits them.
+    /// Stores the offsets of a producer's open transaction as pending. They become the group's committed offsets only
+    /// when [`Coordinator::end_pending`] commits them.
     pub(super) fn commit_pending(&mut self, at: At, producer: u64, commit: OffsetCommit) -> Result<(), GroupRejected> {
         let OffsetCommit { group: id, by, offsets } = commit;
         self.groups.check_commit(&id, &by, true)?;
@@ -177,8 +179,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Commits or drops a producer's pending offsets in all groups. An offset that was committed after a pending one
-    /// stays. The state never grows by this.
+    /// Commits or drops a producer's pending offsets in all groups. A pending offset doesn't replace one that was
+    /// committed after it. This never increases the state's size, so it needs no check of the limit.
     pub(super) fn end_pending(&mut self, at: At, producer: u64, commit: bool) {
         for id in self.groups.pending.remove(&producer).unwrap_or_default() {
             self.groups.change(at, &id, |group| {

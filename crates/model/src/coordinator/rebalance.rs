@@ -27,7 +27,7 @@ use super::{ClassicChange, ClassicGroup, ClassicMember, Committer, GroupRejected
 /// The session timeouts that members may ask for.
 pub const SESSION_TIMEOUTS_MS: RangeInclusive<u32> = 6_000..=1_800_000;
 
-/// Maximum members of a group, including those that only have been given an id.
+/// Maximum members of a group, including clients that were given a member id and haven't joined with it yet.
 pub const MEMBERS_MAX: usize = 2_000;
 
 /// Maximum protocols of one member.
@@ -51,8 +51,8 @@ pub struct Join {
     pub protocol_type: String,
     /// The member. Its assignment is empty.
     pub member: ClassicMember,
-    /// Whether a new dynamic member is first given an id, with which it must join again. Its retries then add no
-    /// members.
+    /// Whether a new dynamic member is first given an id, with which it must join again. That keeps a client's retries
+    /// from adding one member each.
     pub requires_id: bool,
     /// Whether the client understands [`Joined::skip_assignment`].
     pub can_skip_assignment: bool,
@@ -84,9 +84,9 @@ pub struct Joined {
 pub struct JoinedMember {
     /// The member's id.
     pub id: String,
-    /// Its instance id, if it is static.
+    /// The member's instance id, if it is static.
     pub instance_id: Option<String>,
-    /// Its metadata for the chosen protocol.
+    /// The member's metadata for the chosen protocol.
     pub metadata: Bytes,
 }
 
@@ -117,9 +117,9 @@ pub struct Synced {
 /// A member that leaves, or that an administrator removes.
 #[derive(Clone, Debug)]
 pub struct Leaving {
-    /// Its id. May be empty if it has an instance id.
+    /// The member's id. It may be empty if `instance_id` is set.
     pub member_id: String,
-    /// Its instance id.
+    /// The instance id of a static member.
     pub instance_id: Option<String>,
 }
 
@@ -170,7 +170,8 @@ pub struct Rebalancer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Empty,
-    /// The first members wait for others. The wait is repeated while members arrive, at most until `limit_ms`.
+    /// The first members of an empty group wait for others, until `until_ms`. If another member has arrived by then
+    /// (`has_grown`), they wait another `delay_ms`, but never beyond `limit_ms`.
     Gathering {
         until_ms: u64,
         limit_ms: u64,
@@ -189,15 +190,15 @@ enum Phase {
 
 #[derive(Debug)]
 struct Member {
-    /// From its last JoinGroup. The assignment is in `stored`.
+    /// The member as its last JoinGroup request described it. Its assignment is in [`Rebalancer::stored`].
     joined: ClassicMember,
-    /// When its session ends, unless it waits for an answer.
+    /// When the member's session ends. An existing member doesn't expire while it waits for an answer.
     expires_ms: u64,
-    /// Its waiting request: JoinGroup before a generation, SyncGroup in it.
+    /// The member's unanswered request: JoinGroup during a rebalance, and SyncGroup once the generation has begun.
     waiting: Option<Ticket>,
-    /// Whether it waits for its first generation.
+    /// Whether the member waits for its first generation.
     is_new: bool,
-    /// Whether it has sent SyncGroup in this generation.
+    /// Whether the member has sent SyncGroup in this generation.
     has_synced: bool,
 }
 
@@ -274,13 +275,14 @@ impl Rebalancer {
         ClassicGroup { protocol_type: self.protocol_type.clone(), members, ..ClassicGroup::default() }
     }
 
-    /// The size of the members and of the offered ids.
+    /// The size of the members, and of the ids that were given to clients which haven't joined with them yet.
     pub fn bytes(&self) -> usize {
         let members: usize = self.members.iter().map(|(id, member)| member.joined.bytes(id)).sum();
         members + self.offered.keys().map(|id| ROW_BYTES + id.len()).sum::<usize>()
     }
 
-    /// Handles a heartbeat. It causes no step, and makes no timer due earlier.
+    /// Handles a heartbeat. This adds no [`Step`] and moves no timer forward, so the caller has nothing to do
+    /// afterwards.
     pub fn heartbeat(&mut self, now_ms: u64, by: &Committer) -> Result<(), GroupRejected> {
         self.check_generation(by)?;
         self.members.get_mut(&by.member_id).ok_or(GroupRejected::UnknownMember)?.keep_alive(now_ms);
@@ -314,7 +316,7 @@ impl Rebalancer {
         }
     }
 
-    /// Stores that members were dropped, which fences their commits, and continues without them.
+    /// Stores the removal of members, so that their commits are refused, and begins a rebalance without them.
     fn rebalance_without(&mut self, now_ms: u64, mut removed: Vec<String>) {
         if !removed.is_empty() {
             self.begin_rebalance(now_ms, 0);
@@ -355,7 +357,8 @@ impl Rebalancer {
         self.steps.push(Step::Answer(ticket, answer));
     }
 
-    /// Lets a member's request wait. An earlier one, from a connection that the client has given up, is rejected.
+    /// Keeps a member's request until it can be answered. If the member already has an unanswered request, the client
+    /// has given up on that one, and it is rejected.
     fn wait(&mut self, id: &str, ticket: Ticket) {
         if let Some(earlier) = self.members.get_mut(id).and_then(|member| member.waiting.replace(ticket)) {
             self.answer(earlier, Answer::Rejected(GroupRejected::Rebalancing));

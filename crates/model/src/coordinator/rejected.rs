@@ -31,7 +31,7 @@ pub enum GroupRejected {
     /// The group's members use another protocol.
     #[error("the members of the group use another protocol")]
     OtherProtocol,
-    /// The coordinator's state has reached [`STATE_BYTES_MAX`], or the caller's share of it.
+    /// The coordinator's state has reached [`STATE_BYTES_MAX`], or the caller has used up its part of that limit.
     #[error("the state of the group's coordinator has reached its limit of {STATE_BYTES_MAX} bytes")]
     Full,
     /// The group has changed since the leader built the command.

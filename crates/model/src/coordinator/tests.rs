@@ -50,7 +50,7 @@ fn commit(offsets: &[(u64, i64)]) -> OffsetCommit {
     OffsetCommit { group: "g".to_owned(), by: Committer::outsider(), offsets: offsets.iter().map(offset).collect() }
 }
 
-/// The time of an entry is its index.
+/// The log entry with this index. Its time in ms equals its index.
 fn at(index: u64) -> At {
     At { index, time_ms: index }
 }
@@ -86,7 +86,7 @@ fn delete(with_offsets: bool) -> GroupCommand {
 }
 
 #[test]
-fn pending_offsets_count_once_committed_unless_a_later_commit_has_replaced_them() {
+fn a_transaction_commits_its_pending_offsets_unless_a_later_commit_has_replaced_them() {
     let mut state = Coordinator::default();
     assert_eq!(state.commit_pending(at(1), 7, commit(&[(1, 10), (2, 20)])), Ok(()));
     assert_eq!(state.commit_pending(at(2), 8, commit(&[(1, 11)])), Ok(()));
@@ -143,7 +143,7 @@ fn a_full_coordinator_still_takes_changes_that_add_nothing() {
 }
 
 #[test]
-fn an_import_is_not_fenced_and_deletes_a_group_that_it_leaves_unused() {
+fn imported_offsets_ignore_members_and_a_group_left_without_offsets_or_members_is_deleted() {
     let mut state = Coordinator::default();
     let import = |offsets: &[(u64, i64)], removed| GroupCommand::Import {
         group: "g".to_owned(),
@@ -188,7 +188,7 @@ fn offsets_expire_a_week_after_their_topic_was_last_consumed() {
 }
 
 #[test]
-fn a_commit_that_overtakes_the_expiry_is_kept() {
+fn an_offset_committed_after_its_expiry_was_decided_is_kept() {
     let mut state = Coordinator::default();
     assert_eq!(state.commit(at(1), commit(&[(1, 1), (2, 2)])), Ok(()));
     let expiry =

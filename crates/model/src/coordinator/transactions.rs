@@ -35,14 +35,14 @@ const PARTITION_BYTES: usize = 14;
 /// A change of a coordinator's transactions. `fresh` is a random producer id, which is used if a new one is needed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransactionCommand {
-    /// Start a new instance of a producer, and fence the others. Aborts an ongoing transaction, and is then refused as
-    /// [`Refusal::Concurrent`] until that has ended.
+    /// Start a new instance of a producer, and fence the earlier instances. If a transaction is ongoing, it is aborted,
+    /// and the command is refused with [`Refusal::Concurrent`] until all partitions have that abort.
     Init {
         /// The transactional id.
         id: String,
         /// The timeout of the producer's transactions.
         timeout_ms: u32,
-        /// The instance that asks, if it only wants a new epoch.
+        /// The producer that asks, if it is already running and only wants a new epoch.
         expected: Option<Producer>,
         /// An unused producer id.
         fresh: u64,
@@ -66,7 +66,8 @@ pub enum TransactionCommand {
         producer: Producer,
         /// Whether to commit.
         commit: bool,
-        /// With an unused producer id: the end raises the epoch (KIP-890).
+        /// If set, the end also raises the producer's epoch (KIP-890). The value is an unused producer id, which is
+        /// needed after the last epoch.
         fresh: Option<u64>,
     },
     /// Abort a transaction that has outlived its timeout, if it is still ongoing.
@@ -102,7 +103,7 @@ pub enum TransactionCommand {
     CommitOffsets {
         /// The instance that asks.
         producer: Producer,
-        /// The confirmation of the transaction's coordinator.
+        /// The transaction, as its own coordinator has confirmed it in reply to [`TransactionCommand::Join`].
         transaction: InTransaction,
         /// The offsets.
         commit: OffsetCommit,
@@ -148,7 +149,8 @@ pub enum Refusal {
     /// The coordinator has reached a limit.
     #[error("the coordinator is at kafka.max_transactional_ids, or its transactions have {PARTITIONS_MAX} partitions")]
     Full,
-    /// The group's coordinator refuses the transaction.
+    /// The partition that coordinates the consumer group refuses the transaction, for example because it has already
+    /// ended.
     #[error(transparent)]
     Partition(AppendRejected),
     /// The group refuses the offsets.
@@ -180,6 +182,7 @@ impl Coordinator {
         use TransactionCommand as C;
         let ids = &mut self.transactions;
         let time_ms = at.time_ms;
+
         match command {
             C::Init { id, timeout_ms, expected, fresh } => {
                 return ids.init(&id, timeout_ms, expected, fresh, time_ms, IDS_MAX).map(Outcome::Producer);

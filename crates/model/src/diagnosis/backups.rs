@@ -1,4 +1,5 @@
-//! A backup that is late or incomplete, that gets push secrets, or that an older command writes or restores.
+//! Findings about backups: late or incomplete ones, callers that get push secrets in them, and older commands that lose
+//! state when they write or restore one.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use crate::period::duration_text;
 
 pub(super) fn faults(facts: &Facts) -> Vec<Finding> {
     const AGE: &str = "quorate_backup_age_seconds";
-    // The node with the youngest backup has the newest cluster map.
+    // Each node reports the last backup that it knows of. The node that reports the youngest one has the newest cluster
+    // map.
     let nodes = facts.metrics.values().filter(|node| node.value(AGE) > 0.0);
     let Some(node) = nodes.min_by(|one, other| one.value(AGE).total_cmp(&other.value(AGE))) else {
         return Vec::new();

@@ -6,9 +6,11 @@ use std::time::Duration;
 use super::{Facts, Finding, Rule, Subject};
 use crate::period::duration_text;
 
-/// The size from which a topic is reported. Most compacted topics hold settings or offsets, and stay small.
+/// The size from which a topic is reported if its compaction isn't started. Most compacted topics hold settings or
+/// offsets, and stay small.
 const LARGE_BYTES: u64 = 1 << 30;
-/// The size from which a partition is reported whose cleanup waits. A single delayed message is no fault.
+/// The size from which a partition is reported if its cleanup is blocked. A single delayed message that blocks a small
+/// partition is no fault.
 const BLOCKED_BYTES: u64 = 64 << 20;
 
 /// The cleanup of one partition.
@@ -18,25 +20,26 @@ pub struct CleanupFacts {
     pub topic: String,
     /// The partition's index.
     pub partition: u32,
-    /// Its size.
+    /// The partition's size.
     pub bytes: u64,
-    /// Whether it is part of a queue, and refuses publishers.
+    /// Whether the partition belongs to a queue, has reached its size limit, and refuses publishers.
     pub is_full: bool,
-    /// Whether it has stopped rewriting its log.
+    /// Whether the partition has stopped rewriting its log, because the rewritten copies were wrong.
     pub has_failed: bool,
-    /// Whether an operator waits for its rewrite.
+    /// Whether an operator has requested a compaction or an erasure that isn't finished.
     pub is_requested: bool,
-    /// The kind of what the cleanup waits for, as in `CleanupStatus.blocked_by`; empty: nothing.
+    /// The kind of obstacle that the cleanup waits for, as in the API's `CleanupStatus.blocked_by`. Empty: there is
+    /// none.
     pub blocked_by: String,
-    /// The blocker as a clause, with its name and offset if they are known.
+    /// A description of that obstacle for the finding's text, with its name and offset if they are known.
     pub why: String,
-    /// For how long it has waited for that.
+    /// For how long the cleanup has waited for that obstacle.
     pub blocked_for: Duration,
     /// The time until the oldest needed message is due, if it is scheduled.
     pub oldest_due_in: Option<Duration>,
     /// The failed attempts of that message.
     pub oldest_attempts: u32,
-    /// The bytes of unneeded messages that stay behind it.
+    /// The bytes of later messages that nobody needs, but that stay on disk because of that message.
     pub held_bytes: u64,
     /// Set if the partition reports unhandled messages.
     pub unhandled: Option<UnhandledFacts>,
@@ -45,15 +48,15 @@ pub struct CleanupFacts {
 /// The messages that nobody has handled, and that are or will be removed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UnhandledFacts {
-    /// Whether they are jobs of a queue. Otherwise they are dead letters.
+    /// Whether the messages are jobs of a queue. Otherwise they are dead letters.
     pub is_queue: bool,
-    /// How many are still stored.
+    /// How many unhandled messages are still stored.
     pub waiting: u64,
     /// How many of the stored jobs a deleted subscription has left unfinished, while another consumer handled them.
     pub abandoned: u64,
     /// The time until a queue may remove the first of them; `None`: it keeps them.
     pub removed_in: Option<Duration>,
-    /// How many were removed.
+    /// How many unhandled messages were removed.
     pub removed: u64,
 }
 
@@ -71,7 +74,7 @@ pub(super) fn growing(facts: &Facts) -> Vec<Finding> {
     large.map(finding).chain(blocked).chain(unhandled(&facts.cleanups)).collect()
 }
 
-/// One finding for each topic.
+/// Sums the unhandled messages of each topic's partitions, and reports one finding for each topic.
 fn unhandled(cleanups: &[CleanupFacts]) -> impl Iterator<Item = Finding> {
     let mut by_topic = BTreeMap::<&str, UnhandledFacts>::new();
     for (topic, part) in cleanups.iter().filter_map(|it| Some((it.topic.as_str(), it.unhandled?))) {
@@ -84,6 +87,7 @@ fn unhandled(cleanups: &[CleanupFacts]) -> impl Iterator<Item = Finding> {
             removed: all.removed.saturating_add(part.removed),
         };
     }
+
     by_topic.into_iter().map(|(topic, UnhandledFacts { is_queue, waiting, abandoned, removed_in, removed })| {
         let when =
             removed_in.map(|time| format!(", and removes the first in {}", whole_seconds(time))).unwrap_or_default();
@@ -99,6 +103,7 @@ fn unhandled(cleanups: &[CleanupFacts]) -> impl Iterator<Item = Finding> {
                 format!("`quorate topic update {topic} --queue` keeps dead letters"),
             ),
         };
+
         let gone = (removed > 0).then(|| format!("has removed messages that nobody had handled: {removed}"));
         let cause = Vec::from_iter((waiting > 0).then_some(stored).into_iter().chain(gone)).join("; it ");
         let keeps = is_queue && waiting > 0 && removed_in.is_none();
@@ -126,7 +131,8 @@ fn whole_seconds(time: Duration) -> String {
     duration_text(Duration::from_secs(time.as_secs()))
 }
 
-/// The blocker as a clause, and a remedy that keeps its message if that is scheduled or keeps failing.
+/// If the oldest needed message is scheduled or keeps failing, returns a description of it, and a remedy that doesn't
+/// delete it.
 fn oldest_job(it: &CleanupFacts) -> Option<(String, &'static str)> {
     let scheduled = it.oldest_due_in.map(|time| {
         let remedy = "publish jobs with long delays to a queue of their own, and route them to this one";
@@ -138,6 +144,7 @@ fn oldest_job(it: &CleanupFacts) -> Option<(String, &'static str)> {
     }))
 }
 
+/// Reports the most serious problem of one partition's cleanup, if it has any.
 fn blocked(it: &CleanupFacts, stuck_after: Duration) -> Option<Finding> {
     let subject = Subject::Topic(it.topic.clone());
     let name = format!("{}/{}", it.topic, it.partition);
@@ -154,6 +161,7 @@ fn blocked(it: &CleanupFacts, stuck_after: Duration) -> Option<Finding> {
         _ => "",
     };
     let (why, remedy) = oldest_job(it).filter(|_| it.blocked_by == "subscription").unwrap_or((it.why.clone(), remedy));
+
     if it.has_failed {
         let cause = format!("{name} no longer rewrites its log: the copies were wrong twice, and were discarded");
         let remedy = "report it with the leader's log; `quorate topic compact` or `quorate cluster erase` tries again";
@@ -168,6 +176,7 @@ fn blocked(it: &CleanupFacts, stuck_after: Duration) -> Option<Finding> {
             remedy,
         ));
     }
+
     let matters = it.bytes >= BLOCKED_BYTES || it.is_requested;
     if matters && !remedy.is_empty() && it.blocked_for >= stuck_after {
         let cause = format!("{name} has freed no space for {}: {why}", whole_seconds(it.blocked_for));
@@ -194,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_is_reported_if_it_is_long_costs_space_and_has_a_remedy() {
+    fn a_blocked_cleanup_is_reported_if_it_lasts_holds_much_space_and_has_a_remedy() {
         let minute = Duration::from_secs(60);
         let is_reported = |kind: &str, bytes, blocked_for| {
             blocked(&CleanupFacts { blocked_by: kind.to_owned(), bytes, blocked_for, ..Default::default() }, minute)

@@ -5,7 +5,8 @@ use crate::forecast::BacklogForecast;
 use crate::names::{SAGAS_SUFFIX, is_managed_subscription};
 use crate::partition::subscription::deliver::DeliveryLimit;
 
-/// The finding of a stopped subscription or route; `why` is its field `stopped`. It belongs to the symptom `backlog`.
+/// The finding for a stopped subscription or route. `why` is the subscription's field `stopped` in the API. The finding
+/// belongs to the symptom `backlog`.
 #[must_use]
 pub fn stopped(name: &str, why: &str) -> Finding {
     let remedy = if why.starts_with("its push URL") {
@@ -59,7 +60,7 @@ fn open_breaker(SubscriptionFacts { name, backlog, open_breakers, .. }: &Subscri
     Subject::subscription(name).found(Rule::BreakerOpen, cause, remedy)
 }
 
-/// The end of a cause, if the backlog is shrinking.
+/// The text that is appended to a finding's cause if the backlog is forecast to be gone. Otherwise it is empty.
 pub(super) fn catching_up(forecast: &BacklogForecast) -> String {
     let expected = forecast.caught_up_in.filter(|it| it.time.is_some_and(|time| !time.is_zero()));
     expected.map(|forecast| format!("; caught up {forecast}")).unwrap_or_default()
@@ -76,6 +77,7 @@ fn end_retries(SubscriptionFacts { name, topic, .. }: &SubscriptionFacts) -> Str
     )
 }
 
+/// Returns the rule, the explanation and the remedy for a backlog that a limit on deliveries holds back.
 fn at_limit(subscription: &SubscriptionFacts, limit: DeliveryLimit, value: u64) -> (Rule, String, String) {
     const SHARED: &str = "A topic's subscriptions share this limit in each partition, so more partitions help too";
     let SubscriptionFacts { in_flight, failing, .. } = subscription;
@@ -111,6 +113,8 @@ fn at_limit(subscription: &SubscriptionFacts, limit: DeliveryLimit, value: u64) 
 fn why_stuck(subscription: &SubscriptionFacts) -> (Rule, String, String) {
     let SubscriptionFacts { name, ordered, backlog, in_flight, failing, subscribers, is_active, .. } = subscription;
     let is_idle = *subscribers == 0 && *in_flight == 0;
+
+    // The first cause that applies is reported.
     if subscription.is_paused {
         (Rule::Paused, "it is paused".to_owned(), format!("`quorate subscription resume {name}`"))
     } else if is_idle && !is_active && !subscription.is_push {
@@ -170,7 +174,8 @@ pub(super) fn duplicates(facts: &Facts) -> Vec<Finding> {
     causes
 }
 
-/// Transactions take no locks, so none waits for another. They wait for a decision or a destination.
+/// Reports transactions that have waited long. They take no locks, so none waits for another: each waits either for its
+/// decision or for a destination partition.
 pub(super) fn transactions(facts: &Facts) -> Vec<Finding> {
     let stuck = facts.pending.iter().filter(|it| it.age >= facts.stuck_after).map(|it| {
         let to = it.to.join(", ");

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The most topics that one search visits, so that checking all subscriptions takes linear time.
 const TOPICS_MAX: usize = 64;
 
-/// The last topic before `to` on a path from `from`; `None` if no path is found. `policies` has the dead-letter topics
-/// of each topic's subscriptions.
+/// Searches a chain of dead-letter policies that leads from the topic `from` to the topic `to`, and returns the last
+/// topic before `to` in it. `None` if no chain is found. `policies` maps each topic to the dead-letter topics of its
+/// subscriptions.
 pub fn last_before<T: Copy + Ord>(policies: &BTreeMap<T, BTreeSet<T>>, from: T, to: T) -> Option<T> {
     let mut reached = vec![from];
     for searched in 0..TOPICS_MAX {
@@ -26,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_cycles_hide_no_path() {
+    fn a_dead_letter_path_is_found_among_many_cycles() {
         let policies = BTreeMap::from_iter((0..40).map(|topic| (topic, BTreeSet::from_iter(0..=topic + 1))));
         assert_eq!(last_before(&policies, 0, 40), Some(39));
         assert_eq!(last_before(&policies, 0, 41), None);

@@ -19,11 +19,13 @@ pub struct Facts {
     pub metrics: BTreeMap<NodeId, NodeMetrics>,
     /// The partitions without a leader, as topic and index. The metadata group has no topic.
     pub leaderless: Vec<(Option<String>, u32)>,
-    /// The new messages in each partition, for topics with several partitions that all answered.
+    /// The number of new messages in each partition during the observation. A topic is listed only if it has several
+    /// partitions, and all of them answered.
     pub growth: BTreeMap<String, Vec<u64>>,
     /// The subscriptions.
     pub subscriptions: Vec<SubscriptionFacts>,
-    /// The consumer groups, once for each topic in which they have lag or lost offsets.
+    /// The consumer groups. A group is listed once for each topic in which it has lag, or has lost records to
+    /// retention.
     pub groups: Vec<GroupFacts>,
     /// The partitions that have got records, and in which their consumer group has never committed.
     pub uncommitted: Vec<super::UncommittedFacts>,
@@ -37,11 +39,11 @@ pub struct Facts {
     pub circulating_dead_letters: Vec<String>,
     /// The number of stuck sagas, by their topic.
     pub stuck_sagas: BTreeMap<String, u64>,
-    /// When each node's disk is full.
+    /// The forecast of when each node's disk will be full.
     pub disk_full_in: BTreeMap<NodeId, Forecast>,
     /// The time until each node's certificate for clients expires.
     pub certificates_expire_in: BTreeMap<NodeId, Duration>,
-    /// The problems of those certificates.
+    /// For each node whose certificate for clients has a problem, the description of that problem.
     pub certificate_problems: BTreeMap<NodeId, String>,
     /// The number of replicas that are behind their leader, for each node that answers.
     pub lagging_replicas: BTreeMap<NodeId, u64>,
@@ -69,23 +71,24 @@ pub struct Facts {
     pub two_replicas: Vec<String>,
     /// The topics with one replica, if the cluster has at least three nodes.
     pub one_replica: Vec<String>,
-    /// By zone, the groups that would lose their majority with it.
+    /// For each zone, the Raft groups that would lose their majority if that zone failed.
     pub zone_majorities: BTreeMap<String, Vec<String>>,
-    /// Whether a zone is preferred for leaders, so that they are uneven on purpose.
+    /// Whether a zone is preferred for leaders. The nodes then lead different numbers of partitions on purpose.
     pub has_leader_zone: bool,
-    /// The partitions with a tier.
+    /// The partitions that move their older messages to object storage.
     pub tiers: Vec<super::TierFacts>,
     /// The background tasks that keep failing, or have panicked.
     pub tasks: Vec<super::TaskFacts>,
     /// The feature level at which an upgrade is held.
     pub held_level: Option<u32>,
-    /// The callers whose exports have push secrets that they may not change.
+    /// The callers whose backups and mirrors contain the push secrets of subscriptions that they may not update.
     pub push_secret_exporters: Vec<String>,
     /// The callers that have lately exported a queue without its record of handled jobs, each with the last such queue
     /// and the time since that export.
     pub older_exporters: BTreeMap<String, (String, Duration)>,
-    /// The time since an export has left cancelled or skipped messages unsettled, by its topic and by whether its
-    /// caller reads the record of those messages.
+    /// For each export that couldn't mark all cancelled and skipped messages as settled, the time since then. The key
+    /// is the topic's name, and whether the exporting command is new enough to read the separate record of those
+    /// messages.
     pub limited_exports: BTreeMap<(String, bool), Duration>,
     /// The callers that a closed cluster keeps refusing.
     pub refused_callers: Vec<super::RefusalFacts>,
@@ -100,56 +103,56 @@ pub struct Facts {
 /// The status of a node.
 #[derive(Clone, Debug)]
 pub struct NodeFacts {
-    /// Its id.
+    /// The node's id.
     pub id: NodeId,
-    /// Where clients reach it.
+    /// The node's address for clients.
     pub address: String,
-    /// Whether it responded.
+    /// Whether the node responded.
     pub answers: bool,
-    /// Whether its replicas are being moved away.
+    /// Whether the node's replicas are being moved to other nodes.
     pub draining: bool,
-    /// The number of partitions that it leads.
+    /// The number of partitions that the node leads.
     pub leads: u32,
-    /// The size of its file system.
+    /// The size of the file system that holds the node's data.
     pub disk_bytes: u64,
-    /// The free space there.
+    /// The free space in that file system.
     pub disk_free_bytes: u64,
 }
 
 /// A subscription's numbers, summed over its partitions.
 #[derive(Clone, Debug, Default)]
 pub struct SubscriptionFacts {
-    /// Its name.
+    /// The subscription's name.
     pub name: String,
     /// The name of its topic.
     pub topic: String,
-    /// Whether it delivers in the order of keys.
+    /// Whether messages with the same ordering key are delivered one after another.
     pub ordered: bool,
-    /// Unsettled messages.
+    /// The number of unsettled messages.
     pub backlog: u64,
-    /// Those of them that wait for their delivery time.
+    /// The number of unsettled messages that wait for their delivery time.
     pub scheduled: u64,
-    /// Those that are in flight.
+    /// The number of messages in flight.
     pub in_flight: u64,
-    /// Those that wait for their next attempt.
+    /// The number of messages that wait for their next attempt.
     pub delayed: u64,
-    /// Those that have a failed attempt.
+    /// The number of unsettled messages with at least one failed attempt.
     pub failing: u64,
-    /// The age of the oldest that is due, if it is known.
+    /// The age of the oldest unsettled message that is due, if it is known.
     pub oldest: Option<Duration>,
-    /// Open streams and waiting pulls.
+    /// The number of open streams and waiting pulls.
     pub subscribers: u32,
-    /// Whether it is known to have had a pull, a delivery or a settlement in the last minute.
+    /// Whether the subscription is known to have had a pull, a delivery or a settlement in the last minute.
     pub is_active: bool,
-    /// Whether it is paused.
+    /// Whether the subscription is paused.
     pub is_paused: bool,
-    /// Its limit on deliveries per second.
+    /// The subscription's limit on deliveries per second.
     pub rate_limit: Option<u64>,
     /// Whether the broker posts its messages to a URL.
     pub is_push: bool,
     /// The number of partitions whose circuit breaker is open.
     pub open_breakers: u32,
-    /// The accuracy of the backlog.
+    /// Whether `backlog` is exact, or may be too high or too low.
     pub accuracy: Accuracy,
     /// A limit that holds back its messages, and the value of that limit.
     pub reached_limit: Option<(DeliveryLimit, u64)>,
@@ -164,19 +167,19 @@ pub struct SubscriptionFacts {
 /// A consumer group's numbers, summed over the partitions of one topic.
 #[derive(Clone, Debug, Default)]
 pub struct GroupFacts {
-    /// Its name, which can be any text.
+    /// The consumer group's name, which can be any text.
     pub name: String,
     /// The name of the topic.
     pub topic: String,
     /// The number of its members.
     pub members: u32,
-    /// The offsets that it has yet to commit.
+    /// The number of records after the group's committed offsets.
     pub lag: u64,
-    /// The age of the oldest record among them.
+    /// The age of the oldest of those records.
     pub oldest: Option<Duration>,
     /// The longest time that a partition with lag has had the same committed offset.
     pub stalled_for: Duration,
-    /// The offsets that retention has removed before it committed them.
+    /// The number of records that retention has removed before the group committed their offsets.
     pub lost: u64,
     /// Its forecasts.
     pub forecast: BacklogForecast,
@@ -191,14 +194,14 @@ pub struct PendingFacts {
     pub to: Vec<String>,
     /// The number of messages.
     pub messages: u64,
-    /// The age of the oldest.
+    /// The age of the oldest of those messages.
     pub age: Duration,
 }
 
 /// A node's metrics at one time.
 #[derive(Clone, Copy, Debug)]
 pub struct MetricsSample<'a> {
-    /// In the text format of Prometheus.
+    /// The metrics, in the text format of Prometheus.
     pub text: &'a str,
     /// The time since the node started.
     pub uptime: Duration,
@@ -216,13 +219,14 @@ pub struct NodeMetrics {
 }
 
 impl Facts {
-    /// The subscriptions that should have consumers. The backlog of a redrive's subscription is dead letters.
+    /// The subscriptions that should have consumers. That leaves out those of topics that are being imported, and those
+    /// in which the broker only marks redriven dead letters.
     pub(super) fn consumed(&self) -> impl Iterator<Item = &SubscriptionFacts> {
         let all = self.subscriptions.iter();
         all.filter(|it| !self.copies.contains_key(&it.topic) && !crate::access::is_redrive(&it.name))
     }
 
-    /// The groups that should have members.
+    /// The consumer groups that should have members. That leaves out those of topics that are being imported.
     pub(super) fn consumed_groups(&self) -> impl Iterator<Item = &GroupFacts> {
         self.groups.iter().filter(|it| !self.copies.contains_key(&it.topic))
     }
@@ -275,7 +279,8 @@ impl NodeMetrics {
         self.value(series) - self.earlier.get(series).unwrap_or(&0.0)
     }
 
-    /// The processor time between the samples. A node exports it only from its first scrape on.
+    /// The processor time that the node has used between the samples. `None` if the earlier sample lacks that series,
+    /// which a node exports only once its metrics have been scraped.
     pub(super) fn processor_seconds(&self) -> Option<f64> {
         const SERIES: &str = "process_cpu_seconds_total";
         (self.earlier.is_empty() || self.earlier.contains_key(SERIES)).then(|| self.increase(SERIES))

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::consumers::catching_up;
 use super::{Facts, Finding, GroupFacts, Rule, Subject};
 
-/// Working consumers commit within this time.
+/// Consumers that work are expected to commit at least once in this time.
 const COMMIT_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// A partition that a member of a consumer group owns, and in which the group has never committed.
@@ -62,7 +62,8 @@ pub(super) fn lag(facts: &Facts) -> Vec<Finding> {
     facts.consumed_groups().filter_map(finding).collect()
 }
 
-/// Only a notice, because some consumers keep their offsets elsewhere.
+/// Reports partitions in which a consumer group has never committed. This is only a notice, because some consumers keep
+/// their offsets elsewhere.
 pub(super) fn without_commit(facts: &Facts) -> Vec<Finding> {
     let finding = |UncommittedFacts { group, topic, partition, age }: &UncommittedFacts| {
         let seconds = age.as_secs();
@@ -77,8 +78,9 @@ pub(super) fn without_commit(facts: &Facts) -> Vec<Finding> {
     facts.uncommitted.iter().filter(|it| it.age >= facts.stuck_after).map(finding).collect()
 }
 
-/// Most clients resolve a pattern themselves, and send only the names of the topics. So the rule can't tell a pattern
-/// from a group that names both topics on purpose, and it is only a notice.
+/// Reports consumer groups that read both a topic and its dead-letter topic, usually through a pattern. Most clients
+/// resolve a pattern themselves, and send only the names of the topics. So the rule can't tell a pattern from a group
+/// that names both topics on purpose, and it is only a notice.
 pub(super) fn reading_dead_letters(facts: &Facts) -> Vec<Finding> {
     let finding = |DeadLetterReaderFacts { group, topic, dead_letter_topic }: &DeadLetterReaderFacts| {
         let cause = format!(
@@ -92,7 +94,8 @@ pub(super) fn reading_dead_letters(facts: &Facts) -> Vec<Finding> {
     facts.dead_letter_readers.iter().map(finding).collect()
 }
 
-/// The name for a command that the operator may paste into a shell. Clients choose the names of groups.
+/// A group's name as the argument of a command that the operator may paste into a shell. Clients choose the names of
+/// groups, so a name with special characters is replaced by a placeholder.
 fn argument(name: &str) -> &str {
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     if is_plain && !name.starts_with('-') { name } else { "NAME" }

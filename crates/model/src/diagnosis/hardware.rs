@@ -2,7 +2,8 @@
 
 use super::{Facts, Finding, Rule, Subject};
 
-/// Difference from the time of most nodes above which a clock is reported; the alert uses the same.
+/// A node's clock is reported if it differs by more than this from the time of most nodes. The alert
+/// `QuorateClockWrong` uses the same limit.
 const CLOCK_OFFSET_SECONDS_MAX: f64 = 10.0;
 
 pub(super) fn faults(facts: &Facts) -> Vec<Finding> {
@@ -17,6 +18,7 @@ pub(super) fn faults(facts: &Facts) -> Vec<Finding> {
                 "start the nodes that are down, which may have good copies; its log says what it waits for",
             ));
         }
+
         // Counted from the node's start: damage is rare, and stays a warning sign after its repair.
         let entries = node.value("quorate_repaired_entries_total");
         let replicas = node.value("quorate_replica_damage_total");
@@ -27,6 +29,7 @@ pub(super) fn faults(facts: &Facts) -> Vec<Finding> {
                 format!("check that disk and the kernel's log; if damage recurs: `quorate node replace {id} NEW`"),
             ));
         }
+
         let age = node.value("quorate_scrub_age_seconds");
         if age > 2.0 * node.value("quorate_scrub_interval_seconds") {
             causes.push(Subject::Node(*id).found(
@@ -35,6 +38,7 @@ pub(super) fn faults(facts: &Facts) -> Vec<Finding> {
                 "look for a slow disk and for failed scrubs in its log, or raise storage.scrub_interval_ms",
             ));
         }
+
         let offset = node.value("quorate_clock_offset_seconds");
         if offset > CLOCK_OFFSET_SECONDS_MAX {
             causes.push(Subject::Node(*id).found(

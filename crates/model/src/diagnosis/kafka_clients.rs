@@ -44,7 +44,7 @@ impl ClientRefusal {
         }
     }
 
-    /// The reason with this name; `None` for one that only a newer node knows.
+    /// Parses the result of [`ClientRefusal::name`]. `None` for a reason that only a newer node knows.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|refusal| refusal.name() == name)

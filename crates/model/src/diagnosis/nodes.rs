@@ -9,20 +9,21 @@ use crate::ids::NodeId;
 use crate::names::is_managed_topic;
 use crate::reason::Reason;
 
-/// Percentage of slow operations that is reported; the alerts use the same.
+/// A node is reported if more than this percentage of its fsyncs or appends are slow. The alerts use the same number.
 const SLOW_PERCENT: f64 = 5.0;
 
 /// Utilisation above which a processor or disk is reported as the bottleneck.
 const BUSY_PERCENT: f64 = 85.0;
 
-/// A busy disk with smaller commits isn't saturated: more writes would share each fsync.
+/// A busy disk is reported only if it writes more than this for each fsync. With less it isn't saturated, because more
+/// writes would just share each fsync.
 const LARGE_COMMIT_BYTES: f64 = 262_144.0;
 
 /// Minimum number of messages in a partition to report it as hot.
 const SKEW_MESSAGES: u64 = 1_000;
 
 /// Maximum number of partitions that one finding lists.
-const NAMED: usize = 5;
+const NAMED_PARTITIONS_MAX: usize = 5;
 
 pub(super) fn publishing(facts: &Facts) -> Vec<Finding> {
     let mut causes = Vec::from_iter(leaderless_partitions(facts));
@@ -40,7 +41,7 @@ fn leaderless_partitions(facts: &Facts) -> Option<Finding> {
     }
     let mut leaderless = Vec::from_iter(&facts.leaderless);
     leaderless.sort_by_key(|(topic, _)| topic.as_deref().is_some_and(is_managed_topic));
-    let names = leaderless.into_iter().take(NAMED).map(|(topic, partition)| {
+    let names = leaderless.into_iter().take(NAMED_PARTITIONS_MAX).map(|(topic, partition)| {
         topic.as_ref().map_or("the metadata".to_owned(), |topic| format!("{topic}/{partition}"))
     });
 
@@ -121,7 +122,7 @@ fn failed_attempts(facts: &Facts) -> Vec<Finding> {
     causes
 }
 
-/// The same threshold as in the alert `QuorateDiskFull`.
+/// Whether a node's free space is below twice its reserve. The alert `QuorateDiskFull` uses the same threshold.
 fn is_near_reserve(node: &NodeMetrics) -> bool {
     node.value("quorate_disk_free_bytes") < 2.0 * node.value("quorate_disk_reserve_bytes")
 }
@@ -159,10 +160,12 @@ pub(super) fn bottleneck(facts: &Facts) -> Vec<Finding> {
         let cause = format!("{count} requests or connections were refused at {limit}");
         causes.push(Subject::Cluster.found(Rule::LimitReached, cause, format!("raise {limit}, or add nodes")));
     }
+
     for (topic, growth) in facts.growth.iter().filter(|(topic, _)| !is_managed_topic(topic)) {
         let all = growth.iter().sum::<u64>();
         let hottest = growth.iter().zip(0_u32..).max();
-        // A partition is hot with four fifths of all messages, or with four times its share.
+        // A partition is hot with four fifths of its topic's new messages, or with four times the average of the
+        // partitions.
         let is_hot = |most: u64| most >= SKEW_MESSAGES && most * growth.len().max(5) as u64 >= all * 4;
         if let Some((most, index)) = hottest.filter(|(most, _)| is_hot(**most)) {
             let cause = format!("hot partition {topic}/{index} got {most} of the topic's {all} messages");
@@ -170,6 +173,7 @@ pub(super) fn bottleneck(facts: &Facts) -> Vec<Finding> {
             causes.push(Subject::Topic(topic.clone()).found(Rule::HotPartition, cause, remedy));
         }
     }
+
     for (id, node) in &facts.metrics {
         causes.extend(busy_processors(*id, node));
         let percent = 100.0 * node.increase("quorate_wal_sync_seconds_sum") / node.seconds.max(1.0);
@@ -181,6 +185,7 @@ pub(super) fn bottleneck(facts: &Facts) -> Vec<Finding> {
             causes.push(Subject::Node(*id).found(Rule::BusyDisk, cause, remedy));
         }
     }
+
     let serving = || facts.nodes.iter().filter(|node| node.answers && !node.draining);
     let fewest = serving().map(|node| node.leads).min().unwrap_or_default();
     for node in serving().filter(|node| node.leads > 2 * fewest + 4 && !facts.has_leader_zone) {

@@ -3,16 +3,17 @@
 use super::{Facts, Finding, Rule, Subject};
 use crate::meta::owned::OwnedKind;
 
-/// The most resources that are named. With the finding that counts the others, a response omits none of this kind.
-/// An omission would make `quorate diagnose` examine every subscription, which can change its exit code.
+/// The most resources that get a finding of their own. One more finding counts the others, and all of these fit into
+/// one response. If the response had to omit findings, `quorate diagnose` would examine every subscription itself,
+/// which can change its exit code.
 const NAMED_MAX: usize = 99;
 
 /// A resource that uses a topic without an owner.
 #[derive(Clone, Debug)]
 pub struct OwnerlessFacts {
-    /// Its kind.
+    /// The kind of the resource.
     pub kind: OwnedKind,
-    /// Its name.
+    /// The resource's name.
     pub name: String,
     /// The name of its topic.
     pub topic: String,
@@ -40,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_resources_beyond_the_limit_are_counted_in_one_finding() {
+    fn ownerless_resources_beyond_the_first_99_are_counted_in_one_finding() {
         let schedule = OwnerlessFacts { kind: OwnedKind::Schedule, name: "nightly".into(), topic: "reports".into() };
         let found = |count: usize| missing(&Facts { ownerless: vec![schedule.clone(); count], ..Facts::default() });
         assert_eq!([NAMED_MAX, NAMED_MAX + 1, 500].map(|count| found(count).len()), [99, 100, 100]);

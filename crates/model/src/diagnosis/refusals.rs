@@ -1,4 +1,4 @@
-//! Callers that a closed cluster keeps refusing, for a permission or at their share.
+//! Callers that a closed cluster keeps refusing, because they lack a permission or have reached their share of a limit.
 //! Their clients may show only closed connections.
 
 use super::{Facts, Finding, Rule, Subject};
@@ -10,7 +10,7 @@ pub struct RefusalFacts {
     pub caller: String,
     /// The address of the last request.
     pub address: String,
-    /// The missing permission; empty: valid credentials would have been enough.
+    /// The missing permission. Empty: the requests needed no permission, but only valid credentials.
     pub permission: String,
     /// The resource that the permission is missing for.
     pub name: String,

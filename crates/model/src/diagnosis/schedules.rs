@@ -1,4 +1,4 @@
-//! Schedules that can't publish, or whose times depend on the node.
+//! Schedules that can't publish, and nodes that would compute different times for a schedule.
 
 use std::collections::BTreeSet;
 
@@ -7,11 +7,11 @@ use super::{Facts, Finding, Rule, Subject};
 /// A schedule that can't publish.
 #[derive(Clone, Debug, Default)]
 pub struct ScheduleFacts {
-    /// Its name.
+    /// The schedule's name.
     pub name: String,
     /// The name of its topic.
     pub topic: String,
-    /// The cause.
+    /// Why the schedule can't publish.
     pub problem: String,
     /// Whether its owner has lost the permission to publish.
     pub is_stopped: bool,

@@ -15,13 +15,13 @@ pub struct TaskFacts {
     pub task: String,
     /// The partition or other subject that has failed the longest; empty: the task as a whole.
     pub subject: String,
-    /// The number of subjects for which it fails.
+    /// The number of partitions or other subjects for which the task fails.
     pub subject_count: u32,
     /// The last error, or the message of the panic.
     pub cause: String,
     /// The time since the first failure, or since the panic.
     pub age: Duration,
-    /// Whether it is a panic.
+    /// Whether the task has panicked, instead of returning errors.
     pub panicked: bool,
 }
 

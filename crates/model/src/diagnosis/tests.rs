@@ -35,7 +35,7 @@ fn a_backlog_is_explained_by_what_its_consumers_do() {
 }
 
 #[test]
-fn processor_time_counts_only_if_both_samples_have_it() {
+fn busy_processors_are_reported_only_if_both_samples_have_the_processor_time() {
     let sample = |text, seconds| MetricsSample { text, uptime: Duration::from_secs(seconds) };
     let found = |earlier| {
         let metrics = NodeMetrics::new(Some(sample(earlier, 970)), sample("process_cpu_seconds_total 130", 1_000), 1);

@@ -1,4 +1,4 @@
-//! Messages that don't move to the tier, and objects that are missing or changed.
+//! Findings about the tier in object storage: messages that don't move there, and objects that are missing or changed.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ pub(super) fn blocked(facts: &Facts) -> Vec<Finding> {
             "transaction" => "end that transaction, or wait for its timeout",
             "paused" => "raise tier.upload_bytes_per_second",
             "rewrite" => "`quorate topic get` shows the progress of the rewrite",
-            // A move and a deduplication window end by themselves.
+            // The other obstacles, a replica's move and a deduplication window, end by themselves.
             _ => return None,
         };
         let cause = format!("the tier of {}/{} is blocked: {}", it.topic, it.partition, it.why);

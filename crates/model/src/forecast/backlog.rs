@@ -6,19 +6,20 @@ use super::series::{HOUR_MS, RECENT_MS, Series, is_reliable};
 use super::{BacklogForecast, Forecast};
 use crate::meta::Retention;
 
-/// Consumers have caught up if no due message is older. Kafka's clients commit every five seconds.
+/// Consumers count as caught up if no due message is older than this. Kafka's clients commit only every five seconds.
 const CAUGHT_UP_AGE: Duration = Duration::from_secs(10);
 
 /// If the oldest message stays the same for this long, it isn't expected to be settled with the others.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 
-/// The share of the retention from which a loss can be a warning.
+/// A forecast loss becomes a warning only once [`BacklogSample::retention_used`] has reached this value.
 const WARNING_SHARE: f64 = 0.5;
 
 /// A backlog is expected to fall again while it is at most this many times an earlier peak.
 const PEAK_TOLERANCE: f64 = 1.15;
 
-/// The share of the retention from which earlier peaks don't count.
+/// From this value of [`BacklogSample::retention_used`] on, a backlog isn't expected to fall just because it did
+/// before.
 const PEAK_SHARE_MAX: f64 = 0.9;
 
 /// A backlog at one time.
@@ -26,15 +27,16 @@ const PEAK_SHARE_MAX: f64 = 0.9;
 pub struct BacklogSample {
     /// The unsettled messages that are due.
     pub due: u64,
-    /// How long the oldest of them has waited; `None` if there is none, or that is unknown.
+    /// How long the oldest due message has waited; `None` if there is none, or that is unknown.
     pub age: Option<Duration>,
-    /// The lowest offset among them.
+    /// The lowest offset of a due message.
     pub position: u64,
     /// The oldest offset that is kept.
     pub log_start: u64,
-    /// How near retention is to removing the message at `position`. From 1 on, it may.
+    /// The fraction of the topic's retention that the message at `position` has used up. From 1 on, retention may
+    /// remove that message.
     pub retention_used: f64,
-    /// The message most at risk among those that aren't due yet.
+    /// Among the messages that aren't due yet, the one that is most at risk of being removed before its delivery.
     pub scheduled: Option<ScheduledSample>,
 }
 
@@ -43,7 +45,7 @@ pub struct BacklogSample {
 pub struct ScheduledSample {
     /// As [`BacklogSample::retention_used`].
     pub retention_used: f64,
-    /// The time until it is due.
+    /// The time until the message is due.
     pub due_in: Duration,
 }
 
@@ -54,13 +56,14 @@ pub struct BacklogTrend {
     retention_used: Series,
     scheduled: Series,
     retention: Retention,
-    /// The highest share of the retention since the backlog last fell.
+    /// The highest `retention_used` since the backlog last fell by half.
     peak: f64,
-    /// The highest peak from which the backlog has fallen by half within the last hour, and when.
+    /// The highest `peak` from which the backlog has fallen by half within the last hour, and the time of that fall.
     earlier_peak: Option<(f64, u64)>,
     /// The last position, and when it was first sampled.
     position: Option<(u64, u64)>,
-    /// When the log start last passed the position, which is still at the limit of the retention.
+    /// When retention last removed the oldest due message. It is cleared once the backlog is within the retention
+    /// again, or after two minutes without another removal.
     trimmed_ms: Option<u64>,
     forecast: BacklogForecast,
 }
@@ -119,6 +122,8 @@ impl BacklogTrend {
         Duration::from_millis(same.map_or(0, |(_, since_ms)| now_ms.saturating_sub(since_ms)))
     }
 
+    /// Records since when the oldest due message has been the same, and whether retention has just removed the previous
+    /// one.
     fn follow_position(&mut self, time_ms: u64, sample: &BacklogSample) {
         if self.position.take_if(|(known, _)| *known != sample.position).is_some_and(|it| it.0 < sample.log_start) {
             self.trimmed_ms = Some(time_ms);
@@ -127,6 +132,7 @@ impl BacklogTrend {
         self.position = self.position.or(Some((sample.position, time_ms))).filter(|_| sample.due > 0);
     }
 
+    /// Records the peaks of `used`, so that a backlog which regularly rises and falls causes no warning.
     fn follow_peaks(&mut self, time_ms: u64, used: f64) {
         self.earlier_peak.take_if(|(_, fallen_ms)| *fallen_ms + HOUR_MS < time_ms);
         self.peak = self.peak.max(used);
@@ -156,7 +162,8 @@ impl BacklogTrend {
         BacklogForecast { caught_up_in, loses_messages_in }
     }
 
-    /// When retention removes a message, unless it is delivered before.
+    /// Forecasts when `used` reaches 1, so that retention removes a message. No loss is expected if the message is
+    /// delivered earlier, in `delivered_in`.
     fn loss(&self, used: &Series, delivered_in: Option<Duration>) -> Option<Forecast> {
         if self.retention == Retention::UNLIMITED {
             return Some(Forecast::NOT_EXPECTED);

@@ -11,29 +11,31 @@ use crate::meta::Retention;
 /// The period over which a replica's rate is averaged.
 const RATE_SECONDS: f64 = 600.0;
 
-/// The logs explain a disk's growth up to this many times their own. Indexes and Raft's entries take space too.
+/// The logs count as the cause of a disk's growth if the disk grows at most this many times as fast as they do. The
+/// factor allows for indexes and Raft's entries.
 const OVERHEAD_MAX: f64 = 4.0;
 
-/// The space of removed messages is freed about this much later, by compaction.
+/// The disk space of removed messages is freed about this much later, by the storage engine's compaction.
 const RECLAIM_SECONDS: f64 = 120.0;
 
 /// Growth that the logs don't explain is a warning only after this time: other programs write in bursts.
 const UNEXPLAINED_WINDOW_MIN: Duration = Duration::from_secs(600);
 
-/// Below this much free space, single flushes and deleted files hide the trend, so a warning is kept.
+/// Below this much free space, single flushes and deleted files hide the trend. So an earlier warning is repeated, for
+/// up to [`WARNING_KEPT`].
 const LITTLE_FREE_BYTES: f64 = 512.0 * 1024.0 * 1024.0;
 const WARNING_KEPT: Duration = Duration::from_secs(600);
 
 /// The log of a replica at one time.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplicaSample {
-    /// The bytes that it holds.
+    /// The bytes that the log holds.
     pub bytes: u64,
-    /// The messages that it holds.
+    /// The number of messages that the log holds.
     pub messages: u64,
-    /// The bytes that it has ever accepted.
+    /// The bytes that were ever appended to the log.
     pub appended_bytes: u64,
-    /// Its topic's retention.
+    /// The retention limits of the log's topic.
     pub retention: Retention,
 }
 
@@ -42,7 +44,7 @@ pub struct ReplicaSample {
 pub struct DiskTrend {
     free: Series,
     log_bytes: Series,
-    /// The last sample of each replica, and the bytes that it accepts per second.
+    /// The last sample of each replica, and the average bytes per second that are appended to it.
     replicas: BTreeMap<GroupId, (ReplicaSample, f64)>,
     time_ms: u64,
     /// The last forecast that warned, and its time.
@@ -50,7 +52,7 @@ pub struct DiskTrend {
 }
 
 impl DiskTrend {
-    /// Stores a sample. `free_bytes` can be written until publishing stops.
+    /// Stores a sample. `free_bytes` is how much can still be written before the node refuses publishers.
     pub fn add(&mut self, time_ms: u64, free_bytes: u64, replicas: impl IntoIterator<Item = (GroupId, ReplicaSample)>) {
         let seconds = time_ms.saturating_sub(std::mem::replace(&mut self.time_ms, time_ms)) as f64 / 1e3;
         let with_rate = |(group, now): (GroupId, ReplicaSample)| {
@@ -64,11 +66,11 @@ impl DiskTrend {
         self.warned = self.forecast_of_samples().filter(|it| it.warning).map(|it| (it, time_ms)).or(self.warned);
     }
 
-    /// When the disk is full.
+    /// Forecasts when the disk will be full. `None` if there are too few samples.
     pub fn forecast(&self) -> Option<Forecast> {
         let kept = self.warned.and_then(|(forecast, at_ms)| {
             let is_recent = Duration::from_millis(self.time_ms.saturating_sub(at_ms)) < WARNING_KEPT;
-            // The warning of a full disk ends as soon as it has space.
+            // A warning that the disk is full now isn't repeated, so it ends as soon as the disk has space again.
             (is_recent && self.free.last() < LITTLE_FREE_BYTES && forecast.time != Some(Duration::ZERO))
                 .then_some(forecast)
         });
@@ -93,10 +95,12 @@ impl DiskTrend {
         Some(-trend.per_second / self.log_bytes.change(trend.window)).filter(|it| (0.0..=OVERHEAD_MAX).contains(it))
     }
 
+    /// Extrapolates the trend of the free space. If the logs explain it, each log grows only until its retention limits
+    /// it.
     fn seconds_until_full(&self, trend: Trend) -> f64 {
         let Some(overhead) = self.overhead(trend) else { return self.free.last() / -trend.per_second };
         let growth = self.log_bytes.change(trend.window);
-        // The averages lag behind a load that has just begun.
+        // The average rates lag behind a load that has just begun, so they are scaled up to the observed growth.
         let lag = (growth / self.replicas.values().map(|(_, rate)| rate).sum::<f64>()).max(1.0);
         let logs = self.replicas.values().map(|(it, rate)| (it.growth_left(rate * lag), rate * lag));
         let mut logs: Vec<(f64, f64)> = logs.filter(|(left, rate)| *left > 0.0 && *rate > 0.0).collect();

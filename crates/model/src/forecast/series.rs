@@ -16,17 +16,17 @@ const WINDOWS_MS: [u64; 3] = [RECENT_MS, 10 * MINUTE_MS, HOUR_MS];
 /// With fewer samples, a forecast is unknown.
 const SAMPLES_MIN: usize = 8;
 
-/// A trend is reliable for this many times its window: an hour's for a day.
+/// A trend is reliable for this many times the period in which it was observed. So an hour's trend holds for a day.
 const RELIABLE_WINDOWS: u32 = 24;
 
-/// A later event counts as not expected: ten years.
+/// An event that is more than ten years away counts as not expected.
 const SECONDS_MAX: f64 = 315_360_000.0;
 
-/// Times in milliseconds and values, the oldest first.
+/// The samples of one figure, the oldest first. Each is a time in milliseconds and a value.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Series(Vec<(u64, f64)>);
 
-/// A steady change.
+/// A steady rate of change, and the period in which it was observed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Trend {
     pub(super) per_second: f64,
@@ -49,13 +49,14 @@ impl Series {
         self.0.last().map_or(0.0, |(_, value)| *value)
     }
 
-    /// When the figure has grown by `distance`, or with a negative `direction`, has fallen by it.
+    /// Forecasts when the figure will have grown by `distance`, or with a negative `direction`, fallen by it. `None` if
+    /// there are too few samples.
     pub(super) fn forecast(&self, direction: f64, distance: f64) -> Option<Forecast> {
         self.forecast_by(direction, |trend| distance / trend.per_second.abs())
     }
 
-    /// Like [`Series::forecast`], with a function that gives the seconds until the event. Uses the shortest window that
-    /// is reliable for so long, or else the longest that has a trend.
+    /// Like [`Series::forecast`], with a function that computes the seconds until the event from a trend. Uses the
+    /// shortest window whose trend is reliable that far ahead, or else the longest window that has a trend.
     pub(super) fn forecast_by(&self, direction: f64, seconds: impl Fn(Trend) -> f64) -> Option<Forecast> {
         let window = (self.0.len() >= SAMPLES_MIN).then(|| period(&self.0))?;
         let mut forecast = Forecast { window, ..Forecast::NOT_EXPECTED };
@@ -70,7 +71,7 @@ impl Series {
         Some(forecast)
     }
 
-    /// The trend in a window; `None` if there is none, or the samples cover less.
+    /// The trend in the last `window`. `None` if there is no steady trend, or the samples cover a shorter time.
     pub(super) fn trend_of(&self, window: Duration) -> Option<Trend> {
         trend(self.within(window)).filter(|_| period(&self.0) >= window)
     }
@@ -92,7 +93,7 @@ impl Series {
     }
 }
 
-/// Whether the event is near enough for the forecast's window.
+/// Whether the forecast event is within [`RELIABLE_WINDOWS`] times the period on which the forecast is based.
 pub(super) fn is_reliable(forecast: &Forecast) -> bool {
     forecast.time.is_some_and(|time| time <= forecast.window * RELIABLE_WINDOWS)
 }
@@ -102,8 +103,8 @@ fn period(samples: &[(u64, f64)]) -> Duration {
     Duration::from_millis(ends.map_or(0, |(first, last)| last.0.saturating_sub(first.0)))
 }
 
-/// Compares the medians of the four quarters of the period. Each step between them must have at least a third of the
-/// average pace, so that a single jump, a spike or noise is no trend.
+/// Finds a steady trend in samples, by comparing the medians of the four quarters of their period. Each step between
+/// two medians must have at least a third of the average slope, so that a single jump, a spike or noise is no trend.
 fn trend(samples: &[(u64, f64)]) -> Option<Trend> {
     let first_ms = samples.first()?.0;
     let last_ms = samples.last()?.0;

@@ -45,7 +45,8 @@ fn backlog(end: u64, due: impl Fn(u64) -> u64) -> Vec<(u64, BacklogForecast)> {
     })
 }
 
-/// A disk of 100 GiB. Each log has bytes per second, and a retention. Other programs write `other` bytes per second.
+/// Simulates a disk of 100 GiB for `end` seconds, and returns the forecast at each sample. Each of the `logs` is a rate
+/// in bytes per second and a retention. Other programs write `other` bytes per second.
 fn disk(end: u64, logs: &[(u64, Retention)], other: u64) -> Vec<(u64, Option<Forecast>)> {
     let mut trend = DiskTrend::default();
     let step = |second: u64| {
@@ -142,7 +143,7 @@ fn a_stuck_message_in_a_shrinking_backlog_is_a_warning() {
 }
 
 #[test]
-fn a_backlog_at_the_limit_loses_messages_now() {
+fn a_backlog_at_the_retention_limit_is_forecast_to_lose_messages_now() {
     let forecast = backlog(15, |_| KEPT).pop().unwrap().1;
     assert_eq!(forecast.loses_messages_in, Some(Forecast { warning: true, ..Forecast::NOW }));
 }

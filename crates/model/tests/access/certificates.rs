@@ -11,6 +11,7 @@ fn certificates_are_required_once_access_is_enforced_and_every_node_has_one() {
         cluster.apply(&MetaCommand::Node(NodeCommand::Register { node: id, info })).unwrap();
         cluster.certify(CertificateCommand::Request { node: id, public_key: vec![number as u8] }).unwrap();
     }
+
     let key = || PrivateKey::new(vec![9]);
     for authority in [vec![1], vec![2]] {
         cluster.certify(CertificateCommand::Bootstrap { authority, key: key() }).unwrap();

@@ -23,6 +23,7 @@ fn key_and_grant_encodings_are_stable() {
         AccessChange::Revoke { caller: Caller::Key(name()), role: Some(Role::Admin), pattern: Some(grant.pattern) },
     ];
     let mut machine = Machine::new(MachineKind::Meta);
+
     let encoded = changes.map(|change| {
         let command = MetaCommand::Access(AccessCommand { by: by.clone(), change });
         let bytes = command.encode();
@@ -48,6 +49,7 @@ fn key_and_grant_encodings_are_stable() {
         07070707070707fb2c0101720100097061792e636c65726b0103057061792e2a
         0000000000000000000000
         ");
+
     let map = machine.as_meta().unwrap().cluster_map();
     assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));
 }
@@ -92,6 +94,7 @@ fn certificate_encodings_are_stable() {
         CertificateCommand::Keep { node: id, certificate: vec![5], trusted: vec![1] },
         CertificateCommand::Enroll { invitation, time_ms: 300, node: id, info: node(9), public_key: vec![4] },
     ];
+
     let invite = AccessChange::Invite { invitation, time_ms: 300, until_ms: 400 };
     let invite = MetaCommand::Access(AccessCommand { by: Vec::new(), change: invite });
     let scopes = ["key:a", "a.*"].map(|scope| scope.parse().unwrap());
@@ -101,6 +104,7 @@ fn certificate_encodings_are_stable() {
     let rotation = [next, AccessChange::ChangeAuthority];
     let rotation = rotation.map(|change| MetaCommand::Access(AccessCommand { by: Vec::new(), change }));
     let commands = commands.map(MetaCommand::Certificates).into_iter().chain([invite]).chain(quotas).chain(rotation);
+
     let mut encoded: Vec<String> = commands
         .map(|command| {
             let bytes = command.encode();
@@ -111,6 +115,7 @@ fn certificate_encodings_are_stable() {
     let key = PrivateKey::new(vec![2]);
     let credentials = NodeCredentials { key, public_key: vec![4], certificate: vec![5], authority: vec![1] };
     encoded.push(hex(&credentials.encode()));
+
     let golden = [
         "840a0001010102",
         "840a01030104",
@@ -135,6 +140,7 @@ fn cluster_with_every_access_setting() -> Cluster {
             .apply(&MetaCommand::Node(NodeCommand::Register { node: NodeId::new(number), info: node(number) }))
             .unwrap();
     }
+
     let topic = NewTopic {
         time_ms: 1,
         request_id: "r".to_owned(),
@@ -147,6 +153,7 @@ fn cluster_with_every_access_setting() -> Cluster {
     };
     let created = cluster.apply(&MetaCommand::CreateTopic(topic)).unwrap();
     let MetaReply::TopicCreated { topic, .. } = created else { panic!("{created:?}") };
+
     let partition = &topic.partitions[0];
     let held: Vec<NodeId> = partition.replicas.iter().map(|replica| replica.node).collect();
     let free = (1..=4).map(NodeId::new).find(|node| !held.contains(node));
@@ -156,6 +163,7 @@ fn cluster_with_every_access_setting() -> Cluster {
     cluster.change("", AccessChange::Invite { invitation, time_ms: 1, until_ms: 2 }).unwrap();
     let limits = vec![(Resource::In, 3), (Resource::Storage, 4)];
     cluster.change("", AccessChange::SetQuota { scope: "t".parse().unwrap(), limits }).unwrap();
+
     cluster.certify(CertificateCommand::Bootstrap { authority: vec![1], key: PrivateKey::new(vec![2]) }).unwrap();
     cluster.certify(CertificateCommand::Request { node: NodeId::new(1), public_key: vec![4] }).unwrap();
     cluster.issue(1, 4);
@@ -196,7 +204,8 @@ fn the_encoding_of_a_cluster_with_every_access_setting_is_stable() {
 /// Replicas authorize access changes with the table of roles and permissions, so changing it needs a new feature level.
 #[test]
 fn the_permissions_of_each_role_are_stable() {
-    // `cluster.import` doesn't affect that authorization: exactly the roles with `access.change` have it.
+    // `cluster.import` doesn't affect the authorization of access changes, because exactly the roles with
+    // `access.change` have it.
     assert!(
         Role::ALL.iter().all(|role| role.permits(Permission::ClusterImport) == role.permits(Permission::AccessChange))
     );

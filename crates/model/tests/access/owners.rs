@@ -93,6 +93,7 @@ impl Cluster {
         self.0.as_meta().unwrap().cluster_map()
     }
 
+    /// The reason why a subscription is stopped; empty if it runs.
     fn stopped(&self, name: &str) -> String {
         let map = self.map();
         map.any_revoked(map.subscription(name).unwrap()).map(|revoked| revoked.to_string()).unwrap_or_default()

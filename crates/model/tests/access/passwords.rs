@@ -70,7 +70,7 @@ fn password_encodings_are_stable_and_need_level_4() {
 }
 
 #[test]
-fn a_password_is_replaced_and_ends_with_its_key() {
+fn a_new_password_replaces_the_old_one_and_is_removed_when_its_key_is_revoked() {
     let mut cluster = Cluster::new();
     cluster.key("", "app", 7).unwrap();
     cluster.change("", set("old", 1)).unwrap();

@@ -1,4 +1,4 @@
-//! The callers' shares of the metadata's limits.
+//! Tests that one caller of a closed cluster can use only its share of each limit of the metadata.
 
 use quorate_model::meta::caller_limits::SharedLimit;
 use quorate_model::meta::catalog::{CatalogCommand, Kind};
@@ -46,7 +46,7 @@ fn schema(name: &str, expected: Option<u64>, bytes: Option<usize>) -> MetaComman
 }
 
 #[test]
-fn a_team_gets_as_many_schemas_as_before_and_leaves_room_for_another_from_level_5_on() {
+fn from_level_5_on_a_team_gets_as_many_schemas_as_at_level_4_and_leaves_room_for_another_team() {
     let filled = |level| {
         let mut cluster = teams(level);
         let [a, b] = ["a", "b"].map(|team| fill(&mut cluster, team, |name| schema(name, None, Some(250_000))));
@@ -67,7 +67,7 @@ fn a_team_gets_as_many_schemas_as_before_and_leaves_room_for_another_from_level_
 }
 
 #[test]
-fn a_team_gets_as_many_partitions_as_before_and_leaves_room_for_another() {
+fn a_team_gets_as_many_partitions_as_at_level_4_and_leaves_room_for_another_team() {
     let mut cluster = teams(5);
     let [a, b] = ["a", "b"].map(|team| fill(&mut cluster, team, |name| topic(name, 1_000)));
     assert_eq!((a.0, a.1.reason(), b.0), (100, Reason::TooManyPartitions, 25));

@@ -58,6 +58,7 @@ fn command(g: &mut Generator, variant: usize) -> MetaCommand {
     }
 }
 
+/// Tells the generator which values of each field exist in the cluster or are valid, so that more commands succeed.
 fn hint(g: &mut Generator, map: &ClusterMap) {
     let topics = || map.topics.values().map(|topic| topic.id.get());
     let documents = [Kind::Topic, Kind::Subscription, Kind::Snapshot, Kind::Schema].map(|kind| map.catalog.all(kind));

@@ -64,6 +64,7 @@ fn any_subscription_command() -> impl Strategy<Value = MetaCommand> {
         });
         proptest::option::of(policy)
     };
+
     prop_oneof![
         4 => (name(), request(), 1u64..6, 0u64..8, ack_deadline(), dead_letter()).prop_map(
             |(name, request_id, topic, starts, ack_deadline_ms, dead_letter)| {

@@ -9,7 +9,7 @@ use quorate_model::{
 
 /// A topic in the reference model, with only the fields needed to validate commands.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Plain {
+pub(crate) struct PlainTopic {
     /// Unique, even among topics that had the same name.
     id: u64,
     etag: u64,
@@ -32,8 +32,9 @@ pub(crate) struct PlainSubscription {
 
 #[derive(Default)]
 pub(crate) struct Reference {
+    /// The client address and the store id of each node.
     pub(crate) stores: BTreeMap<NodeId, (String, u64)>,
-    pub(crate) topics: BTreeMap<TopicName, Plain>,
+    pub(crate) topics: BTreeMap<TopicName, PlainTopic>,
     pub(crate) version: u64,
     topics_ever: u64,
     /// Completed topic requests: maps kind, topic name and request id to the id of the affected topic.
@@ -118,7 +119,7 @@ impl Reference {
         self.version += 1;
         let etag = self.version;
         self.topics_ever += 1;
-        let plain = Plain { id: self.topics_ever, etag, partitions, replicas, max_message_bytes };
+        let plain = PlainTopic { id: self.topics_ever, etag, partitions, replicas, max_message_bytes };
         self.done.insert(("create", name.clone(), request_id), plain.id);
         self.topics.insert(name, plain);
         Ok(())
@@ -135,7 +136,8 @@ impl Reference {
         if etag.is_some_and(|etag| etag != topic.etag) {
             return Err(Reason::EtagMismatch);
         }
-        let changed = Plain {
+
+        let changed = PlainTopic {
             partitions: partitions.unwrap_or(topic.partitions),
             replicas: replication_factor.unwrap_or(topic.replicas),
             max_message_bytes: max_message_bytes.unwrap_or(topic.max_message_bytes),
@@ -150,9 +152,10 @@ impl Reference {
         if changed.partitions < topic.partitions {
             return Err(Reason::InvalidArgument);
         }
+
         if changed != *topic {
             self.version += 1;
-            *topic = Plain { etag: self.version, ..changed };
+            *topic = PlainTopic { etag: self.version, ..changed };
         }
         self.done.insert(("update", name, request_id), topic.id);
         Ok(())
@@ -266,12 +269,13 @@ impl Reference {
     }
 }
 
+/// Whether a dead-letter policy is valid for a subscription of the topic `own_topic`.
 fn dead_letter_may_be(policy: Option<&DeadLetterPolicy>, own_topic: u64) -> bool {
     policy.is_none_or(|policy| policy.max_attempts > 0 && policy.topic.get() != own_topic)
 }
 
-pub(crate) fn plain(topic: &TopicState) -> Plain {
-    Plain {
+pub(crate) fn plain(topic: &TopicState) -> PlainTopic {
+    PlainTopic {
         id: topic.id.get(),
         etag: topic.etag,
         partitions: topic.partition_count(),

@@ -1,4 +1,4 @@
-//! Which groups the balancer moves when topics come and go.
+//! Tests which Raft groups get another leader when topics are created and deleted.
 
 use quorate_model::meta::Movable;
 use quorate_model::{BalanceTolerance, GroupId, MetaCommand, NodeId, ReplicaCommand};
@@ -55,14 +55,14 @@ fn a_hundred_topics_that_come_and_go_move_no_busy_partition() {
             names[names.len() - 25..].iter().for_each(|name| cluster.create(name, 1, 3));
             cluster.sizes.movable = Movable::Idle;
             for turn in 0..20 {
-                // Topics with the same leader go first, which unbalances the nodes the most.
+                // Topics with the same leader are deleted first, which unbalances the nodes the most.
                 let leader = |name: &String| cluster.map().topic(name).unwrap().partitions[0].replicas[0].node;
                 let found = (0..names.len()).max_by_key(|index| (leader(&names[*index]), (index * 7 + turn) % 11));
                 let name = names.remove(found.unwrap()).parse().unwrap();
                 cluster.apply(&MetaCommand::DeleteTopic { request_id: String::new(), name }).unwrap();
                 cluster.settle(BalanceTolerance::Rough);
             }
-            // The balancer's waiting time has passed.
+            // After an imbalance has lasted for a while, the balancer may also move partitions that are in use.
             cluster.sizes.movable = Movable::Any;
             cluster.settle(BalanceTolerance::Rough);
         }

@@ -81,7 +81,7 @@ fn the_balancer_leaves_an_operators_moves_until_a_node_joins() {
 }
 
 #[test]
-fn a_cancelled_move_leaves_no_pin() {
+fn cancelling_an_operators_move_lets_the_balancer_move_the_partition_again() {
     let mut cluster = balanced();
     let group = cluster.groups_on(1)[0];
     let join = Some(NodeId::new(2));
@@ -96,7 +96,7 @@ fn a_cancelled_move_leaves_no_pin() {
 proptest! {
     #![proptest_config(proptest::test_runner::Config::with_cases(48))]
 
-    /// `settle` fails if the moves form a cycle.
+    /// This also checks that balancing ends, because `settle` fails if the moves form a cycle.
     #[test]
     fn balancing_ends_and_overloads_no_node_whatever_the_sizes(
         mib in proptest::collection::vec(proptest::sample::select(vec![0, 1, 100, 3_000, 50_000]), 4..24),

@@ -29,6 +29,7 @@ pub(super) fn command(line: &Line<'_>) -> MetaCommand {
         zone: line.text("zone"),
         level: line.number("level").map_or(FEATURE_LEVEL, |level| level as u32),
     };
+
     let replica = match line.word(0) {
         "node" => return MetaCommand::Node(NodeCommand::Register { node: node(), info: info() }),
         "join" => return MetaCommand::Node(NodeCommand::Join { info: info() }),

@@ -8,26 +8,28 @@ use serde::{Deserialize, Serialize};
 use super::Partitions;
 use crate::{PartitionId, TopicId};
 
-/// The work that `uniform` spends on balancing, in lookups. Only large groups whose members subscribe to different
-/// topics use it up. Their assignment is then valid, but less even.
+/// The most lookups that `uniform` spends on balancing. Only large groups whose members subscribe to different topics
+/// reach this limit. Their assignment is then valid, but less even.
 const BALANCE_STEPS_MAX: usize = 2_000_000;
 
-/// The topics among which `uniform` chooses the one to move a partition of.
+/// When `uniform` moves a partition between two members, it compares at most this many topics to choose one.
 const CANDIDATE_TOPICS: usize = 8;
 
 /// A way to assign partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Assignor {
-    /// Gives all members the same number of partitions, as far as their subscriptions allow, and moves few.
+    /// Gives all members the same number of partitions, as far as their subscriptions allow, and moves as few
+    /// partitions as it can.
     Uniform,
-    /// Gives each member a range of each topic: the same one in topics with equal partitions and subscribers.
+    /// Gives each member a range of each topic's partitions. A member gets the same range in topics that have the same
+    /// number of partitions and the same subscribers.
     Range,
 }
 
 /// A member, as an assignor sees it.
 pub(super) struct Subscriber<'a> {
     pub(super) topics: BTreeSet<TopicId>,
-    /// Its target so far.
+    /// The member's target assignment before this computation.
     pub(super) previous: &'a Partitions,
 }
 
@@ -90,13 +92,15 @@ fn range(topics: Vec<Topic>, members: usize) -> Vec<Partitions> {
 
 /// The partitions of one member during `uniform`.
 #[derive(Default)]
-struct Share {
-    /// Partition indexes by topic, none of them empty. The last ones were added last, and move first.
+struct MemberPartitions {
+    /// The indexes of the member's partitions in each topic in which it has any. The indexes at the end of a list were
+    /// added last, and are the first to move to another member.
     topics: BTreeMap<TopicId, Vec<u32>>,
+    /// The number of the member's partitions in all topics.
     load: usize,
 }
 
-impl Share {
+impl MemberPartitions {
     fn add(&mut self, partition: PartitionId) {
         self.topics.entry(partition.topic).or_default().push(partition.index);
         self.load += 1;
@@ -115,7 +119,7 @@ impl Share {
 
 /// Keeps the previous targets, gives each other partition to the subscriber that has fewest, and then balances.
 fn uniform(mut topics: Vec<Topic>, counts: &BTreeMap<TopicId, u32>, members: &[Subscriber<'_>]) -> Vec<Partitions> {
-    let mut shares: Vec<Share> = members.iter().map(|_| Share::default()).collect();
+    let mut shares: Vec<MemberPartitions> = members.iter().map(|_| MemberPartitions::default()).collect();
     let mut kept = Partitions::new();
     for (member, share) in members.iter().zip(&mut shares) {
         let exists = |it: &PartitionId| counts.get(&it.topic).is_some_and(|count| it.index < *count);
@@ -134,7 +138,7 @@ fn uniform(mut topics: Vec<Topic>, counts: &BTreeMap<TopicId, u32>, members: &[S
     }
     let mut steps = 0;
     while balance(&mut shares, members, &mut steps) {}
-    let partitions = |share: Share| {
+    let partitions = |share: MemberPartitions| {
         let of = |(topic, indexes): (TopicId, Vec<u32>)| indexes.into_iter().map(move |it| PartitionId::new(topic, it));
         share.topics.into_iter().flat_map(of).collect()
     };
@@ -142,8 +146,8 @@ fn uniform(mut topics: Vec<Topic>, counts: &BTreeMap<TopicId, u32>, members: &[S
 }
 
 /// Moves partitions from the members that have most to subscribers that have at least two fewer. Returns whether it
-/// moved any: a move may allow another from a member that had none to make.
-fn balance(shares: &mut [Share], members: &[Subscriber<'_>], steps: &mut usize) -> bool {
+/// moved any. The caller then repeats it, because a move may enable another one from a member that was already visited.
+fn balance(shares: &mut [MemberPartitions], members: &[Subscriber<'_>], steps: &mut usize) -> bool {
     let mut by_load: BTreeSet<(usize, usize)> = shares.iter().map(|it| it.load).zip(0..).collect();
     let mut has_moved = false;
     while *steps < BALANCE_STEPS_MAX
@@ -155,7 +159,8 @@ fn balance(shares: &mut [Share], members: &[Subscriber<'_>], steps: &mut usize) 
                 *steps += 1;
                 members[to].topics.contains(*topic)
             });
-            // Prefers the topic in which the two differ most, so that each topic is spread too.
+            // Prefers the topic in which the two members' numbers of partitions differ most, so that each topic is
+            // spread too.
             let surplus = |(topic, indexes): &(&TopicId, &Vec<u32>)| {
                 indexes.len().saturating_sub(shares[to].topics.get(*topic).map_or(0, Vec::len))
             };

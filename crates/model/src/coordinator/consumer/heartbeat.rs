@@ -31,17 +31,18 @@ pub struct Heartbeat {
     pub session_timeout_ms: u32,
     /// The time that the member has to revoke partitions.
     pub rebalance_timeout_ms: Option<u32>,
-    /// The topics that it subscribes to by name.
+    /// The topics that the member subscribes to by name.
     pub names: Option<BTreeSet<String>>,
-    /// Its regular expression. Empty: none.
+    /// The regular expression by which the member subscribes to more topics. Empty: none.
     pub regex: Option<String>,
-    /// The topics that match its regular expression. The leader fills this in.
+    /// The topics that match that expression. The client doesn't send them: the coordinator's leader fills them in.
     pub matched: Option<BTreeSet<String>>,
-    /// The other members whose expressions are matched again at their next heartbeats. The leader fills this in.
+    /// The other members whose expressions will be matched against the topics again at their next heartbeats. The
+    /// coordinator's leader fills this in. Those with the same expression get this member's new matches at once.
     pub outdated_members: Vec<String>,
-    /// The assignor that it prefers.
+    /// The assignor that the member prefers.
     pub assignor: Option<Assignor>,
-    /// The partitions that it consumes.
+    /// The partitions that the member consumes now.
     pub owned: Option<Partitions>,
 }
 
@@ -50,7 +51,7 @@ pub struct Heartbeat {
 pub struct Progress {
     /// The member's epoch.
     pub epoch: i32,
-    /// The partitions that the member may consume; `None`: it knows them.
+    /// The partitions that the member may consume. `None`: they haven't changed, and the member already knows them.
     pub assigned: Option<Partitions>,
     /// Whether the member has yet to give up or to receive partitions.
     pub is_reconciling: bool,
@@ -85,12 +86,12 @@ pub enum HeartbeatRefused {
 }
 
 impl Heartbeat {
-    /// Whether it has all fields, which clients send after an error or a lost response.
+    /// Whether the heartbeat has all fields. Clients send such a heartbeat after an error or a lost response.
     fn is_complete(&self) -> bool {
         self.rebalance_timeout_ms.is_some() && (self.names.is_some() || self.regex.is_some()) && self.owned.is_some()
     }
 
-    /// Copies the fields that the heartbeat has.
+    /// Updates a member with those fields that the heartbeat contains.
     fn update(&self, member: &mut Member) {
         fn set<T: Clone>(field: &mut T, value: Option<&T>) {
             if let Some(value) = value {
@@ -130,6 +131,8 @@ impl ConsumerGroup {
             let left = Progress { epoch: beat.epoch, assigned: None, is_reconciling: false };
             return Ok((left, self.leave(beat)));
         }
+
+        // Updates the member, and finds out whether the group needs new target assignments.
         let before = known.map(|(_, member)| member);
         let mut member = before.cloned().unwrap_or_default();
         if before.is_none() {
@@ -139,6 +142,7 @@ impl ConsumerGroup {
         let is_outdated = before.is_none_or(|it| it.subscription != member.subscription)
             || self.topics.iter().any(|(name, topic)| find(name) != Some(*topic))
             || member.subscription.topics().any(|name| !self.topics.contains_key(name) && find(name).is_some());
+
         let mut next = Self { map_version, ..self.clone() };
         if let Some((replaced, _)) = known.filter(|(id, _)| *id != beat.member_id) {
             Arc::make_mut(&mut next.members).remove(replaced);
@@ -151,6 +155,8 @@ impl ConsumerGroup {
             next.assign(find);
             member.target = next.member(&beat.member_id).map(|it| it.target.clone()).unwrap_or_default();
         }
+
+        // Moves the member towards its target, without the partitions that other members still own.
         if !member.is_reconciled(next.epoch) {
             let others = next.members().filter(|(id, _)| *id != beat.member_id);
             let taken =
@@ -158,6 +164,7 @@ impl ConsumerGroup {
             member.reconcile(next.epoch, beat.epoch, beat.owned.as_ref(), &taken);
             next.put(&beat.member_id, &member);
         }
+
         let change = self.change_to(&next);
         if is_outdated && next.bytes() > GROUP_BYTES_MAX.max(self.bytes()) {
             return Err(HeartbeatRefused::TooLarge(next.bytes()));
@@ -197,7 +204,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Finds the member that a heartbeat continues or replaces; `None`: it adds one.
+    /// Finds the member that sent a heartbeat, or the restarted static member that the sender replaces. `None`: the
+    /// sender is a new member.
     fn identify(&self, beat: &Heartbeat) -> Result<Option<(&str, &Member)>, HeartbeatRefused> {
         let by_id = self.members.get_key_value(&beat.member_id).map(|(id, member)| (id.as_str(), member.as_ref()));
         let found = match &beat.instance_id {
@@ -236,8 +244,9 @@ impl ConsumerGroup {
         self.change_to(&next)
     }
 
-    /// Gives the topics that one member's expression newly matches to those of `others` with the same expression. They
-    /// would otherwise go wholly to that member, and be partly revoked moments later.
+    /// When one member's expression matches new topics, also subscribes those of `others` to them that have the same
+    /// expression. Otherwise that member would get all partitions of those topics, and would have to give up most of
+    /// them moments later.
     fn share_new_matches(&mut self, before: &Subscription, after: &Subscription, others: &[String]) {
         let new = Vec::from_iter(after.matched.difference(&before.matched));
         for id in others.iter().filter(|_| !new.is_empty()) {
@@ -255,7 +264,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// Begins a new epoch, with new targets.
+    /// Begins a new epoch of the group, and computes a new target assignment for each member.
     fn assign(&mut self, find: impl Fn(&str) -> Option<(TopicId, u32)>) {
         let names: BTreeSet<&String> = self.members.values().flat_map(|it| it.subscription.topics()).collect();
         let topics: Topics = names.into_iter().filter_map(|name| Some((name.clone(), find(name)?))).collect();

@@ -47,19 +47,20 @@ pub struct Member {
     pub session_timeout_ms: u32,
     /// The time that the member has to revoke partitions.
     pub rebalance_timeout_ms: u32,
-    /// Its topics.
+    /// The topics that the member subscribes to.
     pub subscription: Subscription,
     /// The last epoch of the group for which the member has nothing left to revoke.
     pub epoch: i32,
-    /// The epoch that the member still has if it has missed the responses with later ones.
+    /// The epoch that the member last reported before `epoch` was raised. If it has missed the responses since, its
+    /// heartbeats still carry that epoch.
     pub(super) reported_epoch: i32,
-    /// The first epoch since which the member has given up no partition.
+    /// The earliest epoch since which the member has given up no partition. Commits with an older epoch are refused.
     pub(super) oldest_epoch: i32,
-    /// The partitions that it may consume.
+    /// The partitions that the member may consume.
     pub assigned: Partitions,
-    /// The partitions that it must give up. It owns them until it reports that it has.
+    /// The partitions that the member must give up. It still owns them until it reports that it has done so.
     pub revoking: Partitions,
-    /// The partitions that the assignor has chosen for it.
+    /// The partitions that the assignor has chosen for the member.
     pub target: Partitions,
 }
 
@@ -74,15 +75,16 @@ impl Member {
         self.epoch == group_epoch && self.revoking.is_empty() && self.assigned == self.target
     }
 
-    /// Whether a heartbeat with this epoch and these partitions can come from the member's current incarnation.
+    /// Whether a heartbeat with this epoch and these partitions is accepted. An earlier epoch is accepted if the member
+    /// may just have missed a response, and claims only partitions that are still its own.
     pub(super) fn accepts(&self, epoch: i32, owned: Option<&Partitions>) -> bool {
         let owns_all =
             |owned: &Partitions| owned.iter().all(|it| self.assigned.contains(it) || self.revoking.contains(it));
         epoch == self.epoch || ((self.reported_epoch..self.epoch).contains(&epoch) && owned.is_some_and(owns_all))
     }
 
-    /// Moves the member towards its target. `reported` and `owned` are those of its heartbeat, and `taken` has the
-    /// partitions of the other members.
+    /// Moves the member towards its target assignment. `reported` is the epoch in its heartbeat, and `owned` the
+    /// partitions in it. `taken` has those partitions of the target that other members still own.
     pub(super) fn reconcile(
         &mut self,
         group_epoch: i32,
@@ -98,7 +100,8 @@ impl Member {
         let surplus: Partitions = self.assigned.difference(&self.target).copied().collect();
         self.assigned.retain(|it| self.target.contains(it));
         if !surplus.is_empty() && !has_given_up(&surplus) {
-            // The member keeps its epoch, and with that the right to commit for all that it owned in it.
+            // The member keeps its epoch until it has revoked these partitions, so that it can still commit their
+            // offsets.
             self.revoking.extend(surplus);
             return;
         }
@@ -113,7 +116,7 @@ impl Member {
         self.assigned.extend(self.target.difference(taken));
     }
 
-    /// The number of entries in its three sets of partitions.
+    /// The sum of the sizes of `assigned`, `revoking` and `target`.
     pub(super) fn partition_count(&self) -> usize {
         self.assigned.len() + self.revoking.len() + self.target.len()
     }

@@ -10,7 +10,7 @@ use super::*;
 const CONSUMERS: usize = 4;
 const TOPICS: [&str; 3] = ["t", "u", "v"];
 
-/// A client. It sends a field only when that has changed, and all fields after an error.
+/// A simulated client. It sends a field only when that has changed, and all fields after an error.
 #[derive(Clone, Default)]
 struct Consumer {
     id: String,
@@ -18,9 +18,9 @@ struct Consumer {
     epoch: i32,
     names: BTreeSet<String>,
     assignor: Option<Assignor>,
-    /// The partitions that it consumes.
+    /// The partitions that the client consumes.
     owned: Partitions,
-    /// The last assignment that it received.
+    /// The last assignment that the client received.
     assigned: Partitions,
     sends_all: bool,
     sends_owned: bool,
@@ -71,7 +71,7 @@ struct Run {
     zombies: Vec<Consumer>,
     /// The epochs and partitions with which consumers may still have commits in flight.
     commits: BTreeSet<(String, i32, Partitions)>,
-    /// The changes of former leaders.
+    /// Changes that a former leader has proposed, and that are applied only after a later change.
     late: Vec<Change>,
     ids: u64,
 }
@@ -95,10 +95,12 @@ impl Run {
         }
     }
 
+    /// Lets the consumer with the index `who` perform an action. `value` chooses the action's topic or assignor.
     fn step(&mut self, action: u8, who: usize, value: usize) {
         let consumer = &mut self.consumers[who];
         let topic = TOPICS[value % TOPICS.len()].to_owned();
         self.ids += 1;
+
         match action {
             0..=9 => {
                 let response = self.world.beat(&consumer.heartbeat());
@@ -140,6 +142,8 @@ impl Run {
             21 => self.world.topics.entry(topic).or_insert((TopicId::new(self.ids), 0)).1 += 2,
             _ => _ = self.world.topics.remove(&topic),
         }
+
+        // A former leader's change must be rejected once another change has been applied.
         let revision = self.world.group().revision;
         for change in self.late.extract_if(.., |it| it.revision < revision) {
             assert_eq!(self.world.apply(change), Err(GroupRejected::Outdated));
@@ -168,7 +172,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 150, rng_seed: RngSeed::Fixed(848), ..ProptestConfig::default() })]
 
     #[test]
-    fn no_partition_ever_has_two_owners_and_in_the_end_each_has_one(
+    fn no_partition_ever_has_two_consumers_and_each_has_one_once_the_group_is_stable(
         steps in vec((0..23_u8, 0..CONSUMERS, 0..6_usize), 0..120),
     ) {
         let mut run = Run::new();

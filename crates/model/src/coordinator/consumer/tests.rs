@@ -12,7 +12,7 @@ pub(super) struct World {
 }
 
 impl World {
-    /// The topic `t` has the id 1.
+    /// An empty coordinator, and the topic `t` with the id 1 and this number of partitions.
     pub(super) fn new(partitions: u32) -> Self {
         Self {
             coordinator: Coordinator::default(),
@@ -118,7 +118,7 @@ fn a_new_topic_that_matches_an_expression_is_divided_at_once() {
 }
 
 #[test]
-fn a_lost_response_is_repeated_and_any_other_epoch_is_fenced() {
+fn a_member_that_missed_a_response_gets_its_assignment_again_and_other_epochs_are_fenced() {
     let mut world = World::new(1);
     assert_eq!(world.answer(&join("a")), "1 [0]");
     for (partitions, expected) in [(2, "2 [0, 1]"), (3, "3 [0, 1, 2]")] {
@@ -144,7 +144,7 @@ fn a_static_member_restarts_without_a_rebalance() {
 }
 
 #[test]
-fn a_group_follows_a_topic_that_vanishes_and_returns() {
+fn a_group_revokes_a_deleted_topic_and_assigns_its_recreated_one() {
     let mut world = World::new(1);
     assert_eq!(world.answer(&join("a")), "1 [0]");
     world.topics.clear();

@@ -15,8 +15,11 @@ impl Rebalancer {
         self.complete_if_all_joined(now_ms);
     }
 
+    /// Handles a JoinGroup request, unless it is rejected. The caller then answers with the error.
     fn admit(&mut self, now_ms: u64, ticket: Ticket, join: Join, random: u128) -> Result<(), GroupRejected> {
         let instance_id = join.member.instance_id.as_deref();
+
+        // A request with a member id comes from a member, or from a client that was just given that id.
         if !join.member_id.is_empty() {
             let id = join.member_id.clone();
             let is_offered = self.offered.contains_key(&join.member_id);
@@ -31,12 +34,15 @@ impl Rebalancer {
             }
             return Ok(());
         }
+
+        // A request without a member id comes from a restarted static member, or from a new member.
         let id = member_id(instance_id.unwrap_or(&join.member.client_id), random);
         if let Some(old) = instance_id.and_then(|instance_id| self.member_of_instance(instance_id)) {
             self.check_fits(&old, &join)?;
             self.replace(now_ms, ticket, &old, &id, join);
             return Ok(());
         }
+
         if self.members.len() + self.offered.len() >= MEMBERS_MAX {
             return Err(GroupRejected::TooLarge);
         }
@@ -50,7 +56,8 @@ impl Rebalancer {
         Ok(())
     }
 
-    /// Checks that the member with this id shares a protocol with all others, and that its metadata fits.
+    /// Checks that the member with this id has a protocol in common with all other members, and that the group's
+    /// metadata stays within its size limit.
     fn check_fits(&self, id: &str, join: &Join) -> Result<(), GroupRejected> {
         let others = || self.members.iter().filter(|(other, _)| *other != id);
         let is_shared = |name: &str| others().all(|(_, other)| other.joined.metadata(name).is_some());
@@ -101,6 +108,7 @@ impl Rebalancer {
         if let Some(ticket) = member.waiting.take() {
             self.answer(ticket, Answer::Rejected(GroupRejected::FencedInstance));
         }
+
         let has_same_topics = self.topics_of(&member.joined) == self.topics_of(&join.member);
         member.joined = join.member.clone();
         member.keep_alive(now_ms);
@@ -108,16 +116,19 @@ impl Rebalancer {
         if self.leader == old {
             id.clone_into(&mut self.leader);
         }
+
         let is_stable = matches!(self.phase, Phase::Running { .. }) && self.stored.assigned;
         let continues = is_stable && has_same_topics && self.choose_protocol() == self.stored.protocol;
         let previous_leader = self.stored.leader.clone();
         if let Some(before) = self.stored.members.get(old) {
             let old = old.to_owned();
             let new = id.to_owned();
-            // If the group must rebalance, a later leader must see the instance's next JoinGroup as a change, too.
+            // If the group must rebalance, the old protocols stay stored. After a failover, the new coordinator then
+            // also sees the instance's next JoinGroup as a change, and rebalances.
             let protocols = if continues { join.member.protocols } else { before.protocols.clone() };
             self.store(ClassicChange::Replace { old, new, member: ClassicMember { protocols, ..join.member } });
         }
+
         if !continues {
             self.begin_rebalance(now_ms, 0);
             return self.wait(id, ticket);
@@ -126,7 +137,8 @@ impl Rebalancer {
         if joined.leader == id && join.can_skip_assignment {
             joined.skip_assignment = true;
         } else if joined.leader == id {
-            // An older client that learns that it leads would compute an assignment, which nobody would receive.
+            // An older client that learns that it leads would compute an assignment, which nobody would receive. So the
+            // answer names its former member id as the leader.
             joined.leader = previous_leader;
             joined.members = Vec::new();
         }
@@ -138,7 +150,8 @@ impl Rebalancer {
         subscribed_topics(metadata?)
     }
 
-    /// Makes the members join again, unless they already do. `delay_ms` applies to a group that was empty.
+    /// Begins a rebalance, in which all members must join again, unless one is already in progress. A group that was
+    /// empty first waits `delay_ms` for more members.
     pub(super) fn begin_rebalance(&mut self, now_ms: u64, delay_ms: u64) {
         let limit_ms = now_ms + self.rebalance_timeout_ms();
         self.phase = match self.phase {
@@ -181,7 +194,8 @@ impl Rebalancer {
             if !absent.is_empty() {
                 self.store(ClassicChange::Remove(absent));
             }
-            // Only static members are left, and none has joined. The minimum keeps a timeout of 0 from spinning.
+            // Only static members are left, and none has joined, so the group waits again. It waits at least a second,
+            // because a rebalance timeout of 0 would otherwise cause a busy loop.
             self.phase = Phase::Joining { until_ms: now_ms + self.rebalance_timeout_ms().max(1_000) };
             return;
         }
@@ -214,7 +228,7 @@ impl Rebalancer {
         chosen.map_or_else(String::new, |name| (*name).to_owned())
     }
 
-    /// The answer for a member of the present generation.
+    /// The answer to JoinGroup for a member of the present generation.
     fn joined(&self, id: &str) -> Joined {
         let group = &self.stored;
         let member = |(id, member): (&String, &ClassicMember)| JoinedMember {
@@ -234,7 +248,7 @@ impl Rebalancer {
     }
 }
 
-/// A name followed by a UUID, as in Kafka.
+/// A new member id: the name of the client or instance, followed by a UUID, as in Kafka.
 fn member_id(name: &str, random: u128) -> String {
     let hex = format!("{random:032x}");
     format!("{name}-{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])

@@ -23,6 +23,8 @@ impl Rebalancer {
             return Err(GroupRejected::OtherProtocol);
         }
         self.heartbeat(now_ms, &by)?;
+
+        // Only the group leader's request contains the assignment.
         if !self.stored.assigned && self.stored.leader == by.member_id {
             let known = assignments.into_iter().filter(|(id, _)| self.members.contains_key(id));
             let assignments: BTreeMap<_, _> = known.map(|(id, assignment)| (id, Payload(assignment))).collect();
@@ -31,6 +33,7 @@ impl Rebalancer {
             }
             self.store(ClassicChange::Assign(assignments));
         }
+
         if let Some(member) = self.members.get_mut(&by.member_id) {
             member.has_synced = true;
         }
@@ -38,6 +41,8 @@ impl Rebalancer {
         if !self.stored.assigned {
             return Ok(());
         }
+
+        // The assignment is known, so every member that waits gets its part.
         for (id, ticket) in self.take_waiting(now_ms) {
             let assignment = self.stored.members.get(&id).map(|it| it.assignment.0.clone()).unwrap_or_default();
             let protocol_type = self.protocol_type.clone();

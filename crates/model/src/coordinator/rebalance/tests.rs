@@ -78,7 +78,7 @@ impl World {
         self.clients.get(&client).cloned().unwrap_or_else(Committer::outsider)
     }
 
-    /// The client that has or had a member id. The id ends with its letter's code.
+    /// The letter of the client that was given this member id. The id ends with that letter's code in hex.
     fn name(id: &str) -> char {
         id.get(id.len().saturating_sub(2)..).and_then(|it| u8::from_str_radix(it, 16).ok()).map_or('-', char::from)
     }
@@ -97,7 +97,7 @@ impl World {
         self.follow(&format!("{client} joins"))
     }
 
-    /// Each member is assigned its letter.
+    /// Sends SyncGroup. If the client leads the group, it assigns each member that member's letter.
     fn sync(&mut self, client: char) -> &mut Self {
         let assignment = |id: &String| (id.clone(), Bytes::from(Self::name(id).to_string()));
         let assignments = self.stored().members.keys().map(assignment).collect();
@@ -142,6 +142,7 @@ impl World {
         self.follow("new coordinator")
     }
 
+    /// Carries out the rebalancer's steps, and adds the event and the resulting answers to the transcript.
     fn follow(&mut self, event: &str) -> &mut Self {
         let mut caused = Vec::new();
         for step in self.group.take_steps() {
@@ -228,7 +229,7 @@ fn the_first_rebalance_waits_while_members_arrive() {
 }
 
 #[test]
-fn a_follower_causes_a_rebalance_only_with_new_metadata_and_the_leader_always() {
+fn a_rejoin_causes_a_rebalance_only_with_new_metadata_or_from_the_leader_of_a_stable_group() {
     let mut world = World::stable(&plain(), &plain());
     // A cooperative consumer joins again with the partitions that it still owns.
     let revoked = || dynamic(&[("range", b"fewer")]);
@@ -291,7 +292,7 @@ fn a_member_that_leaves_or_expires_is_fenced_and_a_waiting_rebalance_continues()
 }
 
 #[test]
-fn members_that_beat_but_never_join_or_sync_are_removed_at_the_rebalance_timeout() {
+fn live_members_that_never_join_or_sync_are_removed_at_the_rebalance_timeout() {
     let slow = || Join { member: ClassicMember { session_timeout_ms: 100_000, ..plain().member }, ..plain() };
     let mut world = World::stable(&slow(), &slow());
     world.join('c', slow()).join('a', slow()).until(30_000).sync('c').until(60_000).join('c', slow());
@@ -306,7 +307,7 @@ fn members_that_beat_but_never_join_or_sync_are_removed_at_the_rebalance_timeout
 }
 
 #[test]
-fn a_rebalance_waits_for_an_offered_id_only_until_it_expires() {
+fn a_rebalance_waits_for_a_client_that_was_given_a_member_id_only_until_that_id_expires() {
     let mut world = World::new();
     world.join('a', Join { requires_id: true, ..plain() }).join('b', plain()).until(10_000).join('a', plain());
     insta::assert_snapshot!(world.transcript, @r"

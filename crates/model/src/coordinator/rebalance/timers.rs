@@ -3,7 +3,8 @@
 use super::{Member, Phase, Rebalancer};
 
 impl Member {
-    /// When the member is removed. One that waits for an answer can't send heartbeats, so it stays.
+    /// When the member's session ends. A member that waits for an answer can't send heartbeats, so it has no such time,
+    /// unless it is new.
     fn due_ms(&self) -> Option<u64> {
         (self.waiting.is_none() || self.is_new).then_some(self.expires_ms)
     }

@@ -11,11 +11,12 @@ use crate::partition::kafka_transactions::{InTransaction, KafkaTransactions, Pro
 
 /// Maximum number of transactional ids of one coordinator, unless a command names another.
 pub const IDS_MAX: usize = 10_000;
-/// Ids of this size are at their limit, whatever their number. [`IDS_MAX`] ids of any length are smaller.
+/// The size limit of all transactional ids together. It matters only with a raised limit on their number, because
+/// [`IDS_MAX`] ids of the greatest length are smaller.
 const IDS_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of partitions in all transactions of one coordinator.
 pub const PARTITIONS_MAX: usize = 250_000;
-/// At the limit, a new id replaces the one that has been idle longest, if that is at least this long.
+/// At the limit, a new id replaces the one that has been idle longest, if that has been idle for at least this time.
 pub const IDLE_EVICTION_MS: u64 = 3_600_000;
 
 /// An upper estimate of an encoded [`TransactionalId`] without its partitions.
@@ -29,8 +30,9 @@ pub struct TransactionalIds {
     ending: BTreeSet<String>,
     /// The serial number of the newest transaction.
     serial: u64,
-    /// Sums over `by_id`.
+    /// The total length of the ids in `by_id`.
     id_bytes: usize,
+    /// The total number of partitions in the transactions of `by_id`.
     partitions: usize,
     /// Transactions of any coordinator that have pending offsets in this partition's groups.
     pub(super) with_offsets: KafkaTransactions,
@@ -88,7 +90,8 @@ impl TransactionalIds {
         if self.by_id.contains_key(id) {
             return self.change(id, |it| it.init(timeout_ms, expected, fresh, time_ms))?;
         }
-        // A long id may need the space of several short ones. After the limit was lowered, the number stays.
+        // Evicts idle ids until the new one fits: a long id may need the space of several short ones. If the limit was
+        // lowered below the present number of ids, a new id replaces only one, so that the number stays the same.
         let count_max = ids_max.max(self.by_id.len());
         let new_bytes = id.len() + STATE_BYTES;
         while self.by_id.len() >= count_max
@@ -136,7 +139,7 @@ impl TransactionalIds {
         self.id_bytes = self.by_id.keys().map(String::len).sum();
     }
 
-    /// Changes the state of an id, and updates what is derived from it.
+    /// Changes the state of an id, and updates the total of partitions and the set of ending transactions.
     pub(super) fn change<T>(&mut self, id: &str, change: impl FnOnce(&mut TransactionalId) -> T) -> Result<T, Refusal> {
         let state = self.by_id.get_mut(id).ok_or(Refusal::UnknownProducer)?;
         let before = state.partitions.len();

@@ -8,23 +8,25 @@ use super::Refusal;
 use crate::ids::PartitionId;
 use crate::partition::kafka_transactions::{Producer, TransactionEnd};
 
-/// The highest epoch that a producer gets. After it comes a new producer id.
+/// The highest epoch that a producer gets. After that epoch, it gets a new producer id with the epoch 0.
 pub const EPOCH_MAX: i16 = i16::MAX - 1;
 
 /// The state of a transactional id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionalId {
-    /// The instance that may write.
+    /// The producer id and epoch that may write. All others are fenced.
     pub producer: Producer,
-    /// The current producer before its epoch was raised. It may have missed the response, and may ask again.
+    /// The id and epoch that the producer had before its epoch was last raised. If the producer has missed that
+    /// response, it repeats its request with these.
     previous: Option<Producer>,
-    /// The timeout of its transactions.
+    /// The timeout of the producer's transactions.
     pub timeout_ms: u32,
     /// The phase of the newest transaction.
     pub phase: Phase,
     /// The serial number of the newest transaction.
     pub serial: u64,
-    /// The partitions of a transaction that is ongoing or ending. A partition of the groups topic holds its offsets.
+    /// The partitions of a transaction that is ongoing or ending. If the transaction commits offsets, they include the
+    /// partition of the groups topic that holds the consumer group.
     pub partitions: BTreeSet<PartitionId>,
     /// When the newest transaction began.
     pub started_ms: u64,
@@ -39,7 +41,7 @@ pub enum Phase {
     Empty,
     /// The producer may write.
     Ongoing,
-    /// It is decided, and some partitions may not know that yet.
+    /// The transaction is decided, and some partitions may not know that yet.
     Ending(Decision),
     /// All partitions know the decision.
     Ended(Decision),
@@ -50,7 +52,7 @@ pub enum Phase {
 pub struct Decision {
     /// The end that is sent to the partitions.
     pub end: TransactionEnd,
-    /// The coordinator has aborted it, because of its timeout or a new producer.
+    /// Whether the coordinator itself has aborted the transaction, because it timed out or a new producer has started.
     is_forced: bool,
 }
 
@@ -149,7 +151,8 @@ impl TransactionalId {
         self.updated_ms = time_ms;
     }
 
-    /// Applies a producer's decision. With `fresh` the end raises the epoch, so only a repeat has the previous one.
+    /// Commits or aborts at a producer's request. With `fresh`, the end also raises the epoch, so a request with the
+    /// previous epoch can only be a retry.
     pub(super) fn end(
         &mut self,
         producer: Producer,
@@ -170,7 +173,8 @@ impl TransactionalId {
             }
             Phase::Empty if is_previous => return Err(Refusal::Fenced),
             Phase::Ending(_) if !may_repeat => return Err(Refusal::Concurrent),
-            // The producer can't know whether one of its writes has begun a transaction.
+            // The producer can't know whether one of its writes has begun a transaction, so it may abort although none
+            // has.
             Phase::Empty | Phase::Ended(_) if !may_repeat && !commit => {
                 self.decide(false, false, fresh, time_ms);
                 self.finish(self.serial, time_ms);
@@ -204,6 +208,8 @@ impl TransactionalId {
         (its_producer.id, self.serial) == (producer, serial) && self.partitions.contains(&partition)
     }
 
+    /// Records the outcome of the transaction. With `fresh`, it also raises the epoch, which fences the producer's late
+    /// writes.
     fn decide(&mut self, commit: bool, is_forced: bool, fresh: Option<u64>, time_ms: u64) {
         let mut producer = self.producer;
         if let Some(fresh) = fresh {

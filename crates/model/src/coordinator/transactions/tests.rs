@@ -54,7 +54,7 @@ impl Driver {
         producer(self.apply(C::End { id: "t".to_owned(), producer: by, commit, fresh }))
     }
 
-    /// Records that the partitions have the end, and returns it.
+    /// Records that all partitions have received the transaction's end, and returns that end.
     fn finish(&mut self) -> TransactionEnd {
         let Phase::Ending(Decision { end, .. }) = self.id().phase else { panic!("{:?}", self.id()) };
         assert_eq!(self.state.transactions.ending().count(), 1);
@@ -178,7 +178,7 @@ fn only_idle_ids_expire_or_make_way_for_new_ones() {
 }
 
 #[test]
-fn a_raised_limit_admits_more_ids_and_a_lowered_one_removes_none() {
+fn a_raised_limit_admits_more_transactional_ids_and_a_lowered_limit_removes_none() {
     let mut it = Driver::new();
     let init =
         |id: u32| C::InitWithLimit { id: id.to_string(), timeout_ms: 1, expected: None, fresh: 1, ids_max: 12_000 };
@@ -187,7 +187,7 @@ fn a_raised_limit_admits_more_ids_and_a_lowered_one_removes_none() {
 }
 
 #[test]
-fn offsets_count_only_if_their_own_transaction_commits() {
+fn pending_offsets_are_committed_only_if_their_own_transaction_commits() {
     let mut it = Driver::new();
     let pending = |serial, offset| {
         let offsets = vec![NewOffset { partition: ONE, offset, leader_epoch: -1, metadata: String::new() }];

@@ -1,4 +1,4 @@
-//! Each rule is found in facts that differ from those of a healthy cluster in just its cause.
+//! Tests each rule with the facts of a healthy cluster, to which only the rule's own cause is added.
 
 use std::time::Duration;
 
@@ -30,7 +30,8 @@ fn with<T>(change: impl FnOnce(&mut Facts) -> T) -> Facts {
     facts
 }
 
-/// `series` are separated by semicolons, and have no prefix.
+/// Facts in which one node exports these series. They are separated by semicolons, and lack the prefix `quorate_` or
+/// `process_`.
 fn metrics(series: &str) -> Facts {
     let text = &series.split("; ").map(|it| format!("quorate_{it}\nprocess_{it}\n")).collect::<String>();
     with(|it| it.metrics.insert(NODE, NodeMetrics::new(None, MetricsSample { text, uptime: OLD }, 1)))
@@ -54,7 +55,7 @@ fn found(facts: &Facts) -> Vec<Finding> {
     Symptom::ALL.into_iter().flat_map(|symptom| symptom.causes(facts)).collect()
 }
 
-/// `None` for the rule that needs no facts.
+/// The facts in which only this rule has a finding. `None` for [`Rule::Stopped`], whose finding isn't built from facts.
 #[expect(clippy::too_many_lines, reason = "a flat table of rules")]
 fn provoke(rule: Rule) -> Option<Facts> {
     let name = || "orders".to_owned();
