@@ -60,8 +60,8 @@ fn usage(cluster: &Cluster) -> Result<(Duration, u64), Failure> {
     let mut kib = 0;
     for node in cluster.nodes() {
         let usage = Usage::of(cluster.pid(node.id)?.ok_or_else(|| Failure::new("a node has ended"))?)?;
-        cpu = cpu + usage.cpu;
-        kib = kib + usage.resident_kib;
+        cpu += usage.cpu;
+        kib += usage.resident_kib;
     }
     Ok((cpu, kib >> 10))
 }

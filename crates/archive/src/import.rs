@@ -54,7 +54,7 @@ impl<'a> Importer<'a> {
                 request.push(ExportedBatch { base_offset: self.end, gap_offsets, ..ExportedBatch::default() });
             }
             self.end = Cursor::after(&batch).offset;
-            bytes = bytes + batch.batch.len() + batch.publishers.len() + batch.block.len();
+            bytes += batch.batch.len() + batch.publishers.len() + batch.block.len();
             request.push(batch);
         }
         self.send(request).await

@@ -131,7 +131,7 @@ impl ReplacedLog<'_> {
             let mut end = 0;
             while let Some(block) = blocks.next_if(|_| request.len() < IMPORT_BLOCKS_MAX && bytes < IMPORT_BYTES) {
                 let encoded = block.encode();
-                bytes = bytes + encoded.len();
+                bytes += encoded.len();
                 end = block.summary.offsets.end.get();
                 request.push(encoded);
             }

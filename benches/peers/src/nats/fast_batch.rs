@@ -75,7 +75,7 @@ async fn batch(
                 unacknowledged.drain(..count).for_each(|(_, ack)| _ = ack.send(Ok(())));
             }
             Some((payload, ack)) = messages.recv() => {
-                sequence = sequence + 1;
+                sequence += 1;
                 is_active = true;
                 unacknowledged.push_back((sequence, ack));
                 send(sequence, APPEND, payload).await?;

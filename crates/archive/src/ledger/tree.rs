@@ -56,7 +56,7 @@ impl Tile {
         let mut higher = self.index / 1000;
         while higher > 0 {
             index = format!("x{:03}/{index}", higher % 1000);
-            higher = higher / 1000;
+            higher /= 1000;
         }
         let level = self.level.map_or_else(|| "entries".to_owned(), |level| level.to_string());
         let partial = if self.width < WIDTH { format!(".p/{}", self.width) } else { String::new() };

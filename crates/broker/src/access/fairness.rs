@@ -79,10 +79,10 @@ impl Fairness {
                 return Err(Overload::new("limits.in_flight_requests", self.batches_max));
             }
         }
-        part.bytes = part.bytes + bytes;
-        part.batches = part.batches + 1;
-        *all_bytes = *all_bytes + bytes;
-        *all_batches = *all_batches + 1;
+        part.bytes += bytes;
+        part.batches += 1;
+        *all_bytes += bytes;
+        *all_batches += 1;
         Ok(InFlight { fairness: Arc::clone(self), fairness_key: fairness_key.clone(), bytes, paced: None })
     }
 

@@ -242,7 +242,7 @@ impl Drop for PacedBatch {
         let mut load = self.flow.load.lock();
         let now = Instant::now();
         if load.generation == self.generation {
-            load.bytes = load.bytes - self.bytes;
+            load.bytes -= self.bytes;
             load.active_at = now;
             load.estimate.note_answer(self.bytes, self.begun, now);
         } else {

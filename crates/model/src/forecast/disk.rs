@@ -113,8 +113,8 @@ impl DiskTrend {
             if free / rates <= left / rate {
                 return free / rates / net;
             }
-            free = free - left;
-            rates = rates - rate;
+            free -= left;
+            rates -= rate;
         }
         f64::INFINITY
     }

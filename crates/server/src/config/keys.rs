@@ -24,12 +24,12 @@ pub const KEYS: &[Key] = &{
     let mut index = 0;
     while index < all.len() {
         if row == TABLES[table].len() {
-            table = table + 1;
+            table += 1;
             row = 0;
         }
         all[index] = TABLES[table][row];
-        row = row + 1;
-        index = index + 1;
+        row += 1;
+        index += 1;
     }
     all
 };

@@ -135,7 +135,7 @@ impl Cache {
             && let Some(batch) = self.get(next)
         {
             next = batch.end();
-            bytes = bytes + batch.bytes;
+            bytes += batch.bytes;
             batches.push(batch);
         }
         batches

@@ -355,7 +355,7 @@ impl Records {
         let mut overhead = 0;
         for record in &records {
             let own = record.overhead_bytes();
-            bytes = bytes + record.data.len() + own;
+            bytes += record.data.len() + own;
             overhead = own.max(overhead);
         }
         Ok(Batch { base: stored.base_offset, records, bytes, overhead, is_kafka })

@@ -52,8 +52,8 @@ impl Zones {
         for node in cluster.status().await?.nodes {
             let zone = row.zones.entry(node.zone).or_default();
             zone.node_ids.push(node.node_id.get());
-            zone.replicas = zone.replicas + node.replicas;
-            zone.leads = zone.leads + node.leads;
+            zone.replicas += node.replicas;
+            zone.leads += node.leads;
         }
         output.lines(&row, || row.text())
     }

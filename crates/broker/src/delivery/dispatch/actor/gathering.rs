@@ -125,7 +125,7 @@ mod tests {
         for _ in 0..10 * SUSPENSION {
             while gathering.holds(now, 100, 900) {
                 now = gathering.until().expect("it waits");
-                waits = waits + 1;
+                waits += 1;
             }
             gathering.proposed(now);
             now += 3 * MS;

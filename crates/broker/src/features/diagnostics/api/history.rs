@@ -132,7 +132,7 @@ fn quantile(buckets: &BTreeMap<u64, u64>, share: f64) -> Option<f64> {
         if count > 0.0 && rank <= count {
             return Some(lower + (upper - lower) * rank / count);
         }
-        rank = rank - count;
+        rank -= count;
         lower = upper;
     }
     None

@@ -70,8 +70,8 @@ impl SlotHolder {
                 let mut held = self.held.lock();
                 is_taken = *held < HELD_PER_FREE * *free;
                 if is_taken {
-                    *free = *free - 1;
-                    *held = *held + 1;
+                    *free -= 1;
+                    *held += 1;
                 }
                 false
             });

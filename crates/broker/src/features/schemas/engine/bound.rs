@@ -82,8 +82,8 @@ impl Validation {
                 (Vec::from_iter(due.map(|data| schema.verdict(binding, data))), began.elapsed())
             });
             let (more, time) = turn.await?;
-            violations = violations + more.iter().filter(|it| it.is_err()).count();
-            spent = spent + time;
+            violations += more.iter().filter(|it| it.is_err()).count();
+            spent += time;
             verdicts.extend(more);
         }
         Ok(verdicts)

@@ -68,8 +68,8 @@ impl Cache {
         {
             self.remove(oldest);
         }
-        self.uses = self.uses + 1;
-        self.bytes = self.bytes + bytes;
+        self.uses += 1;
+        self.bytes += bytes;
         self.by_use.insert(self.uses, key);
         self.entries.insert(key, Entry { download: download.clone(), bytes, last_use: self.uses });
         download

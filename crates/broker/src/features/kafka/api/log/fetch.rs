@@ -340,8 +340,8 @@ impl Session {
                     taken.chunks.truncate(chunks);
                     break;
                 }
-                response.bytes = response.bytes + bytes;
-                taken.bytes = taken.bytes + bytes;
+                response.bytes += bytes;
+                taken.bytes += bytes;
                 let header = read.batch.header();
                 taken.messages += count;
                 taken.content_bytes += u64::from(header.uncompressed_len) * count / u64::from(header.count);
@@ -355,7 +355,7 @@ impl Session {
         if cursor.taken.bytes == 0 && next > cursor.offset && !response.is_full {
             let marker = commit_marker(Offset::new(next.get() - 1), self.now_ms());
             if response.bytes == 0 || response.bytes + marker.len() <= response.bytes_max {
-                response.bytes = response.bytes + marker.len();
+                response.bytes += marker.len();
                 cursor.taken.bytes = marker.len();
                 cursor.taken.chunks.push(marker);
             }
