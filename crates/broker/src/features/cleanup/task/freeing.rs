@@ -33,6 +33,19 @@ pub(super) struct Unneeded {
     pub(super) is_short: bool,
 }
 
+/// The fewest bytes that a rewrite must free to be worth its copies, in a partition that stores `stored_bytes`.
+fn bytes_worth_a_rewrite(stored_bytes: u64, is_short: bool) -> u64 {
+    (stored_bytes / 2).max(if is_short { 1 } else { BYTES_MIN })
+}
+
+/// Whether a rewrite that frees enough bytes begins now. `oldest_age` is the age of the oldest message that stays, if
+/// it is known. `since_last` is the time since this leader began the last such rewrite, if it has begun any.
+fn is_freeing_due(freed_bytes: u64, oldest_age: Option<Duration>, since_last: Option<Duration>) -> bool {
+    let has_stayed = oldest_age.is_some_and(|age| age >= PAUSE);
+    let has_paused = since_last.is_none_or(|time| time >= PAUSE);
+    (has_stayed && has_paused) || freed_bytes >= URGENT_BYTES
+}
+
 impl LedPartition<'_> {
     /// Begins a rewrite if it frees half of the partition's bytes. Returns those bytes if the topic allows none.
     pub(super) async fn begin_freeing_if_due(
@@ -46,7 +59,7 @@ impl LedPartition<'_> {
         let freed_bytes =
             |offsets: &OffsetSet| usage.bytes_of(&offsets.clone().within(&(oldest_kept..Offset::new(u64::MAX))));
         let bytes = freed_bytes(&offsets);
-        let enough = (stored_bytes / 2).max(if is_short { 1 } else { BYTES_MIN });
+        let enough = bytes_worth_a_rewrite(stored_bytes, is_short);
         if bytes < enough || self.running().is_some() {
             return Ok(0);
         }
@@ -61,11 +74,11 @@ impl LedPartition<'_> {
         }
         let now_ms = self.cluster.env.wall_clock_ms();
         let oldest = self.cluster.message_times.of(self.group, oldest_kept).await;
-        let has_stayed = oldest.is_some_and(|it| Duration::from_millis(now_ms.abs_diff(it.appended_ms)) >= PAUSE);
-        let has_paused = has_stayed && state.freed.is_none_or(|at| at.elapsed() >= PAUSE);
+        let oldest_age = oldest.map(|it| Duration::from_millis(now_ms.abs_diff(it.appended_ms)));
+        let is_due = is_freeing_due(bytes, oldest_age, state.freed.map(|at| at.elapsed()));
         let requests = self.map.rewrite_requests(self.id.topic, self.group.id());
         let has_other_work = self.look(|it| it.has_given_up(requests) || requests.is_beyond(it.rewrites().fulfilled));
-        if (has_paused || bytes >= URGENT_BYTES) && !has_other_work {
+        if is_due && !has_other_work {
             state.freed = Some(Instant::now());
             offsets.compress();
             let purpose = Purpose { time_ms: now_ms, ..Purpose::default() };
@@ -124,5 +137,32 @@ impl LedPartition<'_> {
         let time_ms = self.cluster.env.wall_clock_ms();
         let seeks = settled.seeks;
         Ok(CleanupStep::Jobs(JobsStep::FinishFreeing { generation, time_ms, seeks, subscriptions }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rewrite_must_free_half_of_the_partition_and_a_minimum_unless_space_is_short() {
+        assert_eq!(
+            [0, 100, 1 << 20].map(|stored| bytes_worth_a_rewrite(stored, false)),
+            [BYTES_MIN, BYTES_MIN, 1 << 19]
+        );
+        assert_eq!([0, 100, 1 << 20].map(|stored| bytes_worth_a_rewrite(stored, true)), [1, 50, 1 << 19]);
+    }
+
+    #[test]
+    fn small_rewrite_waits_for_a_trim_and_after_the_last_rewrite_but_a_large_one_does_not() {
+        let small = URGENT_BYTES - 1;
+        let recently = Some(PAUSE / 2);
+
+        assert!(is_freeing_due(small, Some(PAUSE), None));
+        assert!(is_freeing_due(small, Some(PAUSE), Some(PAUSE)));
+        assert!(!is_freeing_due(small, Some(PAUSE), recently));
+        assert!(!is_freeing_due(small, recently, None));
+        assert!(!is_freeing_due(small, None, None));
+        assert!(is_freeing_due(URGENT_BYTES, None, recently));
     }
 }

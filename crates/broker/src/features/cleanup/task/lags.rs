@@ -26,6 +26,55 @@ fn pause_for_readers_ms(rules: &CompactionRules) -> u64 {
     LIVE_READERS_MS.min(rules.segment_ms).min(rules.max_lag_ms.unwrap_or(u64::MAX))
 }
 
+/// The situation of a compaction that has to wait. It decides whether the compaction is made partial, or aborted.
+#[derive(Clone, Copy, Default)]
+struct WaitingCompaction {
+    /// For how long an erasure or the freeing of deleted ranges has waited for the compaction; `None` if neither waits.
+    urgent_for: Option<Duration>,
+    /// Whether the compaction waits for a lag to pass, and not for a subscription, a snapshot or a transaction.
+    waits_for_lag: bool,
+    /// Whether the partition has yet to fulfil an erasure.
+    erases: bool,
+    /// Whether the compaction began for that erasure, and so would fulfil it.
+    serves_erasure: bool,
+    /// Whether a compaction can be made partial now.
+    may_limit: bool,
+}
+
+/// The leader's state after it has aborted a waiting compaction.
+#[derive(Debug, PartialEq, Eq)]
+struct AfterAbort {
+    /// Whether the next rewrite does no compaction, so that it doesn't wait again.
+    skips_compaction: bool,
+    /// Whether the time that the erasure has waited so far also counts for the next compaction.
+    stays_urgent: bool,
+}
+
+impl WaitingCompaction {
+    /// Whether an erasure or the freeing of ranges can't wait any longer. A subscription gets a moment to catch up.
+    fn is_urgent(self) -> bool {
+        self.urgent_for.is_some_and(|time| self.waits_for_lag || time >= URGENT_WAIT_MAX)
+    }
+
+    /// The least age of the records that a partial compaction would cover; `None` if the compaction should stay whole.
+    /// `is_late` is whether the maximum lag calls for a partial compaction.
+    fn partial_age_ms(self, rules: &CompactionRules, is_late: bool) -> Option<u64> {
+        if self.serves_erasure {
+            return self.is_urgent().then_some(rules.min_lag_ms);
+        }
+        let for_readers_ms = pause_for_readers_ms(rules).min(rules.max_lag_ms.unwrap_or(0) / 2);
+        is_late.then_some(rules.min_lag_ms.max(for_readers_ms))
+    }
+
+    /// Decides about a compaction that wasn't made partial. `None`: it goes on waiting.
+    fn abort(self) -> Option<AfterAbort> {
+        // A compaction that began before the erasure gives way to a new compaction that serves the erasure.
+        let gives_way = self.erases && !self.serves_erasure && (self.may_limit || self.waits_for_lag);
+        let after = AfterAbort { skips_compaction: !gives_way, stays_urgent: gives_way && !self.waits_for_lag };
+        self.is_urgent().then_some(after)
+    }
+}
+
 impl LedPartition<'_> {
     /// The time since a moment; 0 while the clock is uncertain. A moment in the future comes from a wrong clock, and
     /// must not stop compaction until then.
@@ -106,28 +155,28 @@ impl LedPartition<'_> {
         let erasure = self.map.rewrite_requests(self.id.topic, self.group.id()).erasure;
         let (erases, needs_ranges) = self.look(|it| (erasure > it.rewrites().fulfilled.erasure, self.needs_ranges(it)));
         state.urgent_since = (erases || needs_ranges).then(|| state.urgent_since.unwrap_or_else(Instant::now));
-        let is_urgent =
-            state.urgent_since.is_some_and(|since| *blocker == Blocker::Lag || since.elapsed() >= URGENT_WAIT_MAX);
-        let serves_erasure = erases && rewrite.purpose.requests.erasure == erasure;
-        let min_age_ms = if serves_erasure {
-            is_urgent.then_some(rules.min_lag_ms)
-        } else {
-            let for_readers_ms = pause_for_readers_ms(&rules).min(rules.max_lag_ms.unwrap_or(0) / 2);
-            // Only a whole compaction fulfils an operator's request.
-            let is_asked = rewrite.purpose.requests.compaction > self.look(|it| it.rewrites().fulfilled.compaction);
-            (!is_asked && self.is_late(&rules).await).then_some(rules.min_lag_ms.max(for_readers_ms))
+        let waiting = WaitingCompaction {
+            urgent_for: state.urgent_since.map(|since| since.elapsed()),
+            waits_for_lag: *blocker == Blocker::Lag,
+            erases,
+            serves_erasure: erases && rewrite.purpose.requests.erasure == erasure,
+            may_limit,
         };
+
+        // Only a whole compaction fulfils an operator's request.
+        let is_asked = rewrite.purpose.requests.compaction > self.look(|it| it.rewrites().fulfilled.compaction);
+        let is_late = !waiting.serves_erasure && !is_asked && self.is_late(&rules).await;
+        let min_age_ms = waiting.partial_age_ms(&rules, is_late);
         if let Some(min_age_ms) = min_age_ms.filter(|_| may_limit && rewrite.cursor == rewrite.start)
             && self.limit_compaction(rewrite, min_age_ms, state).await?
         {
             state.urgent_since = None;
             return Ok(true);
         }
-        if is_urgent {
-            // A compaction that began before the erasure gives way to one that serves it.
-            let gives_way = erases && !serves_erasure && (may_limit || *blocker == Blocker::Lag);
-            state.skips_compaction = !gives_way;
-            state.urgent_since = state.urgent_since.filter(|_| gives_way && *blocker != Blocker::Lag);
+
+        if let Some(AfterAbort { skips_compaction, stays_urgent }) = waiting.abort() {
+            state.skips_compaction = skips_compaction;
+            state.urgent_since = state.urgent_since.filter(|_| stays_urgent);
             self.propose(CleanupStep::Abort { generation: rewrite.generation, has_failed: false }).await?;
         }
         Ok(false)
@@ -177,5 +226,56 @@ impl LedPartition<'_> {
             }
         }
         Ok(end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RULES: CompactionRules = CompactionRules {
+        segment_bytes: 1 << 30,
+        segment_ms: 3_600_000,
+        dirty_ratio: 0.5,
+        min_lag_ms: 1_000,
+        max_lag_ms: Some(10_000),
+        tombstone_ms: 0,
+    };
+
+    /// A compaction that waits for a subscription, and for which an erasure has waited for too long.
+    fn blocking_an_erasure() -> WaitingCompaction {
+        WaitingCompaction { urgent_for: Some(URGENT_WAIT_MAX), erases: true, ..WaitingCompaction::default() }
+    }
+
+    #[test]
+    fn compaction_that_nothing_waits_for_becomes_partial_only_at_its_maximum_lag_and_is_never_aborted() {
+        let waiting = WaitingCompaction { waits_for_lag: true, may_limit: true, ..WaitingCompaction::default() };
+
+        assert_eq!(waiting.partial_age_ms(&RULES, false), None);
+        assert_eq!(waiting.partial_age_ms(&RULES, true), Some(5_000), "readers get half of the maximum lag");
+        assert_eq!(waiting.abort(), None);
+    }
+
+    #[test]
+    fn compaction_of_an_erasure_becomes_partial_at_once_for_a_lag_and_after_a_wait_for_a_subscription() {
+        let overdue = WaitingCompaction { serves_erasure: true, ..blocking_an_erasure() };
+        let new = WaitingCompaction { urgent_for: Some(Duration::ZERO), ..overdue };
+        let lagging = WaitingCompaction { waits_for_lag: true, ..new };
+
+        let ages = [new, lagging, overdue].map(|waiting| waiting.partial_age_ms(&RULES, false));
+        assert_eq!(ages, [None, Some(1_000), Some(1_000)]);
+        assert_eq!(new.abort(), None);
+        assert_eq!(overdue.abort(), Some(AfterAbort { skips_compaction: true, stays_urgent: false }));
+    }
+
+    #[test]
+    fn compaction_from_before_an_erasure_is_replaced_by_another_unless_that_would_be_blocked_too() {
+        let blocked = blocking_an_erasure();
+        let limitable = WaitingCompaction { may_limit: true, ..blocked };
+        let lagging = WaitingCompaction { waits_for_lag: true, ..blocked };
+
+        assert_eq!(blocked.abort(), Some(AfterAbort { skips_compaction: true, stays_urgent: false }));
+        assert_eq!(limitable.abort(), Some(AfterAbort { skips_compaction: false, stays_urgent: true }));
+        assert_eq!(lagging.abort(), Some(AfterAbort { skips_compaction: false, stays_urgent: false }));
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_consensus::{Counted, Exempt};
 use quorate_model::limits::LOG_SEGMENTS_PER_LIMIT;
 use quorate_model::meta::unhandled::Unhandled;
+use quorate_model::partition::OffsetSet;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{Offset, PartitionCommand, PartitionMachine};
@@ -13,7 +14,9 @@ use tracing::debug;
 
 use super::freeing::Unneeded;
 use super::needed::Settled;
+use super::queue_plan::{END, FirstKept, QueueStep, RemovalTimes};
 use super::unhandled::Kept;
+use super::usage::Usage;
 use super::{CleanupState, LedPartition};
 use crate::delivery::dispatch::Dispatch;
 use crate::features::cleanup::engine::{Blocker, OldestJob, queue_limits};
@@ -29,82 +32,92 @@ const OLDEST_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// A segment with settled messages is closed at most this often, unless space is short.
 const CLOSING_PAUSE: Duration = Duration::from_secs(10);
 
-/// The offset after every message.
-const END: Offset = Offset::new(u64::MAX);
-
 impl LedPartition<'_> {
-    /// Proposes a trim, a segment boundary or a rewrite. Returns what keeps the oldest message.
+    /// Proposes the trim, segment boundary or rewrite that is due. Returns the reason why the oldest message stays.
     pub(super) async fn free_settled(&self, state: &mut CleanupState) -> Result<Option<Blocker>, ApiError> {
         let cleanup = self.map.cleanup(self.id.topic);
-        let Some(kept_ms) = cleanup.acknowledged_ms else { return Ok(None) };
+        let Some(topic_ms) = cleanup.acknowledged_ms else { return Ok(None) };
         let progress = *self.group.progress().borrow();
         let limits = queue_limits(&self.map, &self.topic);
-        // Acknowledged messages must not fill the disk. They go from half of the queue's limit on.
+        // Acknowledged messages must not fill the disk, so space counts as short from half of the queue's limit on.
         let is_short = limits.reached(&progress, 2).is_some() || self.group.has_voter_with_low_disk();
-        let kept_ms = if is_short { 0 } else { kept_ms }.max(self.acknowledged_retention_of_subscriptions_ms());
-        let old_ms = if kept_ms == 0 { u64::MAX } else { self.now_ms().map_or(0, |now| now.saturating_sub(kept_ms)) };
-        let until_ms = old_ms.min(self.purgeable_until_ms());
+        let subscriptions_ms = self.acknowledged_retention_of_subscriptions_ms();
+        let times = RemovalTimes::of(topic_ms, subscriptions_ms, is_short, self.now_ms(), self.purgeable_until_ms());
         let stuck_bytes = std::mem::take(&mut state.held_bytes);
         let begun = self.look(|machine| machine.subscriptions().len());
-        let finished_ms = if is_planted(Bug::FinishedJobFreedAtOnce) { 0 } else { kept_ms };
+        let finished_ms = if is_planted(Bug::FinishedJobFreedAtOnce) { 0 } else { times.kept_ms };
+
         if self.has_jobs_to_abandon() {
             return Ok(None);
         }
         let Some(settled) = self.settled_by_any(state).await? else {
             self.count_waiting(state, finished_ms).await?;
-            self.free_redriven(state, kept_ms, until_ms).await?;
+            self.free_redriven(state, times.kept_ms, times.until_ms).await?;
             return Ok((progress.bytes > 0 && !self.is_partial_copy()).then_some(Blocker::NoSubscription));
         };
+
+        // Find the messages that must stay. Only a queue looks at each message; other topics just trim.
         let usage = if cleanup.is_queue { Some(self.usage(state, &settled).await?) } else { None };
         let kept = match &usage {
-            Some(usage) => self.review_jobs(state, usage, old_ms, finished_ms).await?,
+            Some(usage) => self.review_jobs(state, usage, times.old_ms, finished_ms).await?,
             None => Kept::default(),
         };
-        let first_unhandled = kept.unhandled.first().unwrap_or(END);
-        let oldest_kept = settled.offset.min(first_unhandled).min(kept.failed.first().unwrap_or(END));
-        self.note_settled(&settled, (oldest_kept, settled.seeks, begun)).await;
-        let unneeded = usage
-            .as_ref()
-            .map(|usage| usage.present.clone().without(&usage.needed).without(&kept.unhandled).without(&kept.failed));
-        let held_from = self.cluster.cleanup.holds.lowest(self.group.id()).filter(|from| {
-            let held_bytes = match usage.as_ref().zip(unneeded.clone()) {
-                Some((usage, unneeded)) => usage.bytes_of(&unneeded.within(&(*from..END))),
-                None => self.bytes_before(oldest_kept).saturating_sub(self.bytes_before(*from)),
-            };
-            held_bytes <= self.held_bytes_max()
-        });
-        let free = oldest_kept.min(held_from.unwrap_or(END));
-        self.close_segment_if_due(state, free, kept_ms, is_short).await?;
-        let after_finished = free;
-        let free = free.min(kept.finished.first().unwrap_or(END));
-        let free_end = |offset: Offset, ms| self.look(|machine| machine.retained().last_end_before(offset, ms));
-        let held_end = free_end(free, old_ms).filter(|_| free_end(free, until_ms).is_none());
+        let mut first = kept.first_offsets(settled.offset);
+        self.note_settled(&settled, (first.deliverable(), settled.seeks, begun)).await;
+        let unneeded = usage.as_ref().map(|usage| kept.unneeded_in(usage));
+        first.exported = self.first_held_for_export(usage.as_ref(), unneeded.as_ref(), first.deliverable());
+        self.close_segment_if_due(state, first.deliverable_or_exported(), times.kept_ms, is_short).await?;
+
+        let last_end_before = |end: Offset, ms: u64| self.look(|machine| machine.retained().last_end_before(end, ms));
+        let step = QueueStep::choose(first, times, last_end_before);
+        self.exempt_unneeded(step, first, usage.as_ref(), &kept, stuck_bytes);
+
+        match (step, usage.zip(unneeded)) {
+            (QueueStep::Trim, _) => self.trim(state, first.any(), times.until_ms).await?,
+            (QueueStep::WaitForDeduplication(_), _) => return Ok(Some(Blocker::Deduplication)),
+            (QueueStep::ConsiderRewrite, Some((usage, unneeded))) => {
+                let offsets = unneeded.without(&kept.finished).within(&(Offset::ZERO..first.exported));
+                let unneeded = Unneeded { offsets, oldest_kept: first.deliverable(), old_ms: times.old_ms, is_short };
+                let held_bytes = self.begin_freeing_if_due(state, &usage, unneeded).await?;
+                state.held_bytes = held_bytes;
+                self.cluster.cleanup.update(self.group.id(), |work| work.held_bytes = held_bytes);
+            }
+            (QueueStep::ConsiderRewrite, None) => {}
+        }
+        Ok(first.blocker(settled.blocker))
+    }
+
+    /// The first message that stays for a backup or a mirror, or [`END`]. A hold is ignored if it keeps more than
+    /// `held_bytes_max` of otherwise unneeded messages. Only a queue has `usage` and `unneeded`.
+    fn first_held_for_export(
+        &self,
+        usage: Option<&Usage>,
+        unneeded: Option<&OffsetSet>,
+        oldest_kept: Offset,
+    ) -> Offset {
+        let Some(from) = self.cluster.cleanup.holds.lowest(self.group.id()) else { return END };
+        let held_bytes = match usage.zip(unneeded) {
+            Some((usage, unneeded)) => usage.bytes_of(&unneeded.clone().within(&(from..END))),
+            None => self.bytes_before(oldest_kept).saturating_sub(self.bytes_before(from)),
+        };
+        if held_bytes <= self.held_bytes_max() { from } else { END }
+    }
+
+    /// Exempts the messages that nobody needs from the queue's limits. `stuck_bytes` is the size of the unneeded
+    /// messages that the last period couldn't free, because the topic allows no rewrite.
+    fn exempt_unneeded(&self, step: QueueStep, first: FirstKept, usage: Option<&Usage>, kept: &Kept, stuck_bytes: u64) {
         // Messages that a Pub/Sub subscription retains must count, or nothing would limit them.
         if self.acknowledged_retention_of_subscriptions_ms() > 0 {
-            self.set_exempt(held_end.unwrap_or_default(), None);
-        } else {
-            let first_counted = if cleanup.unhandled == Unhandled::Keep { first_unhandled } else { END };
-            // Beyond `held_bytes_max`, the messages that can't be freed count too, or nothing would limit them.
-            let usage = usage.as_ref().filter(|_| stuck_bytes <= self.held_bytes_max());
-            self.set_exempt(settled.offset.min(first_counted), usage.map(|it| it.counted(&kept.counted)));
+            let end = if let QueueStep::WaitForDeduplication(end) = step { end } else { Offset::ZERO };
+            self.set_exempt(end, None);
+            return;
         }
-        if free_end(free, until_ms).is_some() {
-            self.trim(state, free, until_ms).await?;
-        } else if held_end.is_some() {
-            return Ok(Some(Blocker::Deduplication));
-        } else if let Some((usage, unneeded)) = usage.zip(unneeded) {
-            let offsets = unneeded.without(&kept.finished).within(&(Offset::ZERO..held_from.unwrap_or(END)));
-            let held_bytes =
-                self.begin_freeing_if_due(state, &usage, Unneeded { offsets, oldest_kept, old_ms, is_short }).await?;
-            state.held_bytes = held_bytes;
-            self.cluster.cleanup.update(self.group.id(), |work| work.held_bytes = held_bytes);
-        }
-        Ok(match after_finished {
-            free if free == settled.offset => settled.blocker,
-            free if free == first_unhandled => Some(Blocker::Unhandled),
-            free if free < oldest_kept => Some(Blocker::Export),
-            _ => settled.blocker,
-        })
+
+        let keeps_unhandled = self.map.cleanup(self.id.topic).unhandled == Unhandled::Keep;
+        let first_counted = if keeps_unhandled { first.settled.min(first.unhandled) } else { first.settled };
+        // Beyond `held_bytes_max`, the messages that can't be freed count too, or nothing would limit them.
+        let usage = usage.filter(|_| stuck_bytes <= self.held_bytes_max());
+        self.set_exempt(first_counted, usage.map(|it| it.counted(&kept.counted)));
     }
 
     /// Frees the log segments before `free` whose messages were appended until `until_ms`.

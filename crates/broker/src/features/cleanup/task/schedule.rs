@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::error_texts::SearchResult;
+use super::rewrite_plan::{LogFacts, RewritePlan, plan_rewrite};
 use super::{Cleaner, CleanupState, LedPartition};
 use crate::features::cleanup::engine::Blocker;
 use crate::platform::error::ApiError;
@@ -156,40 +157,58 @@ impl LedPartition<'_> {
             // The next erasure then needs no rewrite, unless the partition stages further messages.
             self.propose(CleanupStep::TrackStaged).await?;
         }
+
         let rules = self.rules();
         let now_ms = self.now_ms();
-        let is_compacted = self.map.cleanup(self.id.topic).compacts && !self.is_partial_copy();
-        let oldest_ms = if is_compacted { self.oldest_uncompacted_ms().await } else { None };
-        let (has_replaced, is_due, has_deleted, needs_ranges) = self.look(|machine| {
-            let has_expired = now_ms.is_some_and(|now| machine.has_expired_tombstones(&rules, now));
-            (
-                is_compacted && (machine.uncompacted_bytes() > 0 || has_expired),
-                is_compacted && machine.is_compaction_due(&rules, oldest_ms, now_ms),
-                machine.may_store_deleted() || self.group.aborted_count() > 0,
-                self.needs_ranges(machine),
-            )
-        });
+        let log = self.log_facts(&rules, now_ms, has_staged).await;
+        // Only a partial compaction can avoid the wait for a minimum lag, and older nodes don't know that kind.
         let waits_for_lag = rules.min_lag_ms > 0 && !self.has_rewrite_kinds();
-        let must_wait = (erases || needs_ranges) && (state.skips_compaction || waits_for_lag);
-        let compacts = has_replaced && (is_due || is_asked || erases) && !must_wait && !needs_ranges;
-        let keeps_replaced = self.map.kafka_settings(self.id.topic).is_compacted()
-            && !compacts
-            && self.look(PartitionMachine::uncompacted_bytes) > 0;
-        let mut requests = Requests {
-            erasure: requests.erasure,
-            compaction: if compacts || !has_replaced { requests.compaction } else { 0 },
-            erasure_without_compaction: if erases && keeps_replaced { requests.erasure } else { 0 },
-        };
-        let mut needs_rewrite = compacts || needs_ranges || (erases && has_deleted) || has_staged;
-        if erases && !needs_rewrite {
+        let mut plan = plan_rewrite(requests, fulfilled, log, state.skips_compaction || waits_for_lag);
+
+        // The error text of a removed message is a further reason for a rewrite, but finding one takes a long search.
+        if erases && !plan.needs_rewrite {
             match self.search_error_texts(requests.erasure, state).await? {
                 SearchResult::Unfinished => return Ok(()),
-                SearchResult::Found => needs_rewrite = true,
-                SearchResult::NoneFor(erasure) => requests.erasure = erasure,
+                SearchResult::Found => plan.needs_rewrite = true,
+                SearchResult::NoneFor(erasure) => plan.requests.erasure = erasure,
             }
         }
+
+        self.propose_plan(plan, fulfilled, &rules, now_ms).await?;
+        state.skips_compaction = false;
+        Ok(())
+    }
+
+    async fn log_facts(&self, rules: &CompactionRules, now_ms: Option<u64>, has_staged: bool) -> LogFacts {
+        let may_compact = self.map.cleanup(self.id.topic).compacts && !self.is_partial_copy();
+        let has_compact_policy = self.map.kafka_settings(self.id.topic).is_compacted();
+        let oldest_ms = if may_compact { self.oldest_uncompacted_ms().await } else { None };
+
+        let log = self.look(|machine| {
+            let has_expired = now_ms.is_some_and(|now| machine.has_expired_tombstones(rules, now));
+            LogFacts {
+                can_compact: may_compact && (machine.uncompacted_bytes() > 0 || has_expired),
+                is_compaction_due: may_compact && machine.is_compaction_due(rules, oldest_ms, now_ms),
+                has_uncompacted: has_compact_policy && machine.uncompacted_bytes() > 0,
+                has_deleted: machine.may_store_deleted() || self.group.aborted_count() > 0,
+                needs_ranges: self.needs_ranges(machine),
+                ..LogFacts::default()
+            }
+        });
+        LogFacts { has_staged, ..log }
+    }
+
+    /// Begins the planned rewrite. If none is needed, records that the plan's new requests are fulfilled without one.
+    async fn propose_plan(
+        &self,
+        plan: RewritePlan,
+        fulfilled: Requests,
+        rules: &CompactionRules,
+        now_ms: Option<u64>,
+    ) -> Result<(), ApiError> {
+        let RewritePlan { needs_rewrite, compacts, requests } = plan;
         if needs_rewrite {
-            let expired = now_ms.map(|now| self.look(|machine| machine.tombstones_expire_before(&rules, now)));
+            let expired = now_ms.map(|now| self.look(|machine| machine.tombstones_expire_before(rules, now)));
             let tombstones_before =
                 if is_planted(Bug::TombstoneGoesAtOnce) { Some(Offset::new(u64::MAX)) } else { expired };
             let time_ms = self.cluster.env.wall_clock_ms();
@@ -203,7 +222,6 @@ impl LedPartition<'_> {
         if requests.erasure_without_compaction > 0 {
             info!(partition = self.label(), "the erasure leaves replaced messages, because compaction has to wait");
         }
-        state.skips_compaction = false;
         Ok(())
     }
 

@@ -10,6 +10,7 @@ use quorate_model::{Offset, PartitionMachine, Retention};
 use tokio::time::Instant;
 use tracing::warn;
 
+use super::queue_plan::{END, FirstKept};
 use super::usage::Usage;
 use super::{CleanupState, LedPartition};
 use crate::features::cleanup::engine::has_just_removed;
@@ -32,6 +33,24 @@ pub(super) struct Kept {
     pub(super) finished: OffsetSet,
     /// The messages that count towards the queue's limits.
     pub(super) counted: OffsetSet,
+}
+
+impl Kept {
+    /// The oldest message of each kind, together with the settled offset. The result has no hold of an export yet.
+    pub(super) fn first_offsets(&self, settled: Offset) -> FirstKept {
+        FirstKept {
+            settled,
+            unhandled: self.unhandled.first().unwrap_or(END),
+            failed: self.failed.first().unwrap_or(END),
+            exported: END,
+            finished: self.finished.first().unwrap_or(END),
+        }
+    }
+
+    /// The queue's messages that no subscription needs, and that are neither kept as unhandled nor as failed.
+    pub(super) fn unneeded_in(&self, usage: &Usage) -> OffsetSet {
+        usage.present.clone().without(&usage.needed).without(&self.unhandled).without(&self.failed)
+    }
 }
 
 impl LedPartition<'_> {

@@ -1,5 +1,7 @@
 //! Pulls records for a share session, from the partitions that this node leads.
 
+mod plan;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +13,10 @@ use quorate_model::access::{Permission, Resource};
 use quorate_model::limits::ACK_DEADLINE_MS_DEFAULT;
 use quorate_model::partition::subscription::deliver::Return;
 use quorate_model::{AckId, Offset, PartitionId, Reason, SubscriptionInfo, TopicId};
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use self::plan::{FetchWait, PAUSE, Selection};
 use super::ShareRequest;
 use super::acknowledge::RELEASED;
 use super::sessions::return_records;
@@ -29,12 +33,6 @@ use crate::platform::partition::Partition;
 use crate::routing::router::Routing;
 use crate::session::consuming::fitting;
 use crate::session::{Admission, Session};
-
-/// How long a fetch waits for further records once it has enough bytes.
-const LINGER: Duration = Duration::from_millis(2);
-
-/// The longest wait of a fetch that has an error to report, or may send nothing yet. Clients fetch again at once.
-const PAUSE: Duration = Duration::from_millis(50);
 
 /// The shortest wait of a fetch whose member must first acknowledge a record.
 const ACK_PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -94,13 +92,20 @@ struct Source {
 
 type Sources = BTreeMap<TopicId, Source>;
 
+/// The consumer that a fetch has attached to the partitions of all its sources.
+struct AttachedConsumer {
+    /// The deliveries of all partitions.
+    events: UnboundedReceiver<Event>,
+    /// The topic of each element of `attachments`.
+    topics: Vec<TopicId>,
+    attachments: Vec<Attachments>,
+}
+
 impl Source {
-    /// Whether a record is sent alone, so that a poison record can't use up the attempts of its neighbours. That holds
-    /// for its last attempt, and after a possible crash also for the one before.
+    /// Applies [`plan::goes_alone`] to a delivery of this subscription.
     fn goes_alone(&self, delivery: &Delivery) -> bool {
-        let limit = self.subscription.dead_letter.as_ref().map(|policy| policy.max_attempts);
-        let ahead = u32::from(delivery.last_error != RELEASED);
-        delivery.attempt > 1 && limit.is_some_and(|limit| delivery.attempt.saturating_add(ahead) >= limit)
+        let max_attempts = self.subscription.dead_letter.as_ref().map(|policy| policy.max_attempts);
+        plan::goes_alone(delivery.attempt, delivery.last_error == RELEASED, max_attempts)
     }
 }
 
@@ -205,7 +210,30 @@ impl Session {
         Ok(Source { subscription: Arc::clone(subscription), partitions: BTreeMap::new(), meters })
     }
 
-    /// Attaches to all partitions with one credit. Also returns whether the client or the node has gone meanwhile.
+    /// Attaches one consumer to all partitions. They share its credit, so together they stay within the fetch's limits.
+    fn attach_consumer(&self, request: &ShareRequest, sources: &Sources, limits: ShareFetchLimits) -> AttachedConsumer {
+        let window = CreditWindow::new(Credit { messages: limits.records_max as u64, bytes: limits.bytes_max as u64 });
+        // No delivery is reported as taken, so the deliveries of a cancelled fetch don't count as attempts.
+        let (mut consumer, events) = self.broker.dispatch.session(window, Some(PrefetchProgress::default()));
+        consumer.identity = self.consumer_identity(ConsumerKind::Pull, &request.session.key.member).unwrap_or_default();
+        Arc::make_mut(&mut consumer.identity).is_share_member = true;
+        // The leases end with a transfer of leadership: clients acknowledge a record only at the node that has sent it.
+        consumer.one_per_key = true;
+
+        // The first partition with a backlog takes all credit, so each fetch attaches in another order.
+        let attach = |source: &Source| {
+            let mut partitions = Vec::from_iter(source.partitions.values().cloned());
+            fastrand::shuffle(&mut partitions);
+            Attachments::of(&self.broker.dispatch, &source.subscription, partitions, &consumer, Routing::Direct)
+        };
+        let mut topics = Vec::from_iter(sources.keys().copied());
+        fastrand::shuffle(&mut topics);
+        let attachments = Vec::from_iter(topics.iter().map(|id| attach(&sources[id])));
+        AttachedConsumer { events, topics, attachments }
+    }
+
+    /// Receives deliveries until [`FetchWait`] ends the wait. Also returns whether `interrupted` has resolved, which
+    /// means that the client has gone or the node stops. Adds an error to `fetched` for each partition that fails.
     async fn collect_shared(
         &self,
         request: &ShareRequest,
@@ -214,56 +242,40 @@ impl Session {
         mut interrupted: BoxFuture<'_, ()>,
         fetched: &mut ShareFetched,
     ) -> (Vec<Delivery>, bool) {
-        let bytes_max = limits.bytes_max;
-        let window = CreditWindow::new(Credit { messages: limits.records_max as u64, bytes: bytes_max as u64 });
-        // No delivery is reported as taken, so those of a cancelled fetch don't count as attempts.
-        let (mut consumer, mut events) = self.broker.dispatch.session(window, Some(PrefetchProgress::default()));
-        consumer.identity = self.consumer_identity(ConsumerKind::Pull, &request.session.key.member).unwrap_or_default();
-        Arc::make_mut(&mut consumer.identity).is_share_member = true;
-        // The leases end with a transfer of leadership: clients acknowledge a record only at the node that has sent it.
-        consumer.one_per_key = true;
-        let attach = |source: &Source| {
-            let mut partitions = Vec::from_iter(source.partitions.values().cloned());
-            fastrand::shuffle(&mut partitions);
-            Attachments::of(&self.broker.dispatch, &source.subscription, partitions, &consumer, Routing::Direct)
-        };
-        // The first partition with a backlog takes all credit, so each fetch has another order.
-        let mut topics = Vec::from_iter(sources.keys().copied());
-        fastrand::shuffle(&mut topics);
-        let mut attached = Vec::from_iter(topics.iter().map(|id| attach(&sources[id])));
-        drop(consumer);
-        // Attaching takes a moment, even for a fetch that doesn't want to wait.
-        let mut until = Instant::now() + if fetched.partitions.is_empty() { limits.wait.max(PAUSE) } else { PAUSE };
+        let AttachedConsumer { mut events, topics, mut attachments } = self.attach_consumer(request, sources, limits);
+        let mut wait = FetchWait::new(limits, !fetched.partitions.is_empty(), Instant::now());
         let mut deliveries = Vec::new();
-        let mut bytes = 0;
         let mut is_interrupted = false;
-        while deliveries.len() < limits.records_max && bytes < bytes_max && !is_interrupted {
-            let has_sources = !attached.is_empty();
+
+        while !wait.is_full() && !is_interrupted {
+            let until = wait.until();
+            let has_sources = !attachments.is_empty();
             let lost = async {
-                select_all(attached.iter_mut().map(|it| it.lost().boxed())).map(|(lost, at, _)| (lost, at)).await
+                select_all(attachments.iter_mut().map(|it| it.lost().boxed())).map(|(lost, at, _)| (lost, at)).await
             };
             tokio::select! {
                 biased;
                 () = &mut interrupted => is_interrupted = true,
                 Some(event) = events.recv() => if let Event::Delivered(more) = event {
-                    bytes += more.iter().map(|delivery| content_bytes(&delivery.record)).sum::<usize>();
+                    let bytes = more.iter().map(|delivery| content_bytes(&delivery.record)).sum::<usize>();
+                    wait.add_deliveries(more.len(), bytes, Instant::now(), || self.share_lock_duration(request));
                     deliveries.extend(more);
-                    // The records' ack deadlines are running.
-                    let longest = if bytes >= limits.bytes_min.saturating_sub(1) { LINGER } else { self.share_lock_duration(request) / 10 };
-                    until = until.min(Instant::now() + longest);
                 },
                 (lost, at) = lost, if has_sources => {
                     fetched.partitions.insert(PartitionId::new(topics[at], lost.partition), Err(lost.error));
-                    until = until.min(Instant::now() + PAUSE);
+                    wait.add_error(Instant::now());
                 }
                 () = sleep_until(until) => break,
             }
         }
-        attached.iter().for_each(Attachments::leave_keeping_leases);
-        if let Some(last) = attached.pop() {
-            drop(attached);
+
+        // Deliveries can arrive until the last attachment has ended, so `detach` collects the rest.
+        attachments.iter().for_each(Attachments::leave_keeping_leases);
+        if let Some(last) = attachments.pop() {
+            drop(attachments);
             deliveries.extend(last.detach(events).await);
         }
+
         // A leader that is cut off delivers nothing, and doesn't see its successor. The client must look for another.
         let partitions = sources.values().flat_map(|source| source.partitions.values());
         for partition in partitions.filter(|it| deliveries.is_empty() && !self.cluster.has_working_leader(it)) {
@@ -344,21 +356,23 @@ impl FetchedShare {
 /// Moves the deliveries to send to the front, and returns their number. If one goes alone, only it is sent, and only
 /// once the member holds no other recent record.
 async fn select(request: &ShareRequest, sources: &Sources, deliveries: &mut [Delivery], bytes_max: usize) -> usize {
-    let goes_alone =
-        |(_, delivery): &(usize, &Delivery)| sources[&delivery.ack_id.partition.topic].goes_alone(delivery);
-    let alone = deliveries.iter().enumerate().filter(goes_alone).min_by_key(|(_, it)| it.attempt).map(|(at, _)| at);
-    let (must_wait, has_acknowledged) = {
+    let alone = plan::next_alone(
+        deliveries.iter().map(|it| sources[&it.ack_id.partition.topic].goes_alone(it).then_some(it.attempt)),
+    );
+    let selection = {
         let mut state = request.session.state.lock();
         state.expects_alone = alone.is_some();
-        (alone.is_some() && state.holds_recent(), state.has_acknowledged)
+        // `holds_recent` visits all held records, so it is called only if its result matters.
+        plan::selection(alone, alone.is_some() && state.holds_recent(), state.has_acknowledged)
     };
-    match alone {
-        // Credit counts only the data of records.
-        None => fitting(deliveries, bytes_max, |delivery| content_bytes(&delivery.record)),
-        Some(_) if must_wait => 0,
-        Some(at) => {
-            deliveries.swap(0, at);
-            if !has_acknowledged {
+
+    match selection {
+        // The consumer's credit counts only the data of records, whereas the fetch's limit includes keys and headers.
+        Selection::AllThatFit => fitting(deliveries, bytes_max, |delivery| content_bytes(&delivery.record)),
+        Selection::WaitForAck => 0,
+        Selection::Alone { index, is_staggered } => {
+            deliveries.swap(0, index);
+            if is_staggered {
                 sleep(Duration::from_millis(fastrand::u64(..STAGGER_MS_MAX))).await;
             }
             1
