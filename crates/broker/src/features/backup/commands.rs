@@ -29,6 +29,7 @@ pub(super) fn of(
         }
         return super::replacement::commands(step, partition, time_ms, map);
     }
+
     let v1::ImportPartitionRequest {
         group_id: _,
         start_offset,
@@ -44,20 +45,15 @@ pub(super) fn of(
     let invalid = |field, value: &dyn std::fmt::Display, expected: &str| {
         Err(ApiError::invalid(Reason::InvalidArgument, field, &value, expected))
     };
-    if batches.len() > IMPORT_BATCHES_MAX {
-        return invalid("batches", &batches.len(), &format!("at most {IMPORT_BATCHES_MAX}"));
-    }
-    // Each block may decompress to many times its size.
-    let blocks = batches.iter().filter(|it| !it.block.is_empty()).count();
-    if blocks > IMPORT_BLOCKS_MAX {
-        return invalid("batches", &format!("{blocks} blocks"), &format!("at most {IMPORT_BLOCKS_MAX}"));
-    }
+
+    check_counts(&batches)?;
     let has_gaps = append_offset.is_some()
         || skipped_offsets > 0
         || batches.iter().any(|it| it.gap_offsets > 0 || !it.block.is_empty());
     if has_gaps || source.is_some() || removed_before_offset.is_some() {
         require_level(GAPS_LEVEL, map)?;
     }
+
     let step = PartitionCommand::ImportStep;
     let mut commands = Vec::from_iter(start_offset.map(|offset| step(ImportStep::StartAt(Offset::new(offset)))));
     for batch in batches {
@@ -65,26 +61,11 @@ pub(super) fn of(
     }
     commands.extend(append_offset.map(|offset| step(ImportStep::SkipTo(Offset::new(offset)))));
     commands.extend(removed_before_offset.map(|offset| step(ImportStep::RemoveBefore(Offset::new(offset)))));
-    if !positions.is_empty() {
-        let mut positions = checked_positions(&positions, map)?;
-        if !positions.deleted.is_empty() && map.writable_level() >= TRIMMED_DELETIONS_LEVEL {
-            commands.push(PartitionCommand::DeleteTracked { ranges: Vec::new() });
-        }
-        let details = std::mem::take(&mut positions.schedule_details);
-        commands.push(step(match positions.take_jobs() {
-            Some(jobs) if !details.is_empty() => {
-                require_level(SCHEDULE_DETAILS_LEVEL, map)?;
-                ImportStep::PositionsWithDetails(positions, jobs.into(), details)
-            }
-            Some(jobs) => {
-                require_level(JOBS_LEVEL, map).map(|()| ImportStep::PositionsWithJobs(positions, jobs.into()))?
-            }
-            None => ImportStep::Positions(positions),
-        }));
-    }
+    add_positions(&mut commands, &positions, map)?;
     commands.extend(source.map(|v1::SourceMarks { compacted_offset, freeing_rounds }| {
         step(ImportStep::Source(SourceMarks { compacted_offset: Offset::new(compacted_offset), freeing_rounds }))
     }));
+
     let series = fastrand::u32(..);
     match (finish, skipped_offsets) {
         (false, 0) => Ok(commands),
@@ -93,6 +74,48 @@ pub(super) fn of(
         (true, 0) => Ok(vec![step(ImportStep::Finish { series, time_ms })]),
         (true, count) => Ok(vec![step(ImportStep::FinishAndSkip { series, time_ms, count })]),
     }
+}
+
+/// Refuses a request with too many batches or blocks.
+fn check_counts(batches: &[v1::ExportedBatch]) -> Result<(), ApiError> {
+    if batches.len() > IMPORT_BATCHES_MAX {
+        let expected = format!("at most {IMPORT_BATCHES_MAX}");
+        return Err(ApiError::invalid(Reason::InvalidArgument, "batches", &batches.len(), &expected));
+    }
+
+    // Blocks have a limit of their own, because each may decompress to many times its size.
+    let blocks = batches.iter().filter(|it| !it.block.is_empty()).count();
+    if blocks > IMPORT_BLOCKS_MAX {
+        let expected = format!("at most {IMPORT_BLOCKS_MAX}");
+        return Err(ApiError::invalid(Reason::InvalidArgument, "batches", &format!("{blocks} blocks"), &expected));
+    }
+    Ok(())
+}
+
+/// Adds the commands that import a request's encoded positions, if it has any.
+fn add_positions(commands: &mut Vec<PartitionCommand>, encoded: &[u8], map: &ClusterMap) -> Result<(), ApiError> {
+    if encoded.is_empty() {
+        return Ok(());
+    }
+    let mut positions = checked_positions(encoded, map)?;
+    if !positions.deleted.is_empty() && map.writable_level() >= TRIMMED_DELETIONS_LEVEL {
+        commands.push(PartitionCommand::DeleteTracked { ranges: Vec::new() });
+    }
+
+    let details = std::mem::take(&mut positions.schedule_details);
+    let step = match positions.take_jobs() {
+        Some(jobs) if !details.is_empty() => {
+            require_level(SCHEDULE_DETAILS_LEVEL, map)?;
+            ImportStep::PositionsWithDetails(positions, jobs.into(), details)
+        }
+        Some(jobs) => {
+            require_level(JOBS_LEVEL, map)?;
+            ImportStep::PositionsWithJobs(positions, jobs.into())
+        }
+        None => ImportStep::Positions(positions),
+    };
+    commands.push(PartitionCommand::ImportStep(step));
+    Ok(())
 }
 
 /// While a node has an older version, no publishers are stored.

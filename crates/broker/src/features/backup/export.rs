@@ -3,28 +3,24 @@
 //! The log ends at its stable offset unless the caller asks for more. Placeholders replace the records of aborted Kafka
 //! transactions.
 
-use std::ops::Range;
+mod batches;
+
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::{Piece, RaftGroup};
+use quorate_consensus::RaftGroup;
 use quorate_model::level::{ENDS_LEVEL, JOBS_LEVEL};
-use quorate_model::limits::{BATCH_RECORDS_MAX, IMPORT_BATCHES_MAX, IMPORT_BYTES, POSITIONS_BYTES_MAX};
-use quorate_model::partition::block::Block;
-use quorate_model::partition::gaps;
-use quorate_model::partition::kafka_transactions::placeholder;
+use quorate_model::limits::POSITIONS_BYTES_MAX;
+use quorate_model::meta::cleanup::Cleanup;
 use quorate_model::partition::subscription::{Lane, LanePosition};
 use quorate_model::{ClusterMap, Executed, Offset, PartitionMachine, Reason, RecordBatch, TopicId};
 use quorate_proto::internal::FetchExportRequest;
 use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch, ExportedRange, SourceMarks};
-use quorate_storage::StoredBatch;
 
 use super::{partition_of, skipped};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::OUTGOING_CONFIRM_PAUSE;
-use crate::platform::yielding::pace_decompression;
-use crate::routing::batch_parts::{self, corrupt};
 use crate::routing::cluster::Leader;
 use crate::routing::peers::Traffic;
 use crate::routing::router::Routing;
@@ -32,9 +28,6 @@ use crate::session::Session;
 
 /// How long an export waits for outbox entries and dead letters to be sent. Any that remain may be restored twice.
 const SENDING_TIME: Duration = Duration::from_secs(2);
-
-/// Bytes read in one step. A page of small batches is full long before [`IMPORT_BYTES`].
-const STEP_BYTES: u64 = 64 << 10;
 
 /// For how long a queue holds messages for a copy: after it has read positions, a page, and the last page. A mirror
 /// asks again within a second.
@@ -92,6 +85,36 @@ fn note_older_caller(session: &Session, topic: TopicId) {
     session.broker.diagnostics.exports.note_older(caller, topic);
 }
 
+/// A response with the offsets and the counters of a partition. It has the ranges of open Kafka transactions only with
+/// `lists_open`.
+fn describe_log(machine: &PartitionMachine, lists_open: bool) -> ExportPartitionResponse {
+    ExportPartitionResponse {
+        log_start_offset: machine.log_start().get(),
+        end_offset: machine.stable_offset().get(),
+        uncommitted_end_offset: Some(machine.next_offset().get()).filter(|end| *end > machine.stable_offset().get()),
+        released_ms: machine.lanes().released_ms(),
+        finished: machine.is_imported(),
+        append_offset: Some(machine.append_offset().get()).filter(|offset| *offset > machine.next_offset().get()),
+        removed_before_offset: machine.removed_before().get(),
+        open_transactions: if lists_open { open_transactions(machine) } else { Vec::new() },
+        generation: machine.exported_generation(),
+        deletions: machine.deleted().deletions(),
+        erasure: machine.completed_erasure(),
+        erasure_left_values: machine.rewrites().fulfilled.erasure_without_compaction
+            >= machine.completed_erasure().max(1),
+        tombstone_floor: machine.rewrites().tombstone_floor().get(),
+        has_sent: Some(!machine.outgoing().is_unused()),
+        replacement: super::replacement::status(machine),
+        compacted_offset: machine.rewrites().compacted_offset().get(),
+        freeing_rounds: machine.rewrites().freeing_rounds,
+        source: Some(SourceMarks {
+            compacted_offset: machine.rewrites().source.compacted_offset.get(),
+            freeing_rounds: machine.rewrites().source.freeing_rounds,
+        }),
+        ..ExportPartitionResponse::default()
+    }
+}
+
 fn open_transactions(machine: &PartitionMachine) -> Vec<ExportedRange> {
     let ranges = machine.kafka_transactions().open().flat_map(|(_, open)| &open.offsets);
     ranges.map(|it| ExportedRange { start_offset: it.start.get(), end_offset: it.end.get() }).collect()
@@ -129,24 +152,7 @@ fn end_of(exported: &ExportedBatch) -> u64 {
     exported.base_offset + exported.gap_offsets.max(exported.block_offsets).max(count.into())
 }
 
-/// The batches of one response.
-#[derive(Default)]
-struct Page {
-    batches: Vec<ExportedBatch>,
-    bytes: usize,
-}
-
-impl Page {
-    fn push(&mut self, batch: ExportedBatch) {
-        self.bytes += batch.batch.len() + batch.publishers.len() + batch.block.len();
-        self.batches.push(batch);
-    }
-
-    fn is_full(&self) -> bool {
-        self.bytes >= IMPORT_BYTES || self.batches.len() >= IMPORT_BATCHES_MAX
-    }
-}
-
+/// Serves one request at the leader of its partition.
 struct Exporter {
     group: RaftGroup,
     label: String,
@@ -156,47 +162,21 @@ impl Exporter {
     async fn run(
         self,
         session: &Session,
-        mut request: ExportPartitionRequest,
+        request: ExportPartitionRequest,
         deadline: Deadline,
     ) -> Result<ExportPartitionResponse, ApiError> {
         let _place = session.reads().enter()?;
         if request.from_offset.is_none_or(|from| from > self.group.progress().borrow().stable.get()) {
             self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &self.label))?;
         }
+
         let lists_open = request.uncommitted && request.from_offset.is_none();
-        let page = self.group.look(|machine| ExportPartitionResponse {
-            log_start_offset: machine.log_start().get(),
-            end_offset: machine.stable_offset().get(),
-            uncommitted_end_offset: Some(machine.next_offset().get())
-                .filter(|end| *end > machine.stable_offset().get()),
-            released_ms: machine.lanes().released_ms(),
-            finished: machine.is_imported(),
-            append_offset: Some(machine.append_offset().get()).filter(|offset| *offset > machine.next_offset().get()),
-            removed_before_offset: machine.removed_before().get(),
-            open_transactions: if lists_open { open_transactions(machine) } else { Vec::new() },
-            generation: machine.exported_generation(),
-            deletions: machine.deleted().deletions(),
-            erasure: machine.completed_erasure(),
-            erasure_left_values: machine.rewrites().fulfilled.erasure_without_compaction
-                >= machine.completed_erasure().max(1),
-            tombstone_floor: machine.rewrites().tombstone_floor().get(),
-            has_sent: Some(!machine.outgoing().is_unused()),
-            replacement: super::replacement::status(machine),
-            compacted_offset: machine.rewrites().compacted_offset().get(),
-            freeing_rounds: machine.rewrites().freeing_rounds,
-            source: Some(SourceMarks {
-                compacted_offset: machine.rewrites().source.compacted_offset.get(),
-                freeing_rounds: machine.rewrites().source.freeing_rounds,
-            }),
-            ..ExportPartitionResponse::default()
-        });
+        let page = self.group.look(|machine| describe_log(machine, lists_open));
         let mut page = page.ok_or_else(ApiError::unexpected_reply)?;
         let map = session.cluster.map.current();
         let cleanup = map.partition(self.group.id()).map(|(id, _)| map.cleanup(id.topic)).unwrap_or_default();
         let status = &session.cluster.cleanup;
         let group = self.group.id();
-        let holder = Some(request.copy_id).filter(|_| cleanup.acknowledged_ms.is_some() && !request.holds_nothing);
-        let hold = |from, time| holder.into_iter().for_each(|copy| status.holds.hold(group, copy, from, time));
         if request.holds_nothing {
             status.holds.release(group, request.copy_id);
         }
@@ -206,12 +186,13 @@ impl Exporter {
             page.erasure = map.erasure().number;
         }
         page.time_ms = session.cluster.env.wall_clock_ms();
+
         if request.positions {
             // An incremental copy needs no batches to miss deletions. A released mirror leaves out a topic whose
             // positions it can't get, but would wait with all topics for one whose batches are refused.
             self.check_rewrites(Offset::new(u64::MAX), request)?;
             let needed = status.needed_offset(&self.group);
-            hold(needed, POSITIONS_HOLD);
+            self.hold(session, request, cleanup, needed, POSITIONS_HOLD);
             page.unsettled_offset = self.group.look(|it| first_unsettled(it, &map)).flatten().map(Offset::get);
             page.positions = self.positions(session, request, deadline).await?;
             (page.compacting_offset, page.verified_offset) = self.group.look(compaction_ends).unwrap_or_default();
@@ -220,32 +201,57 @@ impl Exporter {
             page.needed_offset = cleanup.acknowledged_ms.map(|_| needed.min(status.needed_offset(&self.group)).get());
         }
         if let Some(from) = request.from_offset {
-            hold(Offset::new(from), PAGE_HOLD);
-            let end = page.uncommitted_end_offset.filter(|_| request.uncommitted).unwrap_or(page.end_offset);
-            page.batches = match self.batches(Offset::new(from.max(page.log_start_offset)), request).await {
-                // Retention has just deleted the offset. The caller retries.
-                Err(error) if error.reason() == Reason::OffsetOutOfRange && from <= end => Vec::new(),
-                other => other?,
-            };
-            let next = page.batches.last().map_or(from, end_of);
-            if next >= page.end_offset {
-                hold(Offset::new(next), END_HOLD);
-            }
-            if !request.reads_blocks {
-                // A command of 0.2.0 doesn't say whether it continues a first copy, or an earlier run.
-                let is_first = from <= page.log_start_offset;
-                let seen = status.holds.seen_compacted(group, Offset::new(from)).unwrap_or_default();
-                request.seen_compacted_offset = if is_first { page.compacted_offset } else { seen.get() };
-                if request.seen_compacted_offset > next {
-                    status.holds.note_page(group, Offset::new(next), Offset::new(request.seen_compacted_offset));
-                }
-            }
-            // A rewrite may have finished during the read.
-            page.compacted_offset = self.check_rewrites(Offset::new(from.max(page.log_start_offset)), request)?.get();
-            let after = self.group.look(|machine| (machine.exported_generation(), machine.deleted().deletions()));
-            (page.generation, page.deletions) = after.unwrap_or((page.generation, page.deletions));
+            self.add_batches(&mut page, session, request, cleanup, from).await?;
         }
         Ok(page)
+    }
+
+    /// Adds the batches from the offset `from` on to a response, and updates the fields that a rewrite may have changed
+    /// during the read.
+    async fn add_batches(
+        &self,
+        page: &mut ExportPartitionResponse,
+        session: &Session,
+        mut request: ExportPartitionRequest,
+        cleanup: Cleanup,
+        from: u64,
+    ) -> Result<(), ApiError> {
+        self.hold(session, request, cleanup, Offset::new(from), PAGE_HOLD);
+        let end = page.uncommitted_end_offset.filter(|_| request.uncommitted).unwrap_or(page.end_offset);
+        page.batches = match self.batches(Offset::new(from.max(page.log_start_offset)), request).await {
+            // Retention has just deleted the offset. The caller retries.
+            Err(error) if error.reason() == Reason::OffsetOutOfRange && from <= end => Vec::new(),
+            other => other?,
+        };
+        let next = page.batches.last().map_or(from, end_of);
+        if next >= page.end_offset {
+            self.hold(session, request, cleanup, Offset::new(next), END_HOLD);
+        }
+
+        if !request.reads_blocks {
+            let holds = &session.cluster.cleanup.holds;
+            let group = self.group.id();
+            // A command of 0.2.0 doesn't say whether it continues a first copy, or an earlier run.
+            let is_first = from <= page.log_start_offset;
+            let seen = holds.seen_compacted(group, Offset::new(from)).unwrap_or_default();
+            request.seen_compacted_offset = if is_first { page.compacted_offset } else { seen.get() };
+            if request.seen_compacted_offset > next {
+                holds.note_page(group, Offset::new(next), Offset::new(request.seen_compacted_offset));
+            }
+        }
+
+        // A rewrite may have finished during the read.
+        page.compacted_offset = self.check_rewrites(Offset::new(from.max(page.log_start_offset)), request)?.get();
+        let after = self.group.look(|machine| (machine.exported_generation(), machine.deleted().deletions()));
+        (page.generation, page.deletions) = after.unwrap_or((page.generation, page.deletions));
+        Ok(())
+    }
+
+    /// Keeps the messages from an offset on for the caller's copy, if the topic frees acknowledged messages.
+    fn hold(&self, session: &Session, request: ExportPartitionRequest, cleanup: Cleanup, from: Offset, time: Duration) {
+        if cleanup.acknowledged_ms.is_some() && !request.holds_nothing {
+            session.cluster.cleanup.holds.hold(self.group.id(), request.copy_id, from, time);
+        }
     }
 
     /// Refuses a caller whose copy would keep deleted data or lack keys. Returns the compacted offset.
@@ -304,161 +310,5 @@ impl Exporter {
             return Err(ApiError::new(Reason::BatchTooLarge, text).with("limit", &POSITIONS_BYTES_MAX));
         }
         Ok(encoded)
-    }
-
-    async fn batches(&self, mut from: Offset, request: ExportPartitionRequest) -> Result<Vec<ExportedBatch>, ApiError> {
-        let mut page = Page::default();
-        let mut released_ms = request.released_ms;
-        while !page.is_full() {
-            let piece = self.group.read_piece(from, STEP_BYTES).await;
-            let (step, end) = match piece.map_err(|error| ApiError::from_read(error, &self.label))? {
-                Piece::Block(block) if request.reads_blocks => {
-                    let end = block.summary.offsets.end;
-                    page.push(ExportedBatch { released_ms, ..self.exported_block(block, from)? });
-                    from = end;
-                    continue;
-                }
-                Piece::Block(block) => {
-                    let batches = block.batches().map_err(|error| corrupt(from, &error.to_string()))?;
-                    let rest = batches.iter().filter(|copy| copy.offsets().end > from);
-                    (rest.map(StoredBatch::from).collect(), block.summary.offsets.end)
-                }
-                Piece::Gap(gap) => (Vec::new(), gap.end),
-                Piece::Batches(mut step) => {
-                    // Readers go further if DeleteRecords has passed the start of an open transaction.
-                    let stable = self.group.look(PartitionMachine::stable_offset).unwrap_or_default();
-                    step.retain(|stored| request.uncommitted || stored.end_offset() <= stable);
-                    let Some(end) = step.last().map(StoredBatch::end_offset) else { break };
-                    (step, end)
-                }
-            };
-            for stored in self.without_aborted(step, from).await? {
-                self.add_gap(&mut page, from..stored.base_offset, released_ms, request.reads_gaps)?;
-                released_ms = self.released_before(&stored, released_ms).await?;
-                let first = std::mem::replace(&mut from, stored.end_offset());
-                for part in self.readable(stored, first, request.reads_kafka_batches).await? {
-                    if page.is_full() {
-                        return Ok(page.batches);
-                    }
-                    let StoredBatch { base_offset, batch, appended_ms, .. } = part;
-                    let base_offset = base_offset.get();
-                    let (batch, publishers) = RecordBatch::split_stored(batch);
-                    let times = ExportedBatch { appended_ms, released_ms, ..ExportedBatch::default() };
-                    page.push(ExportedBatch { base_offset, batch, publishers, ..times });
-                }
-            }
-            self.add_gap(&mut page, from..end, released_ms, request.reads_gaps)?;
-            from = end;
-        }
-        Ok(page.batches)
-    }
-
-    /// The part of a block from an offset on.
-    fn exported_block(&self, mut block: Block, from: Offset) -> Result<ExportedBatch, ApiError> {
-        let Range { start, end } = block.summary.offsets;
-        if start < from {
-            let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
-            let batches = block.batches().map_err(|error| corrupt(from, &error.to_string()))?;
-            block = Block::of(partition, from..end, &batches, &block.versions)?;
-        }
-        let base_offset = from.get();
-        let block_offsets = end.get() - from.get();
-        Ok(ExportedBatch { base_offset, block_offsets, block: block.encode(), ..ExportedBatch::default() })
-    }
-
-    /// Adds a gap to a page. A caller that doesn't read gaps gets placeholders, until the page is full.
-    fn add_gap(&self, page: &mut Page, gap: Range<Offset>, released_ms: u64, reads_gaps: bool) -> Result<(), ApiError> {
-        if gap.is_empty() || page.is_full() {
-            return Ok(());
-        }
-        let start = gap.start.get();
-        let end = gap.end.get();
-        let at = |base_offset| ExportedBatch { base_offset, released_ms, ..ExportedBatch::default() };
-        if reads_gaps {
-            page.push(ExportedBatch { gap_offsets: end - start, ..at(start) });
-            return Ok(());
-        }
-        let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
-        let build =
-            |count| gaps::placeholder::batch(partition, "export".to_owned(), count).map(|it| it.bytes().clone());
-        let first = build(end - start)?;
-        for base_offset in (start..end).step_by(BATCH_RECORDS_MAX) {
-            let count = end - base_offset;
-            let batch = if count >= BATCH_RECORDS_MAX as u64 { first.clone() } else { build(count)? };
-            page.push(ExportedBatch { batch, ..at(base_offset) });
-            if page.is_full() {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Converts a Kafka batch to batches of version 1, unless the caller `reads_kafka`. So a copy can end in a Kafka
-    /// batch, and the next page must begin exactly at `from`.
-    async fn readable(
-        &self,
-        stored: StoredBatch,
-        from: Offset,
-        reads_kafka: bool,
-    ) -> Result<Vec<StoredBatch>, ApiError> {
-        if !RecordBatch::holds_kafka(&stored.batch) || (reads_kafka && from <= stored.base_offset) {
-            return Ok(vec![stored]);
-        }
-        pace_decompression(RecordBatch::trusted(stored.batch.clone())?.header()).await;
-        let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
-        let mut rest = stored;
-        if from > rest.base_offset {
-            let slices = batch_parts::slices(&rest, partition, std::slice::from_ref(&(from..rest.end_offset())))?;
-            rest = slices.into_iter().next().ok_or_else(ApiError::unexpected_reply)?;
-        }
-        if reads_kafka { Ok(vec![rest]) } else { batch_parts::native(&rest, partition) }
-    }
-
-    /// Replaces aborted batches by placeholders, and drops those of them that end before `from`.
-    async fn without_aborted(&self, step: Vec<StoredBatch>, from: Offset) -> Result<Vec<StoredBatch>, ApiError> {
-        let mut batches = Vec::with_capacity(step.len());
-        for stored in step {
-            let end = stored.end_offset();
-            let appended_ms = stored.appended_ms;
-            // A rewrite that has finished since the read has forgotten the aborted ranges.
-            let is_aborted = self.group.is_aborted(Offset::new(end.get() - 1));
-            if !is_aborted && self.group.count_present(&(stored.base_offset..end)) > 0 {
-                batches.push(stored);
-                continue;
-            }
-            let looked = self.group.look(|machine| (machine.partition(), machine.log_start()));
-            let (partition, start) = looked.ok_or_else(ApiError::unexpected_reply)?;
-            // Before the log start, committed records can no longer be distinguished from aborted ones.
-            if end <= start {
-                return Err(ApiError::out_of_range(&self.label, stored.base_offset, start, start));
-            }
-            for (base_offset, batch) in placeholder::batches(partition, stored.base_offset..end)? {
-                let count = batch.header().count;
-                let batch = batch.bytes().clone();
-                let stored = StoredBatch { base_offset, count, batch, appended_ms };
-                batches.extend((stored.end_offset() > from).then_some(stored));
-            }
-            tokio::task::yield_now().await;
-        }
-        Ok(batches)
-    }
-
-    /// As [`RaftGroup::released_before`].
-    async fn released_before(&self, stored: &StoredBatch, at_least_ms: u64) -> Result<u64, ApiError> {
-        let base = stored.base_offset;
-        let batch = RecordBatch::trusted(stored.batch.clone())?;
-        let found = self.group.released_before(base, &batch, at_least_ms).await;
-        let start = self.group.look(PartitionMachine::log_start).unwrap_or_default();
-        match found.map_err(|error| ApiError::from_read(error, &self.label))? {
-            Some(released_ms) => Ok(released_ms),
-            // Retention or a rewrite has just removed the row. The caller asks again.
-            None if base < start || self.group.count_present(&(base..stored.end_offset())) < stored.count.into() => {
-                Err(ApiError::out_of_range(&self.label, base, start, start))
-            }
-            None => {
-                let expected = "that of the batch before, or less";
-                Err(ApiError::invalid(Reason::InvalidArgument, "released_ms", &at_least_ms, expected))
-            }
-        }
     }
 }

@@ -49,14 +49,13 @@ impl Session {
             let Ok(settings) = self.cluster.blobs.settings() else { return };
             loop {
                 self.until_leading_is(true).await;
-                let (references, unused, left_by_erasure, follows_erasure) = Default::default();
                 let cleanup = Cleanup {
                     session: &self,
                     grace: settings.grace,
-                    references,
-                    unused,
-                    left_by_erasure,
-                    follows_erasure,
+                    references: BTreeMap::new(),
+                    unused: BTreeMap::new(),
+                    left_by_erasure: BTreeSet::new(),
+                    follows_erasure: false,
                 };
                 *self.cluster.cleanup.blob_search.lock() = Some((0, 0));
                 tokio::select! {
@@ -174,7 +173,7 @@ impl Cleanup<'_> {
         for topic in topics.iter().filter_map(|topic| map.topic_by_id(*topic)) {
             for partition in Partition::all(topic)? {
                 let references = self.references.entry(partition.id).or_default();
-                references.update(self.session, &partition, (area, inventory), self.follows_erasure).await?;
+                references.update(self.session, &partition, area, inventory, self.follows_erasure).await?;
                 used.extend(references.ids());
             }
         }

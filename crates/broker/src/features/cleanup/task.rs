@@ -101,15 +101,14 @@ struct CleanupState {
 }
 
 pub(crate) fn start(tasks: &Background, dispatch: &Arc<Dispatch>, bytes_per_second: u64) {
-    let (ready, has_ready, has_waiting_queue, states) = Default::default();
     let cleaner = Arc::new(Cleaner {
         cluster: Arc::clone(&dispatch.cluster),
         dispatch: Arc::clone(dispatch),
         bytes_per_second,
-        ready,
-        has_ready,
-        has_waiting_queue,
-        states,
+        ready: Mutex::default(),
+        has_ready: Notify::new(),
+        has_waiting_queue: AtomicBool::new(false),
+        states: Mutex::default(),
     });
     tasks.every("cleanup", RETENTION_PERIOD, Arc::clone(&cleaner), |cleaner, (): &mut ()| Box::pin(cleaner.schedule()));
     tasks.spawn("rewrite", Arc::clone(&cleaner), async |cleaner| cleaner.copy().await);

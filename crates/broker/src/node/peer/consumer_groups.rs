@@ -20,7 +20,7 @@ impl PeerService {
         let query = request.query.ok_or_else(|| ApiError::missing("query"))?;
         let topic = self.cluster.find(|map| map.topic(GROUPS_TOPIC).cloned()).await?;
         let partition = Partition::of(&*topic.ok_or_else(|| ApiError::no_leader(GROUPS_TOPIC))?, request.partition)?;
-        let node = (&*self.cluster, &self.broker.kafka.coordinators);
-        consumer_groups::query(node, &partition, &query, Routing::Direct, deadline).await
+        let coordinators = &self.broker.kafka.coordinators;
+        consumer_groups::query(&self.cluster, coordinators, &partition, &query, Routing::Direct, deadline).await
     }
 }

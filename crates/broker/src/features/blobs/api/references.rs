@@ -77,7 +77,8 @@ impl References {
         &mut self,
         session: &Session,
         partition: &Partition,
-        (area, inventory): (&Area, &Inventory),
+        area: &Area,
+        inventory: &Inventory,
         follows_erasure: bool,
     ) -> Result<(), ApiError> {
         if !self.is_loaded {

@@ -23,14 +23,40 @@ const SURVIVOR_OVERHEAD_BYTES: u64 = 20;
 impl Cleaner {
     /// Continues the partition's rewrite at its cursor, and ends it. After an error, a later attempt continues.
     pub(super) async fn rewrite(&self, led: &LedPartition<'_>) -> Result<(), ApiError> {
+        let Some(attempt) = self.begin_attempt(led).await? else { return Ok(()) };
+
+        // Without `offsets`, every readable record survives.
+        let (offsets, key_range) = match attempt.rewrite.purpose.compacts {
+            true => attempt.survivors().await.map(|it| (Some(it.offsets), Some(it.key_range)))?,
+            false => {
+                let survivors = |freed| led.group.kept_set(attempt.start..attempt.rewrite.end).without(freed).into();
+                (attempt.freed.as_ref().map(survivors), None)
+            }
+        };
+
+        let bytes = attempt.bytes_to_copy(offsets.as_ref());
+        let lacks_space = led.node_without_space(bytes).await.is_some();
+        self.states.lock().entry(led.group.id()).and_modify(|it| it.lacks_bytes = lacks_space.then_some(bytes));
+        if lacks_space {
+            return Ok(());
+        }
+
+        attempt.copy(offsets).await?;
+        let verdict = attempt.verify(key_range).await?;
+        self.end_rewrite(&attempt, verdict).await
+    }
+
+    /// Reads the state of the running rewrite. `None` if there is none, or if an importer sends its copies.
+    async fn begin_attempt<'a>(&'a self, led: &'a LedPartition<'a>) -> Result<Option<Attempt<'a>>, ApiError> {
         let term = led.group.leadership().term;
         // An earlier leader's copies must be applied.
         led.read_barrier().await?;
         let (running, kind, freed) =
             led.look(|it| (it.rewrites().running.clone(), it.rewrite_kind(), it.jobs().freeing.clone()));
-        let Some(rewrite) = running else { return Ok(()) };
+        let Some(rewrite) = running else { return Ok(None) };
+
         let compacts_before = match kind {
-            Some(RewriteKind::Replacement) => return Ok(()),
+            Some(RewriteKind::Replacement) => return Ok(None),
             Some(RewriteKind::Partial { before, .. }) => before,
             None => rewrite.end,
         };
@@ -38,13 +64,13 @@ impl Cleaner {
             // The manifest names the offsets in the tier that have no record.
             led.group.records().manifest().await.map_err(|error| ApiError::from_read(error.into(), &led.label()))?;
         }
-        let generation = rewrite.generation;
+
         let start = led.look(PartitionMachine::log_start).max(rewrite.start);
         let bytes_per_second = self.bytes_per_second;
         let pacer = led.cluster.router.groups().storage().background_budget().pacer();
         let log_bytes = led.group.progress().borrow().bytes;
         let has_waiting_queue = &self.has_waiting_queue;
-        let attempt = Attempt {
+        Ok(Some(Attempt {
             led,
             rewrite,
             freed,
@@ -55,25 +81,18 @@ impl Cleaner {
             has_waiting_queue,
             term,
             start,
-        };
-        let (offsets, key_range) = match attempt.rewrite.purpose.compacts {
-            true => attempt.survivors().await.map(|it| (Some(it.offsets), Some(it.key_range)))?,
-            false => {
-                let survivors = |freed| led.group.kept_set(start..attempt.rewrite.end).without(freed).into();
-                (attempt.freed.as_ref().map(survivors), None)
-            }
-        };
-        let bytes = attempt.bytes_to_copy(offsets.as_ref());
-        let lacks_space = led.node_without_space(bytes).await.is_some();
-        self.states.lock().entry(led.group.id()).and_modify(|it| it.lacks_bytes = lacks_space.then_some(bytes));
-        if lacks_space {
-            return Ok(());
-        }
-        attempt.copy(offsets).await?;
-        match attempt.verify(key_range).await? {
+        }))
+    }
+
+    /// Proposes the step that switches the partition to the verified copies, or that aborts the rewrite.
+    async fn end_rewrite(&self, attempt: &Attempt<'_>, verdict: Verdict) -> Result<(), ApiError> {
+        let led = attempt.led;
+        let generation = attempt.rewrite.generation;
+
+        match verdict {
             Verdict::Correct { tombstones, lost } => {
                 let time_ms = led.cluster.env.wall_clock_ms();
-                let state = self.states.lock().get(&led.group.id()).filter(|it| it.term == term).cloned();
+                let state = self.states.lock().get(&led.group.id()).filter(|it| it.term == attempt.term).cloned();
                 let step = match &attempt.freed {
                     Some(freed) => led.end_of_freeing(state.unwrap_or_default(), generation, freed).await?,
                     None => CleanupStep::Finish { generation, time_ms, tombstones, lost },
@@ -125,6 +144,7 @@ impl Attempt<'_> {
         if cursor >= self.rewrite.end {
             return Ok(());
         }
+
         let mut writer = Writer {
             attempt: self,
             block: BlockBuilder::new(cursor),
@@ -142,43 +162,60 @@ impl Attempt<'_> {
                     continue;
                 }
             };
-            // An earlier leader may have ended a block within the batch.
-            let offsets = copy.base_offset.max(cursor)..copy.offsets().end;
-            let kept = self.led.group.kept(offsets.clone());
-            let mut parts: Vec<Old> = self
-                .erased_versions(&copy, &offsets, &kept)
-                .await?
-                .into_iter()
-                .map(|(key, at)| Old::Version(key, at))
-                .collect();
-            let kept = survivors.as_ref().map_or_else(|| kept.clone(), |survivors| runs_in(survivors, &kept));
-            for mut part in
-                copy.parts(self.led.id, &kept).map_err(|error| corrupt(copy.base_offset, &error.to_string()))?
-            {
-                if !has_times {
-                    let found = self.led.group.released_before(part.base_offset, &part.batch, released_ms).await;
-                    // Only retention removes the row of a readable message.
-                    released_ms =
-                        found.map_err(|error| ApiError::from_read(error, &self.led.label()))?.unwrap_or(released_ms);
-                    part.released_ms = released_ms;
-                }
-                if is_planted(Bug::SlicesRenumbered) && kept.len() == 1 {
-                    part.base_offset = offsets.start;
-                }
-                if is_planted(Bug::AppendTimeReplaced) {
-                    part.appended_ms = self.rewrite.purpose.time_ms;
-                }
-                parts.push(Old::Batch(part, true));
-            }
-            parts.sort_by_key(Old::offset);
+            let parts = self.parts_to_copy(&copy, has_times, cursor, survivors.as_ref(), &mut released_ms).await?;
             for part in parts {
                 writer.add(part).await?;
             }
         }
+
         if writer.block.start() < self.rewrite.end {
             writer.flush(self.rewrite.end).await?;
         }
         Ok(())
+    }
+
+    /// Cuts a batch of the old log into the parts that the new log gets, from `cursor` on and in the order of offsets.
+    ///
+    /// Unless the batch `has_times`, each part's `released_ms` is looked up. The argument `released_ms` carries that
+    /// time from one part to the next, because the lookup starts from it.
+    async fn parts_to_copy(
+        &self,
+        copy: &CopiedBatch,
+        has_times: bool,
+        cursor: Offset,
+        survivors: Option<&RoaringTreemap>,
+        released_ms: &mut u64,
+    ) -> Result<Vec<Old>, ApiError> {
+        // An earlier leader may have ended a block within the batch.
+        let offsets = copy.base_offset.max(cursor)..copy.offsets().end;
+        let kept = self.led.group.kept(offsets.clone());
+        let mut parts: Vec<Old> = self
+            .erased_versions(copy, &offsets, &kept)
+            .await?
+            .into_iter()
+            .map(|(key, at)| Old::Version(key, at))
+            .collect();
+
+        let kept = survivors.map_or_else(|| kept.clone(), |survivors| runs_in(survivors, &kept));
+        for mut part in copy.parts(self.led.id, &kept).map_err(|error| corrupt(copy.base_offset, &error.to_string()))? {
+            if !has_times {
+                let found = self.led.group.released_before(part.base_offset, &part.batch, *released_ms).await;
+                // Only retention removes the row of a readable message.
+                *released_ms =
+                    found.map_err(|error| ApiError::from_read(error, &self.led.label()))?.unwrap_or(*released_ms);
+                part.released_ms = *released_ms;
+            }
+            if is_planted(Bug::SlicesRenumbered) && kept.len() == 1 {
+                part.base_offset = offsets.start;
+            }
+            if is_planted(Bug::AppendTimeReplaced) {
+                part.appended_ms = self.rewrite.purpose.time_ms;
+            }
+            parts.push(Old::Batch(part, true));
+        }
+
+        parts.sort_by_key(Old::offset);
+        Ok(parts)
     }
 
     /// The streams whose last event is among the `offsets` of a batch, and isn't `kept`. A store has no such versions.

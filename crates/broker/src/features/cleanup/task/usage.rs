@@ -83,11 +83,10 @@ impl LedPartition<'_> {
             let retained = machine.retained();
             (machine.first_offset(), retained.end, retained.appended_bytes, retained.sizes())
         });
-        let (needed, unsearched) = Default::default();
         Usage {
             present: self.group.kept_set(start..end),
-            needed,
-            unsearched,
+            needed: OffsetSet::default(),
+            unsearched: OffsetSet::default(),
             searched_end: end,
             segments,
             end,

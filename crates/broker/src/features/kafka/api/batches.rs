@@ -1,5 +1,7 @@
 //! Checks the batches of Kafka producers.
 
+use std::ops::RangeInclusive;
+
 use quorate_model::batch::kafka::{self, Accepted, KafkaBatch, KafkaRecord, ProduceRules, Refused};
 use quorate_model::limits::MESSAGE_BYTES_CAP;
 use quorate_model::meta::kafka_settings::KafkaSettings;
@@ -52,18 +54,8 @@ impl Session {
             }
         };
         pace_decompression(batch.header()).await;
-        if let Some((allowed, (least, most))) =
-            settings.allowed_timestamps(self.now_ms().cast_signed()).zip(timestamps_ms)
-            && let Some(ms) = [least, most].into_iter().find(|ms| !allowed.contains(ms))
-        {
-            let expected =
-                format!("{} to {}, by the topic's message.timestamp settings", allowed.start(), allowed.end());
-            let outside =
-                positions(records, |record| record.timestamp_ms != -1 && !allowed.contains(&record.timestamp_ms));
-            return Err(
-                ApiError::invalid(Reason::InvalidArgument, "timestamp", &ms, &expected).with_positions(&outside)
-            );
-        }
+        check_timestamps(records, timestamps_ms, settings.allowed_timestamps(self.now_ms().cast_signed()))?;
+
         let cluster = &self.cluster;
         let topic = partition.id.topic;
         if topic.is_keyed() && batch.kafka_header().is_some_and(|header| header.is_transactional) {
@@ -76,6 +68,20 @@ impl Session {
         }
         Ok(batch)
     }
+}
+
+/// Refuses a batch with a timestamp that its topic doesn't allow. `timestamps_ms` has the batch's lowest and highest.
+fn check_timestamps(
+    batch: &[u8],
+    timestamps_ms: Option<(i64, i64)>,
+    allowed: Option<RangeInclusive<i64>>,
+) -> Result<(), ApiError> {
+    let Some((allowed, (least, most))) = allowed.zip(timestamps_ms) else { return Ok(()) };
+    let Some(ms) = [least, most].into_iter().find(|ms| !allowed.contains(ms)) else { return Ok(()) };
+
+    let expected = format!("{} to {}, by the topic's message.timestamp settings", allowed.start(), allowed.end());
+    let outside = positions(batch, |record| record.timestamp_ms != -1 && !allowed.contains(&record.timestamp_ms));
+    Err(ApiError::invalid(Reason::InvalidArgument, "timestamp", &ms, &expected).with_positions(&outside))
 }
 
 /// The positions of the faulty records of a checked batch. Without them, a client blames all records (KIP-467).

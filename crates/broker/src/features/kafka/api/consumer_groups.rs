@@ -193,8 +193,8 @@ impl Session {
         query: Query,
         deadline: Deadline,
     ) -> Result<QueryGroupsResponse, ApiError> {
-        let node = (&*self.cluster, &self.broker.kafka.coordinators);
-        consumer_groups::query(node, partition, &query, Routing::Forward, deadline).await
+        let coordinators = &self.broker.kafka.coordinators;
+        consumer_groups::query(&self.cluster, coordinators, partition, &query, Routing::Forward, deadline).await
     }
 
     /// The first `count` names after `after` that a coordinator has and the caller may see.

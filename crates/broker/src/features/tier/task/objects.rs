@@ -103,15 +103,20 @@ impl TierPass<'_> {
             tokio::task::yield_now().await;
         }
         let (object, absent) = writer.upload(next).await?;
-        // The object's gaps are compared with the log, because a missing record would be lost on all replicas.
-        let mut gaps = absent.iter().map(|gap| (group.first_kept(gap.start.max(self.log_start())), gap.end));
-        if let Some((offset, _)) = gaps.find(|(kept, end)| kept < end) {
-            return Err(
-                ApiError::internal(format!("object {} lacks the record at offset {offset}", object.name)).into()
-            );
-        }
+        self.check_gaps(object.name, &absent)?;
         manifest.insert(object, absent);
         Ok(next)
+    }
+
+    /// Fails if the log has a readable record at one of the offsets that are `absent` from a new object. That record
+    /// would be lost on all replicas once the log is purged.
+    fn check_gaps(&self, name: ObjectName, absent: &[Range<Offset>]) -> Result<(), ApiError> {
+        let group = self.led.group;
+        let mut gaps = absent.iter().map(|gap| (group.first_kept(gap.start.max(self.log_start())), gap.end));
+        match gaps.find(|(kept, end)| kept < end) {
+            Some((offset, _)) => Err(ApiError::internal(format!("object {name} lacks the record at offset {offset}"))),
+            None => Ok(()),
+        }
     }
 
     /// The records of a batch within `offsets` that are neither deleted nor aborted.

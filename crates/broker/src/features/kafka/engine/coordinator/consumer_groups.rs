@@ -37,7 +37,8 @@ const OFFSET_BYTES: usize = 32;
 
 /// Runs a query at the leader of a coordinator partition, after a read barrier.
 pub(crate) async fn query(
-    (cluster, coordinators): (&Cluster, &Arc<Coordinators>),
+    cluster: &Cluster,
+    coordinators: &Arc<Coordinators>,
     partition: &Partition,
     query: &Query,
     routing: Routing,

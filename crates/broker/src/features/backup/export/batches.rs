@@ -1,0 +1,201 @@
+//! Reads a page of a partition's batches for an export, in a form that the caller's version can import.
+
+use std::ops::Range;
+
+use quorate_consensus::Piece;
+use quorate_model::limits::{BATCH_RECORDS_MAX, IMPORT_BATCHES_MAX, IMPORT_BYTES};
+use quorate_model::partition::block::Block;
+use quorate_model::partition::gaps;
+use quorate_model::partition::kafka_transactions::placeholder;
+use quorate_model::{Offset, PartitionMachine, Reason, RecordBatch};
+use quorate_proto::v1::{ExportPartitionRequest, ExportedBatch};
+use quorate_storage::StoredBatch;
+
+use super::Exporter;
+use crate::platform::error::ApiError;
+use crate::platform::yielding::pace_decompression;
+use crate::routing::batch_parts::{self, corrupt};
+
+/// Bytes read in one step. A page of small batches is full long before [`IMPORT_BYTES`].
+const STEP_BYTES: u64 = 64 << 10;
+
+/// The batches of one response.
+#[derive(Default)]
+struct Page {
+    batches: Vec<ExportedBatch>,
+    bytes: usize,
+}
+
+impl Page {
+    fn push(&mut self, batch: ExportedBatch) {
+        self.bytes += batch.batch.len() + batch.publishers.len() + batch.block.len();
+        self.batches.push(batch);
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes >= IMPORT_BYTES || self.batches.len() >= IMPORT_BATCHES_MAX
+    }
+}
+
+impl Exporter {
+    /// Reads the batches, blocks and gaps from an offset on, until the page is full or the log ends.
+    pub(super) async fn batches(
+        &self,
+        mut from: Offset,
+        request: ExportPartitionRequest,
+    ) -> Result<Vec<ExportedBatch>, ApiError> {
+        let mut page = Page::default();
+        let mut released_ms = request.released_ms;
+        while !page.is_full() {
+            let piece = self.group.read_piece(from, STEP_BYTES).await;
+            let (step, end) = match piece.map_err(|error| ApiError::from_read(error, &self.label))? {
+                Piece::Block(block) if request.reads_blocks => {
+                    let end = block.summary.offsets.end;
+                    page.push(ExportedBatch { released_ms, ..self.exported_block(block, from)? });
+                    from = end;
+                    continue;
+                }
+                Piece::Block(block) => {
+                    let batches = block.batches().map_err(|error| corrupt(from, &error.to_string()))?;
+                    let rest = batches.iter().filter(|copy| copy.offsets().end > from);
+                    (rest.map(StoredBatch::from).collect(), block.summary.offsets.end)
+                }
+                Piece::Gap(gap) => (Vec::new(), gap.end),
+                Piece::Batches(mut step) => {
+                    // Readers go further if DeleteRecords has passed the start of an open transaction.
+                    let stable = self.group.look(PartitionMachine::stable_offset).unwrap_or_default();
+                    step.retain(|stored| request.uncommitted || stored.end_offset() <= stable);
+                    let Some(end) = step.last().map(StoredBatch::end_offset) else { break };
+                    (step, end)
+                }
+            };
+            for stored in self.without_aborted(step, from).await? {
+                self.add_gap(&mut page, from..stored.base_offset, released_ms, request.reads_gaps)?;
+                released_ms = self.released_before(&stored, released_ms).await?;
+                let first = std::mem::replace(&mut from, stored.end_offset());
+                for part in self.readable(stored, first, request.reads_kafka_batches).await? {
+                    if page.is_full() {
+                        return Ok(page.batches);
+                    }
+                    let StoredBatch { base_offset, batch, appended_ms, .. } = part;
+                    let base_offset = base_offset.get();
+                    let (batch, publishers) = RecordBatch::split_stored(batch);
+                    let times = ExportedBatch { appended_ms, released_ms, ..ExportedBatch::default() };
+                    page.push(ExportedBatch { base_offset, batch, publishers, ..times });
+                }
+            }
+            self.add_gap(&mut page, from..end, released_ms, request.reads_gaps)?;
+            from = end;
+        }
+        Ok(page.batches)
+    }
+
+    /// The part of a block from an offset on.
+    fn exported_block(&self, mut block: Block, from: Offset) -> Result<ExportedBatch, ApiError> {
+        let Range { start, end } = block.summary.offsets;
+        if start < from {
+            let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
+            let batches = block.batches().map_err(|error| corrupt(from, &error.to_string()))?;
+            block = Block::of(partition, from..end, &batches, &block.versions)?;
+        }
+        let base_offset = from.get();
+        let block_offsets = end.get() - from.get();
+        Ok(ExportedBatch { base_offset, block_offsets, block: block.encode(), ..ExportedBatch::default() })
+    }
+
+    /// Adds a gap to a page. A caller that doesn't read gaps gets placeholders, until the page is full.
+    fn add_gap(&self, page: &mut Page, gap: Range<Offset>, released_ms: u64, reads_gaps: bool) -> Result<(), ApiError> {
+        if gap.is_empty() || page.is_full() {
+            return Ok(());
+        }
+        let start = gap.start.get();
+        let end = gap.end.get();
+        let at = |base_offset| ExportedBatch { base_offset, released_ms, ..ExportedBatch::default() };
+        if reads_gaps {
+            page.push(ExportedBatch { gap_offsets: end - start, ..at(start) });
+            return Ok(());
+        }
+        let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
+        let build =
+            |count| gaps::placeholder::batch(partition, "export".to_owned(), count).map(|it| it.bytes().clone());
+        let first = build(end - start)?;
+        for base_offset in (start..end).step_by(BATCH_RECORDS_MAX) {
+            let count = end - base_offset;
+            let batch = if count >= BATCH_RECORDS_MAX as u64 { first.clone() } else { build(count)? };
+            page.push(ExportedBatch { batch, ..at(base_offset) });
+            if page.is_full() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Converts a Kafka batch to batches of version 1, unless the caller `reads_kafka`. So a copy can end in a Kafka
+    /// batch, and the next page must begin exactly at `from`.
+    async fn readable(
+        &self,
+        stored: StoredBatch,
+        from: Offset,
+        reads_kafka: bool,
+    ) -> Result<Vec<StoredBatch>, ApiError> {
+        if !RecordBatch::holds_kafka(&stored.batch) || (reads_kafka && from <= stored.base_offset) {
+            return Ok(vec![stored]);
+        }
+        pace_decompression(RecordBatch::trusted(stored.batch.clone())?.header()).await;
+        let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
+        let mut rest = stored;
+        if from > rest.base_offset {
+            let slices = batch_parts::slices(&rest, partition, std::slice::from_ref(&(from..rest.end_offset())))?;
+            rest = slices.into_iter().next().ok_or_else(ApiError::unexpected_reply)?;
+        }
+        if reads_kafka { Ok(vec![rest]) } else { batch_parts::native(&rest, partition) }
+    }
+
+    /// Replaces aborted batches by placeholders, and drops those of them that end before `from`.
+    async fn without_aborted(&self, step: Vec<StoredBatch>, from: Offset) -> Result<Vec<StoredBatch>, ApiError> {
+        let mut batches = Vec::with_capacity(step.len());
+        for stored in step {
+            let end = stored.end_offset();
+            let appended_ms = stored.appended_ms;
+            // A rewrite that has finished since the read has forgotten the aborted ranges.
+            let is_aborted = self.group.is_aborted(Offset::new(end.get() - 1));
+            if !is_aborted && self.group.count_present(&(stored.base_offset..end)) > 0 {
+                batches.push(stored);
+                continue;
+            }
+            let looked = self.group.look(|machine| (machine.partition(), machine.log_start()));
+            let (partition, start) = looked.ok_or_else(ApiError::unexpected_reply)?;
+            // Before the log start, committed records can no longer be distinguished from aborted ones.
+            if end <= start {
+                return Err(ApiError::out_of_range(&self.label, stored.base_offset, start, start));
+            }
+            for (base_offset, batch) in placeholder::batches(partition, stored.base_offset..end)? {
+                let count = batch.header().count;
+                let batch = batch.bytes().clone();
+                let stored = StoredBatch { base_offset, count, batch, appended_ms };
+                batches.extend((stored.end_offset() > from).then_some(stored));
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(batches)
+    }
+
+    /// As [`RaftGroup::released_before`].
+    async fn released_before(&self, stored: &StoredBatch, at_least_ms: u64) -> Result<u64, ApiError> {
+        let base = stored.base_offset;
+        let batch = RecordBatch::trusted(stored.batch.clone())?;
+        let found = self.group.released_before(base, &batch, at_least_ms).await;
+        let start = self.group.look(PartitionMachine::log_start).unwrap_or_default();
+        match found.map_err(|error| ApiError::from_read(error, &self.label))? {
+            Some(released_ms) => Ok(released_ms),
+            // Retention or a rewrite has just removed the row. The caller asks again.
+            None if base < start || self.group.count_present(&(base..stored.end_offset())) < stored.count.into() => {
+                Err(ApiError::out_of_range(&self.label, base, start, start))
+            }
+            None => {
+                let expected = "that of the batch before, or less";
+                Err(ApiError::invalid(Reason::InvalidArgument, "released_ms", &at_least_ms, expected))
+            }
+        }
+    }
+}
