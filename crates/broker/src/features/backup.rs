@@ -64,11 +64,14 @@ impl Session {
             level_5,
             later,
         } = map.supplement();
-        // A copy without owners would resume what a revoked permission has stopped.
+
+        // A subscription is stopped if its owner has lost a permission. A caller that doesn't read owners would run it
+        // again in the copy, so the export shows it as paused.
         for stopped in map.subscriptions.values().filter(|it| !request.reads_owners && map.any_revoked(it).is_some()) {
             Arc::make_mut(delivery_controls.entry(stopped.id).or_default()).paused = true;
         }
         let hidden_push_secrets = self.hide_push_secrets(&map, &mut delivery_controls, !request.reads_passwords);
+
         let cluster_map = if request.with_access && !request.reads_passwords {
             map.without_passwords().encode_for_export(true)
         } else {
@@ -116,6 +119,7 @@ impl Session {
             let ca_awaits_rotation = self.import_authority(authority, key, deadline).await?;
             return Ok(v1::ImportMetadataResponse { ca_awaits_rotation });
         }
+
         if let MetaCommand::Access(AccessCommand { change, .. }) = &command
             && is_restorable(change)
         {
@@ -123,6 +127,7 @@ impl Session {
             self.change_access(change.clone(), deadline).await?;
             return Ok(v1::ImportMetadataResponse::default());
         }
+
         let MetaCommand::Import(import) = command else {
             return Err(ApiError::new(Reason::InvalidArgument, "command: expected one about an import")
                 .with("field", &"command"));
@@ -130,6 +135,7 @@ impl Session {
         if let ImportCommand::Begin { topic, .. } = &*import {
             TopicName::parse(topic.name.as_str())?;
         }
+
         let import = match *import {
             ImportCommand::Change(topic, ImportChange::Controls(name, controls)) => {
                 let map = self.cluster.fresh_map(deadline).await;
@@ -144,12 +150,13 @@ impl Session {
             }
             import => import,
         };
+
         self.change(&MetaCommand::Import(Box::new(import)), deadline).await?;
         Ok(v1::ImportMetadataResponse::default())
     }
 
-    /// Turns a request's new start into a gap. The source of a queue has freed jobs, but the copy's positions still
-    /// need its older ones.
+    /// Turns a request's new log start into a gap, so that the copy keeps its log. The source of a queue has freed jobs
+    /// that the copy never got, but the copy's positions still need the older jobs that it has.
     async fn keep_log(&self, request: &mut v1::ImportPartitionRequest, deadline: Deadline) -> Result<(), ApiError> {
         let Some(start) = request.start_offset else { return Ok(()) };
         let offsets = v1::ExportPartitionRequest { group_id: request.group_id, ..Default::default() };
@@ -163,7 +170,8 @@ impl Session {
         Ok(())
     }
 
-    /// Proposes all commands at once. If one fails, the later ones find a gap and change nothing.
+    /// Proposes all commands of the request at once. If one fails, the later commands don't continue the log at its
+    /// end, and so change nothing.
     async fn handle_import_partition(
         &self,
         mut request: v1::ImportPartitionRequest,
@@ -178,6 +186,7 @@ impl Session {
                 format!("topic {} isn't being imported", partition.topic),
             ));
         }
+
         let _permit = self.reserve(prost::Message::encoded_len(&request))?;
         let is_synced = map.imports.get(&partition.id.topic).is_some_and(|import| import.synced_ms > 0);
         if is_synced && map.cleanup(partition.id.topic).is_queue && !is_planted(Bug::MirrorDropsCopy) {
@@ -185,6 +194,7 @@ impl Session {
         }
         let commands = commands::of(request, partition.id, cluster.env.wall_clock_ms(), &map)?;
         let counts: Vec<u64> = commands.iter().map(count_imported).collect();
+
         let failed = |error| cluster.route_error(error, &partition, Routing::Forward);
         let applied = async {
             let mut pending = Vec::with_capacity(commands.len());
@@ -197,6 +207,7 @@ impl Session {
                         .map_err(failed)?,
                 );
             }
+
             let mut refused = false;
             for (reply, count) in pending.into_iter().zip(counts) {
                 match cluster.router.outcome(partition.group, reply).await.map_err(failed)? {

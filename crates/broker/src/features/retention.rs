@@ -1,4 +1,4 @@
-//! Removes what has expired: old messages, idle producers, and the state of deleted subscriptions.
+//! Removes old messages, idle producers, and the state of deleted subscriptions.
 
 pub(crate) mod idle_producers;
 pub(crate) mod subscription_cleanup;

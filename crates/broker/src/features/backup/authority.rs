@@ -14,7 +14,7 @@ use crate::routing::map::own_maps;
 use crate::session::Session;
 
 impl Session {
-    /// Returns the authority that signs in `map`, with its private key.
+    /// Returns the certificate authority that signs the nodes' certificates according to `map`, with its private key.
     pub(super) async fn export_authority(
         &self,
         map: &ClusterMap,
@@ -26,7 +26,7 @@ impl Session {
             let text = "with_ca: the cluster has no certificate authority, because it was never observed or closed";
             return Err(ApiError::new(Reason::InvalidArgument, text).with("field", &"with_ca"));
         }
-        // A map that came from another node has no keys.
+        // Only the map of this node's own metadata replica has the private keys. A map from another node lacks them.
         let key = own_maps(&self.cluster).and_then(|maps| {
             let own = maps.borrow();
             own.authority_keys.first().filter(|_| own.access.certificates.authority == *certificate).cloned()
@@ -41,7 +41,8 @@ impl Session {
         Ok(v1::CertificateAuthority { certificate: certificate.clone().into(), key: key.der().to_vec().into() })
     }
 
-    /// Makes an authority the cluster's first one, or else the next one of a rotation. Returns whether it is the next.
+    /// Makes an authority the cluster's first, or announces it as the next authority of a rotation if the cluster has
+    /// another. Returns whether it awaits that rotation.
     pub(super) async fn import_authority(
         &self,
         certificate: &[u8],
@@ -72,7 +73,8 @@ impl Session {
         Err(ApiError::new(Reason::AuthorityNotReady, text))
     }
 
-    /// Applies in every access mode, because the authority stays when the cluster is closed.
+    /// Fails unless the caller is an administrator. This applies in every access mode, because an authority that was
+    /// copied from an open cluster is still valid once the cluster is closed.
     fn check_administrator(&self, map: &ClusterMap) -> Result<(), ApiError> {
         if self.caller.identities(map).iter().any(|caller| map.access.is_administrator(caller)) {
             return Ok(());
@@ -83,7 +85,8 @@ impl Session {
     }
 }
 
-/// Whether nodes would accept the certificates that `key` signs. Otherwise they could no longer reach each other.
+/// Whether the key belongs to the certificate, and both have the form of a cluster's own authority. With any other
+/// authority, the nodes would refuse each other's certificates.
 fn is_authority(certificate: &[u8], key: &PrivateKey) -> bool {
     let (Ok(key), Ok((model, _))) = (KeyPair::try_from(&PrivatePkcs8KeyDer::from(key.der())), new_authority()) else {
         return false;

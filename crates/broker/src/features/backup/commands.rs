@@ -16,6 +16,7 @@ use quorate_proto::v1;
 use super::malformed;
 use crate::platform::error::ApiError;
 
+/// Checks a request, and returns the commands to propose, in their order.
 pub(super) fn of(
     mut request: v1::ImportPartitionRequest,
     partition: PartitionId,
@@ -118,7 +119,8 @@ fn add_positions(commands: &mut Vec<PartitionCommand>, encoded: &[u8], map: &Clu
     Ok(())
 }
 
-/// While a node has an older version, no publishers are stored.
+/// Checks an exported batch, block or gap, and returns the command that imports it. While a node has a version that
+/// doesn't know publishers, the batch is stored without them.
 fn of_batch(
     exported: v1::ExportedBatch,
     partition: PartitionId,
@@ -135,6 +137,7 @@ fn of_batch(
         block,
         block_offsets,
     } = exported;
+
     if !block.is_empty() {
         let block = Block::decode(&block).map_err(|error| malformed("block", &error))?;
         let Range { start, end } = block.summary.offsets;
@@ -149,6 +152,7 @@ fn of_batch(
             block.checked(partition).map_err(|why| ApiError::new(Reason::CorruptBatch, format!("block: {why}")))?;
         return Ok(PartitionCommand::ImportStep(ImportStep::Block { time_ms, block }));
     }
+
     let end = Offset::new(base_offset.saturating_add(gap_offsets));
     let base_offset = Offset::new(base_offset);
     if gap_offsets > 0 {
@@ -157,9 +161,11 @@ fn of_batch(
         }
         return Ok(PartitionCommand::ImportStep(ImportStep::Gap(base_offset..end)));
     }
+
     let publishers = if map.writable_level() >= PUBLISHERS_LEVEL { &publishers[..] } else { &[] };
     let batch = RecordBatch::decode(batch, partition)?.with_publishers(publishers)?;
-    // The topic's own limit may have been higher when the batch was published.
+    // The records are checked against the highest limit of any topic, because the topic's own limit may have been
+    // higher when the batch was published.
     batch.check_records(MESSAGE_BYTES_CAP)?;
     // An older replica would show the placeholders of aborted records as empty messages.
     if map.writable_level() < KAFKA_LEVEL
@@ -167,6 +173,7 @@ fn of_batch(
     {
         return Err(ApiError::not_yet_supported(KAFKA_LEVEL, map));
     }
+
     if map.writable_level() >= GAPS_LEVEL && gaps::placeholder::gap_name(&batch, appended_ms).is_some() {
         let batch = Payload(batch.bytes().clone());
         return Ok(PartitionCommand::ImportStep(ImportStep::Placeholders { time_ms, base_offset, batch }));

@@ -29,8 +29,8 @@ use crate::session::Session;
 /// How long an export waits for outbox entries and dead letters to be sent. Any that remain may be restored twice.
 const SENDING_TIME: Duration = Duration::from_secs(2);
 
-/// For how long a queue holds messages for a copy: after it has read positions, a page, and the last page. A mirror
-/// asks again within a second.
+/// For how long a queue keeps messages for a backup or a mirror, after it has read the positions, a page of batches,
+/// and the last page. The last hold is short, because a mirror asks again within a second.
 const POSITIONS_HOLD: Duration = Duration::from_secs(600);
 const PAGE_HOLD: Duration = Duration::from_secs(60);
 const END_HOLD: Duration = Duration::from_secs(10);
@@ -49,7 +49,8 @@ pub(crate) async fn export(
     if let Some(connection) = session.connection.as_ref().filter(|_| request.copy_id == 0) {
         request.copy_id = session.cluster.node.get().rotate_right(16) ^ connection.number();
     }
-    // Only the node that the caller has reached knows who the caller is.
+    // This is noted before the request is forwarded, because only the node that the caller has reached knows who the
+    // caller is.
     if request.positions && !request.reads_jobs && !session.caller.is_system {
         note_older_caller(session, partition.id.topic);
     }
@@ -70,7 +71,8 @@ pub(crate) async fn export(
     Ok(page)
 }
 
-/// Makes `diagnose` name a caller whose copy of a queue lacks the record of handled jobs.
+/// Notes a caller of an older version that copies a queue, so that `diagnose` can name it. Its copy lacks the record of
+/// handled jobs.
 fn note_older_caller(session: &Session, topic: TopicId) {
     let map = session.cluster.map.current();
     if map.writable_level() < JOBS_LEVEL || !map.cleanup(topic).is_queue {
@@ -120,8 +122,8 @@ fn open_transactions(machine: &PartitionMachine) -> Vec<ExportedRange> {
     ranges.map(|it| ExportedRange { start_offset: it.start.get(), end_offset: it.end.get() }).collect()
 }
 
-/// The end of the running or the last compaction, and of the last one whose verification has begun. A verification
-/// notices only the deletions from before it.
+/// Returns the end of the running or else the last compaction, and the end of the last compaction whose verification
+/// has begun. A verification notices only the deletions from before its beginning.
 fn compaction_ends(machine: &PartitionMachine) -> (u64, u64) {
     let rewrites = machine.rewrites();
     let running = rewrites.running.as_ref().filter(|it| it.purpose.compacts && !machine.is_being_replaced());
@@ -133,7 +135,8 @@ fn compaction_ends(machine: &PartitionMachine) -> (u64, u64) {
 fn first_unsettled(machine: &PartitionMachine, map: &ClusterMap) -> Option<Offset> {
     let id = machine.partition();
     let log_start = machine.log_start();
-    // The position of a message with a priority or a delay says nothing about its offset.
+    // Messages with a priority or a delay are settled in another order than that of their offsets. With any of them,
+    // only the log start is safe.
     let has_lanes = machine.lanes().end_offsets().values().any(|end| *end > log_start);
     let firsts = map.subscriptions_of(id.topic).iter().map(|it| match machine.subscriptions().get(it.id) {
         _ if has_lanes => log_start,
@@ -182,14 +185,15 @@ impl Exporter {
         }
         page.is_queue = cleanup.is_queue;
         if map.partition(group).is_some_and(|(id, _)| map.rewrite_requests(id.topic, group).erasure == 0) {
-            // The partition is newer than the last erasure.
+            // The partition was created after the last erasure, so it has nothing that this erasure covers.
             page.erasure = map.erasure().number;
         }
         page.time_ms = session.cluster.env.wall_clock_ms();
 
         if request.positions {
-            // An incremental copy needs no batches to miss deletions. A released mirror leaves out a topic whose
-            // positions it can't get, but would wait with all topics for one whose batches are refused.
+            // An incremental copy can miss deletions even if it reads no batches, so the positions are refused too. A
+            // released mirror then leaves out just this topic. If only the batches were refused, all its topics would
+            // wait.
             self.check_rewrites(Offset::new(u64::MAX), request)?;
             let needed = status.needed_offset(&self.group);
             self.hold(session, request, cleanup, needed, POSITIONS_HOLD);
@@ -231,7 +235,8 @@ impl Exporter {
         if !request.reads_blocks {
             let holds = &session.cluster.cleanup.holds;
             let group = self.group.id();
-            // A command of 0.2.0 doesn't say whether it continues a first copy, or an earlier run.
+            // A backup or mirror command of 0.2.0 doesn't say which compacted offset it has seen, nor whether it
+            // continues a first copy or an earlier run. So the leader remembers that offset from page to page.
             let is_first = from <= page.log_start_offset;
             let seen = holds.seen_compacted(group, Offset::new(from)).unwrap_or_default();
             request.seen_compacted_offset = if is_first { page.compacted_offset } else { seen.get() };
@@ -254,7 +259,8 @@ impl Exporter {
         }
     }
 
-    /// Refuses a caller whose copy would keep deleted data or lack keys. Returns the compacted offset.
+    /// Refuses a caller whose copy would be wrong after a rewrite: it would keep erased data, or miss tombstones that a
+    /// compaction has removed. Returns the compacted offset.
     fn check_rewrites(&self, from: Offset, request: ExportPartitionRequest) -> Result<Offset, ApiError> {
         let looked = self.group.look(|machine| {
             let rewrites = machine.rewrites();
@@ -271,6 +277,8 @@ impl Exporter {
         Ok(compacted)
     }
 
+    /// Encodes the partition's positions and pending transactions. Waits briefly until its outbox entries and dead
+    /// letters are sent.
     async fn positions(
         &self,
         session: &Session,
@@ -294,12 +302,14 @@ impl Exporter {
         while self.group.look(|now| !now.is_importing() && positions.drop_sent(now)) == Some(true) && !until.expired() {
             tokio::time::sleep(OUTGOING_CONFIRM_PAUSE).await;
         }
+
         if !with_jobs {
             positions.take_jobs();
         }
         if !(with_jobs && request.reads_schedule_details) {
             positions.schedule_details.clear();
         }
+
         let encoded = positions.encode();
         if encoded.len() > POSITIONS_BYTES_MAX {
             let label = &self.label;

@@ -34,8 +34,9 @@ impl Session {
         map.exports_push_secrets() || self.may(Permission::SubscriptionsUpdate, subscription.as_str())
     }
 
-    /// Removes the secrets that the caller doesn't get, and returns the names of their subscriptions.
-    /// `is_older_command`: the caller is of a release before 0.3.0, and doesn't know that secrets can be hidden.
+    /// Removes the push secrets that the caller may not export, and returns the names of their subscriptions.
+    /// `is_older_command` is whether the caller is of a release before 0.3.0, and so doesn't know that secrets can be
+    /// hidden.
     pub(super) fn hide_push_secrets(
         &self,
         map: &ClusterMap,
@@ -44,7 +45,8 @@ impl Session {
     ) -> Vec<String> {
         let mut hidden = Vec::new();
         for info in map.subscriptions.values() {
-            // An older mirror repeats its import until the copy looks like what it sees at the source.
+            // An older mirror repeats its import until the copy looks like the source. If the source hides a secret
+            // from that mirror, the copy must hide its own too.
             let is_unseen = is_older_command && map.has_unseen_push_secret(info);
             let controls = all.get_mut(&info.id).filter(|_| is_unseen || !self.exports_push_secret(map, &info.name));
             if controls.is_some_and(|controls| Arc::make_mut(controls).hide_push_secrets()) {
@@ -63,8 +65,9 @@ impl Session {
         hidden
     }
 
-    /// The change that imports a subscription's controls. It keeps the copy's secrets if the mirror can't: because its
-    /// key doesn't get them here, or because it is of a release before 0.3.0.
+    /// Returns the change that imports a subscription's controls. If the controls have a hidden secret, the copy's
+    /// present secret is kept for a mirror that can't keep it itself: because it may not export the secret here, or is
+    /// of a release before 0.3.0.
     pub(super) fn keeping_push_secrets(
         &self,
         map: &ClusterMap,

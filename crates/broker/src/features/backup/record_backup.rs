@@ -40,7 +40,7 @@ impl Session {
                 change: None,
             };
             match self.cluster.change(&MetaCommand::Catalog(Box::new(command)), deadline).await {
-                // Another backup has ended meanwhile.
+                // Another backup has changed the document meanwhile, so the loop reads it again.
                 Err(error) if error.reason() == Reason::EtagMismatch && !deadline.expired() => {}
                 outcome => return outcome.map(|_| v1::RecordBackupResponse {}),
             }

@@ -13,10 +13,11 @@ use super::commands::require_level;
 use super::malformed;
 use crate::platform::error::ApiError;
 
-/// The most deleted ranges of a source: its own, those that it has freed last, and those that it has imported.
+/// The most deleted ranges in the step that finishes a replacement. A source sends its present ranges, those that its
+/// last rewrite has freed, and those that it has imported itself.
 const RANGES_MAX: usize = 4 * DELETED_RANGES_MAX;
 
-/// The replacement that is running.
+/// Describes the running replacement of the log, if there is one.
 pub(super) fn status(machine: &PartitionMachine) -> Option<v1::Replacement> {
     let rewrite = machine.rewrites().running.as_ref().filter(|_| machine.is_being_replaced())?;
     Some(v1::Replacement {
@@ -27,6 +28,7 @@ pub(super) fn status(machine: &PartitionMachine) -> Option<v1::Replacement> {
     })
 }
 
+/// Checks a step of a replacement, and returns the commands to propose, in their order.
 pub(super) fn commands(
     v1::ReplacementStep { generation, step }: v1::ReplacementStep,
     partition: PartitionId,
@@ -37,6 +39,7 @@ pub(super) fn commands(
     let too_many = |field, count: usize, limit: usize| {
         Err(ApiError::invalid(Reason::InvalidArgument, field, &count, &format!("at most {limit}")))
     };
+
     let abort = RewriteKindStep::AbortForReplacement { generation };
     let steps = match step.ok_or_else(|| ApiError::missing("replacement.step"))? {
         Step::Begin(_) => vec![abort, RewriteKindStep::BeginReplacement { time_ms }],
@@ -68,5 +71,6 @@ pub(super) fn commands(
             })]
         }
     };
+
     Ok(steps.into_iter().map(|step| PartitionCommand::Cleanup(CleanupStep::Kind(step))).collect())
 }

@@ -1,6 +1,7 @@
-//! Settles the cancelled and skipped messages in exported positions, so that no older command's copy delivers them.
+//! Marks the cancelled and skipped messages as settled in exported positions. Backup and mirror commands from before
+//! 0.4.0 don't know these kinds, so their copies would deliver such messages.
 //!
-//! Every caller gets these intervals, because a `restore` from before 0.4.0 also reads the backups of newer commands.
+//! This is done for every caller, because a `restore` from before 0.4.0 also reads the backups of newer commands.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +14,12 @@ use quorate_model::sabotage::{Bug, is_planted};
 use crate::platform::deadline::Deadline;
 use crate::platform::limits::DEPTH_ROWS_AT_ONCE;
 
-/// The most rows of delayed messages that an export reads, if the caller's own copy depends on the result.
+/// The most index rows of delayed messages that an export reads for an older caller, whose own copy depends on the
+/// result.
 const OLDER_CALLER_ROWS_MAX: usize = 2_000_000;
 
-/// The most such rows for a caller that sets `reads_jobs`. Only an older `restore` needs the result then, whereas a
-/// mirror repeats the search with every sync.
+/// The most index rows for a caller that sets `reads_jobs`. It is lower, because only an older `restore` needs the
+/// result then, and a mirror repeats the search with every sync.
 const ROWS_MAX: usize = 50_000;
 
 /// A read counts as at least this many rows, which limits the number of reads.
@@ -77,7 +79,8 @@ impl Search<'_> {
         }
     }
 
-    /// `None` if no rows or no time are left, or the read fails. The Raft group logs and handles a failure.
+    /// Reads the next positions of a lane. Returns `None` if the search has reached its limit on rows or time, or if
+    /// the read fails. The Raft group logs and handles a failure.
     async fn read(&mut self, lane: Lane, from: LanePosition) -> Option<Vec<LanePosition>> {
         if self.rows_left == 0 || self.until.expired() {
             return None;

@@ -55,7 +55,8 @@ impl Blobs {
         self.settings.as_ref().ok_or_else(|| ApiError::new(Reason::Unsupported, text))
     }
 
-    /// The objects of a cluster. A cluster writes only its own.
+    /// The objects of a cluster in this node's store. Several clusters may share a store, and each writes only its own
+    /// objects.
     pub(crate) fn area(&self, cluster: ClusterId) -> Result<Area, ApiError> {
         let BlobSettings { store, keys, .. } = self.settings()?;
         Ok(Area::new(Store::new(Content::Blobs, Arc::clone(store), keys.clone(), Arc::clone(&self.metrics)), cluster))

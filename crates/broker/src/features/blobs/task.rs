@@ -33,16 +33,16 @@ struct Cleanup<'a> {
     session: &'a Session,
     grace: Duration,
     references: BTreeMap<PartitionId, References>,
-    /// Since when each blob has been unused, with this fingerprint.
+    /// For each unused blob, its fingerprint, and since when it has been unused and unchanged.
     unused: BTreeMap<BlobId, (Fingerprint, Instant)>,
-    /// Those that were unused in the first pass after the last erasure.
+    /// The blobs that were unused in the first pass after the last erasure, and aren't deleted yet.
     left_by_erasure: BTreeSet<BlobId>,
-    /// Whether this is that pass.
+    /// Whether the present pass is the first after an erasure, so that it must read all logs from their start.
     follows_erasure: bool,
 }
 
 impl Session {
-    /// Cleans up the blob store for as long as the node runs. Returns at once if the node has none.
+    /// Cleans up the blob store for as long as the node runs. Returns at once if the node has no store.
     #[must_use]
     pub fn clean_up_blobs(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
@@ -84,7 +84,8 @@ impl Cleanup<'_> {
     async fn run(mut self, interval: Duration) {
         let cluster = &self.session.cluster;
         let mut searched = 0;
-        // The search follows the erasure's compactions.
+        // This is the last erasure that the node has finished. Only then have its compactions removed the messages that
+        // name blobs.
         let erased = || cluster.cleanup.erasure(&cluster.map.current()).erased;
         let erased_before = cluster.router.groups().storage().load_erasure().await.unwrap_or(0);
         loop {
@@ -101,7 +102,8 @@ impl Cleanup<'_> {
                 }
                 self.left_by_erasure.retain(|id| self.unused.contains_key(id));
             }
-            // An erasure doesn't wait for a store that fails, but must not be reported as complete.
+            // An erasure doesn't wait for a blob store that fails. But it must not be reported as complete, so at least
+            // one blob counts as left.
             let left = self.left_by_erasure.len().max((searched < erasure).into());
             *cluster.cleanup.blob_search.lock() = Some((erasure, left as u64));
             let next = Instant::now() + if result.is_ok() { interval } else { interval.min(RETRY_INTERVAL_MAX / 2) };
@@ -116,7 +118,8 @@ impl Cleanup<'_> {
         let Some(cluster_id) = cluster.map.current().id else { return Ok(()) };
         let area = cluster.blobs.area(cluster_id)?;
         let begun = Instant::now();
-        // The index is listed first: a blob has its objects before it has an index entry.
+        // The index is listed first. A blob has its objects before it has an index entry, so an entry whose blob the
+        // later inventory lacks can be deleted.
         let index = area.index().await?;
         let mut inventory = area.inventory().await?;
         self.session.report_stored(&inventory);
@@ -147,7 +150,8 @@ impl Cleanup<'_> {
     /// Finds the blobs that kept messages name.
     async fn find_used(&mut self, area: &Area, inventory: &Inventory) -> Result<BTreeSet<BlobId>, ApiError> {
         let cluster = &self.session.cluster;
-        // The map is newer than the lists, so a topic or a node that it lacks is gone.
+        // The store is listed before the newest map is fetched, so a listed topic or node that the map lacks has been
+        // removed.
         let mut topics = area.registered().await?;
         let markers = area.update_markers(cluster.node).await?;
         let map = cluster.newest_map(Deadline::after(REQUEST_TIME_MAX)).await;
@@ -163,7 +167,8 @@ impl Cleanup<'_> {
         if !knows_pending {
             self.check_transactions(&map, &topics).await?;
         }
-        // Before the logs are read, because a message moves from its transaction into a log.
+        // The pending transactions are searched before the logs. A message moves from its transaction into a log, so
+        // the other order could miss it in both.
         let tokens = self.unused.keys().filter(|_| knows_pending).map(|id| id.token);
         let pending = named_blobs::find(cluster, &map, &tokens.collect::<Vec<_>>()).await?;
 
@@ -180,8 +185,9 @@ impl Cleanup<'_> {
         Ok(used)
     }
 
-    /// Fails if a half message or an outbox entry for one of the topics could outlast the grace period. Below feature
-    /// level 4, nodes can't be asked which blobs those name.
+    /// Fails if a half message or an outbox entry for one of the topics could stay pending for longer than the grace
+    /// period. Its blob would seem unused, because below feature level 4, nodes can't be asked which blobs such
+    /// messages name.
     async fn check_transactions(&self, map: &ClusterMap, topics: &BTreeSet<TopicId>) -> Result<(), ApiError> {
         let request = v1::ListTransactionsRequest::default();
         let listed = pending::list(&self.session.cluster, request, Deadline::after(REQUEST_TIME_MAX)).await?;
@@ -197,7 +203,8 @@ impl Cleanup<'_> {
             let topic = partition.rsplit_once('/').and_then(|(name, _)| map.topic(name));
             topic.is_some_and(|topic| topics.contains(&topic.id))
         };
-        // The list has the oldest transactions, and the first destinations of each.
+        // The list has only the oldest transactions, and only the first destinations of each. Where it is cut off, a
+        // transaction is assumed to name blobs.
         let may_name_blobs = |it: &v1::PendingTransaction| {
             listed.omitted > 0 || it.to.len() >= PENDING_DESTINATIONS_LISTED || it.to.iter().any(has_blobs)
         };

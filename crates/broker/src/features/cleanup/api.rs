@@ -39,7 +39,7 @@ impl Session {
         let cleanup = Some(CleanupChange { compacts: Some(true), compacts_now: true, ..CleanupChange::default() });
         let update = TopicCommand::Update(TopicChange::new(TopicName::parse(&request.name)?));
         self.change(&update.with_options(TopicOptions { cleanup, ..TopicOptions::default() }), deadline).await?;
-        // The leaders must report the request to a caller who waits for it.
+        // A caller may poll the partitions' status next, so every leader must know the request before the response.
         self.cluster.wait_for_all_maps(deadline).await;
         Ok(v1::CompactTopicResponse {})
     }
@@ -62,7 +62,7 @@ impl Session {
             CleanupCommand::EraseOnce { time_ms, every_ms, request: xxh3_64(id.as_bytes()) }
         };
         self.change(&MetaCommand::Cleanup(Box::new(command)), deadline).await?;
-        // An older map would name an erasure that is complete already.
+        // The response needs the newest map. An older map would have the number of an earlier, completed erasure.
         let map = self.cluster.newest_map(deadline).await.ok_or_else(|| self.cluster.no_metadata_leader())?;
         Ok(v1::EraseClusterResponse { number: map.erasure().number })
     }
@@ -87,8 +87,8 @@ impl Session {
         })
     }
 
-    /// A partition's status without the name of a subscription or snapshot that the caller may not see. The owner of
-    /// the topic sees all.
+    /// Removes the name of the blocking subscription or snapshot from a partition's status, if the caller may not see
+    /// that name. A caller who may delete the topic sees every name.
     pub(crate) fn visible_cleanup(&self, topic: &str, mut status: v1::CleanupStatus) -> v1::CleanupStatus {
         if !self.may(Permission::SubscriptionsGet, &status.blocker) && !self.may(Permission::TopicsDelete, topic) {
             status.blocker.clear();

@@ -1,4 +1,4 @@
-//! [`CleanupStatus`]: what this node's tasks for queues, rewrites and erasure are doing, for status and metrics.
+//! [`CleanupStatus`]: the progress of this node's tasks for queues, rewrites and erasure, for status and metrics.
 
 pub(crate) mod holds;
 
@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 use crate::features::tier::engine::status::TierStatuses;
 
-/// For how long after their announcement removed messages are reported: about a week after their removal.
+/// For how long the status reports removed unhandled messages, counted from their announcement. They are removed a day
+/// after it by default, so the report lasts about a week.
 const REMOVED_REPORTED_MS: u64 = 8 * UNHANDLED_MS;
 
 /// The reason why a rewrite waits, or why a queue keeps its oldest message.
@@ -43,26 +44,30 @@ pub(crate) enum Blocker {
     Failure(String),
 }
 
-/// The work of a partition's leader.
+/// The progress of the cleanup in one partition that this node leads.
 #[derive(Clone, Default)]
 pub(crate) struct Work {
     /// The step of the rewrite that this node is copying, and its percentage.
     pub(crate) step: Option<(&'static str, u32)>,
+    /// The present blocker, and since when it has applied.
     blocked: Option<(Blocker, Instant)>,
     /// The last error of the rewrite, and since when its attempts have failed.
     failure: Option<(String, Instant)>,
+    /// The settled offset in the last period: no subscription or snapshot needs a message before it.
     pub(crate) settled: Option<Offset>,
-    /// The oldest message that stays, with the partition's numbers of seeks and subscriptions at that time.
+    /// The oldest message that stays, with the partition's numbers of seeks and of subscriptions when it was found. The
+    /// offset is outdated once either number has changed.
     pub(crate) needed: Option<(Offset, u64, usize)>,
     pub(crate) oldest: OldestJob,
     /// The bytes of unneeded messages that stay behind the oldest needed one, because the topic allows no rewrite.
     pub(crate) held_bytes: u64,
+    /// The messages that don't count towards the queue's limits.
     pub(crate) exempt: Exempt,
     /// Whether the record of handled messages is beyond its size limit, in a queue that keeps its unhandled jobs.
     pub(crate) is_record_full: bool,
 }
 
-/// Why the message at the settled offset isn't acknowledged.
+/// Facts about the message at the settled offset, which tell an operator why nobody has acknowledged it.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct OldestJob {
     /// The message's delivery time, or 0 if it has no delay. `None`: the message hasn't been read yet.
@@ -77,9 +82,11 @@ pub(crate) struct CleanupStatus {
     /// The cleanup work of each partition that this node leads, and that has any.
     work: Mutex<BTreeMap<GroupId, Work>>,
     erasure: Mutex<v1::NodeErasure>,
-    /// The replicas in which the last erasure has left replaced messages.
+    /// The number of this node's replicas in which the last erasure couldn't compact, and so has left replaced
+    /// messages.
     pub(crate) uncompacted_replicas: AtomicU64,
-    /// At the node that cleans up the blob store: the last erasure that it has searched for, and the blobs that stay.
+    /// Set only at the node that cleans up the blob store. It has the number of the last erasure after which that node
+    /// has searched for unused blobs, and the number of those blobs that aren't deleted yet.
     pub(crate) blob_search: Mutex<Option<(u64, u64)>>,
     pub(crate) holds: holds::ExportHolds,
     pub(crate) tiers: TierStatuses,
@@ -116,7 +123,8 @@ impl Blocker {
 }
 
 impl Work {
-    /// The limits of a queue, given what counts towards them.
+    /// The limits at which the partition refuses publishers. While its record of handled messages is full, the present
+    /// number of counted messages is the limit, so that the record doesn't grow further.
     fn limits(&self, map: &ClusterMap, topic: &TopicState) -> QueueLimits {
         let mut limits = queue_limits(map, topic);
         if self.is_record_full && map.cleanup(topic.id).is_queue {
@@ -125,12 +133,13 @@ impl Work {
         if limits == QueueLimits::default() { limits } else { QueueLimits { exempt: self.exempt, ..limits } }
     }
 
-    /// Records how an attempt to rewrite the log has ended; `None`: without a failure.
+    /// Records the error of an attempt to rewrite the log. `None` clears the last error.
     pub(crate) fn fail(&mut self, error: Option<&str>) {
         let since = self.failure.take().map_or_else(Instant::now, |(_, since)| since);
         self.failure = error.map(|error| (error.to_owned(), since));
     }
 
+    /// Sets the present blocker. Its time restarts only if it differs from the last blocker.
     pub(crate) fn block(&mut self, blocker: Option<Blocker>) {
         if self.blocked.as_ref().map(|(present, _)| present) != blocker.as_ref() {
             self.blocked = blocker.map(|blocker| (blocker, Instant::now()));
@@ -175,7 +184,7 @@ impl CleanupStatus {
         change(self.lock().entry(group).or_default());
     }
 
-    /// Gives a replica the limits of its queue.
+    /// Tells a Raft group at which limits its queue refuses publishers. Other topics get no limits.
     pub(crate) fn set_queue_limits(&self, group: &RaftGroup, map: &ClusterMap) {
         let topic = map.partition(group.id()).and_then(|(id, _)| map.topic_by_id(id.topic));
         let limits =
@@ -183,7 +192,8 @@ impl CleanupStatus {
         group.set_queue_limits(topic.filter(|it| map.cleanup(it.id).is_queue).map(limits).unwrap_or_default());
     }
 
-    /// An offset before which the present positions of a partition need no message.
+    /// An offset before which no subscription of the partition needs a message. It is the log start if there was a
+    /// seek, or a change in the number of subscriptions, since the cleanup last looked.
     pub(crate) fn needed_offset(&self, group: &RaftGroup) -> Offset {
         let needed = self.lock().get(&group.id()).and_then(|work| work.needed);
         let offset = group.look(|machine| {
@@ -194,6 +204,7 @@ impl CleanupStatus {
         offset.unwrap_or_default()
     }
 
+    /// Forgets expired holds, and the progress of each partition that isn't needed and isn't being copied.
     pub(crate) fn retain(&self, is_needed: impl Fn(GroupId) -> bool) {
         self.holds.expire();
         self.lock().retain(|group, work| work.step.is_some() || is_needed(*group));
@@ -209,12 +220,15 @@ impl CleanupStatus {
         let full = work.limits(map, topic).reached(&group.progress().borrow(), 1).is_some();
         let Work { step, blocked, failure, settled, oldest, held_bytes, .. } = work;
         let is_rewriting = group.look(|machine| machine.rewrites().running.is_some())?;
+
+        // A failure of the running rewrite is shown instead of any other blocker.
         let failure = failure.filter(|_| is_rewriting).map(|(error, since)| (Blocker::Failure(error), since));
         let blocked = failure.or(blocked);
         let (blocked_by, blocker, mut why) = blocked.as_ref().map(|(it, _)| it.described()).unwrap_or_default();
         if matches!(blocked, Some((Blocker::Subscription(_), _))) && (1..=now_ms).contains(&oldest.expires_ms) {
             why += " that has expired: without retention.expire_without_subscriber, only a subscriber skips it";
         }
+
         let tier = self.tiers.of(group, map.local_retention(topic.id).is_some());
         let status = group.look(|machine: &PartitionMachine| {
             let rewrites = machine.rewrites();
@@ -242,6 +256,7 @@ impl CleanupStatus {
                 held_bytes,
             }
         })?;
+
         (is_compacted
             || cleanup.acknowledged_ms.is_some()
             || status.requested
@@ -251,7 +266,7 @@ impl CleanupStatus {
         .then_some(status)
     }
 
-    /// How far this node is with the last erasure.
+    /// This node's progress with the last erasure, including its search for unused blobs.
     pub(crate) fn erasure(&self, map: &ClusterMap) -> v1::NodeErasure {
         let search = *self.blob_search.lock();
         v1::NodeErasure {

@@ -25,9 +25,9 @@ use crate::routing::cluster::Cluster;
 use crate::routing::status::status_of;
 
 const POLL: Duration = Duration::from_millis(500);
-/// The pause after a failed attempt. Each reads all files.
+/// The pause after a failed attempt to replace the node's files. It is long, because each attempt reads all files.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// The time between two counts of what a finished erasure has left.
+/// The time between two counts of the partitions that a finished erasure has left uncompacted.
 const COUNT_PERIOD: Duration = Duration::from_secs(5);
 /// The most partitions that a status names.
 const NAMED_MAX: usize = 20;
@@ -51,6 +51,7 @@ pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
     });
 }
 
+/// At the metadata leader, starts a new erasure if the cluster's interval has passed since the last erasure.
 async fn start_regular(cluster: &Cluster) -> Result<(), ApiError> {
     let Erasure { number, time_ms: last_ms, every_ms, .. } = cluster.map.current().erasure();
     let time_ms = cluster.env.wall_clock_ms();
@@ -62,6 +63,7 @@ async fn start_regular(cluster: &Cluster) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// One pass of the node's task: continues an unfinished erasure, and publishes the node's status.
 async fn erase(cluster: &Cluster, eraser: &mut Eraser) -> Next {
     if !eraser.is_loaded {
         let erased = cluster.router.groups().storage().load_erasure().await.unwrap_or(0);
@@ -73,7 +75,7 @@ async fn erase(cluster: &Cluster, eraser: &mut Eraser) -> Next {
     let number = map.erasure().number;
     let pause = if number > eraser.status.erased { pursue(cluster, map, eraser).await } else { POLL };
 
-    // Replicas open after a restart, and move.
+    // The count is repeated, because replicas open only some time after a restart, and move between nodes.
     if eraser.status.erased == number && eraser.counted_at.is_none_or(|at| at.elapsed() >= COUNT_PERIOD) {
         eraser.status.uncompacted_partitions = uncompacted(cluster, number);
         eraser.counted_at = Some(Instant::now());
@@ -86,7 +88,8 @@ async fn erase(cluster: &Cluster, eraser: &mut Eraser) -> Next {
 async fn pursue(cluster: &Cluster, map: Arc<ClusterMap>, eraser: &mut Eraser) -> Duration {
     let Eraser { status, pursued, .. } = eraser;
     let newest = map.erasure().number;
-    // Newer requests must not keep the node from finishing an older one.
+    // The node finishes the erasure that it has begun before it takes a newer request. Otherwise frequent requests
+    // could keep it from ever finishing.
     let (map, metadata) = pursued.get_or_insert_with(|| (map, MetadataErasure::new(newest)));
     let number = map.erasure().number;
     let map = Arc::clone(map);
@@ -123,10 +126,13 @@ async fn pursue(cluster: &Cluster, map: Arc<ClusterMap>, eraser: &mut Eraser) ->
     POLL
 }
 
-/// Why this node's log may still hold a message that the last erasure in `requested` covers.
+/// Checks whether this node's replicas may still hold a message that the last erasure in `requested` covers. Returns
+/// the reason as a text for the status, or `None` if the replicas are ready.
 async fn unprepared(cluster: &Cluster, requested: &ClusterMap) -> Option<String> {
     let groups = cluster.router.groups();
     let map = cluster.map.current();
+
+    // Each replica of a partition must have been rewritten, and have purged its old log.
     let mut behind = map.replicas_on(cluster.node).filter_map(|local| {
         let id = map.partition(local.state.group)?.0;
         let number = requested.rewrite_requests(id.topic, local.state.group).erasure;
@@ -146,9 +152,12 @@ async fn unprepared(cluster: &Cluster, requested: &ClusterMap) -> Option<String>
         };
         return Some(format!("waits for the rewrite of {first}{others}; `quorate topic get` shows its progress"));
     }
+
     if !groups.storage().diverged_copies().is_empty() {
         return Some("keeps a diverged copy, which an operator must delete first".to_owned());
     }
+
+    // The storage must have no replica left that the cluster map has removed from this node.
     let placed: BTreeSet<_> = map.replicas_on(cluster.node).map(|local| local.replica).collect();
     let is_obsolete = |replica: ReplicaId, group: Option<GroupId>| {
         if group == Some(GroupId::METADATA) {
@@ -181,9 +190,9 @@ fn uncompacted(cluster: &Cluster, erasure: u64) -> Vec<String> {
     names.take(NAMED_MAX).collect()
 }
 
-/// Why the node can't replace its files yet, although its replicas are ready.
+/// The reason why the node can't replace its files yet, although its own replicas are ready; `None` if it can.
 async fn obstacle(cluster: &Cluster, requested: &ClusterMap) -> Option<String> {
-    // Until another node has purged its logs, a move could bring their deleted messages here.
+    // Until every other node has purged its logs, the move of a replica could bring their deleted messages here.
     let map = cluster.map.current();
     let number = requested.erasure().number;
     let others = map.nodes.keys().filter(|node| **node != cluster.node && cluster.is_up(**node));
@@ -194,10 +203,12 @@ async fn obstacle(cluster: &Cluster, requested: &ClusterMap) -> Option<String> {
     if let Some(node) = join_all(behind.collect::<Vec<_>>()).await.into_iter().flatten().next() {
         return Some(format!("waits for the rewrites of node {node}"));
     }
+
     if let Err(error) = crate::features::tier::task::deleted::erase(cluster).await {
         return Some(format!("waits to delete the objects of deleted topics: {}", error.message()));
     }
-    // The old blob files are deleted only when all of their entries have moved.
+
+    // RocksDB deletes its old files only when all of their entries have moved to new files, so it needs space for both.
     let gauges = cluster.router.groups().storage().metrics().engine;
     let is_table = |name: &str| name.ends_with("live-blob-file-size") || name.ends_with("total-sst-files-size");
     let needed: u64 = gauges.iter().filter(|(name, _)| is_table(name)).map(|(_, bytes)| bytes).sum();

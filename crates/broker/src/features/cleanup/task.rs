@@ -63,7 +63,7 @@ struct Cleaner {
     /// The partitions that are ready to be copied. The first is being copied.
     ready: Mutex<VecDeque<RaftGroup>>,
     has_ready: Notify,
-    /// Whether one of the partitions behind the first is a queue that needs space.
+    /// Whether a rewrite that frees a queue waits in `ready`. The running rewrite then pauses less.
     has_waiting_queue: AtomicBool,
     /// The state of each partition that this node leads, and that has cleanup work.
     states: Mutex<BTreeMap<GroupId, CleanupState>>,
@@ -73,14 +73,18 @@ struct Cleaner {
 #[derive(Clone, Default)]
 struct CleanupState {
     term: u64,
+    /// The search for the oldest needed message with a delay.
     needed: Option<Needed>,
+    /// The search for all needed messages with a priority or a delay.
     lanes: Option<LaneSearch>,
+    /// For each subscription with a filter, the search for the unread messages that the filter doesn't match.
     unwanted: BTreeMap<SubscriptionId, Unwanted>,
     confirmation: Option<Confirmation>,
     deleted_search: Option<Box<DeletedSearch>>,
     error_search: Option<ErrorSearch>,
     recently_unfinished: RecentlyUnfinished,
-    /// The subscription that marks the redriven dead letters. It is no consumer, so its deletion abandons no job.
+    /// The subscription in which redrives mark the dead letters that they have sent again. It is no consumer, so its
+    /// deletion abandons no job.
     redrive_marks: Option<SubscriptionId>,
     /// When the leader last began a rewrite that frees a queue.
     freed: Option<Instant>,
@@ -94,9 +98,11 @@ struct CleanupState {
     urgent_since: Option<Instant>,
     /// Whether the leader has aborted a compaction for an erasure or a deletion, so that the next rewrite does none.
     skips_compaction: bool,
-    /// The generation and the cursor of a replacement, and since when they are unchanged.
+    /// The generation and the cursor of the rewrite by which an importer replaces the log, and since when both are
+    /// unchanged.
     replaced: Option<((u64, Offset), Instant)>,
-    /// The bytes of copies for which a disk had no space.
+    /// The size of the copies that the last attempt at a rewrite would have written, if a disk lacked the space for
+    /// them.
     lacks_bytes: Option<u64>,
 }
 
@@ -116,11 +122,13 @@ pub(crate) fn start(tasks: &Background, dispatch: &Arc<Dispatch>, bytes_per_seco
 }
 
 impl Cleaner {
+    /// One pass over the partitions: updates the limits of queues, and visits each led partition that has cleanup work.
     async fn schedule(&self) -> Result<(), ApiError> {
         if self.cluster.router.groups().level() < CLEANUP_LEVEL {
             return Ok(());
         }
         let recording: BTreeSet<TopicId> = self.cluster.map.current().recording_topics().collect();
+
         let mut groups = self.cluster.router.groups().list();
         groups.retain(|group| {
             let Some(partition) = LedPartition::of(&self.cluster, group) else { return false };
@@ -128,9 +136,11 @@ impl Cleaner {
             group.leadership().is_self && (recording.contains(&partition.id.topic) || partition.has_work())
         });
         groups.sort_by_key(RaftGroup::id);
+
         let has_work = |id| groups.binary_search_by_key(&id, RaftGroup::id).is_ok();
         self.states.lock().retain(|id, _| has_work(*id));
         self.cluster.cleanup.retain(has_work);
+
         stream::iter(&groups)
             .for_each_concurrent(GROUPS_AT_ONCE, |group| Box::pin(self.visit(group, &recording)))
             .await;
@@ -143,6 +153,7 @@ impl Cleaner {
         let term = group.leadership().term;
         let known = self.states.lock().get(&group.id()).filter(|it| it.term == term).cloned();
         let mut state = known.unwrap_or(CleanupState { term, ..CleanupState::default() });
+
         let work = async {
             // The topic may have become a queue since `recording` was collected.
             led.keep_record(recording.contains(&led.id.topic) || led.map.starts_at_unhandled(led.id.topic)).await?;
@@ -160,13 +171,14 @@ impl Cleaner {
         };
         let limited = timeout(PARTITION_TIMEOUT, work).map(|it| it.unwrap_or_else(|_| Err(led.timed_out())));
         attempt(&led, 2 * PARTITION_TIMEOUT, Box::pin(limited)).await;
+
         let mut states = self.states.lock();
-        // The worker may have noted a lack of space meanwhile.
+        // The worker that copies may have set `lacks_bytes` during this visit, and that value must not be overwritten.
         let noted = states.get(&group.id()).filter(|it| it.term == term).and_then(|it| it.lacks_bytes);
         states.insert(group.id(), CleanupState { lacks_bytes: noted, ..state });
     }
 
-    /// Hands a partition to the worker. Returns a blocker if another comes first.
+    /// Queues a partition for the worker that copies. Returns a blocker if another partition comes first.
     fn enqueue(&self, group: &RaftGroup) -> Option<Blocker> {
         let frees = group.look(|machine| machine.jobs().freeing.is_some()) == Some(true);
         let mut ready = self.ready.lock();
@@ -179,6 +191,7 @@ impl Cleaner {
         (position > 0).then_some(Blocker::Turn)
     }
 
+    /// The node's worker for rewrites. It copies the ready partitions, one after another.
     async fn copy(&self) {
         loop {
             let Some(group) = self.ready.lock().front().cloned() else {
@@ -195,13 +208,14 @@ impl Cleaner {
             }
             self.cluster.cleanup.update(group.id(), |work| work.step = None);
             self.ready.lock().pop_front();
-            // A queue that still waits sets it again in the next period.
+            // If a queue still waits for its turn, `enqueue` sets the flag again in the next period.
             self.has_waiting_queue.store(false, Ordering::Relaxed);
         }
     }
 
-    /// Deletes the lane rows of removed messages after each rewrite, on every replica. `swept` has the generations for
-    /// which that is done.
+    /// After each rewrite, deletes the rows that removed messages have left in the index of priorities and delays.
+    /// Every replica does this by itself. `swept` has, for each replica, the generation of the last rewrite that was
+    /// swept.
     async fn sweep_lanes(&self, swept: &mut BTreeMap<GroupId, u64>) -> Result<(), ApiError> {
         let before = std::mem::take(swept);
         for group in self.cluster.router.groups().list() {

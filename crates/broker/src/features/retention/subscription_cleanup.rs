@@ -27,8 +27,8 @@ pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
     });
 }
 
-/// The deleted subscriptions that still have state in a partition. A queue's cleanup ends its own, because it must
-/// first find the jobs that they have left unfinished.
+/// The deleted subscriptions that still have state in a partition. In a queue, the cleanup task ends deleted
+/// subscriptions instead, because it must first find the jobs that they have left unfinished.
 fn deleted_subscriptions(partition: &LedPartition<'_>) -> Vec<SubscriptionId> {
     if partition.look(|machine| machine.abandoning(&partition.map).next().is_some()) {
         return Vec::new();

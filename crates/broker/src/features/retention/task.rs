@@ -23,13 +23,16 @@ pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
         period: RETENTION_PERIOD,
         level: 0,
         due: |partition| {
-            // Gaps, DeleteRecords and earlier versions delete without tracking. The trim follows in the next period.
+            // An erasure must know of deleted messages even after a trim, so the partition first starts to track its
+            // deletions. Gaps, DeleteRecords and earlier versions delete without that. The trim follows in the next
+            // period.
             if partition.cluster.router.groups().level() >= TRIMMED_DELETIONS_LEVEL
                 && partition.look(PartitionMachine::has_untracked_deletions)
             {
                 return vec![PartitionCommand::DeleteTracked { ranges: Vec::new() }];
             }
-            // A trim that keeps failing must not stop the closing.
+            // The tier's closing of a segment is a command of its own, so that a trim that keeps failing doesn't stop
+            // it.
             let mut commands = Vec::from_iter(closing_for_size(partition).into_iter().chain(due(partition)));
             commands.dedup();
             commands
@@ -52,7 +55,7 @@ fn due(partition: &LedPartition<'_>) -> Option<PartitionCommand> {
     // With a wrong clock, age-based retention could delete data too early.
     retention.age_ms = retention.age_ms.filter(|_| !env.is_time_uncertain());
     if partition.map.cleanup(partition.id.topic).is_queue {
-        // A queue's limits refuse publishers. `cleanup` frees what is settled.
+        // A queue's limits refuse publishers instead of removing messages. The cleanup task frees its settled messages.
         retention = Retention::UNLIMITED;
     }
     partition.group.retention_due(&retention, env.wall_clock_ms())
@@ -61,7 +64,8 @@ fn due(partition: &LedPartition<'_>) -> Option<PartitionCommand> {
 async fn propose(partition: &LedPartition<'_>, command: PartitionCommand) -> Result<(), ApiError> {
     if let PartitionCommand::TrimTo { offset } = command {
         if partition.topic.retention.messages.is_some() && partition.map.cleanup(partition.id.topic).compacts {
-            // Only the manifest says how many messages the tier has.
+            // A compacted log has gaps, and only the manifest says how many messages the tier has. So the trim is
+            // checked again once the manifest is loaded.
             let manifest = partition.group.records().manifest().await;
             manifest.map_err(|error| ApiError::from_read(error.into(), &partition.label()))?;
             if !matches!(due(partition), Some(PartitionCommand::TrimTo { offset: due }) if due >= offset) {
@@ -77,7 +81,8 @@ async fn propose(partition: &LedPartition<'_>, command: PartitionCommand) -> Res
     match partition.commit(trim.as_ref().unwrap_or(&command), RETENTION_PROPOSAL_TIME).await? {
         Reply::LogStart(offset) if matches!(command, PartitionCommand::TrimTo { .. }) => {
             info!(group = %partition.group.id(), log_start = %offset, "retention moved the log start");
-            // Under a high load a trim is due in every period, and the open segment would grow to the whole limit.
+            // Under a high load, a trim is due in every period, and takes precedence over the closing. The open segment
+            // would then grow to the whole limit.
             if let Some(closing @ PartitionCommand::CloseSegment) = due(partition) {
                 partition.commit(&closing, RETENTION_PROPOSAL_TIME).await?;
             }

@@ -1,4 +1,5 @@
-//! The objects that hold older messages (ADR 0100). The tier's `task` decides what is written and deleted.
+//! Reads and writes the objects that hold older messages (ADR 0100). The module `task` decides which objects are
+//! written and deleted.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -37,7 +38,8 @@ pub(crate) struct TierStore {
     key_file: Option<std::path::PathBuf>,
     requires_key: bool,
     metrics: Arc<Metrics>,
-    /// By partition, the last object that a reader found missing or changed. It may only have been replaced.
+    /// For each partition, the last object that a reader has failed to read. The partition's worker checks it soon. The
+    /// object needn't be damaged, because a newer manifest may have replaced it.
     suspects: Mutex<BTreeMap<GroupId, ObjectName>>,
 }
 

@@ -63,8 +63,9 @@ struct TierPass<'a> {
 /// The state of a worker between its passes.
 #[derive(Default)]
 struct WorkerState {
+    /// Whether the worker has passed a read barrier in its term.
     has_barrier: bool,
-    /// The number of absent ranges in the manifest when the partition's counts were last updated.
+    /// The number of the manifest's ranges without records when the partition last recomputed its counts of messages.
     absent_ranges: usize,
     checks: Checks,
 }
@@ -72,7 +73,7 @@ struct WorkerState {
 /// The reason why a step didn't finish.
 enum Unfinished {
     Blocked(TierBlocker),
-    /// The log or its leader has changed.
+    /// The log or its leader has changed during the step. The next pass starts over, without reporting a blocker.
     Interrupted(ApiError),
 }
 
@@ -127,7 +128,8 @@ impl Tiering {
             for group in self.cluster.router.groups().list() {
                 if self.with_tier(&group).is_some() && running.insert(group.id()) {
                     workers.push(async move {
-                        // A panic ends only this worker. The others must not be cancelled within a call of the store.
+                        // `attempt` catches a panic, so that it ends only this worker. The other workers must not be
+                        // cancelled within a call of the store.
                         attempt("", Duration::MAX, Box::pin(self.work(&group).map(Ok))).await;
                         group.id()
                     });
@@ -144,7 +146,8 @@ impl Tiering {
         (led.map.local_retention(led.id.topic).is_some() || led.look(|it| it.tier().is_used())).then_some(led)
     }
 
-    /// Runs until the term ends. A call of the store is never cancelled, because it could still create an object later.
+    /// Runs the passes of one partition until the leader's term ends. A call of the store is never cancelled, because a
+    /// cancelled upload could still create its object later.
     async fn work(&self, group: &RaftGroup) {
         let term = group.leadership().term;
         let mut worker = WorkerState::default();
@@ -155,6 +158,7 @@ impl Tiering {
                 Some((tier, cluster)) => TierPass { node: self, tier, cluster, led, term }.run(&mut worker).await,
                 None => without_store(&led).await,
             };
+
             let has_failed = matches!(
                 outcome,
                 Err(Unfinished::Blocked(
@@ -165,7 +169,8 @@ impl Tiering {
                 pauses.reset();
             }
             let pause = pauses.next_pause();
-            // A blocker has its own finding and alert.
+
+            // A blocker has its own finding and alert, so it isn't reported as a failure of the task.
             let blocker = match outcome {
                 Ok(()) => Ok(None),
                 Err(Unfinished::Blocked(blocker)) => Ok(Some(blocker)),
@@ -175,6 +180,7 @@ impl Tiering {
             if let Ok(blocker) = blocker {
                 self.cluster.cleanup.tiers.block(group.id(), blocker);
             }
+
             _ = tokio::time::timeout(pause, group.watch_leadership().wait_for(|now| now.term != term)).await;
         }
     }
@@ -197,11 +203,11 @@ async fn without_store(led: &LedPartition<'_>) -> Result<(), Unfinished> {
 impl TierPass<'_> {
     async fn run(&self, worker: &mut WorkerState) -> Result<(), Unfinished> {
         if !worker.has_barrier {
-            // A new leader may be incomplete until it has applied its log.
+            // A new leader's state may lack committed entries until it has passed a read barrier.
             self.led.read_barrier().await?;
             worker.has_barrier = true;
         }
-        // A damaged object may fail one of these steps, and must not stop the others.
+        // A damaged object may fail one of these steps, and must not stop the other steps.
         let cleaned = Box::pin(self.clean()).await;
         let moved = Box::pin(self.move_due(worker)).await;
         let maintained = Box::pin(self.maintain(worker)).await;
@@ -209,11 +215,13 @@ impl TierPass<'_> {
         cleaned.and(maintained).and(checked).and(moved)
     }
 
-    /// Keeps the manifest loaded and short, and the partition's counts right.
+    /// Loads the manifest, and has the partition recompute its counts of messages if the manifest's gaps have changed.
+    /// Keeps the manifest short, by dropping expired objects and merging small objects.
     async fn maintain(&self, worker: &mut WorkerState) -> Result<(), Unfinished> {
         let (version, manifest) = self.manifest().await?;
         if manifest.absent.len() != worker.absent_ranges {
-            // Counts are updated when an entry is applied. A trim to offset 0 changes nothing else.
+            // A partition recomputes its counts whenever it applies an entry. A trim to offset 0 is an entry that
+            // changes nothing else.
             let submitted = self.led.group.submit(PartitionCommand::TrimTo { offset: Offset::ZERO }.encode()).await;
             worker.absent_ranges = if submitted.is_ok() { manifest.absent.len() } else { usize::MAX };
         }
@@ -231,11 +239,13 @@ impl TierPass<'_> {
         self.led.look(quorate_model::PartitionMachine::log_start)
     }
 
-    /// The tier's version and its manifest. One whose objects have all expired isn't read: it may be lost.
+    /// The tier's version and its manifest. A manifest whose objects have all expired isn't read, because it may be
+    /// lost, and nothing needs it. An empty manifest is returned instead.
     async fn manifest(&self) -> Result<(u64, Arc<Manifest>), Unfinished> {
         let state = self.state();
         let records = self.led.group.records();
-        // Readers switch just after the state machine has.
+        // The log's readers switch to a new manifest a moment after the state machine has, so the versions are
+        // compared.
         let is_current = || records.tier_version() == state.version;
         let was_current = is_current();
         let read = if state.end() > self.log_start() { records.manifest().await } else { Ok(Arc::default()) };
@@ -251,7 +261,8 @@ impl TierPass<'_> {
         Unfinished::Interrupted(ApiError::no_leader(&self.led.label()))
     }
 
-    /// Fails in a later term: a snapshot may have replaced the log that was read.
+    /// Fails unless this node still leads in the pass's term. In a later term, a snapshot may have replaced the log
+    /// that was read.
     fn check_term(&self) -> Result<(), Unfinished> {
         let now = self.led.group.leadership();
         if now.is_self && now.term == self.term { Ok(()) } else { Err(self.interrupted()) }

@@ -16,7 +16,8 @@ use crate::platform::error::ApiError;
 use crate::platform::yielding::pace_decompression;
 use crate::routing::batch_parts::{self, corrupt};
 
-/// Bytes read in one step. A page of small batches is full long before [`IMPORT_BYTES`].
+/// The bytes of one read of the log. It is far below [`IMPORT_BYTES`], because a page of small batches reaches its
+/// limit on their number first.
 const STEP_BYTES: u64 = 64 << 10;
 
 /// The batches of one response.
@@ -62,13 +63,15 @@ impl Exporter {
                 }
                 Piece::Gap(gap) => (Vec::new(), gap.end),
                 Piece::Batches(mut step) => {
-                    // Readers go further if DeleteRecords has passed the start of an open transaction.
+                    // A read goes beyond the stable offset if DeleteRecords has moved the log start into an open
+                    // transaction, so the batches are cut off here.
                     let stable = self.group.look(PartitionMachine::stable_offset).unwrap_or_default();
                     step.retain(|stored| request.uncommitted || stored.end_offset() <= stable);
                     let Some(end) = step.last().map(StoredBatch::end_offset) else { break };
                     (step, end)
                 }
             };
+
             for stored in self.without_aborted(step, from).await? {
                 self.add_gap(&mut page, from..stored.base_offset, released_ms, request.reads_gaps)?;
                 released_ms = self.released_before(&stored, released_ms).await?;
@@ -84,6 +87,7 @@ impl Exporter {
                     page.push(ExportedBatch { base_offset, batch, publishers, ..times });
                 }
             }
+
             self.add_gap(&mut page, from..end, released_ms, request.reads_gaps)?;
             from = end;
         }
@@ -130,8 +134,8 @@ impl Exporter {
         Ok(())
     }
 
-    /// Converts a Kafka batch to batches of version 1, unless the caller `reads_kafka`. So a copy can end in a Kafka
-    /// batch, and the next page must begin exactly at `from`.
+    /// Converts a Kafka batch to batches of version 1, unless the caller `reads_kafka`. A page can end between the
+    /// converted batches, so the records before `from` are cut off: the next page must begin exactly there.
     async fn readable(
         &self,
         stored: StoredBatch,
@@ -151,7 +155,8 @@ impl Exporter {
         if reads_kafka { Ok(vec![rest]) } else { batch_parts::native(&rest, partition) }
     }
 
-    /// Replaces aborted batches by placeholders, and drops those of them that end before `from`.
+    /// Replaces the batches of aborted Kafka transactions by placeholders. Drops the placeholders that end before
+    /// `from`.
     async fn without_aborted(&self, step: Vec<StoredBatch>, from: Offset) -> Result<Vec<StoredBatch>, ApiError> {
         let mut batches = Vec::with_capacity(step.len());
         for stored in step {
@@ -180,7 +185,8 @@ impl Exporter {
         Ok(batches)
     }
 
-    /// As [`RaftGroup::released_before`].
+    /// Looks up a batch's `released_ms`, which an importer needs to give its delayed messages the same positions.
+    /// `at_least_ms` is that of the previous batch.
     async fn released_before(&self, stored: &StoredBatch, at_least_ms: u64) -> Result<u64, ApiError> {
         let base = stored.base_offset;
         let batch = RecordBatch::trusted(stored.batch.clone())?;
@@ -188,7 +194,7 @@ impl Exporter {
         let start = self.group.look(PartitionMachine::log_start).unwrap_or_default();
         match found.map_err(|error| ApiError::from_read(error, &self.label))? {
             Some(released_ms) => Ok(released_ms),
-            // Retention or a rewrite has just removed the row. The caller asks again.
+            // Retention or a rewrite has just removed the index row of a delayed message. The caller asks again.
             None if base < start || self.group.count_present(&(base..stored.end_offset())) < stored.count.into() => {
                 Err(ApiError::out_of_range(&self.label, base, start, start))
             }

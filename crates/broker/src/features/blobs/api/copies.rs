@@ -20,8 +20,8 @@ unary_operations! {
 }
 
 impl Session {
-    /// Finds a blob among this cluster's objects. Without a whole copy there, looks among those of the cluster that it
-    /// was uploaded to, which may use the same store.
+    /// Finds a blob among this cluster's objects. If it is missing or incomplete there, looks among the objects of the
+    /// cluster that it was first uploaded to, which may use the same store.
     pub(super) async fn find_blob(&self, id: BlobId, size: u64) -> Result<(BlobFile, Vec<Part>), ApiError> {
         let own = self.own_area(id)?;
         let original = self.cluster.blobs.area(id.cluster)?;
@@ -31,7 +31,8 @@ impl Session {
             found = find(original.file(id)).await;
         }
         if found.as_ref().is_err_and(is_missing) {
-            // The blob may be in the share that this node hasn't mounted.
+            // The blob may only seem missing, because this node hasn't mounted the network share. That gets its own
+            // error.
             self.check_shared(&own).await?;
         }
         found
@@ -75,7 +76,8 @@ impl Session {
         let importing = self.cluster.find(|map| map.is_importing(topic).then_some(())).await?;
         importing.ok_or_else(|| ApiError::new(Reason::ImportRefused, format!("topic {topic} isn't being imported")))?;
         let map = self.cluster.map.current();
-        // The clean-up of an older node would delete the copy, because messages name it by another cluster's id.
+        // The blob cleanup of an older node would take the imported blob for unused, because messages name it by
+        // another cluster's id.
         if map.writable_level() < BLOB_COPIES_LEVEL {
             return Err(ApiError::not_yet_supported(BLOB_COPIES_LEVEL, &map));
         }
@@ -108,7 +110,8 @@ fn blob_id(text: &str) -> Result<BlobId, ApiError> {
     BlobId::parse(text).ok_or_else(invalid)
 }
 
-/// Checks that a blob of `size` bytes has such a part. Returns whether it is the last.
+/// Checks that a blob of `size` bytes has a part with this number and this many bytes. Returns whether it is the last
+/// part.
 fn check_part(number: u64, bytes: u64, size: u64) -> Result<bool, ApiError> {
     let parts = size.div_ceil(PART_BYTES as u64);
     if number >= parts {

@@ -25,7 +25,8 @@ use crate::session::consuming::check_not_stopped;
 use crate::session::operations::streaming_operations;
 use crate::session::{Responses, Session};
 
-/// After this time the first response is sent without a chunk: a part may take a slow link longer than a request has.
+/// After this time, the first response is sent without a chunk. Over a slow link, reading a part from the store may
+/// take longer than the request's deadline allows.
 const FIRST_CHUNK_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// A download, with one part in memory.
@@ -61,6 +62,7 @@ impl Session {
         let blob = BlobReference::of(&record.attributes)
             .ok_or_else(|| ApiError::new(Reason::BlobNotFound, format!("message {id} has no blob")))?;
         let range = range_of(&request, blob.size)?;
+
         let transfer = self.cluster.blobs.begin_transfer(self.fairness_key().producer_scope())?;
         let (file, parts) = self.find_blob(blob.id, blob.size).await?;
         let mut end = 0;
@@ -69,6 +71,7 @@ impl Session {
             (end > range.start).then_some((end - part.bytes, part))
         });
         let parts = parts.collect::<Vec<_>>().into_iter();
+
         let cluster = Arc::clone(&self.cluster);
         let buffer = Bytes::new();
         let header = v1::ReadBlobResponse {
@@ -85,6 +88,8 @@ impl Session {
             download.cluster.accepting()?;
             Ok(Some((download.next().await?, download)))
         });
+
+        // The first response carries the first chunk too, if that arrives in time.
         let mut chunks = chunks.boxed();
         let first = match tokio::time::timeout(FIRST_CHUNK_WAIT, chunks.next()).await {
             Ok(Some(first)) => v1::ReadBlobResponse { chunk: first?.chunk, ..header },
@@ -94,7 +99,8 @@ impl Session {
         Ok(stream::iter([Ok(first)]).chain(chunks).boxed())
     }
 
-    /// Finds a message if the subscription delivers it. All other messages get the same error.
+    /// Finds a message that a subscription delivers. Every other message gets the error of a missing one, so that a
+    /// consumer learns nothing about it.
     async fn find_delivered(
         &self,
         subscription: &SubscriptionInfo,
@@ -116,7 +122,8 @@ impl Session {
         if is_delivered { Ok(record) } else { Err(missing) }
     }
 
-    /// Whether a seek has moved a subscription's start to or before a message. Only the partition's leader knows.
+    /// Whether a seek has moved a subscription's start to or before a message. Only the partition's leader knows that,
+    /// so this asks for the message's trace.
     async fn was_seeked_to(&self, subscription: &SubscriptionInfo, id: MessageId) -> Result<bool, ApiError> {
         let search = Some(prost_types::Duration { seconds: 0, nanos: 1_000_000 });
         let request = v1::TraceMessageRequest { message_id: id.to_string(), search };
@@ -140,11 +147,11 @@ async fn matches(
 }
 
 impl Download {
-    /// The next chunk; empty if the range is.
+    /// Returns the next chunk. It is empty only if no bytes remain to be sent.
     async fn next(&mut self) -> Result<v1::ReadBlobResponse, ApiError> {
         let offset = self.range.start;
         if self.buffer.is_empty() && !self.range.is_empty() {
-            // Frees the previous part first.
+            // An empty buffer still holds the memory of the previous part, which is freed before the next part is read.
             self.buffer = Bytes::new();
             let (start, part) = self.parts.next().ok_or_else(ApiError::unexpected_reply)?;
             self.buffer = self.read(&part).await?;

@@ -1,5 +1,5 @@
-//! [`References`]: the blobs that the kept messages of a partition name. Those of a large log are saved in the store,
-//! so that the next leader of the metadata group needn't read it from its start (ADR 0093).
+//! [`References`]: the blobs that the kept messages of a partition name. For a large log, the result is saved in the
+//! store, so that the next leader of the metadata group needn't read that log from its start (ADR 0093).
 
 use std::collections::BTreeMap;
 
@@ -20,13 +20,16 @@ use crate::platform::limits::REQUEST_TIME_MAX;
 use crate::platform::partition::Partition;
 use crate::session::Session;
 
-/// A log of up to this size is read from its start in every pass. A larger one is saved after so many new bytes.
+/// A log of up to this size is read from its start in every pass. The result for a larger log is saved whenever this
+/// many new bytes have been read.
 const SMALL_LOG_BYTES: u64 = 16 << 20;
 
-/// A larger log is read from its start after this many passes, if it has had deletions. Only that finds them.
+/// A larger log is read from its start after this many passes, if it has had deletions. Only such a read notices that a
+/// deleted message no longer names its blob.
 const PASSES_UNTIL_REREAD: u64 = 96;
 
-/// Beyond this many ids, those without a stored blob aren't remembered. Clients can make ids up.
+/// Beyond this many ids, an id is remembered only if its blob is stored. Clients can make ids up, and must not fill the
+/// memory with them.
 const IDS_MAX: usize = 100_000;
 
 /// The first byte of the saved form.
@@ -37,17 +40,19 @@ const FORMAT: u8 = 1;
 pub(in crate::features::blobs) struct References {
     /// The offset of the newest message that names each blob.
     newest: BTreeMap<BlobId, Offset>,
+    /// The offset at which the next pass continues to read.
     next: Offset,
     /// The base offset and the hash of the last batch. They show that a saved result is of this log.
     last_batch: (Offset, u64),
     /// The bytes read, and the passes, since the log was read from its start.
     bytes: u64,
     passes: u64,
-    /// The partition's number of deleted messages at that time.
+    /// The partition's number of deleted messages when the log was last read from its start.
     deleted: u64,
     /// The value of `bytes` in the saved result.
     saved_bytes: u64,
-    /// Whether an id was left out, whose blob may have been stored after the inventory was taken.
+    /// Whether an id was left out because of `IDS_MAX`. Its blob may have been stored after the store was listed, so
+    /// the next pass reads the log from its start.
     is_partial: bool,
     /// Whether the store has been searched for a saved result.
     is_loaded: bool,
@@ -71,8 +76,8 @@ impl References {
         self.newest.keys()
     }
 
-    /// Reads the messages that are new since the last call, and forgets those that retention has removed. After an
-    /// erasure, it reads all of them.
+    /// Reads the messages that are new since the last call, and forgets the blobs that only removed messages have
+    /// named. After an erasure, it reads the whole log again.
     pub(in crate::features::blobs) async fn update(
         &mut self,
         session: &Session,
@@ -84,6 +89,7 @@ impl References {
         if !self.is_loaded {
             *self = Self { is_loaded: true, ..Self::load(session, partition, area).await?.unwrap_or_default() };
         }
+
         // A message that waits behind an open Kafka transaction needs its blob, too.
         let fetch_from = |start| session.cluster.fetch_uncommitted(partition, start, deadline());
         let mut fetch = fetch_from(Start::Earliest).await?;
@@ -92,6 +98,7 @@ impl References {
         if is_erased || self.bytes <= SMALL_LOG_BYTES || self.is_outdated(deleted, fetch.start) || self.is_partial {
             *self = Self { deleted, is_loaded: true, ..Self::default() };
         }
+
         self.passes += 1;
         let log_start = fetch.start;
         self.newest.retain(|_, offset| *offset >= log_start);
@@ -101,6 +108,7 @@ impl References {
                 resumed => fetch = resumed?,
             }
         }
+
         let decoder = session.cluster.reads.decoder();
         loop {
             match next_of(&mut fetch, partition).await? {
@@ -124,9 +132,11 @@ impl References {
                 Fetched::End(_) => break,
             }
         }
+
         let may_save = session.cluster.map.current().writable_level() >= UPKEEP_LEVEL && !self.is_partial;
         if may_save && self.bytes - self.saved_bytes > SMALL_LOG_BYTES {
-            // A full store refuses this, and only a pass that succeeds frees space.
+            // A failure to save is only reported. A full store refuses the write, and only a pass that succeeds frees
+            // space there.
             let saved = area.save_references(partition.id, self.encode()).await;
             report(partition.label(), &saved);
             if saved.is_ok() {
@@ -136,7 +146,8 @@ impl References {
         Ok(())
     }
 
-    /// Whether it is time to look for deletions. Retention lowers their number, so it can hide new ones.
+    /// Whether the log should be read from its start, to notice deletions. Retention lowers the number of deleted
+    /// messages, so after a trim an unchanged number can hide new deletions.
     fn is_outdated(&self, deleted: u64, log_start: Offset) -> bool {
         self.passes >= PASSES_UNTIL_REREAD && (deleted != self.deleted || (deleted > 0 && log_start > Offset::ZERO))
     }
@@ -155,7 +166,8 @@ impl References {
         Ok(matches!(first, Fetched::Batch(stored) if fingerprint(&stored) == saved.last_batch).then_some(saved))
     }
 
-    /// [`FORMAT`], six numbers, the topic, token and offset of each blob, and a hash of all that. Big-endian.
+    /// Encodes the result for the store: [`FORMAT`], six numbers, the topic, token and offset of each blob, and a hash
+    /// of all that. Numbers are big-endian.
     fn encode(&self) -> Bytes {
         let mut bytes = vec![FORMAT];
         let (base, hash) = self.last_batch;
@@ -171,7 +183,7 @@ impl References {
         bytes.into()
     }
 
-    /// `None` for a damaged object or another format.
+    /// Decodes a saved result. Returns `None` for a damaged object or another format.
     fn decode(cluster: ClusterId, bytes: &[u8]) -> Option<Self> {
         let (content, hash) = bytes.split_last_chunk()?;
         let mut rest = content.strip_prefix(&[FORMAT]).filter(|_| xxh3_64(content) == u64::from_be_bytes(*hash))?;

@@ -17,7 +17,8 @@ use crate::session::Session;
 /// The time between two checks in the background.
 const CHECK_PERIOD: Duration = Duration::from_secs(60);
 
-/// How long a check waits for the markers of nodes that have just started, and how often it looks for them.
+/// How long a check waits for the markers of nodes that have just started, and how often it looks for them. Markers are
+/// the empty objects by which each node shows that it uses the store, and which keys it has.
 const MARKERS_WAIT: Duration = Duration::from_secs(2);
 const MARKERS_POLL: Duration = Duration::from_millis(250);
 
@@ -33,7 +34,7 @@ impl Session {
         });
     }
 
-    /// `has_markers` is whether an earlier pass has written this node's markers.
+    /// One pass of the task. `has_markers` is whether an earlier pass has written this node's markers.
     async fn check_blob_store(&self, has_markers: &mut bool) -> Next {
         if self.cluster.blobs.settings().is_err() {
             return Next::Never;

@@ -122,6 +122,7 @@ impl Upload {
     async fn receive(mut self: Box<Self>) -> Result<PublishBlobResponse, ApiError> {
         let session = self.announcement.session.clone();
         let mut declared = None;
+
         loop {
             let request = next(&session, &mut self.requests).await?;
             declared = sha256_of(&request)?.or(declared);
@@ -132,11 +133,14 @@ impl Upload {
                 let error = ApiError::invalid(Reason::InvalidArgument, "chunk", &value, &expected);
                 return Err(error.with("limit", &CHUNK_BYTES_MAX));
             }
+
             check_size(self.writer.size() + bytes as u64, self.max_bytes)?;
             self.meters.check_storage()?;
             self.meters.charge(Resource::In, bytes);
             session.cluster.metrics.blobs.received_bytes.inc_by(bytes as u64);
             self.writer.write(&request.chunk, session.now_ms()).await?;
+
+            // A quota slows the upload down, instead of failing it.
             while let Some(delay) = self.meters.delay(Resource::In) {
                 session.cluster.accepting()?;
                 tokio::time::sleep(delay).await;
@@ -145,11 +149,12 @@ impl Upload {
                 break;
             }
         }
+
         check_declared("size", self.size.as_ref(), &self.writer.size())?;
         check_declared("sha256", declared.as_ref(), &self.writer.sha256())?;
         let Self { announcement, writer, .. } = *self;
         let blob = writer.finish(session.now_ms()).await?;
-        // The share may have been unmounted during the upload.
+        // The store's network share may have been unmounted during the upload, so that only this node has the blob.
         session.check_shared(&session.cluster.blobs.area(blob.id.cluster)?).await?;
         announcement.publish(&blob).await
     }
@@ -173,7 +178,8 @@ impl Announcement {
     }
 }
 
-/// Waits for the next request. A stream that ends is an error, because a cancelled call looks the same.
+/// Waits for the next request. The end of the stream is an error, because it can't be told from a cancelled call. A
+/// complete upload ends with `finish` instead.
 async fn next(session: &Session, requests: &mut Responses<PublishBlobRequest>) -> Result<PublishBlobRequest, ApiError> {
     let arrived = session.cluster.draining.run_until_cancelled(tokio::time::timeout(STREAM_STALL, requests.try_next()));
     let stalled = |_| ApiError::expired_while(format!("nothing more of the blob arrived for {STREAM_STALL:?}"));

@@ -8,7 +8,8 @@
 //! CLUSTER/references/TOPIC.PARTITION       the blobs that a large log names up to an offset; only saves reading it
 //! ```
 //!
-//! The files include the cluster's copies of imported blobs. With a master key, SHA256 is a keyed hash of it.
+//! The files include the cluster's copies of imported blobs. With a master key, SHA256 is a keyed hash of the content's
+//! hash, so that a name doesn't reveal the content.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +26,7 @@ use crate::platform::settings::StoredObject;
 /// The objects of every blob, finished or not.
 pub(crate) type Inventory = BTreeMap<BlobId, Vec<StoredObject>>;
 
-/// An object that finds a blob by its content.
+/// An empty object whose name leads from the hash of a content to a blob with that content.
 pub(crate) struct IndexEntry {
     pub(crate) id: BlobId,
     size: u64,

@@ -7,8 +7,8 @@
 //! retired                          empty; no new message may name the blob
 //! ```
 //!
-//! A publisher may reuse a blob while the clean-up deletes it. Each writes its own object first, and then looks for the
-//! other's, so at least one of them backs off:
+//! A publisher may reuse a blob while the clean-up deletes it. Each of the two first writes its own object, and then
+//! looks for the other's object, so at least one of them backs off:
 //!
 //! ```text
 //! publisher                          clean-up
@@ -37,7 +37,7 @@ pub(crate) struct BlobFile {
     directory: String,
 }
 
-/// One object with content.
+/// An object with one part of a blob's content.
 pub(crate) struct Part {
     pub(crate) name: String,
     number: u64,
@@ -47,7 +47,7 @@ pub(crate) struct Part {
     pub(crate) bytes: u64,
 }
 
-/// Changes with every write to a blob, except its retirement.
+/// A summary of a blob's objects. It changes with every write to the blob, except the write of `retired`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Fingerprint {
     objects: usize,
@@ -84,7 +84,8 @@ impl BlobFile {
     /// Restarts the grace period. Returns whether a new message may name the blob.
     pub(crate) async fn renew(&self, size: u64) -> Result<bool, ApiError> {
         self.store.put(&self.name(RENEWED), Bytes::new()).await?;
-        // Not taken from the listing, which isn't atomic: it could show the parts, and miss `retired` a moment later.
+        // `retired` is read by itself, because a listing isn't atomic. It could show the parts just before the clean-up
+        // deletes them, and miss `retired`, which is deleted next.
         if self.store.get(&self.name(RETIRED)).await?.is_some() {
             return Ok(false);
         }
@@ -141,7 +142,7 @@ impl BlobFile {
         self.discard().await.map(|()| true)
     }
 
-    /// Deletes a blob that nobody can reuse.
+    /// Deletes all objects of the blob. The caller must know that no publisher can reuse it.
     pub(super) async fn discard(&self) -> Result<(), ApiError> {
         self.store.delete_directory(&self.directory).await
     }
@@ -149,7 +150,7 @@ impl BlobFile {
     async fn list_parts(&self) -> Result<Vec<Part>, ApiError> {
         let mut parts: Vec<Part> = self.store.list(&self.directory).await?.into_iter().filter_map(Part::of).collect();
         parts.sort_by_key(|part| part.number);
-        // An import that is repeated encrypts its parts again.
+        // A repeated import encrypts its parts again, which gives each part a second object with another checksum.
         parts.dedup_by_key(|part| part.number);
         Ok(parts)
     }

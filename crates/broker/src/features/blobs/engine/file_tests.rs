@@ -69,7 +69,8 @@ impl BlobStore for SteppingStore {
 async fn a_blob_is_never_both_renewed_and_deleted() {
     let metrics = Arc::new(Metrics::new().unwrap());
     let mut outcomes = std::collections::BTreeSet::new();
-    // Each bit chooses who takes the next step. Both need ten steps together.
+    // Each bit of `schedule` chooses whether the renewal or the deletion takes the next step. Together they need ten
+    // steps.
     for schedule in 0..1_u32 << 10 {
         let store = Store::new(Content::Blobs, Arc::new(SteppingStore::default()), None, Arc::clone(&metrics));
         let file = BlobFile::new(store.clone(), "blob".to_owned());

@@ -11,7 +11,7 @@ use crate::platform::error::ApiError;
 /// The caller that stands for all unauthenticated ones. It may use the whole limit.
 const ANONYMOUS: u64 = 0;
 
-/// The running transfers, by a hash of their caller's name. Clones share them.
+/// The number of running transfers of each caller, by a hash of the caller's name. Clones share these numbers.
 #[derive(Clone)]
 pub(super) struct Transfers {
     limit: usize,
@@ -29,7 +29,8 @@ impl Transfers {
         Self { limit, running: Arc::default() }
     }
 
-    /// Admits a transfer. One caller gets at most three quarters of the limit, because a transfer may last any time.
+    /// Admits a transfer. One caller gets at most three quarters of the limit, because its transfers may last for any
+    /// time, and would lock other callers out.
     pub(super) fn begin(&self, caller: u64) -> Result<Transfer, ApiError> {
         let mut running = self.running.lock();
         let overload = || Overload::new("blobs.transfers", self.limit);

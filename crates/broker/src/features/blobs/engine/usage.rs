@@ -1,4 +1,4 @@
-//! [`Usage`]: this node's share in counting the bytes of blobs, for storage quotas.
+//! [`Usage`]: this node's part in counting the bytes of blobs, for storage quotas.
 //!
 //! Listing the store is too costly to do every second. So each node counts the parts that it has written recently, and
 //! the node that runs the clean-up counts all older ones, from its last listing.
@@ -13,7 +13,8 @@ use quorate_model::blob::BlobId;
 use super::area::Inventory;
 
 pub(crate) struct Usage {
-    /// How long a part counts as recent. Longer than the time between two listings.
+    /// How long a part counts as recent. This is longer than the time between two listings, so a part is listed before
+    /// its writer stops counting it.
     recent_ms: u64,
     state: Mutex<State>,
 }
@@ -22,7 +23,7 @@ pub(crate) struct Usage {
 struct State {
     /// Recent parts that this node has written, the oldest first.
     written: VecDeque<CountedPart>,
-    /// Listed parts that were recent at the time.
+    /// The listed parts that were still recent at the listing. Their writers count them until they no longer are.
     listed_recent: Vec<CountedPart>,
     /// The bytes of all other listed parts.
     listed: BTreeMap<TopicId, u64>,

@@ -66,7 +66,8 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Returns a renewed blob with the written content: an older one of the topic, or else this one.
+    /// Ends the upload, and returns a blob with the written content whose grace period has just restarted. If the topic
+    /// already has such a blob, that one is returned, and the upload is deleted.
     pub(crate) async fn finish(mut self, now_ms: u64) -> Result<BlobReference, ApiError> {
         let sha256 = self.sha256();
         if let Some(older) = self.area.reuse(self.id.topic, &sha256).await? {
@@ -102,7 +103,7 @@ impl Drop for BlobWriter {
         self.usage.remove_written(self.id);
         if let Ok(runtime) = Handle::try_current() {
             let file = self.file.clone();
-            // After a failure, the clean-up deletes the parts.
+            // If this deletion fails, the clean-up deletes the parts later.
             spawn_scoped_on(&runtime, async move { _ = file.discard().await });
         }
     }

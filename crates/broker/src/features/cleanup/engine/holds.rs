@@ -1,6 +1,7 @@
-//! [`ExportHolds`]: what a leader remembers of the backups and mirrors that read its partitions (ADR 0104).
+//! [`ExportHolds`]: the offsets from which backups and mirrors still read the partitions of a leader (ADR 0104).
 //!
-//! A hold only makes it rare that a queue frees messages which a copy still has to read. The copy checks that itself.
+//! A hold keeps a queue from freeing the messages that a backup or a mirror (a *copy*) still has to read. Holds are
+//! only in the leader's memory and expire, so the copy itself checks whether it has missed messages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -10,24 +11,26 @@ use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{GroupId, Offset};
 use tokio::time::Instant;
 
-/// The most holds of one partition. A further one replaces the one that ends first.
+/// The most holds of one partition. Beyond that number, the hold that would end first is dropped.
 const HOLDS_MAX: usize = 16;
 
 /// The most exported pages that a node remembers for the backup and mirror commands of version 0.2.0.
 const PAGES_MAX: usize = 4_096;
 
-/// By copy, the first held offset and when the hold ends.
+/// For the id of each copy, the first offset that it holds, and the time at which the hold ends.
 type Holds = BTreeMap<u64, (Offset, Instant)>;
 
 #[derive(Default)]
 pub(crate) struct ExportHolds {
     holds: Mutex<BTreeMap<GroupId, Holds>>,
-    /// Where recent pages have ended, each with the partition's compacted offset when its copy began.
+    /// The recently exported pages: each has its partition, the offset at which it has ended, and the partition's
+    /// compacted offset when its copy began.
     pages: Mutex<VecDeque<(GroupId, Offset, Offset)>>,
 }
 
 impl ExportHolds {
-    /// Replaces a copy's hold.
+    /// Holds a partition's messages from an offset on for a copy, for a limited time. Replaces that copy's earlier
+    /// hold.
     pub(crate) fn hold(&self, group: GroupId, copy: u64, from: Offset, time: Duration) {
         let mut all = self.holds.lock();
         let holds = all.entry(group).or_default();
@@ -54,7 +57,8 @@ impl ExportHolds {
         });
     }
 
-    /// Remembers a page for a command that doesn't say which compacted offset it has seen.
+    /// Remembers an exported page for a backup or mirror command of version 0.2.0. Its next request won't say which
+    /// compacted offset it has seen, so the leader finds that by the offset at which the page has ended.
     pub(crate) fn note_page(&self, group: GroupId, end: Offset, compacted: Offset) {
         let mut pages = self.pages.lock();
         pages.retain(|(other, other_end, _)| (*other, *other_end) != (group, end));

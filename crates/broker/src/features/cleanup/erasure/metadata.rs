@@ -53,7 +53,8 @@ impl MetadataErasure {
         }
     }
 
-    /// Only the reconciler saves the map, because a second writer could replace a newer map by an older one.
+    /// Checks that the saved cluster map is from after the erasure's request. This only waits for the reconciler to
+    /// save the map, because a second writer could replace a newer map by an older one.
     async fn check_saved_map(&mut self, cluster: &Cluster) -> Result<(), String> {
         if !self.has_saved_map {
             let saved = cluster.router.groups().storage().load_cluster_map().await;

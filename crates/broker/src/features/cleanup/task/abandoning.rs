@@ -1,7 +1,8 @@
 //! Ends the deleted subscriptions of a queue.
 //!
-//! Any consumer's ack handles a job. So a route that archives every job would hide that the workers' subscription was
-//! deleted with a backlog. The jobs that a deleted subscription owed therefore become unhandled again (ADR 0119).
+//! A job counts as handled once any consumer has acknowledged it. So a route that archives every job would hide that
+//! the workers' subscription was deleted with a backlog. The jobs that a deleted subscription *owed*, which are those
+//! that it still had to process, therefore become unhandled again (ADR 0119).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,10 +19,11 @@ use super::needed::Holder;
 use super::{CleanupState, LedPartition};
 use crate::platform::error::ApiError;
 
-/// The most subscriptions that one period ends, so that the partition's other cleanup gets its time.
+/// The most deleted subscriptions that are ended in one period, so that the partition's other cleanup gets its time.
 const SUBSCRIPTIONS_AT_ONCE: usize = 64;
 
-/// A queue frees nothing during the search. After this time, as in an outage of the tier, unsearched jobs are owed.
+/// The longest search for the jobs of one deleted subscription, during which the queue frees nothing. If it takes
+/// longer, as in an outage of the tier, all jobs that weren't searched yet count as owed.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// The search for the jobs that one deleted subscription owed.
@@ -36,11 +38,14 @@ pub(super) struct DeletedSearch {
 }
 
 impl LedPartition<'_> {
-    /// Whether a deleted subscription still holds the queue's jobs, because its own haven't been abandoned yet.
+    /// Whether the partition has a deleted subscription whose owed jobs aren't marked as abandoned yet. The queue must
+    /// free nothing until they are.
     pub(super) fn has_jobs_to_abandon(&self) -> bool {
         self.look(|machine| machine.abandoning(&self.map).next().is_some())
     }
 
+    /// Ends deleted subscriptions, and marks the jobs that they owed as abandoned. An unfinished search continues in
+    /// the next period.
     pub(super) async fn abandon_jobs(&self, state: &mut CleanupState) -> Result<(), ApiError> {
         let deleted = self.look(|machine| Vec::from_iter(machine.abandoning(&self.map).take(SUBSCRIPTIONS_AT_ONCE)));
         for subscription in deleted {
@@ -57,7 +62,8 @@ impl LedPartition<'_> {
         Ok(())
     }
 
-    /// Continues the search for the jobs that a deleted subscription still had to process. `None`: it isn't complete.
+    /// Continues the search for the jobs that a deleted subscription still had to process. Returns `None` until the
+    /// search is complete.
     ///
     /// Only the leader's memory has the subscription's filter now. Without the filter, every unsettled job is owed.
     async fn owed_by_deleted(

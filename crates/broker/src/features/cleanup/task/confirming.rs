@@ -1,7 +1,8 @@
 //! Completes a new record of handled messages: finds the messages that were handled before the record began.
 //!
-//! The record assumes nothing. An older message is handled only if a living subscription has settled it after its
-//! start and with a matching filter, and no skip is recorded for it (ADR 0119).
+//! A partition starts that record when it becomes a queue, and must not assume that its older messages are handled. An
+//! older message is handled only if an existing subscription has settled it after its start and with a matching filter,
+//! and no skip is recorded for it (ADR 0119).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,10 +24,11 @@ use crate::platform::limits::{DEPTH_ROWS_AT_ONCE, DISPATCH_READ_BYTES};
 use crate::platform::partition::Partition;
 use crate::routing::batch_parts::records;
 
-/// For how long one period searches. The next period continues.
+/// For how long the search runs in one period of the cleanup. It continues in the next period.
 const TIME_AT_ONCE: Duration = Duration::from_millis(500);
 
-/// The progress of the search. It works on a copy of the subscriptions' states, because the record has all later ends.
+/// The progress of the search. It works on a copy of the subscriptions' states from its beginning, because the record
+/// itself notes every message that is handled later.
 #[derive(Clone)]
 pub(super) struct Confirmation {
     /// The messages that were stored when the search began.
@@ -69,7 +71,7 @@ impl Confirmation {
         }
     }
 
-    /// Takes a message as handled if the filter of a subscription that has settled it matches.
+    /// Marks a message as handled if it matches the filter of a subscription that has settled it.
     async fn evaluate(&mut self, partition: &Partition, offset: Offset, record: &Record) {
         for candidates in self.candidates.iter().filter(|it| it.settled.contains(offset)) {
             if let Some(filter) = &candidates.filter
@@ -82,7 +84,8 @@ impl Confirmation {
         self.evaluated_end = offset.next();
     }
 
-    /// Takes the candidates of unfiltered subscriptions as handled. Returns the messages that filters must decide.
+    /// Marks the messages that unfiltered subscriptions have settled as handled. Returns the remaining candidates, for
+    /// which a filter must be evaluated.
     fn undecided(&mut self) -> OffsetSet {
         let mut undecided = OffsetSet::default();
         for Candidates { ends, filter, settled } in &mut self.candidates {
@@ -143,7 +146,7 @@ impl LedPartition<'_> {
         search
     }
 
-    /// Returns whether all priority lanes are searched.
+    /// Reads the index rows of messages with a priority or a delay until a time. Returns whether it has read all rows.
     async fn search_lane_rows(&self, search: &mut Confirmation, until: Instant) -> Result<bool, ApiError> {
         while Instant::now() < until
             && let Some(Position { lane, place }) = search.rest.last().copied()

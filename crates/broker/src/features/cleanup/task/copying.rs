@@ -17,7 +17,7 @@ use crate::platform::error::ApiError;
 use crate::platform::rate_limiter::RateLimiter;
 use crate::routing::batch_parts::corrupt;
 
-/// An estimate of the bytes that a survivor takes in addition, if it becomes a batch of its own.
+/// An estimate of the additional bytes that a surviving record takes if it becomes a batch of its own.
 const SURVIVOR_OVERHEAD_BYTES: u64 = 20;
 
 impl Cleaner {
@@ -49,7 +49,7 @@ impl Cleaner {
     /// Reads the state of the running rewrite. `None` if there is none, or if an importer sends its copies.
     async fn begin_attempt<'a>(&'a self, led: &'a LedPartition<'a>) -> Result<Option<Attempt<'a>>, ApiError> {
         let term = led.group.leadership().term;
-        // An earlier leader's copies must be applied.
+        // The copies that an earlier leader has proposed must be applied, or the rewrite's cursor would be outdated.
         led.read_barrier().await?;
         let (running, kind, freed) =
             led.look(|it| (it.rewrites().running.clone(), it.rewrite_kind(), it.jobs().freeing.clone()));
@@ -61,7 +61,8 @@ impl Cleaner {
             None => rewrite.end,
         };
         if rewrite.purpose.compacts {
-            // The manifest names the offsets in the tier that have no record.
+            // A compaction also covers the tier. Only the tier's manifest says which offsets there have no record, so
+            // it must be loaded first.
             led.group.records().manifest().await.map_err(|error| ApiError::from_read(error.into(), &led.label()))?;
         }
 
@@ -103,7 +104,8 @@ impl Cleaner {
                 debug!(partition = led.label(), end = %attempt.rewrite.end, is_finished, "a rewrite has ended");
             }
             Verdict::Wrong(why) => {
-                // A record that was deleted meanwhile no longer replaces the older values of its key.
+                // A deletion during the rewrite can explain the mismatch: the deleted record no longer replaces the
+                // older values of its key. That isn't counted as a failure.
                 let has_failed = led.look(|machine| machine.deleted().deletions()) == attempt.rewrite.deletions;
                 if has_failed {
                     error!(partition = led.label(), why, "the copies of a rewrite are wrong; the old log is kept");
@@ -116,7 +118,7 @@ impl Cleaner {
     }
 }
 
-/// Proposes blocks, one at a time.
+/// Collects the copies into blocks, and proposes each block as a log entry, one at a time.
 struct Writer<'a> {
     attempt: &'a Attempt<'a>,
     block: BlockBuilder,
@@ -200,7 +202,8 @@ impl Attempt<'_> {
         for mut part in copy.parts(self.led.id, &kept).map_err(|error| corrupt(copy.base_offset, &error.to_string()))? {
             if !has_times {
                 let found = self.led.group.released_before(part.base_offset, &part.batch, *released_ms).await;
-                // Only retention removes the row of a readable message.
+                // A delayed message lacks its index row only if retention has just removed it. The last time is then
+                // kept.
                 *released_ms =
                     found.map_err(|error| ApiError::from_read(error, &self.led.label()))?.unwrap_or(*released_ms);
                 part.released_ms = *released_ms;
@@ -218,7 +221,8 @@ impl Attempt<'_> {
         Ok(parts)
     }
 
-    /// The streams whose last event is among the `offsets` of a batch, and isn't `kept`. A store has no such versions.
+    /// Finds the streams whose last event is among the `offsets` of a batch, and isn't `kept`. The new log must still
+    /// have that event's offset, which is the stream's version. A key-value store keeps no such versions.
     pub(super) async fn erased_versions(
         &self,
         copy: &CopiedBatch,
@@ -249,6 +253,7 @@ impl Attempt<'_> {
         Ok(versions)
     }
 
+    /// Whether the last event of a stream has this offset.
     pub(super) async fn is_version(&self, stream: StreamKey, offset: Offset) -> Result<bool, ApiError> {
         let last = self.led.group.last_event(stream, &self.led.group.index_scope()).await;
         Ok(last.map_err(|error| ApiError::from_read(error, &self.led.label()))?.is_some_and(|row| row.offset == offset))
@@ -282,7 +287,7 @@ impl Writer<'_> {
     }
 }
 
-/// The consecutive `offsets` within the ascending `ranges`.
+/// Groups those `offsets` that lie within the ascending `ranges` into runs of consecutive offsets.
 fn runs_in(offsets: &RoaringTreemap, ranges: &[Range<Offset>]) -> Vec<Range<Offset>> {
     let mut runs: Vec<Range<Offset>> = Vec::new();
     for range in ranges {

@@ -25,11 +25,13 @@ const SEARCH_TIME_PER_PERIOD: Duration = Duration::from_millis(200);
 /// The progress of a search for the error texts of removed messages.
 #[derive(Clone)]
 pub(super) struct ErrorSearch {
-    /// The erasure for which the search began. A newer one doesn't restart it, or it might never end.
+    /// The erasure for which the search began. A newer erasure doesn't restart the search, which otherwise might never
+    /// end.
     erasure: u64,
     /// The log entries that remain to be searched.
     indices: Range<u64>,
-    /// The offset from which the offset index tells which of those entries are appends. Appends aren't read.
+    /// The search needn't read appends, which have no error texts. From this offset on, the offset index tells which of
+    /// the remaining entries are appends.
     appends: Option<Offset>,
 }
 
@@ -43,7 +45,8 @@ pub(super) enum SearchResult {
 }
 
 impl LedPartition<'_> {
-    /// Drops the texts if an erasure or a compaction was requested. Otherwise they go with their log segments.
+    /// Drops the error texts of removed messages from the partition's state, if an erasure or a compaction was
+    /// requested. Otherwise the texts stay until their log segments are removed.
     pub(super) async fn drop_error_texts(&self) -> Result<(), ApiError> {
         let requests = self.map.rewrite_requests(self.id.topic, self.group.id());
         let is_requested = self.look(|machine| requests.is_beyond(machine.rewrites().fulfilled));
@@ -95,8 +98,9 @@ impl LedPartition<'_> {
             tokio::task::consume_budget().await;
         }
 
-        // The checkpoint at the log start has the texts of the purged entries, and later checkpoints have no others.
-        // It is read last, because retention may have passed the search.
+        // The checkpoint at the log start has the texts from the purged entries. Later checkpoints have only those and
+        // the texts from the searched entries. It is read last, because retention may have purged entries during the
+        // search.
         let Some(index) = self.trimmed_index() else { return Ok(SearchResult::NoneFor(search.erasure)) };
         let oldest = self.group.retained_state(index).await?;
         let is_found = oldest.is_none_or(|machine| self.has_removed(machine.subscriptions().messages_with_errors()));

@@ -1,5 +1,5 @@
-//! Finds the unread messages that a subscription's filter doesn't match. Only a subscription with a subscriber settles
-//! them itself, and one without must not keep a queue from freeing them.
+//! Finds the unread messages that a subscription's filter doesn't match. A subscription settles such messages only
+//! while it has a subscriber. Without this search, an idle subscription would keep a queue from freeing them.
 //!
 //! One search follows the log from the subscription's position on. A message with a priority or a delay can stay unread
 //! behind that position, so the filter is evaluated for each such message that the search of the lanes finds.
@@ -23,18 +23,20 @@ use crate::platform::limits::{DISPATCH_READ_BYTES, RETENTION_PROPOSAL_TIME};
 use crate::platform::partition::Partition;
 use crate::routing::batch_parts::records;
 
-/// For how long one search of a partition evaluates filters. The next one continues.
+/// For how long the filters of a partition are evaluated in one go. The next call continues.
 const TIME_AT_ONCE: Duration = Duration::from_millis(200);
 
 /// The longest wait for one message, so that a slow tier doesn't use up the time of the cleanup.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The progress of one subscription's search.
+/// The progress of the search for the messages that one subscription's filter doesn't match.
 #[derive(Clone)]
 pub(super) struct Unwanted {
+    /// The source text of `filter`. A change of the text restarts the search.
     pub(super) text: String,
     filter: Arc<Filter>,
-    /// The result so far: it skips the searched messages, except those that match or for which the filter fails.
+    /// The result so far. Its range has the searched offsets, and its list the messages that are still needed: those
+    /// that match, and those for which the evaluation has failed.
     pub(super) unmatched: OffsetFilter,
     in_lanes: LaneResults,
 }
@@ -47,7 +49,7 @@ struct LaneResults {
 }
 
 impl Unwanted {
-    /// The filters that skip all messages which are known not to match.
+    /// The results of the search, as sets of offsets that the subscription skips.
     pub(super) fn results(&self) -> impl Iterator<Item = OffsetFilter> {
         let in_lanes = self.in_lanes.unmatched.last().map(|last| OffsetFilter {
             range: Offset::ZERO..last.next(),
@@ -78,9 +80,10 @@ impl Unwanted {
 }
 
 impl LedPartition<'_> {
-    /// Begins the subscriptions that must begin before a trim. One with a filter would count all removed messages as
-    /// lost, and one that takes the unhandled jobs learns only then which those are. Any consumer of a queue must have
-    /// begun, or its deletion would leave no trace from which its jobs could be abandoned.
+    /// Creates the partition's state for those subscriptions that need it before a trim. A subscription with a filter
+    /// would otherwise count all removed messages as lost. A subscription that takes the unhandled jobs learns only at
+    /// its beginning which jobs those are. And every consumer of a queue needs a state, or its deletion would leave no
+    /// trace from which its jobs could be abandoned.
     pub(super) async fn begin_subscriptions(&self) -> Result<(), ApiError> {
         if self.map.is_importing(self.id.topic) {
             return Ok(());
@@ -103,8 +106,8 @@ impl LedPartition<'_> {
         Ok(())
     }
 
-    /// Selects the messages of a priority lane that a holder needs. `None`: the time since `began` wasn't enough to
-    /// evaluate the filters, and the next call continues.
+    /// Selects those of a lane's `positions` that a subscription or a snapshot needs. Returns `None` if the time since
+    /// `began` wasn't enough to evaluate the filters. The results so far stay in `searches` for the next call.
     pub(super) async fn needed_of(
         &self,
         searches: &mut BTreeMap<SubscriptionId, Unwanted>,
@@ -139,8 +142,8 @@ impl LedPartition<'_> {
         Ok(Some(needed))
     }
 
-    /// The records of the batch that holds a message. Empty if the message is gone, or can't be read now. It then
-    /// counts as needed, and the next search tries again.
+    /// The records of the batch that holds a message. The result is empty if the message is gone, or can't be read now.
+    /// The message then counts as needed, and the next search tries again.
     async fn records_around(&self, offset: Offset) -> BTreeMap<Offset, Record> {
         if self.group.first_kept(offset) != offset {
             return BTreeMap::new();
@@ -150,8 +153,9 @@ impl LedPartition<'_> {
         batch.and_then(|batch| Some(records(&batch, self.id).ok()?.collect())).unwrap_or_default()
     }
 
-    /// Advances the searches of these subscriptions, each given with its filter and its first unread offset. Forgets
-    /// all others. Outside a queue, a search ends at its first match.
+    /// Advances the searches of the `filtered` subscriptions, each given with its filter and its first unread offset.
+    /// Forgets the searches of all other subscriptions. A topic that is no queue only trims, so its search ends at the
+    /// first message that matches.
     pub(super) async fn search_unwanted(
         &self,
         searches: &mut BTreeMap<SubscriptionId, Unwanted>,
@@ -177,10 +181,11 @@ impl LedPartition<'_> {
             unmatched.trim_to(if is_queue { log_start } else { first });
             searches.insert(id, Unwanted { text: text.to_owned(), filter, unmatched, in_lanes });
         }
+
         let goes_on = |search: &Unwanted| is_queue || search.unmatched.listed.is_empty();
         let began = Instant::now();
         let partition = Partition::of(&self.topic, self.id.index)?;
-        // The search that is furthest behind holds the most messages.
+        // The search that is furthest behind goes first, because it keeps the most messages from being freed.
         while let Some(from) = searches.values().filter(|it| goes_on(it)).map(|it| it.unmatched.range.end).min()
             && from < end
             && began.elapsed() < TIME_AT_ONCE

@@ -1,7 +1,7 @@
 //! Keeps a queue's finished jobs for a while after their end, so that a client can still read their states.
 //!
-//! A job's age counts from its publish, so a job that has waited long would otherwise be removed at once. Only the
-//! leader's memory has the times of the ends. A new leader falls back to the ages.
+//! A job's age counts from its publish, so a job that has waited long would otherwise be removed as soon as it ends.
+//! Only the leader's memory has the times at which jobs have ended, so a new leader goes by their ages alone.
 
 use std::collections::VecDeque;
 
@@ -10,13 +10,15 @@ use quorate_model::partition::OffsetSet;
 /// For how long a finished job stays, unless the queue's retention is shorter.
 const KEPT_MS: u64 = 10 * 60_000;
 
-/// The number of batches over that time. A job can stay longer by the time of one batch.
+/// The number of sets into which the jobs of that time are grouped. A job can stay longer by the time that one set
+/// spans.
 const BATCHES: u64 = 8;
 
 /// The jobs that were unfinished lately, the oldest batch first.
 #[derive(Clone, Default)]
 pub(super) struct RecentlyUnfinished(VecDeque<Batch>);
 
+/// The jobs that were unfinished at some time from `first_ms` to `last_ms`.
 #[derive(Clone)]
 struct Batch {
     first_ms: u64,
@@ -25,7 +27,8 @@ struct Batch {
 }
 
 impl RecentlyUnfinished {
-    /// Notes the jobs that are owed or unhandled now, and returns all jobs that were unfinished lately.
+    /// Notes the jobs that are unfinished now. Returns all jobs that were unfinished within the time for which finished
+    /// jobs stay.
     pub(super) fn update(&mut self, unfinished: &OffsetSet, now_ms: u64, retention_ms: u64) -> OffsetSet {
         let kept_ms = retention_ms.min(KEPT_MS);
         match self.0.back_mut() {

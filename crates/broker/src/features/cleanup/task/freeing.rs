@@ -15,9 +15,10 @@ use super::usage::Usage;
 use super::{CleanupState, LedPartition};
 use crate::platform::error::ApiError;
 
-/// A rewrite that frees this many bytes begins at once. A smaller one waits until the oldest message has stayed for
-/// [`PAUSE`], and as long after the last rewrite. A trim is cheaper, and usually comes first.
+/// A rewrite that frees this many bytes begins at once.
 const URGENT_BYTES: u64 = 64 << 20;
+/// A smaller rewrite waits until the oldest kept message has this age, and for this time after the last rewrite. That
+/// message is usually settled meanwhile, and then a trim frees the space more cheaply.
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// The fewest freed bytes that are worth a rewrite, unless space is short.
@@ -26,10 +27,11 @@ const BYTES_MIN: u64 = 64 << 10;
 /// The messages that a rewrite could leave out.
 pub(super) struct Unneeded {
     pub(super) offsets: OffsetSet,
-    /// The oldest message that stays. A trim frees those before it.
+    /// The oldest message that stays. The messages before it need no rewrite, because a trim will free them.
     pub(super) oldest_kept: Offset,
-    /// Only messages that were appended until this time may go.
+    /// Only messages that were appended until this time may be freed.
     pub(super) old_ms: u64,
+    /// Whether space is short: the queue has reached half of a limit, or a replica's disk is low.
     pub(super) is_short: bool,
 }
 
@@ -47,7 +49,8 @@ fn is_freeing_due(freed_bytes: u64, oldest_age: Option<Duration>, since_last: Op
 }
 
 impl LedPartition<'_> {
-    /// Begins a rewrite if it frees half of the partition's bytes. Returns those bytes if the topic allows none.
+    /// Begins a rewrite if that would free half of the partition's bytes. If the topic allows no rewrite, returns the
+    /// bytes that stay for that reason, and otherwise 0.
     pub(super) async fn begin_freeing_if_due(
         &self,
         state: &mut CleanupState,
@@ -63,21 +66,26 @@ impl LedPartition<'_> {
         if bytes < enough || self.running().is_some() {
             return Ok(0);
         }
+
+        // Only the old messages may be freed, and they alone must still be worth the rewrite.
         let fewest = u128::from(offsets.len() - before) * u128::from(enough) / u128::from(bytes);
         let fewest = before + u64::try_from(fewest).unwrap_or(0).max(1);
         let Some(end) = self.end_of_old(&offsets, fewest, old_ms).await else { return Ok(0) };
         offsets = offsets.within(&(Offset::ZERO..end));
         let bytes = freed_bytes(&offsets);
+
         let has_tier = self.map.local_retention(self.id.topic).is_some() || self.look(|it| it.tier().is_used());
         if self.id.topic.is_keyed() || has_tier || self.map.writable_level() < JOBS_LEVEL {
             return Ok(bytes);
         }
+
         let now_ms = self.cluster.env.wall_clock_ms();
         let oldest = self.cluster.message_times.of(self.group, oldest_kept).await;
         let oldest_age = oldest.map(|it| Duration::from_millis(now_ms.abs_diff(it.appended_ms)));
         let is_due = is_freeing_due(bytes, oldest_age, state.freed.map(|at| at.elapsed()));
         let requests = self.map.rewrite_requests(self.id.topic, self.group.id());
         let has_other_work = self.look(|it| it.has_given_up(requests) || requests.is_beyond(it.rewrites().fulfilled));
+
         if is_due && !has_other_work {
             state.freed = Some(Instant::now());
             offsets.compress();
@@ -88,7 +96,8 @@ impl LedPartition<'_> {
         Ok(0)
     }
 
-    /// The offset after those of `offsets` that were appended until `old_ms`; `None` if they are fewer than `fewest`.
+    /// Finds the messages among `offsets` that were appended until `old_ms`, by a binary search. Returns the offset
+    /// after the last of them, or `None` if there are fewer than `fewest`.
     async fn end_of_old(&self, offsets: &OffsetSet, fewest: u64, old_ms: u64) -> Option<Offset> {
         let are_old = async |count: u64| match offsets.nth(count - 1) {
             Some(_) if old_ms == u64::MAX => true,
@@ -109,14 +118,16 @@ impl LedPartition<'_> {
         offsets.nth(old - 1).map(Offset::next)
     }
 
-    /// The step that ends a rewrite whose copies lack the `freed` messages. It aborts if one of them is needed again.
+    /// The step that ends a rewrite whose copies lack the `freed` messages. The step aborts the rewrite if a freed
+    /// message is needed again, as after a seek.
     pub(super) async fn end_of_freeing(
         &self,
         mut state: CleanupState,
         generation: u64,
         freed: &OffsetSet,
     ) -> Result<CleanupStep, ApiError> {
-        // A subscription that this map lacks is created later, and is promised only messages from then on.
+        // The newest map has every subscription whose creation was acknowledged. A later subscription is promised only
+        // the messages from its creation on.
         let newest = self.with_newest_map().await.ok_or_else(|| self.cluster.no_metadata_leader())?;
         let abort = CleanupStep::Abort { generation, has_failed: false };
         let cleanup = newest.map.cleanup(self.id.topic);
@@ -126,6 +137,7 @@ impl LedPartition<'_> {
         let Some(settled) = newest.settled_by_any(&mut state).await?.filter(|_| cleanup.is_queue) else {
             return Ok(abort);
         };
+
         let mut wanted = newest.usage(&mut state, &settled).await?.needed;
         if let Some(handled) = self.handled().filter(|_| cleanup.unhandled == Unhandled::Keep) {
             wanted |= &handled.unhandled_of(freed.clone()).without(&handled.abandoned);
@@ -134,6 +146,7 @@ impl LedPartition<'_> {
         if !wanted.is_empty() {
             return Ok(abort);
         }
+
         let time_ms = self.cluster.env.wall_clock_ms();
         let seeks = settled.seeks;
         Ok(CleanupStep::Jobs(JobsStep::FinishFreeing { generation, time_ms, seeks, subscriptions }))

@@ -1,7 +1,7 @@
 //! Decides for how long a compaction waits: for its minimum lag, for readers, and for subscriptions.
 //!
-//! Lags count from the age of a record. If the maximum lag or an erasure allows no further wait, the compaction becomes
-//! partial: it covers only the records that it needn't wait for.
+//! The minimum and the maximum lag are limits on the age of a record. If the maximum lag or an erasure allows no
+//! further wait, the compaction becomes *partial*: it covers only the records that it needn't wait for.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -19,7 +19,8 @@ use crate::platform::error::ApiError;
 const LIVE_READERS_MS: u64 = 60_000;
 /// For how long an erasure, or a deletion that needs ranges, waits for a compaction that a subscription blocks.
 const URGENT_WAIT_MAX: Duration = Duration::from_secs(5);
-/// The most partial compactions within one maximum lag. Behind a stopped subscription, each new record would cause one.
+/// The most partial compactions within one maximum lag. Without this limit, each record that reaches that lag behind a
+/// stopped subscription would cause a compaction of its own.
 const PARTIAL_COMPACTIONS_PER_LAG: u64 = 16;
 
 fn pause_for_readers_ms(rules: &CompactionRules) -> u64 {
@@ -76,8 +77,8 @@ impl WaitingCompaction {
 }
 
 impl LedPartition<'_> {
-    /// The time since a moment; 0 while the clock is uncertain. A moment in the future comes from a wrong clock, and
-    /// must not stop compaction until then.
+    /// The time since a moment; 0 while the clock is uncertain. A moment in the future comes from a wrong clock. It
+    /// counts like a moment in the past, so that compaction doesn't stop until then.
     fn age_ms(&self, time_ms: u64) -> u64 {
         self.now_ms().map_or(0, |now| now.abs_diff(time_ms))
     }
@@ -142,8 +143,8 @@ impl LedPartition<'_> {
         Ok((settled.offset < rewrite.end).then(|| settled.blocker.unwrap_or(Blocker::Lag)))
     }
 
-    /// Makes a waiting compaction partial, or aborts it, if something can't wait any longer. Returns whether it may be
-    /// copied now.
+    /// Makes a waiting compaction partial, or aborts it, if an erasure, the freeing of deleted ranges or the maximum
+    /// lag can't wait any longer. Returns whether the compaction's copying may start now.
     pub(super) async fn end_wait(
         &self,
         rewrite: &Rewrite,
@@ -182,7 +183,8 @@ impl LedPartition<'_> {
         Ok(false)
     }
 
-    /// Whether a record has reached the maximum lag, and the last compaction isn't too recent for a partial one.
+    /// Whether an uncompacted record has reached the maximum lag, and the last compaction is long enough ago for a
+    /// partial compaction to follow.
     async fn is_late(&self, rules: &CompactionRules) -> bool {
         let Some(lag_ms) = rules.max_lag_ms else { return false };
         let last_ms = self.look(|machine| machine.rewrites().compacted_ms());
@@ -190,8 +192,8 @@ impl LedPartition<'_> {
             && self.oldest_uncompacted_ms().await.is_some_and(|ms| self.age_ms(ms) >= lag_ms)
     }
 
-    /// Limits a compaction to the records of an age that are settled, or have reached the maximum lag. Returns `false`
-    /// if there are none.
+    /// Makes a compaction partial. It then covers the records that are at least `min_age_ms` old, and that are settled
+    /// or have reached the maximum lag. Returns `false` and changes nothing if there is no such record.
     async fn limit_compaction(
         &self,
         rewrite: &Rewrite,
@@ -214,7 +216,8 @@ impl LedPartition<'_> {
         self.propose(CleanupStep::Kind(step)).await.map(|()| true)
     }
 
-    /// The first of some offsets whose record is younger than an age, or their end.
+    /// Finds the first of `offsets` whose record is younger than `age_ms`, by a binary search. Returns the end of
+    /// `offsets` if all are older.
     async fn first_younger(&self, offsets: Range<Offset>, age_ms: u64) -> Result<Offset, ApiError> {
         let Range { mut start, mut end } = offsets;
         while start < end && age_ms > 0 {

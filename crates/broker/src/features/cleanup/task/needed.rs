@@ -24,7 +24,7 @@ use crate::platform::limits::DEPTH_ROWS_AT_ONCE;
 
 /// The pause after a search of delayed lanes, as a multiple of the time that it took.
 const PAUSE_FACTOR: u32 = 20;
-/// The most rows that one call reads. The next call continues.
+/// The most index rows that one call of the search of delayed lanes reads. The next call continues.
 const ROWS_AT_ONCE: usize = 100_000;
 
 /// The fields of `quorate.catalog.v1.SubscriptionSettings` that matter here.
@@ -36,8 +36,10 @@ struct StoredSettings {
     retention_ms: u64,
 }
 
-/// The position of a subscription or a snapshot.
+/// A subscription or a Pub/Sub snapshot, with its position. It keeps the messages that it hasn't settled from being
+/// freed.
 pub(super) struct Holder {
+    /// The holder's kind and name, as the status shows them.
     pub(super) name: Blocker,
     /// The id and the filter of a subscription.
     pub(super) subscription: Option<(SubscriptionId, String)>,
@@ -50,10 +52,12 @@ pub(super) struct Holder {
     pub(super) unwanted: Vec<Arc<OffsetFilter>>,
 }
 
-/// A search of the delayed lanes. They are ordered by time, so their oldest message may be anywhere.
+/// A search for the oldest needed message with a delay. The lanes of such messages are ordered by delivery time, so the
+/// message with the lowest offset may be anywhere in them.
 #[derive(Clone)]
 pub(super) struct Needed {
-    /// The seeks and holders for which the search is valid. Without a change of those, messages only become settled.
+    /// The number of seeks and the holders for which the search is valid. While both are unchanged, a settled message
+    /// can't become needed again.
     valid_for: (u64, HolderKeys),
     /// The end of the log when the search began. Later messages may be missed.
     end: Offset,
@@ -61,8 +65,9 @@ pub(super) struct Needed {
     rest: Vec<Position>,
     /// The oldest unsettled message so far, and the index of its holder.
     oldest: Option<(Position, usize)>,
-    /// The result of the search before, which is still a lower limit.
+    /// The result of the previous search. No earlier message is needed, so it applies until this search is complete.
     earlier: (Offset, Option<usize>),
+    /// The earliest time for the next search.
     not_before: Instant,
 }
 
@@ -72,6 +77,7 @@ pub(super) struct Settled {
     pub(super) offset: Offset,
     /// The subscription, snapshot or transaction that needs the message there; `None` at the end of the log.
     pub(super) blocker: Option<Blocker>,
+    /// The partition's number of seeks when the holders were read. Replicas refuse a trim if it has changed since.
     pub(super) seeks: u64,
     pub(super) holders: Vec<Holder>,
     /// The end of the log when the holders were read.
@@ -81,7 +87,7 @@ pub(super) struct Settled {
 }
 
 impl Holder {
-    /// Describes a subscription. `start` is used if the subscription hasn't begun in the partition.
+    /// Describes a subscription as a holder. `start` is its position if it has no state in the partition yet.
     pub(super) fn of_subscription(
         machine: &PartitionMachine,
         id: SubscriptionId,
@@ -111,7 +117,8 @@ impl Holder {
     }
 }
 
-/// The holders by which a search can tell that its result still applies, given the same number of seeks.
+/// The names, ids and filters of a partition's holders. A search compares them to tell whether its result still
+/// applies.
 pub(super) type HolderKeys = Vec<(Blocker, Option<(SubscriptionId, String)>)>;
 
 pub(super) fn keys_of(holders: &[Holder]) -> HolderKeys {
@@ -159,7 +166,8 @@ impl LedPartition<'_> {
         self.begin_subscriptions().await?;
         let settled = self.settled_by(state, |machine| self.holders(machine)).await?;
 
-        // The search of the lanes also evaluates the filters there. A queue runs that search for its usage.
+        // Only the search of the lanes evaluates the filters for messages with a priority or a delay. A queue runs that
+        // search anyway, to find its usage, but other topics must run it here.
         if !self.map.cleanup(self.id.topic).is_queue && !state.unwanted.is_empty() {
             self.needed_in_lanes(state, &settled).await?;
         }
@@ -177,6 +185,8 @@ impl LedPartition<'_> {
             let log = (machine.first_offset(), machine.stable_offset(), machine.next_offset());
             (holders(machine), machine.subscriptions().seeks(), lanes, log)
         });
+
+        // A holder doesn't need the messages that its filter doesn't match.
         let filtered = holders.iter().filter(|it| it.is_filtered).filter_map(|holder| {
             let (id, filter) = holder.subscription.as_ref()?;
             Some((*id, filter.as_str(), self.first_needed_in_log(holder, start)))
@@ -187,6 +197,8 @@ impl LedPartition<'_> {
             let search = holder.subscription.as_ref().and_then(|(id, _)| state.unwanted.get(id));
             holder.unwanted.extend(search.into_iter().flat_map(Unwanted::results).map(Arc::new));
         }
+
+        // Find the lowest offset that any holder needs, in any lane.
         let mut lowest = (stable, (stable < end).then_some(Blocker::Transaction));
         let mut note = |offset: Offset, holder: Option<&Holder>| {
             if offset < lowest.0 {
@@ -200,6 +212,7 @@ impl LedPartition<'_> {
                 note(self.first_needed_in(holder, *lane, start).await?.unwrap_or(end), Some(holder));
             }
         }
+
         let delayed: Vec<Lane> = lanes.into_iter().filter(|lane| lane.delayed).collect();
         if !delayed.is_empty() && !holders.is_empty() && !is_planted(Bug::QueueIgnoresDelayed) {
             let (offset, holder) = self.search_delayed(state, &holders, seeks, &delayed, start..end).await?;
@@ -208,8 +221,8 @@ impl LedPartition<'_> {
         Ok(Settled { offset: lowest.0, blocker: lowest.1, seeks, holders, end, searched_end })
     }
 
-    /// The first offset from `start` on that a holder needs in the log's own lane. Messages of other lanes count here
-    /// too, until the subscription has read past them.
+    /// The first offset from `start` on that a holder needs in the lane of ordinary messages. Messages with a priority
+    /// or a delay count here too, until the subscription has read past them.
     fn first_needed_in_log(&self, holder: &Holder, start: Offset) -> Offset {
         let mut offset = start.max(holder.settled.start());
         loop {
@@ -238,7 +251,8 @@ impl LedPartition<'_> {
         }
     }
 
-    /// An offset before which no delayed message is needed, and who needs the message there.
+    /// Continues the search of the delayed lanes. Returns an offset before which no delayed message is needed, and the
+    /// index of the holder that needs the message there.
     async fn search_delayed(
         &self,
         state: &mut CleanupState,
@@ -250,6 +264,7 @@ impl LedPartition<'_> {
         let began = Instant::now();
         let valid_for = (seeks, keys_of(holders));
         let is_kept = |offset: Offset| offset >= log.start && !self.group.is_deleted(offset);
+
         let result = |search: &Needed| match search.oldest {
             _ if !search.rest.is_empty() => search.earlier,
             Some((position, holder)) if position.offset() < search.end => (position.offset(), Some(holder)),
@@ -259,6 +274,9 @@ impl LedPartition<'_> {
             let firsts = holders.iter().map(|it| it.settled.first_unsettled(*lane, LanePosition::FIRST));
             Position { lane: *lane, place: firsts.min().unwrap_or(LanePosition::LAST) }
         };
+
+        // Continue an unfinished search. Reuse a finished one during its pause, or while its oldest message is still
+        // needed.
         let mut search = match state.needed.clone().filter(|it| it.valid_for == valid_for) {
             Some(search) if !search.rest.is_empty() => search,
             Some(search)
@@ -276,6 +294,7 @@ impl LedPartition<'_> {
                 not_before: began,
             },
         };
+
         let mut rows = 0;
         while rows < ROWS_AT_ONCE
             && let Some(Position { lane, place }) = search.rest.pop()
@@ -292,10 +311,12 @@ impl LedPartition<'_> {
                 }
             }
         }
+
         search.not_before = Instant::now() + began.elapsed() * PAUSE_FACTOR;
         Ok(result(state.needed.insert(search)))
     }
 
+    /// Reads the positions of at most `most` messages from a lane's index.
     pub(super) async fn places(
         &self,
         lane: Lane,

@@ -29,7 +29,7 @@ use crate::routing::batch_parts::records;
 /// The longest wait for the oldest needed message, so that a slow tier doesn't use up the time of the cleanup.
 const OLDEST_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A segment with settled messages is closed at most this often, unless space is short.
+/// The least time between two closings of a log segment for its settled messages, unless space is short.
 const CLOSING_PAUSE: Duration = Duration::from_secs(10);
 
 impl LedPartition<'_> {
@@ -122,7 +122,8 @@ impl LedPartition<'_> {
 
     /// Frees the log segments before `free` whose messages were appended until `until_ms`.
     async fn trim(&self, state: &mut CleanupState, free: Offset, until_ms: u64) -> Result<(), ApiError> {
-        // A subscription that this map lacks is created later, and is promised only messages from then on.
+        // The newest map has every subscription whose creation was acknowledged. A later subscription is promised only
+        // the messages from its creation on.
         let newest = self.with_newest_map().await;
         let Some(newest) = newest.filter(|it| it.map.cleanup(self.id.topic) == self.map.cleanup(self.id.topic)) else {
             return Ok(());
@@ -138,7 +139,8 @@ impl LedPartition<'_> {
         Ok(())
     }
 
-    /// Frees the oldest handled messages of a queue without a consumer, if a redrive has marked letters there.
+    /// Trims a queue of dead letters that has no consumer, but a subscription in which redrives mark the letters that
+    /// they have sent again. Those letters are handled, so the trim ends at the first unhandled letter.
     async fn free_redriven(&self, state: &mut CleanupState, kept_ms: u64, until_ms: u64) -> Result<(), ApiError> {
         let has_only_marks = |led: &Self| {
             let topic = led.id.topic;
@@ -162,7 +164,8 @@ impl LedPartition<'_> {
         Ok(())
     }
 
-    /// The partition with a map that has every change acknowledged so far.
+    /// Returns this partition with a cluster map that has every change acknowledged so far; `None` if the metadata
+    /// leader doesn't answer, or the topic is gone.
     pub(super) async fn with_newest_map(&self) -> Option<Self> {
         let map = self.cluster.newest_map(Deadline::after(PEER_CALL_TIMEOUT)).await?;
         LedPartition::in_map(self.cluster, self.group, map)
@@ -172,7 +175,8 @@ impl LedPartition<'_> {
         self.look(|machine| machine.retained().bytes_before(offset))
     }
 
-    /// Tells the Raft group that no message before `end` counts towards the queue's limits, and which later ones do.
+    /// Tells the Raft group that no message before `end` counts towards the queue's limits. `counted` has the later
+    /// messages that count; without it, all of them do.
     fn set_exempt(&self, end: Offset, counted: Option<Counted>) {
         let counted = counted.filter(|_| !is_planted(Bug::SettledCountsTowardsLimit));
         let exempt = Exempt { end, bytes: self.bytes_before(end), counted };
@@ -180,15 +184,18 @@ impl LedPartition<'_> {
         self.cluster.cleanup.set_queue_limits(self.group, &self.cluster.map.current());
     }
 
-    /// Counts only the unhandled jobs of a queue without a subscription.
+    /// Makes only the unhandled jobs count towards the limits of a queue that has no consumer, and resets the queue's
+    /// status.
     async fn count_waiting(&self, state: &mut CleanupState, retention_ms: u64) -> Result<(), ApiError> {
         if self.map.cleanup(self.id.topic).is_queue {
             let usage = self.contents();
             let waiting = self.review_waiting(state, &usage).await?;
-            // A new subscription may finish these jobs before the next period sees them as owed.
+            // A new subscription may finish these jobs before the next period. They must count as unfinished now, or
+            // their states couldn't be read afterwards.
             state.recently_unfinished.update(&waiting, self.cluster.env.wall_clock_ms(), retention_ms);
 
-            // Redriven letters stay behind a waiting one. They count beyond `held_bytes_max`, which limits them.
+            // Redriven letters can't be trimmed while an older letter waits. Once they exceed `held_bytes_max`, they
+            // count too, or nothing would limit them.
             let held_bytes = usage.bytes_of(&usage.present.clone().without(&waiting));
             let is_redriven = !self.map.subscriptions_of(self.id.topic).is_empty();
             let counted = if is_redriven && held_bytes > self.held_bytes_max() { &usage.present } else { &waiting };
@@ -202,7 +209,8 @@ impl LedPartition<'_> {
         Ok(())
     }
 
-    /// Records the settled offset for the status, and describes its message once that has stayed for a period.
+    /// Records the settled offset for the status. If the offset hasn't moved since the last period, also records the
+    /// delivery time, the expiry and the attempts of its message. `needed` is the value for `Work::needed`.
     async fn note_settled(&self, settled: &Settled, needed: (Offset, u64, usize)) {
         let mut known = None;
         self.cluster.cleanup.update(self.group.id(), |work| {
@@ -231,7 +239,7 @@ impl LedPartition<'_> {
 
     /// The delivery time and the expiry time of a message; 0 for one that isn't set. `None` if it can't be read.
     async fn delivery_and_expiry_ms(&self, offset: Offset) -> Option<(u64, u64)> {
-        // A read from the tier may take longer than a period.
+        // A read from the tier may take longer than a period, so it is avoided if neither time could matter.
         let has_moved = offset < self.group.records().local_start();
         let has_delays = self.look(|machine| machine.lanes().delayed().next().is_some());
         if has_moved && !has_delays && !self.cluster.config.expires_without_subscriber {
@@ -247,7 +255,7 @@ impl LedPartition<'_> {
     /// `retention.expire_without_subscriber`, the actor does that only while it delivers.
     pub(super) fn expire_oldest(&self, dispatch: &Dispatch, blocker: Option<&Blocker>) -> Result<(), ApiError> {
         let Some(Blocker::Subscription(name)) = blocker else { return Ok(()) };
-        // A copy gets its positions from its source.
+        // A mirror's or a restore's copy gets its positions from its source, so it must not settle messages itself.
         let is_copy = self.map.imports.get(&self.id.topic).is_some_and(|import| !import.is_finished);
         if is_copy || !self.cluster.config.expires_without_subscriber {
             return Ok(());
@@ -272,7 +280,8 @@ impl LedPartition<'_> {
         self.settled(state).await.map(Some)
     }
 
-    /// Closes the open segment at a part of a limit on size, or some time after subscriptions have reached it.
+    /// Closes the open log segment, because only closed segments can be trimmed. That is due when the segment has
+    /// reached its part of a limit on size, or when it has settled messages and is old enough or space is short.
     async fn close_segment_if_due(
         &self,
         state: &mut CleanupState,

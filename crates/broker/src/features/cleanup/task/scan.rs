@@ -22,9 +22,9 @@ use crate::routing::batch_parts::corrupt;
 const READ_BYTES: u64 = 256 << 10;
 /// The log is read at this multiple of the rate at which copies are written.
 const READ_RATE_FACTOR: u64 = 4;
-/// Other tasks run after so many records.
+/// A scan lets other tasks run after this many records.
 const RECORDS_PER_TURN: usize = 256;
-/// The least urgency of a rewrite that a queue waits for. It then runs half of the time.
+/// The least urgency of a rewrite that a queue waits for. At this urgency, the rewrite runs for half of the time.
 const FREEING_URGENCY: f64 = 0.75;
 
 /// One attempt at the rewrite that is running.
@@ -33,7 +33,7 @@ pub(super) struct Attempt<'a> {
     pub(super) rewrite: Rewrite,
     /// The messages that the rewrite leaves out, if it frees a queue.
     pub(super) freed: Option<OffsetSet>,
-    /// A compaction keeps the records from this offset on, and they replace nothing.
+    /// A compaction keeps all records from this offset on, and doesn't let them replace older records of their keys.
     pub(super) compacts_before: Offset,
     pub(super) bytes_per_second: u64,
     pub(super) pacer: Pacer,
@@ -43,6 +43,7 @@ pub(super) struct Attempt<'a> {
     pub(super) has_waiting_queue: &'a AtomicBool,
     /// The leader's term when the attempt began.
     pub(super) term: u64,
+    /// The first offset to copy: the rewrite's start, or the log start if retention has passed that.
     pub(super) start: Offset,
 }
 
@@ -50,7 +51,7 @@ pub(super) struct Attempt<'a> {
 pub(super) enum Old {
     /// A batch, and whether its `released_ms` is set.
     Batch(CopiedBatch, bool),
-    /// The version that an erased stream has kept.
+    /// The version of a stream whose last event was removed: the offset that this event had.
     Version(StreamKey, Offset),
 }
 
@@ -58,11 +59,12 @@ pub(super) enum Old {
 pub(super) struct Scan<'a> {
     attempt: &'a Attempt<'a>,
     step: &'static str,
-    /// The share of the step that this pass stands for.
+    /// The part of the step's progress that this scan covers, within 0 to 1. A step may need several scans.
     share: Range<f64>,
     next: Offset,
     ready: VecDeque<Old>,
     rate_limiter: RateLimiter,
+    /// The work since other tasks last ran, in records. Each batch counts as 16 more.
     unyielded: usize,
 }
 
@@ -94,16 +96,17 @@ impl<'a> Attempt<'a> {
         Err(ApiError::no_leader(&self.led.label()))
     }
 
-    /// Pauses as the node's budget requires. The pauses shrink while the log grows, and end when it has doubled.
+    /// Pauses as the node's budget for background work requires. The pauses shrink while the log grows, and end when it
+    /// has doubled, so that the rewrite can't fall behind the publishers for ever.
     pub(super) async fn pace(&self) {
-        // Bytes, because the offsets of a compacted log are sparse.
+        // The growth is measured in bytes, because the offsets of a compacted log are sparse.
         let grown = self.led.group.progress().borrow().bytes as f64 / self.log_bytes as f64 - 1.0;
-        // The publishers of a full queue wait for its rewrite, so its log can't grow.
+        // The log of a full queue can't grow, because its publishers wait for the rewrite. So it gets a least urgency.
         let frees = self.freed.is_some() || self.has_waiting_queue.load(Ordering::Relaxed);
         self.pacer.step(Urgency(if frees { grown.max(FREEING_URGENCY) } else { grown })).await;
     }
 
-    /// The share of the old log before an offset.
+    /// The fraction of the old log's offsets that lie before an offset, from 0 to 1.
     pub(super) fn share_before(&self, offset: Offset) -> f64 {
         let distance = |to: Offset| to.checked_since(self.start).unwrap_or(0) as f64;
         (distance(offset) / distance(self.rewrite.end).max(1.0)).min(1.0)
@@ -129,6 +132,7 @@ impl Scan<'_> {
         Ok(old)
     }
 
+    /// Reads the next piece of the old log into `ready`, and updates the progress in the status.
     async fn read(&mut self) -> Result<(), ApiError> {
         let Attempt { led, rewrite, .. } = self.attempt;
         self.attempt.check_running()?;
@@ -138,9 +142,11 @@ impl Scan<'_> {
             self.next = from;
             return Ok(());
         }
+
         let done = self.share.start + (self.share.end - self.share.start) * self.attempt.share_before(from);
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is from 0 to 100")]
         led.cluster.cleanup.update(led.group.id(), |work| work.step = Some((self.step, (done * 100.0) as u32)));
+
         let mut parts = Vec::new();
         match led.group.read_piece(from, READ_BYTES).await {
             Err(_) if log_start() > from => return Ok(()),
@@ -167,6 +173,7 @@ impl Scan<'_> {
                 }
             }
         }
+
         parts.retain(|part| part.offset() < rewrite.end);
         let bytes = |part: &Old| if let Old::Batch(copy, _) = part { copy.batch.len_bytes() as u64 } else { 0 };
         self.attempt.pacer.uncharged(self.rate_limiter.spend(parts.iter().map(bytes).sum())).await;

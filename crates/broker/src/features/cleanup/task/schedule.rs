@@ -20,14 +20,15 @@ use crate::features::cleanup::engine::Blocker;
 use crate::platform::error::ApiError;
 use crate::routing::status::status_of;
 
-/// For how long an erasure waits until the partition has sent the messages that were staged before it.
+/// For how long an erasure waits until the partition has sent the outbox entries that are older than the erasure.
 const OUTBOX_WAIT_MS: u64 = 5_000;
-/// A replacement is aborted if it gets no copies for this time, and sooner if an erasure waits for it.
+/// An importer's replacement of the log is aborted after this time without new copies. The second limit applies while
+/// an erasure waits for the replacement.
 const REPLACEMENT_IDLE_MAX: Duration = Duration::from_secs(20 * 60);
 const REPLACEMENT_IDLE_IN_ERASURE_MAX: Duration = Duration::from_secs(60);
 
 impl Cleaner {
-    /// Takes the next step of a partition's rewrite. Returns what it waits for.
+    /// Takes the next step of a partition's rewrite. Returns the reason why the rewrite waits, if it does.
     pub(super) async fn advance_rewrite(
         &self,
         led: &LedPartition<'_>,
@@ -44,8 +45,10 @@ impl Cleaner {
         if led.look(PartitionMachine::is_being_replaced) {
             return led.watch_replacement(&rewrite, requests, state).await;
         }
+
         let is_copying = self.ready.lock().front().is_some_and(|it| it.id() == led.group.id());
         let abort = CleanupStep::Abort { generation: rewrite.generation, has_failed: false };
+
         if rewrite.purpose.compacts && !led.map.cleanup(led.id.topic).compacts {
             return led.propose(abort).await.map(|()| None);
         }
@@ -61,12 +64,14 @@ impl Cleaner {
                 return Ok(Some(blocker));
             }
         }
+
         let lacks_bytes = self.states.lock().get(&led.group.id()).and_then(|it| it.lacks_bytes);
         let blocker =
             if led.group.progress().borrow().stable < rewrite.end && !is_planted(Bug::RewriteIgnoresOpenTransaction) {
                 Some(Blocker::Transaction)
             } else if led.group.is_changing() {
-                // The new replica's log would be purged while it is sent.
+                // A replica is being added. The end of the rewrite would purge the old log while that replica still
+                // receives it.
                 Some(Blocker::Replica)
             } else if led.purgeable_until_ms() < rewrite.purpose.time_ms {
                 Some(Blocker::Deduplication)
@@ -96,13 +101,14 @@ impl LedPartition<'_> {
         self.cluster.router.groups().level() >= REWRITE_KINDS_LEVEL
     }
 
-    /// Whether the partition has sent messages to others, and doesn't track that yet.
+    /// Whether the partition has used its outbox, but doesn't track yet which log entries have outbox entries. Without
+    /// that, every erasure needs a rewrite.
     pub(super) fn has_to_track_staged(&self) -> bool {
         self.has_rewrite_kinds()
             && self.look(|it| !it.tracks_staged() && !it.outgoing().is_unused() && !it.is_importing())
     }
 
-    /// Aborts a replacement whose importer has stopped, or that would fill the disks.
+    /// Aborts a replacement of the log if its importer has stopped sending copies, or if a disk has no space left.
     async fn watch_replacement(
         &self,
         rewrite: &Rewrite,
@@ -121,19 +127,22 @@ impl LedPartition<'_> {
         Ok(Some(Blocker::Import))
     }
 
-    /// Whether an outbox entry from before the erasure may just have arrived. The rewrite's checkpoint would keep it.
+    /// Whether the erasure is new, and the outbox still has an entry from before it. The entry is probably about to be
+    /// confirmed, and a rewrite that began now would keep it in its checkpoint.
     fn awaits_outbox(&self) -> bool {
         let requested_ms = self.map.erasure().time_ms;
         self.cluster.env.wall_clock_ms().abs_diff(requested_ms) < OUTBOX_WAIT_MS
             && self.look(|it| it.outgoing().staged().next().is_some_and(|(_, entry)| entry.time_ms <= requested_ms))
     }
 
-    /// Whether a rewrite should free the deleted ranges. A copy gets its freed ranges again from its source.
+    /// Whether the partition tracks so many deleted ranges that a rewrite should free them. A mirror's copy gets freed
+    /// ranges again from its source, so it rewrites only if it stores many deleted messages.
     pub(super) fn needs_ranges(&self, machine: &PartitionMachine) -> bool {
         let has_enough = || self.group.progress().borrow().deleted_and_stored >= DELETED_RANGES_MAX as u64 / 4;
         machine.has_ranges_to_free() && !self.is_partial_copy() && (!machine.is_importing() || has_enough())
     }
 
+    /// Begins a rewrite if the log or an operator's request needs one. Otherwise marks the requests as fulfilled.
     async fn begin_if_due(&self, requests: Requests, state: &mut CleanupState) -> Result<(), ApiError> {
         let fulfilled = self.look(|machine| machine.rewrites().fulfilled);
         let erases = requests.erasure > fulfilled.erasure;
@@ -144,8 +153,10 @@ impl LedPartition<'_> {
         if self.look(|machine| machine.has_given_up(requests)) {
             return Ok(());
         }
+
         if erases || is_asked {
-            // The request covers every command that was acknowledged before it.
+            // A request covers every deletion that was acknowledged before it, so this leader must have applied them
+            // all.
             self.read_barrier().await?;
         }
         if erases && self.awaits_outbox() {
@@ -225,8 +236,9 @@ impl LedPartition<'_> {
         Ok(())
     }
 
-    /// A node that keeps a majority from storing so many bytes. The leader may use half of its reserve, so that a full
-    /// node can recover. A follower takes no copies below its reserve, and later gets the snapshot.
+    /// Checks whether the leader and a majority of the replicas have the space for `bytes`. If not, returns a node that
+    /// lacks it. The leader may use half of its disk's reserve, so that a full node can recover. A follower takes no
+    /// copies below its reserve, and later gets a snapshot instead.
     pub(super) async fn node_without_space(&self, bytes: u64) -> Option<NodeId> {
         let members = self.group.members();
         let lacks = members.iter().map(async |replica| {

@@ -1,4 +1,5 @@
-//! Chooses the records that survive a compaction, with a limited map of keys.
+//! Chooses the records that survive a compaction. The map of keys has a limited size, so a log with many keys is read
+//! in several passes, each for a range of the keys' hashes.
 
 use std::collections::HashMap;
 
@@ -28,10 +29,11 @@ pub(super) struct KeyHashRange {
 }
 
 impl KeyHashRange {
-    /// The range of all keys. `records` limits their number.
+    /// Creates a range that covers all keys. `records` is an upper limit of their number.
     pub(super) fn new(records: u64) -> Self {
         let capacity = usize::try_from(records).unwrap_or(usize::MAX).min(KEYS_MAX);
-        // A map that grew would stop the thread while it moves its keys.
+        // The map gets its whole capacity now, because growing a large map would block the thread while it moves its
+        // keys.
         Self {
             seed: fastrand::u64(..),
             first: 0,
@@ -55,12 +57,13 @@ impl KeyHashRange {
         self.keys.values().copied()
     }
 
-    /// The range's place among all hashes, from 0 to 1.
+    /// The part of all hashes that the range covers, within 0 to 1.
     pub(super) fn place(&self) -> std::ops::Range<f64> {
         self.first as f64 / u64::MAX as f64..self.last as f64 / u64::MAX as f64
     }
 
-    /// Narrows the range, which was full after `read` of the log.
+    /// Narrows the range, and empties the map. The map was full after the fraction `read` of the log, so a range that
+    /// is somewhat narrower than that fraction should fit.
     pub(super) fn narrow(&mut self, read: f64) {
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is from 1 to 12")]
         let sixteenths = (read * 15.0).clamp(1.0, 12.0) as u64;
@@ -68,7 +71,8 @@ impl KeyHashRange {
         self.keys.clear();
     }
 
-    /// Moves on to the next range, whose width follows from the keys in this one. Returns `false` after the last.
+    /// Moves on to the next range, and empties the map. The new width is chosen so that the map gets nearly full,
+    /// judging by the keys in this range. Returns `false` after the last range.
     pub(super) fn advance(&mut self) -> bool {
         let Some(first) = self.last.checked_add(1) else { return false };
         let width =
@@ -79,7 +83,7 @@ impl KeyHashRange {
         true
     }
 
-    /// Returns to the first range, with the present width.
+    /// Returns to the first range, with the given width, and empties the map.
     pub(super) fn rewind(&mut self, width: u64) {
         self.first = 0;
         self.last = width;
@@ -94,7 +98,7 @@ impl KeyHashRange {
 /// The result of [`Attempt::survivors`].
 pub(super) struct Survivors {
     pub(super) offsets: RoaringTreemap,
-    /// The map, emptied, with a width at which its keys fit.
+    /// The empty map for the verification. It is set to the first range, whose keys are known to fit.
     pub(super) key_range: KeyHashRange,
 }
 
@@ -117,7 +121,7 @@ impl Attempt<'_> {
                 .zip(records)
                 .for_each(|(key, it)| key.key = Some(it.ordering_key).filter(|it| !it.is_empty()));
         }
-        // A record without a key survives.
+        // The records from `compacts_before` on must survive and replace nothing, so they are treated as having no key.
         let compacted = self.compacts_before.checked_since(copy.base_offset).unwrap_or(0);
         keys.iter_mut().skip(usize::try_from(compacted).unwrap_or(usize::MAX)).for_each(|it| it.key = None);
         let is_kept =
@@ -128,11 +132,12 @@ impl Attempt<'_> {
     /// Finds the last record of each key, unless it is an expired tombstone. Records without a key survive, and so does
     /// the last record of the log.
     pub(super) async fn survivors(&self) -> Result<Survivors, ApiError> {
-        /// Stands for the offset of an expired tombstone.
+        /// The value of a key whose last record is an expired tombstone, so that none of its records survives.
         const REMOVED: u64 = u64::MAX;
         let mut key_range = KeyHashRange::new(self.led.group.count_present(&(self.start..self.rewrite.end)));
         let mut offsets = RoaringTreemap::new();
         let mut first_width = None;
+
         'key_ranges: loop {
             let mut scan = self.scan("reading", key_range.place(), self.start);
             let mut last = None;
@@ -151,6 +156,7 @@ impl Attempt<'_> {
                     }
                 }
             }
+
             offsets.extend(last);
             for (count, offset) in key_range.values().filter(|offset| *offset != REMOVED).enumerate() {
                 offsets.insert(offset);
@@ -158,6 +164,7 @@ impl Attempt<'_> {
                     tokio::task::yield_now().await;
                 }
             }
+
             let width = *first_width.get_or_insert(key_range.width());
             if !key_range.advance() {
                 key_range.rewind(width);

@@ -1,4 +1,6 @@
-//! Announces the messages that nobody has handled, and decides for how long they stay (ADR 0104).
+//! Announces the messages that nobody has handled, and decides for how long they stay (ADR 0104). An announcement is a
+//! command with the messages' offsets and the time. From then on, the status reports them, and every replica counts
+//! them when they are removed.
 
 use std::time::Duration;
 
@@ -16,7 +18,7 @@ use super::{CleanupState, LedPartition};
 use crate::features::cleanup::engine::has_just_removed;
 use crate::platform::error::ApiError;
 
-/// The most bytes that a partition keeps for unhandled jobs, and again for exports, if it has no limit on bytes.
+/// The value of `held_bytes_max` in a topic that has no limit on bytes.
 const HELD_BYTES_DEFAULT: u64 = 1 << 30;
 
 /// The least time between two warnings about one partition.
@@ -25,7 +27,7 @@ const WARNING_PAUSE: Duration = Duration::from_secs(600);
 /// The messages of a queue that no subscription needs, and that stay nevertheless.
 #[derive(Default)]
 pub(super) struct Kept {
-    /// The unhandled jobs whose time isn't over.
+    /// The unhandled jobs that haven't been reported for long enough yet, or that the topic keeps for good.
     pub(super) unhandled: OffsetSet,
     /// The dead-lettered jobs that can still be redriven.
     pub(super) failed: OffsetSet,
@@ -58,7 +60,8 @@ impl LedPartition<'_> {
         self.look(|machine| machine.jobs().handled.clone())
     }
 
-    /// Whether the partition gets the record of its handled messages from a source.
+    /// Whether a mirror or a restore is importing the partition. It then gets the record of its handled messages from
+    /// its source, and must not change that record itself.
     pub(super) fn is_copy(&self) -> bool {
         self.map.is_importing(self.id.topic) || self.look(PartitionMachine::is_importing)
     }
@@ -67,8 +70,8 @@ impl LedPartition<'_> {
         self.propose(CleanupStep::Jobs(step)).await
     }
 
-    /// Starts or closes the record of handled messages, and limits its size. A closed record is dropped once its
-    /// messages are removed, and that is no longer reported.
+    /// Starts or closes the record of handled messages, and limits its size. A closed record is dropped once all its
+    /// messages are removed, and the status no longer reports their removal.
     pub(super) async fn keep_record(&self, is_wanted: bool) -> Result<(), ApiError> {
         let now_ms = self.cluster.env.wall_clock_ms();
         let (bytes, is_open, has_ended) = self.look(|machine| {
@@ -82,7 +85,8 @@ impl LedPartition<'_> {
             return Ok(());
         }
         if is_open != is_wanted || has_ended {
-            // This node's map may be older than the one with which a subscription has begun.
+            // Only the newest map may close the record, because this node's map may lack a new subscription that uses
+            // it.
             let newest = if is_wanted { None } else { self.with_newest_map().await };
             if is_wanted || newest.is_some_and(|it| it.map.recording_topics().all(|topic| topic != self.id.topic)) {
                 self.propose_jobs(JobsStep::Record(is_wanted)).await?;
@@ -100,7 +104,8 @@ impl LedPartition<'_> {
         Ok(())
     }
 
-    /// Makes the `unhandled` messages the announced ones. From `known_end` on, none is withdrawn.
+    /// Announces the `unhandled` messages that aren't announced yet, and withdraws the announcements of all other
+    /// messages before `known_end`. Later messages haven't been searched, so their announcements stay.
     async fn announce(
         &self,
         state: &mut CleanupState,
@@ -159,15 +164,16 @@ impl LedPartition<'_> {
         self.announce(state, &unhandled, log_end).await
     }
 
-    /// Returns the jobs of a queue without a subscription that wait for one. Those aren't announced.
+    /// Returns the jobs that wait in a queue without a consumer. They wait for the first subscription, so their
+    /// announcements are withdrawn.
     pub(super) async fn review_waiting(&self, state: &mut CleanupState, usage: &Usage) -> Result<OffsetSet, ApiError> {
         self.announce(state, &OffsetSet::default(), usage.searched_end).await?;
         let waiting = |handled: Handled| handled.unhandled_of(usage.present.clone()).without(&handled.abandoned);
         Ok(self.handled().map_or_else(|| usage.present.clone(), waiting))
     }
 
-    /// Announces the jobs that no subscription takes. The dead-lettered ones stay if they failed after `old_ms`.
-    /// `retention_ms` is the age from which acknowledged jobs are removed now.
+    /// Announces the jobs that no subscription takes, and returns the unneeded jobs that must stay. A dead-lettered job
+    /// stays if it has failed after `old_ms`. `retention_ms` is the age from which acknowledged jobs are removed now.
     pub(super) async fn review_jobs(
         &self,
         state: &mut CleanupState,
@@ -200,7 +206,8 @@ impl LedPartition<'_> {
         counted |= &handled.unhandled_of(usage.unsearched.clone());
         let unhandled = match self.map.cleanup(self.id.topic).unhandled_ms() {
             None => {
-                // An abandoned job is handled by another consumer, so it must not fill the queue for good.
+                // The topic keeps unhandled jobs for good, except abandoned jobs. Another consumer has handled those,
+                // so they must not fill the queue.
                 let for_good = unhandled.clone().without(&handled.abandoned);
                 let mut kept = self.still_reported(unhandled.without(&for_good), usage, UNHANDLED_MS);
                 kept |= &for_good;
@@ -216,7 +223,8 @@ impl LedPartition<'_> {
         Ok(Kept { unhandled, failed, finished, counted })
     }
 
-    /// Selects the announced jobs that stay: those announced less than `kept_ms` ago, as far as their bytes may stay.
+    /// Selects the unhandled jobs that stay, which are those announced less than `kept_ms` ago. If they exceed
+    /// `held_bytes_max`, the oldest of them don't stay.
     fn still_reported(&self, mut unhandled: OffsetSet, usage: &Usage, kept_ms: u64) -> OffsetSet {
         if unhandled.is_empty() {
             return unhandled;
@@ -235,7 +243,8 @@ impl LedPartition<'_> {
         unhandled
     }
 
-    /// The most bytes that stay for unhandled jobs, and again for exports.
+    /// The most bytes that a partition keeps for unhandled jobs. As many more may stay for backups and mirrors. Nothing
+    /// stays for either while a replica's disk is low.
     pub(super) fn held_bytes_max(&self) -> u64 {
         if self.group.has_voter_with_low_disk() { 0 } else { self.topic.retention.bytes.unwrap_or(HELD_BYTES_DEFAULT) }
     }

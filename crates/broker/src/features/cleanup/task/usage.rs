@@ -15,7 +15,7 @@ use crate::platform::limits::DEPTH_ROWS_AT_ONCE;
 
 /// The pause after a search of the lanes, as a multiple of the time that it took.
 const PAUSE_FACTOR: u32 = 50;
-/// The most rows that one call reads. The next call continues.
+/// The most index rows that one call of the search of the lanes reads. The next call continues.
 const ROWS_AT_ONCE: usize = 100_000;
 
 /// The messages of a partition at one moment.
@@ -37,12 +37,14 @@ pub(super) struct Usage {
 /// A search for the needed messages that have a priority or a delay.
 #[derive(Clone)]
 pub(super) struct LaneSearch {
-    /// The seeks and holders for which the search is valid. Without a change of those, messages only become settled.
+    /// The number of seeks and the holders for which the search is valid. While both are unchanged, a settled message
+    /// can't become needed again.
     valid_for: (u64, HolderKeys),
     /// The result of the last complete search, and the end of the log when that began.
     complete: (OffsetSet, Offset),
     /// The result so far of the search in progress, and the end of the log when that began.
     running: (OffsetSet, Offset),
+    /// For each lane that the search in progress hasn't finished, the position at which it continues.
     rest: Vec<Position>,
     /// The partition's applied index when the last search began.
     applied_index: Option<u64>,
@@ -50,7 +52,7 @@ pub(super) struct LaneSearch {
 }
 
 impl Usage {
-    /// Estimates the size of some present messages. Those of a log segment count as equally large.
+    /// Estimates the size of some present messages. All messages of one log segment count as equally large.
     pub(super) fn bytes_of(&self, messages: &OffsetSet) -> u64 {
         let share = |(offsets, bytes): &(Range<Offset>, u64)| {
             u128::from(*bytes) * u128::from(messages.count(offsets)) / u128::from(self.present.count(offsets).max(1))
@@ -58,7 +60,7 @@ impl Usage {
         u64::try_from(self.segments.iter().map(share).sum::<u128>()).unwrap_or(u64::MAX)
     }
 
-    /// The usage of the queue's limits, if these messages count.
+    /// The number and the size of these messages, in the form that the check of the queue's limits takes.
     pub(super) fn counted(&self, messages: &OffsetSet) -> Counted {
         let bytes = self.bytes_of(messages);
         Counted { messages: messages.len(), bytes, log_end: self.end, appended_bytes: self.appended_bytes }
@@ -66,7 +68,8 @@ impl Usage {
 }
 
 impl Holder {
-    /// Those of the `present` messages that the log's own lane holds as unsettled and wanted, and the failed ones.
+    /// Selects the `present` messages that the holder needs, apart from those with a priority or a delay: the unsettled
+    /// messages that it doesn't skip. Adds its retries and its unsent dead letters.
     fn needed_in_log(&self, present: &OffsetSet) -> OffsetSet {
         let mut needed = present.clone();
         self.settled.settled_in_log().for_each(|offsets| needed.remove_range(&offsets));
@@ -77,7 +80,7 @@ impl Holder {
 }
 
 impl LedPartition<'_> {
-    /// The partition's messages, with none as needed.
+    /// The partition's readable messages and their sizes. None of them is marked as needed yet.
     pub(super) fn contents(&self) -> Usage {
         let (start, end, appended_bytes, segments) = self.look(|machine| {
             let retained = machine.retained();
@@ -140,6 +143,7 @@ impl LedPartition<'_> {
             applied_index: None,
             not_before: began,
         });
+
         let applied_index = self.group.progress().borrow().applied_index;
         if search.rest.is_empty() {
             if began < search.not_before || (applied_index == search.applied_index && state.unwanted.is_empty()) {
@@ -149,6 +153,7 @@ impl LedPartition<'_> {
             search.running = (OffsetSet::default(), *end);
             search.applied_index = applied_index;
         }
+
         let mut rows = 0;
         while rows < ROWS_AT_ONCE
             && let Some(Position { lane, place }) = search.rest.pop()

@@ -1,7 +1,8 @@
 //! Compares the copies of a rewrite with the old log, before that is purged.
 //!
-//! A wrong copy would reach all replicas. So this reads the copies back from the log, and doesn't use the set of
-//! survivors: a record may be missing only if it is hidden, replaced, an expired tombstone, or freed by its queue.
+//! A wrong copy would reach all replicas. So this module reads the copies back from the log, and checks them without
+//! the set of survivors that the copying has used. A record may be missing only if it is deleted, aborted, replaced by
+//! a later record of its key, an expired tombstone, or freed by its queue.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -18,7 +19,8 @@ use super::survivors::KeyHashRange;
 use crate::platform::error::ApiError;
 use crate::routing::batch_parts::corrupt;
 
-/// The value of a key whose last record is accounted for. Any other value is the offset of a missing record.
+/// In the map of keys, the value of a key whose last record so far is copied, or is an expired tombstone. Any other
+/// value is the offset of a missing record, which a later record must replace.
 const ACCOUNTED_FOR: u64 = u64::MAX;
 
 pub(super) enum Verdict {
@@ -37,12 +39,13 @@ struct Copies {
 struct Pass<'a> {
     attempt: &'a Attempt<'a>,
     copies: Copies,
-    /// Whether this pass compares contents. The further ones only check their range of the keys.
+    /// Whether this is the first pass, which also compares contents. Later passes only check their range of the keys.
     is_first: bool,
     tombstones: Tombstones,
     /// The last readable record, and whether it was copied.
     last: Option<(Offset, bool)>,
-    /// With an overdue compaction: the subscriptions, and the removed messages that each still needed.
+    /// If the compaction may remove unsettled messages: each subscription's position, and the number of removed
+    /// messages that it still needed.
     subscriptions: Vec<(Snapshot, Lost)>,
 }
 
@@ -69,7 +72,8 @@ impl Attempt<'_> {
             let mut pass = self.pass(verdict.is_none());
             match pass.run(&mut key_range).await {
                 Ok(()) => {}
-                // A planted bug that clients can see must get past this check, to show that the tests find it too.
+                // While a bug is planted, wrong copies pass this check, so that the tests can show that they find the
+                // bug too. The exception is a bug that clients can't see, which only this check can find.
                 Err(Stop::Wrong(_)) if Bug::ALL.into_iter().any(is_planted) && !is_planted(Bug::AppendTimeReplaced) => {
                 }
                 Err(Stop::Wrong(why)) => return Ok(Verdict::Wrong(why)),
@@ -109,6 +113,7 @@ impl Pass<'_> {
         let end = self.attempt.rewrite.end;
         let mut scan =
             attempt.scan("verifying", key_range.as_ref().map_or(0.0..1.0, KeyHashRange::place), attempt.start);
+
         while let Some(old) = scan.next().await? {
             match old {
                 Old::Batch(old, _) => {
@@ -132,6 +137,8 @@ impl Pass<'_> {
                 }
             }
         }
+
+        // No further copy may exist, and each missing record must have been replaced by now.
         self.copies_before(end, end).await?;
         let log_start = attempt.led.look(PartitionMachine::log_start);
         let missing =
@@ -140,7 +147,7 @@ impl Pass<'_> {
         if let Some(offset) = missing.chain(last).find(|offset| *offset >= log_start) {
             return Err(Stop::Wrong(format!("the record at offset {offset} is missing, and nothing replaces it")));
         }
-        // The last record stays, so it must not make compaction due.
+        // The log's last record is never removed. If it is a tombstone, its expiry must not make a compaction due.
         self.tombstones.first_kept = self.tombstones.first_kept.filter(|first| Some((*first, true)) != self.last);
         Ok(())
     }
@@ -179,7 +186,8 @@ impl Pass<'_> {
         self.copies.versions.contains(&(offset, stream))
     }
 
-    /// Checks that the copies have the records and times of the old batch, and nothing that was hidden before.
+    /// Checks that the copies have the records and times of the old batch, and no deleted or aborted record. Also
+    /// checks that each stream whose last event is left out keeps its version.
     async fn compare(&self, old: &CopiedBatch, copies: &[CopiedBatch]) -> Result<(), Stop> {
         let attempt = self.attempt;
         let led = self.attempt.led;
@@ -190,6 +198,7 @@ impl Pass<'_> {
         let is_cut = copies.iter().any(|copy| copy.batch != old.batch);
         let records = if is_cut { content(&old.batch) } else { Ok(Vec::new()) };
         let records = records.map_err(|error| corrupt(old.base_offset, &error.to_string()))?;
+
         for copy in copies {
             let at = copy.base_offset;
             let offsets = copy.offsets();
@@ -205,12 +214,14 @@ impl Pass<'_> {
             {
                 return Err(Stop::Wrong(format!("the copy at offset {at} differs from its original")));
             }
+
             let is_hidden = led.group.kept(offsets.clone()) != [offsets];
             let (deletions, log_start) = led.look(|machine| (machine.deleted().deletions(), machine.log_start()));
             if is_hidden && at >= log_start && (deletions == attempt.rewrite.deletions || led.group.is_aborted(at)) {
                 return Err(Stop::Wrong(format!("the copy at offset {at} has a deleted or aborted record")));
             }
         }
+
         let copied: Vec<_> = copies.iter().map(CopiedBatch::offsets).collect();
         let erased = attempt.erased_versions(old, &old.offsets(), &copied).await?;
         match erased.into_iter().find(|(stream, offset)| !self.has_version(*stream, *offset)) {
@@ -221,7 +232,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Checks that each readable record is copied, or notes that a later one must replace it.
+    /// Checks that each readable record of an old batch is copied. In a compaction, a record with a key may be missing:
+    /// `key_range` then notes that a later record of that key must follow.
     fn account(
         &mut self,
         old: &CopiedBatch,
@@ -239,6 +251,8 @@ impl Pass<'_> {
             true => Ok(()),
             false => Err(Stop::Wrong(format!("the record at offset {offset} is missing"))),
         };
+
+        // Without a compaction, only the messages that a queue has freed may be missing.
         let Some(key_range) = key_range else {
             let kept = led.group.kept(old.offsets()).into_iter().flat_map(|it| it.start.get()..it.end.get());
             let is_freed = |offset| self.attempt.freed.as_ref().is_some_and(|freed| freed.contains(offset));
@@ -247,6 +261,7 @@ impl Pass<'_> {
                 .find(|offset| !is_copied(*offset) && !is_freed(*offset))
                 .map_or(Ok(()), missing);
         };
+
         let has_lanes = !self.subscriptions.is_empty() && old.batch.header().flags.lanes;
         let records = if has_lanes { old.batch.records().unwrap_or_default() } else { Vec::new() };
         let lanes: Vec<_> = (old.base_offset.get()..).zip(records.iter().map(Lane::of)).collect();
@@ -259,6 +274,7 @@ impl Pass<'_> {
                 }
                 continue;
             };
+
             let has_expired = is_tombstone && offset < tombstones_before;
             if !key_range.set(&key, if is_copied || has_expired { ACCOUNTED_FOR } else { offset.get() }) {
                 return Err(Stop::Full(offset));
@@ -268,6 +284,8 @@ impl Pass<'_> {
             } else if has_expired {
                 self.tombstones.removed_end = offset.next();
             }
+
+            // Count a removed record as lost for each subscription that hasn't settled it.
             let lane = lanes.binary_search_by_key(&offset.get(), |(at, _)| *at).ok().and_then(|at| lanes[at].1);
             let position =
                 Position { lane: lane.filter(|it| !it.delayed).unwrap_or(Lane::LOG), place: LanePosition::at(offset) };

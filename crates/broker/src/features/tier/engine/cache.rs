@@ -1,4 +1,4 @@
-//! [`Cache`]: the extents that were read last, and those that are being read.
+//! [`Cache`]: the most recently read extents of the tier's objects, and the extents that are being downloaded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,18 +37,19 @@ struct Entry {
     last_use: u64,
 }
 
-/// The running and finished downloads. At its limit, the cache evicts the least recently used one.
+/// The running and finished downloads. At its limit, the cache evicts the least recently used download.
 #[derive(Default)]
 pub(super) struct Cache {
     entries: BTreeMap<Key, Entry>,
+    /// The keys of `entries` by their `last_use`, the least recently used first.
     by_use: BTreeMap<u64, Key>,
     uses: u64,
     pub(super) bytes: u64,
-    /// The blocks at which readers are, and since when.
+    /// The end of each block that a reader is in, and the time at which the reader has reached that block.
     positions: BTreeMap<Position, Instant>,
 }
 
-/// A partition's group, and the offset after a block.
+/// A partition's Raft group, and the offset after a block.
 pub(super) type Position = (quorate_model::GroupId, quorate_model::Offset);
 
 impl Cache {
@@ -82,8 +83,9 @@ impl Cache {
         Some(download)
     }
 
-    /// Notes that a reader is at the block from `start` to `end`. Returns the bytes to prefetch for it: none unless it
-    /// has just left the block before. All readers share half of the `limit`, so that they don't evict each other's.
+    /// Notes that a reader is at the block from `start` to `end`, and returns the bytes to prefetch for it. Only a
+    /// reader that has just left the previous block gets any. All readers share half of the cache's `limit`, so that
+    /// they don't evict each other's prefetched blocks.
     pub(super) fn prefetch_bytes(&mut self, start: Position, end: Position, limit: u64) -> u64 {
         if self.positions.insert(end, Instant::now()).is_some() {
             return 0;

@@ -29,7 +29,7 @@ pub(crate) enum Fault {
     /// The store has failed.
     #[error("{0}")]
     Unavailable(String),
-    /// The bytes are right, but the node lacks their key or their format.
+    /// The stored bytes are intact, but the node lacks their key, or doesn't know their format.
     #[error("{0}")]
     Unreadable(String),
 }
@@ -89,7 +89,7 @@ impl TierStore {
         Ok(Manifest::decode(&self.read_extent(pointer.name, &pointer.extent).await?)?)
     }
 
-    /// Whether a manifest is intact, and encrypted as a new one would be.
+    /// Whether a manifest is intact, and is encrypted with the current key, or unencrypted if the node has no key.
     pub(crate) async fn has_current_key(&self, pointer: &ManifestPointer) -> Result<bool, Fault> {
         let stored = match self.download(pointer.name, pointer.extent.start, pointer.extent.end).await {
             Err(Fault::Missing(_) | Fault::Changed(_)) => return Ok(false),
@@ -103,7 +103,8 @@ impl TierStore {
         Ok(is_current && sha256(&stored) == pointer.extent.sha256)
     }
 
-    /// Finds the newest manifest in the directory of `name`. No hash covers it, but it has those of its objects.
+    /// Finds the newest manifest in the directory of `name` that has a later version than `name`. No pointer has that
+    /// manifest's hash, so it can't be verified. Its objects can, because the manifest has their hashes.
     pub(super) async fn newest_manifest(&self, name: ObjectName) -> Result<Manifest, Fault> {
         let unavailable = |error: ApiError| Fault::Unavailable(error.message().to_owned());
         let listed = self.store.list(&ObjectName::directory(name.cluster, name.group)).await.map_err(unavailable)?;

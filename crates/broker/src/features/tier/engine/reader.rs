@@ -1,6 +1,6 @@
 //! [`TierReader`]: serves a node's reads of the tier from its cache, and prefetches for sequential readers.
 //!
-//! Downloads are tasks of their own. One continues after its reader has timed out, so a retry finds the result.
+//! Each download is a task of its own. It continues after its reader has timed out, so a retry finds the result.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,17 +25,19 @@ use crate::platform::background::spawn_scoped_on;
 
 /// The longest wait for a download.
 const WAIT: Duration = Duration::from_secs(5);
-/// The longest wait for a download during an outage, so that a request for many partitions serves the others soon.
+/// The longest wait for a download while the store is failing. It is short, so that a request for many partitions soon
+/// serves the partitions that don't need the store.
 const WAIT_IN_OUTAGE: Duration = Duration::from_millis(200);
-/// Downloads take one permit for each of these units.
+/// A download takes one permit for each this many bytes of its decoded extent, which limits the bytes in flight.
 const PERMIT_BYTES: u64 = 256 << 10;
-/// The permits of all downloads.
+/// The number of permits that all downloads of the node share.
 const PERMITS: u32 = 64;
 /// The most objects whose blocks are prefetched for one reader.
 const PREFETCHED_OBJECTS: usize = 8;
-/// No more is prefetched than the link carries in this time, because it would delay the block that a reader waits for.
+/// Prefetching is limited to the bytes that the link to the store carries in this time. More would delay the block that
+/// a reader waits for.
 const PREFETCH_TIME: Duration = Duration::from_secs(2);
-/// A smaller download says nothing about the link's rate.
+/// The least size of a download from which the link's rate is estimated. A smaller download shows only the latency.
 const MEASURED_BYTES_MIN: u64 = 32 << 10;
 
 pub(crate) struct TierReader {
@@ -45,7 +47,7 @@ pub(crate) struct TierReader {
     permits: Arc<Semaphore>,
     /// Whether the last download has failed or timed out.
     is_failing: Arc<AtomicBool>,
-    /// The limit for prefetching that follows from the last download.
+    /// The most bytes to prefetch for a reader, as estimated from the rate of the last download.
     prefetch_bytes_max: Arc<AtomicU64>,
 }
 
@@ -79,6 +81,8 @@ impl TierReader {
                     || bytes * (u64::from(PERMITS) - permits.available_permits() as u64) / u64::from(taken);
                 let began = tokio::time::Instant::now();
                 let in_flight_before = in_flight_bytes();
+
+                // A slow download marks the store as failing, but goes on.
                 let mut reading = std::pin::pin!(tier.read_extent(name, &extent));
                 let content = match tokio::time::timeout(WAIT, &mut reading).await {
                     Ok(content) => content,
@@ -87,13 +91,15 @@ impl TierReader {
                         reading.await
                     }
                 };
+
                 if content.is_ok() && bytes >= MEASURED_BYTES_MIN {
                     let limit = prefetch_limit(in_flight_bytes().max(in_flight_before), began.elapsed());
                     prefetch_bytes_max.store(limit, Ordering::Relaxed);
                 }
                 is_failing.store(matches!(content, Err(Fault::Unavailable(_))), Ordering::Relaxed);
                 if content.is_err() {
-                    // A store refuses a range beyond the end of a truncated object like any other request.
+                    // Any error makes the object suspect. A store refuses a range beyond the end of a truncated object
+                    // with an error that looks like an outage.
                     tier.suspects().insert(name.group, name);
                 }
                 Ok(decode(&content?)?)
@@ -101,6 +107,7 @@ impl TierReader {
             let ended = |error: tokio::task::JoinError| Err(Fault::Unavailable(error.to_string()));
             AbortOnDropHandle::new(task).map(move |result| result.unwrap_or_else(ended)).boxed().shared()
         });
+
         self.tier.metrics.tier.cache_bytes.set(cache.bytes.try_into().unwrap_or(i64::MAX));
         download
     }
@@ -123,7 +130,8 @@ impl TierReader {
         result.map_err(|fault| fault.to_string())
     }
 
-    /// Starts the downloads of so many bytes from an offset on, as far as the indexes have arrived.
+    /// Starts the downloads of about `bytes` of blocks from an offset on. Skips the blocks of an object whose index
+    /// hasn't arrived yet.
     fn prefetch(&self, manifest: &Manifest, from: Offset, mut bytes: u64) {
         for object in manifest.objects_from(from).iter().take(PREFETCHED_OBJECTS) {
             let Some(Ok(Decoded::Index(index))) = self.start_index(object).now_or_never() else {
@@ -140,7 +148,7 @@ impl TierReader {
     }
 }
 
-/// How much may be prefetched after a download that took `time`, while so many bytes were in flight.
+/// The most bytes to prefetch, judging by a download that took `time` while `in_flight_bytes` shared the link.
 fn prefetch_limit(in_flight_bytes: u64, time: Duration) -> u64 {
     let carried = u128::from(in_flight_bytes) * PREFETCH_TIME.as_millis() / time.as_millis().max(1);
     u64::try_from(carried).unwrap_or(u64::MAX)

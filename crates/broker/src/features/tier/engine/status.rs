@@ -1,4 +1,4 @@
-//! [`TierStatuses`]: what the tier's workers have found, for status and metrics.
+//! [`TierStatuses`]: the blockers and the damage that the tier's workers have found, for status and metrics.
 
 use std::collections::BTreeMap;
 
@@ -55,6 +55,7 @@ impl TierBlocker {
 }
 
 impl TierStatuses {
+    /// Sets a partition's blocker. Its time restarts only if the last blocker was of another kind.
     pub(crate) fn block(&self, group: GroupId, blocker: Option<TierBlocker>) {
         let mut all = self.0.lock();
         let blocked = &mut all.entry(group).or_default().blocked;

@@ -16,7 +16,7 @@ use crate::platform::error::ApiError;
 pub(crate) struct ObjectWriter<'a> {
     tier: &'a TierStore,
     name: ObjectName,
-    /// The key of the first block. Later ones may get a newer key.
+    /// The id of the key that encrypts the first block. Later blocks may get a newer key.
     key: Option<String>,
     block: BlockBuilder,
     index: ObjectIndex,
@@ -24,9 +24,10 @@ pub(crate) struct ObjectWriter<'a> {
     content: Content,
 }
 
-/// A summary of batches. That of the stored object must equal that of the batches which were added.
+/// A summary of batches. The upload compares the summary of the stored object with that of the added batches.
 struct Content {
     offsets: Range<Offset>,
+    /// The ranges within `offsets` that have no record.
     absent: Vec<Range<Offset>>,
     records: u64,
     bytes: u64,
@@ -84,7 +85,8 @@ impl<'a> ObjectWriter<'a> {
         });
     }
 
-    /// Uploads the object, which covers the offsets up to `end`. Also returns those of them that have no record.
+    /// Uploads the object, which covers the offsets up to `end`, and verifies it by reading it back. Also returns the
+    /// ranges of its offsets that have no record.
     pub(crate) async fn upload(mut self, end: Offset) -> Result<(Object, Vec<Range<Offset>>), ApiError> {
         self.end_block(end);
         let Self { tier, name, key, index, mut stored, content: added, .. } = self;

@@ -6,13 +6,13 @@ use tokio::time::Instant;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
-/// The longest time for which bytes are saved up, unless one object needs more.
+/// Unused budget accumulates for at most this time, plus the time that the object to be read needs.
 const SAVED_TIME_MAX: Duration = Duration::from_secs(2 * 3_600);
 
 /// The bytes that a node has saved up for its checks. It starts with none.
 pub(super) struct CheckBudget {
     bytes_per_day: u64,
-    /// The time up to which the bytes are spent.
+    /// The budget accrues evenly over time. All that has accrued until this moment is spent.
     spent_until: Instant,
 }
 
@@ -21,14 +21,15 @@ impl CheckBudget {
         Self { bytes_per_day, spent_until: now }
     }
 
-    /// The chance with which one of `partitions` should try to read an object at a check. All partitions may check at
-    /// the same time, so the first ones would otherwise take all bytes.
+    /// The probability with which one of `partitions` should try to read an object of `bytes` at a check, `pause` after
+    /// its last check. All partitions may check at the same time, and the first of them would otherwise take the whole
+    /// budget.
     pub(super) fn chance(&self, bytes: u64, partitions: usize, pause: Duration) -> f64 {
         self.time_for(bytes)
             .map_or(0.0, |time| 2.0 * pause.as_secs_f64() / time.as_secs_f64() / partitions.max(1) as f64)
     }
 
-    /// Spends `bytes`, if so many are saved up.
+    /// Spends `bytes` if the budget has that many, and returns whether it did.
     pub(super) fn spend(&mut self, bytes: u64, now: Instant) -> bool {
         let Some(time) = self.time_for(bytes).filter(|time| *time <= now - self.spent_until) else { return false };
         let saved = (now - self.spent_until).min(SAVED_TIME_MAX + time);
@@ -36,7 +37,7 @@ impl CheckBudget {
         true
     }
 
-    /// How long it takes to save up `bytes`. `None`: for ever.
+    /// How long it takes to save up `bytes`; `None` if that never happens, as with a budget of 0.
     fn time_for(&self, bytes: u64) -> Option<Duration> {
         Duration::try_from_secs_f64(DAY.as_secs_f64() * bytes as f64 / self.bytes_per_day as f64).ok()
     }

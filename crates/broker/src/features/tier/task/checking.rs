@@ -1,4 +1,5 @@
-//! Compares a partition's directory with its manifest: reports missing and changed objects, and mends some.
+//! Compares a partition's directory in the store with its manifest. Reports missing and changed objects, and mends
+//! those that can be written again.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -15,12 +16,13 @@ use crate::features::tier::engine::status::TierBlocker;
 use crate::platform::error::ApiError;
 use crate::platform::settings::StoredObject;
 
-/// For how long a purge relies on an object that it has read.
+/// For how long the check before a purge trusts an object that it has read back, and doesn't read it again.
 const READ_BACK_VALIDITY: Duration = Duration::from_secs(3_600);
 
 /// The most damaged objects that a status names, and the most that one check reads.
 const DAMAGED_MAX: usize = 10;
-/// The time between two checks while an object is damaged or suspect. It grows up to this factor.
+/// The time between two checks while an object is damaged or suspect. It is multiplied by the number of checks in a row
+/// that have found damage, up to the factor below.
 const RECHECK_PAUSE: Duration = Duration::from_secs(5);
 const RECHECK_FACTOR_MAX: u32 = 120;
 /// The longest time between two checks, whatever the grace period.
@@ -29,19 +31,24 @@ const CHECK_PAUSE_MAX: Duration = Duration::from_secs(3_600);
 /// The results of a leader's earlier checks.
 #[derive(Default)]
 pub(super) struct Checks {
-    /// The objects that a purge has found intact before the store failed, each with the time of its read.
+    /// The objects that the check before a purge had found intact when the store failed, each with the time of its
+    /// read. The next attempt skips them.
     read_back: BTreeMap<ObjectName, Instant>,
     last: Option<Instant>,
     /// The checks in a row that have found damage.
     rechecks: u32,
-    /// The tier's version and the newest modification time at the last check.
+    /// The tier's version at the last check, and the newest modification time that the store listed then. An older
+    /// object with a later modification time was changed by somebody else.
     seen: Option<(u64, u64)>,
+    /// The damaged objects, each with its description for the status.
     pub(super) damaged: BTreeMap<ObjectName, String>,
 }
 
 pub(super) type Listing = BTreeMap<String, StoredObject>;
 
 impl TierPass<'_> {
+    /// Looks for damaged objects, if the pause since the last check is over. Then repairs them, or deletes unused
+    /// objects if there is no damage.
     pub(super) async fn check_if_due(&self, checks: &mut Checks) -> Result<(), Unfinished> {
         let state = self.state();
         let grace = self.tier.limits.grace;
@@ -72,13 +79,16 @@ impl TierPass<'_> {
         if !is_manifest_damaged {
             damaged = self.damaged_objects(&manifest, &listing, checks, is_urgent).await?;
         }
+
         if !damaged.is_empty() {
-            // A later leader may have replaced and deleted the objects that seem damaged.
+            // The barrier fails if this node no longer leads. A later leader may have replaced and deleted the objects
+            // that seem damaged.
             self.led.read_barrier().await?;
         }
         if self.state().version != state.version {
             return Err(self.interrupted());
         }
+
         for (_, why) in damaged.iter().filter(|(name, _)| !checks.damaged.contains_key(name)) {
             error!(partition = self.led.label(), why, "the tier is damaged");
         }
@@ -86,13 +96,15 @@ impl TierPass<'_> {
         checks.seen = Some((state.version, listing.values().map(|it| it.modified_ms).max().unwrap_or(0)));
         checks.last = Some(Instant::now());
         checks.damaged = damaged;
+
         if !checks.damaged.is_empty() {
             checks.rechecks += 1;
-            // No unused object is deleted: it may have the records of a damaged one.
+            // No unused object is deleted now, because it may have the only intact records of a damaged object.
             return self.repair(checks, is_manifest_damaged).await;
         }
         checks.rechecks = 0;
-        // After a restore, unused objects may belong to the history that it has lost.
+        // A node that was restored from older data deletes nothing. The objects that seem unused may hold the newer
+        // messages that it has lost.
         if self.led.cluster.config.is_restored { Ok(()) } else { self.delete_unused(&listing, grace).await }
     }
 
@@ -101,7 +113,8 @@ impl TierPass<'_> {
         Ok(listed.into_iter().map(|object| (object.name.clone(), object)).collect())
     }
 
-    /// Compares the sizes of all objects. Reads those that are suspect or were modified, and maybe one at random.
+    /// Finds the damaged objects. Compares the size of every object with the manifest. Also reads the objects that are
+    /// suspect, damaged or modified since the last check, and sometimes one at random.
     async fn damaged_objects(
         &self,
         manifest: &Manifest,
@@ -113,7 +126,8 @@ impl TierPass<'_> {
         let suspect = self.tier.suspects().get(&self.led.group.id()).copied();
         let sample = checks.last.filter(|_| !is_urgent).and_then(|last| self.sample(objects, last.elapsed()));
         let modified_ms = |name: ObjectName| listing.get(&name.to_string()).map_or(0, |it| it.modified_ms);
-        // Objects are older than their manifest.
+        // Every object is written before its manifest, so a leader's first check takes an object with a later time as
+        // modified.
         let of_manifest = || (u64::MAX, self.state().manifest.map_or(0, |it| modified_ms(it.name)));
         let (seen_version, seen_ms) = checks.seen.unwrap_or_else(of_manifest);
         let mut damaged = BTreeMap::new();
@@ -152,7 +166,9 @@ impl TierPass<'_> {
         is_read.then_some(object.name)
     }
 
-    /// Mends what the local log, the leader's memory or a user's deletion of the messages allows.
+    /// Mends the damage where that loses no message. If all messages that are only in the tier are deleted, the
+    /// manifest is dropped. Otherwise a damaged object is written again if the local log has all its readable messages,
+    /// and a damaged manifest is written again from the leader's memory.
     async fn repair(&self, checks: &Checks, is_manifest_damaged: bool) -> Result<(), Unfinished> {
         let led = &self.led;
         let local_start = self.led.look(PartitionMachine::local_start);
@@ -173,8 +189,9 @@ impl TierPass<'_> {
         if is_manifest_damaged || manifest != *old { self.commit(version, manifest).await } else { Ok(()) }
     }
 
-    /// Fails unless the objects after the local start are intact. Reads those that begin before `unread_end`, which may
-    /// have been uploaded days ago. The others were just read back, or aren't purged yet.
+    /// Fails unless the objects whose messages are still in the local log are intact, so that a purge loses nothing.
+    /// Reads the objects that begin before `unread_end`, which may have been uploaded days ago. For later objects it
+    /// only compares the sizes: they were just read back, or aren't about to be purged.
     pub(super) async fn check_unpurged(&self, checks: &mut Checks, unread_end: Offset) -> Result<(), Unfinished> {
         let (_, manifest) = self.manifest().await?;
         let listing = self.list().await?;
@@ -222,7 +239,7 @@ impl TierPass<'_> {
     }
 }
 
-/// The damage that the listing shows.
+/// The fault of an object that the store's listing lacks, or lists with another size than `bytes`.
 fn listed_fault(listing: &Listing, name: ObjectName, bytes: u64) -> Option<Fault> {
     match listing.get(&name.to_string()) {
         None => Some(Fault::Missing(name)),
@@ -230,7 +247,8 @@ fn listed_fault(listing: &Listing, name: ObjectName, bytes: u64) -> Option<Fault
     }
 }
 
-/// Returns a fault that shows damage of the object. Fails for one of the store or of this node's configuration.
+/// Returns the fault if it shows that the object is damaged. Turns a fault of the store, or of this node's
+/// configuration, into a blocker.
 fn damage(fault: Fault) -> Result<Fault, Unfinished> {
     match fault {
         Fault::Missing(_) | Fault::Changed(_) => Ok(fault),

@@ -1,7 +1,9 @@
-//! Keeps this node's keys and markers current, and deletes the objects of deleted topics.
+//! Reloads this node's keys, updates its markers in the store, and deletes the objects of deleted topics. Markers are
+//! the empty objects by which nodes check that they share a store and its keys.
 //!
 //! A partition is registered by an empty object `groups/GROUP` before its first upload. The cluster map never forgets
-//! that a group was deleted. The object then gets the time from which the grace period counts.
+//! that a Raft group was deleted. When the metadata leader finds the registration of a deleted group, it writes the
+//! time into that object, and the grace period counts from then.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,9 +62,9 @@ pub(crate) async fn erase(cluster: &Cluster) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The last visit of the store.
+/// The task's memory of its last pass over the store.
 struct LastPass {
-    /// The ids of the keys that were in use at its start. A change of keys makes the next pass due at once.
+    /// The ids of the keys that were in use when that pass began. A change of keys makes the next pass due at once.
     key_ids: Vec<String>,
     next_due: Instant,
 }
@@ -98,6 +100,8 @@ async fn pass_if_due(cluster: &Cluster, last: &mut Option<LastPass>) -> Next {
     Next::after(KEY_FILE_POLL)
 }
 
+/// Updates this node's markers. At the metadata leader, also deletes the markers of removed nodes, and the objects of
+/// topics that were deleted more than a grace period ago.
 async fn pass(cluster: &Cluster, tier: &TierStore, id: ClusterId) -> Result<(), ApiError> {
     let root = ObjectName::root(id);
     let grace = tier.limits.grace;
@@ -107,16 +111,19 @@ async fn pass(cluster: &Cluster, tier: &TierStore, id: ClusterId) -> Result<(), 
     {
         return Ok(());
     }
+
     if markers.has_others_than(&cluster.map.current())
         && let Some(map) = cluster.newest_map(Deadline::after(PEER_CALL_TIMEOUT)).await
     {
         tier.store.prune_markers(&root, &markers, &map).await?;
     }
+
     for (group, registration) in deleted_groups(cluster, tier, id).await? {
         if registration.contains('#') {
             tier.store.delete(&registration).await?;
             continue;
         }
+
         let noted = tier.store.get(&registration).await?.and_then(|text| str::from_utf8(&text).ok()?.parse().ok());
         if cluster.env.is_time_uncertain() {
             break;
@@ -126,10 +133,12 @@ async fn pass(cluster: &Cluster, tier: &TierStore, id: ClusterId) -> Result<(), 
             tier.store.put(&registration, now_ms.to_string().into()).await?;
             continue;
         };
+
         if age >= grace {
             tier.store.delete_directory(&ObjectName::directory(id, group)).await?;
         }
-        // A leader that is cut off may still finish an upload.
+        // A leader that is cut off may still finish an upload. So the registration stays for a second grace period, and
+        // until all nodes are up.
         if age >= 2 * grace && cluster.map.current().nodes.keys().all(|node| cluster.is_up(*node)) {
             tier.store.delete(&registration).await?;
         }

@@ -9,19 +9,26 @@ use super::{TierPass, Unfinished, WorkerState, deleted};
 use crate::features::tier::engine::status::TierBlocker;
 use crate::log::led_partition::LedPartition;
 
-/// Segments close as if the local limits were so many times larger. That gives eight segments per limit.
+/// The local limits are multiplied by this factor to decide when a log segment is closed. A segment closes at 1/32 of
+/// the result, which gives eight segments for each local limit.
 const SEGMENT_FACTOR: u64 = 4;
-/// A manifest is committed after so many new objects, and one more for each thousand that it has.
+/// The most new objects that are uploaded before a manifest is committed. A large manifest is costly to write, so one
+/// more is allowed for each thousand objects that it has.
 const OBJECTS_PER_COMMIT: usize = 16;
 
 impl TierPass<'_> {
+    /// Uploads the log segments that are beyond the local retention, and purges those that are uploaded and verified.
     pub(super) async fn move_due(&self, memory: &mut WorkerState) -> Result<(), Unfinished> {
         let led = &self.led;
         let Some(mut limits) = led.map.local_retention(led.id.topic) else { return Ok(()) };
-        // Imported messages count as new, and a whole history may not fit on the disks.
+        // An unfinished import moves its messages at once. They count as newly appended, and the whole imported history
+        // may not fit on the disks.
         limits.age_ms = if led.is_partial_copy() { Some(0) } else { limits.age_ms.filter(|_| led.now_ms().is_some()) };
         let now_ms = led.cluster.env.wall_clock_ms();
         self.close_segment_if_old(limits.age_ms, now_ms).await?;
+
+        // `due` ends the segments that are beyond the local retention, `decided` those of them without an open
+        // transaction, and `purgeable` those that deduplication doesn't need either.
         let purgeable_ms = led.purgeable_until_ms();
         let ends = led.look(|machine| {
             let retained = machine.retained();
@@ -30,6 +37,7 @@ impl TierPass<'_> {
             Some((due, decided, retained.last_end_before(decided, purgeable_ms).unwrap_or_default()))
         });
         let Some((due, decided, purgeable)) = ends else { return Ok(()) };
+
         let uploaded = self.upload_until(decided).await;
         let end = purgeable.min(self.state().end());
         if led.look(|it| it.has_to_purge(end)) {
@@ -37,13 +45,14 @@ impl TierPass<'_> {
                 return Err(TierBlocker::Rewrite.into());
             }
             if led.group.is_changing() {
-                // The new replica's log would be purged while it is sent.
+                // A replica is being added. The log must not be purged while that replica still receives it.
                 return Err(TierBlocker::Replica.into());
             }
             self.check_unpurged(&mut memory.checks, uploaded.as_ref().map_or(end, |start| end.min(*start))).await?;
             self.propose(TierStep::Purge(end)).await?;
             led.cluster.cleanup.tiers.block(led.group.id(), None);
         }
+
         uploaded?;
         match (decided < due, purgeable < decided) {
             (true, _) => Err(TierBlocker::Transaction.into()),
@@ -62,7 +71,8 @@ impl TierPass<'_> {
         if is_due { self.propose_retention(PartitionCommand::CloseSegment).await } else { Ok(()) }
     }
 
-    /// Uploads the next objects before `end`, and commits those that have succeeded. Returns where they begin.
+    /// Uploads the next objects before `end`, and commits a manifest with those that have succeeded. Returns the offset
+    /// at which the new objects begin.
     async fn upload_until(&self, end: Offset) -> Result<Offset, Unfinished> {
         if self.state().end().max(self.log_start()) >= end {
             return Ok(end);
@@ -72,7 +82,8 @@ impl TierPass<'_> {
             deleted::register(self.tier, self.cluster, self.led.group.id()).await?;
         }
         if !self.state().is_used() {
-            // The partition must have a worker from now on, even if this upload is its last and fails.
+            // A fence marks the tier as used, so the partition has a worker from now on. That worker deletes the
+            // objects of this upload if it fails, even if the topic no longer has a local retention.
             self.propose(TierStep::Fence(0)).await?;
         }
         let (version, manifest) = self.manifest().await?;

@@ -19,9 +19,9 @@ use crate::routing::batch_parts::corrupt;
 pub(super) const OBJECT_BYTES: u64 = 16 << 20;
 /// Bytes per read of the log.
 const READ_BYTES: u64 = 256 << 10;
-/// An upload has no pauses while about so many bytes are due.
+/// An upload runs without pauses while about this many bytes, or more, wait to be uploaded.
 const URGENT_BYTES: f64 = (16 * OBJECT_BYTES) as f64;
-/// Small objects are merged once there are so many.
+/// The fewest small objects that are merged into one.
 const MERGED_OBJECTS: usize = 8;
 /// The most objects that are replaced for one commit.
 const REPLACED_PER_COMMIT: usize = 16;
@@ -50,7 +50,8 @@ impl TierPass<'_> {
             .map_or(Ok(()), |why| Err(TierBlocker::Configuration(why).into()))
     }
 
-    /// Uploads the first `bytes_max` of the retained `offsets`, adds the object to a manifest, and returns its end.
+    /// Uploads an object with the readable records of `offsets`, or with about the first `bytes_max` of them. Adds the
+    /// object to `manifest`, and returns the offset at which it ends.
     pub(super) async fn write_object(
         &self,
         version: u64,
@@ -70,6 +71,7 @@ impl TierPass<'_> {
             return Ok(offsets.end);
         }
         self.check_shared().await?;
+
         let pacer = self.led.cluster.router.groups().storage().background_budget().pacer();
         'reading: while writer.bytes() < bytes_max {
             next = group.first_kept(next.max(self.log_start())).min(offsets.end);
@@ -84,7 +86,8 @@ impl TierPass<'_> {
             pacer.uncharged(async { self.node.rate_limiter.lock().await.spend(bytes).await }).await;
             for stored in read {
                 for part in self.readable_parts(stored, next..end)? {
-                    // A new replica couldn't rebuild the index rows of a message with a priority or a delay.
+                    // A message with a priority or a delay stays in the local log, because a new replica couldn't
+                    // rebuild its index row from the tier.
                     match first_with_lane(&part) {
                         None => writer.push(&part),
                         Some(offset) if writer.bytes() == 0 => return Err(TierBlocker::Priority(offset).into()),
@@ -95,6 +98,7 @@ impl TierPass<'_> {
                     }
                 }
             }
+
             next = end;
             let waiting = offsets.end.checked_since(next).unwrap_or(0);
             let progress = *group.progress().borrow();
@@ -102,6 +106,7 @@ impl TierPass<'_> {
             pacer.step(Urgency(waiting as f64 * record_bytes / URGENT_BYTES)).await;
             tokio::task::yield_now().await;
         }
+
         let (object, absent) = writer.upload(next).await?;
         self.check_gaps(object.name, &absent)?;
         manifest.insert(object, absent);
@@ -129,8 +134,8 @@ impl TierPass<'_> {
         CopiedBatch { base_offset, appended_ms, released_ms: 0, batch }.parts(self.led.id, &kept).map_err(damaged)
     }
 
-    /// Uploads a manifest without its expired objects, and proposes it. After a failure, the uploads stay until the
-    /// version has changed: the proposal may yet be committed.
+    /// Uploads a manifest without its expired objects, and proposes it. After a failure, the uploaded objects aren't
+    /// deleted until the tier's version has changed, because the proposal may yet be committed.
     pub(super) async fn commit(&self, version: u64, mut manifest: Manifest) -> Result<(), Unfinished> {
         manifest.trim_to(self.log_start());
         if !manifest.objects.is_empty() {
@@ -159,18 +164,21 @@ impl TierPass<'_> {
         let led = &self.led;
         let state = self.state();
         let erasure = led.map.rewrite_requests(led.id.topic, led.group.id()).erasure;
-        // The erasure's rewrite comes first: if it compacts, it makes further objects unused.
+        // The tier waits for the erasure's rewrite of the log, because a compaction in that rewrite makes further
+        // objects unused.
         let erasure = erasure.min(led.look(|it| it.rewrites().fulfilled.erasure));
         let erases = state.is_used() && erasure > state.erased;
         let generation = led.look(PartitionMachine::rewrite_awaiting_tier);
         if !erases && generation.is_none() {
             return Ok(());
         }
+
         let unreadable =
             |_| TierBlocker::Configuration(format!("node {} can't read its tier.key_file", led.cluster.node));
         self.tier.reload_keys().map_err(unreadable)?;
-        // Once the fence is applied, all earlier deletions are too.
+        // Once this fence is applied here, all deletions that were committed before it are applied too.
         self.propose(TierStep::Fence(0)).await?;
+
         let mut next = Offset::ZERO;
         let key = self.tier.key_id();
         loop {
@@ -183,11 +191,14 @@ impl TierPass<'_> {
                 match self.write_object(version, object.offsets.clone(), u64::MAX, &mut manifest).await {
                     Ok(end) => next = end,
                     Err(stop) if manifest == *old => return Err(stop),
-                    // Without this commit, every retry would upload the objects before a damaged one again.
+                    // The replacements so far are committed. Otherwise every retry would upload them again, only to
+                    // fail at the same damaged object.
                     Err(stop) => return self.commit(version, manifest).await.and(Err(stop)),
                 }
             }
-            // An unchanged manifest stays, because the snapshots of disks name it.
+
+            // An unchanged manifest isn't written again, because snapshots of the nodes' disks name it, and would no
+            // longer find it.
             let has_expired = old.objects_from(self.log_start()).len() < old.objects.len();
             if !outdated.is_empty() || has_expired || !self.is_stored_with_current_key(&old).await? {
                 self.commit(version, manifest).await?;
@@ -196,6 +207,7 @@ impl TierPass<'_> {
                 break;
             }
         }
+
         if erases {
             self.delete_all_unused().await?;
         }
@@ -203,7 +215,8 @@ impl TierPass<'_> {
             .await
     }
 
-    /// Whether the manifest that was read is stored as a new one would be. One without retained objects never is.
+    /// Whether the stored manifest can stay, because it has the current key. A manifest whose objects have all expired
+    /// can't stay.
     async fn is_stored_with_current_key(&self, read: &Manifest) -> Result<bool, Unfinished> {
         let Some(pointer) = self.state().manifest else { return Ok(true) };
         Ok(!read.objects.is_empty() && self.tier.has_current_key(&pointer).await.map_err(ApiError::from)?)
@@ -224,8 +237,9 @@ fn first_with_lane(copy: &CopiedBatch) -> Option<Offset> {
     Some(Offset::new(copy.base_offset.get() + position as u64))
 }
 
-/// The offsets of the most objects at the end that fit into one, of which the first has at most a quarter of the bytes.
-/// A byte is thus rewritten only a logarithmic number of times.
+/// Chooses the objects to merge, and returns their offsets. They are the longest run of the newest objects that fits
+/// into one object, and whose first object has at most a quarter of the bytes. Each merge thus at least quadruples the
+/// object that holds a byte of that first object, so bytes are rewritten only a logarithmic number of times.
 fn mergeable(objects: &[Object]) -> Option<Range<Offset>> {
     let sums = objects.iter().rev().scan(0, |sum, object| {
         *sum += object.batch_bytes;

@@ -1,7 +1,7 @@
 //! Deletes the objects that no manifest will list again.
 //!
-//! The object `unused` in a partition's directory has the time at which each was first found, so that a new leader
-//! continues the grace period. It is only a hint: without it, the period starts again.
+//! The object `unused` in a partition's directory has the time at which each unused object was first found, so that a
+//! new leader continues its grace period. That list is only a hint: without it, the period starts again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,11 +22,12 @@ impl TierPass<'_> {
                 format!("node {} deletes no object while it has cluster.accept_older_data", self.led.cluster.node);
             return Err(TierBlocker::Configuration(why).into());
         }
-        // The directory of a share that isn't mounted is empty.
+        // A network share that isn't mounted looks like an empty directory, so an erasure would seem complete there.
         self.check_shared().await?;
         self.delete_unused(&self.list().await?, Duration::ZERO).await
     }
 
+    /// Deletes the objects that have been unused for `grace`, and stores since when the others have been unused.
     pub(super) async fn delete_unused(&self, listing: &Listing, grace: Duration) -> Result<(), Unfinished> {
         let store = &self.tier.store;
         let unused = self.unused(listing).await?;
@@ -47,11 +48,14 @@ impl TierPass<'_> {
         Ok(store.delete_all(&names).await?)
     }
 
+    /// The listed objects that the present manifest doesn't name, and that no later manifest can name.
     async fn unused<'a>(&self, listing: &'a Listing) -> Result<Vec<&'a str>, Unfinished> {
         let newest = listing.keys().filter_map(|name| ObjectName::version_in(name)).max();
         let is_sabotaged = is_planted(Bug::TierKeepsOrphans) || is_planted(Bug::TierDeletesLaterVersions);
         if let Some(newest) = newest.filter(|newest| *newest >= self.state().version && !is_sabotaged) {
-            // An attempt was given up, or a restore has lost later versions. A deposed leader fails here.
+            // An object has a version that isn't committed: its upload was given up, or a restore has lost later
+            // versions. The fence moves the tier past that version, so no manifest can name the object any more. A
+            // deposed leader fails here.
             self.propose(TierStep::Fence(newest)).await?;
         }
         let state = self.state();
