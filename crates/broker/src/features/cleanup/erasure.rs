@@ -208,7 +208,8 @@ async fn obstacle(cluster: &Cluster, requested: &ClusterMap) -> Option<String> {
         return Some(format!("waits to delete the objects of deleted topics: {}", error.message()));
     }
 
-    // RocksDB deletes its old files only when all of their entries have moved to new files, so it needs space for both.
+    // RocksDB deletes its old blob files only when all of their entries have moved to new files, so it needs space for
+    // both.
     let gauges = cluster.router.groups().storage().metrics().engine;
     let is_table = |name: &str| name.ends_with("live-blob-file-size") || name.ends_with("total-sst-files-size");
     let needed: u64 = gauges.iter().filter(|(name, _)| is_table(name)).map(|(_, bytes)| bytes).sum();

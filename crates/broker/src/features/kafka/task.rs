@@ -1,8 +1,8 @@
 //! Asks coordinators about Kafka transactions that are open beyond their timeout in the partitions that this node
 //! leads, and aborts those that their coordinator will never end.
 //!
-//! That is the case for a late batch of a producer that the partition has forgotten, and if a coordinator's state is
-//! lost. Either would otherwise stop the partition's readers for ever.
+//! A transaction stays open without its coordinator after a late batch of a producer that the partition has forgotten,
+//! or if a coordinator's state is lost. It would otherwise stop the partition's readers for ever.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +23,7 @@ use crate::routing::cluster::Cluster;
 /// How often open transactions are checked. It is also the time that a coordinator gets to end one by itself.
 const PERIOD: Duration = Duration::from_secs(5);
 
+/// A transaction that is open in a partition beyond its timeout.
 struct Overdue {
     partition: PartitionId,
     /// Whether the partition is one of the groups topic, so that the transaction has offsets there.
@@ -73,7 +74,7 @@ impl Overdue {
                 return Ok(());
             }
         }
-        // If the transaction has ended meanwhile, its end is in the log already, and this one changes nothing.
+        // If the transaction has ended meanwhile, its real end is in the log already, and this abort changes nothing.
         send_end(cluster, partition, is_coordinator, TransactionEnd { producer, serial, commit: false }).await?;
         warn!(transactional_id = ?id, %partition, "aborted a Kafka transaction that its coordinator doesn't know");
         Ok(())

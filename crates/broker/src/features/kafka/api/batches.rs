@@ -35,14 +35,17 @@ impl Session {
                 format!("{}: the batch has {} bytes, max.message.bytes is {limit}", partition.label(), records.len());
             return Err(ApiError::new(Reason::MessageTooLarge, text));
         }
+
         let rules = ProduceRules { message_bytes_max, requires_keys, append_time_ms, publisher: publisher.as_deref() };
-        // The decompressed size is known only afterwards, so other tasks run then. A refused batch may have been large.
+        // Parsing may have been costly, so other tasks get a turn afterwards. The decompressed size is known only for
+        // an accepted batch, so a refused batch is assumed to have been large.
         let Accepted { batch, names_blob, timestamps_ms } = match kafka::accept(records, partition.id, &rules) {
             Ok(accepted) => accepted,
             Err(refused) => {
                 pace_costly().await;
                 let error = ApiError::new(refused.reason(), format!("{}: {refused}", partition.label()));
-                // Only a batch within all other limits is decoded.
+                // Finding all records without a key decodes the batch, which is safe only if it is within all other
+                // limits.
                 let without_keys = ProduceRules { requires_keys: false, ..rules };
                 return Err(match refused {
                     Refused::NoKey { .. } if kafka::accept(records, partition.id, &without_keys).is_ok() => {
@@ -84,7 +87,7 @@ fn check_timestamps(
     Err(ApiError::invalid(Reason::InvalidArgument, "timestamp", &ms, &expected).with_positions(&outside))
 }
 
-/// The positions of the faulty records of a checked batch. Without them, a client blames all records (KIP-467).
+/// The indexes of the faulty records within a checked batch. Without them, a client blames all records (KIP-467).
 fn positions(batch: &[u8], is_faulty: impl Fn(&KafkaRecord) -> bool) -> Vec<usize> {
     let records = KafkaBatch::decode_all(batch).into_iter().flatten().flat_map(|batch| batch.records);
     records.enumerate().filter(|(_, record)| is_faulty(record)).map(|(position, _)| position).collect()

@@ -29,16 +29,16 @@ use crate::routing::router::Routing;
 use crate::session::Session;
 use crate::session::operations::unary_operations;
 
-/// How long each of the two steps of a list waits for a coordinator.
+/// How long a list waits for a coordinator, once for the names of its groups and once for their summaries.
 const LIST_WAIT: Duration = Duration::from_secs(2);
 
-/// Topics that a group in a list names. A share group names as many subscriptions.
+/// The most topics that a list shows for a consumer group, and the most subscriptions for a share group.
 const LISTED_TOPICS_MAX: usize = 100;
 
-/// The groups that have one name. Both kinds can have it after an import.
+/// The groups with a given name. A consumer group and a share group can have the same name after an import.
 struct FoundGroups {
     consumer: Option<v1::ConsumerGroup>,
-    /// It has only the subscriptions that the caller may see.
+    /// The share group, with only the subscriptions that the caller may see.
     share: Option<v1::ShareGroup>,
 }
 
@@ -62,7 +62,8 @@ unary_operations! {
 }
 
 impl Session {
-    /// Collects the names of the page from all coordinators, then asks each for its groups among them.
+    /// Collects the names for the page from all coordinators. Then asks each coordinator for the summaries of its
+    /// groups among those names.
     async fn handle_list_consumer_groups(
         &self,
         request: v1::ListConsumerGroupsRequest,
@@ -121,7 +122,7 @@ impl Session {
         Ok(v1::ListConsumerGroupsResponse { groups, share_groups, next_page_token, ..response })
     }
 
-    /// Reduces a group to what a list shows to the caller.
+    /// Reduces a group to the summary that a list shows: the topics that the caller may see, without their partitions.
     fn as_listed(&self, group: v1::ConsumerGroup) -> v1::ConsumerGroup {
         let mut group = self.as_seen(group);
         group.topics.truncate(LISTED_TOPICS_MAX);
@@ -156,8 +157,8 @@ impl Session {
         Ok(v1::DeleteConsumerGroupResponse {})
     }
 
-    /// Removes the partitions of topics that the caller may not see, and sums up the others. The members of a classic
-    /// group can assign themselves any topic.
+    /// Removes the partitions of topics that the caller may not see, and sums up the remaining partitions. A permission
+    /// on the group isn't enough, because the members of a classic group can assign themselves any topic.
     pub(crate) fn as_seen(&self, mut group: v1::ConsumerGroup) -> v1::ConsumerGroup {
         group.topics = group.partitions.iter().map(|it| it.topic.clone()).collect();
         group.topics.dedup();
@@ -181,7 +182,7 @@ impl Session {
         group
     }
 
-    /// The coordinators' partitions; none if no client has used a group yet.
+    /// The partitions of the system topic that stores the groups. There are none if no client has used a group yet.
     async fn group_partitions(&self) -> Result<Vec<Partition>, ApiError> {
         let topic = self.cluster.find(|map| map.topic(GROUPS_TOPIC).cloned()).await?;
         topic.map_or(Ok(Vec::new()), |topic| Partition::all(&topic))
@@ -218,7 +219,7 @@ impl Session {
         }
     }
 
-    /// Asks the coordinator of a name which groups have it.
+    /// Asks a name's coordinator for the consumer group and the share group with that name.
     async fn find_groups(&self, name: &str, deadline: Deadline) -> Result<FoundGroups, ApiError> {
         check_name("name", name)?;
         let partitions = self.group_partitions().await?;
@@ -243,7 +244,7 @@ impl Session {
             CoordinatorReply::Group(Err(full @ GroupRejected::Full)) => {
                 Err(ApiError::new(Reason::CatalogFull, format!("group {name:?}: {full}; delete unused groups")))
             }
-            // A member has joined since the check.
+            // A member has joined since the caller checked that the group is empty.
             CoordinatorReply::Group(Err(_)) => Err(not_empty(name, "members")),
             _ => Err(ApiError::unexpected_reply()),
         }

@@ -16,10 +16,10 @@ use crate::platform::error::ApiError;
 use crate::platform::limits::PEER_CALL_TIMEOUT;
 use crate::session::Session;
 
-/// The length of a member id, an instance id, a rack, a client id or a regular expression.
+/// The most bytes of a member id, an instance id, a rack, a client id or a regular expression.
 const TEXT_BYTES_MAX: usize = 1_024;
 
-/// The size of a compiled regular expression, which limits the time that a match takes.
+/// The largest size of a compiled regular expression, which limits the time that a match takes.
 const REGEX_BYTES_MAX: usize = 64 << 10;
 
 impl Session {
@@ -38,7 +38,7 @@ impl Session {
         })
     }
 
-    /// Returns a group at its coordinator; `None` if it doesn't exist or is a classic one.
+    /// Returns a group at its coordinator; `None` if it doesn't exist or uses the classic protocol.
     ///
     /// # Errors
     /// If this node isn't the coordinator, or the caller may not see the group.
@@ -58,16 +58,21 @@ impl Session {
         if beat.member_id.is_empty() {
             beat.member_id = format!("{:032x}", fastrand::u128(..));
         }
-        // A former leader would fence members that have moved on at its successor.
+        // The read barrier fails at a former leader. With its outdated state, it would fence members that have got a
+        // newer epoch from its successor.
         let group = led.read(|coordinator| group_in(coordinator, id)).await?;
         if group.member(&beat.member_id).is_none() && beat.epoch == JOIN_EPOCH {
             let names = beat.names.iter().flatten().map(String::len).sum::<usize>();
             led.check_caller_limit(&self.caller, |_| id.len() + beat.member_id.len() + names)?;
         }
+
         let map = self.map_for(&group, beat).await?;
         if let Some(name) = beat.names.iter().flatten().find(|name| beat.epoch >= JOIN_EPOCH && !self.sees_name(name)) {
             return Err(HeartbeatError::TopicDenied(name.clone()));
         }
+
+        // A regular expression is matched again if it has changed, or if the cluster map has since the member's last
+        // heartbeat.
         let stored = group.member(&beat.member_id).filter(|_| beat.epoch > JOIN_EPOCH).map(|it| &it.subscription.regex);
         let regex = beat.regex.as_ref().or(stored);
         let is_current = regex == stored && led.consumer.map_version_of(id, &beat.member_id) == Some(map.version);
@@ -80,8 +85,8 @@ impl Session {
         led.consumer_heartbeat(id, beat, &map).await
     }
 
-    /// A cluster map that is no older than the group's. For a new subscription it has the topics and grants that were
-    /// just created at other nodes.
+    /// Returns a cluster map that is no older than the map of the group's last change. For a joining member, it also
+    /// has the topics and grants that were just created at other nodes.
     async fn map_for(&self, group: &ConsumerGroup, beat: &Heartbeat) -> Result<Arc<ClusterMap>, ApiError> {
         if beat.epoch == JOIN_EPOCH {
             self.cluster.fresh_map(self.deadline).await;
@@ -108,13 +113,15 @@ impl Session {
     }
 }
 
-/// Compiles an expression for whole names. Its classes are those of ASCII, as in RE2, which Kafka uses.
+/// Compiles a regular expression that must match a whole name. Its character classes cover only ASCII, as in RE2, which
+/// Kafka uses.
 fn compile(regex: &str) -> Result<Regex, String> {
     if regex.len() > TEXT_BYTES_MAX {
         return Err(format!("the regular expression has {} bytes, the limit is {TEXT_BYTES_MAX}", regex.len()));
     }
     let build = |text: &str| RegexBuilder::new(text).unicode(false).size_limit(REGEX_BYTES_MAX).build();
-    // An expression such as `a)|(b` is valid only inside the parentheses.
+    // The expression is first compiled by itself, because an invalid one such as `a)|(b` would be valid inside the
+    // added parentheses.
     build(regex).and_then(|_| build(&format!("^(?:{regex})$"))).map_err(|error| {
         let text = error.to_string();
         let cause = text.lines().last().unwrap_or_default().trim_start_matches("error: ");
@@ -126,6 +133,7 @@ fn validate(beat: &Heartbeat) -> Result<(), ApiError> {
     let invalid = |field, value: &dyn ToString, expected: &str| {
         Err(ApiError::invalid(Reason::InvalidArgument, field, value, expected))
     };
+
     let texts = [
         ("member_id", Some(&beat.member_id)),
         ("instance_id", beat.instance_id.as_ref()),
@@ -142,12 +150,14 @@ fn validate(beat: &Heartbeat) -> Result<(), ApiError> {
         let expected = format!("names of at most {NAME_BYTES_MAX}");
         return invalid("subscribed_topic_names", &format!("{} bytes", name.len()), &expected);
     }
+
     if beat.epoch < RESTART_EPOCH {
         return invalid("member_epoch", &beat.epoch, "-2 or more");
     }
     if beat.instance_id.as_ref().is_some_and(String::is_empty) {
         return invalid("instance_id", &"", "a name, or null");
     }
+
     let missing = match beat.epoch {
         JOIN_EPOCH if beat.rebalance_timeout_ms.is_none() => "rebalance_timeout_ms",
         JOIN_EPOCH if beat.names.is_none() && beat.regex.is_none() => "subscribed_topic_names",

@@ -21,8 +21,9 @@ struct Lookup<'a> {
     session: &'a Session,
     permission: Permission,
     map: Arc<ClusterMap>,
-    /// Whether the refresh of the map has succeeded; `None` before it.
+    /// Whether the refresh of the map has succeeded; `None` if it hasn't been tried.
     is_newest: Option<bool>,
+    /// Whether a permission check has failed. That check has refreshed the grants, so later checks needn't.
     was_refused: bool,
     checked: BTreeMap<String, Result<(), GroupError>>,
 }
@@ -33,8 +34,8 @@ impl<'a> Lookup<'a> {
         Self { session, permission, map, is_newest: None, was_refused: false, checked: BTreeMap::new() }
     }
 
-    /// Makes sure that what the map lacks doesn't exist. A consumer would reset its position if an outdated map hid
-    /// its offset.
+    /// Fetches the newest cluster map, so that a topic or partition that it lacks really doesn't exist. A consumer
+    /// would reset its position if an outdated map hid its offset.
     async fn refresh(&mut self) -> Result<(), ApiError> {
         let Session { cluster, deadline, .. } = self.session;
         if self.is_newest.is_none() {
@@ -88,8 +89,8 @@ fn is_missing(error: &GroupError) -> bool {
 type Stored = (Option<CommittedOffset>, bool);
 
 impl Session {
-    /// Checks the permission, the partition and the metadata of each offset. Returns those that pass, and the outcome
-    /// for each.
+    /// Checks the permission, the partition and the metadata of each offset. Returns the offsets that pass, and the
+    /// outcome of every offset in the order of the request.
     pub(super) async fn check_offsets(
         &self,
         offsets: Vec<TopicOffset>,
@@ -106,7 +107,7 @@ impl Session {
         (passed, outcomes)
     }
 
-    /// Commits offsets, and returns the outcome for each. The valid ones are stored together.
+    /// Commits offsets, and returns the outcome for each. The valid offsets are stored together, in one command.
     ///
     /// # Errors
     /// If the caller may not use the group, or this node is not its coordinator.
@@ -124,12 +125,14 @@ impl Session {
         let committed = if offsets.is_empty() {
             Ok(())
         } else if by.is_outsider() && led.classic.has_members(group) {
-            // The replicated state doesn't know the members that wait for the first generation.
+            // A client that is no member may commit only to an empty group. This is checked here too, because the
+            // replicated state doesn't know the members that wait for the first generation.
             Err(GroupRejected::UnknownMember.into())
         } else if let Err(full) = led.check_caller_limit(&self.caller, |state| state.groups().growth(group, &offsets)) {
             Err(full.into())
         } else {
-            // A commit counts as a heartbeat. Whether it is accepted is decided when it is applied.
+            // A commit counts as a heartbeat. The heartbeat's result is ignored, because the state machine decides
+            // whether it accepts the commit.
             let _ = led.classic.heartbeat(group, &by);
             let commit = OffsetCommit { group: group.to_owned(), by, offsets };
             self.answered(led.change_group(GroupCommand::Commit(commit))).await
@@ -155,11 +158,14 @@ impl Session {
                 }
             }
         }
+
         let wanted = topics.as_ref().map(|_| named.iter().filter_map(|(_, _, it)| it.as_ref().ok().copied()).collect());
         let mut stored = led.read(|coordinator| stored(coordinator, group, member.as_ref(), wanted)).await??;
         if topics.is_none() && stored.keys().any(|partition| lookup.map.topic_by_id(partition.topic).is_none()) {
             lookup.refresh().await?;
         }
+
+        // A query without topics gets all stored offsets whose topics the caller may see.
         let map = &lookup.map;
         if topics.is_none() {
             let name = |partition: &PartitionId| {
@@ -171,6 +177,7 @@ impl Session {
         }
         let mut seen = BTreeSet::new();
         named.retain(|(topic, index, _)| seen.insert((*topic, *index)));
+
         let fetched = |(topic, partition, found): (&str, i32, Result<PartitionId, GroupError>)| {
             let topic = topic.to_owned();
             let mut offset = TopicOffset { topic, partition, offset: -1, leader_epoch: -1, metadata: String::new() };
@@ -182,7 +189,8 @@ impl Session {
                     offset.metadata = committed.metadata;
                     None
                 }
-                // The offset may not be imported yet. A consumer without one would reset its position.
+                // The topic's first import isn't complete, so the group's offset may still come. A consumer that was
+                // told of no offset would reset its position.
                 Ok((id, _)) if map.imports.get(&id.topic).is_some_and(|it| !it.is_finished && it.synced_ms == 0) => {
                     Some(GroupError::UnstableOffset)
                 }
@@ -194,8 +202,8 @@ impl Session {
         Ok(named.into_iter().map(fetched).collect())
     }
 
-    /// A committed leader epoch, or -1 if it is above the partition's own. That happens to offsets from another
-    /// cluster, and the Java client would then ignore all metadata of the partition.
+    /// Returns a committed leader epoch, or -1 if it is above the partition's own epoch. That happens to offsets from
+    /// another cluster, and the Java client would then ignore all metadata of the partition.
     fn known_epoch(&self, map: &ClusterMap, partition: PartitionId, epoch: i32) -> i32 {
         let state = map.topic_by_id(partition.topic).and_then(|topic| topic.partition(partition.index));
         let term = state.and_then(|state| self.cluster.router.leader(state.group)).map(|leader| leader.term);
@@ -217,6 +225,8 @@ impl Session {
         for (topic, index) in partitions {
             found.push(lookup.partition(topic, *index).await);
         }
+
+        // The offsets of a topic that a member subscribes to can't be deleted.
         let existing = partitions.iter().zip(&found).filter(|(_, found)| found.is_ok());
         let topics: BTreeSet<&str> = existing.map(|((topic, _), _)| *topic).collect();
         let subscribed = led.read(|coordinator| {
@@ -234,6 +244,7 @@ impl Session {
                 *found = Err(GroupError::Subscribed);
             }
         }
+
         let partitions: Vec<PartitionId> = found.iter().flatten().copied().collect();
         if !partitions.is_empty() {
             let detail = format!("{} partitions", partitions.len());

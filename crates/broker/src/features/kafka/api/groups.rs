@@ -23,7 +23,8 @@ use crate::session::{Admission, Session};
 /// A member's client id is cut to this many characters.
 const CLIENT_ID_CHARS_MAX: usize = 255;
 
-/// A group whose caller has used up its share of the coordinator can still rebalance with assignments of this size.
+/// The bytes of a group's assignments that don't count towards the caller's limit in the coordinator. So a small group
+/// can still rebalance after its caller has reached that limit.
 const ASSIGNMENTS_UNCOUNTED_BYTES: usize = 64 << 10;
 
 impl Session {
@@ -53,7 +54,7 @@ impl Session {
     }
 
     /// Admits a request of a group's member, and returns the group's coordinator if it is on this node. No quota
-    /// refuses the request, as the member would lose its partitions.
+    /// refuses the request, because a member without heartbeats would lose its partitions.
     pub(super) async fn group_coordinator(&self, group: &str) -> Result<Arc<Led>, ApiError> {
         if check_group_id(group).is_err() {
             let expected = format!("1 to {GROUP_ID_BYTES_MAX} bytes");
@@ -62,7 +63,7 @@ impl Session {
         self.coordinator_for(Permission::SubscriptionsConsume, group).await
     }
 
-    /// Like [`Session::group_coordinator`], with any permission on the group.
+    /// Like [`Session::group_coordinator`], but it requires the given permission on the group.
     pub(super) async fn coordinator_with(&self, permission: Permission, group: &str) -> Result<Arc<Led>, GroupError> {
         check_group_id(group)?;
         Ok(self.coordinator_for(permission, group).await?)
@@ -70,7 +71,7 @@ impl Session {
 
     pub(super) async fn coordinator_for(&self, permission: Permission, group: &str) -> Result<Arc<Led>, ApiError> {
         let admission = Admission { exempt: true, ..Admission::default() };
-        // A request may name many groups. Each is admitted by itself.
+        // A request may name many groups, so each group is admitted in a fork of the session.
         self.fork().enter(admission, &|needs| needs.on(permission, group)).await?;
         self.broker.kafka.coordinators.local(group, self.deadline).await
     }
@@ -119,7 +120,7 @@ impl Session {
         }
     }
 
-    /// Restarts the session of a classic group's member.
+    /// Serves the heartbeat of a classic group's member, which restarts its session timeout.
     ///
     /// # Errors
     /// If the member must join again, or this node is not the group's coordinator.
@@ -143,7 +144,8 @@ impl Session {
         match self.answered(left).await {
             Ok(Answer::Left(outcomes)) => Ok(outcomes),
             Ok(other) => Err(unexpected(&other)),
-            // The members use the protocol of KIP-848. Kafka's tools remove those with this request too.
+            // The group uses the protocol of KIP-848. Kafka's tools remove the members of such a group with this
+            // request too.
             Err(GroupError::Rejected(GroupRejected::OtherProtocol)) => {
                 self.answered(led.remove_consumers(group, members)).await
             }
@@ -202,7 +204,7 @@ impl Session {
         Ok(groups.into_values().filter(|group| self.may(Permission::SubscriptionsGet, &group.id)).collect())
     }
 
-    /// Deletes a group that this node coordinates, with its offsets. A share group loses its subscriptions.
+    /// Deletes a group that this node coordinates, with its offsets. For a share group, this deletes its subscriptions.
     ///
     /// # Errors
     /// If the group doesn't exist or has members, the caller may not delete it, or this node is not its coordinator.

@@ -60,7 +60,8 @@ pub struct LogRange {
     pub stable: Offset,
     /// The end of the log.
     pub end: Offset,
-    /// The offset that the next record will get. It is beyond `end` while a gap is pending.
+    /// The offset that the next record will get. It is beyond `end` if an import has skipped offsets, and nothing was
+    /// appended since.
     append_offset: Offset,
 }
 
@@ -85,8 +86,9 @@ impl LogRange {
         if isolation == Isolation::Committed { self.stable } else { self.end }
     }
 
-    /// The highest offset at which a consumer waits for records. One that has read the original of a copy may be ahead
-    /// of the log: while the copy is imported, and afterwards within the pending gap.
+    /// The highest offset at which a consumer may wait for records, instead of resetting its position. A consumer that
+    /// comes from a mirror's source may be ahead of this log: while the log is imported, and afterwards within the
+    /// skipped offsets.
     fn wait_limit(self, map: &ClusterMap, log: &NamedLog) -> Offset {
         if map.is_importing(log.topic.id) { Offset::new(i64::MAX.unsigned_abs()) } else { self.append_offset }
     }
@@ -103,7 +105,9 @@ impl LogRange {
 struct LogAdmission<'a> {
     session: &'a Session,
     spends: Option<Resource>,
+    /// The topic of the previous partition, and the result of its admission.
     last: Option<(Arc<TopicState>, Result<Meters, ApiError>)>,
+    /// The partitions that the request has named so far.
     named: BTreeSet<GroupId>,
     zone: ConsumerZone<'a>,
 }
@@ -113,8 +117,8 @@ impl<'a> LogAdmission<'a> {
         Self { session, spends, last: None, named: BTreeSet::new(), zone: ConsumerZone::Ignored }
     }
 
-    /// Returns the partition's serving replica, and the quotas that apply. Refuses a partition that was named
-    /// before, which limits the work of a request.
+    /// Returns this node's replica of a partition if it may serve the request, and the quotas that apply. Refuses a
+    /// partition that the request has named before, which limits the work of a request.
     async fn admit(&mut self, log: &NamedLog, permission: Permission) -> Result<(RaftGroup, Meters), ApiError> {
         let session = self.session;
         let name = &log.topic.name;
@@ -137,7 +141,8 @@ impl<'a> LogAdmission<'a> {
 }
 
 impl Session {
-    /// This node's replica of a partition, if it believes that it leads, or may serve a consumer in its zone.
+    /// This node's replica of a partition, if the replica believes that it leads, or is a follower that may serve a
+    /// consumer in its zone.
     fn serving_group(&self, log: &NamedLog, zone: ConsumerZone<'_>) -> Result<RaftGroup, ApiError> {
         let NamedLog { topic, index } = log;
         let missing = || ApiError::partition_not_found(&topic.name, *index, topic.partition_count());
@@ -151,9 +156,10 @@ impl Session {
         }
     }
 
-    /// The log's range after a read barrier. A new leader may not have applied all acknowledged records before it.
+    /// The log's range after a read barrier. Without the barrier, a new leader may not have applied all acknowledged
+    /// records.
     async fn confirmed_range(&self, log: &NamedLog, group: &RaftGroup) -> Result<LogRange, ApiError> {
-        // Fail fast: the read barrier would take seconds.
+        // Without a working leader, the read barrier would take seconds to fail.
         if !group.has_working_leader() {
             return Err(ApiError::no_leader(&log.label()));
         }

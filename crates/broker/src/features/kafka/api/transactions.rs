@@ -1,5 +1,5 @@
-//! Kafka's transactions (ADR 0077). Each operation needs `topics.publish` on the transactional id, and a producer id
-//! counts only together with its transactional id. So a caller can't write into or end the transaction of another.
+//! Kafka's transactions (ADR 0077). Each operation needs `topics.publish` on the transactional id, and a producer id is
+//! accepted only together with its transactional id. So a caller can't write into or end another caller's transaction.
 
 mod describe;
 
@@ -56,17 +56,18 @@ pub enum TransactionError {
 pub struct TransactionalOffsets {
     /// The group's id.
     pub group: String,
-    /// The consumer whose offsets they are.
+    /// The group's member that has consumed the records.
     pub by: Committer,
     /// The offsets.
     pub offsets: Vec<TopicOffset>,
-    /// Whether to add the group to the transaction (KIP-890).
+    /// Whether this request also adds the group to the transaction (KIP-890). Older clients add it by a request of its
+    /// own.
     pub adds: bool,
 }
 
 impl Session {
-    /// Starts a new instance of a transactional producer. Fences earlier instances, and aborts their transaction.
-    /// `expected` is the instance that asks, if it only wants a new epoch.
+    /// Starts a new instance of a transactional producer. Fences earlier instances, and aborts their transaction. A
+    /// running instance that only wants a new epoch passes its present id and epoch as `expected`.
     ///
     /// # Errors
     /// If this node isn't the id's coordinator, or `expected` is fenced.
@@ -126,8 +127,9 @@ impl Session {
         self.after_ending(&led, id, join).await.map(drop)
     }
 
-    /// Confirms that batches for these partitions belong to the producer's transaction. With `adds`, adds them
-    /// to it. Asks the coordinator, at whichever node, unless the transaction is open in all of them already.
+    /// Confirms that batches for these partitions belong to the producer's transaction. With `adds`, adds the
+    /// partitions to the transaction. Asks the coordinator, which may be another node, unless the transaction is open
+    /// in all of the partitions already.
     ///
     /// # Errors
     /// If the coordinator doesn't answer, the producer is fenced, or a partition wasn't added.
@@ -147,7 +149,7 @@ impl Session {
     }
 
     /// Commits or aborts the producer's transaction, and returns the producer id and epoch to use next. The decision is
-    /// durable then. Its partitions have it too, unless one of them is slow.
+    /// durable when this returns. The transaction's partitions have applied it too, unless one of them is slow.
     ///
     /// # Errors
     /// If this node isn't the id's coordinator, the producer is fenced, or the transaction has had another outcome.
@@ -166,8 +168,8 @@ impl Session {
         Ok(next)
     }
 
-    /// Stores offsets that count once the producer's transaction commits. Returns the result of each offset's own
-    /// checks, and the result of storing those that have passed them.
+    /// Stores offsets that take effect once the producer's transaction commits. Returns the result of each offset's own
+    /// checks, and the result of storing the offsets that have passed them.
     ///
     /// # Errors
     /// If the caller may not use the id or the group, or this node isn't the group's coordinator.
@@ -196,8 +198,8 @@ impl Session {
         Ok((checks, stored.await))
     }
 
-    /// The transaction that this node's replicas of all the partitions have open for the producer. If it has just
-    /// ended, they refuse its batches.
+    /// The producer's transaction, if it is open in this node's replicas of all these partitions. The answer may be
+    /// outdated, but that is safe: a partition refuses the batches of a transaction that has just ended.
     fn open_in_all(&self, id: &str, producer: Producer, partitions: &[PartitionId]) -> Option<InTransaction> {
         let map = self.cluster.map.current();
         let mut all = partitions.iter().map(|partition| {
@@ -262,7 +264,8 @@ impl Session {
         self.broker.kafka.coordinators.local(id, self.deadline).await.map_err(TransactionError::Api)
     }
 
-    /// `exempt`: the request is served even when a quota is used up, because readers wait for the transaction.
+    /// Checks the length of a transactional id, and the caller's permission on it. An `exempt` request is served even
+    /// when a quota is used up, because readers wait for the end of the transaction.
     async fn require_transactional_id(
         &self,
         id: &str,

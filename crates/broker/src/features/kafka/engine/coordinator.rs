@@ -50,15 +50,16 @@ use crate::routing::router::Routing;
 pub(crate) use self::kinds::GroupKind;
 pub(crate) use self::led::Led;
 
-/// How often a leader checks that it still reaches a majority, and the pause before a failed step is repeated.
+/// How often a coordinator checks that it still leads and reaches a majority. It is also the pause before a failed step
+/// is repeated.
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
 
 /// The coordinators of this node.
 pub(crate) struct Coordinators {
     cluster: Arc<Cluster>,
-    /// The partitions that are led here and ready, by index.
+    /// The coordinators that run on this node, by the index of their partition.
     led: watch::Sender<BTreeMap<u32, Arc<Led>>>,
-    /// Held while this node creates the topic.
+    /// Locked while this node creates the topic `_quorate.groups`, so that concurrent requests create it only once.
     creating: tokio::sync::Mutex<()>,
 }
 
@@ -72,7 +73,7 @@ impl Coordinators {
         if let Some(topic) = self.cluster.map.current().topic(GROUPS_TOPIC) {
             return Partition::of(topic, partition_of(id));
         }
-        // Boxed: this happens once, and would make the futures of all requests larger.
+        // This future is boxed, because it runs only once, and would make the futures of all requests larger.
         Box::pin(self.create_topic(deadline)).await?;
         Partition::of(&*self.cluster.topic(GROUPS_TOPIC).await?, partition_of(id))
     }
@@ -104,7 +105,8 @@ impl Coordinators {
         self.local_partition(&partition.ok_or_else(|| ApiError::no_leader(GROUPS_TOPIC))?, deadline).await
     }
 
-    /// The coordinator of a partition, if it is on this node. Waits for one that was just elected.
+    /// The coordinator of a partition, if it is on this node. If this node has just been elected, waits until its
+    /// coordinator has started.
     pub(crate) async fn local_partition(
         &self,
         partition: &Partition,
@@ -159,7 +161,7 @@ impl Coordinators {
         while parts.next().await.is_some() {}
     }
 
-    /// Keeps the topic's replication factor in line with the nodes, while this node leads the metadata group.
+    /// While this node leads the metadata group, adapts the topic's replication factor to the number of nodes.
     async fn follow_nodes(&self) {
         let mut maps = LeadersMaps::new(&self.cluster);
         loop {
@@ -188,8 +190,8 @@ impl Coordinators {
         }
     }
 
-    /// Runs a coordinator until its term ends or it loses its majority. The next one starts all timers again, so a
-    /// client never expires because it couldn't reach its coordinator.
+    /// Runs a coordinator until its term ends or it loses its majority. The next coordinator starts all timers again,
+    /// so a client never expires because it couldn't reach its coordinator.
     async fn lead(&self, partition: Partition, group: RaftGroup) {
         let index = partition.id.index;
         let mut leadership = group.watch_leadership();
@@ -198,7 +200,7 @@ impl Coordinators {
             let _ = tokio::time::timeout(CHECK_PERIOD, leadership.changed()).await;
             return;
         }
-        // Also ends the waiting requests when this future is dropped.
+        // The guard cancels `ended`, and so fails the waiting requests, even if this future is dropped.
         let _ending = led.ended.clone().drop_guard();
         classic::load(&led);
         let _listed = Listed::new(&self.led, index, &led);
@@ -219,7 +221,8 @@ impl Coordinators {
     }
 }
 
-/// Keeps a coordinator in the node's list. A stopped node must not keep its replica open through that list.
+/// Keeps a coordinator in the node's list until it is dropped. The entry must also go when the task is cancelled, or
+/// the list would keep the replica of a stopped node open.
 struct Listed<'a> {
     all: &'a watch::Sender<BTreeMap<u32, Arc<Led>>>,
     index: u32,

@@ -1,6 +1,9 @@
-//! The share sessions of this node: what each member of a share group fetches here, and which records it holds.
+//! The share sessions of this node. Each has the partitions that one member of a share group fetches here, and the
+//! records that it holds.
 //!
-//! A session only maps offsets to ack ids. The dispatchers decide about every delivery.
+//! Kafka's clients acknowledge offsets, so a session maps those to ack ids. The subscriptions' dispatchers own the
+//! deliveries, with their attempts and deadlines. A session also remembers enough to send a record that has few
+//! attempts left *alone*, without any other record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -22,14 +25,15 @@ const SESSION_BYTES: usize = 2_048;
 const PARTITION_BYTES: usize = 32;
 const HELD_BYTES: usize = 2 * size_of::<((PartitionId, Offset), Held)>();
 
-/// The records for which a session always has memory, so that it goes on while the node has none left.
+/// The number of held records for which a session always has memory reserved, so that its member still gets records
+/// while the node has no memory left.
 const HELD_RESERVED: usize = 16;
 
-/// For how long a held record keeps others from its member, if one of them goes alone. After that it is a long job,
-/// which must not stop a member that works on several.
+/// For how long a member gets no other record after a record that goes alone, and no such record after any other. A
+/// record that is held for longer counts as a long job, which must not stop a member that works on several.
 const ISOLATION_TIME: Duration = Duration::from_secs(5);
 
-/// Identifies a session. A caller can't reach the sessions of another.
+/// Identifies a session. The key includes the caller, so that no caller can reach another caller's sessions.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SessionKey {
     pub(crate) caller: String,
@@ -52,8 +56,9 @@ pub(crate) struct ShareSession {
 #[derive(Clone, Copy)]
 pub(crate) struct Held {
     pub(crate) ack_id: AckId,
+    /// The record's ack deadline.
     pub(crate) until: Instant,
-    /// When it was sent. A renewal doesn't change that.
+    /// When the record was sent. A renewal doesn't change this time.
     pub(crate) sent: Instant,
     /// Whether the member should hold nothing else, because the record has few attempts left.
     pub(crate) is_alone: bool,
@@ -61,14 +66,15 @@ pub(crate) struct Held {
 
 /// The mutable state of a share session, including its partitions and its records in flight.
 pub(crate) struct SessionState {
-    /// Counts the times that the session was opened. Only the connection of the last one ends it by closing.
+    /// The number of times that the session was opened. When a connection closes, it ends the session only if it has
+    /// opened the session last.
     pub(crate) openings: u64,
     pub(crate) is_closed: bool,
     /// The epoch of the next request.
     pub(crate) epoch: i32,
     /// Whether the member has acknowledged a record in this session.
     pub(crate) has_acknowledged: bool,
-    /// Whether the last fetch found a record that goes alone. The next one then takes only one record.
+    /// Whether the last fetch has found a record that goes alone. The next fetch then takes only one record.
     pub(crate) expects_alone: bool,
     partitions: BTreeSet<PartitionId>,
     held: BTreeMap<(PartitionId, Offset), Held>,
@@ -151,7 +157,8 @@ impl SessionState {
         &self.partitions
     }
 
-    /// Adds partitions to the session, and then removes the forgotten ones. Their records can still be acknowledged.
+    /// Adds partitions to the session, and then removes the partitions in `forgotten`. The held records of a removed
+    /// partition can still be acknowledged.
     pub(crate) fn change_partitions(
         &mut self,
         added: &[PartitionId],
@@ -182,7 +189,8 @@ impl SessionState {
 
     /// Releases the memory that no partition or held record needs.
     pub(crate) fn release_memory(&mut self) {
-        // This grows only after concurrent fetches of one session, whose records must be tracked anyway.
+        // This call needs more memory only after concurrent fetches of one session. A refusal is ignored, because their
+        // records must be tracked anyway.
         let _ = self.reserve(0, 0);
     }
 

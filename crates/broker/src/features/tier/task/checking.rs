@@ -75,6 +75,7 @@ impl TierPass<'_> {
                 }
             }
         }
+
         let is_manifest_damaged = !damaged.is_empty();
         if !is_manifest_damaged {
             damaged = self.damaged_objects(&manifest, &listing, checks, is_urgent).await?;

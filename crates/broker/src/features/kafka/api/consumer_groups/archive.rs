@@ -38,7 +38,8 @@ impl Session {
         Ok(v1::ExportGroupOffsetsResponse { coordinators, groups: page.offsets, more: page.more })
     }
 
-    /// Works also while the group has members, which may consume other topics.
+    /// Unlike an operator's change of offsets, an import also works while the group has members, because they may
+    /// consume other topics.
     async fn handle_import_group_offsets(
         &self,
         request: v1::ImportGroupOffsetsRequest,
@@ -46,6 +47,7 @@ impl Session {
     ) -> Result<v1::ImportGroupOffsetsResponse, ApiError> {
         let v1::ImportGroupOffsetsRequest { group, offsets, removed } = request;
         check_name("group", &group)?;
+
         let too_large = |field, value: usize, limit: usize| {
             Err(ApiError::invalid(Reason::InvalidArgument, field, &value, &format!("a length of at most {limit}")))
         };
@@ -55,7 +57,9 @@ impl Session {
         if let Some(it) = offsets.iter().find(|it| it.metadata.len() > OFFSET_METADATA_BYTES_MAX) {
             return too_large("offsets.metadata", it.metadata.len(), OFFSET_METADATA_BYTES_MAX);
         }
-        // A mirror must not move a group after a promotion that this node hasn't applied yet.
+
+        // The newest map is needed, because a mirror must not move a group after the topic's promotion, which this node
+        // may not have applied yet.
         let map = self.cluster.newest_map(deadline).await.ok_or_else(|| self.cluster.no_metadata_leader())?;
         let partition = |it: &v1::ExportedOffset| PartitionId::new(TopicId::new(it.topic_id), it.partition);
         for PartitionId { topic, index } in offsets.iter().chain(&removed).map(partition) {
@@ -64,6 +68,7 @@ impl Session {
                 return Err(ApiError::new(Reason::ImportRefused, text));
             }
         }
+
         let offsets = offsets.into_iter().map(|it| NewOffset {
             partition: partition(&it),
             offset: it.offset,

@@ -20,10 +20,10 @@ use crate::platform::partition::Partition;
 use crate::session::Session;
 use crate::session::operations::unary_operations;
 
-/// Partitions in one request.
+/// The most partitions in one request.
 const PARTITIONS_MAX: usize = 10_000;
 
-/// A partition, its position, and the name of the position's field.
+/// A partition, the position that it should get, and the request's field with that position, for errors.
 type Target = (Partition, Start, String);
 
 unary_operations! {
@@ -68,9 +68,9 @@ impl Session {
         Ok(v1::SetConsumerGroupOffsetsResponse { offsets: offsets.collect() })
     }
 
-    /// Reports to `diagnose` if new offsets take the caller beyond its share of the coordinator. Unlike Kafka's
-    /// commits they aren't refused, because 0.3.0 accepts them. The coordinator may be another node, which doesn't know
-    /// the caller.
+    /// Reports to `diagnose` if new offsets take the caller beyond its limit in the coordinator's state. Unlike Kafka's
+    /// commits, the offsets aren't refused, because 0.3.0 accepts them. This node computes the caller's use itself,
+    /// because the coordinator may be another node, which doesn't know the caller.
     async fn report_coordinator_limit(
         &self,
         name: &str,
@@ -83,10 +83,12 @@ impl Session {
         let stored: BTreeSet<_> = stored.map(|it| (it.topic.as_str(), it.partition)).collect();
         let added = targets.iter().filter(|(it, ..)| !stored.contains(&(it.topic.as_str(), it.id.index)));
         let added = Vec::from_iter(added.map(|(partition, ..)| new_offset(partition, 0)));
-        // Only a grant for all names matches the empty one. Such a caller has no others.
+        // Only a grant for all names matches the empty name. All groups count as such a caller's own, so it has no
+        // limit.
         if added.is_empty() || is_own("") {
             return Ok(());
         }
+
         let partition = self.broker.kafka.coordinators.partition(name, deadline).await?;
         let growth = Groups::default().growth(name, &added) as u64;
         let mut own = growth;

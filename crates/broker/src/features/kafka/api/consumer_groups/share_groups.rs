@@ -1,4 +1,5 @@
-//! Share groups as `ConsumerGroupService` shows them. It changes none, because their state is in their subscriptions.
+//! Share groups as `ConsumerGroupService` shows them. That service can't change a share group, because the group's
+//! state is in its subscriptions.
 
 use std::ops::Bound;
 

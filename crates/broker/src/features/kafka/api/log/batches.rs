@@ -21,7 +21,7 @@ pub(super) struct LogView<'a> {
     pub(super) takes_zstd: bool,
 }
 
-/// A stored batch, and what a reader gets of it.
+/// A stored batch, and the part of its records that a reader gets.
 pub(super) struct ReadBatch {
     pub(super) batch: RecordBatch,
     pub(super) offsets: Range<Offset>,
@@ -38,10 +38,12 @@ impl LogView<'_> {
         }
     }
 
-    /// Reads at least one batch of `wanted`, and about as many as `bytes_max` holds.
+    /// Reads the batches of the `wanted` offsets: at least one, and about as many as fit into `bytes_max`. `what` names
+    /// the partition in errors.
     ///
-    /// A read of the log ends after the batch that reaches its limit. That batch would have to be read again by the
-    /// next fetch, so each read leaves space for one more batch. A second read follows only if another batch fits.
+    /// A read of the log ends after the batch that reaches its limit. If that batch didn't fit into the response, the
+    /// next fetch would have to read it again. So each read leaves space for one more batch, and a second read follows
+    /// only if another batch fits.
     pub(super) async fn read(
         self,
         wanted: Range<Offset>,
@@ -126,7 +128,8 @@ impl Unreadable {
 }
 
 impl ReadBatch {
-    /// Gives the reader only the records at these ascending offsets. Returns those of them that the batch has.
+    /// Limits the batch to the records at these ascending offsets. Returns the offsets at which it has a readable
+    /// record.
     pub(super) fn select(&mut self, offsets: impl Iterator<Item = Offset>) -> Vec<Offset> {
         let kept = self.parts.as_deref().unwrap_or(std::slice::from_ref(&self.offsets));
         let is_kept = |offset: &Offset| {
@@ -138,7 +141,7 @@ impl ReadBatch {
         selected
     }
 
-    /// Whether the reader gets a new encoding, and not a slice of the log.
+    /// Whether the batch must be encoded again for the reader. Otherwise its stored bytes are sent as they are.
     pub(super) fn is_converted(&self) -> bool {
         self.parts.is_some() || !self.batch.header().is_kafka
     }
@@ -149,7 +152,7 @@ impl ReadBatch {
         parts.iter().filter_map(|range| range.end.checked_since(range.start)).sum()
     }
 
-    /// An estimate of its size in the response.
+    /// An estimate of the batch's size in the response.
     pub(super) fn bytes(&self) -> usize {
         match self.count() {
             0 => 0,
@@ -158,8 +161,8 @@ impl ReadBatch {
         }
     }
 
-    /// Appends the batch in Kafka's format, and returns its size. A converted batch gets a new checksum, so the stored
-    /// one is verified first. Consumers verify the other batches themselves.
+    /// Appends the batch in Kafka's format, and returns its size. A converted batch gets a new checksum, which would
+    /// hide damage, so its stored checksum is verified first. Consumers verify the other batches themselves.
     pub(super) fn put(&self, chunks: &mut Vec<Bytes>, partition: PartitionId) -> Result<usize, ApiError> {
         let base_offset = self.offsets.start;
         let damaged = |error: BatchError| corrupt(base_offset, &error.to_string());

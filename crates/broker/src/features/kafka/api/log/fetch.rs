@@ -31,15 +31,15 @@ const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// The limits of one fetch.
 #[derive(Clone, Copy, Debug)]
 pub struct FetchLimits {
-    /// Which records of transactions it returns.
+    /// Which records of transactions the fetch returns.
     pub isolation: Isolation,
-    /// It waits while there are fewer bytes to return.
+    /// The fetch waits while it has fewer bytes to return.
     pub bytes_min: usize,
-    /// Only a response with a single batch is larger.
+    /// The most bytes of records in the response. A single batch may exceed it.
     pub bytes_max: usize,
-    /// How long it waits for `bytes_min`.
+    /// How long the fetch waits for `bytes_min`.
     pub wait: Duration,
-    /// Without this, batches that their producer compressed with zstd are decompressed.
+    /// Whether the client can decompress zstd. If not, the node decompresses such batches for it.
     pub takes_zstd: bool,
     /// Selects the partition that is read first. It should differ between fetches, so that no partition starves.
     pub rotation: usize,
@@ -52,11 +52,11 @@ pub struct FetchedLog {
     pub range: LogRange,
     /// Whole batches in Kafka's format, in chunks that follow each other.
     pub chunks: Vec<Bytes>,
-    /// The follower in the consumer's zone from which it should fetch. There are no batches then.
+    /// The follower in the consumer's zone from which the consumer should fetch instead. There are no batches then.
     pub follower: Option<NodeId>,
 }
 
-/// The memory of a response. Keep it until the response is written.
+/// The memory that the node has reserved for a response. Keep this value until the response is written.
 #[derive(Default)]
 pub struct FetchMemory {
     ahead: Option<Ahead>,
@@ -98,10 +98,12 @@ struct Response {
     bytes_max: usize,
     /// Whether a batch was left out for `bytes_max`.
     is_full: bool,
-    /// Whether a partition has records that didn't fit. Waiting would not enlarge its part.
+    /// Whether a partition has records that didn't fit. The fetch then doesn't wait, because more records wouldn't fit
+    /// either.
     has_more: bool,
     memory: FetchMemory,
-    /// Whether slow readers hold so much that its first batch must not wait for this one.
+    /// Whether the node's budget for reads can't cover the response, because slow readers hold that memory. The fetch
+    /// then drops the response, and waits for memory.
     lacks_memory: bool,
 }
 
@@ -150,6 +152,7 @@ impl Session {
                 Cursor { log, group, meters, offset, bytes_max, range, log_bytes: 0, taken, follower, leadership }
             }));
         }
+
         let mut interrupted = pin!(interrupted);
         let mut may_wait = !limits.wait.is_zero() && !cursors.is_empty();
         may_wait &= cursors.iter().flatten().all(|cursor| cursor.follower.is_none());
@@ -165,22 +168,25 @@ impl Session {
                 }
                 break Response::default();
             }
+
             let missing = limits.bytes_min.min(response.bytes_max).saturating_sub(response.bytes);
             if !may_wait || missing == 0 || response.has_more || cursors.iter().any(Result::is_err) {
                 break response;
             }
-            // A waiting fetch holds no buffer.
+            // The records are dropped and later read again, so that a waiting fetch holds no memory.
             drop(response);
             cursors.iter_mut().flatten().for_each(|cursor| cursor.taken = Taken::default());
             let growth = Growth { isolation: limits.isolation, bytes: missing as u64 };
             may_wait = self.wait_for_growth(&cursors, growth, until, interrupted.as_mut()).await == Wake::Changed;
             self.check_again(&mut cursors, &mut map_version, zone).await;
         };
+
         let is_empty = response.bytes == 0;
         (cursors.into_iter().map(|cursor| self.finish(cursor?, is_empty)).collect(), response.memory)
     }
 
-    /// Waits until a response of this size would get its memory. False: it wouldn't by `until`.
+    /// Waits until the node has the memory for a response of this size. Returns `false` if it still lacks it at
+    /// `until`.
     async fn await_memory(&self, bytes: usize, until: Instant) -> bool {
         let reads = self.reads();
         loop {
@@ -214,7 +220,8 @@ impl Session {
         }
     }
 
-    /// Notes each log's range. Fails a partition whose offset is outside of it even after a read barrier.
+    /// Updates each cursor's range of the log. Fails a partition whose offset is outside that range even after a read
+    /// barrier.
     async fn check_ranges(&self, cursors: &mut Cursors) {
         let mut outside = Vec::new();
         let map = self.cluster.map.current();
@@ -253,18 +260,22 @@ impl Session {
         }
     }
 
-    /// Reads the partitions that have records. Those whose limits fit into the response together are read concurrently.
+    /// Builds a response from the partitions that have unread records. Partitions whose limits fit into the response
+    /// together are read concurrently.
     async fn fill(&self, cursors: &mut Cursors, limits: FetchLimits) -> Response {
         let mut response = Response { bytes_max: limits.bytes_max.clamp(1, RESPONSE_BYTES_MAX), ..Response::default() };
         let has_unread = |slot: &Result<Cursor, _>| slot.as_ref().is_ok_and(|it| it.has_unread(limits.isolation));
         let mut unread: Vec<usize> = (0..cursors.len()).filter(|at| has_unread(&cursors[*at])).collect();
         let Some(first) = limits.rotation.checked_rem(unread.len()) else { return response };
         unread.rotate_left(first);
+
+        // Reserve the response's memory. The node may grant less, which lowers the response's limit.
         let limit_of = |slot: &Result<Cursor, ApiError>| slot.as_ref().map_or(0, |cursor| cursor.bytes_max.max(1));
         let asked = unread.iter().map(|at| limit_of(&cursors[*at])).fold(0, usize::saturating_add);
         let wanted = asked.max(DECODED_BYTES_FREE).min(response.bytes_max);
         let mut ahead = self.reads().ahead(wanted as u64);
         response.bytes_max = usize::try_from(ahead.bytes).unwrap_or(wanted);
+
         let mut unread = unread.into_iter().peekable();
         while unread.peek().is_some() && !response.is_full && response.bytes < response.bytes_max {
             let mut free = response.bytes_max - response.bytes;
@@ -276,6 +287,7 @@ impl Session {
                 free -= bytes;
                 round.push((at, bytes));
             }
+
             let reads = join_all(round.iter().map(|(at, bytes)| read(&cursors[*at], limits, *bytes))).await;
             for ((at, _), batches) in round.into_iter().zip(reads) {
                 let Ok(cursor) = &mut cursors[at] else { continue };
@@ -288,13 +300,15 @@ impl Session {
                 }
             }
         }
+
         response.has_more |= unread.peek().is_some();
         response.lacks_memory = !ahead.covers_whole(response.bytes);
         response.memory.ahead = Some(ahead);
         response
     }
 
-    /// Retention or the deletion of the topic may have removed the records during the read.
+    /// Chooses the client's error for a failed read. Retention or the deletion of the topic may have removed the
+    /// records during the read. Only a leader that has confirmed its range reports an offset as out of range.
     async fn read_failure(&self, cursor: &Cursor, error: ApiError) -> ApiError {
         if self.cluster.map.current().tombstones.contains(&cursor.group.id()) {
             return ApiError::topic_not_found(&cursor.log.topic.name);
@@ -318,6 +332,7 @@ impl Session {
         let taken = &mut cursor.taken;
         let mut next = cursor.offset;
         taken.chunks.reserve(2 * batches.len());
+
         for read in batches {
             let count = read.count();
             let chunks = taken.chunks.len();
@@ -335,11 +350,14 @@ impl Session {
                     }
                     bytes = read.put(&mut taken.chunks, PartitionId::new(cursor.log.topic.id, cursor.log.index))?;
                 }
+
+                // The size before the conversion was an estimate, so the real size is checked again.
                 if !fits_response(bytes) || !fits_partition(bytes) {
                     response.is_full |= !fits_response(bytes);
                     taken.chunks.truncate(chunks);
                     break;
                 }
+
                 response.bytes += bytes;
                 taken.bytes += bytes;
                 let header = read.batch.header();
@@ -348,10 +366,12 @@ impl Session {
             }
             next = read.offsets.end;
         }
+
         let end = cursor.range.readable_end(limits.isolation);
         let next = cursor.view(limits).first_kept(next).min(end);
         response.has_more |= next < end;
-        // Consumers move past a gap only when they get a batch that ends in it or after it.
+        // Consumers move past a gap only when they get a batch that ends in it or after it. If there is no such batch
+        // yet, they get a commit marker at the gap's last offset.
         if cursor.taken.bytes == 0 && next > cursor.offset && !response.is_full {
             let marker = commit_marker(Offset::new(next.get() - 1), self.now_ms());
             if response.bytes == 0 || response.bytes + marker.len() <= response.bytes_max {
@@ -363,7 +383,7 @@ impl Session {
         Ok(())
     }
 
-    /// Counts and charges what is sent.
+    /// Returns a partition's result. Counts its records in the metrics, and charges them to the caller's quota.
     fn finish(&self, cursor: Cursor, is_response_empty: bool) -> Result<FetchedLog, ApiError> {
         let Cursor { log, group, meters, range, taken, follower, offset, .. } = cursor;
         // A follower may have installed a snapshot during the read, and taken the missing copies for a gap.

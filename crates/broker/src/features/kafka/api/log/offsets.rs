@@ -1,4 +1,4 @@
-//! Looks up offsets, and moves the first offset of logs. Both begin with a read barrier.
+//! Looks up offsets in logs, and removes the records before an offset. Both begin with a read barrier.
 
 use futures::future::join_all;
 use quorate_consensus::RaftGroup;
@@ -15,7 +15,7 @@ use crate::platform::partition::Partition;
 use crate::routing::router::Routing;
 use crate::session::Session;
 
-/// Searches by time that one request runs concurrently. Each may decompress a batch.
+/// The most searches by time that one request runs concurrently. Each may decompress a batch.
 const SEARCHES_AT_ONCE: usize = 4;
 
 /// An offset to look up.
@@ -25,9 +25,9 @@ pub enum OffsetQuery {
     Start,
     /// The offset at which reading ends.
     End,
-    /// The highest offset at which a consumer may wait. One beyond it must reset its position.
+    /// The highest offset at which a consumer may wait. A consumer beyond it must reset its position.
     WaitLimit,
-    /// The first record whose timestamp isn't before this one.
+    /// The first record whose timestamp isn't before this time, in milliseconds.
     Time(u64),
     /// The first record with the greatest timestamp.
     NewestTime,
@@ -92,6 +92,7 @@ impl Session {
             OffsetQuery::Time(time_ms) => Some(time_ms),
             OffsetQuery::NewestTime => None,
         };
+
         let search = async {
             let _turn = searches.acquire().await;
             loop {
@@ -100,12 +101,13 @@ impl Session {
                     Some(time_ms) => group.first_record_since(time_ms).await,
                     None => group.newest_record(end).await,
                 };
-                // Retention may remove records during a search.
+                // A search that has failed while retention moved the log start is repeated.
                 if found.is_ok() || LogRange::now(&group).start == start {
                     break found;
                 }
             }
         };
+
         let found = self.deadline.limit(search).await.map_err(|_| ApiError::expired())?;
         let found = found.map_err(|error| ApiError::from_read(error, &log.label()))?;
         let found = found.filter(|(offset, _)| *offset < end);
@@ -149,7 +151,7 @@ impl Session {
         Ok(Removal { partition, group, to, is_needed: to > range.start })
     }
 
-    /// Records the removals in one topic as one event.
+    /// Writes one audit event for the removals in all partitions of one topic.
     async fn audit_removals(&self, removals: &[Result<Removal, ApiError>]) -> Result<(), ApiError> {
         let needed: Vec<&Removal> = removals.iter().flatten().filter(|removal| removal.is_needed).collect();
         let Some(first) = needed.first() else { return Ok(()) };
@@ -184,6 +186,6 @@ struct Removal {
     partition: Partition,
     group: RaftGroup,
     to: Offset,
-    /// Whether there are such messages.
+    /// Whether the log has any message before `to`.
     is_needed: bool,
 }

@@ -22,7 +22,7 @@ use crate::platform::error::ApiError;
 use crate::platform::partition::Partition;
 use crate::session::{Admission, Session};
 
-/// A batch that has passed all checks, and has its share of the bytes in flight.
+/// A batch that has passed all checks, and whose bytes are reserved in the node's limit on bytes in flight.
 pub struct CheckedBatch {
     partition: Partition,
     batch: Checked<RecordBatch>,
@@ -45,7 +45,7 @@ pub struct Produced {
 }
 
 impl CheckedBatch {
-    /// The partition that it is for.
+    /// The partition that the batch is for.
     #[must_use]
     pub fn partition(&self) -> PartitionId {
         self.partition.id
@@ -53,12 +53,13 @@ impl CheckedBatch {
 }
 
 impl Session {
-    /// Draws an id of 62 bits for an idempotent producer. Partitions track it apart from the ids of other callers.
+    /// Draws a random id of 62 bits for an idempotent producer. Partitions track producer ids for each caller
+    /// separately, so no caller can use another's id.
     ///
     /// # Errors
     /// If a closed cluster doesn't know the caller.
     pub async fn new_producer_id(&self) -> Result<i64, ApiError> {
-        // Some clients never retry this request.
+        // Some clients never retry this request, so neither a quota nor a draining node refuses it.
         self.enter(Admission { while_draining: true, exempt: true, ..Admission::default() }, &|_| {}).await?;
         Ok(fastrand::i64(0..1 << 62))
     }
@@ -88,8 +89,8 @@ impl Session {
         Ok(CheckedBatch { partition, batch, scope, append_time_ms, log_start, arrived, permit })
     }
 
-    /// Gives a batch its place in the partition's order. The result resolves when the batch is on disk on a quorum, or
-    /// has failed. The batch is appended whether or not the result is polled.
+    /// Submits a batch, which fixes its place in the partition's order. The returned future resolves when the batch is
+    /// on disk on a quorum, or has failed. The batch is appended whether or not that future is polled.
     pub async fn produce(
         &self,
         checked: CheckedBatch,

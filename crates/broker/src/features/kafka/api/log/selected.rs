@@ -1,5 +1,5 @@
-//! Reads the records of deliveries in Kafka's format. A delivery's own copy lacks what only that format has, such as
-//! repeated headers.
+//! Reads the records of deliveries from the log again, in Kafka's format. The record in a delivery lacks the details
+//! that only that format has, such as repeated headers.
 
 use bytes::Bytes;
 use quorate_consensus::RaftGroup;
@@ -17,11 +17,12 @@ use crate::platform::yielding::pace_decompression;
 pub(in crate::features::kafka::api) struct Selected {
     /// Whole batches, in chunks that follow each other.
     pub(in crate::features::kafka::api) chunks: Vec<Bytes>,
-    /// The offsets of their records. It lacks those that were deleted since their delivery.
+    /// The offsets of the records in `chunks`. Records that were deleted since their delivery are missing.
     pub(in crate::features::kafka::api) offsets: Vec<Offset>,
 }
 
-/// Reads the records of deliveries that are sorted by offset, and no others: those may be delayed or filtered.
+/// Reads exactly the records of `deliveries`, which must be sorted by offset. The other records of their batches are
+/// left out, because they may be delayed, or not match the subscription's filter.
 pub(in crate::features::kafka::api) async fn read(
     group: &RaftGroup,
     partition: &Partition,

@@ -13,7 +13,8 @@ use super::{Isolation, LogRange};
 use crate::platform::error::ApiError;
 use crate::session::Session;
 
-/// The longest wait of a fetch that finds `limits.readers` reached. It is answered after this time, whatever arrives.
+/// The longest wait of a fetch that gets no slot of `limits.readers`. Such a fetch doesn't watch its partitions, so new
+/// records don't end its wait sooner.
 const UNWATCHED_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The growth of the logs that ends the wait of a fetch.
@@ -42,8 +43,9 @@ struct WatchedPartition<'a> {
 }
 
 impl Session {
-    /// Takes one slot of `limits.readers` for all partitions. Kafka has no error for a full node, and its clients
-    /// repeat an empty fetch at once, so a fetch without a slot pauses.
+    /// Waits until the fetch's partitions have grown, until `until`, or until the fetch is interrupted. The wait takes
+    /// one slot of `limits.readers` for all partitions. Kafka has no error for a full node, and its clients repeat an
+    /// empty fetch at once, so a fetch without a slot pauses briefly.
     pub(super) async fn wait_for_growth(
         &self,
         cursors: &[Result<Cursor, ApiError>],
@@ -97,7 +99,8 @@ impl WatchedPartition<'_> {
             now = async { progress.wait_for(has_grown).await.map(|now| *now) } => now.ok()?,
             () = async { drop(leadership.wait_for(|now| *now != self.leadership).await) } => return None,
         };
-        // A transaction has ended, or retention has reduced the size.
+        // The growth in bytes is unknown if an open transaction has hidden some records, or if retention has reduced
+        // the log's size.
         let is_measurable = end == self.range.end && now.log_start == self.range.start;
         let seen = Self { range: LogRange::of(&now), bytes: now.bytes, ..self };
         is_measurable.then(|| (seen, now.bytes.saturating_sub(self.bytes).max(1)))

@@ -15,7 +15,7 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 /// The zone of a consumer, relative to this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ConsumerZone<'a> {
-    /// It names none, or the cluster serves consumers only at leaders.
+    /// The consumer names no zone, or the cluster serves consumers only at leaders.
     Ignored,
     Own,
     Other(&'a str),
@@ -31,7 +31,8 @@ impl Session {
         }
     }
 
-    /// Whether this node's replica may serve a consumer. A follower that is cut off or slow may not.
+    /// Whether this node's replica may serve a consumer. A leader may, and so may a follower in the consumer's zone,
+    /// unless it is cut off, incomplete, draining, or has a slow or full disk.
     pub(super) fn may_serve(&self, group: &RaftGroup, zone: ConsumerZone<'_>) -> bool {
         group.leadership().is_self
             || (zone == ConsumerZone::Own
@@ -40,13 +41,14 @@ impl Session {
                 && self.is_fit_to_serve(group, self.cluster.node))
     }
 
-    /// The node to which a follower sends a consumer back, if that consumer knows the present leader epoch. An error
-    /// wouldn't do: several clients then stay at the follower for as long as the leader is the same.
+    /// The leader to which a follower redirects a consumer that it can't serve, if that consumer already knows the
+    /// present leader epoch. An error wouldn't do: several clients then stay at the follower for as long as the leader
+    /// is the same.
     #[must_use]
     pub fn leader_to_return_to(&self, log: &NamedLog, known_epoch: i32) -> Option<NodeId> {
         let group = log.topic.partition(log.index)?.group;
         let router = &self.cluster.router;
-        // A follower that is cut off still names the leader that it can't reach.
+        // The replica's own view comes first, because it still has the leader while this node is cut off from it.
         let local = router.groups().get(group).and_then(|it| crate::routing::leaders::known(&it.leadership()));
         let leader = local.or_else(|| router.leader(group)).filter(|leader| leader.node != self.cluster.node)?;
         (self.cluster.map.current().leader_epoch(log.topic.id, leader.term) == known_epoch).then_some(leader.node)
@@ -60,7 +62,8 @@ impl Session {
             && !(map.draining.contains_key(&node) || groups.has_slow_disk(node) || groups.has_low_disk(node))
     }
 
-    /// The follower in another zone to which this leader sends a consumer.
+    /// The follower to which this leader redirects a consumer from another zone. It must be in the consumer's zone, and
+    /// in sync.
     pub(super) fn follower_for(&self, group: &RaftGroup, zone: ConsumerZone<'_>) -> Option<NodeId> {
         let ConsumerZone::Other(zone) = zone else { return None };
         let map = self.cluster.map.current();

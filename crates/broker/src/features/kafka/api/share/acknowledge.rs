@@ -14,14 +14,15 @@ use crate::features::kafka::engine::share_sessions::{Held, SessionState};
 use crate::platform::error::ApiError;
 use crate::session::Session;
 
-/// How long acknowledgements wait for their commit. The response also carries the records of other partitions.
+/// How long acknowledgements wait for their commit. It is short, because the same response carries the records of other
+/// partitions.
 const COMMIT_WAIT: Duration = Duration::from_secs(5);
 
 /// The last error of a record that its member has released.
 pub(super) const RELEASED: &str = "released";
 
-/// The last error of a record that its member has rejected. If a node of 0.4.0 takes over the partition, this text
-/// makes that node keep the record from members.
+/// The last error of a record that its member has rejected. The text must not change: if a node of 0.4.0 takes over the
+/// partition, it recognises rejected records by this text, and doesn't deliver them again.
 const REJECTED: &str = "rejected";
 
 /// The type of a member's acknowledgement of a record.
@@ -33,7 +34,7 @@ pub enum AckType {
     Accept,
     /// The attempt has failed.
     Release,
-    /// The attempt has failed, and another is useless.
+    /// The attempt has failed, and a further attempt is useless. The record becomes a dead letter.
     Reject,
     /// The member needs more time.
     Renew,
@@ -56,8 +57,9 @@ pub type Acknowledgements = BTreeMap<PartitionId, Result<(), ShareError>>;
 type Actions = BTreeMap<(SubscriptionId, AckType), Vec<Held>>;
 
 impl Session {
-    /// Settles records that a session holds. A record that isn't held fails its partition, and the others still take
-    /// effect. The session has given the records up when this function returns, before the result is awaited.
+    /// Settles records that a session holds. An acknowledgement of a record that isn't held fails its partition, but
+    /// the other acknowledgements still take effect. The session no longer holds the records when this function
+    /// returns, even before the returned future is awaited.
     pub fn acknowledge_shared<'a>(
         &'a self,
         request: &'a ShareRequest,
@@ -85,7 +87,8 @@ impl Session {
         })
     }
 
-    /// Applies one action, and returns the partitions in which it has failed.
+    /// Settles held records of one subscription with one type of acknowledgement. Returns the partitions in which that
+    /// has failed.
     async fn settle_held(
         &self,
         request: &ShareRequest,
@@ -97,6 +100,7 @@ impl Session {
         let Some(subscription) = self.cluster.map.current().subscription_by_id(subscription).cloned() else {
             return all(ApiError::subscription_not_found(&subscription).into());
         };
+
         let action = match kind {
             AckType::Accept => AckAction::Ack,
             AckType::Gap | AckType::Release => {
@@ -111,13 +115,15 @@ impl Session {
             Ok(results) => results,
             Err(error) => return all(error.into()),
         };
+
         let mut failures = BTreeMap::new();
         let mut state = request.session.state.lock();
         for result in results {
             let partition = result.delivery.partition;
             let offset = result.delivery.position.offset();
             let outcome = match result.outcome {
-                // A removal has settled the record while the member held it. As in Kafka, that is no error.
+                // Retention or DeleteRecords has removed the record while the member held it. As in Kafka, that is no
+                // error.
                 AckOutcome::AlreadySettled if self.is_before_log_start(partition, offset) => AckOutcome::Done,
                 outcome => outcome,
             };
@@ -145,15 +151,15 @@ impl Session {
     }
 }
 
-/// Moves the acknowledged records of one partition from a session to `actions`. Its cost doesn't grow with the offsets
-/// that aren't held.
+/// Moves the acknowledged records of one partition from a session to `actions`. A renewed record also stays in the
+/// session. Only the held records are visited, so a huge range of offsets costs no more than a small one.
 fn take(
     state: &mut SessionState,
     partition: PartitionId,
     mut batches: Vec<AckBatch>,
     actions: &mut Actions,
 ) -> Result<(), ShareError> {
-    // franz-go doesn't sort its ranges.
+    // The Go client franz-go doesn't sort its ranges.
     batches.sort_by_key(|batch| batch.first);
     check(&batches)?;
     let mut outcome = Ok(());

@@ -37,20 +37,21 @@ use crate::session::{Admission, Session};
 /// The shortest wait of a fetch whose member must first acknowledge a record.
 const ACK_PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// The longest random delay of a record that goes alone to a member that has acknowledged nothing. After a crash, each
-/// node has such a record ready, and they would reach the next member together.
+/// The longest random delay before a record that goes alone is sent to a member that has acknowledged nothing yet.
+/// After a member's crash, each node has such a record ready. Without the delay, they would all reach the next member
+/// together.
 const STAGGER_MS_MAX: u64 = 300;
 
 /// The limits of one fetch.
 #[derive(Clone, Copy, Debug)]
 pub struct ShareFetchLimits {
-    /// The most records.
+    /// The most records in the response.
     pub records_max: usize,
-    /// It waits while its records have fewer bytes.
+    /// The fetch waits while its records have fewer bytes.
     pub bytes_min: usize,
     /// The most bytes of keys, values and headers, unless the first record has more.
     pub bytes_max: usize,
-    /// How long it waits.
+    /// How long the fetch waits for `bytes_min`.
     pub wait: Duration,
 }
 
@@ -70,7 +71,7 @@ pub struct Acquired {
 pub struct FetchedShare {
     /// Batches in Kafka's format, in chunks that follow each other. They have only acquired records, by offset.
     pub chunks: Vec<Bytes>,
-    /// Their offsets.
+    /// The offsets and attempts of the records in `chunks`.
     pub acquired: Vec<Acquired>,
 }
 
@@ -79,7 +80,7 @@ pub struct FetchedShare {
 pub struct ShareFetched {
     /// The partitions that have records or an error.
     pub partitions: BTreeMap<PartitionId, Result<FetchedShare, ApiError>>,
-    /// The memory of the records. Keep it until the response is written.
+    /// The memory that the node has reserved for the records. Keep this value until the response is written.
     pub memory: Vec<DeliveryMemory>,
 }
 
@@ -130,6 +131,8 @@ impl Session {
         Box::pin(async move {
             let mut fetched = ShareFetched::default();
             let sources = self.sources(request, &mut fetched).await;
+
+            // A member that has just got a record alone gets no other until it has acknowledged that record.
             let records_max = {
                 let mut state = request.session.state.lock();
                 let wanted = limits.records_max.min(if state.expects_alone { 1 } else { ACK_IDS_MAX });
@@ -139,15 +142,18 @@ impl Session {
                 pause_for_ack(request, limits.wait).await;
                 return fetched;
             }
+
             let bytes_max = limits.bytes_max.clamp(1, DELIVERIES_BYTES);
             let limits = ShareFetchLimits { records_max, bytes_max, ..limits };
             let (mut deliveries, is_interrupted) =
                 self.collect_shared(request, &sources, limits, interrupted, &mut fetched).await;
             let delivered_at = Instant::now();
+
             let sent = if is_interrupted { 0 } else { select(request, &sources, &mut deliveries, bytes_max).await };
             let mut unsent = Vec::from_iter(deliveries.drain(sent..).map(|delivery| delivery.ack_id));
             let is_held_back = !is_interrupted && sent == 0 && !unsent.is_empty();
             unsent.extend(self.read_shared(request, &sources, deliveries, delivered_at, &mut fetched).await);
+
             request.session.state.lock().release_memory();
             return_records(&self.broker, unsent, Return::Untouched).await;
             if is_held_back {
@@ -157,8 +163,8 @@ impl Session {
         })
     }
 
-    /// Admits the topics of a session. Adds an error for each partition that can't be fetched, and leaves out the
-    /// topics whose quota is used up.
+    /// Finds the subscription for each topic of a session, and checks the caller's permission on it. Adds an error to
+    /// `fetched` for each partition that can't be fetched, and leaves out the topics whose quota is used up.
     async fn sources(&self, request: &ShareRequest, fetched: &mut ShareFetched) -> Sources {
         let group = &request.session.key.group;
         let mut sources = Sources::new();
@@ -169,9 +175,10 @@ impl Session {
                 && map.topic_by_id(id.topic).is_some_and(|topic| id.index < topic.partition_count())
         };
         if !all.iter().all(is_known) {
-            // The coordinator may have a newer map.
+            // The group's coordinator may have assigned the partitions from a newer map than this node's.
             map = self.cluster.fresh_map(self.deadline.within(PAUSE * 20)).await;
         }
+
         for ids in all.chunk_by(|one, next| one.topic == next.topic) {
             let admitted = match map.topic_by_id(ids[0].topic).zip(map.share_subscription(group, ids[0].topic)) {
                 Some((topic, subscription)) => self.admit_source(subscription).await.map(|source| (topic, source)),
@@ -201,7 +208,8 @@ impl Session {
 
     async fn admit_source(&self, subscription: &Arc<SubscriptionInfo>) -> Result<Source, ApiError> {
         self.cluster.accepting()?;
-        // A quota holds back further records. Pausing the connection would also delay the acknowledgements.
+        // A used-up quota only stops further records. It must not pause the connection, because that would also delay
+        // the member's acknowledgements.
         let unpaused = self.without_pauses();
         let name = subscription.name.as_str();
         let meters =
@@ -284,8 +292,8 @@ impl Session {
         (deliveries, is_interrupted)
     }
 
-    /// Reads the records of deliveries into the response, and makes the session hold them. Returns those that aren't
-    /// sent after all.
+    /// Reads the records of deliveries into the response, and makes the session hold them. Returns the deliveries that
+    /// aren't sent after all, because their records are gone or unreadable, or the session has ended.
     async fn read_shared(
         &self,
         request: &ShareRequest,
@@ -296,9 +304,11 @@ impl Session {
     ) -> Vec<AckId> {
         fetched.memory = DeliveryMemory::of(&deliveries);
         let place = |delivery: &Delivery| (delivery.ack_id.partition, delivery.ack_id.position.offset());
-        // Clients merge records and ranges in one pass. Of two deliveries of a record, only the later one is valid.
+        // Clients match records with their acquired ranges in one pass, so both must be sorted by offset. Of two
+        // deliveries of one record, only the later delivery is valid.
         deliveries.sort_by_key(|delivery| (place(delivery), std::cmp::Reverse(delivery.ack_id.lease)));
         deliveries.dedup_by_key(|delivery| place(delivery));
+
         let reads = deliveries.chunk_by(|one, next| one.ack_id.partition == next.ack_id.partition).map(
             |of_partition| async move {
                 let id = of_partition[0].ack_id.partition;
@@ -312,6 +322,7 @@ impl Session {
             },
         );
         let reads = join_all(Vec::from_iter(reads)).await;
+
         let mut unsent = Vec::new();
         let mut state = request.session.state.lock();
         for (source, partition, of_partition, read) in reads {
@@ -333,6 +344,7 @@ impl Session {
                     unsent.push(delivery.ack_id);
                 }
             }
+
             source.meters.charge(Resource::Out, self.count_delivered(&partition.topic, sent.iter().copied()));
             if read.is_err() || !sent.is_empty() {
                 fetched.partitions.insert(partition.id, read.map(|read| FetchedShare { chunks: read.chunks, ..share }));
@@ -353,8 +365,8 @@ impl FetchedShare {
     }
 }
 
-/// Moves the deliveries to send to the front, and returns their number. If one goes alone, only it is sent, and only
-/// once the member holds no other recent record.
+/// Moves the deliveries to send to the front, and returns their number. If a delivery has to go alone, only that
+/// delivery is sent, and only once the member holds no other recent record.
 async fn select(request: &ShareRequest, sources: &Sources, deliveries: &mut [Delivery], bytes_max: usize) -> usize {
     let alone = plan::next_alone(
         deliveries.iter().map(|it| sources[&it.ack_id.partition.topic].goes_alone(it).then_some(it.attempt)),

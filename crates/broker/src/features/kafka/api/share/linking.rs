@@ -1,5 +1,5 @@
-//! Finds or creates the subscription through which a share group consumes a topic. Every step can be repeated, so a
-//! request that is cut off leaves nothing that the next one doesn't use.
+//! Finds or creates the subscription through which a share group consumes a topic. Every step can be repeated, so if a
+//! request is cut off, the next request continues with the topic or subscription that it has created.
 
 use std::sync::Arc;
 
@@ -22,7 +22,8 @@ const DEAD_LETTER_SUFFIX: &str = ".dlq";
 const PREFIX_CHARS_MAX: usize = 200;
 
 impl Session {
-    /// Returns a group's subscription of a topic. Links or creates one if there is none.
+    /// Returns a group's subscription of a topic. If the group has none, links an existing subscription with a fitting
+    /// name to it, or creates a new one.
     pub(super) fn link_topic<'a>(
         &'a self,
         group: &'a str,
@@ -55,10 +56,12 @@ impl Session {
                     self.create_share_subscription(name, topic, &settings).await?
                 }
             };
+
             let map = self.change_share_group(group, ShareChange::Link(id)).await?;
             let changed = || ApiError::new(Reason::EtagMismatch, "the subscription has changed meanwhile; try again");
             let linked = map.share_subscription(group, topic.id).ok_or_else(changed)?;
-            // A concurrent change of the settings hasn't seen this subscription.
+            // The group's settings may have changed since they were read above. That change didn't reach this
+            // subscription, which wasn't linked yet.
             let current = GroupSettings::of(&map, group);
             self.apply_settings(linked, &current, &current.differing(&settings)).await?;
             Ok(Arc::clone(linked))
@@ -90,7 +93,8 @@ impl Session {
         };
         let start = settings.start(self.now_ms());
         let request = v1::CreateSubscriptionRequest { subscription: Some(subscription), start, ..Default::default() };
-        // A caller that may not finish must leave no topic behind.
+        // The permissions are checked first, so that a caller who may not create the subscription leaves no dead-letter
+        // topic behind.
         self.fork().admit(&request).await?;
         self.require_on(Permission::SubscriptionsConsume, name).await?;
         self.prepare_dead_letter_topic(&policy.topic, topic, settings).await?;
@@ -98,7 +102,8 @@ impl Session {
         Ok(SubscriptionId::new(created.ok_or_else(ApiError::unexpected_reply)?.subscription_id))
     }
 
-    /// Creates a missing dead-letter topic for the records of `source`, unless the group's settings name it.
+    /// Creates the dead-letter topic for the records of `source` if it is missing. Fails instead if the group's
+    /// settings name the topic, because the operator must create such a topic.
     pub(super) async fn prepare_dead_letter_topic(
         &self,
         name: &str,
@@ -139,8 +144,8 @@ pub(super) fn default_dead_letter_topic(subscription: &str) -> String {
     format!("{subscription}{DEAD_LETTER_SUFFIX}")
 }
 
-/// The names that a new subscription may get: `GROUP.TOPIC` if that is valid, and then one that always is. Existing
-/// subscriptions are found by these names, so the hash must not change.
+/// The names that a new subscription may get: `GROUP.TOPIC` if that is a valid name, and then a name with a hash, which
+/// always is. Existing subscriptions are found by these names, so the hash must not change.
 fn subscription_names(group: &str, topic: &str) -> Vec<String> {
     let plain = format!("{group}.{topic}");
     let is_valid = SubscriptionName::parse(&plain).is_ok() && plain.len() + DEAD_LETTER_SUFFIX.len() <= NAME_BYTES_MAX;

@@ -20,7 +20,8 @@ use crate::session::{Admission, Session};
 const JOIN_EPOCH: i32 = 0;
 const LEAVE_EPOCH: i32 = -1;
 
-/// How long one heartbeat creates subscriptions. librdkafka waits for a response no longer than for the next heartbeat.
+/// For how long one heartbeat may create subscriptions. librdkafka gives up on a response when its next heartbeat is
+/// due.
 const LINKING_TIME: Duration = Duration::from_secs(4);
 
 /// A rack and a client id are cut to this many characters.
@@ -31,15 +32,15 @@ const TEXT_CHARS_MAX: usize = 255;
 pub struct ShareHeartbeat {
     /// The id that the member has given itself.
     pub member_id: String,
-    /// The epoch of the last response that it has received; 0 when it joins, and -1 when it leaves.
+    /// The epoch of the last response that the member has received; 0 when it joins, and -1 when it leaves.
     pub epoch: i32,
-    /// Its rack, if that has changed.
+    /// The member's rack, if that has changed.
     pub rack_id: Option<String>,
     /// The name that the client gives itself.
     pub client_id: String,
     /// The client's address.
     pub client_host: String,
-    /// The names of its topics, if they have changed.
+    /// The names of the member's topics, if they have changed.
     pub topics: Option<BTreeSet<String>>,
 }
 
@@ -48,7 +49,8 @@ pub struct ShareHeartbeat {
 pub struct ShareAssignment {
     /// The member's epoch.
     pub epoch: i32,
-    /// Its topics, each with its number of partitions. `None` once a heartbeat with this epoch shows that it has them.
+    /// The member's topics, each with its number of partitions. `None` if the heartbeat's epoch shows that the member
+    /// already has this assignment.
     pub assigned: Option<BTreeMap<TopicId, u32>>,
     /// Whether a topic is missing from the assignment only until its subscription is ready.
     pub is_incomplete: bool,
@@ -73,7 +75,8 @@ impl Session {
                 return Ok(ShareAssignment { epoch, assigned: None, is_incomplete: false });
             }
             led.admit_share_group(group).await?;
-            // A new coordinator adopts an unknown member that names its topics.
+            // Members aren't replicated, so a new coordinator knows none. It accepts an unknown member whose heartbeat
+            // names its topics.
             let is_complete = topics.is_some();
             let topics = topics.map(Arc::new).or_else(|| led.share_groups.topics_of(group, &member_id));
             let topics = topics.ok_or(ShareError::UnknownMember)?;
@@ -107,7 +110,8 @@ impl Session {
         })
     }
 
-    /// The topics that a member may fetch now, and whether others will follow.
+    /// Creates missing subscriptions for a member's topics. Returns the topics that the member may fetch now, and
+    /// whether further topics still wait for their subscriptions.
     async fn assign(
         &self,
         led: &Led,
@@ -117,7 +121,7 @@ impl Session {
         let topics = self.visible_topics(&self.cluster.map.current(), names)?;
         let is_unlinked = |topic: &&Arc<TopicState>| {
             let map = self.cluster.map.current();
-            // A copy gets its groups from its source.
+            // A topic that is being imported gets its share groups and subscriptions from its source.
             map.share_subscription(group, topic.id).is_none() && !map.is_importing(topic.id)
         };
         if let Some(_linking) = led.share_groups.try_link(group) {
@@ -126,7 +130,7 @@ impl Session {
                 match session.deadline.limit(session.link_topic(group, topic)).await {
                     Ok(Ok(_)) => {}
                     Ok(Err(error)) if is_lasting(&error) => return Err(error.into()),
-                    // The next heartbeat continues.
+                    // After a timeout or a passing error, the next heartbeat links the remaining topics.
                     Ok(Err(_)) | Err(_) => break,
                 }
             }

@@ -18,7 +18,7 @@ use crate::features::kafka::engine::coordinator::groups::GroupError;
 use crate::platform::error::ApiError;
 use crate::session::Session;
 
-/// Where a share group stands in one partition.
+/// The position of a share group in one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SharePosition {
     /// The first offset that isn't settled.
@@ -49,7 +49,8 @@ impl Session {
             for subscription in self.share_subscriptions(group).into_iter().filter(|it| is_wanted(it.topic)) {
                 self.require_on(Permission::SubscriptionsGet, subscription.name.as_str()).await?;
                 let position = |status: v1::SubscriptionPartitionStatus| {
-                    // A leader of 0.4.0 reports only the position.
+                    // A leader of 0.4.0 doesn't report the lowest unsettled offset, so the subscription's position
+                    // stands in for it.
                     let lowest_owed = status.lowest_owed_offset.filter(|_| !is_planted(Bug::ShareStartIsPosition));
                     let start = lowest_owed.or(status.position_offset).unwrap_or(status.end_offset);
                     (!status.unavailable).then_some(SharePosition { start, lag: status.backlog_messages })
@@ -75,7 +76,8 @@ impl Session {
             let led = self.share_coordinator(Permission::SubscriptionsSeek, group).await?;
             led.admit_share_group(group).await?;
             self.check_unused(&led, group).await?;
-            // The move also takes over the existing subscriptions that have the group's names.
+            // The move also links existing subscriptions whose names fit the group, so those must have no consumers
+            // either.
             for (topic, _) in &topics {
                 let map = self.cluster.known_map(self.deadline).await?;
                 if map.share_subscription(group, topic.id).is_none()
@@ -180,7 +182,8 @@ impl Session {
         Ok(())
     }
 
-    /// Also fails if the leader of a partition doesn't answer, because only that leader knows its consumers.
+    /// Fails if a subscription has consumers that are no members of a share group. Also fails if the leader of a
+    /// partition doesn't answer, because only that leader knows its consumers.
     async fn check_no_native_consumers(&self, subscription: &SubscriptionInfo) -> Result<(), ShareError> {
         let partitions = self.subscription_status(subscription, self.deadline).await?;
         let shown = match self.may(Permission::SubscriptionsGet, subscription.name.as_str()) {
@@ -196,7 +199,8 @@ impl Session {
         Err(ApiError::no_leader(&label).into())
     }
 
-    /// Fails if a group has members. A new coordinator first waits for those that an earlier one may have had.
+    /// Fails if a group has members. Members aren't replicated, so a new coordinator first waits for the heartbeats of
+    /// the members that its predecessor may have had.
     async fn check_no_members(&self, led: &Led, group: &str) -> Result<(), ShareError> {
         let members = &led.share_groups;
         let is_older = self.share_subscriptions(group).iter().any(|it| it.created_ms < members.started_ms);
@@ -210,8 +214,8 @@ impl Session {
     }
 }
 
-/// A leader of 0.4.0, whose status has no lowest owed offset, doesn't tell native pulls from the fetches of members. So
-/// all its consumers count.
+/// Whether a partition has consumers that are no members of a share group. A leader of 0.4.0 can't tell those from
+/// members, so all its consumers count. Its status is recognised by the missing `lowest_owed_offset`.
 fn has_native_consumers(status: &v1::SubscriptionPartitionStatus) -> bool {
     status.has_native_consumers || (status.lowest_owed_offset.is_none() && !status.consumers.is_empty())
 }

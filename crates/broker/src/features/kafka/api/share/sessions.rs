@@ -31,6 +31,8 @@ const SESSION_ENDED: &str = "the share session ended";
 /// One admitted request of a share session.
 pub struct ShareRequest {
     pub(super) session: Arc<ShareSession>,
+    /// The session's number of openings when the request was admitted. The request can't end a session that was opened
+    /// again since.
     opening: u64,
 }
 
@@ -41,10 +43,10 @@ pub struct ShareSessionOwner {
 }
 
 impl ShareRequest {
-    /// Adds partitions to the session, and then removes the forgotten ones.
+    /// Adds partitions to the session, and then removes the partitions in `forgotten`.
     ///
     /// # Errors
-    /// If the session would have too many, or the node has no memory for them.
+    /// If the session would have too many partitions, or the node has no memory for them.
     pub fn change_partitions(&self, added: &[PartitionId], forgotten: &[PartitionId]) -> Result<(), ApiError> {
         self.session.state.lock().change_partitions(added, forgotten)
     }
@@ -69,8 +71,8 @@ impl Drop for ShareSessionOwner {
     fn drop(&mut self) {
         let broker = Arc::clone(&self.broker);
         let held = broker.kafka.share_sessions.close(&self.request.session, self.request.opening);
-        // A node that shuts down closes the connections itself. The next leaders deliver the records, and count no
-        // attempt.
+        // A node that shuts down closes the connections itself, which is no failure of their members. So the records
+        // aren't returned: the next leaders deliver them again, and count no attempt.
         if !held.is_empty() && !broker.cluster.draining.is_cancelled() {
             let returning = async move { return_records(&broker, held, failed()).await };
             self.broker.cluster.background.spawn_once("share_session_end", returning);
@@ -79,7 +81,7 @@ impl Drop for ShareSessionOwner {
 }
 
 impl Session {
-    /// Opens a member's session at this node, or starts its present one over.
+    /// Opens a member's session at this node. If the member has a session already, that session starts over.
     ///
     /// # Errors
     /// If the caller may not consume the group, an id is invalid, or the node has no room.
@@ -98,7 +100,7 @@ impl Session {
         })
     }
 
-    /// Admits the next request of an open session, or its last one.
+    /// Admits the next request of an open session, which may be the request that closes it.
     ///
     /// # Errors
     /// If the caller may not consume the group, the session is missing, or it expects another epoch.

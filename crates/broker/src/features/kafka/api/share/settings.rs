@@ -26,21 +26,22 @@ const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 /// The setting with which a topic agrees to take the dead letters of share groups.
 const TAKES_DEAD_LETTERS: &str = "errors.deadletterqueue.group.enable";
 
-/// The longest text of a start.
+/// The most bytes of a value of `share.auto.offset.reset`.
 const START_BYTES_MAX: usize = 64;
 
-/// The described delivery limit of a subscription without a dead-letter policy. Kafka's type has no higher value.
+/// The delivery limit that Kafka's tools are shown for a subscription without a dead-letter policy. It is the highest
+/// value of Kafka's type.
 const NO_DELIVERY_LIMIT: u32 = i32::MAX.unsigned_abs();
 
 /// A setting of share groups.
 pub struct ShareSetting {
-    /// Kafka's name.
+    /// The setting's name in Kafka.
     pub name: &'static str,
     /// The type of its values.
     pub kind: Kind,
-    /// Its value unless it is set.
+    /// The value that applies unless the setting is set.
     pub default: &'static str,
-    /// Its effect.
+    /// The description of the setting's effect, for Kafka's tools.
     pub documentation: &'static str,
 }
 
@@ -50,7 +51,7 @@ const fn setting(name: &'static str, kind: Kind, default: &'static str, document
 
 const FIXED: &str = "It can't have another value.";
 
-/// All settings, by name.
+/// All settings of share groups, sorted by name.
 pub const SHARE_SETTINGS: &[ShareSetting] = &[
     setting("errors.deadletterqueue.copy.record.enable", Kind::Boolean, "true", FIXED),
     setting(DEAD_LETTER_TOPIC, Kind::Text, "", "The dead-letter topic. Empty: SUBSCRIPTION.dlq, which is created."),
@@ -100,13 +101,14 @@ impl GroupSettings {
         self.0.get(DEAD_LETTER_TOPIC).map(String::as_str).filter(|name| !name.is_empty())
     }
 
-    /// The start of a new subscription. Without the setting it names none, so it gets a queue's unhandled jobs.
+    /// The start of a new subscription; `None` without the setting. A subscription without a start gets a queue's
+    /// unhandled jobs.
     pub(super) fn start(&self, now_ms: u64) -> Option<v1::Position> {
         Some(v1::Position { position: Some(parse_start(self.0.get(OFFSET_RESET)?, now_ms)?) })
     }
 
-    /// Replaces the settings by the values that these subscriptions have. If they differ, the result has the shortest
-    /// lock, the lowest limit, and no dead-letter topic.
+    /// Replaces the settings by the values that these subscriptions have. If the subscriptions differ, the result has
+    /// the shortest lock duration, the lowest delivery limit, and no dead-letter topic.
     fn with_values_of(mut self, map: &ClusterMap, subscriptions: &[Arc<SubscriptionInfo>]) -> Self {
         let limit_of = |subscription: &Arc<SubscriptionInfo>| {
             subscription.dead_letter.as_ref().map_or(NO_DELIVERY_LIMIT, |policy| policy.max_attempts)
@@ -170,7 +172,7 @@ fn check(name: &str, value: Option<&str>) -> Result<(), ApiError> {
         LOCK_DURATION => within(ACK_DEADLINE_MS_MIN..=ACK_DEADLINE_MS_MAX),
         DELIVERY_LIMIT => within(1..=DELIVERY_ATTEMPTS_MAX.into()),
         OFFSET_RESET => (parse_start(value, 0).is_some(), "latest, earliest, or by_duration:PnDTnHnMnS".to_owned()),
-        // The caller looks the topic up.
+        // `check_dead_letter_topic` checks this value, because that needs the cluster map.
         DEAD_LETTER_TOPIC => return Ok(()),
         _ => (value.eq_ignore_ascii_case(setting.default), format!("{}, which always applies", setting.default)),
     };
@@ -195,8 +197,9 @@ impl Session {
         })
     }
 
-    /// Like [`Session::share_settings`], but with the values of those of the group's subscriptions that the caller may
-    /// see. A subscription can be older than its group, and the native API can change it.
+    /// Like [`Session::share_settings`], but with the values that the group's subscriptions really have, as far as the
+    /// caller may see them. They can differ, because a subscription can be older than its group, and the native API can
+    /// change it.
     ///
     /// # Errors
     /// If the caller may not see the group.
@@ -226,7 +229,8 @@ impl Session {
             self.check_share_group(group)?;
             self.require_on(Permission::SubscriptionsUpdate, group).await?;
 
-            // Tools write back what they have read. A subscription can have a value that no group could be given.
+            // Tools write back all values that they have read. A value that only came from a subscription is no change,
+            // and may not even be valid for a group, so it is dropped.
             let stored = GroupSettings::of(&self.cluster.map.current(), group).0;
             let described = self.effective_share_settings(group).await.unwrap_or_default();
             let is_of_subscription = |name: &String, value: Option<&String>| {
@@ -277,7 +281,7 @@ impl Session {
         }
     }
 
-    /// Updates what the settings with these names decide about a subscription. It keeps everything else.
+    /// Applies the settings with these names to a subscription. All other properties of the subscription stay.
     pub(super) async fn apply_settings(
         &self,
         subscription: &SubscriptionInfo,

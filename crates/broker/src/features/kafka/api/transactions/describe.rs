@@ -18,7 +18,7 @@ pub struct ListedTransaction {
     pub producer_id: u64,
     /// The phase of its newest transaction.
     pub phase: Phase,
-    /// When that began.
+    /// When its newest transaction began.
     pub started_ms: u64,
 }
 

@@ -1,8 +1,8 @@
 //! Keeps one caller from filling a coordinator of a closed cluster (ADR 0094).
 //!
-//! A caller's use is that of the groups and transactional ids on which it has permission. It may be three times what is
-//! still free. So a caller can have three quarters of an empty coordinator, and the next one three quarters of the
-//! rest.
+//! A caller's use is the size of the groups, or the number of transactional ids, on which it has permission. That use
+//! may be at most three times the space that is still free. So a caller can have three quarters of an empty
+//! coordinator, and the next caller three quarters of the rest.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,10 +19,10 @@ use tracing::warn;
 use super::Led;
 use crate::access::caller::{Caller, FairnessKey};
 
-/// For how long a caller's size is remembered. Measuring it visits all groups.
+/// For how long the measurement of a caller's use is reused. It is costly, because it visits all groups.
 const MEASURED_FOR: Duration = Duration::from_secs(1);
 
-/// The sizes of the callers that have added to a nearly full coordinator lately.
+/// The recent measurements for the callers that have added to a nearly full coordinator.
 #[derive(Default)]
 pub(super) struct CoordinatorLimits {
     measured: Mutex<BTreeMap<FairnessKey, Measured>>,
@@ -40,7 +40,8 @@ fn exceeds_share(own: usize, all: usize, limit: usize) -> bool {
 }
 
 impl Led {
-    /// Refuses a change of a group that would take the caller beyond its share. `growth` estimates the bytes it adds.
+    /// Refuses a change of a group that would take the caller beyond its limit. `growth` estimates the bytes that the
+    /// change adds.
     pub(crate) fn check_caller_limit(
         &self,
         caller: &Caller,
@@ -48,15 +49,19 @@ impl Led {
     ) -> Result<(), GroupRejected> {
         let map = self.cluster.map.current();
         let is_own = |id: &str| caller.may(&map, Permission::SubscriptionsConsume, id);
-        // Only a grant for all names matches the empty one. Such a caller has no others.
+        // Only a grant for all names matches the empty name. All groups count as such a caller's own, so it has no
+        // limit.
         if is_own("") {
             return Ok(());
         }
+
+        // The caller's own use needn't be measured if it would be within the limit even with all groups.
         let (stored, growth) = self.look(|state| (state.bytes(), growth(state)));
         let all = stored + self.waiting_bytes() + growth;
         if growth == 0 || !exceeds_share(all, all, STATE_BYTES_MAX) {
             return Ok(());
         }
+
         let mut measured = self.caller_limits.measured.lock();
         measured.retain(|_, it| it.at.elapsed() < MEASURED_FOR);
         let others = || self.look(|state| state.bytes() - state.groups().bytes_of(is_own));
@@ -77,8 +82,8 @@ impl Led {
         (ids_max as usize != IDS_MAX && self.cluster.router.groups().level() >= KAFKA_LIMITS_LEVEL).then_some(ids_max)
     }
 
-    /// Refuses a new transactional id that would take the caller beyond its share. Ids that a new one may replace don't
-    /// count.
+    /// Refuses a new transactional id that would take the caller beyond its limit. Ids that have been idle for so long
+    /// that a new id may replace them don't count.
     pub(crate) fn check_id_limit(&self, caller: &Caller, id: &str) -> Result<(), Refusal> {
         let map = self.cluster.map.current();
         let now_ms = self.cluster.env.wall_clock_ms();

@@ -19,18 +19,19 @@ use tracing::{info, warn};
 use super::groups::GroupError;
 use super::{GroupKind, Led};
 
-/// JoinGroup is refused while the rebalancers of one coordinator have this size. Their members may not be stored yet.
+/// JoinGroup is refused while the rebalancers of one coordinator have this size. They need a limit of their own,
+/// because joining members aren't in the replicated state yet.
 const SOFT_BYTES_MAX: usize = 2 * STATE_BYTES_MAX;
 
-/// The size that a rebalancer counts for, apart from its members.
+/// The estimated memory of a rebalancer, apart from its members.
 const GROUP_BYTES: usize = 1_024;
 
 type Sender = oneshot::Sender<Result<Answer, GroupError>>;
 
-/// The classic groups of one coordinator.
+/// The state of one coordinator's classic groups that is only in the leader's memory.
 pub(crate) struct SoftState {
     state: Mutex<State>,
-    /// Time 0 of the rebalancers.
+    /// The moment from which the rebalancers' times in milliseconds count.
     began: Instant,
     has_earlier_timer: Notify,
     has_change: Notify,
@@ -38,9 +39,10 @@ pub(crate) struct SoftState {
 
 #[derive(Default)]
 struct State {
-    /// The groups that have members, offered ids or changes in flight.
+    /// The groups that have members, member ids that were offered to joining clients, or changes in flight.
     groups: BTreeMap<String, Running>,
-    /// When each group is due. Heartbeats don't update it, so a group may be due later.
+    /// The time at which each group's rebalancer needs its next tick. Heartbeats don't update it, so a tick may come
+    /// too early, which is harmless.
     timers: BTreeSet<(u64, String)>,
     /// The proposed changes, in the order in which they are applied.
     changes: VecDeque<Change>,
@@ -54,6 +56,7 @@ struct Running {
     /// Distinguishes this rebalancer from earlier ones of the group.
     number: u64,
     rebalancer: Rebalancer,
+    /// The requests that the rebalancer hasn't answered yet.
     waiting: BTreeMap<Ticket, Sender>,
     /// For each change in flight, the answers to send once it is applied.
     held: VecDeque<Vec<(Sender, Answer)>>,
@@ -87,7 +90,8 @@ impl SoftState {
         u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Calls `at` with a group's rebalancer; `None` if the group is empty and idle.
+    /// Calls `at` with a group's rebalancer. Returns `None` if the group has no rebalancer, because it is empty and
+    /// idle.
     pub(crate) fn look<T>(&self, id: &str, at: impl FnOnce(&Rebalancer) -> T) -> Option<T> {
         self.lock().groups.get(id).map(|running| at(&running.rebalancer))
     }
@@ -104,7 +108,7 @@ impl SoftState {
         groups.for_each(|(id, running)| at(id, &running.rebalancer));
     }
 
-    /// Restarts a member's session.
+    /// Restarts a member's session timeout.
     pub(crate) fn heartbeat(&self, id: &str, by: &Committer) -> Result<(), GroupRejected> {
         let mut state = self.lock();
         state.groups.get_mut(id).ok_or(GroupRejected::UnknownMember)?.rebalancer.heartbeat(self.now_ms(), by)
@@ -128,7 +132,8 @@ impl Led {
         self.ask_classic(id, |group, now_ms, ticket| group.join(now_ms, ticket, join, random)).await
     }
 
-    /// Passes a request to a group's rebalancer at once. The future has the answer.
+    /// Passes a request to a group's rebalancer before it returns. The returned future resolves to the rebalancer's
+    /// answer.
     pub(crate) fn ask_classic<F: FnOnce(&mut Rebalancer, u64, Ticket)>(
         &self,
         id: &str,
@@ -156,14 +161,15 @@ impl Led {
         }
     }
 
-    /// Locks the soft state, with a rebalancer for this group in it.
+    /// Locks the state of the classic groups, and starts a rebalancer for this group if it has none.
     fn running(&self, id: &str) -> Result<MutexGuard<'_, State>, GroupRejected> {
         let state = self.classic.lock();
         if state.groups.contains_key(id) {
             return Ok(state);
         }
         drop(state);
-        // The state machine is always locked first. That also keeps the row unchanged until the rebalancer exists.
+        // The state machine is always locked before this state, to avoid a deadlock. Its lock also keeps the stored
+        // group unchanged until the rebalancer exists.
         self.look(|coordinator| {
             let row = coordinator.groups().get(id);
             if row.and_then(Group::consumer).is_some_and(|group| !group.is_empty()) {
@@ -177,7 +183,8 @@ impl Led {
         })
     }
 
-    /// Carries out a rebalancer's steps, and updates its timer. Drops it if it is idle.
+    /// Proposes the changes and sends the answers that a rebalancer has produced, and updates its timer. An answer
+    /// waits until all earlier changes are applied. Drops the rebalancer if it is idle.
     fn follow_rebalancer(&self, state: &mut State, id: &str) {
         let Some(running) = state.groups.get_mut(id) else { return };
         for step in running.rebalancer.take_steps() {
@@ -198,12 +205,15 @@ impl Led {
                 },
             }
         }
+
         if running.rebalancer.is_idle() && running.held.is_empty() {
             state.remove(id);
             return;
         }
+
         let bytes = GROUP_BYTES + id.len() + running.rebalancer.bytes();
         state.bytes = state.bytes + bytes - std::mem::replace(&mut running.bytes, bytes);
+
         let due_ms = running.rebalancer.due_ms();
         if let Some(before_ms) = std::mem::replace(&mut running.due_ms, due_ms) {
             state.timers.remove(&(before_ms, id.to_owned()));
@@ -276,7 +286,8 @@ fn log(id: &str, change: &ClassicChange) {
     }
 }
 
-/// Starts the sessions of all members. Must run before the coordinator takes requests.
+/// Starts a rebalancer for each stored group with members, which restarts their session timeouts. This must run before
+/// the coordinator takes requests.
 pub(super) fn load(led: &Led) {
     let groups: Vec<(String, ClassicGroup)> = led.look(|coordinator| {
         let groups = coordinator.groups().iter().filter(|(_, group)| !group.is_empty());

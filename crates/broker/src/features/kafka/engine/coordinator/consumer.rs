@@ -1,5 +1,5 @@
-//! The leader's side of groups that use the protocol of KIP-848: it proposes what heartbeats change, and removes
-//! members whose timers expire. A new leader restarts all timers, so a failover causes no rebalance.
+//! The leader's side of groups that use the protocol of KIP-848. It proposes the changes that heartbeats cause, and
+//! removes members whose timers expire. A new leader restarts all timers, so a failover causes no rebalance.
 
 mod timers;
 
@@ -27,11 +27,12 @@ use crate::platform::error::ApiError;
 /// How often the timers are checked.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Ticks between two searches for groups that have members and no timers: those of an earlier leader, and those whose
-/// first heartbeat was cancelled.
+/// The ticks between two searches for groups that have members, but no timers. Those are the groups that an earlier
+/// leader has stored, and the groups whose first heartbeat was cancelled.
 const TICKS_PER_SEARCH: u32 = 40;
 
-/// Decisions on one heartbeat. A decision is outdated only by the change of a cancelled heartbeat.
+/// The most attempts to serve one heartbeat. An attempt is repeated only if the group has changed under it, which
+/// happens when the command of a cancelled heartbeat is applied late.
 const ATTEMPTS: usize = 3;
 
 /// Why a heartbeat failed.
@@ -60,13 +61,14 @@ impl From<ApiError> for HeartbeatError {
     }
 }
 
-/// The state of a leader that isn't replicated, by group.
+/// The state of these groups that is only in the leader's memory, by group id.
 #[derive(Default)]
 pub(crate) struct SoftState(Mutex<BTreeMap<String, Arc<SoftGroup>>>);
 
 #[derive(Default)]
 struct SoftGroup {
-    /// Held from a decision until its change is applied.
+    /// Locked from the decision about a change until that change is applied, so that each decision sees the previous
+    /// change.
     turn: tokio::sync::Mutex<()>,
     timers: Mutex<Timers>,
 }
@@ -83,13 +85,14 @@ impl SoftState {
     }
 }
 
-/// A group of this protocol; an empty one if there is none.
+/// Returns a copy of a group that uses this protocol, or an empty group if there is none with the id.
 pub(crate) fn group_in(coordinator: &Coordinator, id: &str) -> ConsumerGroup {
     coordinator.groups().get(id).and_then(Group::consumer).cloned().unwrap_or_default()
 }
 
 impl Led {
-    /// Serves a heartbeat, after the caller's read barrier. `beat.matched` is up to date for `matched_in`.
+    /// Serves a heartbeat. The caller must have passed a read barrier, and must have matched the member's regular
+    /// expression against the topics of the map `matched_in`.
     pub(crate) async fn consumer_heartbeat(
         &self,
         id: &str,

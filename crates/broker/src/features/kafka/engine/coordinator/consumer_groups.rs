@@ -32,7 +32,7 @@ use crate::routing::router::Routing;
 
 pub(crate) use self::snapshot::{is_unreachable, merge};
 
-/// The size that an exported offset counts for, besides its metadata.
+/// The estimated size of an exported offset in a page, apart from its metadata.
 const OFFSET_BYTES: usize = 32;
 
 /// Runs a query at the leader of a coordinator partition, after a read barrier.
@@ -103,7 +103,7 @@ pub(crate) fn describe_share_group(map: &ClusterMap, name: &str, members: ShareM
     v1::ShareGroup { name: name.to_owned(), state, member_count, members, subscriptions }
 }
 
-/// The groups of these coordinators, and the logs that they read.
+/// Copies the groups of these coordinators, and fetches the offsets of the logs that they read.
 async fn snapshots(cluster: &Cluster, map: &ClusterMap, coordinated: Vec<Arc<Led>>) -> (Vec<Snapshot>, logs::Logs) {
     let mut snapshots = Vec::new();
     for led in coordinated {
@@ -125,6 +125,7 @@ pub(crate) async fn sample(cluster: &Cluster, coordinated: Vec<Arc<Led>>) {
     let mut known = BTreeSet::new();
     let losses = &cluster.forecasts.group_losses;
     let (snapshots, logs) = snapshots(cluster, &map, coordinated).await;
+
     for snapshot in &snapshots {
         for (id, sample) in snapshot.samples(&logs) {
             known.insert((snapshot.group.name.as_str(), id));
@@ -144,19 +145,22 @@ pub(crate) async fn sample(cluster: &Cluster, coordinated: Vec<Arc<Led>>) {
         }
         tokio::task::consume_budget().await;
     }
+
     let uncommitted = snapshots.iter().map(|snapshot| {
         let partitions = snapshot.partitions().filter(|(_, committed)| committed.is_none());
         (snapshot.group.name.as_str(), partitions.map(|(id, _)| id).collect::<Vec<_>>())
     });
     cluster.forecasts.uncommitted.set(&uncommitted.collect::<Vec<_>>(), &logs);
+
+    // Forget the groups and partitions that this node no longer coordinates.
     let is_known = |(name, id): &(String, PartitionId)| known.contains(&(name.as_str(), *id));
     cluster.forecasts.groups.retain(is_known);
     cluster.forecasts.unreadable().retain(|key, _| is_known(key));
     losses.expire(|key| map.topic_by_id(key.1.topic).filter(|_| is_known(key)).map(|topic| topic.retention));
 }
 
-/// The groups with lag or lost offsets, once for each such topic. Also returns how many pairs of a group and a topic
-/// have no series in the metrics.
+/// Lists the groups with lag or lost offsets. A group is listed once for each topic in which it has either. Also
+/// returns how many pairs of a group and a topic have no series in the metrics.
 pub(crate) async fn behind(cluster: &Cluster, coordinated: Vec<Arc<Led>>) -> (Vec<v1::ConsumerGroup>, usize) {
     let map = cluster.map.current();
     let (snapshots, logs) = snapshots(cluster, &map, coordinated).await;
@@ -196,7 +200,8 @@ fn names_after(state: &quorate_model::coordinator::Coordinator, name: &str) -> Q
     QueryGroupsResponse { names, more, group_bytes, state_bytes, ..QueryGroupsResponse::default() }
 }
 
-/// A page of committed offsets. It leaves out leader epochs, which mean nothing in another cluster.
+/// Returns a page of committed offsets for an export. It leaves out their leader epochs, which mean nothing in another
+/// cluster.
 fn export(groups: &Groups, request: &v1::ExportGroupOffsetsRequest) -> QueryGroupsResponse {
     let name = request.after_group.as_str();
     let last = TopicId::new(request.after_topic_id);

@@ -13,10 +13,10 @@ use crate::platform::background::report;
 use crate::platform::deadline::Deadline;
 use crate::platform::limits::PEER_CALL_TIMEOUT;
 
-/// How often the groups are checked. The offsets of a deleted topic are invisible before that.
+/// How often the groups are checked. Until then, the offsets of a deleted topic are stored, but no client sees them.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// Groups that are checked while the state machine is locked.
+/// The most groups that are checked during one lock of the state machine.
 const GROUPS_AT_ONCE: usize = 64;
 
 /// Removes expired offsets and groups periodically. Never returns.

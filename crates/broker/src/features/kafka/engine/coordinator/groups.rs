@@ -62,7 +62,7 @@ pub struct TopicOffset {
     pub offset: i64,
     /// The leader epoch of the last consumed record, or -1.
     pub leader_epoch: i32,
-    /// Any text of the client.
+    /// A text that the client stores with the offset.
     pub metadata: String,
 }
 
@@ -82,7 +82,7 @@ pub struct OffsetQuery {
 pub struct FetchedOffset {
     /// The partition, and its offset unless it has failed.
     pub offset: TopicOffset,
-    /// Why it has failed.
+    /// The reason why the partition has failed, if it has.
     pub error: Option<GroupError>,
 }
 

@@ -1,7 +1,7 @@
 //! Keeps a consumer group and a share group from getting the same id.
 //!
-//! The replicated state can't decide that, because a share group's subscriptions are in the cluster map, and its
-//! members are only in the coordinator's memory.
+//! The coordinator's replicated state can't enforce that, because a share group's subscriptions are in the cluster map,
+//! and its members are only in the coordinator's memory.
 
 use quorate_model::coordinator::consumer::ConsumerCommand;
 use quorate_model::coordinator::transactions::{Refusal, TransactionCommand};
@@ -21,7 +21,7 @@ pub(crate) enum GroupKind {
 
 impl Led {
     /// Whether a group of this kind has the id. Groups of both kinds can have it, because an import adds its groups
-    /// without a check. It must not be called inside [`Led::look`].
+    /// without a check. This function must not be called inside [`Led::look`], which it calls itself.
     pub(crate) fn has_group(&self, id: &str, kind: GroupKind) -> bool {
         match kind {
             GroupKind::Consumer => {

@@ -28,16 +28,19 @@ const ENTRY_BYTES: usize = 1 << 20;
 /// Commands are refused while those that wait in one partition have this size.
 const WAITING_BYTES_MAX: usize = 16 << 20;
 
-/// The log is cut when it has grown by this much, plus twice the size of the state: each cut stores a checkpoint.
+/// The log is *cut* (trimmed behind a new checkpoint) when it has grown by this many bytes, plus twice the size of the
+/// state. The state's size counts, because each cut stores the whole state.
 const CUT_BYTES: usize = 1 << 20;
 
-/// The minimum size of an entry in the log. It is also the estimate for entries that another node has proposed.
+/// The bytes that each log entry counts for, besides its commands. The commands that other nodes have proposed aren't
+/// measured, so their entries count for only this much.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 
 /// How often an idle leader checks whether the log must be trimmed because of other nodes' entries.
 const CUT_CHECK_PERIOD: Duration = Duration::from_secs(10);
 
-/// A coordinator. It begins after a read barrier, so its state has all that earlier leaders committed.
+/// The coordinator of one partition. It starts after a read barrier, so its state has everything that earlier leaders
+/// have committed.
 pub(crate) struct Led {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) partition: Partition,
@@ -105,8 +108,8 @@ impl Led {
         Ok(self.look(at))
     }
 
-    /// Queues a command at once, so commands are applied in the order of the calls. Dropping the future doesn't
-    /// withdraw it.
+    /// Queues a command before it returns, so commands are applied in the order of the calls. Dropping the returned
+    /// future doesn't withdraw the command.
     pub(crate) fn propose(
         &self,
         command: CoordinatorCommand,
@@ -186,8 +189,9 @@ impl Led {
 }
 
 impl Proposals {
-    /// Commits one entry at a time, with the commands that arrived during the previous one. Returns if the outcome of
-    /// an entry is unknown: the soft state may then differ from the replicated one.
+    /// Commits one entry at a time, with the commands that have arrived during the previous commit. Returns if the
+    /// outcome of an entry is unknown. The coordinator must then start over, because its memory may differ from the
+    /// replicated state.
     pub(super) async fn run(mut self, led: &Led) {
         let mut proposed_bytes = 0;
         loop {

@@ -1,5 +1,5 @@
-//! The members of share groups. Each gets all partitions of its topics, so nothing about them is replicated: a new
-//! coordinator learns them from their heartbeats (ADR 0112).
+//! The members of share groups. Each member gets all partitions of its topics, so no assignment needs to be replicated.
+//! A new coordinator learns the members from their heartbeats (ADR 0112).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,19 +38,19 @@ pub enum ShareError {
     /// The request needs a group without members.
     #[error("the share group has members; stop them first")]
     NotEmpty,
-    /// The request needs a group whose subscriptions nobody uses. The text describes the subscription.
+    /// The request needs a group whose subscriptions nobody uses. The text describes the subscription that is in use.
     #[error("{0} has native consumers; stop them first, and wait a minute after their last pull")]
     InUse(String),
-    /// The member must join again.
+    /// The coordinator doesn't know the member, which must join again.
     #[error("the share group has no such member")]
     UnknownMember,
     /// The group is full.
     #[error("a share group has at most {SHARE_MEMBERS_MAX} members")]
     TooManyMembers,
-    /// The member must open a session.
+    /// The member has no share session at this node, and must open one.
     #[error("the member has no share session at this node")]
     SessionNotFound,
-    /// The request doesn't follow the session's last one.
+    /// The request's epoch isn't the next epoch of its session.
     #[error("the share session's epoch is {expected}, and the request has {given}")]
     WrongEpoch {
         /// The session's epoch.
@@ -83,16 +83,16 @@ pub struct ShareMember {
     pub client_id: String,
     /// The client's address.
     pub client_host: String,
-    /// The names of the topics that it wants.
+    /// The names of the topics that the member subscribes to.
     pub topics: Arc<BTreeSet<String>>,
-    /// The topics that it may fetch, each with its number of partitions.
+    /// The topics that the member may fetch, each with its number of partitions.
     pub assigned: BTreeMap<TopicId, u32>,
 }
 
 /// A share group's epoch, and its members by id.
 #[derive(Clone, Debug, Default)]
 pub struct ShareMembers {
-    /// Increases with each new assignment.
+    /// The group's epoch, which increases with each new assignment of a member.
     pub epoch: i32,
     /// The members.
     pub members: BTreeMap<String, ShareMember>,
@@ -116,7 +116,7 @@ pub(crate) struct SoftState {
     /// The groups for which a heartbeat is creating subscriptions.
     linking: Mutex<BTreeSet<String>>,
     started: Instant,
-    /// The time of day at `started`.
+    /// The wall-clock time at `started`.
     pub(crate) started_ms: u64,
 }
 
@@ -165,12 +165,13 @@ impl SoftState {
         Self { groups: Mutex::default(), linking: Mutex::default(), started: Instant::now(), started_ms }
     }
 
-    /// When every member of the last coordinator has had the time to send a heartbeat.
+    /// The time at which this coordinator knows all members, because each member of its predecessor has had the time to
+    /// send a heartbeat.
     pub(crate) fn complete_at(&self) -> Instant {
         self.started + DISCOVERY
     }
 
-    /// `None` while another request creates subscriptions for the group.
+    /// Takes the right to create the group's subscriptions. Returns `None` while another request has that right.
     pub(crate) fn try_link<'a>(&'a self, group: &'a str) -> Option<Linking<'a>> {
         let is_free = self.linking.lock().insert(group.to_owned());
         is_free.then(|| Linking { state: self, group })
@@ -181,8 +182,8 @@ impl SoftState {
         self.change(group, |group| group.members.get(member).map(|entry| Arc::clone(&entry.member.topics)))
     }
 
-    /// Adds or updates a member, and returns its epoch. `member.epoch` is the one that the client has; 0 when it joins.
-    /// `memory` is for a new member.
+    /// Adds or updates a member, and returns its epoch. `member.epoch` is the epoch that the client has sent, which is
+    /// 0 when it joins. `memory` accounts for the member's memory if the member is new, and is dropped otherwise.
     pub(crate) fn heartbeat(
         &self,
         group_id: &str,

@@ -1,5 +1,5 @@
 //! The work of a transaction coordinator's leader: it sends decisions to partitions, and aborts transactions that have
-//! timed out (ADR 0077). All that it needs is replicated, so a new leader continues where the last one stopped.
+//! timed out (ADR 0077). All its state is replicated, so a new leader continues where the last leader stopped.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,12 +26,12 @@ use crate::routing::router::Routing;
 const TIMEOUT_PERIOD: Duration = Duration::from_millis(500);
 /// The timeout of one command for another partition.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before an end is sent again.
+/// The pause before a transaction's commit or abort is sent again to the partitions that have failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Ends of one transaction that are in flight at once.
+/// The most partitions to which one transaction's commit or abort is being sent at once.
 const ENDS_AT_ONCE: usize = 64;
 
-/// Runs for as long as the term does.
+/// Finishes decided transactions, and enforces timeouts, for as long as the leader's term lasts.
 pub(super) async fn run(led: &Arc<Led>) {
     tokio::join!(finish_decided(led), enforce_timeouts(led));
 }
@@ -64,6 +64,7 @@ impl Led {
     }
 }
 
+/// Starts [`finish`] for each transaction whose commit or abort has been decided.
 async fn finish_decided(led: &Led) {
     let mut progress = led.group.progress();
     let mut serials = BTreeSet::new();
@@ -92,7 +93,8 @@ async fn finish_decided(led: &Led) {
     }
 }
 
-/// Sends the end to every partition until each has it, and records that. Returns the serial number.
+/// Sends a transaction's commit or abort to its partitions until each has applied it. Then records that the transaction
+/// is finished, and returns its serial number.
 async fn finish(led: &Led, id: String, end: TransactionEnd, mut partitions: Vec<PartitionId>) -> u64 {
     loop {
         let sent = stream::iter(partitions).map(|partition| async move {
@@ -159,7 +161,8 @@ async fn enforce_timeouts(led: &Led) {
             info!(transactional_id = ?id, "aborting a Kafka transaction that has timed out");
             commands.push(TransactionCommand::TimeOut { id, serial, fresh: fresh_producer_id() });
         }
-        // An early abort loses nothing that was committed, but an early expiry would stop idle producers.
+        // Only the expiry needs a certain clock. An early abort loses nothing that was committed, but an early expiry
+        // would stop idle producers.
         if has_expired && !led.cluster.env.is_time_uncertain() {
             commands.push(TransactionCommand::Expire);
         }

@@ -12,11 +12,12 @@ use xxhash_rust::xxh3::Xxh3Default;
 pub(super) struct Timers(BTreeMap<String, MemberTimers>);
 
 struct MemberTimers {
-    /// Its last heartbeat, or the time when this leader first saw it.
+    /// The time of the member's last heartbeat, or else the time when this leader first saw the member.
     heard: Instant,
-    /// The cluster map of that heartbeat.
+    /// The version of the cluster map with which that heartbeat was served.
     map_version: Option<u64>,
-    /// The member's epoch and the number of partitions that it must revoke, and since when both are the same.
+    /// The member's epoch and the number of partitions that it must revoke, and since when both are unchanged. The
+    /// rebalance timeout counts from then.
     revoking: Option<((i32, usize), Instant)>,
     /// A hash of the partitions that the member has last reported to this leader as its own.
     owned: Option<u64>,
@@ -110,6 +111,7 @@ mod tests {
                 vec![CoordinatorCommand::Consumer(ConsumerCommand::Change { group: "g".to_owned(), change })];
             coordinator.apply(1, CoordinatorEntry { time_ms: 1, cut: false, commands });
         }
+
         let group = group_in(&coordinator, "g");
         let mut timers = Timers::default();
         let start = Instant::now();
@@ -122,6 +124,7 @@ mod tests {
                 .map(|(member, timeout)| format!("{member} {timeout}"))
                 .collect::<Vec<_>>()
         };
+
         assert!(expired_at(0).is_empty() && expired_at(44).is_empty());
         assert_eq!(expired_at(45), ["silent session"]);
         assert_eq!(expired_at(60), ["silent session", "slow rebalance"]);

@@ -17,7 +17,8 @@ use crate::routing::status::offsets;
 /// The offsets of each log. A partition whose leader didn't answer is missing.
 pub(super) type Logs = BTreeMap<PartitionId, LogRange>;
 
-/// Each partition is named with the offsets that groups have committed in it.
+/// Asks the leaders for the offsets of these partitions. A partition appears once for each offset that a group has
+/// committed in it, and the answer describes the first unread record after each of those.
 pub(super) async fn ranges(
     cluster: &Cluster,
     map: &ClusterMap,
@@ -44,7 +45,7 @@ pub(super) async fn ranges(
     ranges.filter_map(|it| Some((*ids.get(&it.group_id)?, it))).collect()
 }
 
-/// The offsets of those requested partitions that this node leads.
+/// Returns the offsets of each requested partition that this node leads.
 pub(crate) async fn led_ranges(cluster: &Cluster, request: &GetLogRangesRequest) -> GetLogRangesResponse {
     let ranges = request.group_ids.iter().filter_map(|&group_id| {
         let group = cluster.router.groups().get(GroupId::new(group_id)).filter(|it| it.leadership().is_self)?;
@@ -63,7 +64,8 @@ pub(crate) async fn led_ranges(cluster: &Cluster, request: &GetLogRangesRequest)
     GetLogRangesResponse { ranges: ranges.into_values().map(|(_, range)| range).collect() }
 }
 
-/// Reads the log only before `until`.
+/// Describes the first readable record from an offset on. After `until`, only cached times are used, and the log isn't
+/// read any more.
 async fn unread(cluster: &Cluster, group: &RaftGroup, from: Offset, until: Instant) -> Option<Unread> {
     let first = group.first_kept(from);
     let stable = group.progress().borrow().stable;

@@ -18,7 +18,8 @@ use crate::platform::metrics::forecasts::BacklogGauges;
 use crate::platform::metrics::{MetricFactory, encode, gauge_value, text};
 use crate::routing::cluster::Cluster;
 
-/// Pairs of a group and a topic that have series at one node. Groups with members come first, then the largest lags.
+/// The most pairs of a group and a topic that have series at one node. Groups with members come first, then the largest
+/// lags.
 pub(super) const SERIES_MAX: usize = 1_000;
 
 /// Renders the series; nothing if the node coordinates no group.
@@ -34,7 +35,7 @@ pub(crate) async fn render(cluster: &Cluster, coordinated: Vec<Arc<Led>>) -> Str
 /// A group, and its sums in one topic.
 type Pair<'a> = (&'a v1::ConsumerGroup, TopicTotals);
 
-/// All pairs, in the order in which they get series.
+/// All pairs of a group and a topic, sorted so that the pairs that most need a series come first.
 pub(super) fn pairs<'a>(
     snapshots: &'a [Snapshot],
     logs: &Logs,

@@ -19,14 +19,14 @@ use crate::platform::forecasts::wire::HasForecast;
 pub(super) struct Snapshot {
     /// The group without its partitions and lag.
     pub(super) group: v1::ConsumerGroup,
-    /// Only partitions that exist.
+    /// The partitions in which the group has an offset or an owner. Partitions of deleted topics are left out.
     rows: BTreeMap<PartitionId, Row>,
 }
 
 #[derive(Default)]
 struct Row {
     committed: Option<u64>,
-    /// A position in the group's `members`.
+    /// The index in the group's `members` of the member that is assigned the partition.
     owner: Option<usize>,
 }
 
@@ -39,7 +39,7 @@ impl Row {
     fn sample(&self, log: Option<&LogRange>) -> Option<BacklogSample> {
         let unread = log?.unread.get(&self.committed?)?;
         Some(BacklogSample {
-            // The lag may consist of aborted records.
+            // Without an age, no readable record is left, and the lag consists only of aborted or deleted records.
             due: unread.age_ms.and(self.lag(log)).unwrap_or(0),
             age: unread.age_ms.map(Duration::from_millis),
             position: self.committed?,
@@ -53,7 +53,7 @@ impl Row {
 /// The sums of a group's partitions in one topic.
 #[derive(Default)]
 pub(super) struct TopicTotals {
-    /// The partitions with a committed offset, merged.
+    /// The result of [`merge`] for all partitions of the topic.
     pub(super) sum: v1::ConsumerGroupPartition,
     pub(super) committed: u64,
     pub(super) unreachable_partitions: u32,
@@ -137,7 +137,8 @@ impl Snapshot {
         self.rows.iter().map(|(id, row)| (*id, row.sample(logs.get(id))))
     }
 
-    /// The topics in which the group has committed an offset, except those that a running group no longer consumes.
+    /// The sums for each topic in which the group has committed an offset. Leaves out a topic that a stable group no
+    /// longer consumes, because its lag would grow for ever.
     pub(super) fn totals(&self, map: &ClusterMap, logs: &Logs, forecasts: &Forecasts) -> Vec<TopicTotals> {
         let mut topics = BTreeMap::<TopicId, TopicTotals>::new();
         for (id, row) in &self.rows {
@@ -216,7 +217,8 @@ pub(crate) fn is_unreachable(partition: &v1::ConsumerGroupPartition) -> bool {
     partition.committed_offset.is_some() && partition.lag.is_none()
 }
 
-/// Adds a partition to a sum. One without a committed offset adds no lag, but its forecasts may be unknown.
+/// Adds a partition to a sum. A partition without a committed offset adds no lag, but it can make the sum's forecast
+/// unknown.
 pub(crate) fn merge(sum: &mut v1::ConsumerGroupPartition, next: &v1::ConsumerGroupPartition) {
     let forecast = if sum.topic.is_empty() { next.forecast() } else { sum.forecast().with(next.forecast()) };
     if sum.committed_offset.is_none() {
